@@ -38,6 +38,8 @@ pub struct ClusterOptions {
     pub nodes: Option<u32>,
     /// Members of the catalogue; without a number as many as the directory has, or one.
     pub members: Option<u32>,
+    /// Serving threads of each node; without a number the nodes share the cores.
+    pub threads: Option<usize>,
     /// Where the catalogue answers; further members and nodes take free ports of the same address.
     pub listen: SocketAddr,
     /// Memory of each node.
@@ -80,6 +82,7 @@ impl Cluster {
         let config = dir.join("client.toml");
         let client = ClientConfig::new(addresses.clone(), "certs/client");
         write_whole(&config, &client.to_toml()?)?;
+        let share = NodeOptions::threads_among(names.len());
         let mut starting = JoinSet::new();
         for name in names {
             let free_port = |addr: SocketAddr| SocketAddr::new(addr.ip(), 0);
@@ -93,6 +96,7 @@ impl Cluster {
                 domain: name.clone(),
                 http: options.http.map(free_port),
                 metrics_names: options.metrics_names,
+                threads: options.threads.unwrap_or(share),
                 busy_poll: Duration::from_micros(BUSY_POLL_US_DEFAULT),
                 local: options.local,
                 links: LinkOptions::default(),

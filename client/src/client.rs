@@ -18,7 +18,8 @@ use crate::limits::made_within;
 use crate::table::Table;
 use crate::table::open::Tables;
 
-/// A client of one cluster. Clones are cheap and share everything.
+/// A client of one cluster. Clones are cheap and share everything: one client serves all threads
+/// and tasks of a process. [`ClientConfig::io_threads`] lets it move more than one core can.
 #[derive(Debug, Clone)]
 pub struct Client(Arc<Tables>);
 
@@ -274,11 +275,7 @@ impl Client {
     pub async fn close(self) {
         self.0.stop_watching();
         let deadline = Instant::now() + Duration::from_secs(1);
-        self.0
-            .cluster
-            .endpoint
-            .close("the client closed", deadline)
-            .await;
+        self.0.cluster.close(deadline).await;
     }
 
     fn named(&self, name: &str) -> TableRef {

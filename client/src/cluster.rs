@@ -1,9 +1,10 @@
-//! What a client is connected with: one identity, one link to the catalogue, one to each node.
+//! What a client is connected with: one identity, one link to the catalogue, links to nodes.
 //!
 //! All that is done for a table is done over these. It knows no tables.
 
 use std::time::{Duration, Instant};
 
+use futures::future::join_all;
 use mneme_net::{CatalogueError, CatalogueLink, Endpoint, Identity, LinkOptions};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use tokio::runtime::Handle;
@@ -12,6 +13,7 @@ use tokio::time::timeout_at;
 use crate::config::ClientConfig;
 use crate::error::ClientError;
 use crate::limits::LAST_WORD;
+use crate::paths::frames::io_threads::Port;
 use crate::paths::frames::links::NodeLinks;
 use crate::retry::Budget;
 
@@ -39,15 +41,22 @@ impl ClusterLinks {
             segmentation_offload: config.segmentation_offload,
             ..LinkOptions::default()
         };
-        let endpoint = Endpoint::dialer(identity, options).map_err(ClientError::Socket)?;
+        let endpoint = Endpoint::dialer(identity, options.clone()).map_err(ClientError::Socket)?;
+        let ports = Port::all(&config, &endpoint, &options)?;
         Ok(Self {
             catalogue: CatalogueLink::new(endpoint.clone(), config.catalogue.clone()),
-            nodes: NodeLinks::new(endpoint.clone(), config.connect_timeout),
+            nodes: NodeLinks::new(ports, endpoint.background().clone(), config.connect_timeout),
             budget: Budget::new(Instant::now()),
             runtime: Handle::current(),
             endpoint,
             config,
         })
+    }
+
+    /// Closes all links, and waits until the peers were told or `deadline`.
+    pub(crate) async fn close(&self, deadline: Instant) {
+        let all = self.nodes.of_io_threads().chain([&self.endpoint]);
+        join_all(all.map(|endpoint| endpoint.close("the client closed", deadline))).await;
     }
 
     /// When a call with this option has to end.

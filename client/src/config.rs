@@ -13,6 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::interrupt::Interrupt;
 use crate::limits::{
     BUSY_POLL_US_DEFAULT, COALESCE_US_DEFAULT, CONFIG_BYTES_MAX, CONNECT_TIMEOUT, DEADLINE_DEFAULT,
+    IO_THREADS_MAX,
 };
 use crate::options::PathChoice;
 
@@ -33,6 +34,7 @@ pub const TENANT_DEFAULT: &str = "default";
 /// connect_timeout = "3s"
 /// coalesce_us = 20                 # 0 turns the coalescer off
 /// busy_poll_us = 1000              # 0: a blocking call sleeps while it waits
+/// io_threads = 0                   # threads that carry QUIC links; 0: the callers do
 /// path = "auto"                    # or "local", "quic": of calls that name none
 /// segmentation_offload = true      # false for network cards that lose such packets
 /// ```
@@ -60,6 +62,12 @@ pub struct ClientConfig {
     /// does so only while answers come within that time.
     #[serde(default = "busy_poll_default")]
     pub busy_poll_us: u64,
+    /// Threads of the client's own that send, receive, encrypt and decrypt, each with its own link
+    /// to a node. With 0 the callers' runtime does that over one link: the lowest latency, and at
+    /// most what one core moves.
+    // Left out of files where it is 0: older clients refuse keys that they do not know.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub io_threads: usize,
     /// The path of calls whose options name none.
     #[serde(default)]
     pub path: PathChoice,
@@ -116,6 +124,7 @@ impl ClientConfig {
             connect_timeout: CONNECT_TIMEOUT,
             coalesce_us: COALESCE_US_DEFAULT,
             busy_poll_us: BUSY_POLL_US_DEFAULT,
+            io_threads: 0,
             path: PathChoice::Auto,
             segmentation_offload: true,
             interrupt: None,
@@ -194,6 +203,9 @@ impl ClientConfig {
         if self.connect_timeout.is_zero() {
             return wrong("connect_timeout", "it must be longer than 0");
         }
+        if self.io_threads > IO_THREADS_MAX {
+            return wrong("io_threads", &format!("it must be 0 to {IO_THREADS_MAX}"));
+        }
         mneme_proto::schema::validate_name("tenant", &self.tenant).map_err(|e| ConfigError::Value {
             field: "tenant",
             why: e.why,
@@ -219,6 +231,10 @@ fn coalesce_default() -> u64 {
 
 fn busy_poll_default() -> u64 {
     BUSY_POLL_US_DEFAULT
+}
+
+fn is_zero(number: &usize) -> bool {
+    *number == 0
 }
 
 fn yes() -> bool {
@@ -330,6 +346,7 @@ mod tests {
             ("dedline = '5s'", "dedline"),
             ("deadline = '5'", "'5' is not a duration"),
             ("deadline = '0s'", "deadline"),
+            ("io_threads = 65", "io_threads: it must be 0 to 64"),
             ("tenant = ''", "tenant"),
             ("path = 'rdma'", "expected one of `auto`, `local`, `quic`"),
         ] {

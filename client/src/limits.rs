@@ -61,6 +61,13 @@ pub const TENDED_EVERY: Duration = Duration::from_millis(20);
 /// and each turn costs one look at the sockets.
 pub const TENDED_TURNS: u32 = 16;
 
+/// After so long without a call a blocking client's thread drives its links. The next call takes
+/// them back, which costs it two wake-ups: nothing beside such a pause.
+pub(crate) const LINKS_LEFT_AFTER: Duration = Duration::from_millis(100);
+
+/// I/O threads of a client. Each moves a gigabyte a second or more.
+pub(crate) const IO_THREADS_MAX: usize = 64;
+
 /// How long a path rests after its first failure; the rest doubles. Long against a call, short
 /// against what a node needs to start again.
 pub const PATH_REST_FIRST: Duration = Duration::from_millis(250);

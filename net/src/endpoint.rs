@@ -1,72 +1,69 @@
-//! An endpoint: a UDP socket that dials peers and, if bound for it, answers dialers.
+//! An endpoint: a UDP port that dials peers and, if bound for it, answers dialers.
 
+mod accept;
 mod tend;
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
-use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use quinn::{EndpointConfig, Runtime, TokioRuntime};
-use ring::rand::SystemRandom;
+use quinn::{ConnectionError, EndpointConfig, Runtime};
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::timeout_at;
 
 use crate::background::Background;
-use crate::cert::CertError;
+use crate::cert::{CertError, Role};
 use crate::error::{HandshakeFault, NetError};
 use crate::guard::Guard;
-use crate::handshake::{
-    ConfigFor, GreetingFault, HandshakeCounts, accept_loop, dial_error, peer_of, read_greeting,
-};
+use crate::handshake::{GreetingFault, dial_error, peer_of, read_greeting};
 use crate::identity::{Identity, Reload, Reloader};
-use crate::limits::{
-    ACCEPT_QUEUE, INCOMING_BUFFER_BYTES, INCOMING_BUFFER_BYTES_TOTAL, INCOMING_MAX, MTU_BYTES_MAX,
-    RESETS_APART,
-};
-use crate::link::{CODE_CLOSED, Link};
-use crate::options::{End, LinkOptions, Transports, udp_socket};
-use crate::socket::{RandomIds, Socket};
-use crate::tls::{self, Expected, Verdict};
+use crate::limits::{ACCEPT_QUEUE, MTU_BYTES_MAX, RESETS_APART};
+use crate::link::{CODE_CLOSED, CODE_STALE_SESSION, Link};
+use crate::options::{End, LinkOptions, Transports};
+use crate::places::Places;
+use crate::resumption::{KnownPeers, Target};
+use crate::socket::Home;
+use crate::steering::{self, Steering};
+use crate::tls::Expected;
 use crate::versions::Wire;
+use accept::{HandshakeCounts, Serving};
 
-/// A UDP socket with an identity. Clones share it. Dropping the last clone stops accepting and
+/// A UDP port with an identity. Clones share it. Dropping the last clone stops accepting and
 /// watching files; links live on until they are dropped or closed.
 #[derive(Debug, Clone)]
 pub struct Endpoint(Arc<Inner>);
 
 struct Inner {
-    main: quinn::Endpoint,
+    /// One for each thread. The first one dials.
+    sockets: Vec<quinn::Endpoint>,
     local_addr: SocketAddr,
-    /// For peers that `main`'s address cannot reach; opened when first needed.
+    /// For peers that this address cannot reach; opened when first needed.
     aside: OnceLock<quinn::Endpoint>,
     options: LinkOptions,
     identity: RwLock<Identity>,
-    dialing: Transports,
+    to_nodes: Transports,
+    to_catalogue: Transports,
+    peers: KnownPeers,
     serving: Option<Arc<Serving>>,
     guard: Arc<Guard>,
     reloader: Mutex<Reloader>,
     reloads: AtomicU64,
     reloads_refused: AtomicU64,
-    accepted: tokio::sync::Mutex<mpsc::Receiver<Link>>,
+    /// By thread.
+    accepted: Vec<tokio::sync::Mutex<mpsc::Receiver<Link>>>,
     background: Background,
     tasks: Mutex<Vec<AbortHandle>>,
 }
 
-/// What the server half uses, replaced when certificates are.
-struct Serving {
-    transports: Transports,
-    config: RwLock<quinn::ServerConfig>,
-    counts: Arc<HandshakeCounts>,
-}
-
 /// What an endpoint begins with at its server half.
+#[derive(Default)]
 struct Served {
     serving: Option<Arc<Serving>>,
     guard: Arc<Guard>,
-    accepted: mpsc::Receiver<Link>,
+    accepted: Vec<tokio::sync::Mutex<mpsc::Receiver<Link>>>,
     tasks: Vec<AbortHandle>,
 }
 
@@ -77,6 +74,8 @@ pub struct EndpointStats {
     pub links: usize,
     /// Handshakes done as server.
     pub handshakes: u64,
+    /// Handshakes as server that resumed a TLS session.
+    pub handshakes_resumed: u64,
     /// Handshakes failed as server.
     pub handshakes_failed: u64,
     /// New certificates taken.
@@ -98,40 +97,54 @@ impl Endpoint {
         identity: Identity,
         options: LinkOptions,
     ) -> Result<Self, NetError> {
-        if !identity.principal().role.may_serve() {
-            return Err(CertError::MayNotServe(identity.principal().clone()).into());
+        Self::bind_threads(listen, identity, options, &[Handle::current()], None)
+    }
+
+    /// The same with a socket for each of `threads`, which get the links in turn and carry them:
+    /// see [`Endpoint::accept_on`]. Handshakes run on the current runtime, which must end before
+    /// these. A host that has no room among `links` is refused before its handshake.
+    ///
+    /// # Errors
+    /// As [`Endpoint::bind`].
+    ///
+    /// # Panics
+    /// Without a thread, or with more than 65,535.
+    pub fn bind_threads(
+        listen: SocketAddr,
+        identity: Identity,
+        options: LinkOptions,
+        threads: &[Handle],
+        links: Option<Places>,
+    ) -> Result<Self, NetError> {
+        let count = u16::try_from(threads.len()).ok().filter(|count| *count > 0);
+        let count = count.expect("an endpoint has 1 to 65,535 threads");
+        let mut served = Served::default();
+        let serving = Arc::new(Serving::new(
+            &identity,
+            &options,
+            served.guard.clone(),
+            links,
+        )?);
+        let unusable = |source| NetError::Socket {
+            addr: listen,
+            source,
+        };
+        let bound = steering::bind(listen, count, &options).map_err(unusable)?;
+        let (mut sockets, mut accepting) = (Vec::new(), Vec::new());
+        for ((socket, steering), thread) in bound.into_iter().zip(threads) {
+            let config = Some(serving.config());
+            let socket =
+                quic_endpoint(socket, steering, &identity, config, thread).map_err(unusable)?;
+            let (sender, accepted) = mpsc::channel(ACCEPT_QUEUE);
+            accepting.push(serving.clone().accept(socket.clone(), steering, sender));
+            served.accepted.push(accepted.into());
+            sockets.push(socket);
         }
-        let transports = Transports::new(&options, End::Server);
-        let guard = Arc::<Guard>::default();
-        let serving = Arc::new(Serving {
-            config: RwLock::new(quic_server_config(&identity, &guard)?),
-            transports,
-            counts: Arc::default(),
-        });
-        let main = quic_endpoint(listen, &identity, &options, Some(&serving))?;
-        let (sender, receiver) = mpsc::channel(ACCEPT_QUEUE);
-        let config_for: Arc<ConfigFor> = {
-            let serving = serving.clone();
-            Arc::new(move |peer| serving.config_for(peer))
-        };
-        let counts = serving.counts.clone();
-        let role = identity.principal().role;
-        let accepting = accept_loop(
-            main.clone(),
-            role,
-            config_for,
-            counts,
-            guard.clone(),
-            sender,
-        );
-        let accepting = tokio::spawn(accepting).abort_handle();
-        let served = Served {
-            serving: Some(serving),
-            guard,
-            accepted: receiver,
-            tasks: vec![accepting],
-        };
-        Self::start(main, identity, options, served)
+        for (accept, thread) in accepting.into_iter().zip(threads) {
+            served.tasks.push(thread.spawn(accept).abort_handle());
+        }
+        served.serving = Some(serving);
+        Self::start(sockets, identity, options, served)
     }
 
     /// Dials only, from a free port, to IPv4 and IPv6. Within a tokio runtime, as
@@ -140,34 +153,29 @@ impl Endpoint {
     /// # Errors
     /// [`NetError::Socket`].
     pub fn dialer(identity: Identity, options: LinkOptions) -> Result<Self, NetError> {
-        let main = dialing_endpoint(&identity, &options)?;
-        let (_, accepted) = mpsc::channel(1);
-        let served = Served {
-            serving: None,
-            guard: Arc::default(),
-            accepted,
-            tasks: Vec::new(),
-        };
-        Self::start(main, identity, options, served)
+        let socket = dialing_endpoint(&identity, &options)?;
+        Self::start(vec![socket], identity, options, Served::default())
     }
 
     fn start(
-        main: quinn::Endpoint,
+        sockets: Vec<quinn::Endpoint>,
         identity: Identity,
         options: LinkOptions,
         served: Served,
     ) -> Result<Self, NetError> {
         let unbound = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-        let local_addr = main.local_addr().map_err(|source| NetError::Socket {
+        let local_addr = sockets[0].local_addr().map_err(|source| NetError::Socket {
             addr: unbound,
             source,
         })?;
         let interval = options.reload_interval;
         let inner = Arc::new(Inner {
-            main,
+            sockets,
             local_addr,
             aside: OnceLock::new(),
-            dialing: Transports::new(&options, End::Dialer),
+            to_nodes: Transports::new(&options, End::Dialer, Role::Node),
+            to_catalogue: Transports::new(&options, End::Dialer, Role::Catalogue),
+            peers: KnownPeers::default(),
             options,
             identity: RwLock::new(identity),
             serving: served.serving,
@@ -175,7 +183,7 @@ impl Endpoint {
             reloader: Mutex::new(Reloader::new(interval, Instant::now())),
             reloads: AtomicU64::new(0),
             reloads_refused: AtomicU64::new(0),
-            accepted: tokio::sync::Mutex::new(served.accepted),
+            accepted: served.accepted,
             background: Background::current(),
             tasks: Mutex::new(served.tasks),
         });
@@ -206,7 +214,12 @@ impl Endpoint {
     /// The next link of a dialer whose certificate was found good; `None` once the endpoint is
     /// closed, and for one that only dials.
     pub async fn accept(&self) -> Option<Link> {
-        self.0.accepted.lock().await.recv().await
+        self.accept_on(0).await
+    }
+
+    /// The same for one of the threads of [`Endpoint::bind_threads`].
+    pub async fn accept_on(&self, thread: usize) -> Option<Link> {
+        self.0.accepted.get(thread)?.lock().await.recv().await
     }
 
     /// Dials `addr` and is back when the peer has accepted this end's certificate too.
@@ -234,17 +247,37 @@ impl Endpoint {
         expect: Expected,
         deadline: Instant,
     ) -> Result<Link, NetError> {
+        let target = (addr, expect);
+        // A full handshake says what is wrong with a certificate.
+        for _ in 0..2 {
+            match self.handshake(&target, deadline).await? {
+                Some(link) => return Ok(link),
+                None => self.0.peers.forget(&target),
+            }
+        }
+        let why = HandshakeFault::Other("a certificate ended during the handshake".into());
+        Err(NetError::Handshake { addr, why })
+    }
+
+    /// `None` if it resumed the session of a certificate that is over.
+    async fn handshake(
+        &self,
+        target: &Target,
+        deadline: Instant,
+    ) -> Result<Option<Link>, NetError> {
+        let addr = target.0;
         let other = |why: String| NetError::Handshake {
             addr,
             why: HandshakeFault::Other(why),
         };
-        let identity = self.identity();
-        let verdict = Verdict::default();
-        let config = tls::client_config(&identity, expect, self.0.guard.clone(), verdict.clone())
-            .map_err(|e| other(e.to_string()))?;
-        let crypto = QuicClientConfig::try_from(config).map_err(|e| other(e.to_string()))?;
-        let mut config = quinn::ClientConfig::new(Arc::new(crypto));
-        config.transport_config(self.0.dialing.towards(addr));
+        let known = self.0.peers.with(target, self.identity(), &self.0.guard);
+        let known = known.map_err(other)?;
+        let (identity, verdict) = (&known.identity, &known.verdict);
+        let mut config = quinn::ClientConfig::new(known.crypto.clone());
+        config.transport_config(match target.1.role {
+            Role::Catalogue => self.0.to_catalogue.towards(addr),
+            _ => self.0.to_nodes.towards(addr),
+        });
         // The name is not looked at: principals are checked, not names of hosts.
         let mut connecting = self
             .0
@@ -261,6 +294,11 @@ impl Endpoint {
         let greeting = read_greeting(&connection, identity.principal().role);
         let version = match timeout_at(deadline.into(), greeting).await {
             Ok(Ok(version)) => version,
+            Ok(Err(GreetingFault::Lost(ConnectionError::ApplicationClosed(close))))
+                if close.error_code == CODE_STALE_SESSION =>
+            {
+                return Ok(None);
+            }
             Ok(Err(GreetingFault::Lost(error))) => {
                 return Err(dial_error(addr, &error, verdict.get(), not_after));
             }
@@ -274,9 +312,12 @@ impl Endpoint {
             addr,
             why: HandshakeFault::NoPrincipal,
         })?;
+        if !self.0.guard.still_accepts(&peer) {
+            return Ok(None);
+        }
         let wire = Wire::of(version, peer.principal.role);
         let own = identity.certificate().clone();
-        Ok(Link::new(connection, peer, Some(own), wire))
+        Ok(Some(Link::new(connection, peer, Some(own), wire)))
     }
 
     /// Looks at the certificate files now, as on SIGHUP. Links that this end dialled are made anew
@@ -297,13 +338,13 @@ impl Endpoint {
         let of = |pick: fn(&HandshakeCounts) -> &AtomicU64| {
             counts.map_or(0, |counts| pick(counts).load(Ordering::Relaxed))
         };
-        let aside = inner
-            .aside
-            .get()
-            .map_or(0, quinn::Endpoint::open_connections);
         EndpointStats {
-            links: inner.main.open_connections() + aside,
+            links: inner
+                .all_sockets()
+                .map(quinn::Endpoint::open_connections)
+                .sum(),
             handshakes: of(|counts| &counts.done),
+            handshakes_resumed: of(|counts| &counts.resumed),
             handshakes_failed: of(|counts| &counts.failed),
             reloads: inner.reloads.load(Ordering::Relaxed),
             reloads_refused: inner.reloads_refused.load(Ordering::Relaxed),
@@ -317,15 +358,21 @@ impl Endpoint {
         for task in lock(&inner.tasks).drain(..) {
             task.abort();
         }
-        for endpoint in [Some(&inner.main), inner.aside.get()].into_iter().flatten() {
-            endpoint.close(CODE_CLOSED, why.as_bytes());
+        for socket in inner.all_sockets() {
+            socket.close(CODE_CLOSED, why.as_bytes());
+        }
+        for socket in inner.all_sockets() {
             // A peer that does not hear it notices by silence.
-            let _ = timeout_at(deadline.into(), endpoint.wait_idle()).await;
+            let _ = timeout_at(deadline.into(), socket.wait_idle()).await;
         }
     }
 }
 
 impl Inner {
+    fn all_sockets(&self) -> impl Iterator<Item = &quinn::Endpoint> {
+        self.sockets.iter().chain(self.aside.get())
+    }
+
     /// The socket whose address can reach `peer`.
     fn socket_towards(&self, peer: SocketAddr) -> Result<&quinn::Endpoint, NetError> {
         let (local, peer_ip) = (self.local_addr.ip(), peer.ip().to_canonical());
@@ -333,7 +380,7 @@ impl Inner {
             local.is_ipv4() == peer_ip.is_ipv4() || (local.is_ipv6() && local.is_unspecified());
         let reach = !local.is_loopback() || peer_ip.is_loopback();
         if family && reach {
-            return Ok(&self.main);
+            return Ok(&self.sockets[0]);
         }
         if self.aside.get().is_none() {
             // Of two that race here one is kept; the other is closed unused.
@@ -368,12 +415,7 @@ impl Inner {
     /// Uses `new` for links from now on.
     fn take(&self, new: Identity) -> Result<(), CertError> {
         if let Some(serving) = &self.serving {
-            let config = quic_server_config(&new, &self.guard)?;
-            self.main.set_server_config(Some(config.clone()));
-            *serving
-                .config
-                .write()
-                .unwrap_or_else(PoisonError::into_inner) = config;
+            serving.show(&new)?;
         }
         *self
             .identity
@@ -398,14 +440,6 @@ impl std::fmt::Debug for Inner {
             .field("local_addr", &self.local_addr)
             .field("principal", read(&self.identity).principal())
             .finish_non_exhaustive()
-    }
-}
-
-impl Serving {
-    fn config_for(&self, peer: SocketAddr) -> Arc<quinn::ServerConfig> {
-        let mut config = read(&self.config).clone();
-        config.transport_config(self.transports.towards(peer));
-        Arc::new(config)
     }
 }
 
@@ -440,43 +474,23 @@ async fn watch_files(endpoint: Weak<Inner>, interval: Duration) {
     }
 }
 
-fn quic_server_config(
-    identity: &Identity,
-    guard: &Arc<Guard>,
-) -> Result<quinn::ServerConfig, CertError> {
-    let config =
-        tls::server_config(identity, guard.clone()).map_err(|e| CertError::Make(e.to_string()))?;
-    let crypto = QuicServerConfig::try_from(config).map_err(|e| CertError::Make(e.to_string()))?;
-    let mut config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
-    config
-        .max_incoming(INCOMING_MAX)
-        .incoming_buffer_size(INCOMING_BUFFER_BYTES)
-        .incoming_buffer_size_total(INCOMING_BUFFER_BYTES_TOTAL);
-    Ok(config)
-}
-
+/// QUIC on a socket, carried by `runtime`.
 fn quic_endpoint(
-    addr: SocketAddr,
+    socket: UdpSocket,
+    steering: Steering,
     identity: &Identity,
-    options: &LinkOptions,
-    serving: Option<&Arc<Serving>>,
-) -> Result<quinn::Endpoint, NetError> {
-    let make = || {
-        let socket = TokioRuntime.wrap_udp_socket(udp_socket(addr, options)?)?;
-        let mut config = EndpointConfig::new(identity.reset_key.clone());
-        config
-            .cid_generator(|| Box::new(RandomIds(SystemRandom::new())))
-            .min_reset_interval(RESETS_APART)
-            .max_udp_payload_size(MTU_BYTES_MAX)
-            .expect("the limit is within QUIC's own");
-        quinn::Endpoint::new_with_abstract_socket(
-            config,
-            serving.map(|serving| read(&serving.config).clone()),
-            Arc::new(Socket(socket)),
-            Arc::new(TokioRuntime),
-        )
-    };
-    make().map_err(|source| NetError::Socket { addr, source })
+    serving: Option<quinn::ServerConfig>,
+    runtime: &Handle,
+) -> std::io::Result<quinn::Endpoint> {
+    let home = Home(runtime.clone());
+    let socket = home.wrap_udp_socket(socket)?;
+    let mut config = EndpointConfig::new(identity.reset_key.clone());
+    config
+        .cid_generator(move || Box::new(steering))
+        .min_reset_interval(RESETS_APART)
+        .max_udp_payload_size(MTU_BYTES_MAX)
+        .expect("the limit is within QUIC's own");
+    quinn::Endpoint::new_with_abstract_socket(config, serving, socket, Arc::new(home))
 }
 
 /// A socket for dialing: both families, or IPv4 alone on a host without IPv6.
@@ -484,8 +498,14 @@ fn dialing_endpoint(
     identity: &Identity,
     options: &LinkOptions,
 ) -> Result<quinn::Endpoint, NetError> {
-    quic_endpoint((Ipv6Addr::UNSPECIFIED, 0).into(), identity, options, None)
-        .or_else(|_| quic_endpoint((Ipv4Addr::UNSPECIFIED, 0).into(), identity, options, None))
+    let at = |addr: SocketAddr| {
+        let made = steering::bind(addr, 1, options).and_then(|mut bound| {
+            let (socket, steering) = bound.remove(0);
+            quic_endpoint(socket, steering, identity, None, &Handle::current())
+        });
+        made.map_err(|source| NetError::Socket { addr, source })
+    };
+    at((Ipv6Addr::UNSPECIFIED, 0).into()).or_else(|_| at((Ipv4Addr::UNSPECIFIED, 0).into()))
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {

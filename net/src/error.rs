@@ -171,7 +171,7 @@ pub enum HandshakeFault {
     },
     /// The peer refused this end's certificate for another reason.
     CertificateRefused,
-    /// The peer takes no connections: it stops, or has too many handshakes under way.
+    /// The peer takes no connections: it stops, or has too many links or handshakes.
     Busy,
     /// The peer speaks another version of the frames.
     Version {
@@ -225,8 +225,8 @@ impl fmt::Display for HandshakeFault {
             }
             Self::CertificateRefused => f.write_str("the peer refused this end's certificate"),
             Self::Busy => f.write_str(
-                "the peer takes no connections: it is stopping, or has too many handshakes under \
-                 way; try again",
+                "the peer takes no connections: it is stopping, or has too many links or \
+                 handshakes; try again",
             ),
             Self::Version { theirs, ours } => {
                 let older = if theirs < ours {

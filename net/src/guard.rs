@@ -54,6 +54,11 @@ impl Guard {
             .holds(certificate)
     }
 
+    /// Whether a certificate that was good once still is. TLS does not ask for a resumed session.
+    pub(crate) fn still_accepts(&self, certificate: &Certificate) -> bool {
+        SystemTime::now() < certificate.ends() && !self.has_revoked(certificate)
+    }
+
     /// Looks after a link from now on.
     pub(crate) fn watch(&self, link: &Link) {
         let dates = link.dates(SystemTime::now());
@@ -118,7 +123,7 @@ impl Guard {
         }
     }
 
-    fn links(&self) -> Vec<Link> {
+    pub(crate) fn links(&self) -> Vec<Link> {
         let watched = self.watched();
         watched
             .links

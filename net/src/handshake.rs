@@ -5,25 +5,17 @@
 //! read the greeting: a refusal reaches whoever asked for the link, not its first call.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
 use mneme_proto::frame::FRAME_MAGIC;
 use mneme_proto::version::WIRE_VERSION;
-use quinn::{Connection, ConnectionError, Incoming, ReadExactError};
+use quinn::{Connecting, Connection, ConnectionError, ReadExactError};
 use rustls::pki_types::CertificateDer;
-use tokio::sync::mpsc;
-use tokio::time::timeout;
 
 use crate::cert::{Certificate, Role};
 use crate::error::{HandshakeFault, NetError};
 use crate::guard::Guard;
-use crate::limits::{
-    HANDSHAKE_TIMEOUT, HANDSHAKES_BEFORE_RETRY, HANDSHAKES_MAX, HANDSHAKES_WAITING_MAX,
-};
-use crate::link::Link;
-use crate::places::{Party, Places};
+use crate::link::{CODE_STALE_SESSION, Link};
 use crate::versions::{Wire, agreed, may_speak};
 
 /// Magic, version u16, reserved u16.
@@ -34,74 +26,18 @@ const CRYPTO: u64 = 0x100;
 /// QUIC's CONNECTION_REFUSED (RFC 9000, 20.1).
 const CONNECTION_REFUSED: u64 = 0x2;
 
-/// Counts of an endpoint's handshakes as server.
-#[derive(Debug, Default)]
-pub(crate) struct HandshakeCounts {
-    pub(crate) done: AtomicU64,
-    pub(crate) failed: AtomicU64,
-}
-
-/// Chooses the server's configuration for a peer at this address.
-pub(crate) type ConfigFor = dyn Fn(SocketAddr) -> Arc<quinn::ServerConfig> + Send + Sync;
-
-/// Takes connection attempts until the endpoint is closed, as a server of `role`; links go to
-/// `accepted`, and `guard` looks after them. Each handshake runs in its own task; their number is
-/// bounded, and from a number on a dialer must first prove its address (I-12). Hosts share the
-/// places: the others' dialers pass those of a host that has its share (I-13).
-pub(crate) async fn accept_loop(
-    endpoint: quinn::Endpoint,
+/// The part of a server of `role`, up to its greeting. An error is for the log.
+pub(crate) async fn greet(
+    connecting: Connecting,
     role: Role,
-    config_for: Arc<ConfigFor>,
-    counts: Arc<HandshakeCounts>,
-    guard: Arc<Guard>,
-    accepted: mpsc::Sender<Link>,
-) {
-    let places = Places::new(HANDSHAKES_MAX, HANDSHAKES_WAITING_MAX);
-    while let Some(incoming) = endpoint.accept().await {
-        if places.taken() > HANDSHAKES_BEFORE_RETRY
-            && !incoming.remote_address_validated()
-            && incoming.may_retry()
-        {
-            incoming.retry().expect("may_retry was asked");
-            continue;
-        }
-        let addr = incoming.remote_address();
-        let config = config_for(addr);
-        let (counts, guard, accepted) = (counts.clone(), guard.clone(), accepted.clone());
-        let place = places.clone().take(vec![Party::at(addr.ip())]);
-        tokio::spawn(async move {
-            let Some(place) = place.await else {
-                incoming.refuse();
-                return failed(&counts, addr, "its host has as many under way as it may");
-            };
-            let outcome = timeout(HANDSHAKE_TIMEOUT, serve(incoming, config, role)).await;
-            let link = match outcome {
-                Ok(Ok(link)) => link,
-                Ok(Err(why)) => return failed(&counts, addr, &why),
-                Err(_) => return failed(&counts, addr, "it took too long"),
-            };
-            counts.done.fetch_add(1, Ordering::Relaxed);
-            guard.watch(&link);
-            // A closed queue means that the endpoint is gone, and the link with it.
-            let _ = accepted.send(link).await;
-            drop(place);
-        });
-    }
-}
-
-fn failed(counts: &HandshakeCounts, addr: SocketAddr, why: &str) {
-    counts.failed.fetch_add(1, Ordering::Relaxed);
-    tracing::debug!(%addr, why, "handshake failed");
-}
-
-async fn serve(
-    incoming: Incoming,
-    config: Arc<quinn::ServerConfig>,
-    role: Role,
+    guard: &Guard,
 ) -> Result<Link, String> {
-    let connecting = incoming.accept_with(config).map_err(|e| e.to_string())?;
     let connection = connecting.await.map_err(|e| e.to_string())?;
     let peer = peer_of(&connection).ok_or("its certificate names no principal")?;
+    if !guard.still_accepts(&peer) {
+        connection.close(CODE_STALE_SESSION, b"");
+        return Err("it resumed the session of a certificate that is over".into());
+    }
     let version = agreed(&connection).ok_or("it speaks no version of this protocol")?;
     let welcome = may_speak(peer.principal.role, version);
     let mut greeting = connection.open_uni().await.map_err(|e| e.to_string())?;

@@ -3,8 +3,9 @@
 //! * [`addr`]: `host:port` as people write it; [`advertise`]: as others are told it.
 //! * [`cert`], [`identity`]: a cluster's authority, the principals it names, and their files,
 //!   reloaded when they change.
-//! * [`endpoint`]: a UDP socket that dials and answers. Both ends of a link show certificates of
-//!   one authority, over TLS 1.3; a dialer says which role it wants to reach.
+//! * [`endpoint`]: a UDP port that dials and answers. Both ends of a link show certificates of
+//!   one authority, over TLS 1.3; a dialer says which role it wants to reach. Several
+//!   threads may share the port, each with a socket of its own.
 //! * [`link`]: one request and one answer per stream, with a deadline.
 //! * [`local`]: the same frames over a Unix socket, between processes of one host, with files.
 //! * [`catalogue`]: the way to the catalogue's leader, for nodes and clients alike.
@@ -50,8 +51,11 @@ pub mod options;
 pub mod places;
 pub mod private;
 pub mod request;
+mod resumption;
 mod revoked;
+mod silence;
 mod socket;
+mod steering;
 mod tls;
 mod versions;
 

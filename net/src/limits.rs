@@ -34,6 +34,13 @@ pub const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 /// to 100, which a coalescing client with many tasks reaches.
 pub const STREAMS_DEFAULT: u32 = 1024;
 
+/// Those that a new link may have. The library keeps state for each stream that is allowed, which
+/// would be most of the memory of an idle link.
+pub const STREAMS_AT_FIRST: u32 = 96;
+
+/// Requests under way at which a link is allowed all its streams: well before it runs out of them.
+pub const STREAMS_WIDENED_AT: usize = 16;
+
 /// Receive window of one stream: a whole frame with its header, so that one answer never waits
 /// for window updates.
 pub const STREAM_WINDOW_BYTES: u32 = FRAME_BODY_BYTES_MAX + 4096;
@@ -66,11 +73,25 @@ pub const ACK_DELAY: Duration = Duration::from_millis(2);
 /// The standard's 333 ms would make one lost handshake packet cost a second.
 pub const INITIAL_RTT: Duration = Duration::from_millis(30);
 
-/// A dialer sends something this often on an idle link.
-pub const KEEP_ALIVE: Duration = Duration::from_secs(1);
+/// A dialer sends something this often on an idle link to a node: within the 30 s for which NATs
+/// and firewalls remember a UDP flow. At one a second, 15,000 idle links fill a thread.
+pub const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
-/// Silence after which a link is dead: several keep-alives, about two node leases.
-pub const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
+/// Silence after which such a link is dead: three keep-alives.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
+
+/// Looks at a link, [`LINKS_TENDED_EVERY`] apart, after which a peer that acknowledges nothing is
+/// given up. With the two that raise the suspicion they are about two node leases.
+pub const SILENT_LOOKS_MAX: u32 = 4;
+
+/// [`KEEP_ALIVE`] of links to the catalogue: they tell a watcher that its leader is lost.
+pub const CATALOGUE_KEEP_ALIVE: Duration = Duration::from_secs(1);
+
+/// [`IDLE_TIMEOUT`] of these: several keep-alives, about two node leases.
+pub const CATALOGUE_IDLE_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// Peers whose TLS sessions a dialer keeps, a few kilobytes each: the nodes of a large cluster.
+pub const RESUMED_PEERS_MAX: usize = 4096;
 
 /// Distance of the resets by which a restarted process tells the peers of its predecessor's links.
 /// The default of 20 ms would have most of a thousand clients wait for [`IDLE_TIMEOUT`].
@@ -117,7 +138,7 @@ pub const CHUNK_BYTES_MIN: usize = 1024;
 /// How often certificate files are looked at.
 pub const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How often an endpoint looks whether a certificate is over: as often as links send keep-alives.
+/// How often an endpoint looks whether a certificate is over, or a peer silent.
 pub const LINKS_TENDED_EVERY: Duration = Duration::from_secs(1);
 
 /// Shortest pause before a dialer looks again whether either end has a new certificate: a handshake
@@ -145,6 +166,8 @@ pub const CERT_VALIDITY: Duration = Duration::from_secs(398 * 86_400);
 pub const CERT_BACKDATE: Duration = Duration::from_secs(3600);
 
 const _: () = assert!(MTU_BYTES_MAX as usize * 10 <= 65_507);
+const _: () = assert!(STREAMS_WIDENED_AT < STREAMS_AT_FIRST as usize / 2);
+const _: () = assert!(CATALOGUE_KEEP_ALIVE.as_secs() * 2 < CATALOGUE_IDLE_TIMEOUT.as_secs());
 const _: () = assert!(KEEP_ALIVE.as_secs() * 2 < IDLE_TIMEOUT.as_secs());
 const _: () =
     assert!((ACK_AFTER_PACKETS as u64 + 1) * (MTU_BYTES_MAX as u64) < INITIAL_WINDOW_BYTES);

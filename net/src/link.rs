@@ -1,14 +1,17 @@
 //! A link: one QUIC connection between two principals, one stream per request.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use mneme_proto::codec;
 use mneme_proto::frame::{FrameError, FrameHeader, FrameKind};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::wire1::Server;
 use quinn::{ConnectionError, ReadError, RecvStream, SendStream, VarInt, WriteError};
 use tokio::time::timeout_at;
 
@@ -18,13 +21,17 @@ use crate::date::utc;
 use crate::error::NetError;
 use crate::expiry::Dates;
 use crate::frames::{ReadFault, frame_parts, read_frame, write_frame};
+use crate::limits::STREAMS_WIDENED_AT;
 use crate::request::Request;
+use crate::silence::{Peer, Silence};
 use crate::versions::Wire;
 
 /// The caller gave its request up.
 pub(crate) const CODE_CANCELLED: VarInt = VarInt::from_u32(1);
 /// The server dropped a request without an answer.
 pub(crate) const CODE_ABANDONED: VarInt = VarInt::from_u32(2);
+/// A resumed TLS session stands for a certificate that has since expired or been revoked.
+pub(crate) const CODE_STALE_SESSION: VarInt = VarInt::from_u32(3);
 /// A link is closed in good order.
 pub(crate) const CODE_CLOSED: VarInt = VarInt::from_u32(0);
 
@@ -45,6 +52,11 @@ struct Inner {
     wire: Wire,
     /// Calls and requests under way.
     open: AtomicUsize,
+    /// Streams that the peer is allowed once it uses many; 0 when it has them.
+    streams_max: AtomicU32,
+    silence: Mutex<Silence>,
+    /// It was closed for that silence.
+    fell_silent: AtomicBool,
 }
 
 /// A connection, and the certificates that it was made with.
@@ -121,7 +133,46 @@ impl Link {
             addr,
             wire,
             open: AtomicUsize::new(0),
+            streams_max: AtomicU32::new(0),
+            silence: Mutex::default(),
+            fell_silent: AtomicBool::new(false),
         }))
+    }
+
+    /// Lets the peer have up to `streams_max` requests in flight, when it needs them.
+    pub(crate) fn allow_streams(&self, streams_max: u32) {
+        self.0.streams_max.store(streams_max, Ordering::Relaxed);
+    }
+
+    /// Closes a node's link whose peer is gone, and asks a quiet node for a sign of life while
+    /// calls wait. Links of the catalogue have keep-alives for both.
+    pub(crate) fn look_for_silence(&self) {
+        if self.0.wire.server != Server::Node || self.is_closed() {
+            return;
+        }
+        let connected = self.connected();
+        let stats = connected.quic.stats();
+        let mut silence = self
+            .0
+            .silence
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let calls_wait = connected.own.is_some() && self.0.open.load(Ordering::Relaxed) > 0;
+        match silence.look(stats.udp_tx.datagrams, stats.udp_rx.datagrams) {
+            Peer::Gone => {
+                self.0.fell_silent.store(true, Ordering::Relaxed);
+                self.close("its packets were not acknowledged");
+            }
+            Peer::Quiet if calls_wait => ping(&connected.quic),
+            Peer::Quiet | Peer::Heard => {}
+        }
+    }
+
+    fn reason(&self, error: &ConnectionError) -> String {
+        match self.0.fell_silent.load(Ordering::Relaxed) {
+            true => reason_text(&ConnectionError::TimedOut),
+            false => reason_text(error),
+        }
     }
 
     fn connected(&self) -> Arc<Connected> {
@@ -272,8 +323,13 @@ impl Link {
     /// The peer's next request; `None` when the link is closed and what had arrived before was
     /// handed out.
     pub async fn next(&self) -> Option<Request> {
-        let (send, recv) = self.connected().quic.accept_bi().await.ok()?;
-        self.0.open.fetch_add(1, Ordering::Relaxed);
+        let quic = &self.connected().quic;
+        let (send, recv) = quic.accept_bi().await.ok()?;
+        if self.0.open.fetch_add(1, Ordering::Relaxed) == STREAMS_WIDENED_AT
+            && let streams @ 1.. = self.0.streams_max.swap(0, Ordering::Relaxed)
+        {
+            quic.set_max_concurrent_bi_streams(streams.into());
+        }
         Some(Request::new(self.clone(), send, recv))
     }
 
@@ -290,12 +346,12 @@ impl Link {
             .quic
             .close_reason()
             .as_ref()
-            .map(reason_text)
+            .map(|error| self.reason(error))
     }
 
     /// Waits until the link is closed, and says why.
     pub async fn closed_for(&self) -> String {
-        reason_text(&self.connected().quic.closed().await)
+        self.reason(&self.connected().quic.closed().await)
     }
 
     /// Closes the link at once; calls under way fail with [`NetError::Closed`] at both ends,
@@ -328,7 +384,7 @@ impl Link {
     fn closed(&self, error: &ConnectionError) -> NetError {
         NetError::Closed {
             addr: self.0.addr,
-            why: reason_text(error),
+            why: self.reason(error),
         }
     }
 
@@ -361,6 +417,15 @@ impl WeakLink {
 
     pub(crate) fn is(&self, link: &Link) -> bool {
         self.0.as_ptr() == Arc::as_ptr(&link.0)
+    }
+}
+
+/// Sends something that the peer acknowledges. The library offers no PING; a request that is taken
+/// back before its first byte does the same, at nodes of every version.
+fn ping(quic: &quinn::Connection) {
+    let opened = pin!(quic.open_bi()).poll(&mut Context::from_waker(Waker::noop()));
+    if let Poll::Ready(Ok((mut send, _))) = opened {
+        let _ = send.reset(CODE_CANCELLED);
     }
 }
 

@@ -9,11 +9,13 @@ use std::time::Duration;
 use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
 use socket2::{Domain, Protocol, Type};
 
+use crate::cert::Role;
 use crate::congestion::Congestion;
 use crate::limits::{
-    ACK_AFTER_PACKETS, ACK_DELAY, IDLE_TIMEOUT, INITIAL_RTT, KEEP_ALIVE, LINK_WINDOW_BYTES,
-    LOOPBACK_MTU_BYTES, MTU_BYTES_MAX, MTU_BYTES_MIN, MTU_SEARCH_AGAIN, MTU_SEARCH_INTERVAL,
-    RELOAD_INTERVAL, SEND_WINDOW_BYTES, SOCKET_BUFFER_BYTES, STREAM_WINDOW_BYTES, STREAMS_DEFAULT,
+    ACK_AFTER_PACKETS, ACK_DELAY, CATALOGUE_IDLE_TIMEOUT, CATALOGUE_KEEP_ALIVE, IDLE_TIMEOUT,
+    INITIAL_RTT, KEEP_ALIVE, LINK_WINDOW_BYTES, LOOPBACK_MTU_BYTES, MTU_BYTES_MAX, MTU_BYTES_MIN,
+    MTU_SEARCH_AGAIN, MTU_SEARCH_INTERVAL, RELOAD_INTERVAL, SEND_WINDOW_BYTES, SOCKET_BUFFER_BYTES,
+    STREAM_WINDOW_BYTES, STREAMS_AT_FIRST, STREAMS_DEFAULT,
 };
 
 /// Options of an endpoint's links.
@@ -25,9 +27,11 @@ pub struct LinkOptions {
     pub segmentation_offload: bool,
     /// Largest UDP payload tried; clamped to 1200..=6500.
     pub mtu_bytes_max: u16,
-    /// A dialer sends something this often on an idle link.
+    /// A dialer sends something this often on an idle link; to the catalogue at least every
+    /// [`CATALOGUE_KEEP_ALIVE`].
     pub keep_alive: Duration,
-    /// Silence after which a link is dead.
+    /// Silence after which an idle link is dead; one with the catalogue after
+    /// [`CATALOGUE_IDLE_TIMEOUT`] at most.
     pub idle_timeout: Duration,
     /// Kernel buffers asked for, each way.
     pub socket_buffer_bytes: usize,
@@ -64,7 +68,13 @@ pub(crate) struct Transports {
 }
 
 impl Transports {
-    pub(crate) fn new(options: &LinkOptions, end: End) -> Self {
+    /// For links that a principal of the role `server` answers.
+    pub(crate) fn new(options: &LinkOptions, end: End, server: Role) -> Self {
+        let options = &mut options.clone();
+        if server == Role::Catalogue {
+            options.keep_alive = options.keep_alive.min(CATALOGUE_KEEP_ALIVE);
+            options.idle_timeout = options.idle_timeout.min(CATALOGUE_IDLE_TIMEOUT);
+        }
         let mtu_max = options.mtu_bytes_max.clamp(MTU_BYTES_MIN, MTU_BYTES_MAX);
         let near_start = if loopback_mtu_bytes() >= LOOPBACK_MTU_BYTES {
             mtu_max
@@ -126,17 +136,14 @@ fn transport(options: &LinkOptions, end: End, mtu_start: u16, mtu_max: u16) -> T
             .max_concurrent_bidi_streams(0u32.into())
             .max_concurrent_uni_streams(1u32.into()),
         End::Server => config
-            .max_concurrent_bidi_streams(options.streams_max.into())
+            .max_concurrent_bidi_streams(options.streams_max.min(STREAMS_AT_FIRST).into())
             .max_concurrent_uni_streams(0u32.into()),
     };
     config
 }
 
-/// A bound UDP socket with large buffers. `[::]` takes IPv4 too.
-pub(crate) fn udp_socket(
-    addr: SocketAddr,
-    options: &LinkOptions,
-) -> io::Result<std::net::UdpSocket> {
+/// A UDP socket to be bound at `addr`, with large buffers. `[::]` takes IPv4 too.
+pub(crate) fn udp_socket(addr: SocketAddr, options: &LinkOptions) -> io::Result<socket2::Socket> {
     let domain = Domain::for_address(addr);
     let socket = socket2::Socket::new(domain, Type::DGRAM, Some(Protocol::UDP))?;
     if addr.is_ipv6() {
@@ -151,8 +158,7 @@ pub(crate) fn udp_socket(
         warn_of_small_buffers(granted, asked);
     }
     socket.set_nonblocking(true)?;
-    socket.bind(&addr.into())?;
-    Ok(socket.into())
+    Ok(socket)
 }
 
 fn warn_of_small_buffers(granted_bytes: usize, asked_bytes: usize) {

@@ -1,23 +1,24 @@
 //! What stands under QUIC: the UDP socket, with receive buffers as large as the kernel can fill
-//! and no larger, and the names of connections.
+//! and no larger, and the runtime that carries it.
 
+use std::cell::Cell;
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::Instant;
 
 use quinn::udp::{RecvMeta, Transmit};
-use quinn::{AsyncUdpSocket, ConnectionId, ConnectionIdGenerator, UdpPoller};
-use ring::rand::{SecureRandom, SystemRandom};
+use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
+use tokio::runtime::Handle;
 
 use crate::limits::RECEIVE_SEGMENTS_MAX;
 
 /// Delegates to the runtime's socket, but asks for receive buffers of [`RECEIVE_SEGMENTS_MAX`]
 /// largest packets: the library would take 64 of them, six times what one receive can bring.
 #[derive(Debug)]
-pub(crate) struct Socket(pub(crate) Arc<dyn AsyncUdpSocket>);
+struct Socket(Arc<dyn AsyncUdpSocket>);
 
 impl AsyncUdpSocket for Socket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
@@ -54,28 +55,44 @@ impl AsyncUdpSocket for Socket {
     }
 }
 
-const CONNECTION_ID_BYTES: usize = 8;
+/// The task that takes a connection's packets in and sends its own.
+pub(crate) type Driver = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Random connection ids. The library's own are signed with a key of the process, and packets
-/// for others are dropped; with these a restarted process answers the packets of its
-/// predecessor's links with a reset, so that the peers dial again at once.
+tokio::task_local! {
+    /// Within [`with_driver`]: the library spawns a connection's driver by itself.
+    static WITHHELD: Cell<Option<Driver>>;
+}
+
+/// The connection that `make` begins, and its driver, which is left to the caller to run.
+pub(crate) fn with_driver<T>(make: impl FnOnce() -> T) -> (T, Option<Driver>) {
+    WITHHELD.sync_scope(Cell::new(None), || (make(), WITHHELD.with(Cell::take)))
+}
+
+/// The runtime of a socket. It has the tasks and timers of all its connections, whichever thread
+/// makes them.
 #[derive(Debug)]
-pub(crate) struct RandomIds(pub(crate) SystemRandom);
+pub(crate) struct Home(pub(crate) Handle);
 
-impl ConnectionIdGenerator for RandomIds {
-    fn generate_cid(&mut self) -> ConnectionId {
-        let mut id = [0; CONNECTION_ID_BYTES];
-        self.0
-            .fill(&mut id)
-            .expect("the system's random source works, or TLS would not either");
-        ConnectionId::new(&id)
+impl Runtime for Home {
+    fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
+        let _within = self.0.enter();
+        TokioRuntime.new_timer(at)
     }
 
-    fn cid_len(&self) -> usize {
-        CONNECTION_ID_BYTES
+    fn spawn(&self, driver: Driver) {
+        let mut driver = Some(driver);
+        let _ = WITHHELD.try_with(|withheld| withheld.set(driver.take()));
+        if let Some(driver) = driver {
+            self.0.spawn(driver);
+        }
     }
 
-    fn cid_lifetime(&self) -> Option<Duration> {
-        None
+    fn wrap_udp_socket(&self, socket: std::net::UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
+        let _within = self.0.enter();
+        Ok(Arc::new(Socket(TokioRuntime.wrap_udp_socket(socket)?)))
+    }
+
+    fn now(&self) -> Instant {
+        TokioRuntime.now()
     }
 }

@@ -1,12 +1,11 @@
 //! TLS 1.3 between principals: both ends show certificates, and both check chain and role.
 //!
 //! A server is checked by its role and, if the dialer knows it, its name; never by its address.
-//! There is no session resumption, so each link checks the certificates anew.
+//! A resumed session skips these checks: [`crate::resumption`] says what stands in for them.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
-use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -56,11 +55,10 @@ pub(crate) fn server_config(
         .with_client_cert_verifier(Arc::new(DialerCheck { chain, guard }))
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity.certified.clone())));
     config.alpn_protocols = alpn_protocols();
-    config.send_tls13_tickets = 0;
     Ok(config)
 }
 
-/// The dialer's TLS configuration, for one link; `verdict` receives what its check found.
+/// The dialer's TLS configuration, for one peer; `verdict` receives what its check found.
 pub(crate) fn client_config(
     identity: &Identity,
     expect: Expected,
@@ -79,13 +77,12 @@ pub(crate) fn client_config(
         .with_custom_certificate_verifier(Arc::new(check))
         .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity.certified.clone())));
     config.alpn_protocols = alpn_protocols();
-    config.resumption = Resumption::disabled();
     config.enable_sni = false;
     Ok(config)
 }
 
 /// Whom a dialer wants to reach.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Expected {
     /// The role that the peer's certificate must have.
     pub role: Role,

@@ -6,6 +6,7 @@ import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import mneme
 import numpy as np
@@ -71,3 +72,12 @@ def test_signal_handlers_may_call_too(cluster: mneme.Embedded, name: str) -> Non
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)
     assert len(heard) >= 5
+
+
+def test_threads_share_a_client_with_io_threads() -> None:
+    with mneme.dev(path="quic", io_threads=2) as client, ThreadPoolExecutor(4) as pool:
+        table = client.create_table("t", dim=1)
+        list(pool.map(lambda _: table.push([1], [[1]], mode="add"), range(200)))
+        assert table.pull([1]).tolist() == [[200]]
+        names = {path.read_text() for path in Path("/proc/self/task").glob("*/comm")}
+        assert {"mneme-io-0\n", "mneme-io-1\n"} <= names

@@ -10,8 +10,8 @@
 //!   until nobody can be reading them.
 //! * [`node`] is one process in its cluster: its connection to the catalogue, the shards that it
 //!   makes and drops, loads, seals and the data directory. It works in the background.
-//! * `service` is the serving thread: it reads frames, asks [`tables::access`] who may do what, and
-//!   sends answers. What may take long goes to the background.
+//! * `service` has the serving threads: they read frames, ask [`tables::access`] who may do what,
+//!   and send answers. What may take long goes to the background.
 //! * `start` puts them together.
 //!
 //! *Who calls it.* `cli` starts nodes ([`Node::start`]); `benches` drives [`shard`] in process. It
@@ -33,6 +33,7 @@
 #![forbid(unsafe_code)]
 
 pub mod clock;
+pub mod contention;
 pub mod engine;
 mod http;
 pub mod limits;

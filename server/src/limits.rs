@@ -38,8 +38,8 @@ pub const REPLY_BYTES_MAX: usize = 512 << 20;
 /// Answers are accounted in pieces of this size.
 pub const REPLY_UNIT_BYTES: usize = 4096;
 
-/// Bytes of idle answer buffers that are kept for the next pull.
-pub const REPLY_IDLE_BYTES_MAX: usize = 64 << 20;
+/// Bytes of idle answer buffers that a serving thread keeps for its next pulls.
+pub const REPLY_IDLE_BYTES_MAX: usize = 32 << 20;
 
 /// How long a pull waits for a place among the answers before it is refused.
 pub const REPLY_WAIT: Duration = Duration::from_secs(2);
@@ -47,12 +47,35 @@ pub const REPLY_WAIT: Duration = Duration::from_secs(2);
 /// Requests of one link that are worked on at a time; more wait in their streams.
 pub const REQUESTS_PER_LINK: usize = 256;
 
-/// How long the serving thread looks for the next request before it sleeps, default. A client
+/// How long a serving thread looks for the next request before it sleeps, default. A client
 /// that calls again at once is back within it, the way of a large answer included.
 pub const BUSY_POLL_US_DEFAULT: u64 = 1000;
 
-/// Links that a node serves. Each holds a few windows' worth of buffers at most.
-pub const LINKS_MAX: usize = 16_384;
+/// Serving threads of a node: the cores of the largest hosts.
+pub const SERVING_THREADS_MAX: usize = 512;
+
+/// Serving threads for which there is one that checks certificates: when all clients of a job
+/// connect at once, most cores keep answering pulls.
+pub const SERVING_THREADS_PER_HANDSHAKE_THREAD: usize = 4;
+
+/// Cache lines of a counter that all serving threads add to. More threads share them.
+pub const COUNTER_STRIPES: usize = 64;
+
+/// Links that a node serves for each of its threads. Each holds a few windows' worth of buffers at
+/// most.
+pub const LINKS_PER_THREAD: usize = 16_384;
+
+/// Links of a node, however many threads it has: idle, they take some gigabytes.
+pub const LINKS_MAX: usize = 8 * LINKS_PER_THREAD;
+
+/// Links that a node with so many serving threads serves.
+#[must_use]
+pub fn links_max(threads: usize) -> usize {
+    (threads * LINKS_PER_THREAD).min(LINKS_MAX)
+}
+
+/// Local connections on their way to one serving thread; more wait in the socket's backlog.
+pub const LOCAL_ARRIVALS_MAX: usize = 16;
 
 /// Rows of one scan answer, in bytes: half a control frame leaves room for keys and archive.
 pub const SCAN_BYTES_MAX: usize = CONTROL_BODY_BYTES_MAX as usize / 2;
@@ -180,7 +203,6 @@ pub const RECORD_BYTES_MAX: u64 = 16 << 20;
 const _: () = assert!(SESSIONS_BYTES_MAX / SESSION_BYTES >= 80_000);
 const _: () = assert!(REFUSED_TEXT_BYTES_MAX <= u16::MAX as usize);
 const _: () = assert!(REPLY_BYTES_MAX >= 4 * FRAME_BODY_BYTES_MAX as usize);
-const _: () = assert!(REPLY_BYTES_MAX / REPLY_UNIT_BYTES <= u32::MAX as usize);
 const _: () = assert!(SCAN_BYTES_MAX < CONTROL_BODY_BYTES_MAX as usize);
 const _: () = assert!(REPLACE_WAIT.as_millis() >= NODE_LEASE.as_millis() + 1000);
 const _: () = assert!(NODE_LEASE_HELD.as_millis() * 10 <= NODE_LEASE.as_millis() * 9);

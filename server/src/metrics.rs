@@ -8,11 +8,12 @@ use mneme_proto::map::PathKind;
 use mneme_proto::refusal::Refusal;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
-use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::counter::{Atomic, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
+use crate::contention::{Striped, take_waits};
 use crate::limits::METRIC_TABLES_MAX;
 use crate::sharing::client_leases::LeaseFigures;
 
@@ -88,36 +89,126 @@ pub struct Figures {
 
 type BytesGauge<L> = Family<L, Gauge<u64, AtomicU64>>;
 
+/// A counter that all serving threads add to.
+pub type SharedCounter = Counter<u64, Striped>;
+
+/// Label of a serving thread's counters.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ThreadLabel {
+    thread: usize,
+}
+
+#[derive(Debug)]
+struct ThreadFamilies {
+    answered: Family<ThreadLabel, Counter>,
+    lock_waits: Family<ThreadLabel, Counter>,
+    lock_wait_s: Family<ThreadLabel, Counter<f64>>,
+}
+
+impl ThreadFamilies {
+    fn new(r: &mut Registry) -> Self {
+        Self {
+            answered: family(r, "thread_answered", "Requests answered, by thread", None),
+            lock_waits: family(r, "lock_waits", "Waits for a shard's lock", None),
+            lock_wait_s: family(r, "lock_wait", "Time in these waits", Some(Unit::Seconds)),
+        }
+    }
+}
+
+/// The counters of one serving thread.
+#[derive(Debug)]
+pub(crate) struct ThreadMetrics {
+    answered: Counter,
+    lock_waits: Counter,
+    lock_wait_s: Counter<f64>,
+}
+
+impl ThreadMetrics {
+    /// Counts a request, and what the calling thread has waited since the last one.
+    pub(crate) fn answered(&self) {
+        self.answered.inc();
+        if let (waits @ 1.., waited) = take_waits() {
+            self.lock_waits.inc_by(waits);
+            self.lock_wait_s.inc_by(waited.as_secs_f64());
+        }
+    }
+}
+
+/// What the endpoint counts by itself.
+#[derive(Debug)]
+struct EndpointMetrics {
+    cert_not_after: Gauge,
+    cert_reloads_refused: Counter,
+    handshakes: Counter,
+    handshakes_resumed: Counter,
+    handshakes_failed: Counter,
+}
+
+impl EndpointMetrics {
+    fn new(r: &mut Registry) -> Self {
+        Self {
+            cert_not_after: gauge(r, "cert_not_after_seconds", "End of the certificate"),
+            cert_reloads_refused: counter(
+                r,
+                "cert_reloads_refused",
+                "New certificate files that could not be used: the old ones were kept",
+            ),
+            handshakes: counter(r, "handshakes", "Connections made"),
+            handshakes_resumed: counter(r, "handshakes_resumed", "TLS sessions resumed"),
+            handshakes_failed: counter(
+                r,
+                "handshakes_failed",
+                "Connections that did not come to be: strangers, bad certificates, slow peers",
+            ),
+        }
+    }
+
+    fn set(&self, endpoint: &EndpointStats) {
+        self.cert_not_after.set(endpoint.cert_not_after_s as i64);
+        for (counter, count) in [
+            (&self.cert_reloads_refused, endpoint.reloads_refused),
+            (&self.handshakes, endpoint.handshakes),
+            (&self.handshakes_resumed, endpoint.handshakes_resumed),
+            (&self.handshakes_failed, endpoint.handshakes_failed),
+        ] {
+            // Counted there, and only ever more.
+            counter.inner().store(count, Ordering::Relaxed);
+        }
+    }
+}
+
 /// All metrics of a node.
 #[derive(Debug)]
 pub struct Metrics {
     registry: Registry,
     /// Pull frames answered.
-    pub pulls: Counter,
+    pub pulls: SharedCounter,
     /// Push frames answered.
-    pub pushes: Counter,
+    pub pushes: SharedCounter,
     /// Rows answered by pulls.
-    pub pulled_rows: Counter,
+    pub pulled_rows: SharedCounter,
     /// Bytes of pull answers.
-    pub pulled_bytes: Counter,
+    pub pulled_bytes: SharedCounter,
     /// Keys pulled that had no row.
-    pub pulled_missing: Counter,
+    pub pulled_missing: SharedCounter,
     /// Rows that pushes changed.
-    pub pushed_rows: Counter,
+    pub pushed_rows: SharedCounter,
     /// Bytes of push requests.
-    pub pushed_bytes: Counter,
+    pub pushed_bytes: SharedCounter,
     /// Parts refused because a gradient or a result was not finite (B017).
     pub rejected_nonfinite: Counter,
     /// Requests answered over QUIC.
-    pub by_quic: Counter,
+    pub by_quic: SharedCounter,
     /// Requests answered over the local socket.
-    pub by_local: Counter,
+    pub by_local: SharedCounter,
     /// Links open.
     pub links: Gauge,
     /// Connections to the local socket.
     pub local_connections: Gauge,
     /// Requests being worked on.
-    pub requests: Gauge,
+    pub requests: Box<Striped>,
+    requests_shown: Gauge,
+    threads: ThreadFamilies,
     refusals: Family<RefusalLabel, Counter>,
     table_rows: BytesGauge<TableLabel>,
     table_bytes: BytesGauge<TableLabel>,
@@ -126,9 +217,7 @@ pub struct Metrics {
     pool_resident: BytesGauge<PoolLabel>,
     pool_damaged: BytesGauge<PoolLabel>,
     reply_bytes: Gauge,
-    cert_not_after: Gauge,
-    cert_reloads_refused: Counter,
-    handshakes_failed: Counter,
+    endpoint: EndpointMetrics,
     lease_live: Gauge,
     client_leases: Gauge,
     attached_regions: Gauge,
@@ -147,7 +236,7 @@ impl Metrics {
     pub fn new() -> Self {
         let mut registry = Registry::with_prefix("mneme");
         let r = &mut registry;
-        let answered: Family<PathLabel, Counter> =
+        let answered: Family<PathLabel, SharedCounter> =
             family(r, "answered", "Requests answered, by path", None);
         let by = |path: PathKind| {
             let path = path.word();
@@ -170,7 +259,9 @@ impl Metrics {
             by_local: by(PathKind::Local),
             links: gauge(r, "links", "Links open"),
             local_connections: gauge(r, "local_connections", "Connections to the local socket"),
-            requests: gauge(r, "requests", "Requests being worked on"),
+            requests: Box::default(),
+            threads: ThreadFamilies::new(r),
+            requests_shown: gauge(r, "requests", "Requests being worked on"),
             refusals: family(r, "refusals", "Requests and parts refused, by kind", None),
             table_rows: family(r, "table_rows", "Rows held of a table", None),
             table_bytes: family(r, "table", "Memory held of a table", Some(Unit::Bytes)),
@@ -189,17 +280,7 @@ impl Metrics {
                 None,
             ),
             reply_bytes: gauge(r, "reply_bytes", "Bytes of answers under way"),
-            cert_not_after: gauge(r, "cert_not_after_seconds", "End of the certificate"),
-            cert_reloads_refused: counter(
-                r,
-                "cert_reloads_refused",
-                "New certificate files that could not be used: the old ones were kept",
-            ),
-            handshakes_failed: counter(
-                r,
-                "handshakes_failed",
-                "Connections that did not come to be: strangers, bad certificates, slow peers",
-            ),
+            endpoint: EndpointMetrics::new(r),
             lease_live: gauge(r, "lease_live", "1 while mutable shards may be served"),
             client_leases: gauge(r, "client_leases", "Leases of clients that read in place"),
             attached_regions: gauge(r, "attached_regions", "Regions that clients have attached"),
@@ -209,6 +290,16 @@ impl Metrics {
                 "Dropped regions that clients may still be reading",
             ),
             registry,
+        }
+    }
+
+    /// The counters of the serving thread with this number.
+    pub(crate) fn of_thread(&self, thread: usize) -> ThreadMetrics {
+        let (all, label) = (&self.threads, &ThreadLabel { thread });
+        ThreadMetrics {
+            answered: all.answered.get_or_create_owned(label),
+            lock_waits: all.lock_waits.get_or_create_owned(label),
+            lock_wait_s: all.lock_wait_s.get_or_create_owned(label),
         }
     }
 
@@ -259,15 +350,8 @@ impl Metrics {
                 .set(p.damaged_regions.into());
         }
         self.reply_bytes.set(figures.reply_bytes as i64);
-        let endpoint = &figures.endpoint;
-        self.cert_not_after.set(endpoint.cert_not_after_s as i64);
-        for (counter, count) in [
-            (&self.cert_reloads_refused, endpoint.reloads_refused),
-            (&self.handshakes_failed, endpoint.handshakes_failed),
-        ] {
-            // Counted there, and only ever more.
-            counter.inner().store(count, Ordering::Relaxed);
-        }
+        self.requests_shown.set(self.requests.get() as i64);
+        self.endpoint.set(&figures.endpoint);
         self.lease_live.set(figures.lease_live.into());
         self.client_leases.set(figures.sharing.leases as i64);
         self.attached_regions.set(figures.sharing.attached as i64);
@@ -278,7 +362,10 @@ impl Metrics {
     }
 }
 
-fn counter(registry: &mut Registry, name: &str, help: &str) -> Counter {
+fn counter<A>(registry: &mut Registry, name: &str, help: &str) -> Counter<u64, A>
+where
+    A: Atomic<u64> + Default + std::fmt::Debug + Send + Sync + 'static,
+{
     let counter = Counter::default();
     registry.register(name, help, counter.clone());
     counter

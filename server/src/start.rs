@@ -23,10 +23,10 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::http::Shown;
-use crate::limits::{BACKGROUND_THREADS, CLOSE_WAIT};
+use crate::limits::{BACKGROUND_THREADS, CLOSE_WAIT, SERVING_THREADS_MAX};
 use crate::node::directory::DataDir;
 use crate::node::{Node, NodeError, Process};
-use crate::service::{Background, Bound, Listen, Resources, ServingThread};
+use crate::service::{Background, Bound, Listen, Resources, Threads};
 use crate::tables::Table;
 
 /// What a node is started with. Its name is its certificate's.
@@ -50,7 +50,9 @@ pub struct NodeOptions {
     pub http: Option<SocketAddr>,
     /// Whether `/metrics` names tables and tenants; else tables are told apart by id.
     pub metrics_names: bool,
-    /// How long the serving thread looks for the next request before it sleeps (see
+    /// Serving threads, from 1 to [`SERVING_THREADS_MAX`]: see [`NodeOptions::threads_among`].
+    pub threads: usize,
+    /// How long a serving thread looks for the next request before it sleeps (see
     /// [`mneme_net::BusyPoll`]).
     pub busy_poll: Duration,
     /// Whether clients on its host may use a socket of their own and read regions in place.
@@ -59,12 +61,37 @@ pub struct NodeOptions {
     pub links: LinkOptions,
 }
 
+impl NodeOptions {
+    /// Serving threads for each of `nodes` nodes that share the cores which this process may use,
+    /// by its affinity and its cgroup's quota.
+    #[must_use]
+    pub fn threads_among(nodes: usize) -> usize {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        (cores / nodes.max(1)).clamp(1, SERVING_THREADS_MAX)
+    }
+
+    fn validate(&self) -> Result<(), NodeError> {
+        if self.pools.is_empty() || self.catalogue.is_empty() {
+            let why = "a node needs at least one --memory pool and one --catalogue address";
+            return Err(NodeError::Options(why.into()));
+        }
+        if !(1..=SERVING_THREADS_MAX).contains(&self.threads) {
+            let why = format!(
+                "--threads {}: give 1 to {SERVING_THREADS_MAX}",
+                self.threads
+            );
+            return Err(NodeError::Options(why));
+        }
+        validate_name("domain", &self.domain).map_err(|error| NodeError::Options(error.to_string()))
+    }
+}
+
 /// A started node. Dropped, it stops.
 pub struct NodeHandle {
     node: Arc<Node>,
     local_addr: SocketAddr,
     http: Option<HttpServer>,
-    /// Ends the serving thread when it is dropped or sent to.
+    /// Ends the serving threads when it is dropped or sent to.
     stop: Option<oneshot::Sender<()>>,
     serving: Option<JoinHandle<()>>,
     background: Option<(Runtime, JoinSet<()>)>,
@@ -77,12 +104,7 @@ impl Node {
     /// # Errors
     /// [`NodeError`]; everything that was started is stopped again.
     pub fn start(options: NodeOptions) -> Result<NodeHandle, NodeError> {
-        if options.pools.is_empty() || options.catalogue.is_empty() {
-            let why = "a node needs at least one --memory pool and one --catalogue address";
-            return Err(NodeError::Options(why.into()));
-        }
-        validate_name("domain", &options.domain)
-            .map_err(|error| NodeError::Options(error.to_string()))?;
+        options.validate()?;
         let pools = options
             .pools
             .iter()
@@ -95,11 +117,12 @@ impl Node {
             .thread_name("mneme-background")
             .enable_all()
             .build()?;
-        let serving = ServingThread::spawn(Listen {
+        let serving = Threads::spawn(Listen {
             addr: options.listen,
             identity: options.identity.clone(),
             links: options.links.clone(),
             local: options.local,
+            threads: options.threads,
             busy_poll: options.busy_poll,
             revoked: directory.revocations()?,
         })?;

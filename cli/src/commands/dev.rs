@@ -8,7 +8,7 @@ use mneme_memory::PoolSpec;
 use mneme_net::HostPort;
 use serde::Serialize;
 
-use super::serve::{optional_addr, socket_addr, terminated};
+use super::serve::{optional_addr, serving_threads, socket_addr, terminated};
 use super::{Session, runtime};
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::limits::{DEV_NODES_MAX, SHUTDOWN_WAIT};
@@ -32,6 +32,9 @@ pub struct DevArgs {
     /// Members of the catalogue: 1, 3 or 5 [default: as many as DIR has, else 1].
     #[arg(long, value_name = "M", value_parser = odd_members)]
     members: Option<u32>,
+    /// Serving threads of each node [default: the cores divided by the nodes, at least 1].
+    #[arg(long, value_name = "N", value_parser = serving_threads)]
+    threads: Option<usize>,
     /// The catalogue's address. Further members and nodes take free ports.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7400")]
     listen: HostPort,
@@ -87,6 +90,7 @@ pub fn run(args: DevArgs, session: &Session) -> anyhow::Result<()> {
             dir,
             nodes: args.nodes,
             members: args.members,
+            threads: args.threads,
             listen: socket_addr(&args.listen).await?,
             memory: args.memory,
             local: !args.no_local,

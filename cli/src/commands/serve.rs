@@ -9,7 +9,7 @@ use clap::Args;
 use mneme_memory::PoolSpec;
 use mneme_meta::{Catalogue, CatalogueOptions, Clock};
 use mneme_net::{HostPort, Identity, LinkOptions};
-use mneme_server::limits::BUSY_POLL_US_DEFAULT;
+use mneme_server::limits::{BUSY_POLL_US_DEFAULT, SERVING_THREADS_MAX};
 use mneme_server::{Node, NodeError, NodeHandle, NodeOptions};
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
@@ -107,7 +107,10 @@ pub struct ServerArgs {
     /// Hide the names of tables and tenants in /metrics: tables are labelled by id.
     #[arg(long)]
     no_metrics_names: bool,
-    /// Microseconds of polling for the next request before the thread sleeps; 0 turns polling off.
+    /// Serving threads [default: one for each core that the process may use].
+    #[arg(long, value_name = "N", value_parser = serving_threads)]
+    threads: Option<usize>,
+    /// Microseconds of polling for the next request before a thread sleeps; 0 turns polling off.
     #[arg(long, value_name = "US", default_value_t = BUSY_POLL_US_DEFAULT)]
     busy_poll_us: u64,
     /// Turn off the local socket and reads in place: clients on this host use QUIC too.
@@ -116,6 +119,13 @@ pub struct ServerArgs {
     /// Turn off segmentation offload, for network cards that lose batched packets.
     #[arg(long)]
     no_gso: bool,
+}
+
+/// The value of `--threads`.
+pub(super) fn serving_threads(text: &str) -> Result<usize, String> {
+    let threads = text.parse().ok();
+    let legal = threads.filter(|threads| (1..=SERVING_THREADS_MAX).contains(threads));
+    legal.ok_or_else(|| format!("a node has 1 to {SERVING_THREADS_MAX} serving threads"))
 }
 
 fn links(no_gso: bool) -> LinkOptions {
@@ -238,6 +248,9 @@ pub fn server(args: ServerArgs, session: &Session) -> anyhow::Result<()> {
             domain: args.domain,
             http: optional_addr(args.http.as_ref()).await?,
             metrics_names: !args.no_metrics_names,
+            threads: args
+                .threads
+                .unwrap_or_else(|| NodeOptions::threads_among(1)),
             busy_poll: Duration::from_micros(args.busy_poll_us),
             local: !args.no_local,
             links: links(args.no_gso),

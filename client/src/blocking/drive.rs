@@ -1,25 +1,25 @@
-//! Who drives a blocking client's runtime: its calls, and a thread where something must go on
-//! between them.
+//! Who drives a blocking client's runtime: its calls, and a thread between them.
 //!
 //! Connections are made beside calls that have no time to wait for them, rows are prefetched while
-//! their caller computes. With nobody in a call they would stand still. The thread is started when
-//! there is first something to do for it, and drives the runtime only until that is done.
+//! their caller computes: the thread drives such work at once. It also takes over when calls pause,
+//! so that links outlast a slow training step, and steps back when the next call comes.
 
 use std::fmt;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread;
 use std::time::Duration;
 
 use mneme_net::BusyPoll;
 use tokio::runtime::Runtime;
+use tokio::sync::Notify;
 
 use crate::cluster::ClusterLinks;
 use crate::error::ClientError;
 use crate::interrupt::interruptible;
-use crate::limits::{TENDED_EVERY, TENDED_TURNS};
+use crate::limits::{LINKS_LEFT_AFTER, TENDED_EVERY, TENDED_TURNS};
 
 type Ended = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -28,7 +28,36 @@ pub(super) struct Drive {
     pub(super) runtime: Arc<Runtime>,
     busy: Arc<BusyPoll>,
     tended: AtomicU64,
-    thread: OnceLock<Sender<Ended>>,
+    thread: Sender<Ended>,
+    pause: Arc<Pause>,
+}
+
+/// How the thread learns that calls pause, and go on. A race costs time only: the runtime lets
+/// several threads wait on it, and one of them drive.
+#[derive(Default)]
+struct Pause {
+    /// Since the thread last looked.
+    called: AtomicBool,
+    /// The thread drives until it is told that the pause is `over`.
+    begun: AtomicBool,
+    over: Notify,
+}
+
+impl Pause {
+    fn end(&self) {
+        self.called.store(true, Ordering::Relaxed);
+        if self.begun.load(Ordering::Relaxed) {
+            self.over.notify_one();
+        }
+    }
+}
+
+impl Drop for Drive {
+    fn drop(&mut self) {
+        // Hung up first: the thread must not begin another pause.
+        self.thread = channel().0;
+        self.pause.over.notify_one();
+    }
 }
 
 impl fmt::Debug for Drive {
@@ -41,11 +70,13 @@ impl Drive {
     pub(super) fn new(runtime: Runtime, busy_poll: Duration) -> Self {
         let busy = BusyPoll::new(busy_poll);
         runtime.spawn(Arc::clone(&busy).run());
+        let (runtime, pause) = (Arc::new(runtime), Arc::default());
         Self {
-            runtime: Arc::new(runtime),
+            thread: start(Arc::clone(&runtime), Arc::clone(&pause)),
+            runtime,
             busy,
             tended: AtomicU64::new(0),
-            thread: OnceLock::new(),
+            pause,
         }
     }
 
@@ -67,6 +98,7 @@ impl Drive {
         cluster: &ClusterLinks,
         call: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
+        self.pause.end();
         let interrupt = cluster.config.interrupt;
         let output = self.runtime.block_on(interruptible(interrupt, call));
         let background = cluster.endpoint.background();
@@ -79,15 +111,16 @@ impl Drive {
 
     /// Drives the runtime beside calls until `ended`.
     pub(super) fn go_on_until(&self, ended: impl Future<Output = ()> + Send + 'static) {
-        let thread = self.thread.get_or_init(|| start(self.runtime.clone()));
+        self.pause.end();
         // Without the thread all goes on with the next call.
-        let _ = thread.send(Box::pin(ended));
+        let _ = self.thread.send(Box::pin(ended));
     }
 
     /// Lets the client's links and its watch of the catalogue go on, now and then: pulls that need
-    /// no runtime would leave them alone for ever, and never hear of a new version.
+    /// no runtime would leave them alone until the thread takes over.
     pub(super) fn tend(&self, at_ns: u64) {
-        if at_ns >= self.tended.load(Ordering::Relaxed) {
+        if at_ns >= self.tended.load(Ordering::Relaxed) && !self.pause.begun.load(Ordering::Relaxed)
+        {
             let next_ns = at_ns + TENDED_EVERY.as_nanos() as u64;
             self.tended.store(next_ns, Ordering::Relaxed);
             self.runtime.block_on(async {
@@ -100,9 +133,9 @@ impl Drive {
 }
 
 /// Starts the thread. It ends with the last handle that can send.
-fn start(runtime: Arc<Runtime>) -> Sender<Ended> {
+fn start(runtime: Arc<Runtime>, pause: Arc<Pause>) -> Sender<Ended> {
     let (sender, work) = channel();
-    let drive = move || drive(&runtime, &work);
+    let drive = move || drive(&runtime, &work, &pause);
     let started = thread::Builder::new()
         .name("mneme-background".into())
         .spawn(drive);
@@ -112,8 +145,17 @@ fn start(runtime: Arc<Runtime>) -> Sender<Ended> {
     sender
 }
 
-fn drive(runtime: &Runtime, work: &Receiver<Ended>) {
-    for ended in work {
-        runtime.block_on(ended);
+fn drive(runtime: &Runtime, work: &Receiver<Ended>, pause: &Pause) {
+    loop {
+        match work.recv_timeout(LINKS_LEFT_AFTER) {
+            Ok(ended) => runtime.block_on(ended),
+            Err(RecvTimeoutError::Timeout) if pause.called.swap(false, Ordering::Relaxed) => {}
+            Err(RecvTimeoutError::Timeout) => {
+                pause.begun.store(true, Ordering::Relaxed);
+                runtime.block_on(pause.over.notified());
+                pause.begun.store(false, Ordering::Relaxed);
+            }
+            Err(RecvTimeoutError::Disconnected) => return,
+        }
     }
 }

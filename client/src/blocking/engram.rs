@@ -1,8 +1,8 @@
 //! [`crate::Engram`] for blocking callers.
 //!
-//! A blocking client's runtime runs only while a call waits, and a prefetch is to travel while its
-//! caller computes. So a thread drives the runtime while tickets are on their way that a path does
-//! not answer at once.
+//! A blocking client's runtime rests for a while after a call, and a prefetch is to travel while
+//! its caller computes. So a thread drives the runtime while tickets are on their way that a path
+//! does not answer at once.
 
 use std::time::Duration;
 

@@ -1,11 +1,12 @@
 //! The same client for callers without a runtime: a thread, a loop, a call that returns.
 //!
 //! It owns a current-thread runtime and drives it from within each call, so that a call makes
-//! no hop to another thread or task. A [`Client`] and its [`Table`]s may be sent to another
-//! thread; for speed give every thread a client of its own. A pull of rows that are mapped here
-//! does not even enter the runtime. Links rest between calls: one that the peer has given up
-//! meanwhile is made anew by the next call. Not to be used, nor dropped,
-//! within an async runtime.
+//! no hop to another thread or task. A pull of rows that are mapped here does not even enter the
+//! runtime. Between calls a thread of the client keeps its links and maps alive.
+//!
+//! Make one [`Client`] for all threads of a process: every client costs each node a link. Where
+//! they move more rows than one core decrypts, set [`ClientConfig::io_threads`]. Not to be used,
+//! nor dropped, within an async runtime.
 
 mod drive;
 mod engram;

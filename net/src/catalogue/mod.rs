@@ -24,8 +24,8 @@ use crate::cert::Role;
 use crate::endpoint::Endpoint;
 use crate::error::{HandshakeFault, NetError, unanswered};
 use crate::limits::{
-    CATALOGUE_BACKOFF, CATALOGUE_BACKOFF_MAX, CATALOGUE_DIAL, CATALOGUE_DOUBT, CATALOGUE_QUIET,
-    CATALOGUE_SILENCE, CATALOGUE_SPREAD, CONNECT_SILENCE, KEEP_ALIVE,
+    CATALOGUE_BACKOFF, CATALOGUE_BACKOFF_MAX, CATALOGUE_DIAL, CATALOGUE_DOUBT,
+    CATALOGUE_KEEP_ALIVE, CATALOGUE_QUIET, CATALOGUE_SILENCE, CATALOGUE_SPREAD, CONNECT_SILENCE,
 };
 use crate::link::{Answer, Link};
 use route::Route;
@@ -386,7 +386,7 @@ impl CatalogueLink {
             }
             heard = link.stats().received_bytes;
             // It may be lost a moment after it was heard. Keep-alives tell who waits for long.
-            window = (window * 2).min(KEEP_ALIVE + CATALOGUE_QUIET);
+            window = (window * 2).min(CATALOGUE_KEEP_ALIVE + CATALOGUE_QUIET);
         }
     }
 

@@ -1,5 +1,6 @@
-//! What an endpoint does for its links while it is there: it closes those whose time is over, and
-//! dials the peers of others anew. Which, [`crate::guard`] says.
+//! What an endpoint does for its links while it is there: it closes those whose time is over or
+//! whose peer is gone, and dials the peers of others anew. Which, [`crate::guard`] and
+//! [`crate::silence`] say.
 
 use std::sync::{Arc, Weak};
 use std::time::{Instant, SystemTime};
@@ -53,6 +54,7 @@ pub(super) async fn tend(endpoint: Weak<Inner>) {
             let endpoint = Endpoint(inner.clone());
             inner.background.spawn(endpoint.renew(link));
         }
+        inner.guard.links().iter().for_each(Link::look_for_silence);
         drop(inner);
         sleep(LINKS_TENDED_EVERY).await;
     }

@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixListener as StdListener};
+use std::os::unix::net::{SocketAddr, UnixListener as StdListener, UnixStream};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,8 +32,19 @@ use crate::versions::Wire;
 pub struct LocalListener {
     socket: UnixListener,
     name: String,
-    buffers: Arc<Buffers>,
+    buffers: LocalBuffers,
 }
+
+/// A connection that no runtime carries yet.
+#[derive(Debug)]
+pub struct LocalArrival {
+    socket: UnixStream,
+    user: u32,
+}
+
+/// What the frames of one thread's connections arrive in.
+#[derive(Debug, Default)]
+pub struct LocalBuffers(Arc<Buffers>);
 
 /// The requests of one connection, one at a time. Dropped, the connection is closed.
 #[derive(Debug)]
@@ -65,7 +76,7 @@ impl LocalListener {
         Ok(Self {
             socket: UnixListener::from_std(socket)?,
             name,
-            buffers: Arc::default(),
+            buffers: LocalBuffers::default(),
         })
     }
 
@@ -80,12 +91,31 @@ impl LocalListener {
     /// # Errors
     /// What the system says: most often that this process has too many files open.
     pub async fn accept(&self) -> io::Result<LocalRequests> {
+        self.arrival().await?.requests(&self.buffers)
+    }
+
+    /// The same, to be handed to another thread.
+    ///
+    /// # Errors
+    /// As [`LocalListener::accept`].
+    pub async fn arrival(&self) -> io::Result<LocalArrival> {
         let (socket, _) = self.socket.accept().await?;
-        let user = socket.peer_cred()?.uid();
-        let stream = FrameStream::new(socket.into_std()?, Arc::clone(&self.buffers))?;
+        Ok(LocalArrival {
+            user: socket.peer_cred()?.uid(),
+            socket: socket.into_std()?,
+        })
+    }
+}
+
+impl LocalArrival {
+    /// Has the current runtime carry it.
+    ///
+    /// # Errors
+    /// What the system says.
+    pub fn requests(self, buffers: &LocalBuffers) -> io::Result<LocalRequests> {
         Ok(LocalRequests {
-            stream,
-            user,
+            stream: FrameStream::new(self.socket, Arc::clone(&buffers.0))?,
+            user: self.user,
             id: 0,
             wire: Wire::of(WIRE_VERSION, Role::Node),
         })

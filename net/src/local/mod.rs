@@ -14,7 +14,7 @@ mod listener;
 mod stream;
 
 pub use link::LocalLink;
-pub use listener::{LocalListener, LocalRequest, LocalRequests};
+pub use listener::{LocalArrival, LocalBuffers, LocalListener, LocalRequest, LocalRequests};
 
 /// Names this host until it starts again, the same in all of its containers; `None` where the
 /// system does not say.

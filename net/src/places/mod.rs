@@ -81,6 +81,12 @@ impl Places {
         taken.then(|| self.place(parties))
     }
 
+    /// Whether [`Places::try_take`] would find one at this moment.
+    #[must_use]
+    pub fn has_room(&self, parties: &[Party]) -> bool {
+        self.lock().shares.has_room(parties)
+    }
+
     /// Waits for a place; the first who may have one gets it. `None` at once if as many wait as
     /// may.
     pub async fn take(self, parties: Vec<Party>) -> Option<Place> {

@@ -22,11 +22,16 @@ impl<P: Hash + Eq + Clone> Shares<P> {
         }
     }
 
-    /// Takes a place that counts for all of `parties`, if each may have one more.
-    pub(super) fn try_take(&mut self, parties: &[P]) -> bool {
+    /// Whether each of `parties` may have one more.
+    pub(super) fn has_room(&self, parties: &[P]) -> bool {
         let most = self.free.saturating_mul(TIMES_FREE);
         let held = |party| self.held.get(party).copied().unwrap_or(0);
-        if parties.iter().any(|party| held(party) >= most) || self.free == 0 {
+        self.free > 0 && parties.iter().all(|party| held(party) < most)
+    }
+
+    /// Takes a place that counts for all of `parties`, if each may have one more.
+    pub(super) fn try_take(&mut self, parties: &[P]) -> bool {
+        if !self.has_room(parties) {
             return false;
         }
         self.free -= 1;

@@ -35,7 +35,8 @@ def connect(config: Union[str, os.PathLike[str], None] = None, **options: Any) -
     `MNEME_CONFIG` names, else that of the last `mneme dev`. `options` are keys of that file and
     come before it. With `catalogue=["host:7400"]` and `identity="certs/me"` no file is needed at
     all; others are `tenant`, `deadline` and `connect_timeout` (in seconds), `path` ("auto", "local"
-    or "quic"), `coalesce_us`, `busy_poll_us`, `segmentation_offload`.
+    or "quic"), `coalesce_us`, `busy_poll_us`, `segmentation_offload`, and `io_threads`: threads
+    that carry the connections to nodes, where one core is too slow for all rows of a process.
 
     Raises `ConfigError` for what cannot be used, by name; `UnavailableError` if no member of the
     catalogue answers.
@@ -60,8 +61,9 @@ def _toml(name: str, value: Any) -> str:
 class Client:
     """A client of one cluster: `mneme.connect` makes one. Use it in a `with`, or `close` it.
 
-    Threads may share it. A forked child makes connections of its own with its first call. Pickled,
-    it is its configuration, and connects with the first call where it is unpickled.
+    Make one for all threads of a process: every client costs each node a connection. A forked
+    child makes connections of its own with its first call. Pickled, it is its configuration, and
+    connects with the first call where it is unpickled.
     """
 
     def __init__(self, link: _mneme.Link) -> None:

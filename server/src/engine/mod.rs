@@ -23,11 +23,12 @@ use crate::tables::row_limit::keys_by_shard;
 use crate::tables::{Table, Tables};
 use pull::{Ask, Layout, Pulled};
 use push::{Pushed, refusals_archive};
-use replies::{Replies, ReplyPlace};
+use replies::{Replies, ReplyBuffers, ReplyPlace};
 
 /// Memory that a serving thread uses again for each request.
 #[derive(Debug, Default)]
 pub struct Scratch {
+    replies: Arc<ReplyBuffers>,
     pub(crate) places: Vec<u64>,
     pub(crate) slots: Vec<Option<Slot>>,
     pub(crate) work: Work,
@@ -38,7 +39,7 @@ pub struct Scratch {
 pub struct Engine {
     /// The tables.
     pub tables: Tables,
-    /// Buffers of answers.
+    /// The bound on answers under way.
     pub replies: Arc<Replies>,
     /// Counters.
     pub metrics: Arc<Metrics>,
@@ -104,7 +105,7 @@ impl Engine {
         place: ReplyPlace,
         scratch: &RefCell<Scratch>,
     ) -> Vec<Bytes> {
-        let mut reply = self.replies.take(place);
+        let mut reply = scratch.borrow().replies.take(place);
         let bytes = reply.bytes_mut();
         let ask = || Ask {
             table,

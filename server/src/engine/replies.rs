@@ -3,20 +3,36 @@
 //! An answer is written once, into one buffer, and handed to the link without a copy. When the
 //! peer has acknowledged it the buffer comes back, with its old contents: it is not cleared
 //! again, so whoever fills one writes every byte of it.
+//!
+//! The bound is the node's, and takes no lock while there is room. Buffers are each thread's own.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mneme_proto::refusal::Refusal;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Notify;
 
 use crate::limits::{REPLY_BYTES_MAX, REPLY_IDLE_BYTES_MAX, REPLY_UNIT_BYTES, REPLY_WAIT};
 
-/// All answer buffers of a node.
+/// The answers that a node has under way.
 #[derive(Debug)]
 pub struct Replies {
-    units: Arc<Semaphore>,
+    used_bytes: AtomicUsize,
     limit_bytes: usize,
+    /// Pulls that wait for a place. Nobody passes them, so that large answers get one too.
+    waiting: AtomicUsize,
+    /// Held by the first of them.
+    first: tokio::sync::Mutex<()>,
+    freed: Notify,
+}
+
+/// One pull that waits, until this is dropped.
+struct Waiting<'a>(&'a AtomicUsize);
+
+/// The idle buffers of one serving thread.
+#[derive(Debug, Default)]
+pub struct ReplyBuffers {
     idle: Mutex<Idle>,
 }
 
@@ -30,7 +46,7 @@ struct Idle {
 /// A place among the answers under way: `bytes` of them.
 #[derive(Debug)]
 pub struct ReplyPlace {
-    _permit: OwnedSemaphorePermit,
+    of: Arc<Replies>,
     bytes: usize,
 }
 
@@ -39,7 +55,7 @@ pub struct ReplyPlace {
 pub struct Reply {
     buffer: Vec<u8>,
     len: usize,
-    home: Arc<Replies>,
+    home: Arc<ReplyBuffers>,
     _place: ReplyPlace,
 }
 
@@ -50,13 +66,15 @@ impl Default for Replies {
 }
 
 impl Replies {
-    /// Buffers of which `limit_bytes` may be under way at a time.
+    /// Answers of which `limit_bytes` may be under way at a time.
     #[must_use]
     pub fn with_limit(limit_bytes: usize) -> Self {
         Self {
-            units: Arc::new(Semaphore::new(limit_bytes / REPLY_UNIT_BYTES)),
+            used_bytes: AtomicUsize::new(0),
             limit_bytes,
-            idle: Mutex::default(),
+            waiting: AtomicUsize::new(0),
+            first: tokio::sync::Mutex::default(),
+            freed: Notify::new(),
         }
     }
 
@@ -65,33 +83,79 @@ impl Replies {
     ///
     /// # Errors
     /// [`Refusal::Unavailable`] when none comes free.
-    pub async fn place(&self, bytes: usize) -> Result<ReplyPlace, Refusal> {
-        let units = bytes.div_ceil(REPLY_UNIT_BYTES) as u32;
-        let acquire = Arc::clone(&self.units).acquire_many_owned(units);
-        match tokio::time::timeout(REPLY_WAIT, acquire).await {
-            Ok(Ok(permit)) => Ok(ReplyPlace {
-                _permit: permit,
-                bytes,
-            }),
-            Ok(Err(_)) | Err(_) => Err(self.full()),
-        }
+    pub async fn place(self: &Arc<Self>, bytes: usize) -> Result<ReplyPlace, Refusal> {
+        // Sequentially consistent with the drop of a place: that sees this, or this sees its room.
+        self.waiting.fetch_add(1, Ordering::SeqCst);
+        let _waiting = Waiting(&self.waiting);
+        let wait = async {
+            let _first = self.first.lock().await;
+            loop {
+                match self.reserve(bytes) {
+                    Some(place) => return place,
+                    None => self.freed.notified().await,
+                }
+            }
+        };
+        let place = tokio::time::timeout(REPLY_WAIT, wait).await;
+        place.map_err(|_| self.full())
     }
 
     /// [`Replies::place`] without waiting.
     ///
     /// # Errors
     /// [`Refusal::Unavailable`] when there is none.
-    pub fn try_place(&self, bytes: usize) -> Result<ReplyPlace, Refusal> {
-        let units = bytes.div_ceil(REPLY_UNIT_BYTES) as u32;
-        match Arc::clone(&self.units).try_acquire_many_owned(units) {
-            Ok(permit) => Ok(ReplyPlace {
-                _permit: permit,
-                bytes,
-            }),
-            Err(_) => Err(self.full()),
+    pub fn try_place(self: &Arc<Self>, bytes: usize) -> Result<ReplyPlace, Refusal> {
+        match self.waiting.load(Ordering::Relaxed) {
+            0 => self.reserve(bytes).ok_or_else(|| self.full()),
+            _ => Err(self.full()),
         }
     }
 
+    fn reserve(self: &Arc<Self>, bytes: usize) -> Option<ReplyPlace> {
+        let counted = bytes.next_multiple_of(REPLY_UNIT_BYTES);
+        let more = |used| Some(used + counted).filter(|used| *used <= self.limit_bytes);
+        let reserved = self
+            .used_bytes
+            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, more);
+        reserved.is_ok().then(|| ReplyPlace {
+            of: Arc::clone(self),
+            bytes,
+        })
+    }
+
+    /// Bytes of answers under way.
+    #[must_use]
+    pub fn used_bytes(&self) -> usize {
+        self.used_bytes.load(Ordering::Relaxed)
+    }
+
+    fn full(&self) -> Refusal {
+        let why = format!(
+            "{} B of answers are under way to slow readers, {} are allowed: try again",
+            self.used_bytes(),
+            self.limit_bytes
+        );
+        Refusal::Unavailable { why }
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+impl Drop for ReplyPlace {
+    fn drop(&mut self) {
+        let counted = self.bytes.next_multiple_of(REPLY_UNIT_BYTES);
+        self.of.used_bytes.fetch_sub(counted, Ordering::SeqCst);
+        if self.of.waiting.load(Ordering::SeqCst) > 0 {
+            self.of.freed.notify_one();
+        }
+    }
+}
+
+impl ReplyBuffers {
     /// A buffer of the place's length, with arbitrary contents.
     #[must_use]
     pub fn take(self: &Arc<Self>, place: ReplyPlace) -> Reply {
@@ -110,21 +174,6 @@ impl Replies {
             home: Arc::clone(self),
             _place: place,
         }
-    }
-
-    /// Bytes of answers under way.
-    #[must_use]
-    pub fn used_bytes(&self) -> usize {
-        self.limit_bytes - self.units.available_permits() * REPLY_UNIT_BYTES
-    }
-
-    fn full(&self) -> Refusal {
-        let why = format!(
-            "{} B of answers are under way to slow readers, {} are allowed: try again",
-            self.used_bytes(),
-            self.limit_bytes
-        );
-        Refusal::Unavailable { why }
     }
 }
 
@@ -161,10 +210,24 @@ impl Drop for Reply {
 mod tests {
     use super::*;
 
+    #[tokio::test]
+    async fn a_large_answer_that_waits_is_not_passed() {
+        let replies = Arc::new(Replies::with_limit(4 * REPLY_UNIT_BYTES));
+        let held = replies.try_place(1).expect("room");
+        let mut large = Box::pin(replies.place(4 * REPLY_UNIT_BYTES));
+        let at_once = std::time::Duration::ZERO;
+        assert!(tokio::time::timeout(at_once, &mut large).await.is_err());
+        assert!(replies.try_place(1).is_err());
+        std::thread::spawn(move || drop(held));
+        drop(large.await.expect("the room that another thread made"));
+        assert!(replies.try_place(1).is_ok());
+    }
+
     #[test]
     fn memory_is_reused_and_the_cap_holds() {
         let replies = Arc::new(Replies::with_limit(4 * REPLY_UNIT_BYTES));
-        let reply = replies.take(replies.try_place(3 * REPLY_UNIT_BYTES).expect("room"));
+        let buffers = Arc::<ReplyBuffers>::default();
+        let reply = buffers.take(replies.try_place(3 * REPLY_UNIT_BYTES).expect("room"));
         let at = reply.as_ref().as_ptr();
         assert_eq!(replies.used_bytes(), 3 * REPLY_UNIT_BYTES);
         assert!(replies.try_place(2 * REPLY_UNIT_BYTES).is_err());
@@ -173,7 +236,7 @@ mod tests {
         assert_eq!(replies.used_bytes(), 3 * REPLY_UNIT_BYTES);
         drop(sent);
         assert_eq!(replies.used_bytes(), 0);
-        let again = replies.take(replies.try_place(3 * REPLY_UNIT_BYTES - 1).expect("room"));
+        let again = buffers.take(replies.try_place(3 * REPLY_UNIT_BYTES - 1).expect("room"));
         assert_eq!(again.as_ref().as_ptr(), at);
         assert_eq!(again.as_ref().len(), 3 * REPLY_UNIT_BYTES - 1);
     }

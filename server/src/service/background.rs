@@ -1,4 +1,4 @@
-//! What the serving thread leaves to the background: everything that may wait for the catalogue,
+//! What a serving thread leaves to the background: everything that may wait for the catalogue,
 //! for a disk or for many rows.
 
 use std::sync::Arc;

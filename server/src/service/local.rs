@@ -3,33 +3,51 @@
 
 use std::rc::Rc;
 
-use mneme_net::{LocalListener, LocalRequests, NetError, Party, Place, Places};
+use mneme_net::local::{LocalArrival, LocalBuffers};
+use mneme_net::{LocalListener, LocalRequests, NetError, Party, Place};
 use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::FrameKind;
 use mneme_proto::refusal::Refusal;
+use tokio::sync::mpsc;
 
 use super::{Background, Caller, Service, malformed};
-use crate::limits::{
-    LOCAL_CONNECTIONS_MAX, LOCAL_STRANGERS_MAX, LOCAL_STRANGERS_WAITING_MAX, RETRY_PAUSE,
-};
+use crate::limits::RETRY_PAUSE;
 use crate::sharing::tickets::LocalPeer;
 
-/// Accepts connections for ever.
-pub(super) async fn serve<B: Background>(service: Rc<Service<B>>, listener: LocalListener) {
-    let places = Places::new(LOCAL_CONNECTIONS_MAX, 0);
-    let strangers = Places::new(LOCAL_STRANGERS_MAX, LOCAL_STRANGERS_WAITING_MAX);
-    loop {
-        let mut requests = match listener.accept().await {
-            Ok(requests) => requests,
+/// Accepts connections for ever, and hands them to the serving threads in turn.
+pub(super) async fn deal(listener: Option<LocalListener>, threads: &[mpsc::Sender<LocalArrival>]) {
+    let Some(listener) = listener else {
+        return std::future::pending().await;
+    };
+    for thread in threads.iter().cycle() {
+        match listener.arrival().await {
+            // A thread takes none only when the node stops.
+            Ok(arrival) => drop(thread.send(arrival).await),
             Err(error) => {
                 tracing::warn!(%error, "no connection to the local socket: too many open files?");
                 tokio::time::sleep(RETRY_PAUSE[1]).await;
+            }
+        }
+    }
+}
+
+/// Serves the connections that a thread is dealt.
+pub(super) async fn serve<B: Background>(
+    service: &Rc<Service<B>>,
+    mut arrivals: mpsc::Receiver<LocalArrival>,
+) {
+    let buffers = LocalBuffers::default();
+    while let Some(arrival) = arrivals.recv().await {
+        let mut requests = match arrival.requests(&buffers) {
+            Ok(requests) => requests,
+            Err(error) => {
+                tracing::warn!(%error, "a connection to the local socket cannot be served");
                 continue;
             }
         };
-        let (service, places) = (Rc::clone(&service), places.clone());
-        let stranger = strangers.clone().take(vec![Party::User(requests.user())]);
+        let (service, strangers) = (Rc::clone(service), service.room.strangers.clone());
+        let stranger = strangers.take(vec![Party::User(requests.user())]);
         tokio::task::spawn_local(async move {
             let Some(stranger) = stranger.await else {
                 tracing::debug!(
@@ -38,7 +56,7 @@ pub(super) async fn serve<B: Background>(service: Rc<Service<B>>, listener: Loca
                 );
                 return;
             };
-            let greeted = greet(&service, &mut requests, &places).await;
+            let greeted = greet(&service, &mut requests).await;
             drop(stranger);
             let served = match greeted {
                 Ok(Some((peer, _place))) => {
@@ -62,7 +80,6 @@ pub(super) async fn serve<B: Background>(service: Rc<Service<B>>, listener: Loca
 async fn greet<B: Background>(
     service: &Service<B>,
     requests: &mut LocalRequests,
-    places: &Places,
 ) -> Result<Option<(LocalPeer, Place)>, NetError> {
     let Some((_, kind, body)) = requests.first().await? else {
         return Ok(None);
@@ -75,7 +92,11 @@ async fn greet<B: Background>(
     };
     let entered = match hello {
         Ok(NodeRequest::LocalHello { ticket }) => {
-            match places.try_take(vec![Party::User(requests.user())]) {
+            match service
+                .room
+                .local
+                .try_take(vec![Party::User(requests.user())])
+            {
                 Some(place) => service.sharing.enter(&ticket).map(|p| (p, place)),
                 None => Err(Refusal::Unavailable {
                     why: "the node serves as many local connections of this user as it may".into(),

@@ -6,15 +6,17 @@
 mod background;
 mod local;
 mod quic;
-mod thread;
+mod threads;
 
 use std::cell::RefCell;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use mneme_net::{BusyPoll, Certificate, Endpoint, LocalListener, Principal};
+use mneme_net::local::LocalArrival;
+use mneme_net::{BusyPoll, Certificate, Endpoint, Places, Principal};
 use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::{FrameKind, PullView, PushView};
@@ -22,17 +24,22 @@ use mneme_proto::grant::Level;
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 use tokio::runtime::Handle;
+use tokio::sync::mpsc;
 
 use crate::engine::pull;
 use crate::engine::push;
 use crate::engine::{Engine, Scratch, load_of};
+use crate::limits::{
+    LOCAL_CONNECTIONS_MAX, LOCAL_STRANGERS_MAX, LOCAL_STRANGERS_WAITING_MAX, links_max,
+};
+use crate::metrics::ThreadMetrics;
 use crate::sharing::Sharing;
 use crate::sharing::tickets::LocalPeer;
 use crate::tables::Table;
 use crate::tables::access;
 
 pub(crate) use background::Background;
-pub(crate) use thread::{Bound, Listen, ServingThread};
+pub(crate) use threads::{Bound, Listen, Threads};
 
 /// What requests are answered with.
 pub(crate) struct Resources<B> {
@@ -43,7 +50,46 @@ pub(crate) struct Resources<B> {
     pub(crate) runtime: Handle,
 }
 
-/// What all tasks of the serving thread share.
+impl<B> Clone for Resources<B> {
+    fn clone(&self) -> Self {
+        Self {
+            engine: Arc::clone(&self.engine),
+            sharing: Arc::clone(&self.sharing),
+            background: Arc::clone(&self.background),
+            runtime: self.runtime.clone(),
+        }
+    }
+}
+
+/// The node's bounds on connections, of all threads together. Clones share them.
+#[derive(Clone)]
+struct Room {
+    links: Places,
+    local: Places,
+    /// Local connections that have not said yet who they are.
+    strangers: Places,
+}
+
+impl Room {
+    fn new(threads: usize) -> Self {
+        Self {
+            links: Places::new(links_max(threads), 0),
+            local: Places::new(LOCAL_CONNECTIONS_MAX, 0),
+            strangers: Places::new(LOCAL_STRANGERS_MAX, LOCAL_STRANGERS_WAITING_MAX),
+        }
+    }
+}
+
+/// Where one serving thread's clients come from.
+struct Doors {
+    thread: usize,
+    endpoint: Endpoint,
+    arrivals: mpsc::Receiver<LocalArrival>,
+    room: Room,
+    busy_poll: Duration,
+}
+
+/// What all tasks of a serving thread share.
 struct Service<B> {
     engine: Arc<Engine>,
     sharing: Arc<Sharing>,
@@ -52,6 +98,8 @@ struct Service<B> {
     /// Borrowed between awaits only.
     scratch: RefCell<Scratch>,
     busy: Arc<BusyPoll>,
+    room: Room,
+    metrics: ThreadMetrics,
 }
 
 /// Who asks.
@@ -73,14 +121,12 @@ struct Answer {
 type Answered = Result<Answer, Refusal>;
 
 /// Serves both doors until the endpoint is closed. Runs within a `LocalSet`.
-async fn serve<B: Background>(
-    endpoint: Endpoint,
-    listener: Option<LocalListener>,
-    resources: Resources<B>,
-    busy: Arc<BusyPoll>,
-) {
+async fn serve<B: Background>(doors: Doors, resources: Resources<B>) {
+    let busy = BusyPoll::new(doors.busy_poll);
     tokio::task::spawn_local(Arc::clone(&busy).run());
     let service = Rc::new(Service {
+        metrics: resources.engine.metrics.of_thread(doors.thread),
+        room: doors.room,
         engine: resources.engine,
         sharing: resources.sharing,
         background: resources.background,
@@ -88,15 +134,9 @@ async fn serve<B: Background>(
         scratch: RefCell::default(),
         busy,
     });
-    let local = async {
-        match listener {
-            Some(listener) => local::serve(Rc::clone(&service), listener).await,
-            None => std::future::pending().await,
-        }
-    };
     tokio::select! {
-        () = quic::serve(Rc::clone(&service), endpoint) => {}
-        () = local => {}
+        () = quic::serve(&service, &doors.endpoint, doors.thread) => {}
+        () = local::serve(&service, doors.arrivals) => {}
     }
 }
 
@@ -104,12 +144,13 @@ impl<B: Background> Service<B> {
     /// Answers or refuses a request.
     async fn answer(&self, caller: Caller<'_>, kind: FrameKind, body: Bytes) -> Answer {
         self.busy.end();
-        self.engine.metrics.requests.inc();
+        self.engine.metrics.requests.enter();
         let answered = match access::check_role(caller.principal(), kind_word(kind)) {
             Ok(()) => self.work(caller, kind, body).await,
             Err(refusal) => Err(refusal),
         };
-        self.engine.metrics.requests.dec();
+        self.engine.metrics.requests.leave();
+        self.metrics.answered();
         answered.unwrap_or_else(|refusal| {
             self.engine.metrics.refused(&refusal);
             Answer::new(FrameKind::Refused, vec![codec::encode_bytes(&refusal)])

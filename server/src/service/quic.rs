@@ -4,25 +4,29 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use mneme_net::{Endpoint, Link, NetError, Party, Places, Request};
+use mneme_net::{Endpoint, Link, NetError, Party, Request};
 use tokio::sync::Semaphore;
 
 use super::{Background, Caller, Service};
-use crate::limits::{LINKS_MAX, REQUESTS_PER_LINK};
+use crate::limits::REQUESTS_PER_LINK;
 
-/// Accepts links until the endpoint is closed. Hosts and principals share the places (I-13).
-pub(super) async fn serve<B: Background>(service: Rc<Service<B>>, endpoint: Endpoint) {
-    let places = Places::new(LINKS_MAX, 0);
-    while let Some(link) = endpoint.accept().await {
+/// Takes a thread's links until the endpoint is closed. Hosts and principals share the places
+/// (I-13): the endpoint has refused hosts without room, but knew no principal then.
+pub(super) async fn serve<B: Background>(
+    service: &Rc<Service<B>>,
+    endpoint: &Endpoint,
+    thread: usize,
+) {
+    while let Some(link) = endpoint.accept_on(thread).await {
         let parties = vec![
             Party::at(link.peer_addr().ip()),
             Party::Principal(link.peer().clone()),
         ];
-        let Some(place) = places.try_take(parties) else {
+        let Some(place) = service.room.links.try_take(parties) else {
             link.close("the node serves as many links of this client as it may: try again later");
             continue;
         };
-        let service = Rc::clone(&service);
+        let service = Rc::clone(service);
         tokio::task::spawn_local(async move {
             service.engine.metrics.links.inc();
             serve_link(&service, &link).await;

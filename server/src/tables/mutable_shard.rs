@@ -1,7 +1,7 @@
 //! A mutable shard on this node: its core behind a lock, and readers beside it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use mneme_memory::{MutableReader, MutableWriter};
 use mneme_proto::ids::{Epoch, Generation};
@@ -39,7 +39,7 @@ impl MutableShard {
     /// The core, to order and apply.
     pub fn core(&self) -> MutexGuard<'_, Shard<MutableWriter>> {
         // A panic inside leaves an entry unapplied, which its caller saw as no answer.
-        self.core.lock().unwrap_or_else(PoisonError::into_inner)
+        crate::contention::lock(&self.core)
     }
 
     /// Whether pushes may be let in: the data directory says so durably.

@@ -109,6 +109,7 @@ impl World {
             domain: "rack".into(),
             http: Some("127.0.0.1:0".parse().unwrap()),
             metrics_names: true,
+            threads: 3,
             busy_poll: Duration::from_micros(BUSY_POLL_US_DEFAULT),
             local,
         });

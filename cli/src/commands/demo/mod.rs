@@ -124,6 +124,7 @@ pub fn run(args: &DemoArgs, session: &Session) -> anyhow::Result<()> {
             dir: dir.0.clone(),
             nodes: Some(NODES),
             members: None,
+            threads: None,
             listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
             memory: PoolSpec::dram(NODE_BYTES),
             local: true,

@@ -1,4 +1,5 @@
-//! One link per node, dialed when first needed, by one task for all callers, and anew after a loss.
+//! One link per node and port, dialed when first needed, by one task for all callers, and anew
+//! after a loss.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use mneme_proto::ids::{Incarnation, NodeId};
 use crate::error::NodeFault;
 use crate::limits::PAUSE_MAX;
 use crate::paths::cost::Observed;
+use crate::paths::frames::io_threads::Port;
 use crate::paths::frames::socket::LocalNode;
 use crate::retry::jittered;
 use crate::router::NodeRoute;
@@ -32,7 +34,9 @@ pub(crate) struct NodeLinks {
 /// How nodes are dialed.
 #[derive(Debug)]
 struct Dialer {
-    endpoint: Endpoint,
+    ports: Vec<Port>,
+    /// Of the callers' runtime.
+    background: Background,
     connect_timeout: Duration,
 }
 
@@ -40,8 +44,8 @@ struct Dialer {
 pub(crate) struct NodeLink {
     pub(crate) route: Arc<NodeRoute>,
     dialer: Arc<Dialer>,
-    current: ArcSwapOption<Link>,
-    dialing: SingleFlight<Result<(), NodeFault>>,
+    /// By port.
+    links: Box<[PortLink]>,
     /// Answers received, over all links: tells a slow node from a silent one.
     answers: AtomicU64,
     requests: AtomicU64,
@@ -49,6 +53,24 @@ pub(crate) struct NodeLink {
     pub(crate) observed: Observed,
     /// The way over this host's memory.
     pub(crate) local: LocalNode,
+}
+
+#[derive(Default)]
+struct PortLink {
+    current: ArcSwapOption<Link>,
+    dialing: SingleFlight<Result<(), NodeFault>>,
+}
+
+impl PortLink {
+    fn live(&self) -> Option<Link> {
+        let link = self.current.load();
+        link.as_deref().filter(|link| !link.is_closed()).cloned()
+    }
+
+    /// Unlike [`PortLink::live`] it does not wait for the lock of a link that its thread works on.
+    fn is_made(&self) -> bool {
+        self.current.load().is_some()
+    }
 }
 
 impl fmt::Debug for NodeLink {
@@ -60,9 +82,10 @@ impl fmt::Debug for NodeLink {
 }
 
 impl NodeLinks {
-    pub(crate) fn new(endpoint: Endpoint, connect_timeout: Duration) -> Self {
+    pub(crate) fn new(ports: Vec<Port>, background: Background, connect_timeout: Duration) -> Self {
         let dialer = Dialer {
-            endpoint,
+            ports,
+            background,
             connect_timeout,
         };
         Self {
@@ -70,6 +93,16 @@ impl NodeLinks {
             host: boot_id(),
             by_node: DashMap::new(),
         }
+    }
+
+    /// The sockets of the client's own threads.
+    pub(crate) fn of_io_threads(&self) -> impl Iterator<Item = &Endpoint> {
+        let own = self
+            .dialer
+            .ports
+            .iter()
+            .filter(|port| port.thread.is_some());
+        own.map(|port| &port.endpoint)
     }
 
     /// The way to a node; nothing is dialed yet.
@@ -89,8 +122,12 @@ impl NodeLinks {
         let made = Arc::new(NodeLink {
             route: route.clone(),
             dialer: self.dialer.clone(),
-            current: ArcSwapOption::empty(),
-            dialing: SingleFlight::default(),
+            links: self
+                .dialer
+                .ports
+                .iter()
+                .map(|_| PortLink::default())
+                .collect(),
             answers: AtomicU64::new(0),
             requests: AtomicU64::new(1),
             observed: Observed::default(),
@@ -103,19 +140,46 @@ impl NodeLinks {
 }
 
 impl NodeLink {
+    pub(super) fn port(&self, port: usize) -> &Port {
+        &self.dialer.ports[port]
+    }
+
+    /// The port for the next frame: the first of those with the least to do, so that a client with
+    /// little work keeps to one link. No frame waits for a handshake while another link stands.
+    pub(super) fn choose_port(self: &Arc<Self>) -> usize {
+        let (ports, load) = (0..self.links.len(), |port: &usize| self.port(*port).load());
+        let best = ports.clone().min_by_key(load).unwrap_or(0);
+        if self.links[best].is_made() {
+            return best;
+        }
+        let made = ports.filter(|port| self.links[*port].is_made());
+        let Some(standing) = made.min_by_key(load) else {
+            return best;
+        };
+        let background = self.port(best).endpoint.background();
+        drop(
+            self.links[best]
+                .dialing
+                .begin(background, || self.clone().dial(best)),
+        );
+        standing
+    }
+
     /// The live link, or a new one. Many callers that find none make one; whoever has no time to
     /// wait for it leaves it to later ones.
-    pub(crate) async fn link(self: &Arc<Self>, deadline: Instant) -> Result<Link, NodeFault> {
-        if let Some(link) = self.live() {
+    pub(super) async fn link(
+        self: &Arc<Self>,
+        port: usize,
+        deadline: Instant,
+    ) -> Result<Link, NodeFault> {
+        let own = &self.links[port];
+        if let Some(link) = own.live() {
             return Ok(link);
         }
-        let asked = Instant::now();
-        let dial = || {
-            let node = self.clone();
-            async move { node.dial().await }
-        };
-        match self.dialing.join(self.background(), deadline, dial).await {
-            Some(Ok(())) => self
+        let (background, asked) = (self.port(port).endpoint.background(), Instant::now());
+        let dial = || self.clone().dial(port);
+        match own.dialing.join(background, deadline, dial).await {
+            Some(Ok(())) => own
                 .live()
                 .ok_or_else(|| NodeFault::Lost("it closed the link at once".into())),
             Some(Err(fault)) => Err(fault),
@@ -128,17 +192,17 @@ impl NodeLink {
 
     /// What goes on beside calls.
     pub(crate) fn background(&self) -> &Background {
-        self.dialer.endpoint.background()
+        &self.dialer.background
     }
 
-    async fn dial(&self) -> Result<(), NodeFault> {
+    async fn dial(self: Arc<Self>, port: usize) -> Result<(), NodeFault> {
         let until = Instant::now() + self.dialer.connect_timeout;
-        let link = self.connect(until).await?;
-        self.current.store(Some(Arc::new(link)));
+        let link = self.connect(port, until).await?;
+        self.links[port].current.store(Some(Arc::new(link)));
         Ok(())
     }
 
-    async fn connect(&self, until: Instant) -> Result<Link, NodeFault> {
+    async fn connect(&self, port: usize, until: Instant) -> Result<Link, NodeFault> {
         let unreachable = |why: String| NodeFault::Unreachable(why);
         let target: HostPort = self
             .route
@@ -149,7 +213,7 @@ impl NodeLink {
             role: Role::Node,
             name: self.route.name.to_string(),
         };
-        let endpoint = &self.dialer.endpoint;
+        let endpoint = &self.port(port).endpoint;
         loop {
             let error = match endpoint.connect_host(&target, &expected, until).await {
                 Ok(link) => return Ok(link),
@@ -167,14 +231,12 @@ impl NodeLink {
         }
     }
 
-    fn live(&self) -> Option<Link> {
-        let link = self.current.load_full()?;
-        (!link.is_closed()).then(|| Link::clone(&link))
-    }
-
     /// Whether a call would find a link.
     pub(crate) fn is_connected(&self) -> bool {
-        self.live().is_some()
+        match self.port(0).thread {
+            Some(_) => self.links.iter().any(PortLink::is_made),
+            None => self.links[0].live().is_some(),
+        }
     }
 
     /// A number for the next request.
@@ -200,11 +262,14 @@ impl NodeLink {
         }
     }
 
-    /// Drops `link`, unless it was replaced already.
+    /// Drops `link`, unless it was replaced already, and those of the other ports with it: a call
+    /// has fewer tries than there may be links to a node that was cut off.
     pub(crate) fn forget(&self, link: &Link) {
-        let current = self.current.load();
-        if let Some(found) = current.as_ref().filter(|found| found.is_same(link)) {
-            self.current.compare_and_swap(&Some(found.clone()), None);
+        let found: Vec<_> = self.links.iter().map(|l| l.current.load_full()).collect();
+        if found.iter().flatten().any(|found| found.is_same(link)) {
+            for (own, found) in self.links.iter().zip(&found) {
+                own.current.compare_and_swap(found, None);
+            }
         }
     }
 }

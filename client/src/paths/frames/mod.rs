@@ -1,12 +1,14 @@
 //! One frame to a node and its answer, over the cheapest path that carries frames: all requests are
 //! made of them.
 //!
-//! * [`links`]: one entry for each life of a node, with its QUIC link.
-//! * [`quic`]: frames over that link, to any node.
+//! * [`links`]: one entry for each life of a node, with its QUIC links.
+//! * [`io_threads`]: who carries these links.
+//! * [`quic`]: frames over them, to any node.
 //! * [`socket`]: frames over the Unix socket of a node on this host, and the lease on its memory.
 //! * [`control`]: requests that are no rows.
 
 pub(crate) mod control;
+pub(crate) mod io_threads;
 pub(crate) mod links;
 mod quic;
 pub(crate) mod socket;

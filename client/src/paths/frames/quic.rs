@@ -1,4 +1,4 @@
-//! The `quic` path: one frame and its answer on a stream of the node's link.
+//! The `quic` path: one frame and its answer on a stream of a link to the node.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,7 +11,18 @@ use crate::paths::frames::links::NodeLink;
 
 /// Sends one frame and waits for its answer, until `deadline`.
 pub(super) async fn exchange(to: &Arc<NodeLink>, send: Outgoing, deadline: Instant) -> Exchanged {
-    let link = match to.link(deadline).await {
+    let port = to.choose_port();
+    let Some(thread) = &to.port(port).thread else {
+        return call(to, port, send, deadline).await;
+    };
+    let to = Arc::clone(to);
+    let called = Box::pin(async move { call(&to, port, send, deadline).await });
+    let ended = || Exchanged::InDoubt(NodeFault::Lost("the client is shutting down".into()));
+    thread.carry(called).await.unwrap_or_else(ended)
+}
+
+async fn call(to: &Arc<NodeLink>, port: usize, send: Outgoing, deadline: Instant) -> Exchanged {
+    let link = match to.link(port, deadline).await {
         Ok(link) => link,
         Err(fault) => return Exchanged::NotSent(fault),
     };

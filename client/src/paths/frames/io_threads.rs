@@ -1,0 +1,123 @@
+//! Who carries the QUIC links to nodes: the callers' runtime, or threads of the client's own, each
+//! with a socket. Callers still plan and copy their rows themselves.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use mneme_net::{BusyPoll, Endpoint, LinkOptions};
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::oneshot;
+
+use crate::config::{ClientConfig, ConfigError};
+use crate::error::ClientError;
+use crate::task::OwnTask;
+
+/// A socket, and who drives it.
+#[derive(Debug)]
+pub(crate) struct Port {
+    pub(super) endpoint: Endpoint,
+    /// Without one, the callers' runtime.
+    pub(super) thread: Option<IoThread>,
+}
+
+/// A thread with a runtime of its own. It ends when this is dropped.
+#[derive(Debug)]
+pub(super) struct IoThread {
+    runtime: Handle,
+    busy: Arc<BusyPoll>,
+    frames: AtomicUsize,
+    _stop: oneshot::Sender<()>,
+}
+
+impl Port {
+    /// Those of a client whose callers' runtime carries `endpoint`: at least one.
+    ///
+    /// # Errors
+    /// The system gives no thread or no socket.
+    pub(crate) fn all(
+        config: &ClientConfig,
+        endpoint: &Endpoint,
+        options: &LinkOptions,
+    ) -> Result<Vec<Self>, ClientError> {
+        if config.io_threads == 0 {
+            return Ok(vec![Self {
+                endpoint: endpoint.clone(),
+                thread: None,
+            }]);
+        }
+        let start = |number| {
+            let thread = IoThread::start(number, Duration::from_micros(config.busy_poll_us));
+            let thread = thread.map_err(|error| ConfigError::Value {
+                field: "io_threads",
+                why: format!("thread {number} cannot be started: {error}"),
+            })?;
+            let within = thread.runtime.enter();
+            let endpoint = Endpoint::dialer(endpoint.identity(), options.clone());
+            drop(within);
+            Ok(Self {
+                endpoint: endpoint.map_err(ClientError::Socket)?,
+                thread: Some(thread),
+            })
+        };
+        (0..config.io_threads).map(start).collect()
+    }
+
+    /// Frames that its thread has under way.
+    pub(super) fn load(&self) -> usize {
+        let thread = self.thread.as_ref();
+        thread.map_or(0, |thread| thread.frames.load(Ordering::Relaxed))
+    }
+}
+
+impl IoThread {
+    fn start(number: usize, busy_poll: Duration) -> std::io::Result<Self> {
+        let (stop, stopped) = oneshot::channel();
+        let (made, started) = std::sync::mpsc::channel();
+        // The runtime is made there: this thread may be within another, where none can be dropped.
+        let run = move || match Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => {
+                let _ = made.send(Ok(runtime.handle().clone()));
+                let _ = runtime.block_on(stopped);
+            }
+            Err(error) => drop(made.send(Err(error))),
+        };
+        let name = format!("mneme-io-{number}");
+        std::thread::Builder::new().name(name).spawn(run)?;
+        let runtime = started.recv().map_err(std::io::Error::other)??;
+        let busy = BusyPoll::new(busy_poll);
+        runtime.spawn(Arc::clone(&busy).run());
+        Ok(Self {
+            runtime,
+            busy,
+            frames: AtomicUsize::new(0),
+            _stop: stop,
+        })
+    }
+
+    /// Has the thread make an exchange, which ends when this future is dropped. `None` if the
+    /// thread has ended.
+    pub(super) async fn carry<T: Send + 'static>(
+        &self,
+        exchange: impl Future<Output = T> + Send + 'static,
+    ) -> Option<T> {
+        self.frames.fetch_add(1, Ordering::Relaxed);
+        let _under_way = UnderWay(&self.frames);
+        let busy = Arc::clone(&self.busy);
+        let task = self.runtime.spawn(async move {
+            busy.begin();
+            let exchanged = exchange.await;
+            busy.end();
+            exchanged
+        });
+        OwnTask(task).ended().await
+    }
+}
+
+struct UnderWay<'a>(&'a AtomicUsize);
+
+impl Drop for UnderWay<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,199 @@
+//! An endpoint's server half: which dialers get a handshake, and which thread gets their links.
+//!
+//! A socket's thread answers a dialer's first packet, which the library does under that socket's
+//! lock. The rest of a handshake, with the checks of certificate and signature, runs on the
+//! endpoint's own runtime.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+
+use quinn::crypto::rustls::QuicServerConfig;
+use quinn::{Connecting, Incoming, ServerConfig};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use super::read;
+use crate::cert::{CertError, Role};
+use crate::guard::Guard;
+use crate::handshake::greet;
+use crate::identity::Identity;
+use crate::limits::{
+    HANDSHAKE_TIMEOUT, HANDSHAKES_BEFORE_RETRY, HANDSHAKES_MAX, HANDSHAKES_WAITING_MAX,
+    INCOMING_BUFFER_BYTES, INCOMING_BUFFER_BYTES_TOTAL, INCOMING_MAX,
+};
+use crate::link::Link;
+use crate::options::{End, LinkOptions, Transports};
+use crate::places::{Party, Places};
+use crate::resumption::Tickets;
+use crate::socket::{Driver, with_driver};
+use crate::steering::{Steering, redirect};
+use crate::tls;
+
+/// What the sockets of an endpoint share to answer dialers.
+pub(super) struct Serving {
+    role: Role,
+    streams_max: u32,
+    transports: Transports,
+    /// Its TLS part is replaced when certificates are.
+    config: RwLock<ServerConfig>,
+    guard: Arc<Guard>,
+    /// Where handshakes run.
+    runtime: Handle,
+    handshakes: Places,
+    /// Those that the endpoint's owner takes for its links.
+    links: Option<Places>,
+    /// Dialers so far: threads get them in turn.
+    dialers: AtomicUsize,
+    pub(super) counts: HandshakeCounts,
+}
+
+/// Counts of an endpoint's handshakes as server.
+#[derive(Debug, Default)]
+pub(super) struct HandshakeCounts {
+    pub(super) done: AtomicU64,
+    pub(super) resumed: Arc<AtomicU64>,
+    pub(super) failed: AtomicU64,
+}
+
+impl Serving {
+    /// Handshakes run on the current runtime.
+    pub(super) fn new(
+        identity: &Identity,
+        options: &LinkOptions,
+        guard: Arc<Guard>,
+        links: Option<Places>,
+    ) -> Result<Self, CertError> {
+        let role = identity.principal().role;
+        if !role.may_serve() {
+            return Err(CertError::MayNotServe(identity.principal().clone()));
+        }
+        let counts = HandshakeCounts::default();
+        let mut config = ServerConfig::with_crypto(crypto(identity, &guard, &counts)?);
+        config
+            .max_incoming(INCOMING_MAX)
+            .incoming_buffer_size(INCOMING_BUFFER_BYTES)
+            .incoming_buffer_size_total(INCOMING_BUFFER_BYTES_TOTAL);
+        Ok(Self {
+            role,
+            streams_max: options.streams_max,
+            transports: Transports::new(options, End::Server, role),
+            config: RwLock::new(config),
+            guard,
+            runtime: Handle::current(),
+            handshakes: Places::new(HANDSHAKES_MAX, HANDSHAKES_WAITING_MAX),
+            links,
+            dialers: AtomicUsize::new(0),
+            counts,
+        })
+    }
+
+    pub(super) fn config(&self) -> ServerConfig {
+        read(&self.config).clone()
+    }
+
+    /// Shows `identity` from now on.
+    pub(super) fn show(&self, identity: &Identity) -> Result<(), CertError> {
+        let crypto = crypto(identity, &self.guard, &self.counts)?;
+        let config = self.config.write();
+        config.unwrap_or_else(PoisonError::into_inner).crypto = crypto;
+        Ok(())
+    }
+
+    /// Takes the connection attempts of one socket, on its runtime, until it is closed; links go to
+    /// `accepted`. From a number of handshakes on a dialer must first prove its address (I-12).
+    pub(super) async fn accept(
+        self: Arc<Self>,
+        socket: quinn::Endpoint,
+        steering: Steering,
+        accepted: mpsc::Sender<Link>,
+    ) {
+        while let Some(incoming) = socket.accept().await {
+            let addr = incoming.remote_address();
+            let is_full = |links: &Places| !links.has_room(&[Party::at(addr.ip())]);
+            if self.links.as_ref().is_some_and(is_full) {
+                self.failed(addr, "its host has as many links as it may");
+                incoming.refuse();
+                continue;
+            }
+            if incoming.may_retry() {
+                let turn = self.dialers.fetch_add(1, Ordering::Relaxed);
+                let thread = (turn % usize::from(steering.threads)) as u16;
+                let is_doubted = self.handshakes.taken() > HANDSHAKES_BEFORE_RETRY
+                    && !incoming.remote_address_validated();
+                if thread != steering.thread || is_doubted {
+                    redirect(incoming, thread);
+                    continue;
+                }
+            }
+            tokio::spawn(self.clone().admit(incoming, accepted.clone()));
+        }
+    }
+
+    /// Hosts share the places of handshakes: the others' dialers pass those of a host that has its
+    /// share (I-13).
+    async fn admit(self: Arc<Self>, incoming: Incoming, accepted: mpsc::Sender<Link>) {
+        let addr = incoming.remote_address();
+        let place = self.handshakes.clone().take(vec![Party::at(addr.ip())]);
+        let Some(_place) = place.await else {
+            incoming.refuse();
+            return self.failed(addr, "its host has as many under way as it may");
+        };
+        match self.handshake(incoming).await {
+            // A closed queue means that the endpoint is gone, and the link with it.
+            Ok(link) => drop(accepted.send(link).await),
+            Err(why) => self.failed(addr, &why),
+        }
+    }
+
+    async fn handshake(self: &Arc<Self>, incoming: Incoming) -> Result<Link, String> {
+        let mut config = self.config();
+        config.transport_config(self.transports.towards(incoming.remote_address()));
+        let (connecting, driver) = with_driver(|| incoming.accept_with(Arc::new(config)));
+        let connecting = connecting.map_err(|e| e.to_string())?;
+        let driver = driver.ok_or("its connection has no driver")?;
+        let finishing = self.clone().finish(connecting, driver, Handle::current());
+        let finished = self.runtime.spawn(finishing).await;
+        finished.map_err(|e| e.to_string())?
+    }
+
+    /// Drives a connection through its handshake, then leaves it to its socket's runtime.
+    async fn finish(
+        self: Arc<Self>,
+        connecting: Connecting,
+        mut driver: Driver,
+        home: Handle,
+    ) -> Result<Link, String> {
+        let greeting = greet(connecting, self.role, &self.guard);
+        let greeted = tokio::select! {
+            greeted = timeout(HANDSHAKE_TIMEOUT, greeting) => greeted,
+            () = &mut driver => return Err("its connection ended".into()),
+        };
+        if let Ok(Ok(link)) = &greeted {
+            link.allow_streams(self.streams_max);
+            self.counts.done.fetch_add(1, Ordering::Relaxed);
+            self.guard.watch(link);
+        }
+        // Also after a failure: the dialer is to hear of it.
+        home.spawn(driver);
+        greeted.map_err(|_| "it took too long")?
+    }
+
+    fn failed(&self, addr: SocketAddr, why: &str) {
+        self.counts.failed.fetch_add(1, Ordering::Relaxed);
+        tracing::debug!(%addr, why, "handshake failed");
+    }
+}
+
+fn crypto(
+    identity: &Identity,
+    guard: &Arc<Guard>,
+    counts: &HandshakeCounts,
+) -> Result<Arc<QuicServerConfig>, CertError> {
+    let refused = |error: rustls::Error| CertError::Make(error.to_string());
+    let mut config = tls::server_config(identity, guard.clone()).map_err(refused)?;
+    config.ticketer = Arc::new(Tickets::new(counts.resumed.clone()).map_err(refused)?);
+    let crypto = QuicServerConfig::try_from(config).map_err(|e| CertError::Make(e.to_string()))?;
+    Ok(Arc::new(crypto))
+}

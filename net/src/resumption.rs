@@ -1,0 +1,117 @@
+//! TLS sessions that are resumed: a dialer that comes back needs no signature made or checked.
+//!
+//! A session stands for the certificates of the full handshake that it goes back to. Each end
+//! forgets all sessions when its own files change, and checks after every handshake that the peer's
+//! certificate has neither expired nor been revoked. There is no early data: it could be replayed.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use quinn::crypto::rustls::QuicClientConfig;
+use rustls::client::Resumption;
+use rustls::crypto::ring::Ticketer;
+use rustls::server::ProducesTickets;
+
+use crate::guard::Guard;
+use crate::identity::Identity;
+use crate::limits::RESUMED_PEERS_MAX;
+use crate::tls::{self, Expected, Verdict};
+
+/// Size of one peer's cache. The library divides it among eight tickets for each server's name, and
+/// keeps one name's room free.
+const TICKETS_KEPT: usize = 32;
+
+/// Whom a dialer wants, and where.
+pub(crate) type Target = (SocketAddr, Expected);
+
+/// How one peer is dialled. The configuration holds that peer's tickets.
+pub(crate) struct KnownPeer {
+    pub(crate) identity: Identity,
+    pub(crate) crypto: Arc<QuicClientConfig>,
+    pub(crate) verdict: Verdict,
+}
+
+/// The peers that an endpoint has dialled.
+#[derive(Default)]
+pub(crate) struct KnownPeers(Mutex<HashMap<Target, Arc<KnownPeer>>>);
+
+impl KnownPeers {
+    /// How `identity` dials `target`: as before, unless its files or the peer's were found changed.
+    pub(crate) fn with(
+        &self,
+        target: &Target,
+        identity: Identity,
+        guard: &Arc<Guard>,
+    ) -> Result<Arc<KnownPeer>, String> {
+        let mut known = self.known();
+        if let Some(peer) = known.get(target)
+            && Arc::ptr_eq(&peer.identity.certified, &identity.certified)
+            && peer.verdict.get().is_none()
+        {
+            return Ok(peer.clone());
+        }
+        let verdict = Verdict::default();
+        let config =
+            tls::client_config(&identity, target.1.clone(), guard.clone(), verdict.clone());
+        let mut config = config.map_err(|e| e.to_string())?;
+        config.resumption = Resumption::in_memory_sessions(TICKETS_KEPT);
+        let crypto = QuicClientConfig::try_from(config).map_err(|e| e.to_string())?;
+        let peer = Arc::new(KnownPeer {
+            identity,
+            crypto: Arc::new(crypto),
+            verdict,
+        });
+        if known.len() >= RESUMED_PEERS_MAX {
+            known.clear();
+        }
+        known.insert(target.clone(), peer.clone());
+        Ok(peer)
+    }
+
+    /// The next handshake with `target` is a full one.
+    pub(crate) fn forget(&self, target: &Target) {
+        self.known().remove(target);
+    }
+
+    fn known(&self) -> MutexGuard<'_, HashMap<Target, Arc<KnownPeer>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A server's tickets: sealed with keys that only this value has, so that it keeps nothing for a
+/// dialer (I-12).
+#[derive(Debug)]
+pub(crate) struct Tickets {
+    sealed: Arc<dyn ProducesTickets>,
+    redeemed: Arc<AtomicU64>,
+}
+
+impl Tickets {
+    /// With new keys. Tickets that come back are counted in `redeemed`.
+    pub(crate) fn new(redeemed: Arc<AtomicU64>) -> Result<Self, rustls::Error> {
+        let sealed = Ticketer::new()?;
+        Ok(Self { sealed, redeemed })
+    }
+}
+
+impl ProducesTickets for Tickets {
+    fn enabled(&self) -> bool {
+        true
+    }
+
+    fn lifetime(&self) -> u32 {
+        self.sealed.lifetime()
+    }
+
+    fn encrypt(&self, plain: &[u8]) -> Option<Vec<u8>> {
+        self.sealed.encrypt(plain)
+    }
+
+    fn decrypt(&self, cipher: &[u8]) -> Option<Vec<u8>> {
+        let plain = self.sealed.decrypt(cipher)?;
+        self.redeemed.fetch_add(1, Ordering::Relaxed);
+        Some(plain)
+    }
+}
