@@ -66,6 +66,7 @@ bench: ## Measure against redis, memcached, bare loops and transfers (installs t
 	for peer in redis-server memcached; do command -v $$peer >/dev/null || { echo "installing $$peer with apt"; apt-get install -y $$peer; }; done
 	$(CARGO) build --locked --profile dist --workspace --bins
 	$(TARGET)/dist/peers
+	$(TARGET)/dist/durability
 
 lint: ## Format, clippy, rustdoc, the house rules, ruff and mypy, all without warnings.
 	scripts/lint_python $(TARGET)
@@ -91,6 +92,8 @@ soak: ## Long runs, not in CI: property tests with many cases, deeper loom, proc
 	LOOM_MAX_PREEMPTIONS=5 RUSTFLAGS="--cfg loom -A dead_code -A unused" $(CARGO) test --locked --release -p mneme-memory --lib --target-dir $(TARGET)/loom
 	$(CARGO) build --locked --workspace --all-features --bins --examples
 	for round in {1..20}; do $(CARGO) test --locked -p mneme-tests || exit 1; done
+	MNEME_LOG_SEEDS=200 $(CARGO) test --locked --release -p mneme-server --lib log::
+	MNEME_KILLS=100 $(CARGO) test --locked -p mneme-tests --test durability
 	MNEME_KILLS=20 $(CARGO) test --locked -p mneme-tests --test members --test retries --test storm
 
 # One target at a time: two cargo processes would only wait for each other.

@@ -136,7 +136,7 @@ fn start_log(cli: &Cli) -> Result<(), String> {
     let filter = match (&cli.log, quiet) {
         (Some(filter), _) => filter.as_str(),
         // Raft repeats each try to reach a member that is away; the catalogue says so once.
-        (None, true) => "warn,openraft=off",
+        (None, true) => "warn,openraft=off,mneme::recovery=info",
         (None, false) => "info,openraft=off",
     };
     log::start(filter)

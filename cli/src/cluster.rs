@@ -50,6 +50,8 @@ pub struct ClusterOptions {
     pub http: Option<SocketAddr>,
     /// Whether `/metrics` names tables and tenants.
     pub metrics_names: bool,
+    /// Bytes of log between two checkpoints of a shard, if not the default.
+    pub checkpoint_after: Option<u64>,
 }
 
 /// A running cluster.
@@ -97,6 +99,7 @@ impl Cluster {
                 http: options.http.map(free_port),
                 metrics_names: options.metrics_names,
                 threads: options.threads.unwrap_or(share),
+                checkpoint_after: options.checkpoint_after,
                 busy_poll: Duration::from_micros(BUSY_POLL_US_DEFAULT),
                 local: options.local,
                 links: LinkOptions::default(),
@@ -189,11 +192,10 @@ async fn all_served(client: &Client, nodes: usize) -> anyhow::Result<bool> {
     }
     for table in &status.tables {
         let served = match table.state {
-            TableState::Lost | TableState::Loading => true,
+            // A node that is ready has reported every mutable shard that it could recover.
+            TableState::Lost | TableState::Loading | TableState::Mutable => true,
             TableState::Creating => false,
-            TableState::Mutable | TableState::Sealed => {
-                has_regions(&client.table_by_id(table.table).await?.map())
-            }
+            TableState::Sealed => has_regions(&client.table_by_id(table.table).await?.map()),
         };
         if !served {
             return Ok(false);

@@ -9,7 +9,7 @@ use mneme_proto::control::{
 use mneme_proto::grant::{Grant, Level};
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{TableKind, TableSpec};
+use mneme_proto::schema::{Durability, TableKind, TableSpec};
 
 use crate::cluster::{ClusterLinks, unexpected};
 use crate::config::ClientConfig;
@@ -168,6 +168,9 @@ impl Client {
     /// Changes options of a table while pushes run: of its optimizer's `lr`, and `max-rows` and
     /// `max-bytes`, which `none` lifts. The nodes follow within a message of the catalogue.
     ///
+    /// `durability` is `memory` or `disk`. With `disk` the call returns when all rows are on disk.
+    /// The nodes go on writing them beyond its deadline, and the same call waits again.
+    ///
     /// # Errors
     /// [`Refusal::UnknownTable`], [`Refusal::Schema`]; [`ClientError::Catalogue`].
     pub async fn set_table(
@@ -179,12 +182,11 @@ impl Client {
             table: self.named(name),
             options: options.to_vec(),
         };
-        match self
-            .0
-            .cluster
-            .ask(request, self.0.cluster.deadline(None))
-            .await?
-        {
+        let deadline = self.0.cluster.deadline(None);
+        match self.0.cluster.ask(request, deadline).await? {
+            CatalogueResponse::Done { .. } if options.contains(&Durability::Disk.option()) => {
+                self.table(name).await?.persisted(deadline).await
+            }
             CatalogueResponse::Done { .. } => Ok(()),
             other => Err(unexpected(&other)),
         }

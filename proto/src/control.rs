@@ -20,7 +20,7 @@ use crate::revocation::{Revocation, Revocations};
 use crate::schema::TableSpec;
 
 pub use crate::member::{MemberRole, MemberStatus};
-pub use crate::status::{ClusterStatus, NodeStatus, PoolReport, TableSummary};
+pub use crate::status::{ClusterStatus, DiskReport, NodeStatus, PoolReport, TableSummary};
 
 /// A table by name (with its tenant) or by id.
 #[derive(
@@ -71,7 +71,7 @@ pub enum Held {
     /// A mutable shard that never took a push since its last reset: nothing can be lost.
     Untouched,
     /// Mutable rows that began in this epoch (see [`ShardEntry::began`](crate::map::ShardEntry)),
-    /// in the memory of the process that says so.
+    /// in the memory or on the disk of the process that says so.
     Rows { began: Epoch },
 }
 
@@ -201,6 +201,7 @@ pub enum CatalogueRequest {
         node: NodeId,
         incarnation: Incarnation,
         pools: Vec<PoolReport>,
+        disk: DiskReport,
     },
     /// Node only: shards made, sealed or failed.
     Report {
@@ -474,6 +475,8 @@ pub enum NodeRequest {
         generation: TableGeneration,
         shards: Vec<ShardIndex>,
     },
+    /// Follow the table's map of now, and answer when its rows are as durable as that says.
+    Persist { table: TableId },
 }
 
 /// A shard that a client of the node's host may read in place, under its session's lease.

@@ -109,7 +109,7 @@ impl NodeRequest {
             | Self::BeginLoad { table, .. }
             | Self::FinishLoad { table, .. }
             | Self::AbandonLoad { table, .. } => (table, Level::Write),
-            Self::SealShards { table, .. } => (table, Level::Admin),
+            Self::SealShards { table, .. } | Self::Persist { table } => (table, Level::Admin),
             Self::LocalAccess | Self::LocalHello { .. } | Self::Renew { .. } => return None,
         };
         Some((*table, level))

@@ -11,6 +11,7 @@ pub mod codec;
 pub mod control;
 pub mod dense;
 pub mod dtype;
+mod durability;
 pub mod engram;
 pub mod frame;
 mod frozen;

@@ -10,6 +10,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::dense::DenseLayout;
 pub use crate::dtype::Dtype;
+pub use crate::durability::Durability;
 use crate::engram::EngramSpec;
 pub use crate::init::Initializer;
 use crate::limits::{DENSE_ROWS_MAX, NAME_BYTES_MAX, PLANES_MAX, ROW_BYTES_MAX, SHARDS_MAX};
@@ -241,6 +242,9 @@ pub struct TableSpec {
     pub engram: Option<Box<EngramSpec>>,
     /// What it may grow to.
     pub limits: TableLimits,
+    /// What an acknowledged push survives.
+    #[serde(default)]
+    pub durability: Durability,
 }
 
 /// Checks a name: 1 to 128 of letters, digits, `_`, `-`, `.`, starting with a letter or digit.
@@ -282,6 +286,7 @@ impl TableSpec {
             master: false,
             engram: None,
             limits: TableLimits::default(),
+            durability: Durability::default(),
         }
     }
 

@@ -49,8 +49,20 @@ where
     T: Default + Deserialize<'de>,
     D: Deserializer<'de>,
 {
+    version_or::<SINCE, T, D>(from, T::default())
+}
+
+/// The same for a field that is `before` in older records.
+///
+/// # Errors
+/// Those of the field.
+pub fn version_or<'de, const SINCE: u32, T, D>(from: D, before: T) -> Result<T, D::Error>
+where
+    T: Deserialize<'de>,
+    D: Deserializer<'de>,
+{
     if READING.get() < SINCE {
-        return Ok(T::default());
+        return Ok(before);
     }
     T::deserialize(from)
 }

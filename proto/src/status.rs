@@ -31,6 +31,23 @@ pub struct PoolReport {
     pub damaged_regions: u32,
 }
 
+/// The disk of a node's mutable rows, as the node reports it.
+#[derive(
+    Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
+)]
+pub struct DiskReport {
+    /// What the write-ahead log takes.
+    pub log_bytes: u64,
+    /// What checkpoints take.
+    pub checkpoint_bytes: u64,
+    /// What the disk has left.
+    pub free_bytes: u64,
+    /// Shards that are being recovered.
+    pub recovering_shards: u32,
+    /// Why pushes are refused or shards are out of service, if they are.
+    pub fault: Option<String>,
+}
+
 /// A table in a list.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
 pub struct TableSummary {
@@ -63,6 +80,8 @@ pub struct NodeStatus {
     pub shards: u32,
     /// The end of its certificate, in seconds since 1970, where the leader has seen it.
     pub cert_not_after_s: Option<u64>,
+    /// Its disk, where the leader has heard of it.
+    pub disk: Option<DiskReport>,
 }
 
 /// The cluster's status.

@@ -25,6 +25,7 @@ pub struct Wanted {
     padding_key: Option<u64>,
     rounding: Rounding,
     master: bool,
+    durability: String,
     max_rows: Option<u64>,
     max_bytes: Option<u64>,
     engram: Option<EngramSpec>,
@@ -76,6 +77,7 @@ impl Wanted {
         spec.padding_key = self.padding_key;
         spec.rounding = self.rounding;
         spec.master = self.master;
+        spec.durability = self.durability.parse()?;
         spec.limits = TableLimits {
             max_rows: self.max_rows,
             max_bytes: self.max_bytes,

@@ -159,14 +159,20 @@ def test_modes_and_deadlines_are_checked(cluster: mneme.Embedded, name: str) -> 
 
 
 def test_a_directory_keeps_its_tables(tmp_path: pathlib.Path) -> None:
-    """An embedded cluster started again over the same data knows them. Mutable rows are lost."""
+    """An embedded cluster started again over the same data has all but rows in memory."""
     with mneme.dev(memory="dram:256MiB", data=tmp_path) as client:
         assert not client.list()
         client.create_table("empty", dim=1)
         client.create_table("trained", dim=1).push([1], [[1.0]], mode="assign")
+        for name in ("volatile", "saved"):
+            client.create_table(name, dim=1, durability="memory").push([1], [[1.0]], mode="assign")
+        client.table("saved").set(durability="disk")
     with mneme.dev(memory="dram:256MiB", data=tmp_path) as client:
         states = {table["name"]: table["state"] for table in client.list()}
-        assert states == {"empty": "mutable", "trained": "lost"}
+        assert states.pop("volatile") == "lost"
+        assert states == dict.fromkeys(("empty", "trained", "saved"), "mutable")
+        for name in ("trained", "saved"):
+            assert client.table(name).pull([1]).tolist() == [[1.0]]
     assert os.path.exists(tmp_path / "client.toml")
 
 

@@ -54,18 +54,24 @@ impl Shown {
             endpoint: self.endpoint.stats(),
             lease_live: engine.moment().lease_live,
             sharing: self.node.sharing().figures(),
+            log: self.node.log().figures(),
+            disk: engine.disk(),
         }
     }
 }
 
 impl Probe for Shown {
-    /// A node that cannot go on ends its process.
+    /// A node that cannot go on at all ends its process. One whose log has failed still serves its
+    /// other tables, and needs a restart for the rest.
     fn life(&self) -> Result<(), String> {
-        Ok(())
+        let failed = |_| Err("the write-ahead log has failed".into());
+        self.node.log().failure().map_or(Ok(()), failed)
     }
 
     fn health(&self) -> Result<(), String> {
+        self.life()?;
         match self.node.is_ready() {
+            true if self.node.log().fault().is_some() => Err("the disk is full".into()),
             true => Ok(()),
             false => Err("not ready".into()),
         }

@@ -4,6 +4,7 @@
 //!
 //! * [`optimizer`] is the arithmetic, [`shard`] the core of one shard, sans-io: pushes become
 //!   entries of a log that carry effects, entries are committed and applied (I-1, I-2, I-10).
+//! * [`log`] keeps entries and checkpoints on disk, and recovers shards from them.
 //! * [`tables`] is what a request finds: immutable views of tables, with their grants and limits.
 //! * [`engine`] turns a frame into its answer.
 //! * [`sharing`] hands regions to clients on the node's host, under leases, and keeps dropped ones
@@ -24,6 +25,7 @@
 //! * Mutable rows are served under a live lease and the shard's epoch alone (I-3); a pull reads
 //!   one sealed generation or is refused (I-8); an answer holds bytes of the asked rows, of the
 //!   table's default row, or zeros (I-5, I-13).
+//! * A push to a table of durability `disk` is applied and acknowledged after its fsync (I-1).
 //! * Rows that were lost with an earlier life of the process are never served as if empty.
 //! * A frame is answered as the grants of its table allow, and without one as if there were no
 //!   such table (I-13).
@@ -37,6 +39,7 @@ pub mod contention;
 pub mod engine;
 mod http;
 pub mod limits;
+pub mod log;
 pub mod metrics;
 pub mod node;
 pub mod optimizer;

@@ -23,9 +23,51 @@ pub const SESSION_NOTE_BYTES: u64 = 96;
 /// Text that a shard's log keeps of a refusal: names and figures, with room to spare.
 pub const REFUSED_TEXT_BYTES_MAX: usize = 1024;
 
-/// Entries whose memory a serving thread keeps for the next ones. Each may be as large as the
-/// largest push.
-pub const SPARE_ENTRIES_MAX: usize = 4;
+/// Memory of applied entries that a serving thread keeps for the next ones, and one entry more.
+pub const SPARE_ENTRIES_BYTES: usize = 8 << 20;
+
+/// The first segment of a log, and the least of any: a node with few pushes takes little disk.
+pub const SEGMENT_BYTES_MIN: u64 = if cfg!(test) { 32 << 10 } else { 1 << 20 };
+
+/// The size that segments grow to: the fsyncs of making one are a hundredth of filling it.
+pub const SEGMENT_BYTES_MAX: u64 = 64 << 20;
+
+/// The least log between two checkpoints of a shard, by default: it is replayed within a second.
+pub const LOG_BUDGET_BYTES_MIN: u64 = 256 << 20;
+
+/// Bytes of entries that wait for the disk; more pushes wait before they are ordered (I-12).
+pub const LOG_BACKLOG_BYTES_MAX: u64 = 128 << 20;
+
+/// How long a push waits for a disk that is behind, before it is refused.
+pub const LOG_STALL: Duration = Duration::from_secs(10);
+
+/// How often the log's threads look for work that nobody has told them of, such as room on a disk.
+pub const LOG_TICK: Duration = Duration::from_millis(500);
+
+/// What log and checkpoints leave free on their disk: for the manifest and the records of tables,
+/// without which nothing could be cut or dropped.
+pub const DISK_RESERVE_BYTES: u64 = 2 << 20;
+
+/// Rows that a checkpoint copies under a shard's lock, in bytes: a push waits about 0.1 ms.
+pub const CHECKPOINT_PIECE_BYTES: u64 = if cfg!(test) { 2 << 10 } else { 256 << 10 };
+
+/// A checkpoint is synced after so many bytes, so that an fsync of the log never queues behind more.
+pub const CHECKPOINT_SYNC_BYTES: u64 = 16 * CHECKPOINT_PIECE_BYTES;
+
+/// The rate of checkpoints beside a log that does not grow: a small part of any SSD's.
+pub const CHECKPOINT_BYTES_PER_S: u64 = 64 << 20;
+
+/// A node without a push for so long shortens its log, and with it the next recovery.
+pub const CHECKPOINT_IDLE_MS: u64 = 30_000;
+
+/// For so long after a start, requests wait for the recovery of their table.
+pub const RECOVERY_WAIT: Duration = Duration::from_secs(15);
+
+/// How often a recovery says how far it is.
+pub const RECOVERY_PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
+
+/// How long one request waits for the first checkpoints of a table.
+pub const PERSIST_WAIT: Duration = Duration::from_secs(3600);
 
 /// A session that was used more recently is never expired to make room: above any deadline of a
 /// push and its retries.

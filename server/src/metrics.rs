@@ -4,6 +4,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mneme_net::EndpointStats;
+use mneme_proto::control::DiskReport;
 use mneme_proto::map::PathKind;
 use mneme_proto::refusal::Refusal;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -15,6 +16,7 @@ use prometheus_client::registry::{Registry, Unit};
 
 use crate::contention::{Striped, take_waits};
 use crate::limits::METRIC_TABLES_MAX;
+use crate::log::LogFigures;
 use crate::sharing::client_leases::LeaseFigures;
 
 /// Label of a refusal counter.
@@ -85,6 +87,10 @@ pub struct Figures {
     pub lease_live: bool,
     /// Clients that read regions in place.
     pub sharing: LeaseFigures,
+    /// Of the write-ahead log.
+    pub log: LogFigures,
+    /// What the catalogue is told of the disk.
+    pub disk: DiskReport,
 }
 
 type BytesGauge<L> = Family<L, Gauge<u64, AtomicU64>>;
@@ -222,6 +228,49 @@ pub struct Metrics {
     client_leases: Gauge,
     attached_regions: Gauge,
     draining_regions: Gauge,
+    disk: DiskMetrics,
+}
+
+/// Those of the write-ahead log and its disk.
+#[derive(Debug)]
+struct DiskMetrics {
+    log_bytes: Gauge,
+    checkpoint_bytes: Gauge,
+    free_bytes: Gauge,
+    recovering_shards: Gauge,
+    fault: Gauge,
+    syncs: Counter,
+    checkpoints: Counter,
+}
+
+impl DiskMetrics {
+    fn new(r: &mut Registry) -> Self {
+        Self {
+            log_bytes: gauge(r, "log_bytes", "Disk that the write-ahead log takes"),
+            checkpoint_bytes: gauge(r, "checkpoint_bytes", "Disk that checkpoints take"),
+            free_bytes: gauge(r, "disk_free_bytes", "What their disk has left"),
+            recovering_shards: gauge(r, "recovering_shards", "Shards being recovered"),
+            fault: gauge(
+                r,
+                "disk_fault",
+                "1 while the disk is full, failed or damaged",
+            ),
+            syncs: counter(r, "log_syncs", "Groups of entries written and fsynced"),
+            checkpoints: counter(r, "checkpoints", "Checkpoints of shards made"),
+        }
+    }
+
+    fn set(&self, Figures { log, disk, .. }: &Figures) {
+        self.log_bytes.set(log.log_bytes as i64);
+        self.checkpoint_bytes.set(log.checkpoint_bytes as i64);
+        self.free_bytes.set(log.free_bytes as i64);
+        self.recovering_shards.set(disk.recovering_shards.into());
+        self.fault.set(disk.fault.is_some().into());
+        self.syncs.inner().store(log.syncs, Ordering::Relaxed);
+        self.checkpoints
+            .inner()
+            .store(log.checkpoints, Ordering::Relaxed);
+    }
 }
 
 impl Default for Metrics {
@@ -289,6 +338,7 @@ impl Metrics {
                 "draining_regions",
                 "Dropped regions that clients may still be reading",
             ),
+            disk: DiskMetrics::new(r),
             registry,
         }
     }
@@ -356,6 +406,7 @@ impl Metrics {
         self.client_leases.set(figures.sharing.leases as i64);
         self.attached_regions.set(figures.sharing.attached as i64);
         self.draining_regions.set(figures.sharing.draining as i64);
+        self.disk.set(figures);
         let mut text = String::new();
         encode(&mut text, &self.registry).expect("writing to a string cannot fail");
         text

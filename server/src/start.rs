@@ -42,6 +42,8 @@ pub struct NodeOptions {
     pub pools: Vec<PoolSpec>,
     /// Its data directory.
     pub data: PathBuf,
+    /// Bytes of log between two checkpoints of a shard; by default as many as all checkpoints have.
+    pub checkpoint_after: Option<u64>,
     /// Its certificate.
     pub identity: Identity,
     /// Its failure domain.
@@ -189,6 +191,7 @@ async fn enter(
         socket: bound.socket.clone(),
         pools,
         directory,
+        checkpoint_after: options.checkpoint_after,
         catalogue: CatalogueLink::new(dialer, options.catalogue),
         guards,
     })
@@ -295,6 +298,7 @@ impl NodeHandle {
             // A panic there has been printed already.
             let _ = thread.join();
         }
+        self.node.close_log();
         if let Some((background, tasks)) = self.background.take() {
             // Waited for, so that the data directory is free when this returns; on a thread of
             // its own, since the caller's may be a runtime's, which must not wait for another.

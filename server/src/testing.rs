@@ -120,6 +120,7 @@ pub fn table(id: u64, spec: TableSpec) -> Table {
             began: EPOCH,
             mine: true,
             lost: false,
+            outage: None,
             mutable,
         }
     };
@@ -228,8 +229,11 @@ pub fn push_body(
     [header.as_bytes(), part.as_bytes(), keys.as_bytes(), payload].concat()
 }
 
-fn ended<T>(answer: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread().build();
+/// What a future comes to.
+pub fn ended<T>(answer: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build();
     runtime.expect("a runtime").block_on(answer)
 }
 

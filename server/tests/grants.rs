@@ -97,6 +97,7 @@ const fn name_of(request: &NodeRequest) -> &'static str {
         NodeRequest::BeginLoad { .. } => "begin a load",
         NodeRequest::FinishLoad { .. } => "finish a load",
         NodeRequest::AbandonLoad { .. } => "abandon a load",
+        NodeRequest::Persist { .. } => "persist",
         NodeRequest::SealShards { .. } => "seal",
         NodeRequest::Scan { .. } => "scan",
         NodeRequest::Describe { .. } => "describe",

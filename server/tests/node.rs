@@ -9,7 +9,7 @@ use mneme_proto::ids::{Epoch, SessionId, ShardId, ShardIndex, TableGeneration, T
 use mneme_proto::map::{PathKind, RegionState, TableState};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Initializer, Optimizer, TableKind, TableSpec};
-use support::{TABLE, World, begin, bytes, http, sgd, spec, until};
+use support::{TABLE, World, begin, bytes, http, in_memory, sgd, spec, until};
 
 const FOUND: u8 = Status::Found as u8;
 const DEFAULT: u8 = Status::Default as u8;
@@ -215,10 +215,10 @@ fn initial_rows_are_inserted_by_a_pull() {
         low: -0.05,
         high: 0.05,
     };
-    world.create(TableSpec {
+    world.create(in_memory(TableSpec {
         init,
         ..spec(4, sgd(1.0))
-    });
+    }));
     let client = world.client(&node);
     until("the table", || client.open(1).is_ok());
     let read = client.pull(1, 0, Missing::Init, &[5, 12345, 5]).unwrap();
@@ -255,7 +255,7 @@ fn initial_rows_are_inserted_by_a_pull() {
 fn lost_rows_are_refused_until_a_reset() {
     let world = World::new();
     let node = world.start();
-    world.create(spec(1, sgd(1.0)));
+    world.create(in_memory(spec(1, sgd(1.0))));
     let client = world.client(&node);
     let session = client.open(1).unwrap();
     client

@@ -3,7 +3,7 @@
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, PullOptions, PushOptions, PushReport};
 use mneme_proto::frame::{Missing, PushMode, Status};
-use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableKind, TableSpec};
+use mneme_proto::schema::{Dtype, Durability, Optimizer, RowSchema, TableKind, TableSpec};
 
 /// A hashed f32 table of the default tenant, with default shards, zeros for new rows.
 #[must_use]
@@ -20,6 +20,15 @@ pub fn dense(name: &str, rows: u64, dim: u32, optimizer: Optimizer) -> TableSpec
     TableSpec {
         kind: TableKind::Dense { rows },
         ..hashed(name, dim, optimizer)
+    }
+}
+
+/// The same table, whose rows end with their node's process.
+#[must_use]
+pub fn in_memory(spec: TableSpec) -> TableSpec {
+    TableSpec {
+        durability: Durability::Memory,
+        ..spec
     }
 }
 

@@ -7,7 +7,7 @@ use mneme_proto::frame::PushMode;
 use mneme_proto::refusal::Refusal;
 use mneme_tests::command::Output;
 use mneme_tests::files::{f32_bytes, write_npy};
-use mneme_tests::rows::{Rows, dense, hashed, sgd};
+use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd};
 use mneme_tests::{Mneme, Trio, limits, wait_until};
 use serde_json::{Value, json};
 
@@ -35,13 +35,14 @@ fn fate(plan: &Output, name: &str) -> String {
     fate.unwrap_or_else(|| panic!("no {name} in {plan}"))
 }
 
-/// Two tables with the rows `[1.0; 4]` and `[2.0; 4]` of ids over both nodes; ann may read one.
+/// Three tables with rows of 1, 2 and 3 at ids over both nodes; ann may read the first.
 fn tables(trio: &Trio) -> [Rows; 2] {
     let client = trio.client();
     let [sealed, mutable] = ["sealed", "mutable"].map(|name| {
-        let spec = dense(name, 1 << 20, 4, sgd(1.0));
+        let spec = in_memory(dense(name, 1 << 20, 4, sgd(1.0)));
         Rows::create(&client, spec)
     });
+    Rows::create(&client, dense("on-disk", 1 << 20, 4, sgd(1.0))).assign(&KEYS, &[3.0; 16]);
     sealed.assign(&KEYS, &[1.0; 16]);
     mutable.assign(&KEYS, &[2.0; 16]);
     let mneme = trio.mneme();
@@ -157,6 +158,7 @@ fn nodes_that_started_again_are_awaited_and_missed_by_name() {
     let plan = mneme.ok(&["catalogue", "rebuild", "--json"]);
     assert_eq!(fate(&plan, "sealed"), "whole");
     assert_eq!(fate(&plan, "mutable"), "lost");
+    assert_eq!(fate(&plan, "on-disk"), "whole");
     for server in &mut trio.servers {
         server.line("ready");
     }
@@ -168,6 +170,7 @@ fn nodes_that_started_again_are_awaited_and_missed_by_name() {
         matches!(error, ClientError::Refused(Refusal::TableLost { .. })),
         "{error}"
     );
+    assert_eq!(Rows::open(&trio.client(), "on-disk").pull(&KEYS), [3.0; 16]);
     mneme.ok(&["table", "reset", "mutable"]);
     assert_eq!(Rows::open(&trio.client(), "mutable").pull(&KEYS), [0.0; 16]);
 }

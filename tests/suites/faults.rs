@@ -3,7 +3,7 @@
 use mneme_client::ClientError;
 use mneme_proto::frame::PushMode;
 use mneme_tests::files::{Tensor, write_safetensors};
-use mneme_tests::rows::{Rows, bits, dense, hashed, sgd};
+use mneme_tests::rows::{Rows, bits, dense, hashed, in_memory, sgd};
 use mneme_tests::{Dev, Trio, limits, wait_until};
 use serde_json::{Value, json};
 
@@ -18,8 +18,7 @@ fn state(dev: &Dev, name: &str) -> String {
     table["state"].as_str().expect("a word").to_owned()
 }
 
-/// The fourth figure: tables, schemas and sealed rows survive; mutable rows are lost,
-/// and said to be.
+/// Tables, schemas and sealed rows survive; rows of durability `memory` are lost, and said to be.
 #[test]
 fn kill_dev_and_start_again() {
     let mut dev = Dev::start();
@@ -31,8 +30,8 @@ fn kill_dev_and_start_again() {
         let mneme = dev.mneme();
         mneme.ok(&["import", "sealed", &file, "--create", "--seal"]);
         let client = dev.client();
-        let pushed = Rows::create(&client, hashed("pushed", 2, sgd(0.25)));
-        let _ = Rows::create(&client, hashed("untouched", 2, sgd(0.25)));
+        let pushed = Rows::create(&client, in_memory(hashed("pushed", 2, sgd(0.25))));
+        let _ = Rows::create(&client, in_memory(hashed("untouched", 2, sgd(0.25))));
         pushed.gradient(&[1, 2], &[1.0; 4]);
         schema(&mneme.json(&["table", "describe", "pushed"]))
     };
@@ -120,7 +119,8 @@ fn lost_rows_can_be_imported_again() {
         &[Tensor::f32("w", &[10, 2], (0..20).map(|i| i as f32))],
     );
     let file = path.to_str().expect("UTF-8").to_owned();
-    dev.mneme().ok(&["import", "t", &file, "--create"]);
+    let _ = Rows::create(&dev.client(), in_memory(dense("t", 10, 2, sgd(1.0))));
+    dev.mneme().ok(&["import", "t", &file]);
     dev.process().kill();
     dev.restart();
     assert_eq!(state(&dev, "t"), "lost");
@@ -168,7 +168,7 @@ fn a_load_cut_short_leaves_the_old_version() {
 #[test]
 fn killed_again_and_again_it_starts_again() {
     let mut dev = Dev::start();
-    let _ = Rows::create(&dev.client(), hashed("t", 1, sgd(1.0)));
+    let _ = Rows::create(&dev.client(), in_memory(hashed("t", 1, sgd(1.0))));
     for _ in 0..5 {
         let client = dev.client();
         if state(&dev, "t") == "lost" {
@@ -192,7 +192,7 @@ fn killed_again_and_again_it_starts_again() {
 #[test]
 fn after_a_clean_end_mutable_rows_are_lost_too() {
     let mut dev = Dev::start();
-    Rows::create(&dev.client(), hashed("t", 1, sgd(1.0))).gradient(&[1], &[-1.0]);
+    Rows::create(&dev.client(), in_memory(hashed("t", 1, sgd(1.0)))).gradient(&[1], &[-1.0]);
     dev.stop();
     dev.restart();
     assert_eq!(state(&dev, "t"), "lost");

@@ -131,6 +131,7 @@ fn log_entries_and_copies() {
     for (target, parse) in mneme_server::shard::fuzz::TARGETS {
         run(target, *parse);
     }
+    run("wal", mneme_server::log::fuzz::wal);
 }
 
 /// I-12: frames and control messages, too.

@@ -257,6 +257,7 @@ impl Cluster {
                 node: node.node,
                 incarnation: node.incarnation,
                 pools: vec![pool()],
+                disk: Default::default(),
             };
             if let Err(error) = self.ask(&node.peer, heartbeat).await {
                 eprintln!("{}: {error}", node.peer);

@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{LoadAt, LoadRows, PathChoice, PullOptions, PushOptions};
 use mneme_proto::frame::{PushMode, Status};
-use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableKind, TableSpec};
+use mneme_proto::schema::{Dtype, Durability, Optimizer, RowSchema, TableKind, TableSpec};
 use mneme_tests::dev::Dev;
 
 use super::{Peer, Reader};
@@ -26,12 +26,13 @@ pub fn start(pool: &str) -> Dev {
     Dev::start_with(&["--nodes", "1", "--memory", pool])
 }
 
-/// A table of the default tenant.
+/// A table of the default tenant, in memory as the rows of the peers are.
 #[must_use]
 pub fn spec(name: &str, kind: TableKind, schema: RowSchema, optimizer: Optimizer) -> TableSpec {
     TableSpec {
         optimizer,
         tenant: "default".into(),
+        durability: Durability::Memory,
         ..TableSpec::new(name, kind, schema)
     }
 }

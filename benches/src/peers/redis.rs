@@ -32,10 +32,19 @@ impl Redis {
     /// # Errors
     /// When `redis-server` is not installed or does not answer.
     pub fn start(rows: u64, row_bytes: usize) -> Result<Self> {
+        Self::start_with(&["--appendonly", "no"], rows, row_bytes)
+    }
+
+    /// The same with these options for its append-only file.
+    ///
+    /// # Errors
+    /// As [`Redis::start`].
+    pub fn start_with(options: &[&str], rows: u64, row_bytes: usize) -> Result<Self> {
         let port = free_port()?;
         let server = Command::new("redis-server")
             .args(["--port", &port.to_string(), "--bind", "127.0.0.1"])
-            .args(["--save", "", "--appendonly", "no", "--daemonize", "no"])
+            .args(["--save", "", "--daemonize", "no"])
+            .args(options)
             .stdout(Stdio::null())
             .spawn()
             .context("redis-server: apt-get install redis-server")?;

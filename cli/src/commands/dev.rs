@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::Args;
-use mneme_memory::PoolSpec;
+use mneme_memory::{PoolSpec, parse_size};
 use mneme_net::HostPort;
 use serde::Serialize;
 
@@ -17,8 +17,8 @@ use crate::settings::{data_dir, remember_dev};
 /// Run a whole cluster in this process, until SIGINT or SIGTERM.
 ///
 /// Prints `ready config=DIR/client.toml` when every shard serves; commands without --config use
-/// that file from then on. After a restart over the same DIR, tables and sealed rows are back;
-/// mutable tables are shown as lost.
+/// that file from then on. After a restart over the same DIR, tables and their rows are back;
+/// mutable tables of `--durability memory` are shown as lost.
 #[derive(Debug, Args)]
 pub struct DevArgs {
     /// Directory of certificates, catalogue and nodes [default: mneme/dev in the user's data
@@ -53,6 +53,10 @@ pub struct DevArgs {
     /// Turn off local sockets and reads in place: all clients use QUIC.
     #[arg(long)]
     no_local: bool,
+    /// Write-ahead log between two checkpoints of a shard, such as 4GiB. Less makes restarts quicker
+    /// and costs disk bandwidth [default: the size of a node's tables on disk, at least 256MiB].
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    checkpoint_after: Option<u64>,
 }
 
 fn odd_members(text: &str) -> Result<u32, String> {
@@ -96,6 +100,7 @@ pub fn run(args: DevArgs, session: &Session) -> anyhow::Result<()> {
             local: !args.no_local,
             http: optional_addr(args.http.as_ref()).await?,
             metrics_names: !args.no_metrics_names,
+            checkpoint_after: args.checkpoint_after,
         };
         let terminated = terminated()?;
         tokio::pin!(terminated);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Args;
-use mneme_memory::PoolSpec;
+use mneme_memory::{PoolSpec, parse_size};
 use mneme_meta::{Catalogue, CatalogueOptions, Clock};
 use mneme_net::{HostPort, Identity, LinkOptions};
 use mneme_server::limits::{BUSY_POLL_US_DEFAULT, SERVING_THREADS_MAX};
@@ -116,6 +116,10 @@ pub struct ServerArgs {
     /// Turn off the local socket and reads in place: clients on this host use QUIC too.
     #[arg(long)]
     no_local: bool,
+    /// Write-ahead log between two checkpoints of a shard, such as 4GiB. Less makes restarts quicker
+    /// and costs disk bandwidth [default: the size of a node's tables on disk, at least 256MiB].
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    checkpoint_after: Option<u64>,
     /// Turn off segmentation offload, for network cards that lose batched packets.
     #[arg(long)]
     no_gso: bool,
@@ -251,6 +255,7 @@ pub fn server(args: ServerArgs, session: &Session) -> anyhow::Result<()> {
             threads: args
                 .threads
                 .unwrap_or_else(|| NodeOptions::threads_among(1)),
+            checkpoint_after: args.checkpoint_after,
             busy_poll: Duration::from_micros(args.busy_poll_us),
             local: !args.no_local,
             links: links(args.no_gso),

@@ -7,12 +7,12 @@ use mneme_client::blocking::Client;
 use mneme_net::cert::left;
 use mneme_net::date::utc;
 use mneme_net::limits::CERT_WARNINGS;
-use mneme_proto::control::{ClusterStatus, NodeStatus, PoolReport};
+use mneme_proto::control::{ClusterStatus, DiskReport, NodeStatus, PoolReport};
 use serde::Serialize;
 
 use super::Session;
 use super::table::{TableLine, lines, list_text};
-use crate::output::{bytes, columns, fields};
+use crate::output::{bytes, columns, fields, plain};
 
 /// The cluster as it is printed.
 #[derive(Debug, Serialize)]
@@ -81,6 +81,7 @@ struct Node {
     silent_ms: u64,
     shards: u32,
     pools: Vec<PoolReport>,
+    disk: Option<DiskReport>,
     certificate_expires: CertEnd,
 }
 
@@ -97,6 +98,7 @@ impl From<&NodeStatus> for Node {
             silent_ms: node.silent_ms,
             shards: node.shards,
             pools: node.pools.clone(),
+            disk: node.disk.clone(),
             certificate_expires: CertEnd::new(node.cert_not_after_s, SystemTime::now()),
         }
     }
@@ -148,7 +150,7 @@ impl Status {
         }
     }
 
-    /// A line for each certificate that ends soon.
+    /// A line for each certificate that ends soon, and for each disk with a fault.
     fn warnings(&self) -> String {
         let members = self
             .members
@@ -160,6 +162,11 @@ impl Status {
             .map(|n| (&n.certificate_expires, "node", n.name.clone()));
         let lines = members.chain(nodes);
         let lines = lines.filter_map(|(end, kind, name)| end.warning(&format!("{kind} {name}")));
+        let fault = |node: &Node| {
+            let fault = node.disk.as_ref()?.fault.as_ref()?;
+            Some(format!("node {}: {}", node.name, plain(fault)))
+        };
+        let lines = lines.chain(self.nodes.iter().filter_map(fault));
         lines.map(|line| format!("\n\n{line}")).collect()
     }
 
@@ -182,6 +189,10 @@ impl Status {
             if damaged > 0 {
                 state += &format!(", {damaged} damaged regions");
             }
+            let disk = node.disk.clone().unwrap_or_default();
+            if disk.recovering_shards > 0 {
+                state += &format!(", recovering {} shards", disk.recovering_shards);
+            }
             [
                 node.name.clone(),
                 node.address.clone(),
@@ -189,6 +200,8 @@ impl Status {
                 node.shards.to_string(),
                 bytes(sum(|pool| pool.used_bytes)),
                 bytes(sum(|pool| pool.limit_bytes)),
+                bytes(disk.log_bytes),
+                bytes(disk.checkpoint_bytes),
             ]
         });
         let waiting = self.awaiting_rebuild.iter().map(|node| {
@@ -201,9 +214,20 @@ impl Status {
                 none(),
                 none(),
                 none(),
+                none(),
+                none(),
             ]
         });
-        let header = ["node", "address", "state", "shards", "used", "memory"];
+        let header = [
+            "node",
+            "address",
+            "state",
+            "shards",
+            "used",
+            "memory",
+            "log",
+            "checkpoints",
+        ];
         let nodes = columns(&header, nodes.chain(waiting));
         let (tables, warnings) = (list_text(&self.tables), self.warnings());
         format!("{head}\n\n{nodes}\n\n{tables}{warnings}")

@@ -5,6 +5,7 @@
 
 pub(crate) mod describe;
 pub(crate) mod open;
+mod persist;
 pub(crate) mod scan;
 mod whereabouts;
 

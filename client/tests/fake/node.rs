@@ -492,7 +492,9 @@ impl State {
                     None => NodeResponse::Refused(Refusal::UnknownSession { shard }),
                 }
             }
-            NodeRequest::BeginLoad { .. } | NodeRequest::AbandonLoad { .. } => NodeResponse::Done,
+            NodeRequest::BeginLoad { .. }
+            | NodeRequest::AbandonLoad { .. }
+            | NodeRequest::Persist { .. } => NodeResponse::Done,
             NodeRequest::FinishLoad { table, generation } => {
                 lock(&self.held).insert(generation.0);
                 NodeResponse::Sealed(self.replicas(table, generation))

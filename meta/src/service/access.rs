@@ -300,6 +300,7 @@ mod tests {
             node: NodeId(1),
             incarnation: 1.into(),
             pools: vec![],
+            disk: Default::default(),
         };
         let cases = [
             (Role::Node, "n1", &register, true),

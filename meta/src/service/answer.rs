@@ -10,8 +10,8 @@ use bytes::Bytes;
 use mneme_net::{Principal, Role};
 use mneme_proto::codec;
 use mneme_proto::control::{
-    CatalogueRequest, CatalogueResponse, ClusterStatus, NodeRegistration, NodeStatus, PoolReport,
-    TableRef,
+    CatalogueRequest, CatalogueResponse, ClusterStatus, DiskReport, NodeRegistration, NodeStatus,
+    PoolReport, TableRef,
 };
 use mneme_proto::ids::{Incarnation, NodeId, TableId};
 use mneme_proto::refusal::Refusal;
@@ -204,7 +204,8 @@ impl Member {
                 node,
                 incarnation,
                 pools,
-            } => self.heartbeat(node, incarnation, pools).await,
+                disk,
+            } => self.heartbeat(node, incarnation, pools, disk).await,
             Ask::Report {
                 node,
                 incarnation,
@@ -400,6 +401,7 @@ impl Member {
         node: NodeId,
         incarnation: Incarnation,
         pools: Vec<PoolReport>,
+        disk: DiskReport,
     ) -> Answer {
         check_pools(&pools)?;
         let dead = {
@@ -414,6 +416,7 @@ impl Member {
                 return Err(Refusal::Unavailable { why }.into());
             }
             leases.hear(node, incarnation, now, pools);
+            leases.hear_disk(node, disk);
             dead
         };
         if dead {
@@ -495,6 +498,7 @@ impl Member {
                     silent_ms: leases.silent(id, now).as_millis() as u64,
                     pools: leases.pools(node).to_vec(),
                     shards: node.shards,
+                    disk: leases.disk(id).cloned(),
                     cert_not_after_s: certs.nodes.get(&node.entry.name).copied(),
                 }
             };

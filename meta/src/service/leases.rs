@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mneme_proto::control::PoolReport;
+use mneme_proto::control::{DiskReport, PoolReport};
 use mneme_proto::ids::{Incarnation, NodeId};
 
-use crate::limits::NODE_LEASE;
+use crate::limits::{FAILURE_BYTES_MAX, NODE_LEASE};
 use crate::state::State;
 use crate::state::command::Candidate;
 use crate::state::record::NodeRecord;
@@ -19,6 +19,7 @@ struct Heard {
     incarnation: Incarnation,
     at: Duration,
     pools: Vec<PoolReport>,
+    disk: Option<DiskReport>,
 }
 
 /// The last sign of life of each node, within one term. Times are of one injected clock.
@@ -65,8 +66,23 @@ impl Leases {
             incarnation,
             at: now,
             pools,
+            disk: None,
         };
         self.heard.insert(node, heard);
+    }
+
+    /// What a node that was just heard says of its disk.
+    pub fn hear_disk(&mut self, node: NodeId, mut disk: DiskReport) {
+        if let Some(fault) = &mut disk.fault {
+            *fault = fault.chars().take(FAILURE_BYTES_MAX).collect();
+        }
+        self.heard.entry(node).and_modify(|h| h.disk = Some(disk));
+    }
+
+    /// A node's disk as it last said.
+    #[must_use]
+    pub fn disk(&self, node: NodeId) -> Option<&DiskReport> {
+        self.heard.get(&node)?.disk.as_ref()
     }
 
     /// Whether a node is to be declared dead: its lease is over. From then on it gets no other

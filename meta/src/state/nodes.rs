@@ -8,7 +8,7 @@ use mneme_proto::ids::{
 };
 use mneme_proto::map::{Medium, NodeEntry};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::validate_name;
+use mneme_proto::schema::{Durability, validate_name};
 
 use crate::limits::{
     GENERATIONS_AT_REGISTRATION, GENERATIONS_BLOCK_MAX, NODES_MAX, PATHS_MAX, POOLS_MAX,
@@ -172,6 +172,7 @@ impl TableRecord {
         let mut previous_held = true;
         for (index, shard) in self.shards.iter_mut().enumerate() {
             let (led, next) = (shard.is_led_by(node), Epoch(shard.epoch.0 + 1));
+            let may_return = self.spec.durability == Durability::Disk && shard.replicas.len() == 1;
             let Some(replica) = shard.replica_mut(node) else {
                 continue;
             };
@@ -183,7 +184,7 @@ impl TableRecord {
             replica.incarnation = incarnation;
             replica.failed = None;
             if current == MUTABLE {
-                if !replica.keep_rows(held, CopyId(next.0)) || led {
+                if !replica.keep_rows(held, CopyId(next.0), may_return) || led {
                     shard.epoch = next;
                 }
                 continue;
@@ -214,13 +215,20 @@ impl ReplicaRecord {
     /// last process, and the node's copy is another one from now on: it is empty if the last one
     /// was, and else gone. Rows that were not reported are none: a node serves them after its
     /// report.
-    fn keep_rows(&mut self, held: &[Held], next: CopyId) -> bool {
+    ///
+    /// A shard's only copy on disk `may_return`: it keeps its id while it is gone, since nothing is
+    /// pushed meanwhile. A start over the wrong directory thus costs no rows.
+    fn keep_rows(&mut self, held: &[Held], next: CopyId, may_return: bool) -> bool {
         let began = Epoch(self.copy.0);
         let kept = held.contains(&Held::Rows { began });
         if !kept {
             let had_rows = self.contents.contains_key(&MUTABLE);
             self.gone |= had_rows && !held.contains(&Held::Untouched);
-            self.copy = next;
+            if !(self.gone && may_return) {
+                self.copy = next;
+            }
+        } else if self.gone && may_return {
+            *self = Self::with_rows(self.node, self.incarnation, self.copy);
         }
         self.contents.retain(|generation, contents| {
             contents.region = None;

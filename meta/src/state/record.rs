@@ -48,8 +48,8 @@ pub struct ReplicaRecord {
     pub node: NodeId,
     /// The node's running process, or its last one.
     pub incarnation: Incarnation,
-    /// Its node does not hold the table's contents: it is not served, nor made the primary. Mutable
-    /// rows that are gone stay so; sealed ones are back when the node holds them again.
+    /// Its node does not hold the table's contents: it is not served, nor made the primary. Sealed
+    /// rows, and a shard's only copy on disk, are back when the node holds them again.
     pub gone: bool,
     /// Why the node could not make the shard of a table being created.
     pub failed: Option<Box<str>>,

@@ -6,8 +6,9 @@
 
 use mneme_proto::engram::EngramSpec;
 use mneme_proto::schema::{
-    Adam, Decay, Initializer, Optimizer, Rounding, RowSchema, TableKind, TableSpec,
+    Adam, Decay, Durability, Initializer, Optimizer, Rounding, RowSchema, TableKind, TableSpec,
 };
+use mneme_proto::since;
 use mneme_proto::table_limits::TableLimits;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -29,6 +30,13 @@ struct StoredSpec {
     master: bool,
     engram: Option<Box<EngramSpec>>,
     limits: TableLimits,
+    #[serde(deserialize_with = "durability")]
+    durability: Durability,
+}
+
+/// Tables of earlier versions are in memory, whatever the default of new ones is.
+fn durability<'de, D: Deserializer<'de>>(from: D) -> Result<Durability, D::Error> {
+    since::version_or::<3, _, _>(from, Durability::Memory)
 }
 
 #[derive(Serialize, Deserialize)]

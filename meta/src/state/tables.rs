@@ -7,7 +7,7 @@ use mneme_proto::grant::Level;
 use mneme_proto::ids::{NodeId, TableGeneration, TableId};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{SchemaError, TableSpec};
+use mneme_proto::schema::{Durability, SchemaError, TableSpec};
 
 use crate::limits::{CREATES_KEPT, LOADS_OPEN_MAX, SHARDS_TOTAL_MAX, TABLES_MAX};
 use crate::state::command::{Candidate, Outcome};
@@ -187,7 +187,7 @@ impl State {
         Ok(self.table_outcome(id))
     }
 
-    /// Changes the learning rate and the limits. Everything else of an optimizer is fixed: rows
+    /// Changes learning rate, limits and durability. All else of an optimizer is fixed: rows
     /// and state were made by it.
     pub(super) fn set_table(
         &mut self,
@@ -197,6 +197,10 @@ impl State {
         let record = self.table(table)?;
         let mut spec = record.spec.clone();
         for (name, value) in options {
+            if name == Durability::OPTION {
+                spec.durability = value.parse()?;
+                continue;
+            }
             if spec.limits.set(name, value)? {
                 continue;
             }

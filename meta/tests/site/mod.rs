@@ -292,6 +292,7 @@ impl TestNode {
             node: self.node,
             incarnation: self.incarnation,
             pools: vec![],
+            disk: Default::default(),
         }
     }
 }

@@ -148,6 +148,7 @@ frozen! {
         pools: Vec<PoolReport>,
         shards: u32;
         cert_not_after_s: None,
+        disk: None,
     }
     struct PoolReport = control::PoolReport {
         spec: String,
@@ -211,6 +212,8 @@ frozen! {
         LocalHello { ticket: [u8; 32] },
         Renew { applied: u64 },
         Attach { table: TableId, generation: TableGeneration, shards: Vec<ShardIndex> },
+    } else {
+        Today::Persist { .. } => None,
     }
 
     enum NodeResponse = control::NodeResponse {

@@ -32,10 +32,12 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use crate::codec::{self, CodecError, Message};
+use crate::control::CatalogueRequest;
 use crate::frame::{FrameKind, PulledHeader, PushedHeader};
 use crate::frozen::Frozen;
 use crate::records::TableRecord;
 use crate::refusal::Refusal;
+use crate::schema::Durability;
 use crate::version::{LAYOUT_VERSION, WIRE_VERSION, WIRE_VERSION_MIN};
 
 /// This version.
@@ -69,7 +71,7 @@ pub enum Server {
 /// [`Refusal::Malformed`]; [`Refusal::Version`] for what clients do not ask.
 pub fn request_today(server: Server, kind: FrameKind, body: Bytes) -> Result<Bytes, Refusal> {
     let today = match (kind, server) {
-        (FrameKind::Control, Server::Catalogue) => today::<control::CatalogueRequest>(&body),
+        (FrameKind::Control, Server::Catalogue) => catalogue_request(&body),
         (FrameKind::Control, Server::Node) => today::<control::NodeRequest>(&body),
         _ => return Ok(body),
     };
@@ -80,6 +82,16 @@ pub fn request_today(server: Server, kind: FrameKind, body: Bytes) -> Result<Byt
         theirs: VERSION,
         ours: WIRE_VERSION,
     })
+}
+
+/// Tables that this version kept are in memory. One that its client creates today is a new table,
+/// and has the default of today.
+fn catalogue_request(archive: &[u8]) -> Result<Option<Bytes>, CodecError> {
+    let mut today = codec::decode::<control::CatalogueRequest>(archive)?.today();
+    if let Some(CatalogueRequest::CreateTable { spec, .. }) = &mut today {
+        spec.durability = Durability::default();
+    }
+    Ok(today.as_ref().map(codec::encode_bytes))
 }
 
 /// Today's answer, as this version has it. What it has nothing like is refused.

@@ -22,7 +22,8 @@ frozen! {
         rounding: Rounding,
         master: bool,
         engram: Option<Box<EngramSpec>>,
-        limits: TableLimits,
+        limits: TableLimits;
+        durability: schema::Durability::Memory,
     }
 
     enum TableKind = schema::TableKind { Hashed, Dense { rows: u64 } }

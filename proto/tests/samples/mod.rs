@@ -305,6 +305,7 @@ pub fn catalogue_requests() -> Vec<CatalogueRequest> {
             node: NODE,
             incarnation: INCARNATION,
             pools: vec![pool()],
+            disk: Default::default(),
         },
         CatalogueRequest::Report {
             node: NODE,
@@ -464,6 +465,7 @@ fn status() -> ClusterStatus {
             pools: vec![pool()],
             shards: 14,
             cert_not_after_s: Some(64),
+            disk: Some(Default::default()),
         }],
         tables: summaries(),
         waiting: vec![(text("n2"), text("127.0.0.1:7402"))],

@@ -52,6 +52,7 @@ pub fn node_requests() -> Vec<NodeRequest> {
             generation: GENERATION,
             shards: vec![SHARD],
         },
+        NodeRequest::Persist { table: TABLE },
     ]
 }
 

@@ -143,6 +143,7 @@ class Client:
         engram: Optional[Mapping[str, Any]] = None,
         max_rows: Optional[int] = None,
         max_bytes: Optional[int] = None,
+        durability: Literal["memory", "disk"] = "disk",
     ) -> Table:
         """Makes a table and opens it.
 
@@ -160,6 +161,7 @@ class Client:
         reads as zeros and ignores pushes. `rounding="stochastic"` and `master=True` keep small
         updates of rows narrower than f32. Pushes that would add more than `max_rows` rows or take
         more than `max_bytes` of memory are refused. `engram` is for `mneme.engram.create_table`.
+        With `durability="memory"` pushes wait for no disk, and rows end with their node's process.
         `describe` tells all that is effective.
 
         Raises `InvalidError` naming what is wrong, `TableExistsError`, `LimitError`.
@@ -183,6 +185,7 @@ class Client:
             "padding_key": padding_key,
             "rounding": rounding,
             "master": master,
+            "durability": durability,
             "engram": engram,
             "max_rows": max_rows,
             "max_bytes": max_bytes,

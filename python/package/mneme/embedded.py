@@ -39,8 +39,8 @@ def dev(
     """Starts a cluster on this machine and connects to it. `close`, or a `with`, stops it.
 
     `memory` is that of each node, taken as rows come. The directory `data` keeps tables for the
-    next start: sealed ones with their rows. Rows of mutable tables end with the cluster, and a
-    table that had some is `lost` then, until `mneme table reset` or `mneme import`. Without `data`
+    next start, with their rows. Rows of mutable tables of `durability="memory"` end with the
+    cluster, and a table that had some is `lost` then, until it is reset or imported. Without `data`
     all tables end with the cluster. `options` are those of `mneme.connect`.
 
     Raises `MnemeError` with what the cluster said, if it does not start.

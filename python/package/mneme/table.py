@@ -198,10 +198,11 @@ class Table(_mneme.Table):
         """Everything effective about the table: see `Client.describe`."""
         return self._client.describe(self.name)
 
-    def set(self, **options: Optional[float]) -> None:
+    def set(self, **options: Union[float, str, None]) -> None:
         """Changes the learning rate or limits while pushes run: `table.set(lr=0.01)`.
 
         `max_rows` and `max_bytes` (of memory) refuse pushes that would add more; `None` lifts them.
+        `durability` is "memory" or "disk"; with "disk" the call returns when all rows are on disk.
         """
         limits = {"max_rows": "max-rows", "max_bytes": "max-bytes"}
         wanted = [

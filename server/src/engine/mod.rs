@@ -1,6 +1,7 @@
-//! The node's engine: requests in, answers out, without a network. It waits where pushes must be
-//! counted at a table's limit, and holds no lock and no memory of its thread meanwhile. The service
-//! around it reads frames, waits for maps and buffers, and sends what this returns.
+//! The node's engine: requests in, answers out, without a network. It waits for the log, and where
+//! pushes must be counted at a table's limit; it holds no lock and no memory of its thread
+//! meanwhile. The service around it reads frames, waits for maps and buffers, and sends what this
+//! returns.
 
 pub mod pull;
 pub mod push;
@@ -11,16 +12,21 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mneme_memory::Slot;
+use mneme_proto::control::DiskReport;
 use mneme_proto::frame::{LoadHeader, Missing, PullView, PushView};
 use mneme_proto::ids::{Epoch, SessionId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::Durability;
 use zerocopy::FromBytes;
 
 use crate::clock::{Lease, Moment, now_ms};
+use crate::limits::DISK_RESERVE_BYTES;
+use crate::log::Log;
 use crate::metrics::Metrics;
+use crate::shard::session::Outcome;
 use crate::shard::work::Work;
 use crate::tables::row_limit::keys_by_shard;
-use crate::tables::{Table, Tables};
+use crate::tables::{Commit, Outage, Table, Tables};
 use pull::{Ask, Layout, Pulled};
 use push::{Pushed, refusals_archive};
 use replies::{Replies, ReplyBuffers, ReplyPlace};
@@ -34,6 +40,12 @@ pub struct Scratch {
     pub(crate) work: Work,
 }
 
+impl AsMut<Work> for Scratch {
+    fn as_mut(&mut self) -> &mut Work {
+        &mut self.work
+    }
+}
+
 /// What requests work on.
 #[derive(Debug, Default)]
 pub struct Engine {
@@ -45,14 +57,17 @@ pub struct Engine {
     pub metrics: Arc<Metrics>,
     /// The node's lease.
     pub lease: Arc<Lease>,
+    /// Where tables of durability `disk` write; none for an engine without a node.
+    log: Option<Arc<Log>>,
 }
 
 impl Engine {
     /// Without tables, under a lease.
     #[must_use]
-    pub fn under(lease: Lease) -> Self {
+    pub fn under(lease: Lease, log: Arc<Log>) -> Self {
         Self {
             lease: Arc::new(lease),
+            log: Some(log),
             ..Self::default()
         }
     }
@@ -67,6 +82,46 @@ impl Engine {
     #[must_use]
     pub fn lease_left_ms(&self) -> u64 {
         self.lease.left_ms(now_ms())
+    }
+
+    /// What the node's disk holds, and what is wrong with it.
+    #[must_use]
+    pub fn disk(&self) -> DiskReport {
+        let Some(log) = &self.log else {
+            return DiskReport::default();
+        };
+        let (figures, tables) = (log.figures(), self.tables.all());
+        let places = tables.iter().flat_map(|table| &table.places);
+        let outages = places.filter_map(|place| place.outage.as_ref());
+        let (recovering, failed): (Vec<_>, Vec<_>) =
+            outages.partition(|outage| matches!(outage, Outage::Recovering));
+        let out = || {
+            Some(format!(
+                "{} of its shards {}",
+                failed.len(),
+                failed.first()?
+            ))
+        };
+        DiskReport {
+            log_bytes: figures.log_bytes,
+            checkpoint_bytes: figures.checkpoint_bytes,
+            free_bytes: figures.free_bytes,
+            recovering_shards: recovering.len() as u32,
+            fault: log.fault().or_else(out),
+        }
+    }
+
+    fn log_of(&self, table: &Table) -> Option<&Log> {
+        let is_logged = table.spec.durability == Durability::Disk && table.is_mutable();
+        self.log.as_deref().filter(|_| is_logged)
+    }
+
+    /// Waits until the log takes more entries of a table.
+    async fn room_in_log(&self, table: &Table) -> Result<(), Refusal> {
+        match self.log_of(table) {
+            Some(log) => log.admit().await,
+            None => Ok(()),
+        }
     }
 
     /// The table of a pull; none if the node must look at a newer map first.
@@ -117,10 +172,22 @@ impl Engine {
         if view.missing == Missing::Init && pulled.missing > 0 {
             let groups = view.groups.iter().map(|g| (g.shard.get(), g.keys.get()));
             let keys = keys_by_shard(groups, view.keys);
-            let may_insert = table.allowance.admit(table, keys).await;
-            let scratch = &mut scratch.borrow_mut();
-            let made = pull::insert(ask(), &may_insert, bytes, scratch);
-            pulled = self.read(ask(), &made, bytes, scratch);
+            let may_insert = match self.room_in_log(table).await {
+                Ok(()) => table.allowance.admit(table, keys).await,
+                Err(refusal) => Err(refusal),
+            };
+            let mut commit = Commit::default();
+            let mut made = pull::insert(
+                ask(),
+                &may_insert,
+                bytes,
+                &mut commit,
+                &mut scratch.borrow_mut(),
+            );
+            if let Err(error) = commit.finish_into(scratch).await {
+                made.fill(Err(error.into()));
+            }
+            pulled = self.read(ask(), &made, bytes, &mut scratch.borrow_mut());
         }
         let refusals = refusals_archive(&pulled.refusals);
         pull::finish(view, layout, refusals.len(), bytes);
@@ -160,11 +227,10 @@ impl Engine {
         view: &PushView<'_>,
         scratch: &RefCell<Scratch>,
     ) -> Vec<Bytes> {
-        let admission = push::admit(table, view).await;
-        let check = admission.as_ref().map(drop).map_err(Refusal::clone);
-        let scratch = &mut scratch.borrow_mut();
-        let settled = push::settle(table, view, &check, self.moment(), scratch);
-        drop(admission);
+        let settled = match self.room_in_log(table).await {
+            Ok(()) => self.settle(table, view, scratch).await,
+            Err(refusal) => vec![Err(refusal); view.parts.len()],
+        };
         let pushed = Pushed::of(view, settled);
         self.metrics.pushes.inc();
         self.metrics.pushed_rows.inc_by(pushed.rows);
@@ -175,36 +241,67 @@ impl Engine {
         vec![pushed.body().into()]
     }
 
+    /// Orders and commits the parts of a push.
+    async fn settle(
+        &self,
+        table: &Table,
+        view: &PushView<'_>,
+        scratch: &RefCell<Scratch>,
+    ) -> Vec<Result<Outcome, Refusal>> {
+        let admission = push::admit(table, view).await;
+        let check = admission.as_ref().map(drop).map_err(Refusal::clone);
+        let (moment, mut commit) = (self.moment(), Commit::default());
+        let settled = push::settle(
+            table,
+            view,
+            &check,
+            moment,
+            &mut commit,
+            &mut scratch.borrow_mut(),
+        );
+        let committed = commit.finish_into(scratch).await;
+        drop(admission);
+        match committed {
+            Ok(()) => settled,
+            // The push may be on the disk that failed, and a refusal would say that it is not. It
+            // gets no answer, as from a process that has ended: its client reports it as in doubt.
+            Err(_) => std::future::pending().await,
+        }
+    }
+
     /// Opens sessions on shards of a table, all or none (I-2).
     ///
     /// # Errors
     /// The first shard's refusal; no session is open then that anybody knows of.
-    pub fn open_sessions(
+    pub async fn open_sessions(
         &self,
         table: &Table,
         shards: &[(ShardIndex, Epoch)],
     ) -> Result<Vec<SessionId>, Refusal> {
+        self.room_in_log(table).await?;
         let moment = self.moment();
         moment.check_lease()?;
         table.check_mutable()?;
         for (shard, epoch) in shards {
             let mut core = table.mutable(shard.0, *epoch)?.core();
-            core.check_open(*epoch)?;
-            core.order_room(moment.now_ms, &mut Work::default())?;
+            core.check_session(*epoch, moment.now_ms)?;
         }
+        let mut commit = Commit::default();
         let open = |(shard, epoch): &(ShardIndex, Epoch)| {
-            let mutable = table.mutable(shard.0, *epoch)?;
-            let mut core = mutable.core();
-            core.open_session(*epoch, moment.now_ms, rand::random)
+            commit.order(table.mutable(shard.0, *epoch)?, |core| {
+                core.open_session(*epoch, moment.now_ms, rand::random)
+            })
         };
-        shards.iter().map(open).collect()
+        let sessions = shards.iter().map(open).collect();
+        commit.finish().await?;
+        sessions
     }
 
     /// Gives a sequence up (I-2).
     ///
     /// # Errors
     /// As of a push.
-    pub fn void_sequence(
+    pub async fn void_sequence(
         &self,
         table: &Table,
         shard: ShardIndex,
@@ -218,10 +315,18 @@ impl Engine {
             .places
             .get(shard.0 as usize)
             .map_or(Epoch(0), |place| place.epoch);
-        table
-            .mutable(shard.0, epoch)?
-            .core()
-            .void(session, sequence, moment.now_ms)
+        // A final refusal: its client ends the session, instead of holding later pushes back.
+        if let Some(log) = self.log_of(table).filter(|log| log.fault().is_some()) {
+            return Err(Refusal::Limit {
+                what: "bytes of the node's disk".into(),
+                asked: DISK_RESERVE_BYTES,
+                used: 0,
+                limit: log.figures().free_bytes,
+            });
+        }
+        let (shard, mut commit) = (table.mutable(shard.0, epoch)?, Commit::default());
+        commit.order(shard, |core| core.void(session, sequence, moment.now_ms))?;
+        Ok(commit.finish().await?)
     }
 }
 

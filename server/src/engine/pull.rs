@@ -18,7 +18,7 @@ use zerocopy::little_endian::U64;
 use crate::shard::rows::Rows;
 use crate::shard::rules::TableRules;
 use crate::tables::row_limit::Admission;
-use crate::tables::{MutableShard, Source, Table};
+use crate::tables::{Commit, MutableShard, Source, Table};
 use crate::{Moment, Scratch};
 
 /// Sizes of one answer's sections.
@@ -144,10 +144,11 @@ pub fn answer(
 /// Makes rows for the keys that `reply` says have none, as far as the table's limits go
 /// (`may_insert`). Answers what that came to, one per group. Another push may delete one before it
 /// is read: it is then answered as missing.
-pub fn insert(
-    ask: Ask<'_>,
+pub fn insert<'t>(
+    ask: Ask<'t>,
     may_insert: &Result<Admission<'_>, Refusal>,
     reply: &[u8],
+    commit: &mut Commit<'t>,
     scratch: &mut Scratch,
 ) -> Vec<Result<(), Refusal>> {
     let Ask {
@@ -170,8 +171,9 @@ pub fn insert(
         moment.check_lease()?;
         may_insert.as_ref().map_err(Refusal::clone)?;
         let (shard, epoch) = (group.shard.get(), Epoch(group.epoch.get()));
-        let mut core = table.mutable(shard, epoch)?.core();
-        core.init(epoch, &keys, moment.now_ms, &mut scratch.work)
+        commit.order(table.mutable(shard, epoch)?, |core| {
+            core.init(epoch, &keys, moment.now_ms, &mut scratch.work)
+        })
     };
     view.groups.iter().map(make).collect()
 }

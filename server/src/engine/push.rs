@@ -8,8 +8,8 @@ use zerocopy::IntoBytes;
 
 use crate::shard::session::Outcome;
 use crate::shard::work::PartData;
-use crate::tables::Table;
 use crate::tables::row_limit::{Admission, keys_by_shard};
+use crate::tables::{Commit, Table};
 use crate::{Moment, Scratch};
 
 /// The answer to a push.
@@ -57,11 +57,13 @@ pub async fn admit<'t>(table: &'t Table, view: &PushView<'_>) -> Result<Admissio
 
 /// Settles every part with its shard, in the order of the frame. One whose sequence is left open
 /// will come again: later parts of its shard in this frame must not overtake it.
-pub fn settle(
-    table: &Table,
+/// The outcomes count when `commit` has succeeded.
+pub fn settle<'t>(
+    table: &'t Table,
     view: &PushView<'_>,
     check: &Result<(), Refusal>,
     moment: Moment,
+    commit: &mut Commit<'t>,
     scratch: &mut Scratch,
 ) -> Vec<Result<Outcome, Refusal>> {
     let value_bytes = view.header.value_bytes.get() as usize;
@@ -87,8 +89,9 @@ pub fn settle(
             .and_then(|()| table.check_mutable())
             .and_then(|()| table.mutable(shard, epoch))
             .and_then(|mutable| {
-                let mut core = mutable.core();
-                core.push(part, check.clone(), data, moment.now_ms, &mut scratch.work)
+                commit.order(mutable, |core| {
+                    core.push(part, check.clone(), data, moment.now_ms, &mut scratch.work)
+                })
             });
         if let Err(refusal) = &settled {
             left_open = Some((shard, refusal.clone()));

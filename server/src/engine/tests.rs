@@ -39,8 +39,7 @@ fn sgd(lr: f64) -> Optimizer {
 
 fn session(engine: &Engine, id: u64, shard: u32) -> SessionId {
     let table = engine.tables.get(TableId(id)).expect("made");
-    engine
-        .open_sessions(&table, &[(ShardIndex(shard), EPOCH)])
+    crate::testing::ended(engine.open_sessions(&table, &[(ShardIndex(shard), EPOCH)]))
         .expect("room")[0]
 }
 
@@ -263,11 +262,7 @@ fn mutable_work_stops_with_the_lease() {
     );
     assert!(matches!(refusals[0], Refusal::Unavailable { .. }));
     let made = engine.tables.get(TableId(1)).expect("made");
-    assert!(
-        engine
-            .open_sessions(&made, &[(ShardIndex(0), EPOCH)])
-            .is_err()
-    );
+    assert!(crate::testing::ended(engine.open_sessions(&made, &[(ShardIndex(0), EPOCH)])).is_err());
     let body = push_body(1, 0, SessionId(1), 1, PushMode::Delete, &[7], &[]);
     let answer = push(&engine, &body).expect("answered");
     assert_eq!(

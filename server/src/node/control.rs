@@ -41,6 +41,7 @@ impl Holdings {
                 rows_max,
             } => self.scan(table, shard, generation, cursor, rows_max).await,
             NodeRequest::Describe { table } => self.describe(table).await,
+            NodeRequest::Persist { table } => self.persist(table).await,
             NodeRequest::OpenSessions { .. }
             | NodeRequest::VoidSequence { .. }
             | NodeRequest::LocalAccess
@@ -54,6 +55,7 @@ impl Holdings {
 
     async fn describe(&self, table: TableId) -> Result<NodeResponse, Refusal> {
         let table = self.table(table).await?;
+        table.check_in_service()?;
         let pools = &self.pools;
         let mutable = table
             .shards()

@@ -11,6 +11,7 @@ use mneme_proto::refusal::Refusal;
 use tokio::sync::watch;
 
 use super::directory::DataError;
+use crate::log::LogError;
 
 /// Why a node did not start, or stopped by itself.
 #[derive(Debug, thiserror::Error)]
@@ -24,6 +25,9 @@ pub enum NodeError {
     /// The data directory cannot be used.
     #[error(transparent)]
     Data(#[from] DataError),
+    /// The write-ahead log cannot be opened.
+    #[error(transparent)]
+    Log(#[from] LogError),
     /// The network cannot be used.
     #[error(transparent)]
     Net(#[from] NetError),

@@ -8,6 +8,7 @@ use tokio::time::MissedTickBehavior;
 
 use super::Node;
 use crate::limits::{GATHERED_BYTES_AT_ONCE, INDEX_STEPS_AT_ONCE, TICK_INTERVAL};
+use crate::shard::work::Work;
 use crate::tables::Table;
 
 impl Node {
@@ -21,6 +22,9 @@ impl Node {
             self.sharing().forget_idle();
             for table in self.engine().tables.all() {
                 settle_memory(&table);
+                if let Err(refusal) = self.holdings.check_log(&table).await {
+                    tracing::debug!(table = %table.spec.name, %refusal, "not out of service yet");
+                }
                 if let Err(refusal) = self.holdings.report_figures(&table).await {
                     tracing::debug!(table = %table.spec.name, %refusal, "figures not reported");
                 }
@@ -34,8 +38,17 @@ impl Node {
 fn settle_memory(table: &Table) {
     for (shard, mutable) in table.shards() {
         let settled = block_in_place(|| {
-            while mutable.core().settle_index(INDEX_STEPS_AT_ONCE)? {}
-            let grown = mutable.core().small_pages(GATHERED_BYTES_AT_ONCE);
+            // What a request has left that was given up while it waited for the disk.
+            mutable.core().commit(&mut Work::default());
+            while mutable
+                .core()
+                .unlogged()
+                .settle_index(INDEX_STEPS_AT_ONCE)?
+            {}
+            let grown = mutable
+                .core()
+                .unlogged()
+                .small_pages(GATHERED_BYTES_AT_ONCE);
             if let Some(pages) = grown {
                 pages.gather();
             }

@@ -5,7 +5,7 @@
 //! engine, so that no pull waits for them.
 //!
 //! ```text
-//! directory <- catalogue <- holdings <- loads, watch, rebuild, control, housekeeping
+//! directory <- catalogue <- holdings <- loads, watch, recover, rebuild, control, housekeeping
 //! ```
 
 mod catalogue;
@@ -16,7 +16,9 @@ mod holdings;
 mod housekeeping;
 mod loads;
 mod rebuild;
+mod recover;
 mod scan;
+mod side_by_side;
 mod watch;
 
 use std::sync::Arc;
@@ -29,6 +31,7 @@ use tokio::task::JoinSet;
 
 use crate::clock::{Lease, now_ms};
 use crate::engine::Engine;
+use crate::log::{Log, LogThreads};
 use crate::pools::Pools;
 use crate::sharing::Sharing;
 use catalogue::{CatalogueConnection, Newcomer, Registration, Revoked};
@@ -39,6 +42,8 @@ pub use error::NodeError;
 
 /// A running node.
 pub struct Node {
+    /// First, so that they have ended when the data directory is unlocked.
+    log_threads: LogThreads,
     registration: Arc<Registration>,
     catalogue: Arc<CatalogueConnection>,
     holdings: Holdings,
@@ -58,6 +63,8 @@ pub(crate) struct Process {
     pub(crate) socket: Option<String>,
     pub(crate) pools: Vec<Arc<Pool>>,
     pub(crate) directory: DataDir,
+    /// Bytes of log between two checkpoints of a shard, if an operator says so.
+    pub(crate) checkpoint_after: Option<u64>,
     pub(crate) catalogue: CatalogueLink,
     /// Of the endpoints that listen and dial: they refuse revoked certificates.
     pub(crate) guards: [Arc<Guard>; 2],
@@ -73,7 +80,11 @@ impl Node {
         let revoked = Revoked::new(directory.revocations()?, process.guards);
         let lease = lease_after(&directory)?;
         let found = directory.tables()?;
-        let tables = found.iter().map(|t| (t.table, HeldTable::found(t)));
+        let records = found.iter().flat_map(|table| table.mutable.values());
+        let journals: Vec<_> = records.filter_map(|record| record.journal).collect();
+        let (log, log_threads) =
+            Log::start(directory.log_folder()?, &journals, process.checkpoint_after)?;
+        let tables = found.iter().map(|t| (t.table, HeldTable::found(t, &log)));
         let tables: Vec<_> = tables.collect();
         let newcomer = Newcomer {
             name: process.name,
@@ -88,15 +99,17 @@ impl Node {
         let registered = newcomer.register(&process.catalogue).await?;
         let rebuilt = registered.rebuilt;
         let sharing = Arc::new(Sharing::new(process.socket, Arc::clone(&registered.pools)));
-        let (engine, directory) = (Arc::new(Engine::under(lease)), Arc::new(directory));
+        let engine = Arc::new(Engine::under(lease, Arc::clone(&log)));
+        let directory = Arc::new(directory);
         let link = process.catalogue;
         let catalogue =
             CatalogueConnection::new(registered, revoked, link, &engine, &sharing, &directory);
         let catalogue = Arc::new(catalogue);
         Ok(Arc::new(Self {
+            log_threads,
             registration: Arc::clone(&catalogue.registration),
             catalogue: Arc::clone(&catalogue),
-            holdings: Holdings::new(catalogue, engine, sharing, directory, tables, rebuilt),
+            holdings: Holdings::new(catalogue, engine, sharing, directory, log, tables, rebuilt),
         }))
     }
 
@@ -108,6 +121,7 @@ impl Node {
         } else {
             tasks.spawn_on(Arc::clone(&self.catalogue).heartbeats(), background);
             tasks.spawn_on(Arc::clone(self).watch(), background);
+            tasks.spawn_on(Arc::clone(self).recover(), background);
             tasks.spawn_on(Arc::clone(self).keep_house(), background);
             tasks.spawn_on(Arc::clone(self).watch_for_rebuild(), background);
         }
@@ -134,6 +148,17 @@ impl Node {
         &self.holdings.sharing
     }
 
+    /// Its write-ahead log.
+    #[must_use]
+    pub fn log(&self) -> &Log {
+        &self.holdings.log
+    }
+
+    /// Ends all writing to the log, and any recovery.
+    pub(crate) fn close_log(&self) {
+        self.log_threads.close();
+    }
+
     /// Its memory.
     #[must_use]
     pub fn pools(&self) -> &Pools {
@@ -151,10 +176,12 @@ impl Node {
         &self.holdings
     }
 
-    /// Whether all shards that belong here are made and the lease is live.
+    /// Whether all shards that belong here are made or recovered, and the lease is live.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        *self.holdings.followed.borrow() && self.engine().moment().lease_live
+        *self.holdings.followed.borrow()
+            && self.holdings.recovery.is_over()
+            && self.engine().moment().lease_live
     }
 
     /// Waits until the node stops by itself, and says why.

@@ -232,7 +232,7 @@ impl<B: Background> Service<B> {
         let table = self.permitted(caller.principal(), id, known, needs).await?;
         let answer = match request {
             NodeRequest::OpenSessions { shards, .. } => {
-                NodeResponse::Sessions(self.engine.open_sessions(&table, &shards)?)
+                NodeResponse::Sessions(self.engine.open_sessions(&table, &shards).await?)
             }
             NodeRequest::VoidSequence {
                 shard,
@@ -241,7 +241,8 @@ impl<B: Background> Service<B> {
                 ..
             } => {
                 self.engine
-                    .void_sequence(&table, shard, session, sequence)?;
+                    .void_sequence(&table, shard, session, sequence)
+                    .await?;
                 NodeResponse::Done
             }
             NodeRequest::Attach {

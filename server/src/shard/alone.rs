@@ -6,7 +6,6 @@ use mneme_proto::ids::{Epoch, LogIndex, SessionId, TableGeneration};
 use mneme_proto::refusal::Refusal;
 use zerocopy::little_endian::U64;
 
-use super::entry::Body;
 use super::rows::Rows;
 use super::session::Outcome;
 use super::work::{PartData, Work};
@@ -26,18 +25,18 @@ impl<R: Rows> Shard<R> {
         work: &mut Work,
     ) -> Result<Outcome, Refusal> {
         self.commit_all(work);
-        let settled = match self.order_push(part, check, data, now_ms, work)? {
-            Ordered::Entry => {
-                self.apply(&work.entry);
-                match &work.entry.body {
-                    Body::Settle { settled, .. } => settled,
-                    _ => unreachable!("a push is ordered as a settling entry"),
-                }
-            }
-            Ordered::Settled(settled) => &settled.clone(),
-            Ordered::InFlight(_) => unreachable!("nothing waits in a replica set of one"),
-        };
-        Ok(self.outcome(settled, self.last(), data.keys))
+        let ordered = self.order_push(part, check, data, now_ms, work)?;
+        let outcome = self.outcome_of(&ordered, work, data.keys);
+        if ordered == Ordered::Entry {
+            self.commit_alone(work);
+        }
+        Ok(outcome)
+    }
+
+    /// Applies the entry that was just ordered, while none waits.
+    pub fn commit_alone(&mut self, work: &Work) {
+        debug_assert!(self.waiting.is_empty());
+        self.apply(&work.entry);
     }
 
     /// Opens a session. `draw` is that of [`Shard::order_open`].

@@ -44,6 +44,14 @@ impl Effects {
         (self.row_bytes, self.state_bytes)
     }
 
+    /// About the memory that it holds.
+    pub(super) fn held_bytes(&self) -> usize {
+        let place = size_of::<u64>() + size_of::<Option<Slot>>();
+        size_of::<Self>()
+            + self.places.capacity() * place
+            + self.words.capacity() * size_of::<f32>()
+    }
+
     /// Empties it, for rows of this shape.
     pub(super) fn begin(&mut self, (row_bytes, state_bytes): (usize, usize)) {
         self.places.clear();

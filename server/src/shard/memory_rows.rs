@@ -31,6 +31,20 @@ impl Shard<MutableWriter> {
         self.rows.rest()
     }
 
+    /// About the bytes of a copy's rows.
+    pub fn copy_bytes(&self) -> u64 {
+        let row = size_of::<u64>() + self.rules.row_bytes + self.rules.state_bytes;
+        self.rows.len() * row as u64
+    }
+
+    /// Takes the memory for `rows` rows of a copy at once, so that the index need not grow.
+    ///
+    /// # Errors
+    /// As [`Rows::reserve`].
+    pub fn reserve(&mut self, rows: u64) -> Result<(), Refusal> {
+        Rows::reserve(&mut self.rows, rows)
+    }
+
     /// Goes on as primary at a later epoch, with its rows, its log and its sessions.
     pub fn enter(&mut self, epoch: Epoch) {
         self.epoch = epoch;

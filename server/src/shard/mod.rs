@@ -143,6 +143,11 @@ impl<R: Rows> Shard<R> {
         &self.rows
     }
 
+    /// New rows of the entries that wait.
+    pub fn rows_promised(&self) -> u64 {
+        self.waiting.promised()
+    }
+
     /// Index of the last applied entry.
     pub fn last(&self) -> LogIndex {
         self.applied.index
@@ -349,7 +354,7 @@ impl<R: Rows> Shard<R> {
         self.waiting.push(work.take(), inserts);
     }
 
-    /// Takes an entry, `work.entry`, of the shard's primary or from a disk, to wait for its commit.
+    /// Takes an entry, `work.entry`, of the shard's primary, to wait for its commit.
     /// One that is here already changes nothing. One of a later epoch takes the place of what
     /// waits under its index, and of all behind that.
     ///
@@ -485,7 +490,11 @@ impl<R: Rows> Shard<R> {
         };
         if !self.waiting.is_empty() {
             self.waiting.map();
-            if let Some(index) = self.waiting.settles(session, sequence) {
+            if let Some(index) = self
+                .waiting
+                .settles(session, sequence)
+                .filter(|_| sequence > 0)
+            {
                 return Ok(Some(Ordered::InFlight(index)));
             }
             let used_ms = self.applied.sessions.used_ms(session);
@@ -503,6 +512,19 @@ impl<R: Rows> Shard<R> {
             Some(Standing::Ahead(open)) => refused(format!(
                 "sequence {open} was neither pushed nor given up yet"
             )),
+        }
+    }
+
+    /// What the client of a push that was just ordered is told, once all that waits is committed.
+    pub fn outcome_of(&self, ordered: &Ordered, work: &Work, keys: &[U64]) -> Outcome {
+        let entry = match ordered {
+            Ordered::Settled(settled) => return self.outcome(settled, self.last(), keys),
+            Ordered::Entry => &work.entry,
+            Ordered::InFlight(index) => self.waiting.entry(index.0).expect("it waits"),
+        };
+        match &entry.body {
+            Body::Settle { settled, .. } => self.outcome(settled, entry.index, keys),
+            _ => unreachable!("a sequence is ordered as a settling entry"),
         }
     }
 

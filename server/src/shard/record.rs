@@ -34,6 +34,9 @@ impl FormatError {
     }
 }
 
+/// Bytes at a record's start that hold its version and the checksum of all of it.
+pub const PREFIX_BYTES: usize = size_of::<Prefix>();
+
 /// The first 8 bytes.
 #[derive(Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]

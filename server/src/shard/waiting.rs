@@ -92,6 +92,13 @@ impl Waiting {
         }
         if self.held.is_empty() {
             self.unmap();
+        } else if !self.rows.is_empty() {
+            // A busy shard is never without an entry that waits.
+            for place in &entry.effects.places {
+                if self.rows.get(place).is_some_and(|by| by.0 == entry.index.0) {
+                    self.rows.remove(place);
+                }
+            }
         }
         Some(entry)
     }

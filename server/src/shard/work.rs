@@ -11,7 +11,7 @@ use super::narrow::Salt;
 use super::rows::Rows;
 use super::rules::TableRules;
 use super::waiting::{Earlier, Waiting};
-use crate::limits::{EFFECTS_AHEAD, SPARE_ENTRIES_MAX};
+use crate::limits::{EFFECTS_AHEAD, SPARE_ENTRIES_BYTES};
 use crate::optimizer::{add, all_finite, all_finite_le};
 
 /// The keys and values of one push part, as they stand in its frame.
@@ -54,18 +54,21 @@ pub struct Work {
     values: Vec<f32>,
     /// Entries whose memory is free.
     spare: Vec<Entry>,
+    spare_bytes: usize,
 }
 
 impl Work {
     /// Takes the entry out, to wait; another one's memory takes its place.
     pub(super) fn take(&mut self) -> Entry {
-        let next = self.spare.pop().unwrap_or_default();
-        std::mem::replace(&mut self.entry, next)
+        let next = self.spare.pop();
+        self.spare_bytes -= next.as_ref().map_or(0, |next| next.effects.held_bytes());
+        std::mem::replace(&mut self.entry, next.unwrap_or_default())
     }
 
     /// Keeps the memory of an entry that was applied.
     pub(super) fn give_back(&mut self, entry: Entry) {
-        if self.spare.len() < SPARE_ENTRIES_MAX {
+        if self.spare_bytes < SPARE_ENTRIES_BYTES {
+            self.spare_bytes += entry.effects.held_bytes();
             self.spare.push(entry);
         }
     }

@@ -4,6 +4,7 @@
 //! changes and puts it in place of the old; a request that has loaded one keeps to it.
 
 pub mod access;
+mod commit;
 mod mutable_shard;
 pub mod row_limit;
 mod table;
@@ -14,8 +15,9 @@ use arc_swap::ArcSwap;
 use mneme_proto::ids::TableId;
 use rustc_hash::FxHashMap;
 
+pub use commit::Commit;
 pub use mutable_shard::MutableShard;
-pub use table::{Place, SealedSet, Source, Table};
+pub use table::{Outage, Place, SealedSet, Source, Table};
 
 /// All tables of a node. Requests load the map once; changes replace it.
 #[derive(Debug, Default)]

@@ -1,11 +1,12 @@
 //! A mutable shard on this node: its core behind a lock, and readers beside it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use mneme_memory::{MutableReader, MutableWriter};
 use mneme_proto::ids::{Epoch, Generation};
 
+use crate::log::Primary;
 use crate::shard::Shard;
 
 /// One mutable shard: lock-free reads, and pushes one at a time.
@@ -18,7 +19,7 @@ pub struct MutableShard {
     /// Its region's generation.
     pub generation: Generation,
     /// Held shortly, never across an await.
-    core: Mutex<Shard<MutableWriter>>,
+    core: Arc<Mutex<Primary>>,
     /// Whether the data directory says that pushes were let in.
     touched: AtomicBool,
 }
@@ -31,15 +32,21 @@ impl MutableShard {
             began,
             reader: core.rows().reader(),
             generation,
-            core: Mutex::new(core),
+            core: Arc::new(Mutex::new(Primary::new(core))),
             touched: AtomicBool::new(false),
         }
     }
 
     /// The core, to order and apply.
-    pub fn core(&self) -> MutexGuard<'_, Shard<MutableWriter>> {
+    pub fn core(&self) -> MutexGuard<'_, Primary> {
         // A panic inside leaves an entry unapplied, which its caller saw as no answer.
         crate::contention::lock(&self.core)
+    }
+
+    /// The core, for the log: checkpoints lock it by themselves.
+    #[must_use]
+    pub const fn primary(&self) -> &Arc<Mutex<Primary>> {
+        &self.core
     }
 
     /// Whether pushes may be let in: the data directory says so durably.
@@ -57,7 +64,7 @@ impl MutableShard {
     pub fn enter(&self, epoch: Epoch) {
         let mut core = self.core();
         if core.epoch() < epoch {
-            core.enter(epoch);
+            core.unlogged().enter(epoch);
         }
     }
 
@@ -65,7 +72,7 @@ impl MutableShard {
     /// place see it there, before a successor serves (I-3).
     pub fn replace(&self, current: Epoch) {
         let mut core = self.core();
-        core.replace(current);
-        core.close_region();
+        core.unlogged().replace(current);
+        core.unlogged().close_region();
     }
 }

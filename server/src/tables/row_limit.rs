@@ -98,7 +98,9 @@ impl Allowance {
         }
         drop(shared);
         let alone = self.share.write().await;
-        let rows = table.shards().map(|(_, m)| m.core().rows().len()).sum();
+        // Entries wait without a leave where their request was given up.
+        let cores = table.shards().map(|(_, shard)| shard.core());
+        let rows = cores.map(|c| c.rows().len() + c.rows_promised()).sum();
         self.credit
             .store(alone.saturating_sub(rows), Ordering::Relaxed);
         let new = new_keys(table, keys);

@@ -13,6 +13,7 @@ use mneme_proto::schema::TableSpec;
 use super::access::Grants;
 use super::mutable_shard::MutableShard;
 use super::row_limit::Allowance;
+use crate::log::LogError;
 use crate::shard::rules::TableRules;
 
 /// A shard's place on this node.
@@ -28,6 +29,19 @@ pub struct Place {
     pub lost: bool,
     /// Its mutable rows.
     pub mutable: Option<Arc<MutableShard>>,
+    /// Why mutable rows that are on this node's disk are not served.
+    pub outage: Option<Outage>,
+}
+
+/// Why a shard of durability `disk` is not in memory.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum Outage {
+    /// The node has just started.
+    #[error("being recovered from disk: try again later")]
+    Recovering,
+    /// It stays so for this process, unless the table is reset. Its files are kept.
+    #[error("out of service: {0}: {remedy}", remedy = .0.remedy())]
+    Failed(Arc<LogError>),
 }
 
 /// The shards of one sealed generation on this node, by shard index.
@@ -86,12 +100,13 @@ impl Table {
         asked == self.generation || self.sealed.contains_key(&asked)
     }
 
-    /// Whether a request about `shard` at `epoch` comes from a newer map than the node's.
+    /// Whether a request about `shard` at `epoch` can be answered as the table is: it comes from
+    /// no newer map than the node's, and the shard is not about to be recovered.
     #[must_use]
     pub fn knows_epoch(&self, shard: u32, epoch: u64) -> bool {
-        self.places
-            .get(shard as usize)
-            .is_none_or(|p| p.mine && epoch <= p.epoch.0)
+        self.places.get(shard as usize).is_none_or(|p| {
+            p.mine && epoch <= p.epoch.0 && !matches!(p.outage, Some(Outage::Recovering))
+        })
     }
 
     /// The rows that a pull of `shard` reads: those of the generation that it names (I-8), or of
@@ -143,12 +158,26 @@ impl Table {
                 current: place.epoch,
             });
         }
-        place
-            .mutable
-            .as_deref()
-            .ok_or_else(|| Refusal::Unavailable {
-                why: format!("shard {shard} of '{}' is being made", self.spec.name),
-            })
+        let mutable = place.mutable.as_deref();
+        mutable.ok_or_else(|| self.unavailable(shard, place))
+    }
+
+    fn unavailable(&self, shard: u32, place: &Place) -> Refusal {
+        let name = &self.spec.name;
+        let why = match &place.outage {
+            Some(outage) => format!("shard {shard} of '{name}' is {outage}"),
+            None => format!("shard {shard} of '{name}' is being made"),
+        };
+        Refusal::Unavailable { why }
+    }
+
+    /// Refuses what goes over all rows while some are on disk alone.
+    ///
+    /// # Errors
+    /// [`Refusal::Unavailable`].
+    pub fn check_in_service(&self) -> Result<(), Refusal> {
+        let out = (0..).zip(&self.places).find(|(_, p)| p.outage.is_some());
+        out.map_or(Ok(()), |(shard, place)| Err(self.unavailable(shard, place)))
     }
 
     /// Refuses pushes to a table that is sealed, or waits for its first generation.

@@ -21,7 +21,7 @@ use mneme_proto::ids::{ClusterId, Epoch, Incarnation, NodeId, Revision, TableGen
 use mneme_proto::map::{
     Descriptor, Medium, NodeEntry, ReplicaEntry, ReplicaRole, ShardEntry, TableMap, TableState,
 };
-use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableKind, TableSpec};
+use mneme_proto::schema::{Dtype, Durability, Optimizer, RowSchema, TableKind, TableSpec};
 use mneme_server::limits::BUSY_POLL_US_DEFAULT;
 use mneme_server::{Node, NodeHandle, NodeOptions};
 
@@ -110,6 +110,7 @@ impl World {
             http: Some("127.0.0.1:0".parse().unwrap()),
             metrics_names: true,
             threads: 3,
+            checkpoint_after: None,
             busy_poll: Duration::from_micros(BUSY_POLL_US_DEFAULT),
             local,
         });
@@ -265,6 +266,13 @@ pub fn spec(dim: u32, optimizer: Optimizer) -> TableSpec {
         default_value: 0.5,
         tenant: "default".into(),
         ..TableSpec::new("t", TableKind::Hashed, RowSchema::single(Dtype::F32, dim))
+    }
+}
+
+pub fn in_memory(spec: TableSpec) -> TableSpec {
+    TableSpec {
+        durability: Durability::Memory,
+        ..spec
     }
 }
 

@@ -343,6 +343,7 @@ impl Registered {
                 node: self.node,
                 incarnation: self.incarnation,
                 pools: vec![pool()],
+                disk: Default::default(),
             };
             match caller.ask(beat, NODE_LEASE_HELD).await {
                 // Shards stay on their nodes: there is nothing to let go of first.

@@ -73,6 +73,7 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
         node: NODE,
         incarnation: INCARNATION,
         pools: vec![],
+        disk: Default::default(),
     },
     CatalogueRequest::Report { .. } => CatalogueRequest::Report {
         node: NODE,
@@ -182,6 +183,7 @@ every!(node_requests(of: &Target) -> NodeRequest {
         table: of.id,
         generation: GENERATION,
     },
+    NodeRequest::Persist { .. } => NodeRequest::Persist { table: of.id },
     NodeRequest::SealShards { .. } => NodeRequest::SealShards {
         table: of.id,
         generation: GENERATION,

@@ -130,6 +130,7 @@ pub fn run(args: &DemoArgs, session: &Session) -> anyhow::Result<()> {
             local: true,
             http: None,
             metrics_names: true,
+            checkpoint_after: None,
         })
         .await?;
         cluster.served().await?;

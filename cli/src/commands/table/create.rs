@@ -5,7 +5,7 @@ use clap::{Args, ValueEnum};
 use mneme_memory::parse_size;
 use mneme_proto::limits::DENSE_ROWS_MAX;
 use mneme_proto::schema::{
-    Dtype, Initializer, Optimizer, Plane, Rounding, RowSchema, TableKind, TableSpec,
+    Dtype, Durability, Initializer, Optimizer, Plane, Rounding, RowSchema, TableKind, TableSpec,
 };
 use mneme_proto::table_limits::TableLimits;
 
@@ -37,6 +37,10 @@ pub struct CreateArgs {
     /// Number of shards, a power of two [default: 16 per node, rounded up].
     #[arg(long, value_name = "S")]
     shards: Option<u32>,
+    /// disk: a push is acknowledged after its fsync, and rows survive a restart. memory: pushes are
+    /// faster, and rows are lost with their node's process.
+    #[arg(long, value_name = "memory|disk", default_value_t)]
+    durability: Durability,
     /// The optimizer that applies gradients: sgd, adagrad, rowwise_adagrad, adam, adamw or ftrl.
     /// Without one, gradients are refused.
     #[arg(long, value_name = "NAME")]
@@ -173,6 +177,7 @@ impl CreateArgs {
             rounding: self.rounding.into(),
             master: self.master.is_some(),
             engram: None,
+            durability: self.durability,
             limits: TableLimits {
                 max_rows: self.max_rows,
                 max_bytes: self.max_bytes,

@@ -7,7 +7,7 @@ use mneme_client::{ClientError, Grant, Level, TableReport};
 use mneme_proto::engram::{EngramLayer, EngramSpec};
 use mneme_proto::map::Tier;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Initializer, Optimizer, OptionValue, Plane, Rounding};
+use mneme_proto::schema::{Durability, Initializer, Optimizer, OptionValue, Plane, Rounding};
 use serde::Serialize;
 
 use super::{kind_word, rows_of};
@@ -30,6 +30,7 @@ pub struct Description {
     row_bytes: u32,
     state_bytes: u32,
     shards: u32,
+    durability: Durability,
     optimizer: OptimizerLine,
     #[serde(serialize_with = "as_text")]
     init: Initializer,
@@ -123,6 +124,7 @@ impl Description {
             row_bytes: spec.row_bytes(),
             state_bytes: spec.state_bytes(),
             shards: spec.shards,
+            durability: spec.durability,
             optimizer: (&spec.optimizer).into(),
             init: spec.init,
             seed: spec.seed,
@@ -163,6 +165,7 @@ impl Description {
             ("tenant", self.tenant.clone()),
             ("kind", self.kind.into()),
             ("state", self.state.into()),
+            ("durability", self.durability.to_string()),
             ("rows", count(self.rows)),
             ("memory", bytes(self.bytes)),
             ("planes", planes.join(" ")),

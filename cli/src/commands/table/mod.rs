@@ -12,7 +12,7 @@ use mneme_client::ClientError;
 use mneme_client::blocking::Client;
 use mneme_memory::parse_size;
 use mneme_proto::control::TableSummary;
-use mneme_proto::schema::TableKind;
+use mneme_proto::schema::{Durability, TableKind};
 use mneme_proto::table_limits::TableLimits;
 use serde::Serialize;
 
@@ -54,7 +54,7 @@ struct Named {
     name: String,
 }
 
-/// Change a table's learning rate or limits while pushes run.
+/// Change a table's learning rate, limits or durability while pushes run.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("change").required(true).multiple(true))]
 struct SetArgs {
@@ -70,6 +70,9 @@ struct SetArgs {
     /// The maximum memory, such as 500MiB, or none.
     #[arg(long, value_name = "B", value_parser = bytes_or_none, group = "change")]
     max_bytes: Option<Limit>,
+    /// What an acknowledged push survives. With disk, the command ends when all rows are on disk.
+    #[arg(long, value_name = "memory|disk", group = "change")]
+    durability: Option<Durability>,
 }
 
 /// A new limit, or that there shall be none.
@@ -104,7 +107,8 @@ impl SetArgs {
         let limits = limits
             .into_iter()
             .filter_map(|(rows, limit)| Some(TableLimits::option(rows, limit?.0)));
-        Ok(self.opt.iter().cloned().chain(limits).collect())
+        let others = limits.chain(self.durability.map(Durability::option));
+        Ok(self.opt.iter().cloned().chain(others).collect())
     }
 }
 

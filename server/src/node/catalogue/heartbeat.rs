@@ -39,6 +39,7 @@ impl CatalogueConnection {
             node: self.registration.node,
             incarnation: self.registration.incarnation,
             pools: self.pools.reports(),
+            disk: self.engine.disk(),
         };
         let deadline = Instant::now() + NODE_LEASE_HELD;
         match self.ask_until(deadline, beat).await {

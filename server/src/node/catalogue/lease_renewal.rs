@@ -127,6 +127,10 @@ impl CatalogueConnection {
         };
         places.resize(table.places.len(), Place::default());
         for (place, before) in places.iter_mut().zip(&table.places) {
+            place.outage = before
+                .outage
+                .clone()
+                .filter(|_| place.began == before.began);
             let Some(mutable) = &before.mutable else {
                 continue;
             };

@@ -28,6 +28,7 @@ impl Registration {
                 mine: replica.is_some(),
                 lost: replica.is_some_and(|r| r.lost),
                 mutable: None,
+                outage: None,
             })
         };
         map.shards.iter().map(place).collect()

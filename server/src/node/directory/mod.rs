@@ -5,8 +5,9 @@
 //! DIR/life                                  the last life of the node, and the cluster it was in
 //! DIR/revoked                               the certificates that the catalogue revoked
 //! DIR/tables/ID/table                       the table as the catalogue's map last told it
-//! DIR/tables/ID/mutable                     mutable shards held, and which of them took pushes
+//! DIR/tables/ID/mutable                     mutable shards held: pushed to or not, and journals
 //! DIR/tables/ID/sealed/GENERATION/SHARD.DIGEST   a sealed shard's rows
+//! DIR/wal/                                  the write-ahead log and checkpoints: see `log`
 //! DIR/aside/ID                              a table that a rebuilt catalogue does not know
 //! ```
 //!
@@ -28,13 +29,13 @@ use mneme_proto::records::TableRecord;
 use mneme_proto::revocation::Revocations;
 
 use files::{entries, make_dir, remove_dir, sync_dir};
-use records::{read_record, read_record_as, table_record, write_record};
+use records::{mutable_records, read_record, read_record_as, table_record, write_record};
 
 pub use error::DataError;
 pub use records::{Life, MutableRecord};
 
 /// What a data directory holds.
-const OWN_NAMES: [&str; 7] = [
+const OWN_NAMES: [&str; 8] = [
     "lock",
     "life",
     "life.tmp",
@@ -42,6 +43,7 @@ const OWN_NAMES: [&str; 7] = [
     "revoked.tmp",
     "tables",
     "aside",
+    "wal",
 ];
 
 /// All mutable shards of a table on this node.
@@ -106,6 +108,21 @@ impl DataDir {
         }
     }
 
+    /// The folder of the write-ahead log; it is made.
+    ///
+    /// # Errors
+    /// [`DataError::File`].
+    pub fn log_folder(&self) -> Result<PathBuf, DataError> {
+        let folder = self.root.join("wal");
+        make_dir(&folder)?;
+        // Names of a directory that was just made must last as long as what is acknowledged in it.
+        // Folders above that this user may not read were not made by it.
+        let root = self.root.canonicalize();
+        let root = root.map_err(|e| DataError::file(&self.root, e))?;
+        let _ = root.ancestors().try_for_each(sync_dir);
+        Ok(folder)
+    }
+
     /// Why a node of this directory cannot be one of another cluster.
     #[must_use]
     pub fn other_cluster(&self, found: ClusterId, wanted: ClusterId) -> DataError {
@@ -160,11 +177,13 @@ impl DataDir {
                 remove_dir(&path)?;
                 continue;
             };
+            // After kill -9 the names of its records may be in the page cache only.
+            sync_dir(&path)?;
             let mut sealed = BTreeMap::new();
             for (generation, dir) in numbered(&path.join("sealed"))? {
                 sealed.insert(TableGeneration(generation), sealed_files(&dir)?);
             }
-            let mutable = read_record::<Vec<(ShardIndex, MutableRecord)>>(&path.join("mutable"))?;
+            let mutable = read_record_as(&path.join("mutable"), mutable_records)?;
             tables.push(FoundTable {
                 table: TableId(id),
                 record,

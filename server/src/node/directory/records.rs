@@ -12,7 +12,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use mneme_proto::codec::{self, CodecError, Message};
-use mneme_proto::ids::{ClusterId, Epoch, Incarnation, NodeId};
+use mneme_proto::ids::{ClusterId, Epoch, Incarnation, NodeId, ShardIndex};
 use mneme_proto::records::TableRecord;
 use mneme_proto::version::WIRE_VERSION;
 use mneme_proto::wire1;
@@ -21,6 +21,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::DataError;
 use super::files::replace;
 use crate::limits::RECORD_BYTES_MAX;
+use crate::log::JournalRecord;
 
 const MAGIC: [u8; 4] = *b"MNDR";
 /// Version of the records and of the directory's layout.
@@ -49,6 +50,32 @@ pub struct MutableRecord {
     pub began: Epoch,
     /// Whether a push was let in: from then on, rows can be lost.
     pub touched: bool,
+    /// What the log holds of it, where its table's durability is `disk`.
+    pub journal: Option<JournalRecord>,
+}
+
+/// The same in format 1.
+#[derive(Debug, Archive, Serialize, Deserialize)]
+struct MutableRecord1 {
+    began: Epoch,
+    touched: bool,
+}
+
+/// The records of a table's mutable shards, of any format.
+pub(super) fn mutable_records(
+    format: u32,
+    archive: &[u8],
+) -> Result<Vec<(ShardIndex, MutableRecord)>, CodecError> {
+    if format != FORMAT_1 {
+        return codec::decode(archive);
+    }
+    let records: Vec<(ShardIndex, MutableRecord1)> = codec::decode(archive)?;
+    let today = |MutableRecord1 { began, touched }| MutableRecord {
+        began,
+        touched,
+        journal: None,
+    };
+    Ok(records.into_iter().map(|(s, r)| (s, today(r))).collect())
 }
 
 /// A table's record of any format.

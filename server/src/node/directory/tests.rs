@@ -19,6 +19,7 @@ fn what_was_put_is_found_and_what_was_dropped_is_not() {
     let mutable = MutableRecord {
         began: Epoch(2),
         touched: true,
+        journal: None,
     };
     data.put_mutable(TABLE, &[(ShardIndex(3), mutable)].into())
         .unwrap();

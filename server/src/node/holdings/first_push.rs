@@ -28,8 +28,9 @@ impl Holdings {
                 record.touched = true;
             }
         }
-        if records != held.records {
+        if records != held.recorded {
             block_in_place(|| self.directory.put_mutable(table.id, &records)).map_err(internal)?;
+            held.recorded.clone_from(&records);
             held.records = records;
         }
         for shard in shards {

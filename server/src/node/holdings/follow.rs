@@ -109,8 +109,9 @@ impl Holdings {
         self.loads.keep(map.table, wanted);
         for shard in held.mutable.values() {
             let mut core = shard.core();
-            let unwanted = |load: &TableGeneration| !wanted(*load);
-            while let Some(load) = core.seals().iter().copied().find(unwanted) {
+            let mut unwanted = core.seals().to_vec();
+            unwanted.retain(|load| !wanted(*load));
+            for load in unwanted {
                 core.seal(load, false, now_ms());
             }
         }

@@ -9,8 +9,9 @@ use mneme_proto::control::{Held as HeldContents, HeldShard, ShardReport};
 use mneme_proto::ids::{Revision, ShardId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::records::{RememberedTable, TableRecord};
 
+use crate::log::{JournalRecord, Log};
 use crate::node::directory::{FoundTable, MutableRecords, SealedFile};
-use crate::tables::{MutableShard, SealedSet};
+use crate::tables::{MutableShard, Outage, SealedSet};
 
 /// One table on this node.
 #[derive(Debug, Default)]
@@ -19,8 +20,12 @@ pub(crate) struct HeldTable {
     pub(crate) revision: Revision,
     /// What the data directory says of it.
     pub(crate) record: Option<TableRecord>,
-    /// Its mutable shards as recorded.
+    /// Its mutable shards as they are to be recorded.
     pub(crate) records: MutableRecords,
+    /// The same as the data directory has them.
+    pub(crate) recorded: MutableRecords,
+    /// Its shards that are on disk and not in memory.
+    pub(crate) outages: BTreeMap<ShardIndex, Outage>,
     /// Its mutable shards.
     pub(crate) mutable: BTreeMap<ShardIndex, Arc<MutableShard>>,
     /// Sealed files found at start that are not in memory yet.
@@ -35,13 +40,28 @@ pub(crate) struct HeldTable {
 
 impl HeldTable {
     /// A table as an earlier life left it.
-    pub(crate) fn found(found: &FoundTable) -> Self {
+    pub(crate) fn found(found: &FoundTable, log: &Log) -> Self {
+        let (mut records, mut outages) = (found.mutable.clone(), BTreeMap::new());
+        for (shard, record) in &mut records {
+            record.journal = record.journal.filter(|journal| log.holds(journal.id));
+            outages.extend(record.journal.map(|_| (*shard, Outage::Recovering)));
+        }
         Self {
             record: Some(found.record.clone()),
-            records: found.mutable.clone(),
+            records,
+            recorded: found.mutable.clone(),
+            outages,
             files: found.sealed.clone(),
             ..Self::default()
         }
+    }
+
+    /// Its shards that have a journal.
+    pub(crate) fn journals(&self) -> Vec<(ShardIndex, JournalRecord)> {
+        let records = self.records.iter();
+        records
+            .filter_map(|(s, r)| Some((*s, r.journal?)))
+            .collect()
     }
 
     /// What a registration says of it.
@@ -55,13 +75,13 @@ impl HeldTable {
 
     /// What is whole of it: rows in memory, and what a process that starts finds on its disk.
     pub(crate) fn whole(&self) -> Vec<(ShardIndex, HeldContents)> {
-        let rows = self.mutable.iter().map(|(shard, mutable)| {
-            let began = mutable.began;
-            (*shard, HeldContents::Rows { began })
+        let mutable = self.records.iter().filter_map(|(shard, record)| {
+            let began = record.began;
+            match self.mutable.contains_key(shard) || record.journal.is_some() {
+                true => Some((*shard, HeldContents::Rows { began })),
+                false => (!record.touched).then_some((*shard, HeldContents::Untouched)),
+            }
         });
-        let gone = |shard: &ShardIndex| !self.mutable.contains_key(shard);
-        let untouched = self.records.iter().filter(|(s, r)| gone(s) && !r.touched);
-        let untouched = untouched.map(|(shard, _)| (*shard, HeldContents::Untouched));
         let sealed = |generation: TableGeneration, shard: ShardIndex, digest: u64| {
             (shard, HeldContents::Sealed { generation, digest })
         };
@@ -75,7 +95,7 @@ impl HeldTable {
             set.iter()
                 .map(move |(s, shard)| sealed(*generation, *s, digest(shard)))
         });
-        rows.chain(untouched).chain(files).chain(loaded).collect()
+        mutable.chain(files).chain(loaded).collect()
     }
 
     /// Finds what waited to be published when an earlier process ended: loads that are open still,

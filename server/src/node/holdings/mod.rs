@@ -1,10 +1,12 @@
 //! What a node holds: shards of tables, as the catalogue's maps want them. It makes, loads,
 //! verifies, reports and drops them, on the background only, one change of a table at a time.
 
+mod durability;
 mod first_push;
 mod follow;
 mod held_table;
 mod open_loads;
+mod recovery;
 mod refresh;
 mod report;
 mod settle;
@@ -21,13 +23,16 @@ use tokio::sync::watch;
 use super::catalogue::{CatalogueConnection, Registration};
 use super::directory::DataDir;
 use crate::engine::Engine;
+use crate::log::Log;
 use crate::pools::Pools;
 use crate::sharing::Sharing;
+use recovery::Recovery;
 use refresh::Lookups;
 use verify_sealed::Unverified;
 
 pub(crate) use held_table::HeldTable;
 pub(crate) use open_loads::{LoadKey, OpenLoad, OpenLoads};
+pub(crate) use recovery::Recovered;
 
 type TableCell = Arc<tokio::sync::Mutex<HeldTable>>;
 
@@ -39,6 +44,8 @@ pub(crate) struct Holdings {
     pub(super) sharing: Arc<Sharing>,
     pub(super) pools: Arc<Pools>,
     pub(super) directory: Arc<DataDir>,
+    pub(super) log: Arc<Log>,
+    pub(super) recovery: Recovery,
     tables: Mutex<FxHashMap<TableId, TableCell>>,
     pub(super) loads: OpenLoads,
     /// Sealed shards taken over from an earlier life.
@@ -58,9 +65,11 @@ impl Holdings {
         engine: Arc<Engine>,
         sharing: Arc<Sharing>,
         directory: Arc<DataDir>,
+        log: Arc<Log>,
         tables: Vec<(TableId, HeldTable)>,
         rebuilt: bool,
     ) -> Self {
+        let recovery = Recovery::of(&tables);
         let tables = tables.into_iter();
         let cells = tables.map(|(id, table)| (id, Arc::new(table.into())));
         Self {
@@ -70,6 +79,8 @@ impl Holdings {
             engine,
             sharing,
             directory,
+            log,
+            recovery,
             tables: Mutex::new(cells.collect()),
             loads: OpenLoads::default(),
             unverified: Unverified::default(),

@@ -87,6 +87,7 @@ impl Holdings {
     /// # Errors
     /// [`Refusal::UnknownTable`], or the catalogue's silence.
     pub(crate) async fn refresh(&self, table: TableId) -> Result<Arc<Table>, Refusal> {
+        self.recovery.wait_for(table).await;
         let asked = Instant::now();
         let cell = self.lookups.at(table);
         let mut look = cell.lock().await;

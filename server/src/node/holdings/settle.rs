@@ -6,13 +6,13 @@ use std::sync::atomic::Ordering;
 
 use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::Durability;
 use tokio::task::block_in_place;
 
 use super::verify_sealed::UnverifiedShard;
 use super::{HeldTable, Holdings};
 use crate::node::catalogue::NumberBlock;
 use crate::node::directory::MutableRecord;
-use crate::node::error::internal;
 use crate::sharing::Dropped;
 use crate::tables::{MutableShard, SealedSet, Table};
 
@@ -31,10 +31,11 @@ impl Holdings {
         // What is made may need the memory.
         self.drop_superseded(table, held);
         if table.is_mutable() {
-            self.make_mutable(table, held, &mut numbers, &mut failures)?;
+            self.make_mutable(table, held, &mut numbers, &mut failures);
         } else {
-            self.drop_mutable(table, held)?;
+            self.drop_mutable(table, held);
         }
+        self.settle_journals(table, held)?;
         self.load_sealed(table, held, &mut numbers, &mut failures);
         let read = [table.generation, table.previous];
         let readable = held
@@ -53,10 +54,14 @@ impl Holdings {
         held: &mut HeldTable,
         numbers: &mut NumberBlock,
         failures: &mut Failures,
-    ) -> Result<(), Refusal> {
+    ) {
         let (spec, rules) = (Arc::clone(&table.spec), Arc::clone(&table.rules));
         let maker = self.shard_maker(&spec, &rules);
-        let before = held.records.clone();
+        self.drop_unlogged(table.id, held);
+        let no_log = self
+            .log
+            .failure()
+            .filter(|_| spec.durability == Durability::Disk);
         for (index, place) in table.places.iter_mut().enumerate() {
             let shard = ShardIndex(index as u32);
             let kept = held
@@ -65,7 +70,7 @@ impl Holdings {
                 .filter(|m| place.mine && m.began == place.began);
             if let Some(kept) = kept {
                 kept.enter(place.epoch);
-                kept.core().set_rules(Arc::clone(&rules));
+                kept.core().unlogged().set_rules(Arc::clone(&rules));
                 place.mutable = Some(Arc::clone(kept));
                 continue;
             }
@@ -73,7 +78,16 @@ impl Holdings {
             if let Some(old) = held.mutable.remove(&shard) {
                 self.drop_shard(table.id, old, Some(place.epoch));
             }
-            if !place.mine || place.lost {
+            let recorded = held.records.get(&shard);
+            if recorded.is_some_and(|record| !place.mine || record.began != place.began) {
+                self.drop_record(held, shard);
+            }
+            place.outage = held.outages.get(&shard).cloned();
+            if !place.mine || place.lost || place.outage.is_some() {
+                continue;
+            }
+            if let Some(error) = &no_log {
+                failures.insert((TableGeneration(0), shard), error.to_string());
                 continue;
             }
             match maker.mutable(shard, (place.epoch, place.began), numbers) {
@@ -81,6 +95,7 @@ impl Holdings {
                     let record = MutableRecord {
                         began: place.began,
                         touched: false,
+                        journal: None,
                     };
                     held.records.insert(shard, record);
                     held.mutable.insert(shard, Arc::clone(&made));
@@ -91,30 +106,16 @@ impl Holdings {
                 }
             }
         }
-        // A shard that is neither here nor lost has no record: it must not be taken for one.
-        let places = &table.places;
-        held.records
-            .retain(|shard, _| places.get(shard.0 as usize).is_some_and(|p| p.mine));
-        if held.records != before {
-            self.directory
-                .put_mutable(table.id, &held.records)
-                .map_err(internal)?;
-        }
-        Ok(())
     }
 
-    fn drop_mutable(&self, table: &Table, held: &mut HeldTable) -> Result<(), Refusal> {
+    fn drop_mutable(&self, table: &Table, held: &mut HeldTable) {
         for (shard, old) in std::mem::take(&mut held.mutable) {
             let current = table.places.get(shard.0 as usize).map(|place| place.epoch);
             self.drop_shard(table.id, old, current);
         }
-        if !held.records.is_empty() {
-            held.records.clear();
-            self.directory
-                .put_mutable(table.id, &held.records)
-                .map_err(internal)?;
+        while let Some((&shard, _)) = held.records.first_key_value() {
+            self.drop_record(held, shard);
         }
-        Ok(())
     }
 
     fn load_sealed(
@@ -191,6 +192,9 @@ impl Holdings {
         for mutable in std::mem::take(&mut dropped.mutable).into_values() {
             self.drop_shard(table, mutable, None);
         }
+        for (_, journal) in dropped.journals() {
+            self.log.discard(journal.id);
+        }
         for set in std::mem::take(&mut dropped.sealed).into_values() {
             self.drop_set(table, set);
         }
@@ -209,7 +213,12 @@ impl Holdings {
 
     /// Drops a mutable shard, which is at another epoch now or, without one, gone with its table.
     /// Clients that read its region in place are waited for.
-    fn drop_shard(&self, table: TableId, shard: Arc<MutableShard>, current: Option<Epoch>) {
+    pub(super) fn drop_shard(
+        &self,
+        table: TableId,
+        shard: Arc<MutableShard>,
+        current: Option<Epoch>,
+    ) {
         let current = current.unwrap_or_else(|| shard.core().epoch());
         shard.replace(current);
         self.sharing.retire(table, Dropped::Mutable(shard));

@@ -13,9 +13,9 @@ use mneme_proto::refusal::Refusal;
 use tokio::task::block_in_place;
 
 use super::seal_refused;
-use super::side_by_side::side_by_side;
 use crate::engine::load_of;
 use crate::node::holdings::{Holdings, LoadKey, OpenLoad};
+use crate::node::side_by_side::side_by_side;
 use crate::shard::refusal_of;
 use crate::tables::Table;
 use crate::tables::row_limit::check_load;

@@ -3,7 +3,6 @@
 
 mod load;
 mod seal;
-mod side_by_side;
 mod stage;
 
 use mneme_memory::SealError;

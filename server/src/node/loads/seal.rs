@@ -9,12 +9,12 @@ use mneme_proto::refusal::Refusal;
 use tokio::task::block_in_place;
 
 use super::seal_refused;
-use super::side_by_side::side_by_side;
 use crate::clock::now_ms;
 use crate::limits::ROWS_PER_COPY;
 use crate::node::holdings::Holdings;
+use crate::node::side_by_side::side_by_side;
 use crate::shard::refusal_of;
-use crate::tables::MutableShard;
+use crate::tables::{Commit, MutableShard};
 
 impl Holdings {
     /// Copies the mutable shards of this node into a sealed generation. Pushes are refused until
@@ -31,15 +31,19 @@ impl Holdings {
         self.catalogue.check_allocates()?;
         self.check_load(&table, generation)?;
         table.check_mutable()?;
+        table.check_in_service()?;
         if table.places.iter().any(|place| place.lost) {
             return Err(table.lost());
         }
         self.make_room(table.bytes()).await;
         let mut numbers = self.catalogue.numbers(table.places.len() as u64).await?;
         let copying = self.loads.copying((table.id, generation));
-        table
-            .shards()
-            .for_each(|(_, shard)| shard.core().seal(generation, true, now_ms()));
+        set_sealed(
+            table.shards().map(|(_, s)| &**s).collect(),
+            generation,
+            true,
+        )
+        .await?;
         let maker = self.shard_maker(&table.spec, &table.rules);
         // Memory is asked for in turn, so that each shard sees the pools as the last one left them.
         let begin = |(index, shard)| {
@@ -72,6 +76,19 @@ impl Holdings {
         }
         staged
     }
+}
+
+/// Begins a seal or gives it up. Back when that is committed, and with it every push before.
+pub(super) async fn set_sealed(
+    shards: Vec<&MutableShard>,
+    load: TableGeneration,
+    seals: bool,
+) -> Result<(), Refusal> {
+    let mut commit = Commit::default();
+    for shard in shards {
+        commit.order(shard, |core| core.seal(load, seals, now_ms()));
+    }
+    Ok(commit.finish().await?)
 }
 
 /// Copies a shard that takes no pushes any more, a piece at a time, so that nobody waits long for

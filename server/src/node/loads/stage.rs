@@ -10,10 +10,11 @@ use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 use tokio::task::block_in_place;
 
-use super::side_by_side::side_by_side;
+use super::seal::set_sealed;
 use crate::clock::now_ms;
 use crate::node::error::internal;
 use crate::node::holdings::Holdings;
+use crate::node::side_by_side::side_by_side;
 use crate::tables::{SealedSet, Table};
 
 impl Holdings {
@@ -115,9 +116,10 @@ impl Holdings {
             block_in_place(|| self.drop_sealed_files(table.id, generation));
         }
         if self.loads.end_seal(key) {
-            held.mutable
-                .values()
-                .for_each(|shard| shard.core().seal(generation, false, now_ms()));
+            // Not under the table's lock: a full disk may keep the log waiting.
+            drop(held);
+            let shards = table.shards().map(|(_, shard)| &**shard).collect();
+            set_sealed(shards, generation, false).await?;
         }
         Ok(NodeResponse::Done)
     }

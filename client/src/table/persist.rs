@@ -1,0 +1,31 @@
+//! Waiting until the rows of a table that was in memory are on its nodes' disks.
+
+use std::time::Instant;
+
+use mneme_proto::control::NodeRequest;
+use mneme_proto::map::TableState;
+use mneme_proto::refusal::Refusal;
+
+use super::Table;
+use crate::error::ClientError;
+
+impl Table {
+    /// Waits until every node logs the table's pushes and has checkpoints of its earlier rows.
+    pub(crate) async fn persisted(&self, deadline: Instant) -> Result<(), ClientError> {
+        let cached = self.cached();
+        let router = cached.refresh(&cached.router(), deadline).await?;
+        if router.state != TableState::Mutable {
+            return Ok(());
+        }
+        let (table, nodes) = (router.table, router.shards_by_node().into_iter());
+        let requests = nodes.map(|(route, _)| (route, NodeRequest::Persist { table }));
+        let answers = cached.ask_nodes(requests.collect(), deadline).await;
+        answers.map(drop).map_err(|error| {
+            ClientError::Refused(Refusal::TableState {
+                table: router.spec.name.clone(),
+                state: "set to disk, but not all its rows are there yet".into(),
+                remedy: format!("its nodes go on; set it again to wait for them ({error})"),
+            })
+        })
+    }
+}

@@ -1,0 +1,73 @@
+//! What an acknowledged push survives (I-1).
+
+use std::fmt;
+use std::str::FromStr;
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use crate::schema_error::SchemaError;
+
+/// Where a table's mutable rows are when a push is acknowledged. Sealed rows are always on disk.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Durability {
+    /// In their node's memory: they are lost when its process ends.
+    Memory,
+    /// Also in their node's write-ahead log, fsynced: they survive a loss of power.
+    #[default]
+    Disk,
+}
+
+impl Durability {
+    /// Its name among the options that change a table.
+    pub const OPTION: &str = "durability";
+
+    /// Its word on the command line and in JSON.
+    #[must_use]
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Memory => "memory",
+            Self::Disk => "disk",
+        }
+    }
+
+    /// The option that gives it to a table.
+    #[must_use]
+    pub fn option(self) -> (String, String) {
+        (Self::OPTION.into(), self.word().into())
+    }
+}
+
+impl fmt::Display for Durability {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.word())
+    }
+}
+
+impl FromStr for Durability {
+    type Err = SchemaError;
+
+    fn from_str(word: &str) -> Result<Self, SchemaError> {
+        match word {
+            "memory" => Ok(Self::Memory),
+            "disk" => Ok(Self::Disk),
+            _ => {
+                let why = format!("'{word}' is neither memory nor disk");
+                Err(SchemaError::new(Self::OPTION, why))
+            }
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! A checkpoint: a copy of a shard (`shard::copy`) in a file.
+//!
+//! It is written a piece at a time while pushes go on, so its rows are of no single moment. They
+//! are exact once the log is replayed from its head, because an entry says what rows become. The
+//! index is not stored: it is built again as the rows are read.
+
+use std::sync::Mutex;
+
+use crc32c::crc32c;
+use mneme_memory::MutableWriter;
+use mneme_proto::ids::LogIndex;
+use mneme_proto::limits::FRAME_KEYS_MAX;
+use zerocopy::little_endian::{U32, U64};
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
+
+use super::disk::{Disk, DiskFile, Result};
+use super::journal::Journal;
+use super::primary::Primary;
+use super::{JournalId, LOG_VERSION, LogError, lock};
+use crate::limits::{CHECKPOINT_PIECE_BYTES, CHECKPOINT_SYNC_BYTES};
+use crate::shard::work::Work;
+use crate::shard::{Shard, Unfit};
+
+pub(super) const SUFFIX: &str = ".checkpoint";
+pub(super) const TEMPORARY: &str = "checkpoint.tmp";
+const MAGIC: [u8; 8] = *b"mnemeckp";
+
+/// Written last. Behind it stand the copy's head and its pieces, each after its length as u32.
+#[derive(Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+struct Header {
+    magic: [u8; 8],
+    version: U32,
+    journal: U64,
+    /// Of the shard when the copy began.
+    rows: U64,
+    /// Of the file.
+    bytes: U64,
+    /// Of the fields before it.
+    crc: U32,
+}
+
+impl Header {
+    fn own_crc(&self) -> u32 {
+        crc32c(&self.as_bytes()[..size_of::<Self>() - size_of::<U32>()])
+    }
+}
+
+pub(super) fn name(journal: JournalId) -> String {
+    format!("{:016x}{SUFFIX}", journal.0)
+}
+
+/// Called between pieces with the bytes of the last one. An error ends the work.
+pub(super) type Between<'a> = dyn FnMut(u64) -> Result<()> + 'a;
+
+/// Replaces a journal's checkpoint: write, fsync, rename, fsync of the folder.
+pub(super) fn write(
+    disk: &dyn Disk,
+    journal: &Journal,
+    shard: &Mutex<Primary>,
+    between: &mut Between<'_>,
+) -> Result<()> {
+    let expected_bytes = journal.state().shard_bytes;
+    disk.check_room(expected_bytes)?;
+    let written = copy(&*disk.create(TEMPORARY)?, journal, shard, between);
+    // What stays is overwritten by the next one.
+    let (index, bytes) = written.inspect_err(|_| drop(disk.remove(TEMPORARY)))?;
+    disk.rename(TEMPORARY, &name(journal.id))?;
+    disk.sync()?;
+    journal.state().end_checkpoint(index, bytes);
+    Ok(())
+}
+
+/// Answers the index of the copy's head, and the file's length.
+fn copy(
+    file: &dyn DiskFile,
+    journal: &Journal,
+    shard: &Mutex<Primary>,
+    between: &mut Between<'_>,
+) -> Result<(LogIndex, u64)> {
+    // Rows that were changed beside the journal must not reach its checkpoint.
+    let locked = || {
+        let shard = Some(lock(shard)).filter(|shard| shard.writes_to(journal));
+        shard.ok_or(LogError::Interrupted)
+    };
+    let (mut work, mut record) = (Work::default(), Vec::new());
+    let (index, rows, row_bytes) = {
+        let mut shard = locked()?;
+        shard.commit(&mut work);
+        journal.state().begin_checkpoint();
+        shard.copy_head(&mut record);
+        let rows = shard.rows().len();
+        (shard.last(), rows, shard.copy_bytes() / rows.max(1))
+    };
+    let at_once = (CHECKPOINT_PIECE_BYTES / row_bytes.max(1)).clamp(1, FRAME_KEYS_MAX.into());
+    let (mut offset, mut synced) = (size_of::<Header>() as u64, 0);
+    let mut cursor = (rows > 0).then_some(0);
+    loop {
+        let length = (record.len() as u32).to_le_bytes();
+        file.write(offset, &[&length, &record])?;
+        offset += (length.len() + record.len()) as u64;
+        if offset - synced >= CHECKPOINT_SYNC_BYTES {
+            file.sync()?;
+            file.evict();
+            synced = offset;
+        }
+        between(record.len() as u64)?;
+        let Some(from) = cursor else { break };
+        cursor = locked()?.copy_rows(from, at_once as usize, &mut work);
+        record.clear();
+        work.entry.encode(&mut record);
+    }
+    let mut header = Header {
+        magic: MAGIC,
+        version: LOG_VERSION.into(),
+        journal: journal.id.0.into(),
+        rows: rows.into(),
+        bytes: offset.into(),
+        crc: 0.into(),
+    };
+    header.crc = header.own_crc().into();
+    file.write(0, &[header.as_bytes()])?;
+    file.sync()?;
+    Ok((index, offset))
+}
+
+/// Reads a checkpoint into a shard that has had no entry. Answers the last entry that any of its
+/// rows has seen: the log must be replayed at least that far.
+pub(super) fn read(
+    file: &dyn DiskFile,
+    journal: JournalId,
+    shard: &mut Shard<MutableWriter>,
+    between: &mut Between<'_>,
+) -> Result<LogIndex> {
+    let mut reader = Reader {
+        file,
+        bytes: file.bytes()?,
+        start: 0,
+        offset: 0,
+    };
+    let header = reader.header(journal)?;
+    let (mut work, mut record) = (Work::default(), Vec::new());
+    reader.next(&mut record)?;
+    shard.take_head(&record).map_err(|e| reader.damaged(e))?;
+    shard.reserve(header.rows.get()).map_err(LogError::Memory)?;
+    let mut seen = shard.last();
+    while reader.offset < header.bytes.get() {
+        reader.next(&mut record)?;
+        work.entry.decode(&record).map_err(|e| reader.damaged(e))?;
+        shard.take_rows(&mut work).map_err(|unfit| match unfit {
+            Unfit::Room(refusal) => LogError::Memory(refusal),
+            other => reader.damaged(other),
+        })?;
+        seen = seen.max(work.entry.index);
+        between(record.len() as u64)?;
+    }
+    file.evict();
+    Ok(seen)
+}
+
+struct Reader<'a> {
+    file: &'a dyn DiskFile,
+    bytes: u64,
+    /// Of the record that is being read.
+    start: u64,
+    offset: u64,
+}
+
+impl Reader<'_> {
+    fn damaged(&self, why: impl std::fmt::Display) -> LogError {
+        LogError::damaged(self.file.path(), self.start, why)
+    }
+
+    fn check_left(&self, bytes: usize) -> Result<()> {
+        match bytes as u64 <= self.bytes - self.offset {
+            true => Ok(()),
+            false => Err(self.damaged("the checkpoint ends within it")),
+        }
+    }
+
+    fn fill(&mut self, into: &mut [u8]) -> Result<()> {
+        self.check_left(into.len())?;
+        self.file.read(self.offset, into)?;
+        self.offset += into.len() as u64;
+        Ok(())
+    }
+
+    fn header(&mut self, journal: JournalId) -> Result<Header> {
+        let mut header = Header::new_zeroed();
+        self.fill(header.as_mut_bytes())?;
+        if header.magic != MAGIC || header.crc != header.own_crc() {
+            return Err(self.damaged("the checkpoint's header has another checksum"));
+        }
+        super::check_version(header.version.get()).map_err(|why| self.damaged(why))?;
+        if header.journal != journal.0 {
+            return Err(self.damaged("it is the checkpoint of another shard"));
+        }
+        Ok(header)
+    }
+
+    fn next(&mut self, record: &mut Vec<u8>) -> Result<()> {
+        self.start = self.offset;
+        let mut length = U32::ZERO;
+        self.fill(length.as_mut_bytes())?;
+        self.check_left(length.get() as usize)?;
+        record.resize(length.get() as usize, 0);
+        self.fill(record)
+    }
+}

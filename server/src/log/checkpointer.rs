@@ -1,0 +1,128 @@
+//! The checkpointer: makes the checkpoints that the schedule wants, one at a time, and tells the
+//! writer what may be cut. It also removes files, which may take longer than a push should wait.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use super::checkpoint::{self, Between};
+use super::disk::Result;
+use super::journal::Journal;
+use super::schedule::{Plan, Schedule, Standing};
+use super::segments::Cut;
+use super::{Log, LogError};
+use crate::clock::now_ms;
+use crate::limits::LOG_TICK;
+
+#[derive(Debug)]
+pub(super) struct Checkpointer {
+    log: Arc<Log>,
+    schedule: Schedule,
+}
+
+impl Checkpointer {
+    pub(super) fn new(log: &Arc<Log>, budget_bytes: Option<u64>) -> Self {
+        Self {
+            log: Arc::clone(log),
+            schedule: Schedule::new(budget_bytes),
+        }
+    }
+
+    /// Works until the log is closed.
+    pub(super) fn run(mut self) {
+        while !self.log.is_closed() {
+            let (plan, due) = self.plan(now_ms());
+            let made = self.make_paced(&plan, &due);
+            if let Err(error) = &made {
+                tracing::warn!("a checkpoint was not made and is tried again: {error}");
+            }
+            let (queue, rests) = (&self.log.queue, due.is_empty() || made.is_err());
+            queue.announce(|state| state.no_checkpoint = made.err());
+            if rests {
+                queue.checkpointer.wait(LOG_TICK);
+            }
+        }
+    }
+
+    /// Looks at all journals and acts on what checkpoints have brought. Answers those that are due.
+    pub(super) fn plan(&mut self, now_ms: u64) -> (Plan, Vec<Arc<Journal>>) {
+        self.remove_garbage();
+        let (log, counters) = (&self.log, &self.log.counters);
+        // Read before the pins: a record that no pin shows stands behind it.
+        let end = log.queue.state().end;
+        let journals = log.journals();
+        let (mut standings, mut checkpoints, mut bytes) = (Vec::new(), Vec::new(), 0);
+        for journal in &journals {
+            let state = journal.state();
+            standings.push(Standing {
+                pin: state.pin,
+                shard_bytes: state.shard_bytes,
+                is_live: state.shard.strong_count() > 0,
+                lacks_base: state.checkpointed < journal.base,
+            });
+            if state.checkpointed.0 > 0 {
+                checkpoints.push((journal.id, state.checkpointed));
+            }
+            bytes += state.checkpoint_bytes;
+        }
+        let free = log.disk.free_bytes().unwrap_or(0);
+        counters.checkpoint_bytes.store(bytes, Ordering::Relaxed);
+        counters.free_bytes.store(free, Ordering::Relaxed);
+        let room = free.saturating_add(counters.log_bytes.load(Ordering::Relaxed));
+        let plan = self.schedule.plan(&standings, end, room, now_ms);
+        let cut = Cut {
+            floor: plan.floor,
+            checkpoints,
+            kept_bytes: plan.kept_bytes,
+            segment_bytes: plan.segment_bytes,
+        };
+        log.queue
+            .announce(|state| (state.cut, state.limit) = (Some(cut), plan.limit));
+        let due = plan.due.iter().map(|at| Arc::clone(&journals[*at]));
+        let due = due.collect();
+        (plan, due)
+    }
+
+    fn remove_garbage(&self) {
+        let garbage = std::mem::take(&mut self.log.queue.state().garbage);
+        for name in garbage {
+            if let Err(error) = self.log.disk.remove(&name) {
+                tracing::warn!("a file stays until the next start: {error}");
+            }
+        }
+    }
+
+    /// Makes checkpoints until it is time for the next plan.
+    fn make_paced(&self, plan: &Plan, due: &[Arc<Journal>]) -> Result<()> {
+        let queue = &self.log.queue;
+        let (began, start, mut written) = (Instant::now(), queue.state().end, 0);
+        let mut pace = |bytes| {
+            written += bytes;
+            let end = queue.state().end;
+            std::thread::sleep(plan.pause(written, began.elapsed(), (start, end)));
+            Ok(())
+        };
+        let mut in_time = due.iter().take_while(|_| began.elapsed() < LOG_TICK);
+        in_time.try_for_each(|journal| self.make(journal, &mut pace))
+    }
+
+    /// Makes one checkpoint, unless its shard goes meanwhile.
+    pub(super) fn make(&self, journal: &Journal, between: &mut Between<'_>) -> Result<()> {
+        let Some(shard) = journal.state().shard.upgrade() else {
+            return Ok(());
+        };
+        let mut between = |bytes| {
+            self.log.check_wanted(journal)?;
+            between(bytes)
+        };
+        match checkpoint::write(&*self.log.disk, journal, &shard, &mut between) {
+            Ok(()) => {
+                let made = &self.log.counters.checkpoints;
+                made.fetch_add(1, Ordering::Relaxed);
+                Ok(())
+            }
+            Err(LogError::Interrupted) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+}

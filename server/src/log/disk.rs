@@ -1,0 +1,190 @@
+//! The folder of the log: all that the log asks of a file system. Tests put a folder in its place
+//! that fails at any call and loses what was not synced.
+
+use std::fmt::Debug;
+use std::fs::{self, File};
+use std::io::{self, IoSlice};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate, statvfs};
+use rustix::io::{Errno, pwritev};
+
+use super::LogError;
+use crate::limits::DISK_RESERVE_BYTES;
+
+pub(super) type Result<T> = std::result::Result<T, LogError>;
+
+/// One folder without subfolders. Changes of names are durable after [`Disk::sync`].
+pub(super) trait Disk: Debug + Send + Sync {
+    fn path(&self) -> &Path;
+    /// Names and lengths of all files.
+    fn list(&self) -> Result<Vec<(String, u64)>>;
+    /// An empty file, in place of one of that name.
+    fn create(&self, name: &str) -> Result<Box<dyn DiskFile>>;
+    fn open(&self, name: &str) -> Result<Option<Box<dyn DiskFile>>>;
+    fn rename(&self, from: &str, to: &str) -> Result<()>;
+    /// Removes a file, if it is there.
+    fn remove(&self, name: &str) -> Result<()>;
+    fn sync(&self) -> Result<()>;
+    fn free_bytes(&self) -> Result<u64>;
+
+    /// Opens a file that must be there.
+    fn expect(&self, name: &str) -> Result<Box<dyn DiskFile>> {
+        let missing = || LogError::damaged(&self.path().join(name), 0, "the file is missing");
+        self.open(name)?.ok_or_else(missing)
+    }
+
+    /// Checks that a new file leaves the reserve to others.
+    fn check_room(&self, bytes: u64) -> Result<()> {
+        let (asked, free) = (bytes + DISK_RESERVE_BYTES, self.free_bytes()?);
+        if asked <= free {
+            return Ok(());
+        }
+        let path = self.path().to_owned();
+        Err(LogError::Full { path, asked, free })
+    }
+}
+
+/// An open file. Its contents and length are durable after [`DiskFile::sync`].
+pub(super) trait DiskFile: Debug + Send {
+    fn path(&self) -> &Path;
+    fn bytes(&self) -> Result<u64>;
+    /// Fills all of `into`.
+    fn read(&self, offset: u64, into: &mut [u8]) -> Result<()>;
+    /// Writes all parts, one behind the other.
+    fn write(&self, offset: u64, parts: &[&[u8]]) -> Result<()>;
+    /// Makes the file `bytes` long, and takes their room on the disk.
+    fn allocate(&self, bytes: u64) -> Result<()>;
+    fn sync(&self) -> Result<()>;
+    /// Says that what was synced need not stay in the page cache.
+    fn evict(&self) {}
+}
+
+/// A folder of the file system.
+#[derive(Debug)]
+pub(super) struct Folder {
+    path: PathBuf,
+    /// Kept open, so that a process without a free descriptor can still sync it.
+    handle: File,
+}
+
+#[derive(Debug)]
+struct OpenFile {
+    path: PathBuf,
+    file: File,
+}
+
+fn at<T>(path: &Path, done: std::result::Result<T, impl Into<io::Error>>) -> Result<T> {
+    done.map_err(|error| LogError::file(path, error.into()))
+}
+
+impl Folder {
+    pub(super) fn at(path: PathBuf) -> Result<Self> {
+        let handle = at(&path, File::open(&path))?;
+        Ok(Self { path, handle })
+    }
+
+    fn file(&self, name: &str, create: bool) -> io::Result<Box<dyn DiskFile>> {
+        let path = self.path.join(name);
+        let mut options = File::options();
+        options.read(true).write(true).mode(0o600);
+        let file = options.create(create).truncate(create).open(&path)?;
+        Ok(Box::new(OpenFile { path, file }))
+    }
+}
+
+impl Disk for Folder {
+    fn path(&self) -> &Path {
+        &self.path
+    }
+
+    fn list(&self) -> Result<Vec<(String, u64)>> {
+        let file = |entry: io::Result<fs::DirEntry>| {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            Ok((name, entry.metadata()?.len()))
+        };
+        let files = fs::read_dir(&self.path).and_then(|entries| entries.map(file).collect());
+        at(&self.path, files)
+    }
+
+    fn create(&self, name: &str) -> Result<Box<dyn DiskFile>> {
+        at(&self.path.join(name), self.file(name, true))
+    }
+
+    fn open(&self, name: &str) -> Result<Option<Box<dyn DiskFile>>> {
+        match self.file(name, false) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            opened => at(&self.path.join(name), opened).map(Some),
+        }
+    }
+
+    fn rename(&self, from: &str, to: &str) -> Result<()> {
+        let to = self.path.join(to);
+        at(&to, fs::rename(self.path.join(from), &to))
+    }
+
+    fn remove(&self, name: &str) -> Result<()> {
+        let path = self.path.join(name);
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => at(&path, removed),
+        }
+    }
+
+    fn sync(&self) -> Result<()> {
+        at(&self.path, self.handle.sync_all())
+    }
+
+    fn free_bytes(&self) -> Result<u64> {
+        let figures = at(&self.path, statvfs(&self.path))?;
+        Ok(figures.f_bavail.saturating_mul(figures.f_frsize))
+    }
+}
+
+impl DiskFile for OpenFile {
+    fn path(&self) -> &Path {
+        &self.path
+    }
+
+    fn bytes(&self) -> Result<u64> {
+        Ok(at(&self.path, self.file.metadata())?.len())
+    }
+
+    fn read(&self, offset: u64, into: &mut [u8]) -> Result<()> {
+        at(&self.path, self.file.read_exact_at(into, offset))
+    }
+
+    fn write(&self, mut offset: u64, parts: &[&[u8]]) -> Result<()> {
+        let parts = parts.iter().filter(|part| !part.is_empty());
+        let mut slices: Vec<_> = parts.map(|part| IoSlice::new(part)).collect();
+        let mut left = &mut slices[..];
+        while !left.is_empty() {
+            let written = match pwritev(&self.file, left, offset) {
+                Err(Errno::INTR) => continue,
+                Ok(0) => return at(&self.path, Err(io::ErrorKind::WriteZero)),
+                written => at(&self.path, written)?,
+            };
+            IoSlice::advance_slices(&mut left, written);
+            offset += written as u64;
+        }
+        Ok(())
+    }
+
+    fn allocate(&self, bytes: u64) -> Result<()> {
+        match fallocate(&self.file, FallocateFlags::empty(), 0, bytes) {
+            Err(Errno::OPNOTSUPP) => at(&self.path, self.file.set_len(bytes)),
+            allocated => at(&self.path, allocated),
+        }
+    }
+
+    fn sync(&self) -> Result<()> {
+        at(&self.path, self.file.sync_data())
+    }
+
+    fn evict(&self) {
+        // Advice: a file system that does not take it works as well.
+        let _ = fadvise(&self.file, 0, None, Advice::DontNeed);
+    }
+}

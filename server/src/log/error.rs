@@ -1,0 +1,81 @@
+//! What goes wrong with the files of the log, as an operator reads it.
+
+use std::fmt::Display;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use mneme_proto::refusal::Refusal;
+
+/// Why the log, or one shard's part of it, cannot be used.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum LogError {
+    /// A file operation failed.
+    #[error("{}: {source}", path.display())]
+    File {
+        /// The file or folder.
+        path: PathBuf,
+        /// What the system said.
+        source: Arc<io::Error>,
+    },
+    /// A file does not hold what was written to it.
+    #[error("{}, record at byte {offset}: {why}", path.display())]
+    Damaged {
+        /// The file.
+        path: PathBuf,
+        /// Where the record begins.
+        offset: u64,
+        /// What is wrong with it.
+        why: String,
+    },
+    /// A new file does not fit.
+    #[error("the disk of {} is full: {asked} B asked, {free} B free", path.display())]
+    Full {
+        /// The folder.
+        path: PathBuf,
+        /// Bytes of the file and of the reserve that is left to others.
+        asked: u64,
+        /// Bytes that are free.
+        free: u64,
+    },
+    /// The rows do not fit the node's memory.
+    #[error(transparent)]
+    Memory(Refusal),
+    /// The node stops, or the shard is gone.
+    #[error("it was interrupted")]
+    Interrupted,
+}
+
+impl LogError {
+    pub(super) fn file(path: &Path, source: io::Error) -> Self {
+        Self::File {
+            path: path.to_owned(),
+            source: Arc::new(source),
+        }
+    }
+
+    pub(super) fn damaged(path: &Path, offset: u64, why: impl Display) -> Self {
+        Self::Damaged {
+            path: path.to_owned(),
+            offset,
+            why: why.to_string(),
+        }
+    }
+
+    /// What an operator does about a shard that is out of service for this reason.
+    #[must_use]
+    pub const fn remedy(&self) -> &'static str {
+        match self {
+            Self::Damaged { .. } => "restore the node's data directory, or reset the table",
+            Self::Memory(_) => "start the node with more --memory",
+            _ => "check the disk and start the node again",
+        }
+    }
+}
+
+impl From<LogError> for Refusal {
+    fn from(error: LogError) -> Self {
+        let why = error.to_string();
+        Self::Unavailable { why }
+    }
+}

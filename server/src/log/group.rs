@@ -1,0 +1,126 @@
+//! The bytes of a segment: groups of records. A group is what one fsync made durable.
+//!
+//! Groups are numbered without gaps, and each begins on a page of its own, so that a torn write
+//! never touches an earlier one. A group is written only after the one before it is durable: a
+//! header with a higher number proves that what stands before it was whole. An empty group, the
+//! *end mark*, gives this proof for the last one; the next group takes its place and its number.
+//!
+//! An entry has a checksum of its own. The group's checksum covers the heads of the records and
+//! these checksums, so rows are summed once, and damage within an entry costs its shard alone.
+
+use crc32c::{crc32c, crc32c_append};
+use mneme_proto::ids::LogIndex;
+use zerocopy::little_endian::{U32, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+
+use super::JournalId;
+use crate::shard::entry::Entry;
+use crate::shard::record::PREFIX_BYTES;
+
+/// Groups begin at multiples of this.
+pub(super) const PAGE_BYTES: u64 = 4096;
+
+pub(super) const HEADER_BYTES: usize = size_of::<Header>();
+
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+pub(super) struct Header {
+    /// Of the fields behind it.
+    crc: U32,
+    records_crc: U32,
+    /// The log's random id. No client knows it, so no row can pose as a header.
+    log: U64,
+    pub(super) number: U64,
+    /// Of all records.
+    pub(super) bytes: U64,
+}
+
+#[derive(Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+struct RecordHead {
+    journal: U64,
+    index: U64,
+    entry_bytes: U64,
+}
+
+/// A record within its group.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Record<'a> {
+    pub(super) journal: JournalId,
+    pub(super) index: LogIndex,
+    /// Of its entry, from the group's header.
+    pub(super) offset: u64,
+    /// Empty in the record that begins a journal.
+    pub(super) entry: &'a [u8],
+}
+
+/// The bytes of a record. Without an entry it says that a journal begins behind `index`.
+pub(super) fn record(journal: JournalId, index: LogIndex, entry: Option<&Entry>) -> Vec<u8> {
+    let mut bytes = vec![0; size_of::<RecordHead>()];
+    if let Some(entry) = entry {
+        entry.encode(&mut bytes);
+    }
+    let (place, entry) = bytes.split_at_mut(size_of::<RecordHead>());
+    let head = RecordHead {
+        journal: journal.0.into(),
+        index: index.0.into(),
+        entry_bytes: (entry.len() as u64).into(),
+    };
+    place.copy_from_slice(head.as_bytes());
+    bytes
+}
+
+/// What a group takes of its segment, by the bytes of its records.
+pub(super) const fn span(bytes: u64) -> u64 {
+    (HEADER_BYTES as u64 + bytes).next_multiple_of(PAGE_BYTES)
+}
+
+fn sum(crc: u32, record: &[u8]) -> u32 {
+    let covered = size_of::<RecordHead>() + PREFIX_BYTES;
+    crc32c_append(crc, &record[..covered.min(record.len())])
+}
+
+impl Header {
+    pub(super) fn new(log: u64, number: u64, records: &[&[u8]]) -> Self {
+        let mut header = Self {
+            crc: 0.into(),
+            records_crc: records.iter().copied().fold(0, sum).into(),
+            log: log.into(),
+            number: number.into(),
+            bytes: records.iter().map(|r| r.len() as u64).sum::<u64>().into(),
+        };
+        header.crc = header.own_crc().into();
+        header
+    }
+
+    fn own_crc(&self) -> u32 {
+        crc32c(&self.as_bytes()[size_of::<U32>()..])
+    }
+
+    /// The header that `bytes` begin with, if they do with one of this log.
+    pub(super) fn parse(log: u64, bytes: &[u8]) -> Option<Self> {
+        let (header, _) = Self::read_from_prefix(bytes).ok()?;
+        (header.log == log && header.crc == header.own_crc()).then_some(header)
+    }
+
+    /// The records behind this header, with which `bytes` begin; none unless all their heads are
+    /// whole. Their entries are not checked.
+    pub(super) fn records<'a>(&self, bytes: &'a [u8]) -> Option<Vec<Record<'a>>> {
+        let end = HEADER_BYTES.checked_add(self.bytes.get().try_into().ok()?)?;
+        let mut left = bytes.get(HEADER_BYTES..end)?;
+        let (mut records, mut crc) = (Vec::new(), 0);
+        while !left.is_empty() {
+            let (head, behind) = RecordHead::ref_from_prefix(left).ok()?;
+            let (entry, rest) = behind.split_at_checked(head.entry_bytes.get().try_into().ok()?)?;
+            crc = sum(crc, &left[..left.len() - rest.len()]);
+            records.push(Record {
+                journal: JournalId(head.journal.get()),
+                index: LogIndex(head.index.get()),
+                offset: (end - behind.len()) as u64,
+                entry,
+            });
+            left = rest;
+        }
+        (self.records_crc == crc).then_some(records)
+    }
+}

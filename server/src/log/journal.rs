@@ -1,0 +1,118 @@
+//! A journal: what one copy of a shard has on disk, its checkpoint and its records in the log. It
+//! knows which of its entries are durable, and how much of the log it still needs.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+
+use mneme_proto::ids::LogIndex;
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::primary::Primary;
+use super::queue::Queue;
+use super::scan::Located;
+use super::{Position, group, lock};
+use crate::shard::entry::Entry;
+
+/// Names a journal. It is random: what a shard wrote before a reset, or before its table was in
+/// memory for a while, is never taken for what it writes now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Archive, Serialize, Deserialize)]
+pub struct JournalId(pub u64);
+
+/// What the data directory records of a journal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct JournalRecord {
+    /// Its name.
+    pub id: JournalId,
+    /// The shard's last entry before the journal began. Unless it is 0, the shard is on disk only
+    /// from its first checkpoint on.
+    pub base: LogIndex,
+}
+
+#[derive(Debug)]
+pub(super) struct Journal {
+    pub(super) id: JournalId,
+    pub(super) base: LogIndex,
+    pub(super) queue: Arc<Queue>,
+    /// Locked after the shard and before the queue.
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct State {
+    /// Its shard; none until that is recovered.
+    pub(super) shard: Weak<Mutex<Primary>>,
+    /// Its records as the scan at start found them.
+    pub(super) found: Vec<Located>,
+    /// Its first record that no checkpoint holds. The log is never cut behind it (I-1).
+    pub(super) pin: Option<Position>,
+    /// The same once the checkpoint that is being written is durable.
+    next_pin: Option<Position>,
+    /// Entries that are not applied yet.
+    waiting: VecDeque<Appended>,
+    /// The last entry in the head of its checkpoint, as far as is known.
+    pub(super) checkpointed: LogIndex,
+    /// Of its checkpoint's file.
+    pub(super) checkpoint_bytes: u64,
+    /// About what a checkpoint would take now.
+    pub(super) shard_bytes: u64,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Appended {
+    index: LogIndex,
+    start: Position,
+    end: Position,
+}
+
+impl Journal {
+    pub(super) fn new(record: JournalRecord, queue: &Arc<Queue>) -> Arc<Self> {
+        Arc::new(Self {
+            id: record.id,
+            base: record.base,
+            queue: Arc::clone(queue),
+            state: Mutex::default(),
+        })
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+
+    /// Queues the shard's next entry.
+    pub(super) fn append(&self, entry: &Entry) {
+        let index = entry.index;
+        let record = group::record(self.id, index, Some(entry));
+        let bytes = record.len() as u64;
+        // Held meanwhile: who reads the queue's end and then the pin sees the record in one of them.
+        let mut state = self.state();
+        let end = self.queue.append(record);
+        let start = end - bytes;
+        state.waiting.push_back(Appended { index, start, end });
+        state.pin.get_or_insert(start);
+        state.next_pin.get_or_insert(start);
+    }
+}
+
+impl State {
+    /// The position behind the last entry that is not applied.
+    pub(super) fn awaited(&self) -> Option<Position> {
+        self.waiting.back().map(|appended| appended.end)
+    }
+
+    /// The last of the entries that have become durable: they are to be applied.
+    pub(super) fn take_durable(&mut self, durable: Position) -> Option<LogIndex> {
+        let count = self.waiting.partition_point(|entry| entry.end <= durable);
+        self.waiting.drain(..count).next_back().map(|e| e.index)
+    }
+
+    /// A checkpoint begins with what is applied now.
+    pub(super) fn begin_checkpoint(&mut self) {
+        self.next_pin = self.waiting.front().map(|appended| appended.start);
+    }
+
+    /// That checkpoint is durable.
+    pub(super) fn end_checkpoint(&mut self, index: LogIndex, bytes: u64) {
+        self.pin = self.next_pin;
+        (self.checkpointed, self.checkpoint_bytes) = (index, bytes);
+    }
+}

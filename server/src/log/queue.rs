@@ -1,0 +1,168 @@
+//! Where serving threads, the writer and the checkpointer meet: records on their way to the disk,
+//! how far the log is durable, and whether it takes more. No I/O happens under its lock.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use mneme_proto::refusal::Refusal;
+use tokio::sync::Notify;
+
+use super::segments::Cut;
+use super::{LogError, Position, lock};
+use crate::limits::{LOG_BACKLOG_BYTES_MAX, LOG_STALL};
+
+/// A record that waits for the writer.
+#[derive(Debug)]
+pub(super) struct Queued {
+    pub(super) bytes: Vec<u8>,
+    pub(super) end: Position,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct State {
+    pub(super) records: Vec<Queued>,
+    /// Where the next record begins.
+    pub(super) end: Position,
+    /// Pushes wait from here on, until checkpoints have caught up.
+    pub(super) limit: Position,
+    /// For the writer to make.
+    pub(super) cut: Option<Cut>,
+    /// Files for the checkpointer to remove.
+    pub(super) garbage: Vec<String>,
+    /// Why there is no spare segment.
+    pub(super) no_segment: Option<LogError>,
+    /// Why the last checkpoint was not made.
+    pub(super) no_checkpoint: Option<LogError>,
+    /// What has ended the log.
+    pub(super) failed: Option<LogError>,
+    pub(super) closed: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Queue {
+    state: Mutex<State>,
+    durable: AtomicU64,
+    /// Tells tasks of a change in either.
+    changed: Notify,
+    pub(super) writer: Bell,
+    pub(super) checkpointer: Bell,
+}
+
+/// Wakes one thread; a ring before it sleeps is not lost.
+#[derive(Debug, Default)]
+pub(super) struct Bell(Mutex<bool>, Condvar);
+
+impl Bell {
+    pub(super) fn ring(&self) {
+        if !std::mem::replace(&mut *lock(&self.0), true) {
+            self.1.notify_one();
+        }
+    }
+
+    pub(super) fn wait(&self, most: Duration) {
+        let woken = self
+            .1
+            .wait_timeout_while(lock(&self.0), most, |rung| !*rung);
+        *woken.unwrap_or_else(PoisonError::into_inner).0 = false;
+    }
+}
+
+impl State {
+    /// The line that pushes are refused with, if they are.
+    pub(super) fn fault(&self) -> Option<String> {
+        if let Some(error) = &self.failed {
+            let remedy = error.remedy();
+            return Some(format!("the write-ahead log failed: {error}: {remedy}"));
+        }
+        let stuck = self.no_checkpoint.as_ref();
+        let stuck = stuck.filter(|_| self.end >= self.limit);
+        let error = self.no_segment.as_ref().or(stuck)?;
+        Some(format!("{error}: pushes go on when there is room"))
+    }
+}
+
+impl Queue {
+    /// Of a log whose records end here.
+    pub(super) fn new(end: Position) -> Self {
+        Self {
+            state: Mutex::new(State {
+                end,
+                limit: Position::MAX,
+                ..State::default()
+            }),
+            durable: end.into(),
+            changed: Notify::new(),
+            writer: Bell::default(),
+            checkpointer: Bell::default(),
+        }
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+
+    /// Changes what tasks may be waiting for.
+    pub(super) fn announce(&self, change: impl FnOnce(&mut State)) {
+        change(&mut self.state());
+        self.changed.notify_waiters();
+    }
+
+    /// Adds a record, and answers the position behind it. The writer is not woken: the other parts
+    /// of a push are to share its fsync.
+    pub(super) fn append(&self, bytes: Vec<u8>) -> Position {
+        let mut state = self.state();
+        state.end += bytes.len() as u64;
+        let end = state.end;
+        state.records.push(Queued { bytes, end });
+        end
+    }
+
+    pub(super) fn durable(&self) -> Position {
+        self.durable.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_durable(&self, end: Position) {
+        self.durable.store(end, Ordering::Release);
+        self.changed.notify_waiters();
+    }
+
+    /// Waits until `look` finds something.
+    pub(super) async fn until<T>(&self, mut look: impl FnMut() -> Option<T>) -> T {
+        loop {
+            let changed = self.changed.notified();
+            if let Some(found) = look() {
+                return found;
+            }
+            changed.await;
+        }
+    }
+
+    /// Waits until all records up to `end` are durable.
+    pub(super) async fn flush(&self, end: Position) -> Result<(), LogError> {
+        self.writer.ring();
+        let flushed = || match self.durable() >= end {
+            true => Some(Ok(())),
+            false => self.state().failed.clone().map(Err),
+        };
+        self.until(flushed).await
+    }
+
+    /// Back-pressure: waits while the writer or the checkpointer is too far behind (I-12).
+    pub(super) async fn admit(&self) -> Result<(), Refusal> {
+        let look = || {
+            let state = self.state();
+            let limit = state.limit.min(self.durable() + LOG_BACKLOG_BYTES_MAX);
+            let room = (state.end < limit).then_some(Ok(()));
+            state.fault().map(Err).or(room)
+        };
+        let mut admitted = look();
+        if admitted.is_none() {
+            self.checkpointer.ring();
+            admitted = tokio::time::timeout(LOG_STALL, self.until(look)).await.ok();
+        }
+        let behind = || Err("the node's disk does not keep up with the pushes".into());
+        let admitted = admitted.unwrap_or_else(behind);
+        admitted.map_err(|why| Refusal::Unavailable { why })
+    }
+}

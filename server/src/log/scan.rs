@@ -1,0 +1,197 @@
+//! Reading the log at start: where it ends, where each journal's entries stand, and whether groups
+//! are missing that were once durable. It changes no file.
+
+use mneme_proto::ids::LogIndex;
+use rustc_hash::FxHashMap;
+
+use super::disk::{Disk, Result};
+use super::group::{HEADER_BYTES, Header, PAGE_BYTES, Record, span};
+use super::manifest::Manifest;
+use super::{JournalId, LogError};
+use crate::shard::entry::Entry;
+
+/// Where the log's end is lost, nobody knows which numbers were given. So many are left out, which
+/// also makes every later scan find the gap.
+const NUMBERS_SKIPPED: u64 = 1 << 32;
+
+/// A byte of the log.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Spot {
+    /// Index into the manifest's segments.
+    pub(super) segment: usize,
+    pub(super) offset: u64,
+}
+
+/// Where an entry stands.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Located {
+    pub(super) index: LogIndex,
+    pub(super) spot: Spot,
+    /// 0 for the record that begins a journal.
+    pub(super) bytes: u64,
+}
+
+/// Groups that are missing.
+#[derive(Debug, Clone)]
+pub(super) struct Gap {
+    /// Where the log goes on behind them.
+    pub(super) end: Spot,
+    pub(super) error: LogError,
+}
+
+/// What the log holds.
+#[derive(Debug, Default)]
+pub(super) struct Scan {
+    /// Records of the journals that were asked for, in their order.
+    pub(super) records: FxHashMap<JournalId, Vec<Located>>,
+    /// The last gap.
+    pub(super) gap: Option<Gap>,
+    /// Where the next group goes, and its number.
+    pub(super) end: Spot,
+    pub(super) next_group: u64,
+    /// Where the last group stands, and its span: it may be in the page cache only.
+    pub(super) tail: Option<(Spot, u64)>,
+    /// The number that each segment begins with.
+    pub(super) first_groups: Vec<u64>,
+}
+
+struct Scanner<'a> {
+    disk: &'a dyn Disk,
+    manifest: &'a Manifest,
+    scan: Scan,
+    /// Whether an end mark stands at the end: what follows, follows in another segment.
+    marked: bool,
+    /// The first segment since the end that lacks pages.
+    short: Option<LogError>,
+}
+
+/// Reads all segments. `goes_on` is asked before each.
+pub(super) fn scan(
+    disk: &dyn Disk,
+    manifest: &Manifest,
+    journals: impl Iterator<Item = JournalId>,
+    goes_on: impl Fn() -> bool,
+) -> Result<Scan> {
+    let mut scanner = Scanner {
+        disk,
+        manifest,
+        scan: Scan {
+            records: journals.map(|id| (id, Vec::new())).collect(),
+            next_group: manifest.first_group,
+            ..Scan::default()
+        },
+        marked: false,
+        short: None,
+    };
+    let mut buffer = Vec::new();
+    for segment in 0..manifest.segments.len() {
+        if !goes_on() {
+            return Err(LogError::Interrupted);
+        }
+        scanner.read(segment, &mut buffer)?;
+    }
+    let mut scan = scanner.scan;
+    if let Some(error) = scanner.short {
+        scan.next_group += NUMBERS_SKIPPED;
+        let end = scan.end;
+        scan.gap = Some(Gap { end, error });
+    }
+    Ok(scan)
+}
+
+impl Scanner<'_> {
+    fn read(&mut self, segment: usize, buffer: &mut Vec<u8>) -> Result<()> {
+        self.scan.first_groups.push(self.scan.next_group);
+        let listed = self.manifest.segments[segment];
+        // Spare segments are read no further than their first header.
+        let is_near = segment <= self.scan.end.segment + 1;
+        let mut bytes = 0;
+        if let Some(file) = self.disk.open(&listed.name())? {
+            bytes = file.bytes()?.min(listed.bytes);
+            let mut first = [0; HEADER_BYTES];
+            file.read(0, &mut first[..HEADER_BYTES.min(bytes as usize)])?;
+            if is_near || self.header(&first).is_some() {
+                buffer.resize(bytes as usize, 0);
+                file.read(0, buffer)?;
+                self.walk(segment, buffer);
+            }
+        }
+        // The last page holds an end mark at most.
+        if bytes + PAGE_BYTES < listed.bytes && self.short.is_none() {
+            let why = format!("the file has {bytes} B of its {} B", listed.bytes);
+            let offset = bytes;
+            self.short = Some(self.damaged(Spot { segment, offset }, why));
+        }
+        Ok(())
+    }
+
+    /// A header that is no left-over of the segment's last use.
+    fn header(&self, bytes: &[u8]) -> Option<Header> {
+        let header = Header::parse(self.manifest.log, bytes)?;
+        (header.number.get() >= self.scan.next_group).then_some(header)
+    }
+
+    fn walk(&mut self, segment: usize, bytes: &[u8]) {
+        let from = |offset: u64| bytes.get(offset as usize..).unwrap_or_default();
+        let mut offset = 0;
+        while !from(offset).is_empty() {
+            let here = Spot { segment, offset };
+            offset += PAGE_BYTES;
+            let Some(header) = self.header(from(here.offset)) else {
+                continue;
+            };
+            self.reach(here, &header);
+            let Some(records) = header.records(from(here.offset)).filter(|_| !self.marked) else {
+                continue;
+            };
+            let behind = here.offset + span(header.bytes.get());
+            let next = self.header(from(behind));
+            let was_durable = next.is_some_and(|next| next.number > header.number);
+            if was_durable || records.iter().all(is_whole) {
+                self.take(here, behind, &records);
+                offset = behind;
+            }
+        }
+    }
+
+    /// The log goes at least as far as this header.
+    fn reach(&mut self, here: Spot, header: &Header) {
+        let (expected, short) = (self.scan.next_group, self.short.take());
+        if header.number > expected {
+            let lost = match self.marked && here.segment > self.scan.end.segment {
+                true => Spot { offset: 0, ..here },
+                false => self.scan.end,
+            };
+            let why = format!("group {expected} of the log is damaged or missing");
+            let error = short.unwrap_or_else(|| self.damaged(lost, why));
+            self.scan.gap = Some(Gap { end: here, error });
+        }
+        (self.scan.end, self.scan.next_group) = (here, header.number.get());
+        self.marked = header.bytes == 0;
+    }
+
+    fn take(&mut self, group: Spot, behind: u64, records: &[Record<'_>]) {
+        for record in records {
+            if let Some(located) = self.scan.records.get_mut(&record.journal) {
+                let offset = group.offset + record.offset;
+                located.push(Located {
+                    index: record.index,
+                    spot: Spot { offset, ..group },
+                    bytes: record.entry.len() as u64,
+                });
+            }
+        }
+        self.scan.tail = Some((group, behind - group.offset));
+        self.scan.end.offset = behind;
+        self.scan.next_group += 1;
+    }
+
+    fn damaged(&self, spot: Spot, why: String) -> LogError {
+        let name = self.manifest.segments[spot.segment].name();
+        LogError::damaged(&self.disk.path().join(name), spot.offset, why)
+    }
+}
+
+fn is_whole(record: &Record<'_>) -> bool {
+    record.entry.is_empty() || Entry::default().decode(record.entry).is_ok()
+}

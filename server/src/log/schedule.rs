@@ -1,0 +1,174 @@
+//! When checkpoints are made, and how fast. Pure: figures and the time come in.
+//!
+//! A shard is due when the log has grown by a *budget* behind its pin. The budget is what all
+//! checkpoints take, so that they cost the disk about as much as the log does, and a recovery reads
+//! about as much log as checkpoints. They are paced to end before half a budget more is written. At
+//! two budgets pushes wait.
+
+use std::time::Duration;
+
+use super::Position;
+use crate::limits::{
+    CHECKPOINT_BYTES_PER_S, CHECKPOINT_IDLE_MS, CHECKPOINT_PIECE_BYTES, LOG_BUDGET_BYTES_MIN,
+    SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN,
+};
+
+/// What counts of one journal.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Standing {
+    pub(super) pin: Option<Position>,
+    pub(super) shard_bytes: u64,
+    /// Whether its shard is in memory, so that a checkpoint can be made.
+    pub(super) is_live: bool,
+    /// Whether it waits for its first checkpoint.
+    pub(super) lacks_base: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Schedule {
+    /// The budget that an operator has set.
+    budget_bytes: Option<u64>,
+    limit: Position,
+    /// The log's end, and since when it is there.
+    end: (Position, u64),
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Plan {
+    /// Which journals are to have a checkpoint, the most urgent first.
+    pub(super) due: Vec<usize>,
+    /// The log is needed from here on.
+    pub(super) floor: Position,
+    /// Pushes wait from here on.
+    pub(super) limit: Position,
+    /// What the log's files may take, spare ones included.
+    pub(super) kept_bytes: u64,
+    pub(super) segment_bytes: u64,
+    /// Bytes of checkpoints that each byte of log allows.
+    ratio: f64,
+}
+
+impl Schedule {
+    pub(super) fn new(budget_bytes: Option<u64>) -> Self {
+        Self {
+            budget_bytes,
+            ..Self::default()
+        }
+    }
+
+    /// `room_bytes` is what the log's files take and what is free beside them.
+    pub(super) fn plan(
+        &mut self,
+        journals: &[Standing],
+        end: Position,
+        room_bytes: u64,
+        now_ms: u64,
+    ) -> Plan {
+        if end != self.end.0 {
+            self.end = (end, now_ms);
+        }
+        let is_idle = now_ms - self.end.1 >= CHECKPOINT_IDLE_MS;
+        let live = || journals.iter().filter(|journal| journal.is_live);
+        // The fsyncs of a small checkpoint cost as much as a piece.
+        let cost = |journal: &Standing| match journal.pin {
+            Some(_) => journal.shard_bytes.max(CHECKPOINT_PIECE_BYTES),
+            None => journal.shard_bytes,
+        };
+        let all_bytes: u64 = live().map(cost).sum();
+        let wanted = all_bytes.max(LOG_BUDGET_BYTES_MIN);
+        let budget = self.budget_bytes.unwrap_or(wanted).min(room_bytes / 4);
+        let budget = budget.max(SEGMENT_BYTES_MIN);
+        // It never goes back: dropping a large table must not stall the others.
+        let oldest = live().filter_map(|journal| journal.pin).min();
+        self.limit = self.limit.max(oldest.unwrap_or(end) + 2 * budget);
+        let age = if is_idle { budget / 4 } else { budget };
+        let is_due = |at: &usize| {
+            let journal = &journals[*at];
+            let is_old = journal.pin.is_some_and(|pin| pin + age <= end);
+            journal.is_live && (is_old || journal.lacks_base)
+        };
+        let mut due: Vec<_> = (0..journals.len()).filter(is_due).collect();
+        due.sort_by_key(|at| journals[*at].pin.unwrap_or(end));
+        let pins = journals.iter().filter_map(|journal| journal.pin);
+        Plan {
+            due,
+            floor: pins.fold(end, Position::min),
+            limit: self.limit,
+            kept_bytes: if is_idle { 0 } else { 2 * budget },
+            segment_bytes: (budget / 4).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX),
+            ratio: 2.0 * all_bytes as f64 / budget as f64,
+        }
+    }
+}
+
+impl Plan {
+    /// How long checkpoints pause that have written `written` bytes in the time `taken`, while the
+    /// log grew from `start` to `end`.
+    pub(super) fn pause(
+        &self,
+        written: u64,
+        taken: Duration,
+        (start, end): (Position, Position),
+    ) -> Duration {
+        if end >= self.limit {
+            return Duration::ZERO;
+        }
+        let ahead = (written as f64 - self.ratio * (end - start) as f64).max(0.0);
+        Duration::from_secs_f64(ahead / CHECKPOINT_BYTES_PER_S as f64).saturating_sub(taken)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GB: u64 = 1 << 30;
+    const ROOM: u64 = 1000 * GB;
+
+    fn shard(pin: u64) -> Standing {
+        Standing {
+            pin: Some(pin),
+            shard_bytes: GB,
+            is_live: true,
+            lacks_base: false,
+        }
+    }
+
+    #[test]
+    fn shards_are_due_when_the_log_is_as_large_as_they_are() {
+        let (mut schedule, shards) = (Schedule::new(None), [shard(GB), shard(0)]);
+        assert!(schedule.plan(&shards, 2 * GB - 1, ROOM, 0).due.is_empty());
+        assert_eq!(schedule.plan(&shards, 2 * GB, ROOM, 0).due, [1]);
+        let plan = schedule.plan(&shards, 3 * GB, ROOM, 0);
+        assert_eq!((plan.due, plan.floor, plan.limit), (vec![1, 0], 0, 4 * GB));
+        let dropped = schedule.plan(&shards[1..], 3 * GB, ROOM, 0);
+        assert_eq!(dropped.limit, 4 * GB, "pushes do not wait for a drop");
+    }
+
+    #[test]
+    fn a_small_disk_and_an_idle_node_have_a_short_log() {
+        let (mut schedule, shards) = (Schedule::new(None), [shard(0)]);
+        assert_eq!(schedule.plan(&shards, GB / 2, 2 * GB, 0).due, [0]);
+        assert!(schedule.plan(&shards, GB / 2, ROOM, 0).due.is_empty());
+        let idle = schedule.plan(&shards, GB / 2, ROOM, CHECKPOINT_IDLE_MS);
+        assert_eq!((idle.due, idle.kept_bytes), (vec![0], 0));
+    }
+
+    /// I-1: its records are kept, and pushes to other shards go on.
+    #[test]
+    fn a_shard_that_is_not_recovered_holds_the_log_and_stalls_nobody() {
+        let mut shards = [shard(0), shard(9 * GB)];
+        shards[0].is_live = false;
+        let plan = Schedule::new(None).plan(&shards, 9 * GB, ROOM, 0);
+        assert_eq!((plan.due.len(), plan.floor, plan.limit), (0, 0, 11 * GB));
+    }
+
+    #[test]
+    fn checkpoints_keep_their_rate_unless_the_log_grows() {
+        let plan = Schedule::new(None).plan(&[shard(0)], GB, ROOM, 0);
+        let pause = |bytes, end| plan.pause(bytes, Duration::ZERO, (GB, end));
+        assert_eq!(pause(CHECKPOINT_BYTES_PER_S, GB), Duration::from_secs(1));
+        assert_eq!(pause(GB, GB + GB / 2), Duration::ZERO);
+        assert_eq!(pause(9 * GB, plan.limit), Duration::ZERO);
+    }
+}

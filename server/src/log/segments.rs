@@ -1,0 +1,247 @@
+//! Writing the log's files. One thread owns them and the manifest.
+//!
+//! A segment takes its room on the disk before it is listed, so a write never finds the disk full.
+//! Segments that are cut off the front are used again at the back: to overwrite a file is faster
+//! than to fill a new one, since no fsync has to record where its blocks are.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use mneme_proto::ids::LogIndex;
+use zerocopy::IntoBytes;
+
+use super::disk::{Disk, DiskFile, Result};
+use super::group::{HEADER_BYTES, Header, PAGE_BYTES, span};
+use super::manifest::{Manifest, SegmentFile};
+use super::scan::Scan;
+use super::{JournalId, LogError, Position};
+use crate::limits::SEGMENT_BYTES_MIN;
+
+static ZEROS: [u8; PAGE_BYTES as usize] = [0; _];
+
+/// Why the files were not changed.
+#[derive(Debug)]
+pub(super) enum Trouble {
+    /// Nothing has happened, and it may be tried again.
+    Passing(LogError),
+    /// Nobody knows what is on the disk. After a failed fsync the kernel may call pages clean that
+    /// it never wrote, so a second one would prove nothing.
+    Fatal(LogError),
+}
+
+/// What the log may give up, as the checkpointer finds it.
+#[derive(Debug, Clone)]
+pub(super) struct Cut {
+    /// No record before this is needed.
+    pub(super) floor: Position,
+    /// The checkpoints that make it so.
+    pub(super) checkpoints: Vec<(JournalId, LogIndex)>,
+    /// Spare segments beyond the first are kept while all files are no larger than this.
+    pub(super) kept_bytes: u64,
+    /// The size that segments grow to.
+    pub(super) segment_bytes: u64,
+}
+
+/// A segment that was written to.
+#[derive(Debug, Clone, Copy)]
+struct Used {
+    first_group: u64,
+    /// Behind its last record.
+    end: Position,
+}
+
+#[derive(Debug)]
+pub(super) struct Segments {
+    disk: Arc<dyn Disk>,
+    manifest: Manifest,
+    /// The first segments of the manifest; the others are spare. The last one is being written.
+    used: VecDeque<Used>,
+    file: Option<Box<dyn DiskFile>>,
+    offset: u64,
+    next_group: u64,
+    next_id: u64,
+    segment_bytes: u64,
+}
+
+impl Segments {
+    /// Goes on behind what a scan has found, and makes that durable first (I-1). `starts` has the
+    /// position of each segment's first byte.
+    pub(super) fn resume(
+        disk: Arc<dyn Disk>,
+        manifest: Manifest,
+        scan: &Scan,
+        starts: &[Position],
+    ) -> Result<Self> {
+        if let Some((spot, bytes)) = scan.tail {
+            // Written anew, not only synced: its pages may be those that a failed fsync left clean.
+            let file = disk.expect(&manifest.segments[spot.segment].name())?;
+            let mut tail = vec![0; bytes.min(file.bytes()? - spot.offset) as usize];
+            file.read(spot.offset, &mut tail)?;
+            file.write(spot.offset, &[&tail])?;
+            file.sync()?;
+        }
+        let used = (0..manifest.segments.len().min(scan.end.segment + 1)).map(|at| Used {
+            first_group: scan.first_groups[at],
+            end: match at == scan.end.segment {
+                true => starts[at] + scan.end.offset,
+                false => starts[at + 1],
+            },
+        });
+        let ids = manifest.segments.iter().map(|segment| segment.id);
+        let mut segments = Self {
+            used: used.collect(),
+            file: None,
+            offset: scan.end.offset,
+            next_group: scan.next_group,
+            next_id: ids.max().unwrap_or(0) + 1,
+            segment_bytes: SEGMENT_BYTES_MIN,
+            disk,
+            manifest,
+        };
+        if let Some(current) = segments.manifest.segments.get(scan.end.segment) {
+            // The mark cuts a torn group off, and records a gap before its cause is mended.
+            let file = segments.open_or_create(*current)?;
+            file.write(segments.offset, &[&segments.end_mark()])?;
+            file.sync()?;
+            segments.file = Some(file);
+            segments.mend()?;
+        }
+        Ok(segments)
+    }
+
+    fn open_or_create(&self, segment: SegmentFile) -> Result<Box<dyn DiskFile>> {
+        let name = segment.name();
+        let found = self.disk.open(&name)?;
+        found.map_or_else(|| self.disk.create(&name), Ok)
+    }
+
+    /// Gives every segment its length again.
+    fn mend(&self) -> Result<()> {
+        for segment in &self.manifest.segments {
+            let file = self.open_or_create(*segment)?;
+            if file.bytes()? < segment.bytes {
+                file.allocate(segment.bytes)?;
+                file.sync()?;
+            }
+        }
+        self.disk.sync()
+    }
+
+    /// Bytes of all files.
+    pub(super) fn bytes(&self) -> u64 {
+        self.manifest.bytes_of_segments()
+    }
+
+    /// Bytes of records that the next group may have.
+    pub(super) fn room(&self) -> u64 {
+        let current = self.used.len().checked_sub(1);
+        let bytes = current.map_or(0, |at| self.manifest.segments[at].bytes);
+        bytes.saturating_sub(self.offset + PAGE_BYTES + HEADER_BYTES as u64)
+    }
+
+    /// Writes records that have [`Segments::room`] as one group, and syncs it. `end` is the
+    /// position behind them. A failure is [`Trouble::Fatal`].
+    pub(super) fn write(&mut self, records: &[&[u8]], end: Position) -> Result<()> {
+        let (Some(file), Some(used)) = (&self.file, self.used.back_mut()) else {
+            unreachable!("a log without a segment has no room");
+        };
+        let header = Header::new(self.manifest.log, self.next_group, records);
+        let span = span(header.bytes.get());
+        let padding = &ZEROS[..(span - header.bytes.get()) as usize - HEADER_BYTES];
+        let parts = [&[header.as_bytes()], records, &[padding]].concat();
+        file.write(self.offset, &parts)?;
+        file.sync()?;
+        used.end = end;
+        self.offset += span;
+        self.next_group += 1;
+        file.write(self.offset, &[&self.end_mark()])
+    }
+
+    /// A whole page, so that the kernel need not read it first.
+    fn end_mark(&self) -> [u8; PAGE_BYTES as usize] {
+        let mut page = ZEROS;
+        let header = Header::new(self.manifest.log, self.next_group, &[]);
+        page[..HEADER_BYTES].copy_from_slice(header.as_bytes());
+        page
+    }
+
+    /// Goes over to the next segment, with room for `record_bytes` at least.
+    pub(super) fn advance(&mut self, record_bytes: u64) -> std::result::Result<(), Trouble> {
+        self.provide(record_bytes)?;
+        let next = self.manifest.segments[self.used.len()];
+        self.file = Some(self.disk.expect(&next.name()).map_err(Trouble::Passing)?);
+        self.offset = 0;
+        self.used.push_back(Used {
+            first_group: self.next_group,
+            end: self.used.back().map_or(0, |used| used.end),
+        });
+        Ok(())
+    }
+
+    /// Sees to it that the next segment is there, with room for `record_bytes` at least.
+    pub(super) fn provide(&mut self, record_bytes: u64) -> std::result::Result<(), Trouble> {
+        let needed = span(record_bytes) + PAGE_BYTES;
+        let spare = self.manifest.segments.get(self.used.len());
+        if spare.is_some_and(|spare| spare.bytes >= needed) {
+            return Ok(());
+        }
+        // Sizes double, so that a node with few pushes takes little of its disk.
+        let grown = self.bytes().clamp(SEGMENT_BYTES_MIN, self.segment_bytes);
+        let segment = SegmentFile {
+            id: self.next_id,
+            bytes: grown.max(needed).next_multiple_of(PAGE_BYTES),
+        };
+        let mut manifest = self.manifest.clone();
+        manifest.segments.insert(self.used.len(), segment);
+        let made = self.make(segment).map_err(Trouble::Passing);
+        let listed = made.and_then(|()| self.replace(manifest));
+        if let Err(Trouble::Passing(_)) = listed {
+            // What stays is removed at the next start.
+            let _ = self.disk.remove(&segment.name());
+        }
+        self.next_id += u64::from(listed.is_ok());
+        listed
+    }
+
+    fn make(&self, segment: SegmentFile) -> Result<()> {
+        self.disk.check_room(segment.bytes)?;
+        let file = self.disk.create(&segment.name())?;
+        file.allocate(segment.bytes)?;
+        file.sync()?;
+        self.disk.sync()
+    }
+
+    /// Cuts segments off the front. Answers the names of files that are no part of the log then.
+    pub(super) fn cut(&mut self, cut: Cut) -> std::result::Result<Vec<String>, Trouble> {
+        self.segment_bytes = cut.segment_bytes;
+        let closed = self.used.iter().take(self.used.len().saturating_sub(1));
+        let count = closed.take_while(|used| used.end <= cut.floor).count();
+        let mut segments = self.manifest.segments.clone();
+        segments.rotate_left(count);
+        let (mut bytes, mut unlisted) = (self.bytes(), Vec::new());
+        for at in (self.used.len() - count + 1..segments.len()).rev() {
+            if bytes > cut.kept_bytes || segments[at].bytes < cut.segment_bytes / 2 {
+                bytes -= segments[at].bytes;
+                unlisted.push(segments.remove(at).name());
+            }
+        }
+        if count > 0 || !unlisted.is_empty() {
+            let first = self.used.get(count);
+            self.replace(Manifest {
+                log: self.manifest.log,
+                first_group: first.map_or(self.next_group, |used| used.first_group),
+                segments,
+                checkpoints: cut.checkpoints,
+            })?;
+            self.used.drain(..count);
+        }
+        Ok(unlisted)
+    }
+
+    fn replace(&mut self, manifest: Manifest) -> std::result::Result<(), Trouble> {
+        manifest.prepare(&*self.disk).map_err(Trouble::Passing)?;
+        Manifest::install(&*self.disk).map_err(Trouble::Fatal)?;
+        self.manifest = manifest;
+        Ok(())
+    }
+}

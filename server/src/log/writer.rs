@@ -1,0 +1,130 @@
+//! The writer: takes all records that have gathered, writes them as one group, and says that they
+//! are durable. This is group commit: records that come during one fsync share the next.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::Log;
+use super::disk::Result;
+use super::group::PAGE_BYTES;
+use super::manifest::Manifest;
+use super::queue::Queued;
+use super::recovery::Found;
+use super::scan::scan;
+use super::segments::{Segments, Trouble};
+use crate::limits::LOG_TICK;
+
+#[derive(Debug)]
+pub(super) struct Writer {
+    log: Arc<Log>,
+    segments: Segments,
+    /// Taken from the queue, and not written for lack of room.
+    backlog: VecDeque<Queued>,
+}
+
+impl Writer {
+    /// Works until the log is closed, or fails.
+    pub(super) fn run(log: &Arc<Log>, manifest: Manifest) {
+        let ended = Self::start(log, manifest).and_then(|mut writer| {
+            while !log.is_closed() {
+                writer.turn()?;
+                log.queue.writer.wait(LOG_TICK);
+            }
+            Ok(())
+        });
+        if let Err(error) = ended
+            && !log.is_closed()
+        {
+            tracing::error!(
+                "the write-ahead log failed, tables of durability disk are out of service: \
+                 {error}: {}",
+                error.remedy()
+            );
+            log.queue.announce(|state| state.failed = Some(error));
+        }
+    }
+
+    /// Reads the log, and hands what it holds to recovery once all of it is durable.
+    pub(super) fn start(log: &Arc<Log>, manifest: Manifest) -> Result<Self> {
+        let journals = log.journals().into_iter().map(|journal| journal.id);
+        let mut scan = scan(&*log.disk, &manifest, journals, || !log.is_closed())?;
+        let found = Found::new(&manifest, &scan);
+        let segments = Segments::resume(Arc::clone(&log.disk), manifest, &scan, &found.starts)?;
+        for journal in log.journals() {
+            if let Some(records) = scan.records.remove(&journal.id) {
+                journal.state().found = records;
+            }
+        }
+        log.queue.announce(|_| drop(log.found.set(found)));
+        Ok(Self {
+            log: Arc::clone(log),
+            segments,
+            backlog: VecDeque::new(),
+        })
+    }
+
+    /// Does all that is to be done. An error ends the log.
+    pub(super) fn turn(&mut self) -> Result<()> {
+        let log = Arc::clone(&self.log);
+        let cut = {
+            let mut state = log.queue.state();
+            // Positions count what the padding of a group may take.
+            state.end += PAGE_BYTES * u64::from(!state.records.is_empty());
+            self.backlog.extend(state.records.drain(..));
+            state.cut.take()
+        };
+        let written = passing(self.write_backlog())?;
+        // A cut that finds no room comes again.
+        if let Some(cut) = cut
+            && let Ok(unlisted) = passing(self.segments.cut(cut))?
+        {
+            log.queue.state().garbage.extend(unlisted);
+        }
+        let no_segment = written.and(passing(self.segments.provide(0))?).err();
+        let bytes = self.segments.bytes();
+        log.counters.log_bytes.store(bytes, Ordering::Relaxed);
+        let was_full = log.queue.state().no_segment.is_some();
+        match (&no_segment, was_full) {
+            (None, false) => return Ok(()),
+            (Some(error), false) => tracing::error!("pushes to disk are refused: {error}"),
+            (None, true) => tracing::info!("the disk has room: pushes go on"),
+            (Some(_), true) => {}
+        }
+        log.queue.announce(|state| state.no_segment = no_segment);
+        Ok(())
+    }
+
+    fn write_backlog(&mut self) -> std::result::Result<(), Trouble> {
+        while let Some(first) = self.backlog.front() {
+            let (room, mut bytes) = (self.segments.room(), 0);
+            let records = self.backlog.iter().map(|record| &record.bytes[..]);
+            let fits = |record: &&[u8]| {
+                bytes += record.len() as u64;
+                bytes <= room
+            };
+            let records: Vec<_> = records.take_while(fits).collect();
+            let count = records.len();
+            if count == 0 {
+                self.segments.advance(first.bytes.len() as u64)?;
+                self.log.queue.checkpointer.ring();
+                continue;
+            }
+            let end = self.backlog[count - 1].end;
+            self.segments.write(&records, end).map_err(Trouble::Fatal)?;
+            self.log.counters.syncs.fetch_add(1, Ordering::Relaxed);
+            self.log.queue.set_durable(end);
+            self.backlog.drain(..count);
+        }
+        Ok(())
+    }
+}
+
+/// Fatal trouble as the outer error, passing trouble as the inner one.
+fn passing<T>(done: std::result::Result<T, Trouble>) -> Result<Result<T>> {
+    match done {
+        Ok(done) => Ok(Ok(done)),
+        Err(Trouble::Passing(error)) => Ok(Err(error)),
+        Err(Trouble::Fatal(error)) => Err(error),
+    }
+}

@@ -1,0 +1,92 @@
+//! Disks that are full, files that are damaged, memory that is too small for what is on disk.
+
+use std::fs;
+
+use mneme_client::ClientError;
+use mneme_proto::frame::PushMode;
+use mneme_proto::schema::TableSpec;
+use mneme_tests::hosts::SmallDisk;
+use mneme_tests::rows::{Rows, hashed, in_memory, sgd};
+use mneme_tests::{Dev, limits, wait_until};
+use tempfile::TempDir;
+
+fn wait_for_fault(dev: &Dev, words: &str) {
+    wait_until(limits::SOON, "the fault in `status`", || {
+        dev.mneme().ok(&["status"]).stdout.contains(words)
+    });
+}
+
+/// I-1, I-12.
+#[test]
+fn a_full_disk_refuses_pushes_and_loses_nothing() {
+    let Some(disk) = SmallDisk::new(24) else {
+        return;
+    };
+    let data = TempDir::new().expect("a folder");
+    std::os::unix::fs::symlink(disk.path(), data.path().join("nodes")).expect("a link");
+    let mut dev = Dev::over(data, None, &[]);
+    let rows = Rows::create(&dev.client(), hashed("t", 256, sgd(1.0)));
+    let other = Rows::create(&dev.client(), in_memory(hashed("other", 1, sgd(1.0))));
+    other.assign(&[1], &[1.0]);
+    let (keys, ones): (Vec<u64>, _) = ((0..256).collect(), vec![1.0; 256 * 256]);
+    let mut done = 0.0;
+    let mut push = || rows.push(PushMode::Add, &keys, &ones).map(|_| done += 1.0);
+    // More than the disk holds: the log is cut in time.
+    (0..150).for_each(|_| push().expect("room"));
+    let filler = disk.fill();
+    assert!((0..150).any(|_| push().is_err()), "the disk is full");
+    for _ in 0..3 {
+        let error = push().expect_err("it stays full");
+        assert!(matches!(error, ClientError::Refused(_)), "{error}");
+        assert!(error.to_string().contains("wal is full"), "{error}");
+    }
+    wait_for_fault(&dev, "wal is full");
+    other.assign(&[1], &[2.0]);
+    assert!(rows.lane(0) >= 150.0, "pulls go on");
+    fs::remove_file(filler).expect("it is there");
+    wait_until(limits::SOON, "a push", || push().is_ok());
+    dev.process().kill();
+    dev.restart();
+    let after = Rows::open(&dev.client(), "t").pull(&keys);
+    assert!(after.iter().all(|value| *value == done), "{done}");
+}
+
+/// I-1: the files are kept, so the rows are back when the cause is mended.
+#[test]
+fn a_shard_that_cannot_be_recovered_says_why() {
+    let mut dev = Dev::start_with(&[]);
+    let one_shard = |name, dim| TableSpec {
+        shards: 1,
+        ..hashed(name, dim, sgd(1.0))
+    };
+    let keys: Vec<u64> = (0..5000).collect();
+    Rows::create(&dev.client(), in_memory(one_shard("t", 1024)))
+        .assign(&keys, &vec![1.0; 5000 * 1024]);
+    dev.mneme()
+        .ok(&["table", "set", "t", "--durability", "disk"]);
+    Rows::create(&dev.client(), one_shard("other", 1)).assign(&[1], &[2.0]);
+    dev.stop();
+    let pull = ["pull", "t", "--keys", "1"];
+    dev.restart_with(&["--memory", "dram:16MiB"]);
+    dev.mneme()
+        .refused(1, &pull, &["shard 0 of 't'", "more --memory"]);
+    dev.stop();
+    dev.restart_with(&[]);
+    assert_eq!(Rows::open(&dev.client(), "t").lane(4999), 1.0);
+    dev.stop();
+
+    let path = &crate::files(&dev.data().join("nodes/node-1"), "checkpoint")[0];
+    let mut bytes = fs::read(path).expect("a checkpoint");
+    bytes[1 << 20] ^= 1;
+    fs::write(path, bytes).expect("it is ours");
+    dev.restart();
+    let words = [path.to_str().expect("UTF-8"), "record at byte", "reset"];
+    dev.mneme().refused(1, &pull, &words);
+    let export = dev.data().join("t.npz");
+    dev.mneme()
+        .refused(1, &["export", "t", export.to_str().expect("UTF-8")], &words);
+    wait_for_fault(&dev, words[0]);
+    assert_eq!(Rows::open(&dev.client(), "other").lane(1), 2.0);
+    dev.mneme().ok(&["table", "reset", "t"]);
+    assert_eq!(Rows::open(&dev.client(), "t").count(), 0);
+}
