@@ -6,6 +6,8 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use mneme_proto::refusal::Refusal;
+
 use crate::error::NodeFault;
 use crate::limits::{
     PAUSE_FIRST, PAUSE_MAX, RETRY_FLOOR_PER_S, RETRY_RESERVE, RETRY_SHARE, TRIES_MAX,
@@ -59,12 +61,18 @@ impl Budget {
 #[derive(Debug, Clone)]
 pub(crate) struct Tries {
     made: u32,
+    /// Whether a try was left uncounted.
+    redirected: bool,
     deadline: Instant,
 }
 
 impl Tries {
     pub(crate) fn new(deadline: Instant) -> Self {
-        Self { made: 0, deadline }
+        Self {
+            made: 0,
+            redirected: false,
+            deadline,
+        }
     }
 
     /// Begins a try and says until when it may take: half of what is left while others may
@@ -75,6 +83,15 @@ impl Tries {
             return self.deadline;
         }
         now + self.deadline.saturating_duration_since(now) / 2
+    }
+
+    /// Notes what a try came to. Once, a last try does not count if a node has answered it with a
+    /// newer epoch: the tries before were spent on that node's restart, and it serves again.
+    pub(crate) fn ended<'a>(&mut self, mut faults: impl Iterator<Item = &'a NodeFault>) {
+        let moved = |f: &NodeFault| matches!(f, NodeFault::Refused(Refusal::WrongEpoch { .. }));
+        if self.made == TRIES_MAX && !self.redirected && faults.any(moved) {
+            (self.made, self.redirected) = (self.made - 1, true);
+        }
     }
 
     /// The pause before the next try, or `None` if there shall be none. `chance` is uniform in

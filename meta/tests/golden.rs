@@ -6,7 +6,7 @@
 
 mod fixture;
 
-use fixture::{Cluster, registration, spec};
+use fixture::{Cluster, registration};
 use mneme_meta::log_store::format;
 use mneme_meta::raft::{DiskId, MemberNode, TypeConfig};
 use mneme_meta::state::State;
@@ -18,7 +18,7 @@ use mneme_proto::grant::Level;
 use mneme_proto::ids::{
     ClusterId, Epoch, Incarnation, NodeId, ShardId, ShardIndex, TableGeneration, TableId,
 };
-use mneme_proto::schema::{Initializer, Optimizer, TableKind, TableSpec};
+use mneme_proto::schema::{Durability, Initializer, Optimizer, TableKind, TableSpec};
 use mneme_proto::version::CATALOGUE_VERSION;
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership};
 
@@ -30,6 +30,14 @@ const LOGS: [&[u8]; 2] = [
     include_bytes!("../golden/log-1.bin"),
     include_bytes!("../golden/log-2.bin"),
 ];
+
+/// A table as all versions can have it: those before 3 kept rows in memory alone.
+fn spec(name: &str) -> TableSpec {
+    TableSpec {
+        durability: Durability::Memory,
+        ..fixture::spec(name)
+    }
+}
 
 /// A spec that uses every field.
 fn full_spec(name: &str) -> TableSpec {

@@ -16,6 +16,7 @@ use mneme_proto::control::{Held, HeldShard, TableRef};
 use mneme_proto::ids::{CopyId, Epoch, Incarnation, NodeId, ShardId, ShardIndex, TableId};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::Durability;
 use proptest::prelude::*;
 
 const NODES: u8 = 4;
@@ -35,6 +36,7 @@ impl Sets {
         let mut cluster = Cluster::new();
         let mut nodes = vec![cluster.register("n0", vec![])];
         let mut one = spec("t");
+        one.durability = Durability::Memory;
         one.shards = 1;
         let table = cluster.served_table(one, &mut nodes);
         let others = (1..NODES).map(|n| cluster.register(&format!("n{n}"), vec![]));

@@ -51,7 +51,7 @@ pub const DISK_RESERVE_BYTES: u64 = 2 << 20;
 /// Rows that a checkpoint copies under a shard's lock, in bytes: a push waits about 0.1 ms.
 pub const CHECKPOINT_PIECE_BYTES: u64 = if cfg!(test) { 2 << 10 } else { 256 << 10 };
 
-/// A checkpoint is synced after so many bytes, so that an fsync of the log never queues behind more.
+/// A checkpoint is synced after so many bytes, so that no fsync of the log queues behind more.
 pub const CHECKPOINT_SYNC_BYTES: u64 = 16 * CHECKPOINT_PIECE_BYTES;
 
 /// The rate of checkpoints beside a log that does not grow: a small part of any SSD's.

@@ -53,7 +53,7 @@ pub struct DevArgs {
     /// Turn off local sockets and reads in place: all clients use QUIC.
     #[arg(long)]
     no_local: bool,
-    /// Write-ahead log between two checkpoints of a shard, such as 4GiB. Less makes restarts quicker
+    /// Write-ahead log between two checkpoints of a shard, such as 4GiB. Less shortens restarts
     /// and costs disk bandwidth [default: the size of a node's tables on disk, at least 256MiB].
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     checkpoint_after: Option<u64>,

@@ -116,7 +116,7 @@ pub struct ServerArgs {
     /// Turn off the local socket and reads in place: clients on this host use QUIC too.
     #[arg(long)]
     no_local: bool,
-    /// Write-ahead log between two checkpoints of a shard, such as 4GiB. Less makes restarts quicker
+    /// Write-ahead log between two checkpoints of a shard, such as 4GiB. Less shortens restarts
     /// and costs disk bandwidth [default: the size of a node's tables on disk, at least 256MiB].
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     checkpoint_after: Option<u64>,

@@ -119,6 +119,7 @@ impl Puller {
                 return Err(refusal.clone().of_table(&router.spec.name).into());
             }
             let stuck = failed.iter().any(|f| f.why.is_final());
+            tries.ended(failed.iter().map(|f| &f.why));
             let pause = tries.pause(Instant::now(), budget, rand::random());
             let Some(pause) = pause.filter(|_| !stuck) else {
                 return Ok(failed.into_iter().map(|f| named(&router, f)).collect());

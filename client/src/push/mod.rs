@@ -176,6 +176,7 @@ async fn send_all(
         if !parts.iter().any(PendingPart::is_open) || parts.iter().any(stuck) {
             break;
         }
+        tries.ended(parts.iter().filter_map(|part| part.problem.as_ref()));
         let Some(pause) = tries.pause(Instant::now(), &pusher.map.cluster.budget, rand::random())
         else {
             break;

@@ -83,7 +83,7 @@ impl Journal {
         let index = entry.index;
         let record = group::record(self.id, index, Some(entry));
         let bytes = record.len() as u64;
-        // Held meanwhile: who reads the queue's end and then the pin sees the record in one of them.
+        // Held meanwhile: who reads the queue's end and then the pin sees the record in either.
         let mut state = self.state();
         let end = self.queue.append(record);
         let start = end - bytes;

@@ -1,4 +1,4 @@
-//! A folder in memory that keeps page cache and disk apart, fails at a chosen call, and loses power.
+//! A folder in memory that keeps page cache and disk apart, fails at any call, and loses power.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -62,7 +62,9 @@ fn what_version_1_left_is_found() {
         include_bytes!("../../../golden/table-1.bin"),
     )
     .unwrap();
-    assert_eq!(data.tables().unwrap().remove(0).record, record(TABLE));
+    let mut expected = record(TABLE);
+    expected.spec.durability = mneme_proto::schema::Durability::Memory;
+    assert_eq!(data.tables().unwrap().remove(0).record, expected);
 }
 
 #[test]

@@ -75,7 +75,7 @@ impl Recovery {
             let seconds = self.began.elapsed().as_secs_f64();
             match self.left.borrow().len() {
                 0 => {
-                    tracing::info!(target: PROGRESS, "recovered {done} MB from disk in {seconds:.1} s")
+                    tracing::info!(target: PROGRESS, "recovered {done} MB in {seconds:.1} s")
                 }
                 tables if all == 0 => {
                     tracing::info!(target: PROGRESS, tables, "recovering: reading the log")
