@@ -32,7 +32,7 @@ struct Header {
     magic: [u8; 8],
     version: U32,
     journal: U64,
-    /// Of the shard when the copy began.
+    /// Of all pieces.
     rows: U64,
     /// Of the file.
     bytes: U64,
@@ -94,7 +94,7 @@ fn copy(
     };
     let at_once = (CHECKPOINT_PIECE_BYTES / row_bytes.max(1)).clamp(1, FRAME_KEYS_MAX.into());
     let (mut offset, mut synced) = (size_of::<Header>() as u64, 0);
-    let mut cursor = (rows > 0).then_some(0);
+    let (mut cursor, mut rows) = ((rows > 0).then_some(0), 0);
     loop {
         let length = (record.len() as u32).to_le_bytes();
         file.write(offset, &[&length, &record])?;
@@ -107,6 +107,7 @@ fn copy(
         between(record.len() as u64)?;
         let Some(from) = cursor else { break };
         cursor = locked()?.copy_rows(from, at_once as usize, &mut work);
+        rows += work.entry.effects.len() as u64;
         record.clear();
         work.entry.encode(&mut record);
     }
@@ -125,11 +126,13 @@ fn copy(
 }
 
 /// Reads a checkpoint into a shard that has had no entry. Answers the last entry that any of its
-/// rows has seen: the log must be replayed at least that far.
+/// rows has seen: the log must be replayed at least that far. `rows_after` says how many rows the
+/// entries behind an index need memory for.
 pub(super) fn read(
     file: &dyn DiskFile,
     journal: JournalId,
     shard: &mut Shard<MutableWriter>,
+    rows_after: impl Fn(LogIndex) -> u64,
     between: &mut Between<'_>,
 ) -> Result<LogIndex> {
     let mut reader = Reader {
@@ -142,7 +145,8 @@ pub(super) fn read(
     let (mut work, mut record) = (Work::default(), Vec::new());
     reader.next(&mut record)?;
     shard.take_head(&record).map_err(|e| reader.damaged(e))?;
-    shard.reserve(header.rows.get()).map_err(LogError::Memory)?;
+    let rows = header.rows.get().max(rows_after(shard.last()));
+    shard.reserve(rows).map_err(LogError::Memory)?;
     let mut seen = shard.last();
     while reader.offset < header.bytes.get() {
         reader.next(&mut record)?;

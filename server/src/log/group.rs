@@ -40,6 +40,7 @@ pub(super) struct Header {
 struct RecordHead {
     journal: U64,
     index: U64,
+    rows: U64,
     entry_bytes: U64,
 }
 
@@ -48,6 +49,8 @@ struct RecordHead {
 pub(super) struct Record<'a> {
     pub(super) journal: JournalId,
     pub(super) index: LogIndex,
+    /// Rows that the shard had memory for with this entry.
+    pub(super) rows: u64,
     /// Of its entry, from the group's header.
     pub(super) offset: u64,
     /// Empty in the record that begins a journal.
@@ -55,7 +58,12 @@ pub(super) struct Record<'a> {
 }
 
 /// The bytes of a record. Without an entry it says that a journal begins behind `index`.
-pub(super) fn record(journal: JournalId, index: LogIndex, entry: Option<&Entry>) -> Vec<u8> {
+pub(super) fn record(
+    journal: JournalId,
+    index: LogIndex,
+    rows: u64,
+    entry: Option<&Entry>,
+) -> Vec<u8> {
     let mut bytes = vec![0; size_of::<RecordHead>()];
     if let Some(entry) = entry {
         entry.encode(&mut bytes);
@@ -64,6 +72,7 @@ pub(super) fn record(journal: JournalId, index: LogIndex, entry: Option<&Entry>)
     let head = RecordHead {
         journal: journal.0.into(),
         index: index.0.into(),
+        rows: rows.into(),
         entry_bytes: (entry.len() as u64).into(),
     };
     place.copy_from_slice(head.as_bytes());
@@ -116,6 +125,7 @@ impl Header {
             records.push(Record {
                 journal: JournalId(head.journal.get()),
                 index: LogIndex(head.index.get()),
+                rows: head.rows.get(),
                 offset: (end - behind.len()) as u64,
                 entry,
             });

@@ -78,10 +78,10 @@ impl Journal {
         lock(&self.state)
     }
 
-    /// Queues the shard's next entry.
-    pub(super) fn append(&self, entry: &Entry) {
+    /// Queues the shard's next entry, with which it has `rows` rows at most.
+    pub(super) fn append(&self, entry: &Entry, rows: u64) {
         let index = entry.index;
-        let record = group::record(self.id, index, Some(entry));
+        let record = group::record(self.id, index, rows, Some(entry));
         let bytes = record.len() as u64;
         // Held meanwhile: who reads the queue's end and then the pin sees the record in either.
         let mut state = self.state();

@@ -184,7 +184,7 @@ impl Log {
         primary.attach(&journal);
         lock(&self.journals).insert(id, journal);
         // It tells a recovery that no earlier gap in the log is this journal's.
-        self.queue.append(group::record(id, base, None));
+        self.queue.append(group::record(id, base, 0, None));
         self.queue.writer.ring();
         record
     }

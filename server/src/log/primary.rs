@@ -119,7 +119,8 @@ impl Primary {
     fn propose(&mut self, work: &mut Work) {
         match &self.journal {
             Some(journal) => {
-                journal.append(&work.entry);
+                let rows = self.rows().len() + self.rows_promised() + work.inserts();
+                journal.append(&work.entry, rows);
                 self.shard.hold(work);
             }
             None => self.shard.commit_alone(work),

@@ -1,19 +1,22 @@
 //! Recovery of one shard: its checkpoint, then its entries in the log. It gives all that was
 //! acknowledged, or an error that names file and record; never an older state (I-1).
+//!
+//! It takes no more memory than the shard had, and takes it at once, so that no index has to grow:
+//! a pool that was full holds its rows again.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use mneme_memory::MutableWriter;
+use mneme_proto::ids::LogIndex;
 
-use super::checkpoint::{self, Between};
+use super::checkpoint;
 use super::disk::Result;
 use super::manifest::{Manifest, SegmentFile};
 use super::primary::Primary;
 use super::scan::{Gap, Located, Scan};
 use super::{JournalId, Log, LogError, Position, lock};
+use crate::shard::Unfit;
 use crate::shard::work::Work;
-use crate::shard::{Shard, Unfit};
 
 /// The log as it was at start. Nothing of it is cut before every journal is recovered or gone.
 #[derive(Debug)]
@@ -94,19 +97,40 @@ impl Log {
         let least = journal.state().checkpointed.max(journal.base);
         let mut primary = lock(shard);
         let name = checkpoint::name(id);
+        let after = |index: LogIndex| records.partition_point(|record| record.index <= index);
+        let rows_after = |index| {
+            records[after(index)..]
+                .iter()
+                .fold(0, |most, r| r.rows.max(most))
+        };
+        let core = primary.unlogged();
         let seen = match self.disk.open(&name)? {
-            Some(file) => checkpoint::read(&*file, id, primary.unlogged(), &mut between)?,
-            None => primary.last(),
+            Some(file) => checkpoint::read(&*file, id, core, rows_after, &mut between)?,
+            None => {
+                core.reserve(rows_after(core.last()))
+                    .map_err(LogError::Memory)?;
+                core.last()
+            }
         };
         let unfit = |why| Err(LogError::damaged(&self.disk.path().join(&name), 0, why));
-        let checkpointed = primary.last();
+        let checkpointed = core.last();
         if checkpointed < least {
             return unfit(format!("the checkpoint of entry {least} is missing"));
         }
         found.check(&records, checkpointed.0)?;
-        let (held, needed) = records.split_at(records.partition_point(|r| r.index <= checkpointed));
+        let (held, needed) = records.split_at(after(checkpointed));
         between(held.iter().map(|record| record.bytes).sum())?;
-        self.replay(found, needed, primary.unlogged(), &mut between)?;
+        let fuzzy = &records[held.len()..after(seen)];
+        self.each_entry(
+            found,
+            fuzzy,
+            |_| between(0),
+            |work| {
+                core.clear_for(work);
+                Ok(())
+            },
+        )?;
+        self.each_entry(found, needed, between, |work| core.replay(work))?;
         if primary.last() < seen {
             return unfit(format!("it needs entry {seen}, which the log lacks"));
         }
@@ -118,12 +142,13 @@ impl Log {
         Ok(())
     }
 
-    fn replay(
+    /// Reads the entries of `records`, and hands each to `take`.
+    fn each_entry(
         &self,
         found: &Found,
         records: &[Located],
-        shard: &mut Shard<MutableWriter>,
-        between: &mut Between<'_>,
+        between: impl Fn(u64) -> Result<()>,
+        mut take: impl FnMut(&mut Work) -> std::result::Result<(), Unfit>,
     ) -> Result<()> {
         let (mut work, mut bytes) = (Work::default(), Vec::new());
         for records in records.chunk_by(|a, b| a.spot.segment == b.spot.segment) {
@@ -135,7 +160,7 @@ impl Log {
                 file.read(record.spot.offset, &mut bytes)?;
                 let decoded = work.entry.decode(&bytes);
                 decoded.map_err(|error| damaged(error.to_string()))?;
-                shard.replay(&mut work).map_err(|unfit| match unfit {
+                take(&mut work).map_err(|unfit| match unfit {
                     Unfit::Room(refusal) => LogError::Memory(refusal),
                     other => damaged(other.to_string()),
                 })?;

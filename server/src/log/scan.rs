@@ -26,6 +26,7 @@ pub(super) struct Spot {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Located {
     pub(super) index: LogIndex,
+    pub(super) rows: u64,
     pub(super) spot: Spot,
     /// 0 for the record that begins a journal.
     pub(super) bytes: u64,
@@ -176,6 +177,7 @@ impl Scanner<'_> {
                 let offset = group.offset + record.offset;
                 located.push(Located {
                     index: record.index,
+                    rows: record.rows,
                     spot: Spot { offset, ..group },
                     bytes: record.entry.len() as u64,
                 });

@@ -207,6 +207,14 @@ impl<R: Rows> Shard<R> {
         Ok(())
     }
 
+    /// Removes the rows that an entry, `work.entry`, will set or remove when it is replayed. A copy
+    /// may hold rows that never existed together; without those it never has more than the shard
+    /// that it was made of.
+    pub fn clear_for(&mut self, work: &Work) {
+        let places = &work.entry.effects.places;
+        places.iter().for_each(|place| self.rows.remove(*place));
+    }
+
     /// Applies the next entry, `work.entry`, of a log that is known to be committed.
     ///
     /// # Errors

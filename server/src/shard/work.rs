@@ -58,6 +58,12 @@ pub struct Work {
 }
 
 impl Work {
+    /// Rows that its entry gives to places without one.
+    #[must_use]
+    pub const fn inserts(&self) -> u64 {
+        self.inserts
+    }
+
     /// Takes the entry out, to wait; another one's memory takes its place.
     pub(super) fn take(&mut self) -> Entry {
         let next = self.spare.pop();

@@ -6,7 +6,7 @@ use mneme_client::ClientError;
 use mneme_proto::frame::PushMode;
 use mneme_proto::schema::TableSpec;
 use mneme_tests::hosts::SmallDisk;
-use mneme_tests::rows::{Rows, hashed, in_memory, sgd};
+use mneme_tests::rows::{Rows, adagrad, hashed, in_memory, sgd};
 use mneme_tests::{Dev, limits, wait_until};
 use tempfile::TempDir;
 
@@ -49,6 +49,29 @@ fn a_full_disk_refuses_pushes_and_loses_nothing() {
     dev.restart();
     let after = Rows::open(&dev.client(), "t").pull(&keys);
     assert!(after.iter().all(|value| *value == done), "{done}");
+}
+
+/// I-1: from the log alone, and from checkpoints.
+#[test]
+fn a_pool_that_was_full_holds_its_rows_again() {
+    for log in ["1GiB", "1MiB"] {
+        let mut dev = Dev::start_with(&["--memory", "dram:24MiB", "--checkpoint-after", log]);
+        let spec = TableSpec {
+            shards: 16,
+            ..hashed("t", 8, adagrad(0.1, 1e-10, 0.0))
+        };
+        let rows = Rows::create(&dev.client(), spec);
+        let is_refused = |batch: &u64| {
+            let keys: Vec<u64> = (batch << 32..).take(10_000).collect();
+            rows.push(PushMode::Gradient, &keys, &vec![1.0; 80_000])
+                .is_err()
+        };
+        assert_eq!((0..100).filter(is_refused).take(8).count(), 8);
+        let count = rows.count();
+        dev.process().kill();
+        dev.restart();
+        assert_eq!(Rows::open(&dev.client(), "t").count(), count, "{log}");
+    }
 }
 
 /// I-1: the files are kept, so the rows are back when the cause is mended.
