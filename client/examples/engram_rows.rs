@@ -8,11 +8,10 @@
 use std::time::{Duration, Instant};
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientConfig, ClientError, LoadAt, LoadRows, Tokens, Vocabulary};
-use mneme_proto::engram::EngramGeometry;
-use mneme_proto::map::TableState;
-use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Dtype, RowSchema, TableKind, TableSpec};
+use mneme_client::{
+    ClientConfig, ClientError, Dtype, EngramGeometry, LoadAt, LoadRows, Refusal, RowSchema,
+    TableKind, TableSpec, TableState, Tokens, Vocabulary,
+};
 
 /// 256 codes and 8 scales.
 const ROW_BYTES: usize = 264;

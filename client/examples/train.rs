@@ -7,9 +7,10 @@
 //! ```
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientConfig, ClientError, Missing, PullOptions, PushMode, PushOptions};
-use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Dtype, Initializer, Optimizer, RowSchema, TableKind, TableSpec};
+use mneme_client::{
+    ClientConfig, ClientError, Dtype, Initializer, Missing, Optimizer, PullOptions, PushMode,
+    PushOptions, Refusal, RowSchema, TableKind, TableSpec,
+};
 
 const DIM: u32 = 16;
 const KEYS: u64 = 1000;

@@ -31,6 +31,7 @@ impl Client {
     /// [`ClientError::Config`], [`ClientError::Identity`], [`ClientError::Socket`];
     /// [`ClientError::Catalogue`] if no member answers within `connect_timeout`, or one turns this
     /// identity away.
+    #[tracing::instrument(level = "debug", skip_all)]
     pub async fn connect(config: ClientConfig) -> Result<Self, ClientError> {
         let cluster = ClusterLinks::new(config)?;
         // However little time calls have: there is no later one that would find the link made.
@@ -56,6 +57,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Refusal::UnknownTable`]; [`ClientError::Catalogue`].
+    #[tracing::instrument(level = "debug", skip_all, fields(table = name))]
     pub async fn table(&self, name: &str) -> Result<Table, ClientError> {
         let request = CatalogueRequest::GetMap {
             table: self.named(name),
@@ -72,6 +74,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::table`].
+    #[tracing::instrument(level = "debug", skip_all, fields(table = %id))]
     pub async fn table_by_id(&self, id: TableId) -> Result<Table, ClientError> {
         let table = TableRef::Id(id);
         let request = CatalogueRequest::GetMap { table };
@@ -91,6 +94,7 @@ impl Client {
     /// # Errors
     /// [`Refusal::Schema`] before anything is sent; [`Refusal::TableExists`] and the catalogue's
     /// other refusals; [`ClientError::Catalogue`].
+    #[tracing::instrument(level = "debug", skip_all, fields(table = spec.name))]
     pub async fn create_table(&self, spec: TableSpec) -> Result<Table, ClientError> {
         let (map, deadline) = self.create(spec, false).await?;
         self.0.open_served(&map, deadline).await
@@ -101,6 +105,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::create_table`].
+    #[tracing::instrument(level = "debug", skip_all, fields(table = spec.name))]
     pub async fn create_table_to_load(&self, spec: TableSpec) -> Result<Table, ClientError> {
         let (map, _) = self.create(spec, true).await?;
         self.0.open(&map)
@@ -130,6 +135,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Refusal::UnknownTable`]; [`ClientError::Catalogue`].
+    #[tracing::instrument(level = "debug", skip_all, fields(table = name))]
     pub async fn drop_table(&self, name: &str) -> Result<(), ClientError> {
         let request = CatalogueRequest::DropTable {
             table: TableRef::Id(self.table(name).await?.id()),
@@ -156,6 +162,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Refusal::UnknownTable`], [`Refusal::TableState`]; [`ClientError::Catalogue`].
+    #[tracing::instrument(level = "debug", skip_all, fields(table = name))]
     pub async fn reset_table(&self, name: &str) -> Result<Table, ClientError> {
         let request = CatalogueRequest::ResetTable {
             table: self.named(name),
@@ -173,6 +180,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Refusal::UnknownTable`], [`Refusal::Schema`]; [`ClientError::Catalogue`].
+    #[tracing::instrument(level = "debug", skip_all, fields(table = name))]
     pub async fn set_table(
         &self,
         name: &str,
@@ -199,6 +207,7 @@ impl Client {
     /// [`Refusal::NotPermitted`] unless this client is an admin of the table or of the cluster;
     /// [`Refusal::UnknownTable`], [`Refusal::Schema`], [`Refusal::Limit`];
     /// [`ClientError::Catalogue`].
+    #[tracing::instrument(level = "debug", skip_all, fields(table = name))]
     pub async fn grant(
         &self,
         name: &str,
@@ -226,6 +235,7 @@ impl Client {
     /// # Errors
     /// [`Refusal::NotPermitted`] unless this client is an admin of the table or of the cluster;
     /// [`Refusal::UnknownTable`]; [`ClientError::Catalogue`].
+    #[tracing::instrument(level = "debug", skip_all, fields(table = name))]
     pub async fn grants(&self, name: &str) -> Result<Vec<Grant>, ClientError> {
         let request = CatalogueRequest::Grants {
             table: self.named(name),
@@ -245,6 +255,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Catalogue`].
+    #[tracing::instrument(level = "debug", skip_all)]
     pub async fn list_tables(&self) -> Result<Vec<TableSummary>, ClientError> {
         match self
             .0
@@ -261,6 +272,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Catalogue`].
+    #[tracing::instrument(level = "debug", skip_all)]
     pub async fn status(&self) -> Result<ClusterStatus, ClientError> {
         match self
             .0

@@ -10,7 +10,7 @@ use mneme_net::HostPort;
 use mneme_net::addr::AddrError;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::interrupt::Interrupt;
+use crate::interrupt::{Interrupt, SharedInterrupt};
 use crate::limits::{
     BUSY_POLL_US_DEFAULT, COALESCE_US_DEFAULT, CONFIG_BYTES_MAX, CONNECT_TIMEOUT, DEADLINE_DEFAULT,
     IO_THREADS_MAX,
@@ -77,6 +77,9 @@ pub struct ClientConfig {
     /// Lets the thread that waits for a blocking call end it. Not in files.
     #[serde(skip)]
     pub interrupt: Option<Interrupt>,
+    /// The same by a closure that holds state. Not in files.
+    #[serde(skip)]
+    pub shared_interrupt: Option<SharedInterrupt>,
 }
 
 /// Why there is no usable configuration.
@@ -128,6 +131,7 @@ impl ClientConfig {
             path: PathChoice::Auto,
             segmentation_offload: true,
             interrupt: None,
+            shared_interrupt: None,
         }
     }
 

@@ -3,10 +3,12 @@
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::Poll;
 
 use tokio::time::{Instant, interval_at};
 
+use crate::config::ClientConfig;
 use crate::error::ClientError;
 use crate::limits::INTERRUPT_EVERY;
 
@@ -28,18 +30,69 @@ impl PartialEq for Interrupt {
 
 impl Eq for Interrupt {}
 
+/// An [`Interrupt`] that holds state, such as a flag or a cancellation token. Clones share it.
+///
+/// ```
+/// # use std::sync::{Arc, atomic::{AtomicBool, Ordering}};
+/// # use mneme_client::{ClientConfig, SharedInterrupt};
+/// # let mut config = ClientConfig::new(Vec::new(), "certs");
+/// let stop = Arc::new(AtomicBool::new(false));
+/// let seen = Arc::clone(&stop);
+/// config.shared_interrupt = Some(SharedInterrupt::new(move || seen.load(Ordering::Relaxed)));
+/// ```
+#[derive(Clone)]
+pub struct SharedInterrupt(Arc<dyn Fn() -> bool + Send + Sync>);
+
+impl SharedInterrupt {
+    /// Ends a call that waits when `shall_end` returns true.
+    pub fn new(shall_end: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        Self(Arc::new(shall_end))
+    }
+}
+
+impl fmt::Debug for SharedInterrupt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SharedInterrupt")
+    }
+}
+
+impl PartialEq for SharedInterrupt {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for SharedInterrupt {}
+
+// A configuration may cross `catch_unwind`, with or without one of these.
+impl std::panic::UnwindSafe for SharedInterrupt {}
+impl std::panic::RefUnwindSafe for SharedInterrupt {}
+
+/// The interrupts of a configuration.
+pub(crate) struct Interrupts(Option<Interrupt>, Option<SharedInterrupt>);
+
+impl Interrupts {
+    pub(crate) fn of(config: &ClientConfig) -> Self {
+        Self(config.interrupt, config.shared_interrupt.clone())
+    }
+
+    fn shall_end(&self) -> bool {
+        self.0.is_some_and(|plain| plain.0()) || self.1.as_ref().is_some_and(|shared| shared.0())
+    }
+}
+
 /// The same call, given up as soon as `interrupt` says so. It is asked only of calls that wait:
 /// those that are done at once take no timer.
 ///
 /// # Errors
 /// [`ClientError::Interrupted`], and the call's own.
 pub(crate) async fn interruptible<T>(
-    interrupt: Option<Interrupt>,
+    interrupt: &Interrupts,
     call: impl Future<Output = Result<T, ClientError>>,
 ) -> Result<T, ClientError> {
-    let Some(Interrupt(shall_end)) = interrupt else {
+    if matches!(interrupt, Interrupts(None, None)) {
         return call.await;
-    };
+    }
     let mut call = pin!(call);
     let mut ticks = None;
     poll_fn(|cx| {
@@ -49,7 +102,7 @@ pub(crate) async fn interruptible<T>(
         let ticks = ticks
             .get_or_insert_with(|| interval_at(Instant::now() + INTERRUPT_EVERY, INTERRUPT_EVERY));
         while ticks.poll_tick(cx).is_ready() {
-            if shall_end() {
+            if interrupt.shall_end() {
                 return Poll::Ready(Err(ClientError::Interrupted));
             }
         }
@@ -71,15 +124,35 @@ mod tests {
         static ASKED: AtomicU32 = AtomicU32::new(0);
         let third = Interrupt(|| ASKED.fetch_add(1, Ordering::Relaxed) == 2);
         let begun = Instant::now();
-        let ended = interruptible::<()>(Some(third), pending()).await;
+        let ended = interruptible::<()>(&Interrupts(Some(third), None), pending()).await;
         assert!(matches!(ended, Err(ClientError::Interrupted)));
         assert!(begun.elapsed() >= 3 * INTERRUPT_EVERY);
     }
 
     #[tokio::test]
+    async fn an_interrupt_holds_state() {
+        let asked = Arc::new(AtomicU32::new(0));
+        let counted = Arc::clone(&asked);
+        let second = SharedInterrupt::new(move || counted.fetch_add(1, Ordering::Relaxed) == 1);
+        let ended = interruptible::<()>(&Interrupts(None, Some(second)), pending()).await;
+        assert!(matches!(ended, Err(ClientError::Interrupted)));
+        assert_eq!(asked.load(Ordering::Relaxed), 2);
+    }
+
+    #[tokio::test]
     async fn a_call_that_is_done_is_not_asked_about() {
         let never = Interrupt(|| unreachable!("the call is done"));
-        assert_eq!(interruptible(Some(never), ready(Ok(5))).await.ok(), Some(5));
-        assert_eq!(interruptible(None, ready(Ok(6))).await.ok(), Some(6));
+        assert_eq!(
+            interruptible(&Interrupts(Some(never), None), ready(Ok(5)))
+                .await
+                .ok(),
+            Some(5)
+        );
+        assert_eq!(
+            interruptible(&Interrupts(None, None), ready(Ok(6)))
+                .await
+                .ok(),
+            Some(6)
+        );
     }
 }

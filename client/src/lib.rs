@@ -76,15 +76,30 @@ mod task;
 mod testing;
 mod versions;
 
+pub use bytes::Bytes;
 pub use client::Client;
 pub use config::{CONFIG_VARIABLE, ClientConfig, ConfigError, Span, TENANT_DEFAULT};
 pub use engram::{Engram, Shape, Ticket, Tokens, Vocabulary};
 pub use error::{
     ClientError, Fate, NodeFault, PartFate, PushFailure, Unavailable, UnavailableKeys,
 };
-pub use interrupt::Interrupt;
+pub use interrupt::{Interrupt, SharedInterrupt};
+pub use mneme_net::{CatalogueError, CertError, HostPort, NetError};
+pub use mneme_proto::control::{
+    ClusterStatus, NodeStatus, PoolReport, SealedReplica, SealedVersion, TableSummary,
+    TableVersions,
+};
+pub use mneme_proto::engram::{EngramGeometry, EngramLayer, EngramSpec, VocabularyDigest};
 pub use mneme_proto::frame::{Missing, PushMode, Status};
 pub use mneme_proto::grant::{Grant, Level};
+pub use mneme_proto::ids::{NodeId, ShardIndex, TableGeneration, TableId};
+pub use mneme_proto::map::{PathKind, TableMap, TableState, Tier};
+pub use mneme_proto::refusal::Refusal;
+pub use mneme_proto::schema::{
+    Adam, Decay, Dtype, EpsForm, Initializer, Optimizer, Plane, Rounding, RowSchema, SchemaError,
+    StatePart, StepBy, TableKind, TableSpec,
+};
+pub use mneme_proto::table_limits::TableLimits;
 pub use options::{
     PartialPull, PathChoice, PathReport, PullOptions, PushOptions, PushReport, Values, WhereReport,
 };

@@ -158,6 +158,10 @@ pub const PART_BYTES_MAX: usize = FRAME_BODY_BYTES_MAX as usize - (64 << 10);
 /// depend on earlier ones do not wait long.
 pub const PUSH_FRAME_BYTES: usize = 1 << 20;
 
+/// How long a pull of a row beyond a sealed table waits to hear of a version that has it. A healthy
+/// catalogue answers in milliseconds; without one the error must not take the whole deadline.
+pub const NEWER_VERSION_WAIT: Duration = Duration::from_millis(500);
+
 /// Keys of unfinished pushes that the order of a table has room for when it is idle; what a larger
 /// push took is freed.
 pub(crate) const ORDER_KEYS_KEPT: usize = 1 << 16;

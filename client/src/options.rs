@@ -1,10 +1,12 @@
 //! What a caller can say with a pull or a push, and what it gets back.
 
+use std::fmt;
+use std::str::FromStr;
 use std::time::Duration;
 
 use mneme_proto::frame::{Missing, Status};
 use mneme_proto::map::{PathKind, Tier};
-use mneme_proto::schema::Dtype;
+use mneme_proto::schema::{Dtype, SchemaError};
 
 use crate::error::UnavailableKeys;
 
@@ -23,6 +25,24 @@ pub enum PathChoice {
     Local,
     /// Only `quic`.
     Quic,
+}
+
+impl fmt::Display for PathChoice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Auto => "auto",
+            Self::Local => "local",
+            Self::Quic => "quic",
+        })
+    }
+}
+
+impl FromStr for PathChoice {
+    type Err = SchemaError;
+
+    fn from_str(word: &str) -> Result<Self, SchemaError> {
+        mneme_proto::words::parse("path", word, &[Self::Auto, Self::Local, Self::Quic])
+    }
 }
 
 /// How to pull.

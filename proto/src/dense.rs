@@ -35,6 +35,12 @@ impl DenseLayout {
         }
     }
 
+    /// The layout of a version with another number of rows. A row has the same place in both.
+    #[must_use]
+    pub const fn with_rows(self, rows: u64) -> Self {
+        Self { rows, ..self }
+    }
+
     /// The shard and the row's index within it; `None` when `row` is out of range.
     #[inline]
     #[must_use]

@@ -217,6 +217,16 @@ pub enum Missing {
 }
 
 impl Missing {
+    /// The word for it on the command line.
+    #[must_use]
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Default => "default",
+            Self::Error => "error",
+            Self::Init => "init",
+        }
+    }
+
     /// The policy of a wire byte.
     #[must_use]
     pub const fn from_byte(byte: u8) -> Option<Self> {

@@ -39,3 +39,4 @@ pub mod table_limits;
 pub mod version;
 pub mod views;
 pub mod wire1;
+pub mod words;

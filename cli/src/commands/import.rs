@@ -328,6 +328,9 @@ pub fn has_room(
 ) -> anyhow::Result<()> {
     // One shard is the least that any number of shards takes.
     spec.shards = 1;
+    if sealed && spec.kind != TableKind::Hashed {
+        spec.kind = TableKind::Dense { rows };
+    }
     let wanted = table_bytes(&spec, rows, sealed).saturating_sub(reused);
     let until = Instant::now() + MEMORY_FREED_WITHIN;
     let mut free = free_bytes(&client.status()?);
@@ -393,17 +396,16 @@ fn load(
     table: &Table,
     progress: &ProgressBar,
 ) -> anyhow::Result<u64> {
-    let counts;
-    let rows = match (&source.keys, &source.keep) {
-        (None, _) => LoadRows::Dense,
-        (Some(keys), None) => LoadRows::Keys(keys),
+    let deadline = session.step_deadline();
+    let loader = match (&source.keys, &source.keep) {
+        (None, _) => table.load_dense(source.rows(), deadline),
+        (Some(keys), None) => table.load(LoadRows::Keys(keys), deadline),
         (Some(keys), Some(keep)) => {
             let kept = keys.iter().zip(keep).filter(|(_, keep)| **keep);
-            counts = table.rows_per_shard(kept.map(|(key, _)| key))?;
-            LoadRows::PerShard(&counts)
+            let counts = table.rows_per_shard(kept.map(|(key, _)| key))?;
+            table.load(LoadRows::PerShard(&counts), deadline)
         }
     };
-    let loader = table.load(rows, session.step_deadline());
     let mut loader = loader.map_err(|error| not_begun(error, &args.name))?;
     match put_all(source, &mut loader, progress) {
         Ok(()) if args.no_publish => Ok(loader.stage()?.0),

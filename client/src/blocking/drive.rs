@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 
 use crate::cluster::ClusterLinks;
 use crate::error::ClientError;
-use crate::interrupt::interruptible;
+use crate::interrupt::{Interrupts, interruptible};
 use crate::limits::{LINKS_LEFT_AFTER, TENDED_EVERY, TENDED_TURNS};
 
 type Ended = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -99,7 +99,7 @@ impl Drive {
         call: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
         self.pause.end();
-        let interrupt = cluster.config.interrupt;
+        let interrupt = &Interrupts::of(&cluster.config);
         let output = self.runtime.block_on(interruptible(interrupt, call));
         let background = cluster.endpoint.background();
         if !background.is_idle() {

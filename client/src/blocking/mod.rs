@@ -10,6 +10,7 @@
 
 mod drive;
 mod engram;
+mod scan;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,15 +28,15 @@ use zerocopy::IntoBytes;
 
 use crate::config::{ClientConfig, ConfigError};
 use crate::error::ClientError;
-use crate::interrupt::{Interrupt, interruptible};
+use crate::interrupt::{Interrupts, interruptible};
 use crate::options::{PartialPull, PullOptions, PushOptions, PushReport, Values, WhereReport};
 use crate::pull::in_place::Now;
 use crate::table::describe::TableReport;
-use crate::table::scan::ScanRows;
 use crate::versions::load::{LoadAt, LoadRows};
 
 use drive::Drive;
 pub use engram::{Engram, Ticket};
+pub use scan::Scan;
 
 /// [`crate::Client`] for blocking callers.
 #[derive(Debug, Clone)]
@@ -58,14 +59,6 @@ pub struct Loader {
     runtime: Arc<Runtime>,
 }
 
-/// [`crate::Scan`] for blocking callers.
-#[derive(Debug)]
-pub struct Scan {
-    inner: crate::Scan,
-    runtime: Arc<Runtime>,
-    interrupt: Option<Interrupt>,
-}
-
 impl Client {
     /// See [`crate::Client::connect`].
     ///
@@ -81,7 +74,7 @@ impl Client {
             })?;
         let busy_poll = Duration::from_micros(config.busy_poll_us);
         let inner = runtime.block_on(interruptible(
-            config.interrupt,
+            &Interrupts::of(&config),
             crate::Client::connect(config),
         ))?;
         Ok(Self {
@@ -285,6 +278,7 @@ impl Table {
         statuses: &mut [Status],
         options: &PullOptions,
     ) -> Result<(), ClientError> {
+        let _span = self.inner.pull_span(keys).entered();
         // Rows that are mapped here need no runtime.
         let begun = match self.inner.pull_now(keys, out, statuses, options) {
             Now::Done(result, at_ns) => {
@@ -386,6 +380,18 @@ impl Table {
         })
     }
 
+    /// See [`crate::Table::load_dense`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn load_dense(&self, rows: u64, deadline: Option<Duration>) -> Result<Loader, ClientError> {
+        let inner = self.drive(self.inner.load_dense(rows, deadline))?;
+        Ok(Loader {
+            inner,
+            runtime: self.drive.runtime.clone(),
+        })
+    }
+
     /// See [`crate::Table::seal`].
     ///
     /// # Errors
@@ -416,19 +422,6 @@ impl Table {
     /// As there.
     pub fn rollback(&self, deadline: Option<Duration>) -> Result<TableGeneration, ClientError> {
         self.drive(self.inner.rollback(deadline))
-    }
-
-    /// See [`crate::Table::scan`].
-    ///
-    /// # Errors
-    /// As there.
-    pub fn scan(&self, deadline: Option<Duration>) -> Result<Scan, ClientError> {
-        let inner = self.drive(self.inner.scan(deadline))?;
-        Ok(Scan {
-            inner,
-            runtime: self.drive.runtime.clone(),
-            interrupt: self.inner.cluster().config.interrupt,
-        })
     }
 }
 
@@ -482,17 +475,5 @@ impl Loader {
     /// See [`crate::Loader::abandon`].
     pub fn abandon(self) {
         self.runtime.block_on(self.inner.abandon());
-    }
-}
-
-impl Scan {
-    /// See [`crate::Scan::next`].
-    ///
-    /// # Errors
-    /// As there.
-    #[allow(clippy::should_implement_trait)] // an Iterator has no place for `rows_max`
-    pub fn next(&mut self, rows_max: u32) -> Result<Option<ScanRows>, ClientError> {
-        let next = self.inner.next(rows_max);
-        self.runtime.block_on(interruptible(self.interrupt, next))
     }
 }

@@ -25,6 +25,7 @@ use mneme_proto::frame::PushMode;
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::table_limits::RowsMax;
+use tracing::Instrument;
 
 use crate::error::{ClientError, NodeFault};
 use crate::maps::CachedMap;
@@ -81,7 +82,7 @@ pub(crate) async fn push(pusher: &Arc<Pusher>, push: Push) -> Result<PushReport,
     let push = Arc::new(push);
     let parts = parts_of(pusher, &push);
     pusher.map.cluster.budget.earn();
-    let whole = whole(pusher.clone(), push, parts);
+    let whole = whole(pusher.clone(), push, parts).in_current_span();
     let task = OwnTask(pusher.map.cluster.endpoint.background().spawn(whole));
     task.ended()
         .await

@@ -56,6 +56,7 @@ impl Table {
     ///
     /// # Errors
     /// [`ClientError::Unavailable`]; refusals of nodes.
+    #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
     pub async fn describe(&self) -> Result<TableReport, ClientError> {
         let cached = self.cached();
         let deadline = self.cluster().deadline(None);

@@ -10,17 +10,19 @@ pub(crate) mod scan;
 mod whereabouts;
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use mneme_proto::frame::{PushMode, Status};
 use mneme_proto::ids::TableId;
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
+use tracing::{Instrument, Span};
 use zerocopy::IntoBytes;
 
 use crate::cluster::ClusterLinks;
 use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
-use crate::limits::CALL_KEYS_MAX;
+use crate::limits::{CALL_KEYS_MAX, NEWER_VERSION_WAIT};
 use crate::maps::CachedMap;
 use crate::options::{Out, PartialPull, PullOptions, PushOptions, PushReport, Values};
 use crate::pull::in_place::Now;
@@ -114,7 +116,8 @@ impl Table {
         statuses: &mut [Status],
         options: &PullOptions,
     ) -> Result<(), ClientError> {
-        let begun = match self.pull_now(keys, out, statuses, options) {
+        let span = self.pull_span(keys);
+        let begun = match span.in_scope(|| self.pull_now(keys, out, statuses, options)) {
             Now::Done(result, _) => {
                 // A task that never waits must let others run all the same.
                 tokio::task::coop::consume_budget().await;
@@ -123,7 +126,15 @@ impl Table {
             Now::Begun(begun) => Some(begun),
             Now::Ask => None,
         };
-        self.pull_on(keys, out, statuses, options, begun).await
+        self.pull_on(keys, out, statuses, options, begun)
+            .instrument(span)
+            .await
+    }
+
+    /// The span of a pull. Its fields are computed only where a subscriber wants it.
+    #[inline]
+    pub(crate) fn pull_span(&self, keys: &[u64]) -> Span {
+        tracing::debug_span!("pull", table = self.spec().name, keys = keys.len())
     }
 
     /// A pull that asks nobody: see [`crate::pull::Puller::pull_now`].
@@ -192,6 +203,7 @@ impl Table {
         let mut statuses = vec![Status::Found; keys.len()];
         let unavailable = self
             .pull_what_can_be(keys, out, &mut statuses, options, None)
+            .instrument(self.pull_span(keys))
             .await?;
         let mut known: Vec<Option<Status>> = statuses.iter().copied().map(Some).collect();
         for &position in unavailable.iter().flat_map(|fault| &fault.positions) {
@@ -263,7 +275,28 @@ impl Table {
         };
         let within = options.deadline.unwrap_or(self.cluster().config.deadline);
         let puller = &self.0.puller;
-        puller.pull(keys, ask, &mut out, begun, within).await
+        let seen = Arc::clone(&begun.0);
+        let pulled = puller.pull(keys, ask, &mut out, begun, within).await;
+        let beyond = matches!(
+            pulled,
+            Err(ClientError::Refused(Refusal::RowOutOfRange { .. }))
+        );
+        if !beyond || seen.state != TableState::Sealed {
+            return pulled;
+        }
+        // The caller may know of a larger version before this client does.
+        let asked = Instant::now();
+        let fresh = self
+            .0
+            .map
+            .refresh(&seen, asked + within.min(NEWER_VERSION_WAIT));
+        match Box::pin(fresh).await {
+            Ok(fresh) if fresh.generation != seen.generation => {
+                let left = within.saturating_sub(asked.elapsed());
+                Box::pin(puller.pull(keys, ask, &mut out, (fresh, None), left)).await
+            }
+            _ => pulled,
+        }
     }
 
     /// Pushes. Values stand in key order; a repeated key is merged first (sums in f32 in request
@@ -308,7 +341,8 @@ impl Table {
             path: options.path.unwrap_or(self.cluster().config.path),
             deadline,
         };
-        match push(&self.0.pusher, prepared).await {
+        let span = tracing::debug_span!("push", table = self.spec().name, %mode, keys = keys.len());
+        match push(&self.0.pusher, prepared).instrument(span).await {
             Ok(report) => Ok(report),
             Err(NotPushed::Failed(error)) => Err(error),
             Err(NotPushed::OverLimit(max, rows)) => {

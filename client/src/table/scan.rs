@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::stream::{self, BoxStream, StreamExt};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::ShardIndex;
 use mneme_proto::limits::FRAME_KEYS_MAX;
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
+use tracing::Instrument;
 
 use super::Table;
 use crate::error::ClientError;
@@ -70,7 +72,8 @@ impl Scan {
     pub async fn next(&mut self, rows_max: u32) -> Result<Option<ScanRows>, ClientError> {
         while self.shard < self.router.shards() {
             let shard = ShardIndex(self.shard);
-            let found = self.step(shard, rows_max).await?;
+            let span = tracing::debug_span!("scan", table = self.router.spec.name, %shard);
+            let found = self.step(shard, rows_max).instrument(span).await?;
             match found.next {
                 Some(cursor) => self.cursor = cursor,
                 None => (self.shard, self.cursor) = (self.shard + 1, 0),
@@ -87,6 +90,16 @@ impl Scan {
             }
         }
         Ok(None)
+    }
+
+    /// The remaining rows as a stream of pieces of at most `rows_max` rows. It ends after its first
+    /// error.
+    #[must_use]
+    pub fn into_stream(self, rows_max: u32) -> BoxStream<'static, Result<ScanRows, ClientError>> {
+        let step = move |mut scan: Self| async move {
+            Ok(scan.next(rows_max).await?.map(|rows| (rows, scan)))
+        };
+        stream::try_unfold(self, step).boxed()
     }
 
     async fn step(&mut self, shard: ShardIndex, rows_max: u32) -> Result<Step, ClientError> {

@@ -30,6 +30,7 @@ impl Table {
     ///
     /// # Errors
     /// [`Refusal::RowOutOfRange`]; [`Refusal::Unavailable`] while its shard has no node.
+    #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
     pub async fn where_key(&self, key: u64) -> Result<WhereReport, ClientError> {
         let cached = self.cached();
         let deadline = self.cluster().deadline(None);

@@ -11,6 +11,7 @@ use mneme_proto::frame::{FrameKind, LoadHeader};
 use mneme_proto::ids::{ShardIndex, TableGeneration};
 use mneme_proto::limits::FRAME_KEYS_MAX;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::{TableKind, TableSpec};
 use tokio::task::JoinSet;
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::U64;
@@ -28,7 +29,7 @@ use crate::table::Table;
 /// What a load will bring, so that every node can make room, or refuse, before the first row.
 #[derive(Debug, Clone, Copy)]
 pub enum LoadRows<'a> {
-    /// All rows of a dense table.
+    /// All rows of a dense table, as many as it has; [`Table::load_dense`] takes another number.
     Dense,
     /// These keys of a hashed table, in any order, none twice.
     Keys(&'a [u64]),
@@ -52,6 +53,8 @@ pub struct Loader {
     table: Table,
     router: Arc<Router>,
     generation: TableGeneration,
+    /// Where the rows of a dense version go.
+    dense: Option<DenseLayout>,
     deadline: Duration,
     /// Of the steps that go over all rows.
     whole: Duration,
@@ -91,7 +94,38 @@ impl Table {
         rows: LoadRows<'_>,
         deadline: Option<Duration>,
     ) -> Result<Loader, ClientError> {
-        let counts = self.load_counts(rows)?;
+        let dense = self.cached().router().dense().copied();
+        self.begin_load(rows, dense, deadline).await
+    }
+
+    /// [`Table::load`] of a version of a dense table that has `rows` rows, more or fewer than the
+    /// published one. The table has that many rows while this version is published.
+    ///
+    /// # Errors
+    /// As [`Table::load`]; [`Refusal::Schema`] if the table's limits, padding key or Engram
+    /// geometry do not allow that number.
+    pub async fn load_dense(
+        &self,
+        rows: u64,
+        deadline: Option<Duration>,
+    ) -> Result<Loader, ClientError> {
+        let mut spec = TableSpec::clone(&self.spec());
+        if spec.kind != TableKind::Hashed {
+            spec.kind = TableKind::Dense { rows };
+            spec.validate().map_err(Refusal::from)?;
+        }
+        self.begin_load(LoadRows::Dense, spec.dense_layout(), deadline)
+            .await
+    }
+
+    #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
+    async fn begin_load(
+        &self,
+        rows: LoadRows<'_>,
+        dense: Option<DenseLayout>,
+        deadline: Option<Duration>,
+    ) -> Result<Loader, ClientError> {
+        let counts = self.load_counts(rows, dense)?;
         let step = deadline.unwrap_or(self.cluster().config.deadline);
         let (generation, router) = self.begin_generation(Instant::now() + step).await?;
         let put = vec![0; router.shards() as usize];
@@ -100,6 +134,7 @@ impl Table {
             table: self.clone(),
             router,
             generation,
+            dense,
             deadline: step,
             whole: step + made_within(counts.iter().sum::<u64>().saturating_mul(row_bytes)),
             put,
@@ -138,10 +173,13 @@ impl Table {
 
 impl Table {
     /// Rows to come, per shard.
-    fn load_counts(&self, rows: LoadRows<'_>) -> Result<Vec<u64>, ClientError> {
-        let router = self.cached().router();
-        let shards = router.shards();
-        match (rows, router.dense()) {
+    fn load_counts(
+        &self,
+        rows: LoadRows<'_>,
+        dense: Option<DenseLayout>,
+    ) -> Result<Vec<u64>, ClientError> {
+        let shards = self.cached().router().shards();
+        match (rows, dense) {
             (LoadRows::Dense, Some(layout)) => {
                 Ok((0..shards).map(|s| layout.rows_of_shard(s)).collect())
             }
@@ -200,7 +238,7 @@ impl Loader {
                 wanted,
             ));
         }
-        let frames = match (at, self.router.dense().copied()) {
+        let frames = match (at, self.dense) {
             (LoadAt::Row(first), Some(layout)) => self.dense_frames(&layout, first, rows)?,
             (LoadAt::Keys(keys), None) => self.keyed_frames(keys, &rows)?,
             (LoadAt::Row(_), None) => return Err(kind_error("row ids", "keys: it is hashed")),

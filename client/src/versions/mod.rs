@@ -23,6 +23,7 @@ impl Table {
     ///
     /// # Errors
     /// [`Refusal::UnknownTable`]; [`ClientError::Catalogue`].
+    #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
     pub async fn versions(&self) -> Result<TableVersions, ClientError> {
         self.versions_until(self.cluster().deadline(None)).await
     }
@@ -42,6 +43,7 @@ impl Table {
     ///
     /// # Errors
     /// [`Refusal::Conflict`] if none waits, or a replica of it changed.
+    #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
     pub async fn publish(
         &self,
         deadline: Option<Duration>,
@@ -62,6 +64,7 @@ impl Table {
     ///
     /// # Errors
     /// [`Refusal::TableState`] if there is none; [`Refusal::Conflict`] if a replica of it changed.
+    #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
     pub async fn rollback(
         &self,
         deadline: Option<Duration>,

@@ -23,6 +23,7 @@ impl Table {
     /// # Errors
     /// `Refusal::TableState`, `Refusal::Limit`, [`ClientError::Unavailable`]; pushes are
     /// taken again then.
+    #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
     pub async fn seal(&self, deadline: Option<Duration>) -> Result<TableGeneration, ClientError> {
         let mut until = self.cluster().deadline(deadline);
         // The step goes over all rows, so it gets the time that these take on top.

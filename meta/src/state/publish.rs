@@ -6,6 +6,7 @@ use mneme_proto::control::{Change, SealedReplica, SealedVersion, TableVersions};
 use mneme_proto::ids::{NodeId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::RegionState;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::{TableKind, TableSpec};
 
 use crate::state::State;
 use crate::state::command::Outcome;
@@ -46,9 +47,11 @@ impl State {
         if record.generation == generation {
             return Ok(self.done());
         }
+        let spec = record.spec_of_version(&named)?;
 
         self.advance();
         let record = self.tables.get_mut(&table).expect("it was found above");
+        record.spec = spec;
         record.flip(generation, named);
         self.note(Change::Table(table));
         Ok(self.done())
@@ -136,6 +139,31 @@ impl TableRecord {
         Err(conflict(format!("table '{}'", self.spec.name), why))
     }
 
+    /// The table as it is with this version: a dense one has as many rows as the version's shards
+    /// hold. The rows of an Engram table are fixed by its geometry, which nodes check.
+    fn spec_of_version(&self, named: &Named) -> Result<TableSpec, Refusal> {
+        let mut spec = self.spec.clone();
+        if spec.kind == TableKind::Hashed || spec.engram.is_some() {
+            return Ok(spec);
+        }
+        let by_shard: BTreeMap<_, _> = named.values().map(|r| (r.shard, r.region.rows)).collect();
+        let rows = by_shard.into_values().fold(0, u64::saturating_add);
+        spec.kind = TableKind::Dense { rows };
+        spec.validate()?;
+        let layout = spec.dense_layout().expect("the table is dense");
+        for replica in named.values() {
+            let (found, wanted) = (replica.region.rows, layout.rows_of_shard(replica.shard.0));
+            if found != wanted {
+                return Err(Refusal::Shape {
+                    what: format!("shard {} of a version of {rows} rows", replica.shard),
+                    found: format!("{found} rows"),
+                    wanted: format!("{wanted} rows"),
+                });
+            }
+        }
+        Ok(spec)
+    }
+
     fn flip(&mut self, generation: TableGeneration, named: Named) {
         let whole = self.generation != MUTABLE && self.replicas().all(|replica| !replica.gone);
         self.previous = if whole { self.generation } else { MUTABLE };
@@ -192,6 +220,10 @@ impl ReplicaRecord {
             Some(region) if region.generation != named.region.generation => {
                 let (found, asked) = (region.generation, named.region.generation);
                 Err(format!("its region is of generation {found}, not {asked}"))
+            }
+            Some(region) if region.rows != named.region.rows => {
+                let (found, asked) = (region.rows, named.region.rows);
+                Err(format!("its region has {found} rows, not {asked}"))
             }
             _ => Ok(()),
         }

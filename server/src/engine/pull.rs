@@ -213,7 +213,15 @@ fn read_group(
     let generation = TableGeneration(view.header.generation.get());
     let source = table.source(generation, shard, epoch)?;
     let rules = &*table.rules;
-    let places = places(rules, shard, part.keys, &mut scratch.places)?;
+    let places = match (&source, rules.dense) {
+        (Source::Sealed(sealed), Some(layout)) if generation != table.generation => {
+            // The version before may have had more rows: its own shard says where they end.
+            let mut rules = rules.clone();
+            rules.dense = Some(layout.with_rows(layout.row_of(shard, sealed.rows())));
+            places(&rules, shard, part.keys, &mut scratch.places)?
+        }
+        _ => places(rules, shard, part.keys, &mut scratch.places)?,
+    };
     let mut read = match source {
         Source::Sealed(sealed) => match places {
             Some(locals) => sealed.read_batch(locals, part.rows, part.statuses),

@@ -188,7 +188,7 @@ fn a_new_version_replaces_the_old_one() {
     mneme.ok(&import);
     let pull = || mneme.json(&["pull", "t", "--keys", "0,3"])["rows"][1]["values"][1].clone();
     assert_eq!(pull(), 2.0);
-    for shape in [[4, 3], [5, 2], [3, 2]] {
+    for shape in [[4, 3], [5, 1], [0, 2]] {
         write_npy(
             &file,
             "<f4",

@@ -4,6 +4,7 @@
 mod foreign;
 mod keys;
 mod refused;
+mod resized;
 mod round_trips;
 
 use std::path::PathBuf;

@@ -6,3 +6,4 @@ mod asynchronous;
 mod blocking;
 mod examples;
 mod exports;
+mod habits;

@@ -52,6 +52,9 @@ struct Load {
     #[arg(long, value_name = "N", default_value_t = 1,
           value_parser = clap::value_parser!(u32).range(1..=i64::from(BENCH_THREADS_MAX)))]
     threads: u32,
+    /// Let all threads share one client instead.
+    #[arg(long)]
+    shared_client: bool,
     /// How long to measure, after a warm-up of 1 s.
     #[arg(long, value_name = "S", default_value_t = 5,
           value_parser = clap::value_parser!(u64).range(1..))]
@@ -191,6 +194,7 @@ pub fn run(args: &BenchArgs, session: &Session) -> anyhow::Result<()> {
         },
         batch: load.batch as usize,
         threads: load.threads as usize,
+        shared_client: load.shared_client,
         time: Duration::from_secs(load.seconds),
     };
     let value_bytes = u64::from(job.work.value_bytes(&spec));

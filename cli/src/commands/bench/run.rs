@@ -1,4 +1,4 @@
-//! The threads of a bench: each with its own client, all measuring over the same time.
+//! The threads of a bench: with a client each or one for all, measuring over the same time.
 
 use std::sync::Barrier;
 use std::time::{Duration, Instant};
@@ -59,6 +59,8 @@ pub struct Job {
     pub batch: usize,
     /// Threads.
     pub threads: usize,
+    /// Whether all threads use one client.
+    pub shared_client: bool,
     /// How long to measure.
     pub time: Duration,
 }
@@ -103,20 +105,26 @@ impl Job {
     /// A client that does not connect.
     pub fn run(&self, space: &KeySpace, keys: Distribution) -> anyhow::Result<Measured> {
         let start = Barrier::new(self.threads);
+        let connect = || Client::connect(self.config.clone());
+        let shared = self.shared_client.then(connect).transpose()?;
         let results: Vec<Result<Measured, ClientError>> = std::thread::scope(|scope| {
             let thread = |seed: usize| {
-                let start = &start;
+                let (start, shared) = (&start, &shared);
                 scope.spawn(move || {
                     let mut rng = StdRng::seed_from_u64(seed as u64);
                     let drawn = BENCH_KEYS_DRAWN.next_multiple_of(self.batch);
                     let keys = keys.draw(space, drawn, &mut rng);
-                    let opened = Client::connect(self.config.clone())
+                    let opened = shared
+                        .clone()
+                        .map_or_else(connect, Ok)
                         .and_then(|client| client.table(&self.table).map(|table| (client, table)));
                     // All wait here, also those that failed: nobody waits for them for ever.
                     start.wait();
                     let (client, table) = opened?;
                     let measured = self.measure(&table, &keys);
-                    client.close();
+                    if shared.is_none() {
+                        client.close();
+                    }
                     Ok(measured)
                 })
             };
@@ -128,6 +136,9 @@ impl Job {
             };
             threads.into_iter().map(join).collect()
         });
+        if let Some(client) = shared {
+            client.close();
+        }
         let mut all = Measured::new();
         for result in results {
             all.merge(result?);

@@ -159,10 +159,15 @@ impl Source {
             );
         }
         match (spec.kind, &self.keys) {
+            (TableKind::Dense { .. }, _) if args.seal => self.order_version(args, spec),
             (TableKind::Dense { rows }, Some(_)) => self.place(args, spec, rows),
             (TableKind::Dense { rows }, None) if rows != self.file.rows() => {
                 let (file, found) = (args.file.display(), of(self.file.rows(), "row"));
-                bail!("{file} has {found}, table '{}' has {rows}", spec.name)
+                bail!(
+                    "{file} has {found}, table '{}' has {rows}: only a new version (--seal) changes \
+                     that number",
+                    spec.name
+                )
             }
             (TableKind::Hashed, None) if args.no_keys => {
                 self.keys = Some((0..self.file.rows()).collect());
@@ -177,8 +182,7 @@ impl Source {
         }
     }
 
-    /// Takes the keys for the row ids of a dense table of `rows` rows. A new version is loaded in
-    /// order and needs all of them.
+    /// Takes the keys for the row ids of a dense table of `rows` rows.
     fn place(&mut self, args: &ImportArgs, spec: &TableSpec, rows: u64) -> anyhow::Result<()> {
         let Some(keys) = &self.keys else {
             return Ok(());
@@ -200,16 +204,30 @@ impl Source {
         }
         if self.keep.is_none() && (0..rows).eq(keys.iter().copied()) {
             self.keys = None;
-        } else if args.seal {
-            let (file, found) = (args.file.display(), self.rows());
-            if found != rows {
-                bail!(
-                    "{file} has {found} of the {rows} rows of table '{name}', and a new version \
-                     needs all of them"
-                );
-            }
-            self.file.order(keys, self.keep.as_deref())?;
-            (self.keys, self.keep) = (None, None);
+        }
+        Ok(())
+    }
+
+    /// Puts the rows of a dense table's new version in order. It has any number of them, with ids
+    /// from 0 on and none left out.
+    fn order_version(&mut self, args: &ImportArgs, spec: &TableSpec) -> anyhow::Result<()> {
+        let (file, found, name) = (args.file.display(), self.rows(), &spec.name);
+        if found == 0 && spec.kind != (TableKind::Dense { rows: 0 }) {
+            bail!("{file} has no rows, and a new version would replace all of table '{name}'");
+        }
+        let Some(keys) = self.keys.take() else {
+            return Ok(());
+        };
+        if let Some(last) = keys.iter().max().filter(|last| **last >= found) {
+            bail!(
+                "{file} has {found} of the {} rows from 0 to {last}, and a new version of table \
+                 '{name}' needs all of them",
+                u128::from(*last) + 1
+            );
+        }
+        let keep = self.keep.take();
+        if keep.is_some() || !keys.is_sorted() {
+            self.file.order(&keys, keep.as_deref())?;
         }
         Ok(())
     }

@@ -147,9 +147,10 @@ impl ShardMaker<'_> {
         }
     }
 
-    /// Checks that a load names as many rows as a dense shard has.
+    /// Checks that a load names as many rows as a shard of an Engram table has. Versions of other
+    /// dense tables may differ in size: the catalogue checks their shards together.
     pub(crate) fn check_rows(&self, shard: ShardIndex, rows: u64) -> Result<(), Refusal> {
-        let Some(layout) = &self.rules.dense else {
+        let Some(layout) = self.rules.dense.filter(|_| self.spec.engram.is_some()) else {
             return Ok(());
         };
         let wanted = layout.rows_of_shard(shard.0);

@@ -1,0 +1,53 @@
+//! Scans for blocking callers.
+
+use std::time::Duration;
+
+use super::Table;
+use crate::error::ClientError;
+use crate::table::scan::ScanRows;
+
+/// [`crate::Scan`] for blocking callers. As an [`Iterator`] it brings the largest pieces that nodes
+/// send, and ends after its first error.
+#[derive(Debug)]
+pub struct Scan {
+    inner: crate::Scan,
+    table: Table,
+    failed: bool,
+}
+
+impl Table {
+    /// See [`crate::Table::scan`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn scan(&self, deadline: Option<Duration>) -> Result<Scan, ClientError> {
+        Ok(Scan {
+            inner: self.drive(self.inner.scan(deadline))?,
+            table: self.clone(),
+            failed: false,
+        })
+    }
+}
+
+impl Scan {
+    /// See [`crate::Scan::next`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn next(&mut self, rows_max: u32) -> Result<Option<ScanRows>, ClientError> {
+        self.table.drive(self.inner.next(rows_max))
+    }
+}
+
+impl Iterator for Scan {
+    type Item = Result<ScanRows, ClientError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.failed {
+            return None;
+        }
+        let next = self.next(u32::MAX);
+        self.failed = next.is_err();
+        next.transpose()
+    }
+}

@@ -1,0 +1,51 @@
+//! `Display` and `FromStr` of enumerations that the command line and JSON name by a word.
+
+use std::fmt;
+use std::str::FromStr;
+
+use crate::frame::{Missing, PushMode, Status};
+use crate::grant::Level;
+use crate::map::{PathKind, TableState};
+use crate::schema::{Rounding, SchemaError};
+
+/// The one of `all` that is displayed as `word`.
+///
+/// # Errors
+/// [`SchemaError`] about `field`, with the words that there are.
+pub fn parse<T: Copy + fmt::Display>(field: &str, word: &str, all: &[T]) -> Result<T, SchemaError> {
+    let words: Vec<String> = all.iter().map(T::to_string).collect();
+    let found = words.iter().position(|known| known == word);
+    let unknown = || SchemaError::new(field, format!("'{word}' is none of {}", words.join(", ")));
+    found.map(|at| all[at]).ok_or_else(unknown)
+}
+
+macro_rules! words {
+    ($($type:ident, $field:literal: $($variant:ident)|+;)+) => {$(
+        impl fmt::Display for $type {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                // Does not compile where a variant is not listed.
+                match self {
+                    $(Self::$variant)|+ => f.pad(self.word()),
+                }
+            }
+        }
+
+        impl FromStr for $type {
+            type Err = SchemaError;
+
+            fn from_str(word: &str) -> Result<Self, SchemaError> {
+                parse($field, word, &[$(Self::$variant),+])
+            }
+        }
+    )+};
+}
+
+words! {
+    Level, "level": Read | Write | Admin;
+    Missing, "missing": Default | Error | Init;
+    PathKind, "path": Local | Rdma | Quic;
+    PushMode, "mode": Gradient | Add | Assign | Delete;
+    Rounding, "rounding": Nearest | Stochastic;
+    Status, "status": Found | Default | Missing;
+    TableState, "state": Creating | Mutable | Sealed | Lost | Loading;
+}
