@@ -27,8 +27,8 @@ build: ## Build the `mneme` binary: release, all features.
 	$(CARGO) build --locked --profile $(PROFILE) --all-features --bin mneme
 	@echo "built $(BUILT)/mneme"
 
-wheel: ## Build the Python wheel into target/wheels (needs pip).
-	python3 -m pip wheel --no-deps --wheel-dir $(TARGET)/wheels ./python
+wheel: ## Build the manylinux wheel into target/wheels (needs pip).
+	MATURIN_PEP517_ARGS="--compatibility pypi --profile $(PROFILE)" python3 -m pip wheel --no-deps --wheel-dir $(TARGET)/wheels ./python
 
 test: test-loom test-address test-miri test-doc test-simulation test-workspace test-python ## Run all tests (25 minutes at most on two cores).
 

@@ -237,6 +237,7 @@ impl Pusher {
             sequence: self.sequence.into(),
         };
         let data = PartData {
+            extras: Default::default(),
             mode,
             keys: &self.keys,
             payload,

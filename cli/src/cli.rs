@@ -9,7 +9,7 @@ use crate::commands::{
     Session, bench, catalogue, cert, demo, dev, engram, export, grant, import, node, pull, push,
     serve, status, table, whereabouts,
 };
-use crate::failure::{FAILED, USAGE, line, usage_line};
+use crate::failure::{FAILED, USAGE, Usage, line, usage_line};
 use crate::log;
 use crate::output::Output;
 use crate::settings::{ConfigFile, with_environment, with_file};
@@ -90,7 +90,7 @@ pub fn run(arguments: Vec<OsString>) -> u8 {
         Ok(()) => 0,
         Err(error) => {
             eprintln!("error: {}", line(&error));
-            FAILED
+            if error.is::<Usage>() { USAGE } else { FAILED }
         }
     }
 }

@@ -18,7 +18,8 @@ use crate::commands::{Session, export};
 pub fn export_file(
     table: &Table,
     file: &Path,
+    with_state: bool,
     deadline: Option<Duration>,
 ) -> anyhow::Result<Exported> {
-    export::export(table, file, &Session::of_program(deadline))
+    export::export(table, file, with_state, &Session::of_program(deadline))
 }

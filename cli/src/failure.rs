@@ -8,6 +8,11 @@ pub const FAILED: u8 = 1;
 /// Exit code of wrong usage.
 pub const USAGE: u8 = 2;
 
+/// Wrong usage that shows only when the table is known.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}; see --help")]
+pub struct Usage(pub String);
+
 /// The line of an error with its causes: `outer: inner`, whatever line breaks they contain. A
 /// cause that the outer text tells already is not told again.
 #[must_use]

@@ -40,6 +40,12 @@ pub const PARQUET_PIECE_BYTES: usize = 1 << 20;
 /// Bytes of a row group of an exported parquet file, before encoding; held in memory.
 pub const PARQUET_GROUP_BYTES: usize = 64 << 20;
 
+/// The longest line of a text file: the largest row, with 64 characters for each of its bytes.
+pub const LINE_BYTES_MAX: u64 = 4 << 20;
+
+/// Symbolic links that an export follows, as many as Linux does.
+pub const LINKS_MAX: usize = 40;
+
 /// Pieces of a file that are read ahead of the one that is being sent.
 pub const PIECES_AHEAD: usize = 1;
 

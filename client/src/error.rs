@@ -45,6 +45,14 @@ pub enum ClientError {
         /// Its (first) index in the push.
         index: usize,
     },
+    /// String ids without a row, in a pull with [`crate::Missing::Error`].
+    #[error("no row for {total} of the ids: {ids:?}")]
+    MissingIds {
+        /// The first ten of them.
+        ids: Vec<String>,
+        /// How many there are.
+        total: u64,
+    },
     /// Some parts of a push may or may not have taken effect.
     #[error(transparent)]
     InDoubt(PushFailure),

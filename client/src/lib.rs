@@ -99,6 +99,7 @@ pub use mneme_proto::schema::{
     Adam, Decay, Dtype, EpsForm, Initializer, Optimizer, Plane, Rounding, RowSchema, SchemaError,
     StatePart, StepBy, TableKind, TableSpec,
 };
+pub use mneme_proto::string_ids::{KeyType, string_key};
 pub use mneme_proto::table_limits::TableLimits;
 pub use options::{
     PartialPull, PathChoice, PathReport, PullOptions, PushOptions, PushReport, Values, WhereReport,

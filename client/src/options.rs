@@ -76,6 +76,9 @@ impl PullOptions {
 pub struct PushOptions {
     /// Step number, for optimizers whose step comes with the push; else 0.
     pub step: u64,
+    /// For `assign` of [`Values::Rows`]: each row has its optimizer state behind it, as a pull
+    /// [`PullOptions::with_state`] brings it, and both are set.
+    pub with_state: bool,
     /// The call's deadline; the client's without one.
     pub deadline: Option<Duration>,
     /// The path to take; the client's without one.

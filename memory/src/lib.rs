@@ -40,6 +40,7 @@ mod mapped {
     pub use crate::folder::Damaged;
     pub use crate::header::{PlaneLayout, RegionHeader, RegionState};
     pub use crate::huge::SmallPages;
+    pub use crate::ids::StringIds;
     pub use crate::keys::KeySource;
     pub use crate::mutable::{
         BatchOutcome, Gone, MutableKind, MutableReader, MutableSpec, MutableWriter, ReadError, Slot,
@@ -62,6 +63,8 @@ mod growth;
 pub mod header;
 #[cfg(not(loom))]
 mod huge;
+#[cfg(not(loom))]
+mod ids;
 #[cfg(not(loom))]
 mod keys;
 #[cfg(not(loom))]

@@ -1,5 +1,9 @@
 //! Every bound of this crate, with its reason.
 
+/// What a string id counts beyond its bytes: 24 B in a tree whose nodes are two thirds full, and
+/// the rounding of its allocation.
+pub const ID_OVERHEAD_BYTES: u64 = 56;
+
 /// A region's header page, and what stands before the first slot (DESIGN 6).
 pub const HEADER_PAGE_BYTES: u64 = mneme_proto::layout::HEADER_PAGE_BYTES;
 

@@ -21,6 +21,7 @@ pub use builder::{SealError, SealedBuilder};
 
 use crate::buckets::{Place, Probe};
 use crate::header::{LiveHeader, PlaneLayout, RegionHeader, RegionState};
+use crate::ids::StringIds;
 use crate::index::Table;
 use crate::keys::KeySource;
 use crate::limits::PREFETCH_ROWS;
@@ -99,6 +100,7 @@ struct Inner {
     index: Option<Table>,
     index_bytes: u64,
     digests: Digests,
+    ids: StringIds,
 }
 
 impl Inner {
@@ -198,7 +200,13 @@ impl SealedShard {
     /// Bytes that it has taken from its pool: rows and index.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.inner.slab.bytes() + self.inner.index_bytes
+        self.inner.slab.bytes() + self.inner.index_bytes + self.inner.ids.bytes()
+    }
+
+    /// The string ids of its rows.
+    #[must_use]
+    pub fn ids(&self) -> &StringIds {
+        &self.inner.ids
     }
 
     /// The region's header.

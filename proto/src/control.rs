@@ -506,6 +506,8 @@ pub enum NodeResponse {
         keys: Vec<u64>,
         rows: Vec<u8>,
         next: Option<u64>,
+        /// The string ids of the keys as an `IdList`; empty where keys are integers.
+        ids: Vec<u8>,
     },
     /// To `Describe`: shard, region, rows and bytes.
     Shards(Vec<(ShardIndex, Descriptor)>),

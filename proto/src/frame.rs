@@ -8,9 +8,9 @@
 //! pull     = PullHeader, PullGroup x groups, key u64 x keys
 //! pulled   = PulledHeader, GroupOutcome x groups, status u8 x keys, pad to 8,
 //!            row x keys (row_bytes each), refusals (rkyv, refusals_bytes)
-//! push     = PushHeader, PushPart x parts, key u64 x keys, payload
+//! push     = PushHeader, PushPart x parts, key u64 x keys, payload, string ids
 //! pushed   = PushedHeader, PartOutcome x parts, refusals (rkyv, refusals_bytes)
-//! load     = LoadHeader, key u64 x keys, row x keys
+//! load     = LoadHeader, key u64 x keys, row x keys, string ids
 //! control  = one rkyv archive (see `control`), CRC32C in the frame header
 //! ```
 
@@ -18,6 +18,7 @@ use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::limits::{CONTROL_BODY_BYTES_MAX, FRAME_BODY_BYTES_MAX};
+use crate::string_ids::IdList;
 use crate::version::{WIRE_VERSION, WIRE_VERSION_MIN};
 
 /// First bytes of every frame.
@@ -313,6 +314,20 @@ impl PushMode {
     }
 }
 
+/// What the payload of an `assign` is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[repr(u8)]
+pub enum Assigned {
+    /// Rows; their optimizer state stays.
+    #[default]
+    Rows = 0,
+    /// Each row with its optimizer state behind it.
+    RowsAndState = 1,
+    /// Nothing: keys without a row get their initial one. This is `missing = init` of string ids,
+    /// which pulls do not carry.
+    Initial = 2,
+}
+
 /// Set in [`PullHeader::flags`]: each row is followed by its optimizer state (and, on hashed
 /// rows that are not found, zeros).
 pub const PULL_WITH_STATE: u8 = 1;
@@ -389,8 +404,10 @@ pub struct PushHeader {
     pub value_bytes: U32,
     /// A [`PushMode`].
     pub mode: u8,
+    /// An [`Assigned`]; 0 in other modes than `assign`.
+    pub assigned: u8,
     /// Reserved, 0.
-    pub reserved: [u8; 3],
+    pub reserved: [u8; 2],
 }
 
 /// One shard's part of a push: the next `keys` of the keys and of the payload, keys strictly
@@ -483,6 +500,10 @@ pub struct PushView<'a> {
     pub keys: &'a [U64],
     /// `value_bytes` per key.
     pub payload: &'a [u8],
+    /// What the payload of an `assign` is.
+    pub assigned: Assigned,
+    /// The string id of each key; empty where keys are integers.
+    pub ids: IdList<'a>,
 }
 
 /// A parsed answer to a pull.
@@ -518,4 +539,6 @@ pub struct LoadView<'a> {
     pub keys: &'a [U64],
     /// The rows, `row_bytes` each.
     pub rows: &'a [u8],
+    /// The string id of each key; empty where keys are integers.
+    pub ids: IdList<'a>,
 }

@@ -35,6 +35,7 @@ pub mod schema;
 mod schema_error;
 pub mod since;
 pub mod status;
+pub mod string_ids;
 pub mod table_limits;
 pub mod version;
 pub mod views;

@@ -23,6 +23,12 @@ pub const SHARDS_PER_NODE_DEFAULT: u32 = 16;
 /// Bytes of one row. A row must fit a frame many times over.
 pub const ROW_BYTES_MAX: u32 = 64 << 10;
 
+/// Bytes of a string id: as long as the key of an object store, and the longest word of GloVe.
+pub const ID_BYTES_MAX: usize = 1024;
+
+/// Payload of a push for one key: a row of fp8 with a master copy, Adam's two moments and its step.
+pub const PUSH_VALUE_BYTES_MAX: u32 = ROW_BYTES_MAX * 13 + 4;
+
 /// Planes of one row.
 pub const PLANES_MAX: usize = 16;
 

@@ -174,6 +174,9 @@ pub enum Refusal {
          this one a certificate of its own (`mneme cert issue`)"
     )]
     NodeRuns { node: String, address: String },
+    /// Two string ids have the same key.
+    #[error("id {pushed:?} has the same 64-bit hash as {stored:?}: rename one of them")]
+    IdCollision { stored: String, pushed: String },
 }
 
 impl Refusal {

@@ -17,6 +17,7 @@ use crate::limits::{DENSE_ROWS_MAX, NAME_BYTES_MAX, PLANES_MAX, ROW_BYTES_MAX, S
 use crate::numeric::narrow;
 pub use crate::optimizer::{Adam, Decay, EpsForm, Optimizer, OptionValue, StatePart, StepBy};
 pub use crate::schema_error::SchemaError;
+pub use crate::string_ids::KeyType;
 use crate::table_limits::TableLimits;
 
 /// One column group of a row.
@@ -245,6 +246,9 @@ pub struct TableSpec {
     /// What an acknowledged push survives.
     #[serde(default)]
     pub durability: Durability,
+    /// What callers name rows by.
+    #[serde(default)]
+    pub key_type: KeyType,
 }
 
 /// Checks a name: 1 to 128 of letters, digits, `_`, `-`, `.`, starting with a letter or digit.
@@ -284,6 +288,7 @@ impl TableSpec {
             padding_key: None,
             rounding: Rounding::Nearest,
             master: false,
+            key_type: KeyType::U64,
             engram: None,
             limits: TableLimits::default(),
             durability: Durability::default(),
@@ -303,6 +308,7 @@ impl TableSpec {
             return Err(SchemaError::new("shards", why));
         }
         self.validate_arithmetic()?;
+        self.validate_key_type()?;
         self.validate_limits()?;
         self.validate_values()?;
         match (&self.engram, self.kind) {
@@ -313,6 +319,15 @@ impl TableSpec {
             )),
             (None, _) => Ok(()),
         }
+    }
+
+    fn validate_key_type(&self) -> Result<(), SchemaError> {
+        let why = match (self.key_type, self.kind, self.padding_key) {
+            (KeyType::String, TableKind::Dense { .. }, _) => "strings are ids of hashed tables",
+            (KeyType::String, _, Some(_)) => "a table of string ids has no padding key",
+            _ => return Ok(()),
+        };
+        Err(SchemaError::new("key-type", why))
     }
 
     /// Optimizer, rounding and master copy against the planes.

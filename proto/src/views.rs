@@ -5,10 +5,13 @@ use zerocopy::little_endian::U64;
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
 use crate::frame::{
-    FrameError, LoadHeader, LoadView, Missing, PullGroup, PullHeader, PullView, PulledHeader,
-    PulledView, PushHeader, PushMode, PushPart, PushView, PushedHeader, PushedView,
+    Assigned, FrameError, LoadHeader, LoadView, Missing, PullGroup, PullHeader, PullView,
+    PulledHeader, PulledView, PushHeader, PushMode, PushPart, PushView, PushedHeader, PushedView,
 };
-use crate::limits::{CONTROL_BODY_BYTES_MAX, FRAME_GROUPS_MAX, FRAME_KEYS_MAX, ROW_BYTES_MAX};
+use crate::limits::{
+    CONTROL_BODY_BYTES_MAX, FRAME_GROUPS_MAX, FRAME_KEYS_MAX, PUSH_VALUE_BYTES_MAX,
+};
+use crate::string_ids::IdList;
 
 fn malformed(what: &'static str, why: impl Into<String>) -> FrameError {
     FrameError::Malformed {
@@ -76,6 +79,18 @@ fn nothing_left(what: &'static str, rest: &[u8]) -> Result<(), FrameError> {
     Err(malformed(what, format!("{} B follow its end", rest.len())))
 }
 
+/// What follows the rows of a frame: nothing, or the string id of each key.
+fn ids_left<'a>(
+    what: &'static str,
+    rest: &'a [u8],
+    keys: &[U64],
+) -> Result<IdList<'a>, FrameError> {
+    match IdList::of_keys(rest, keys.iter().map(|key| key.get())) {
+        Some(ids) => Ok(ids),
+        None => nothing_left(what, rest).map(|()| IdList::default()),
+    }
+}
+
 fn counts_add_up(
     what: &'static str,
     counts: impl Iterator<Item = u32>,
@@ -138,7 +153,7 @@ impl<'a> PushView<'a> {
         bounded(
             "push value bytes",
             header.value_bytes.get(),
-            ROW_BYTES_MAX * 4,
+            PUSH_VALUE_BYTES_MAX,
         )?;
         let mode = PushMode::from_byte(header.mode)
             .ok_or_else(|| malformed("push", format!("mode {}", header.mode)))?;
@@ -146,7 +161,13 @@ impl<'a> PushView<'a> {
         let (keys, rest) = take_many::<U64>("push keys", rest, header.keys.get())?;
         let bytes = u64::from(header.keys.get()) * u64::from(header.value_bytes.get());
         let (payload, rest) = take_bytes("push payload", rest, bytes)?;
-        nothing_left("push", rest)?;
+        let ids = ids_left("push", rest, keys)?;
+        let assigned = match (mode, header.assigned) {
+            (_, 0) => Assigned::Rows,
+            (PushMode::Assign, 1) => Assigned::RowsAndState,
+            (PushMode::Assign, 2) => Assigned::Initial,
+            (_, other) => return Err(malformed("push", format!("payload form {other} of {mode}"))),
+        };
         counts_add_up(
             "push",
             parts.iter().map(|p| p.keys.get()),
@@ -158,6 +179,8 @@ impl<'a> PushView<'a> {
             parts,
             keys,
             payload,
+            assigned,
+            ids,
         })
     }
 }
@@ -226,7 +249,12 @@ impl<'a> LoadView<'a> {
         let (keys, rest) = take_many::<U64>("load keys", rest, keys)?;
         let bytes = u64::from(header.rows.get()) * u64::from(row_bytes);
         let (rows, rest) = take_bytes("load rows", rest, bytes)?;
-        nothing_left("load", rest)?;
-        Ok(Self { header, keys, rows })
+        let ids = ids_left("load", rest, keys)?;
+        Ok(Self {
+            header,
+            keys,
+            rows,
+            ids,
+        })
     }
 }

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use crate::frame::{Missing, PushMode, Status};
 use crate::grant::Level;
 use crate::map::{PathKind, TableState};
-use crate::schema::{Rounding, SchemaError};
+use crate::schema::{KeyType, Rounding, SchemaError};
 
 /// The one of `all` that is displayed as `word`.
 ///
@@ -41,6 +41,7 @@ macro_rules! words {
 }
 
 words! {
+    KeyType, "key-type": U64 | String;
     Level, "level": Read | Write | Admin;
     Missing, "missing": Default | Error | Init;
     PathKind, "path": Local | Rdma | Quic;

@@ -8,12 +8,16 @@ import pathlib
 import re
 import shutil
 import subprocess
+import tarfile
+import tempfile
 
 os.environ.setdefault("MATURIN_NO_INSTALL_RUST", "1")
 
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+
 
 def _needs_rust() -> None:
-    manifest = pathlib.Path(__file__).parents[2] / "Cargo.toml"
+    manifest = ROOT / "Cargo.toml"
     if not manifest.is_file():
         raise SystemExit(
             "mneme: build from a checkout of the whole repository: pip install ./python"
@@ -57,3 +61,32 @@ def build_editable(wheel_directory, config_settings=None, metadata_directory=Non
     import maturin
 
     return maturin.build_editable(wheel_directory, config_settings, metadata_directory)
+
+
+def get_requires_for_build_sdist(config_settings=None):
+    _needs_rust()
+    return []
+
+
+def _sources_only(member):
+    built = pathlib.PurePath(member.name).name in ("target", "dist", "__pycache__")
+    return None if built or "/." in member.name or member.name.endswith(".so") else member
+
+
+def build_sdist(sdist_directory, config_settings=None):
+    """The whole workspace. maturin would leave members out, and the lock file would not fit."""
+    members = re.search(r"members = \[(.*?)\]", (ROOT / "Cargo.toml").read_text(), re.DOTALL)
+    sources = [*re.findall(r'"(.*?)"', members[1]), "Cargo.toml", "Cargo.lock", "LICENSE"]
+    # pyproject.toml stands at the top of an sdist: its paths start one folder higher.
+    paths = r'^((?:backend-path|readme|manifest-path|python-source) = \[?")'
+    project = (ROOT / "python/pyproject.toml").read_text()
+    with tempfile.TemporaryDirectory() as made:
+        info = pathlib.Path(made, prepare_metadata_for_build_wheel(made, config_settings))
+        moved = pathlib.Path(made, "pyproject.toml")
+        moved.write_text(re.sub(paths, r"\1python/", project, flags=re.MULTILINE))
+        name = f"{info.stem}.tar.gz"
+        with tarfile.open(pathlib.Path(sdist_directory, name), "w:gz") as archive:
+            archive.add(info / "METADATA", f"{info.stem}/PKG-INFO")
+            for path in [moved, *(ROOT / source for source in sources)]:
+                archive.add(path, f"{info.stem}/{path.name}", filter=_sources_only)
+    return name

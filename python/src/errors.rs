@@ -71,6 +71,13 @@ pub fn in_words(py: Python<'_>, table: Option<&str>, error: &ClientError, line: 
         ClientError::NonFinite { key, index, .. } => {
             about.raise("NotFiniteError", &[("key", *key), ("index", *index as u64)])
         }
+        ClientError::MissingIds { ids, total } => {
+            let named = [
+                ("key", ids.first().into_pyobject(py).ok()),
+                ("keys", ids.into_pyobject(py).ok().map(Bound::into_any)),
+            ];
+            about.raise_with("MissingKeysError", &[("total", *total)], &named)
+        }
         ClientError::InDoubt(failure) | ClientError::PartlyRefused(failure) => {
             of_push(&about, failure)
         }
@@ -114,9 +121,10 @@ fn of_refusal(about: &About<'_>, refusal: &Refusal) -> PyErr {
         Refusal::PermissionDenied { .. } | Refusal::NotPermitted { .. } => {
             about.raise("NotPermittedError", &[])
         }
-        Refusal::Schema { .. } | Refusal::Mode { .. } | Refusal::Shape { .. } => {
-            about.raise("InvalidError", &[])
-        }
+        Refusal::Schema { .. }
+        | Refusal::Mode { .. }
+        | Refusal::Shape { .. }
+        | Refusal::IdCollision { .. } => about.raise("InvalidError", &[]),
         Refusal::UnknownTable { .. } => about.raise("NoTableError", &[]),
         Refusal::TableExists { .. } => about.raise("TableExistsError", &[]),
         Refusal::TableState { .. } | Refusal::TableLost { .. } => {

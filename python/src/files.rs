@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use mneme_cli::exports;
 use mneme_cli::files::{FileError, KeysFrom, column_of_keys};
 use mneme_cli::imports::{self, ImportArgs, Told};
-use mneme_client::ClientError;
+use mneme_client::{ClientError, KeyType};
 use mneme_proto::refusal::Refusal;
 use pyo3::prelude::*;
 
@@ -24,6 +24,12 @@ pub struct Options {
     no_keys: bool,
     #[pyo3(item)]
     dtype: Option<String>,
+    #[pyo3(item)]
+    cast: Option<String>,
+    #[pyo3(item)]
+    key_type: Option<String>,
+    #[pyo3(item)]
+    state: bool,
     #[pyo3(item)]
     create: bool,
     #[pyo3(item)]
@@ -61,12 +67,13 @@ pub fn import_file(
 
 /// Writes the rows of a table to a file. Returns what `mneme export --json` prints.
 #[pyfunction]
-#[pyo3(signature = (link, name, path, deadline))]
+#[pyo3(signature = (link, name, path, state, deadline))]
 pub fn export_file(
     py: Python<'_>,
     link: &Link,
     name: &str,
     path: PathBuf,
+    state: bool,
     deadline: Option<f64>,
 ) -> PyResult<String> {
     let deadline = deadline_of(py, deadline)?;
@@ -76,7 +83,7 @@ pub fn export_file(
     };
     let exported = py.detach(|| {
         let table = links.client.table(name)?;
-        let exported = exports::export_file(&table, &path, deadline)?;
+        let exported = exports::export_file(&table, &path, state, deadline)?;
         Ok(serde_json::to_string(&exported)?)
     });
     exported.map_err(|error| raise(py, name, &error))
@@ -88,20 +95,29 @@ pub fn export_file(
 /// # Errors
 /// `InvalidError`: there may be several, or none of the name that was given.
 #[pyfunction]
-#[pyo3(signature = (columns, keys, no_keys))]
+#[pyo3(signature = (columns, keys, no_keys, strings))]
 pub fn key_column(
     py: Python<'_>,
     columns: Vec<(String, char)>,
     keys: Option<&str>,
     no_keys: bool,
+    strings: bool,
 ) -> PyResult<(Option<usize>, Vec<String>)> {
     let from = match keys {
         Some(name) => KeysFrom::Column(name),
         None if no_keys => KeysFrom::Position,
         None => KeysFrom::Name,
     };
-    column_of_keys(&columns, from)
-        .map_err(|why| errors::plain(py, "InvalidError", format!("the data frame: {why}")))
+    column_of_keys(
+        &columns,
+        from,
+        if strings {
+            KeyType::String
+        } else {
+            KeyType::U64
+        },
+    )
+    .map_err(|why| errors::plain(py, "InvalidError", format!("the data frame: {why}")))
 }
 
 impl Options {
@@ -113,7 +129,15 @@ impl Options {
             return Err("no_publish: only versions are published, give seal".into());
         }
         let dtype = self.dtype.map(|word| word.parse()).transpose();
+        let cast = self.cast.map(|word| word.parse()).transpose();
+        let key_type = self
+            .key_type
+            .map(|word| word.parse::<KeyType>())
+            .transpose();
         Ok(ImportArgs {
+            cast: cast.map_err(|error| format!("cast: {error}"))?,
+            key_type: key_type.map_err(|error| format!("key_type: {}", error.why))?,
+            state: self.state,
             name,
             file,
             tensor: self.tensor,

@@ -24,6 +24,7 @@ use tokio::task::AbortHandle;
 use crate::arrays::{Shape, byte_array, status_array};
 use crate::bell::{Bell, Rope};
 use crate::errors;
+use crate::keys::Keys;
 use crate::limits::SIGNALS_EVERY;
 use crate::own::Own;
 use crate::table::Pushed;
@@ -108,12 +109,12 @@ fn first_poll<F: Future + ?Sized>(future: Pin<&mut F>) -> Poll<F::Output> {
 #[derive(Debug)]
 pub enum Call {
     Pull {
-        keys: Vec<u64>,
+        keys: Keys,
         options: PullOptions,
     },
     Push {
         mode: PushMode,
-        keys: Vec<u64>,
+        keys: Keys,
         values: OwnedValues,
         options: PushOptions,
     },
@@ -166,7 +167,10 @@ impl Call {
         match self {
             Self::Pull { keys, options } => {
                 let mut rows = vec![0; keys.len() * table.pulled_row_bytes(&options)];
-                let statuses = table.pull(&keys, &mut rows, &options).await?;
+                let statuses = match &keys.strings {
+                    Some(ids) => table.pull_strings(ids, &mut rows, &options).await,
+                    None => table.pull(&keys.numbers, &mut rows, &options).await,
+                }?;
                 Ok(Brought::Rows(rows, statuses))
             }
             Self::Push {
@@ -175,7 +179,16 @@ impl Call {
                 values,
                 options,
             } => {
-                let mut push = pin!(table.push(mode, &keys, values.lend(), &options));
+                let mut push = pin!(async {
+                    match &keys.strings {
+                        Some(ids) => table.push_strings(mode, ids, values.lend(), &options).await,
+                        None => {
+                            table
+                                .push(mode, &keys.numbers, values.lend(), &options)
+                                .await
+                        }
+                    }
+                });
                 // It is made when it is polled first.
                 if let Poll::Ready(pushed) = first_poll(push.as_mut()) {
                     return pushed.map(Brought::Report);

@@ -20,8 +20,10 @@ mod engram;
 mod errors;
 mod files;
 mod jobs;
+mod keys;
 mod limits;
 mod link;
+mod normalize;
 mod own;
 mod scan;
 mod spec;
@@ -43,7 +45,11 @@ mod _mneme {
     #[pymodule_export]
     use crate::jobs::Job;
     #[pymodule_export]
+    use crate::keys::string_key;
+    #[pymodule_export]
     use crate::link::{Link, configuration};
+    #[pymodule_export]
+    use crate::normalize::normalize;
     #[pymodule_export]
     use crate::own::reseed;
     #[pymodule_export]

@@ -32,7 +32,7 @@ impl Scan {
 
 #[pymethods]
 impl Scan {
-    /// Keys and the bytes of their rows, `rows_max` at most; `None` when all were seen.
+    /// Keys, their string ids and their rows, `rows_max` at most; `None` when all were seen.
     fn next<'py>(&self, py: Python<'py>, rows_max: u32) -> PyResult<Option<Piece<'py>>> {
         let busy = || {
             let line = "the scan belongs to another process, or another thread uses it";
@@ -61,8 +61,12 @@ impl Scan {
             }
         };
         let keys = PyArray1::from_vec(py, piece.keys);
-        Ok(Some((keys, byte_array(py, rows))))
+        Ok(Some((keys, piece.ids, byte_array(py, rows))))
     }
 }
 
-type Piece<'py> = (Bound<'py, PyArray1<u64>>, Bound<'py, PyArray1<u8>>);
+type Piece<'py> = (
+    Bound<'py, PyArray1<u64>>,
+    Vec<String>,
+    Bound<'py, PyArray1<u8>>,
+);

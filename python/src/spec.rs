@@ -3,7 +3,8 @@
 use mneme_proto::engram::EngramSpec;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{
-    Dtype, Initializer, Optimizer, Plane, Rounding, RowSchema, SchemaError, TableKind, TableSpec,
+    Dtype, Initializer, KeyType, Optimizer, Plane, Rounding, RowSchema, SchemaError, TableKind,
+    TableSpec,
 };
 use mneme_proto::table_limits::TableLimits;
 use serde::Deserialize;
@@ -14,6 +15,7 @@ use serde::Deserialize;
 pub struct Wanted {
     name: String,
     kind: String,
+    key_type: KeyType,
     rows: Option<u64>,
     planes: Vec<(String, String, u32)>,
     optimizer: Option<String>,
@@ -73,6 +75,7 @@ impl Wanted {
         }
         spec.init = self.init.parse::<Initializer>()?;
         spec.seed = self.seed;
+        spec.key_type = self.key_type;
         spec.default_value = self.default;
         spec.padding_key = self.padding_key;
         spec.rounding = self.rounding;

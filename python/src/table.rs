@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use mneme_cli::imports::elements;
 use mneme_client::{
-    ClientError, Missing, PullOptions, PushMode, PushOptions, PushReport, Status, Values, blocking,
+    ClientError, PullOptions, PushMode, PushOptions, PushReport, Status, Values, blocking,
 };
-use mneme_proto::schema::{Dtype, TableKind, TableSpec};
+use mneme_proto::schema::{Dtype, KeyType, TableKind, TableSpec};
 use numpy::{PyArrayDescr, PyArrayDescrMethods, PyUntypedArray, PyUntypedArrayMethods};
 use pyo3::prelude::*;
 use pyo3::types::{PyList, PyTuple};
@@ -16,6 +16,7 @@ use pyo3::types::{PyList, PyTuple};
 use crate::arrays::{Plain, Shape, is_f32, is_writeable, read_keys, status_array};
 use crate::errors;
 use crate::jobs::{BackgroundTable, Call, Job};
+use crate::keys::Keys;
 use crate::limits::{DEADLINE_MAX_S, KEYS_KEPT};
 use crate::link::{Link, Links, Live};
 use crate::own::Own;
@@ -23,19 +24,19 @@ use crate::scan::Scan;
 
 thread_local! {
     /// Room of this thread's calls. Taken out while one runs: a signal's handler may make another.
-    static ROOM: Cell<Room> = const { Cell::new(Room { keys: Vec::new(), statuses: Vec::new() }) };
+    static ROOM: Cell<Room> = const { Cell::new(Room { keys: Keys::NONE, statuses: Vec::new() }) };
 }
 
 /// What a call needs beside the caller's arrays.
 #[derive(Debug, Default)]
 struct Room {
-    keys: Vec<u64>,
+    keys: Keys,
     statuses: Vec<Status>,
 }
 
 impl Room {
     fn give_back(self) {
-        if self.keys.capacity() <= KEYS_KEPT {
+        if self.keys.strings.is_none() && self.keys.numbers.capacity() <= KEYS_KEPT {
             ROOM.set(self);
         }
     }
@@ -57,6 +58,7 @@ pub struct Opened {
     live: Arc<Live>,
     own: Own<(blocking::Table, Arc<BackgroundTable>)>,
     rows: RowType,
+    key_type: KeyType,
 }
 
 /// What a row is to numpy.
@@ -95,6 +97,7 @@ impl Opened {
         let table = found.map_err(|error| errors::of_client(py, Some(name), &error))?;
         let rows = RowType::new(py, &table.spec())?;
         Ok(Arc::new(Self {
+            key_type: table.spec().key_type,
             own: Own::new((table, Arc::default())),
             live,
             rows,
@@ -308,15 +311,10 @@ fn pull_options(
     missing: Option<&str>,
     deadline: Option<f64>,
 ) -> PyResult<PullOptions> {
-    let missing = match missing {
-        None | Some("default") => Missing::Default,
-        Some("error") => Missing::Error,
-        Some("init") => Missing::Init,
-        Some(other) => {
-            let line = format!("missing: '{other}' is none of default, error, init");
-            return Err(errors::plain(py, "InvalidError", line));
-        }
-    };
+    let missing = missing.map(str::parse).transpose();
+    let missing = missing
+        .map_err(|why| errors::plain(py, "InvalidError", why))?
+        .unwrap_or_default();
     Ok(PullOptions {
         missing,
         deadline: deadline_of(py, deadline)?,
@@ -334,16 +332,8 @@ fn push_options(py: Python<'_>, step: Option<u64>, deadline: Option<f64>) -> PyR
 }
 
 fn push_mode(py: Python<'_>, mode: Option<&str>) -> PyResult<PushMode> {
-    match mode {
-        None | Some("gradient") => Ok(PushMode::Gradient),
-        Some("add") => Ok(PushMode::Add),
-        Some("assign") => Ok(PushMode::Assign),
-        Some("delete") => Ok(PushMode::Delete),
-        Some(other) => {
-            let line = format!("mode: '{other}' is none of gradient, add, assign, delete");
-            Err(errors::plain(py, "InvalidError", line))
-        }
-    }
+    let mode = mode.map_or(Ok(PushMode::Gradient), str::parse);
+    mode.map_err(|why| errors::plain(py, "InvalidError", why))
 }
 
 #[pymethods]
@@ -384,6 +374,12 @@ impl Table {
     #[getter]
     fn dtype(&self, py: Python<'_>) -> PyResult<Py<PyArrayDescr>> {
         Ok(self.opened(py)?.rows.dtype.clone_ref(py))
+    }
+
+    /// What its keys are: "u64" or "string".
+    #[getter]
+    fn key_type(&self, py: Python<'_>) -> PyResult<&'static str> {
+        Ok(self.opened(py)?.key_type.word())
     }
 
     /// Elements of a row.
@@ -427,17 +423,17 @@ impl Table {
         let table = opened.table(py)?;
         let options = pull_options(py, missing, deadline)?;
         let mut room = ROOM.take();
-        let shape = read_keys(keys, &mut room.keys)?;
+        let shape = room.keys.read(keys, opened.key_type)?;
         let mut rows = self.rows_for(py, out, &opened.rows, &shape)?;
         room.statuses.resize(room.keys.len(), Status::Missing);
         let (keys, statuses) = (&room.keys, &mut room.statuses);
         let done = if rows.bytes().len() == keys.len() * opened.rows.row_bytes {
             let bytes = rows.bytes_mut();
-            py.detach(|| table.pull_into(keys, bytes, statuses, &options))
+            py.detach(|| keys.pull(table, bytes, statuses, &options))
         } else {
             // `rows_for` lets nothing but f32 take more room than rows have.
             let numbers = rows.floats_mut().unwrap_or_default();
-            let pulled = py.detach(|| table.pull_f32(keys, numbers, &options));
+            let pulled = py.detach(|| keys.pull_f32(table, numbers, &options));
             pulled.map(|found| *statuses = found)
         };
         done.map_err(|error| self.error(py, &error))?;
@@ -490,7 +486,7 @@ impl Table {
         let mode = push_mode(py, mode)?;
         let options = push_options(py, step, deadline)?;
         let mut room = ROOM.take();
-        let shape = read_keys(keys, &mut room.keys)?;
+        let shape = room.keys.read(keys, opened.key_type)?;
         let plain = values.map(|values| self.values_for(py, values, &opened.rows, &shape));
         let plain = plain.transpose()?;
         let (keys, lent) = (&room.keys, lend(plain.as_ref(), &opened.rows));
@@ -503,7 +499,7 @@ impl Table {
             };
             return self.begin(py, &opened, call)?.pushed(py);
         }
-        let done = py.detach(|| table.push(mode, keys, lent, &options));
+        let done = py.detach(|| keys.push(table, mode, lent, &options));
         room.give_back();
         done.map(Pushed::from)
             .map_err(|error| self.error(py, &error))
@@ -519,8 +515,8 @@ impl Table {
     ) -> PyResult<(Job, Vec<usize>)> {
         let opened = self.opened(py)?;
         let options = pull_options(py, missing, deadline)?;
-        let mut copied = Vec::new();
-        let shape = read_keys(keys, &mut copied)?.of_rows(opened.rows.dim);
+        let mut copied = Keys::NONE;
+        let shape = copied.read(keys, opened.key_type)?.of_rows(opened.rows.dim);
         let call = Call::Pull {
             keys: copied,
             options,
@@ -540,8 +536,8 @@ impl Table {
         deadline: Option<f64>,
     ) -> PyResult<Job> {
         let opened = self.opened(py)?;
-        let mut copied = Vec::new();
-        let shape = read_keys(keys, &mut copied)?;
+        let mut copied = Keys::NONE;
+        let shape = copied.read(keys, opened.key_type)?;
         let plain = values.map(|values| self.values_for(py, values, &opened.rows, &shape));
         let plain = plain.transpose()?;
         let call = Call::Push {

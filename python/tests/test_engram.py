@@ -10,7 +10,7 @@ import mneme
 import numpy as np
 import pytest
 from mneme import engram
-from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
+from tokenizers import Regex, Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
 
 GOLDEN = json.loads((pathlib.Path(__file__).parents[2] / "proto/golden/engram.json").read_text())
 
@@ -130,6 +130,27 @@ def test_what_tokens_have_in_common() -> None:
         ("", ""),
     ):
         assert list(engram.normalize([text])) == [wanted]
+
+
+def published() -> Any:
+    """The steps of the models, done by tokenizers 0.x."""
+    steps = [
+        normalizers.NFKC(),
+        normalizers.NFD(),
+        normalizers.StripAccents(),
+        normalizers.Lowercase(),
+        normalizers.Replace(Regex("[ \t\r\n]+"), " "),
+        normalizers.Replace(Regex("^ $"), "\ue000"),
+        normalizers.Strip(),
+        normalizers.Replace("\ue000", " "),
+    ]
+    return normalizers.Sequence(steps).normalize_str
+
+
+def test_normalisation_is_that_of_tokenizers() -> None:
+    letters = [chr(code) for code in (*range(0x1C80), *range(0x1D00, 0x3400), 0xE000, 0xFDFA)]
+    texts = [*letters, *(f" A{letter}\t{letter}" for letter in letters)]
+    assert list(engram.normalize(texts)) == list(map(published(), texts))
 
 
 def test_a_vocabulary_is_compressed(cluster: mneme.Embedded) -> None:

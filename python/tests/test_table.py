@@ -84,7 +84,8 @@ def test_files_go_both_ways(
     table = cluster.create_table(name, dim=2)
     table.push([7, 5], [[1, 2], [3, 4]], mode="assign")
     path = tmp_path / f"rows.{ending}"
-    assert table.export_file(path, deadline=60) == mneme.Exported(name, 2, 16, [str(path)])
+    wanted = mneme.Exported(name, 2, 16, [str(path)], state_left_out=True)
+    assert table.export_file(path, deadline=60) == wanted
     cluster.import_file(f"{name}-again", path, create=True)
     assert cluster.table(f"{name}-again").pull([5, 7]).tolist() == [[3, 4], [1, 2]]
     with pytest.raises(mneme.FileError, match="nowhere"):

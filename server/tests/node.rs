@@ -110,6 +110,7 @@ fn pushes_are_applied_once_and_pulled() {
         keys,
         rows,
         next: None,
+        ..
     }) = answer
     else {
         panic!()

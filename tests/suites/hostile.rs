@@ -224,7 +224,8 @@ fn nonsense() -> Vec<Vec<u8>> {
         keys: u32::MAX.into(),
         value_bytes: u32::MAX.into(),
         mode: 1,
-        reserved: [255; 3],
+        assigned: 0,
+        reserved: [255; 2],
     };
     for (kind, body) in [
         (FrameKind::Pull, pull.as_bytes()),

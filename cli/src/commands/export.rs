@@ -6,16 +6,17 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::bail;
 use clap::Args;
-use mneme_client::PullOptions;
 use mneme_client::blocking::Table;
+use mneme_client::{KeyType, Plane, PullOptions, Status, TableState};
 use mneme_proto::frame::Missing;
 use mneme_proto::schema::TableKind;
 use serde::Serialize;
 
 use super::Session;
 use super::import::progress;
-use crate::files::{Column, Format, RowWriter};
+use crate::files::{Column, Form, Format, KeyColumn, RowKeys, RowWriter};
 use crate::limits::FILE_CHUNK_BYTES;
 use crate::output::{bytes, of};
 
@@ -30,6 +31,9 @@ pub struct ExportArgs {
     name: String,
     /// The file; what is there is replaced once the new one is complete.
     file: PathBuf,
+    /// Write the optimizer state too, as `state_acc`, `state_m` and so on; not to .npy.
+    #[arg(long)]
+    state: bool,
 }
 
 /// What was exported.
@@ -39,15 +43,26 @@ pub struct Exported {
     rows: u64,
     bytes: u64,
     files: Vec<PathBuf>,
+    /// The table has optimizer state, and the file has not.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    state_left_out: bool,
+    /// Keys of a pull that have no row.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    not_found: Option<u64>,
 }
 
 impl Exported {
     /// What was exported, for people.
-    fn text(&self) -> String {
+    pub(super) fn text(&self) -> String {
         let files: Vec<String> = self.files.iter().map(|f| f.display().to_string()).collect();
         let (rows, size) = (of(self.rows, "row"), bytes(self.bytes));
+        let note = match self.not_found {
+            Some(keys) => format!("; the default row for {}", of(keys, "key")),
+            None if self.state_left_out => "; optimizer state is left out (--state adds it)".into(),
+            None => String::new(),
+        };
         format!(
-            "table '{}': {rows}, {size} in {}",
+            "table '{}': {rows}, {size} in {}{note}",
             self.table,
             files.join(", ")
         )
@@ -60,7 +75,7 @@ impl Exported {
 /// One line; the file then is what it was before.
 pub fn run(args: &ExportArgs, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(&args.name)?;
-    let exported = export(&table, &args.file, session)?;
+    let exported = export(&table, &args.file, args.state, session)?;
     client.close();
     session.output.print(&exported, || exported.text())?;
     Ok(())
@@ -70,81 +85,111 @@ pub fn run(args: &ExportArgs, session: &Session) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// One line; the file then is what it was before.
-pub fn export(table: &Table, file: &Path, session: &Session) -> anyhow::Result<Exported> {
+pub fn export(
+    table: &Table,
+    file: &Path,
+    with_state: bool,
+    session: &Session,
+) -> anyhow::Result<Exported> {
     let spec = table.spec();
-    let column = |plane: &mneme_proto::schema::Plane| Column {
-        name: plane.name.clone(),
-        dtype: plane.dtype,
-        width: plane.width,
-    };
-    let columns: Vec<Column> = spec.schema.planes.iter().map(column).collect();
     // An unknown format is told before the table is read through.
     Format::of(file)?;
-    let (rows, keys) = match spec.kind {
-        TableKind::Dense { rows } => (rows, None),
-        TableKind::Hashed => {
-            let keys = sorted_keys(table, session)?;
-            (keys.len() as u64, Some(keys))
-        }
+    let is_sealed = table.state() == TableState::Sealed;
+    if with_state && is_sealed {
+        bail!(
+            "table '{}' is sealed: it keeps no optimizer state; leave --state out",
+            spec.name
+        );
+    }
+    let keys = (spec.kind == TableKind::Hashed)
+        .then(|| sorted_keys(table, session))
+        .transpose()?;
+    // A key that went since the scan is an error, not a row of zeros.
+    let options = PullOptions {
+        with_state,
+        ..PullOptions::missing(Missing::Error)
     };
-    let mut writer = RowWriter::create(file, &columns, rows, keys.is_some())?;
-    write_rows(&mut writer, table, rows, keys.as_deref(), session)?;
-    let files = writer.finish()?;
     Ok(Exported {
-        table: spec.name.clone(),
-        rows,
-        bytes: rows * u64::from(spec.row_bytes()),
-        files,
+        state_left_out: !with_state && !is_sealed && spec.state_bytes() > 0,
+        ..write(table, keys.as_ref(), file, options, session)?
     })
 }
 
-/// All keys, 8 B each in memory, ascending.
-fn sorted_keys(table: &Table, session: &Session) -> anyhow::Result<Vec<u64>> {
-    let mut scan = table.scan(session.step_deadline())?;
-    let mut keys = Vec::new();
-    while let Some(rows) = scan.next(u32::MAX)? {
-        keys.extend(rows.keys);
+/// All keys, ascending.
+fn sorted_keys(table: &Table, session: &Session) -> anyhow::Result<RowKeys> {
+    let (mut keys, mut ids) = (Vec::new(), Vec::new());
+    for piece in table.scan(session.step_deadline())? {
+        let piece = piece?;
+        keys.extend(piece.keys);
+        ids.extend(piece.ids);
     }
-    keys.sort_unstable();
-    // A key of a mutable table that was removed and made again may have been seen twice.
-    keys.dedup();
-    Ok(keys)
+    Ok(match table.spec().key_type {
+        KeyType::U64 => sorted_once(keys).into(),
+        KeyType::String => RowKeys::of_strings(sorted_once(ids)),
+    })
 }
 
-fn write_rows(
-    writer: &mut RowWriter,
+/// A key of a mutable table that was removed and made again may have been seen twice.
+fn sorted_once<T: Ord>(mut keys: Vec<T>) -> Vec<T> {
+    keys.sort_unstable();
+    keys.dedup();
+    keys
+}
+
+/// Pulls the rows of `keys` into a file; without keys all rows of a dense table.
+pub(super) fn write(
     table: &Table,
-    rows: u64,
-    keys: Option<&[u64]>,
+    keys: Option<&RowKeys>,
+    file: &Path,
+    mut options: PullOptions,
     session: &Session,
-) -> anyhow::Result<()> {
-    let options = PullOptions {
-        // A key that went since the scan is an error, not a row of zeros.
-        missing: Missing::Error,
-        deadline: session.step_deadline(),
-        ..PullOptions::default()
+) -> anyhow::Result<Exported> {
+    options.deadline = session.step_deadline();
+    let begun = table.map();
+    let spec = &begun.spec;
+    let column = |plane: &Plane| Column {
+        name: plane.name.clone(),
+        dtype: plane.dtype,
+        width: plane.width,
+        form: Form::Plain,
     };
-    let stride = table.pulled_row_bytes(&options);
-    let chunk_rows = (FILE_CHUNK_BYTES / stride).max(1) as u64;
+    let mut columns: Vec<Column> = spec.schema.planes.iter().map(column).collect();
+    if options.with_state {
+        columns.extend(spec.state_parts().iter().map(Column::from));
+    }
+    let all = spec.dense_layout().map_or(0, |layout| layout.rows());
+    let rows = keys.map_or(all, |keys| keys.numbers.len() as u64);
+    let keyed = keys.map_or(KeyColumn::None, KeyColumn::of);
+    let mut writer = RowWriter::create(file, &columns, rows, keyed)?;
+    let stride: usize = columns.iter().map(Column::bytes).sum();
+    let chunk_rows = (FILE_CHUNK_BYTES / stride).max(1);
     let progress = progress(session, rows);
-    let mut piece = Vec::new();
-    let mut first = 0;
-    while first < rows {
-        let count = chunk_rows.min(rows - first);
-        piece.resize(count as usize * stride, 0);
-        let ids: Vec<u64>;
-        let wanted = match keys {
-            Some(keys) => &keys[first as usize..(first + count) as usize],
-            None => {
-                ids = (first..first + count).collect();
-                &ids
-            }
+    let (mut piece, mut not_found) = (Vec::new(), 0);
+    for first in (0..rows).step_by(chunk_rows) {
+        let end = rows.min(first + chunk_rows as u64);
+        piece.resize((end - first) as usize * stride, 0);
+        let own = keys.map(|keys| keys.select(first as usize..end as usize));
+        let statuses = match &own {
+            Some(keys) => keys.pull(table, &mut piece, &options)?,
+            None => table.pull(&Vec::from_iter(first..end), &mut piece, &options)?,
         };
-        table.pull(wanted, &mut piece, &options)?;
-        writer.write(if keys.is_some() { wanted } else { &[] }, &piece)?;
-        first += count;
-        progress.set_position(first);
+        not_found += statuses.iter().filter(|s| **s != Status::Found).count() as u64;
+        writer.write(&own.unwrap_or_default(), &piece)?;
+        progress.set_position(end);
     }
     progress.finish_and_clear();
-    Ok(())
+    if table.map().generation != begun.generation {
+        bail!(
+            "table '{}' got another version while it was read: try again",
+            spec.name
+        );
+    }
+    Ok(Exported {
+        table: spec.name.clone(),
+        rows,
+        bytes: rows * stride as u64,
+        files: writer.finish()?,
+        state_left_out: false,
+        not_found: Some(not_found).filter(|keys| *keys > 0),
+    })
 }

@@ -20,13 +20,13 @@ use mneme_proto::control::TableSummary;
 use mneme_proto::frame::PushMode;
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Dtype, RowSchema, TableKind, TableSpec};
+use mneme_proto::schema::{Dtype, KeyType, RowSchema, TableKind, TableSpec};
 use serde::Serialize;
 
 use super::Session;
 use super::table::plan::{free_bytes, table_bytes};
 use super::table::within;
-use crate::files::{OnDuplicate, listed};
+use crate::files::{OnDuplicate, RowKeys, listed};
 use crate::interrupt::Interrupt;
 use crate::limits::{MEMORY_ASKED_EVERY, MEMORY_FREED_WITHIN};
 use crate::output::{bytes, of};
@@ -34,26 +34,27 @@ use source::Source;
 
 /// Bring the rows of a file into a table.
 ///
-/// FILE is .safetensors, .npy, .npz, .parquet, a .safetensors.index.json, or a manifest .json of
-/// raw rows; or a folder that holds model.safetensors, its index, a manifest.json, or HugeCTR's
-/// `key` and `emb_vector`. It is checked as a whole before the first row is stored; one that is
-/// refused changes nothing. Rows are moved bit for bit, never converted. A table of several planes
-/// takes one tensor (or column) for each, by its name.
+/// FILE is .safetensors, .npy, .npz, .parquet, .csv, .tsv, word vectors (.txt, .vec, .bin), a
+/// .safetensors.index.json, or a manifest .json of raw rows; or a folder that holds parquet files,
+/// model.safetensors, its index, a manifest.json, or HugeCTR's `key` and `emb_vector`. It is
+/// checked as a whole before the first row is stored; one that is refused changes nothing. Rows are
+/// moved bit for bit unless --cast is given. A table of several planes takes one tensor (or column)
+/// for each, by its name.
 ///
-/// The rows' keys are the file's column of integers that is called `id`, `ids`, `key` or `keys`,
-/// else one whose name ends in `_id` or `_ids`; in a dense table they are row ids. The output names
-/// it, and other columns of numbers, which are left out.
+/// The rows' keys are the file's column of integers or strings that is called `id`, `ids`, `key` or
+/// `keys`, else one whose name ends in `_id` or `_ids`; in a dense table they are row ids. The
+/// output names it, and other columns of numbers, which are left out.
 #[derive(Debug, Clone, Args)]
 pub struct ImportArgs {
     /// The table.
     pub name: String,
     /// The file or folder: a 2-D array, a row of it a row of the table.
     pub file: PathBuf,
-    /// The tensor or column that holds the rows, where there are several.
+    /// The tensor or column that holds the rows, where there are several, or a prefix of its name.
     #[arg(long, value_name = "T")]
     pub tensor: Option<String>,
-    /// The rows' keys: a .npy file of 1-D integers, or a column of FILE. Negative ones are taken as
-    /// their two's complement: -1 is key 18446744073709551615.
+    /// The rows' keys: a column of FILE, a .npy file, or text with one on each line. Negative ones
+    /// are taken as their two's complement: -1 is key 18446744073709551615.
     #[arg(long, value_name = "FILE|COLUMN")]
     pub keys: Option<PathBuf>,
     /// Take no column for keys: the position of a row, from 0, is its id.
@@ -63,6 +64,15 @@ pub struct ImportArgs {
     /// <i2) and fp8 (<V1, |u1).
     #[arg(long, value_name = "D")]
     pub dtype: Option<Dtype>,
+    /// Convert the values to this dtype, to nearest even; one that overflows it is refused.
+    #[arg(long, value_name = "D")]
+    pub cast: Option<Dtype>,
+    /// What the keys of a new table are, u64 or string [default: as in the file].
+    #[arg(long, value_name = "TYPE")]
+    pub key_type: Option<KeyType>,
+    /// Set the optimizer state too, from a file of `export --state`.
+    #[arg(long)]
+    pub state: bool,
     /// Make the table: dense, or hashed where there are keys.
     #[arg(long)]
     pub create: bool,
@@ -133,6 +143,9 @@ impl ImportArgs {
             keys: None,
             no_keys: true,
             dtype: None,
+            cast: None,
+            key_type: None,
+            state: false,
             create: true,
             seal: true,
             no_publish: false,
@@ -248,7 +261,7 @@ fn target(
         }
     };
     if let Some(keys) = &source.keys {
-        within::check(client, &found.spec, keys, rows, args.seal)
+        within::check(client, &found.spec, &keys.numbers, rows, args.seal)
             .with_context(|| file.to_string())?;
     }
     has_room(client, &file, found.spec.clone(), rows, args.seal, reused)?;
@@ -300,6 +313,7 @@ fn existing(args: &ImportArgs, client: &Client) -> anyhow::Result<Option<TableSu
 fn new_spec(args: &ImportArgs, client: &Client, source: &Source) -> TableSpec {
     TableSpec {
         tenant: client.config().tenant.clone(),
+        key_type: source.keys.as_ref().map_or(KeyType::U64, RowKeys::key_type),
         ..TableSpec::new(
             args.name.clone(),
             match source.keys {
@@ -367,20 +381,15 @@ fn store(
         load(args, session, source, table, &progress)?
     } else {
         let options = PushOptions {
+            with_state: args.state,
             deadline: session.step_deadline(),
             ..PushOptions::default()
         };
-        let (keyed, stride) = (source.keys.is_some(), source.file.row_bytes());
+        let stride = source.file.row_bytes();
         source.stream(&progress, |first, keys, rows| {
-            let ids: Vec<u64>;
-            let keys = if keyed {
-                keys
-            } else {
-                let count = (rows.len() / stride) as u64;
-                ids = (first..first + count).collect();
-                &ids
-            };
-            table.push(PushMode::Assign, keys, Values::Rows(&rows), &options)?;
+            let ids = first..first + (rows.len() / stride) as u64;
+            let keys = keys.unwrap_or_else(|| Vec::from_iter(ids).into());
+            keys.push(table, PushMode::Assign, Values::Rows(&rows), &options)?;
             Ok(())
         })?;
         0
@@ -399,9 +408,9 @@ fn load(
     let deadline = session.step_deadline();
     let loader = match (&source.keys, &source.keep) {
         (None, _) => table.load_dense(source.rows(), deadline),
-        (Some(keys), None) => table.load(LoadRows::Keys(keys), deadline),
+        (Some(keys), None) => table.load(LoadRows::Keys(&keys.numbers), deadline),
         (Some(keys), Some(keep)) => {
-            let kept = keys.iter().zip(keep).filter(|(_, keep)| **keep);
+            let kept = keys.numbers.iter().zip(keep).filter(|(_, keep)| **keep);
             let counts = table.rows_per_shard(kept.map(|(key, _)| key))?;
             table.load(LoadRows::PerShard(&counts), deadline)
         }
@@ -437,13 +446,14 @@ fn not_begun(error: ClientError, name: &str) -> anyhow::Error {
 }
 
 fn put_all(source: &mut Source, loader: &mut Loader, progress: &ProgressBar) -> anyhow::Result<()> {
-    let keyed = source.keys.is_some();
     source.stream(progress, |first, keys, rows| {
-        let at = match keyed {
-            true => LoadAt::Keys(keys),
-            false => LoadAt::Row(first),
-        };
-        Ok(loader.put_bytes(at, rows)?)
+        Ok(match keys {
+            None => loader.put_bytes(LoadAt::Row(first), rows),
+            Some(RowKeys {
+                strings: Some(ids), ..
+            }) => loader.put_strings(&ids, &rows),
+            Some(keys) => loader.put_bytes(LoadAt::Keys(&keys.numbers), rows),
+        }?)
     })?;
     loader.finish()?;
     Ok(())

@@ -9,6 +9,7 @@ pub mod engram;
 pub mod export;
 pub mod grant;
 pub mod import;
+mod keys;
 pub mod members;
 pub mod node;
 pub mod pull;

@@ -1,5 +1,7 @@
 //! `mneme pull`.
 
+use std::path::PathBuf;
+
 use anyhow::bail;
 use clap::Args;
 use mneme_client::PullOptions;
@@ -9,7 +11,8 @@ use mneme_proto::schema::TableSpec;
 use serde::Serialize;
 use serde::ser::{SerializeMap, Serializer};
 
-use super::{Keys, MissingPolicy, Session};
+use super::{MissingPolicy, Session, export};
+use crate::files::RowKeys;
 use crate::output::columns;
 use crate::values::{RowValues, StateValues};
 
@@ -19,8 +22,19 @@ pub struct PullArgs {
     /// The table.
     name: String,
     /// Keys (row ids of a dense table), joined by commas; a repeated key is answered each time.
-    #[arg(long, value_name = "K,K...", allow_hyphen_values = true)]
-    keys: Keys,
+    #[arg(
+        long,
+        value_name = "K,K...",
+        allow_hyphen_values = true,
+        required_unless_present = "keys_file"
+    )]
+    keys: Option<String>,
+    /// A file of keys instead: text with one on each line, an npy array, or `keys` of an export.
+    #[arg(long, value_name = "FILE", conflicts_with = "keys")]
+    keys_file: Option<PathBuf>,
+    /// Write keys and rows to a file, in request order: .npz, .safetensors, .npy or .parquet.
+    #[arg(long, value_name = "FILE", conflicts_with = "bits")]
+    out: Option<PathBuf>,
     /// What to do with keys that have no row.
     #[arg(long, value_enum, default_value = "default")]
     missing: MissingPolicy,
@@ -77,17 +91,28 @@ pub fn run(args: &PullArgs, session: &Session) -> anyhow::Result<()> {
             args.name
         );
     }
-    let keys = &args.keys.0;
-    let stride = table.pulled_row_bytes(&options);
-    let mut rows = vec![0; keys.len() * stride];
-    let statuses = table.pull(keys, &mut rows, &options)?;
     let spec = table.spec();
+    let keys = match &args.keys_file {
+        Some(path) => RowKeys::of_file(path, spec.key_type)?,
+        None => RowKeys::of_argument(args.keys.as_deref().unwrap_or_default(), spec.key_type)?,
+    };
+    if let Some(file) = &args.out {
+        let written = export::write(&table, Some(&keys), file, options, session)?;
+        client.close();
+        return Ok(session.output.print(&written, || written.text())?);
+    }
+    let stride = table.pulled_row_bytes(&options);
+    let mut rows = vec![0; keys.numbers.len() * stride];
+    let statuses = keys.pull(&table, &mut rows, &options)?;
     client.close();
-    let answered = keys.iter().zip(statuses).zip(rows.chunks_exact(stride));
+    let answered = statuses
+        .into_iter()
+        .enumerate()
+        .zip(rows.chunks_exact(stride));
     let pulled = Pulled {
         table: &args.name,
         rows: answered
-            .map(|((&key, status), bytes)| pulled_row(&spec, key, status, bytes, args))
+            .map(|((at, status), bytes)| pulled_row(&spec, keys.text(at), status, bytes, args))
             .collect(),
     };
     session.output.print(&pulled, || text(&pulled))?;
@@ -96,7 +121,7 @@ pub fn run(args: &PullArgs, session: &Session) -> anyhow::Result<()> {
 
 fn pulled_row<'a>(
     spec: &'a TableSpec,
-    key: u64,
+    key: String,
     status: Status,
     bytes: &'a [u8],
     args: &PullArgs,
@@ -114,7 +139,7 @@ fn pulled_row<'a>(
         })
     });
     PulledRow {
-        key: key.to_string(),
+        key,
         status: status.word(),
         values: RowValues {
             schema: &spec.schema,
@@ -159,13 +184,15 @@ mod tests {
             .collect();
         let mut args = PullArgs {
             name: "t".into(),
-            keys: Keys(vec![u64::MAX]),
+            keys: None,
+            keys_file: None,
+            out: None,
             missing: MissingPolicy::Default,
             state: true,
             bits: false,
         };
         let json = |args: &PullArgs| {
-            let row = pulled_row(&spec, u64::MAX, Status::Found, &bytes, args);
+            let row = pulled_row(&spec, u64::MAX.to_string(), Status::Found, &bytes, args);
             let pulled = Pulled {
                 table: "t",
                 rows: vec![row],

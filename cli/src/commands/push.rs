@@ -9,8 +9,8 @@ use mneme_proto::frame::PushMode;
 use mneme_proto::schema::{Dtype, RowSchema, TableSpec};
 use serde::Serialize;
 
-use super::{Keys, Session};
-use crate::files::{self, Wanted};
+use super::Session;
+use crate::files::{self, Format, KeysFrom, RowKeys, Wanted};
 use crate::output::of;
 use crate::values::parse_rows;
 
@@ -29,7 +29,7 @@ pub struct PushArgs {
         allow_hyphen_values = true,
         required_unless_present = "file"
     )]
-    keys: Option<Keys>,
+    keys: Option<String>,
     /// One list of values per key, as JSON; not for delete.
     #[arg(long, value_name = "[[..],[..]]")]
     values: Option<String>,
@@ -114,7 +114,7 @@ pub fn run(args: &PushArgs, session: &Session) -> anyhow::Result<()> {
         // It may be of any size, and is one push all the same.
         options.deadline = session.step_deadline();
     }
-    let pushed = table.push(mode, &batch.keys, values, &options);
+    let pushed = batch.keys.push(&table, mode, values, &options);
     client.close();
     let report = match pushed {
         Ok(report) => report,
@@ -151,7 +151,7 @@ pub fn run(args: &PushArgs, session: &Session) -> anyhow::Result<()> {
 
 /// Keys and what is pushed to them.
 struct Batch {
-    keys: Vec<u64>,
+    keys: RowKeys,
     values: Vec<u8>,
     /// Of the values, where they are not what the table wants anyway.
     dtype: Option<Dtype>,
@@ -162,10 +162,10 @@ impl Batch {
         if let Some(path) = &args.file {
             return Self::of_file(path, args.mode, spec);
         }
-        let keys = args.keys.as_ref().map_or(&[][..], |keys| &keys.0);
+        let keys = RowKeys::of_argument(args.keys.as_deref().unwrap_or_default(), spec.key_type)?;
         Ok(Self {
-            keys: keys.to_vec(),
-            values: payload(args, keys.len(), spec)?,
+            values: payload(args, keys.numbers.len(), spec)?,
+            keys,
             dtype: None,
         })
     }
@@ -173,14 +173,19 @@ impl Batch {
     fn of_file(path: &Path, mode: Mode, spec: &TableSpec) -> anyhow::Result<Self> {
         if mode == Mode::Delete {
             return Ok(Self {
-                keys: files::keys_of(path)?,
+                keys: RowKeys::of_file(path, spec.key_type)?,
                 values: Vec::new(),
                 dtype: None,
             });
         }
         let planes = &spec.schema.planes;
         let wanted = Wanted {
-            tensor: None,
+            keys: match Format::of(path) {
+                Ok(Format::Delimited) => KeysFrom::Name,
+                _ => KeysFrom::Export,
+            },
+            key_type: Some(spec.key_type),
+            cast_doubles: true,
             planes: (mode == Mode::Assign && planes.len() > 1).then_some(planes),
             dtype: match mode {
                 Mode::Assign => planes.first().map(|plane| plane.dtype),
@@ -192,9 +197,13 @@ impl Batch {
         let Some(keys) = file.take_keys()? else {
             bail!("{}: it has no `keys`", path.display());
         };
+        let keys = keys
+            .into_type(spec.key_type)
+            .map_err(anyhow::Error::msg)
+            .with_context(|| path.display().to_string())?;
         let rows = usize::try_from(file.rows()).context("more rows than this machine addresses")?;
-        if keys.len() != rows {
-            let (keys, rows) = (of(keys.len() as u64, "key"), of(rows as u64, "row"));
+        if keys.numbers.len() != rows {
+            let (keys, rows) = (of(keys.numbers.len() as u64, "key"), of(rows as u64, "row"));
             bail!("{}: {keys} for {rows}", path.display());
         }
         let dtype = match file.columns() {

@@ -1,10 +1,11 @@
 //! `mneme where`: where a row is and what every path to it costs.
 
 use clap::Args;
-use mneme_client::{PathChoice, PullOptions, WhereReport, blocking};
+use mneme_client::{KeyType, PathChoice, PullOptions, WhereReport, blocking, string_key};
 use serde::Serialize;
 
 use super::{Session, parse_key};
+use crate::failure::Usage;
 use crate::output::{columns, fields};
 
 /// Pulls of the key that are made to observe what a path costs; the first one connects.
@@ -16,8 +17,8 @@ pub struct WhereArgs {
     /// The table.
     name: String,
     /// The key (row id of a dense table).
-    #[arg(value_parser = parse_key, allow_negative_numbers = true)]
-    key: u64,
+    #[arg(allow_negative_numbers = true)]
+    key: String,
 }
 
 /// A [`WhereReport`] as it is printed.
@@ -126,7 +127,13 @@ impl From<WhereReport> for Whereabouts {
 /// One line.
 pub fn run(args: &WhereArgs, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(&args.name)?;
-    let found = Whereabouts::of(&table, args.key)?;
+    let found = match table.spec().key_type {
+        KeyType::U64 => Whereabouts::of(&table, parse_key(&args.key).map_err(Usage)?)?,
+        KeyType::String => Whereabouts {
+            key: args.key.clone(),
+            ..Whereabouts::of(&table, string_key(&args.key))?
+        },
+    };
     client.close();
     session.output.print(&found, || found.text())?;
     Ok(())

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::element::Element;
-use super::{FileError, listed};
+use super::{FileError, RowKeys, listed};
 
 /// Bytes that a pass over a whole array reads at once.
 const PIECE_BYTES: usize = 1 << 20;
@@ -133,12 +133,17 @@ impl Array {
     ///
     /// # Errors
     /// [`FileError::Unsuitable`] if these are none.
-    pub fn read_keys(&self) -> Result<Vec<u64>, FileError> {
+    pub fn read_keys(&self) -> Result<RowKeys, FileError> {
+        if let (&[count], Element::Text { bytes, wide }) = (&self.shape[..], self.element) {
+            return self
+                .read_strings(count, bytes.into(), wide)
+                .map(RowKeys::of_strings);
+        }
         let path = &self.source.path;
         let (&[count], Some((bytes, signed))) = (&self.shape[..], self.element.integer()) else {
             let (axes, written) = (self.axes(), &self.written);
             let why = format!(
-                "keys are 1-D integers, '{}' is {axes} of {written}",
+                "keys are 1-D integers or strings, '{}' is {axes} of {written}",
                 self.name
             );
             return Err(FileError::unsuitable(path, why));
@@ -152,7 +157,29 @@ impl Array {
                 let words = piece.chunks_exact(bytes as usize);
                 keys.extend(words.map(|word| widen(word, signed, self.swap)));
             })?;
-        Ok(keys)
+        Ok(keys.into())
+    }
+
+    fn read_strings(&self, count: u64, bytes: u64, wide: bool) -> Result<Vec<String>, FileError> {
+        let (mut ids, mut piece) = (Vec::new(), Vec::new());
+        let at_once = (PIECE_BYTES as u64 / bytes).max(1);
+        let letter = |word: &[u8]| char::from_u32(widen(word, false, self.swap) as u32);
+        for first in (0..count).step_by(at_once as usize) {
+            piece.resize((at_once.min(count - first) * bytes) as usize, 0);
+            self.source.read(&mut piece, self.offset + first * bytes)?;
+            for padded in piece.chunks_exact(bytes as usize) {
+                let id: Option<String> = match wide {
+                    true => padded.chunks_exact(4).map(letter).collect(),
+                    false => String::from_utf8(padded.to_vec()).ok(),
+                };
+                let Some(id) = id else {
+                    let why = format!("string {} of '{}' is not Unicode", ids.len(), self.name);
+                    return Err(FileError::unsuitable(&self.source.path, why));
+                };
+                ids.push(id.trim_end_matches('\0').to_owned());
+            }
+        }
+        Ok(ids)
     }
 }
 

@@ -3,7 +3,9 @@
 use std::str::FromStr;
 
 use clap::ValueEnum;
+use mneme_proto::refusal::Refusal;
 
+use super::RowKeys;
 use crate::limits::NAMES_LISTED_MAX;
 
 /// What an import does when a key stands in its file more than once.
@@ -28,12 +30,23 @@ impl FromStr for OnDuplicate {
     }
 }
 
+/// Why the keys of a file are not taken.
+#[derive(Debug, thiserror::Error)]
+pub enum KeysError {
+    /// Keys stand more than once.
+    #[error(transparent)]
+    Duplicates(DuplicateKeys),
+    /// Two string ids have one key, which no policy decides.
+    #[error(transparent)]
+    Collision(Refusal),
+}
+
 /// Keys that stand in a file more than once.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.line())]
 pub struct DuplicateKeys {
     /// Key and its first two positions, ascending by key; not all of them.
-    pub named: Vec<(u64, usize, usize)>,
+    pub named: Vec<(String, usize, usize)>,
     /// How many keys stand more than once.
     pub total: usize,
 }
@@ -62,7 +75,8 @@ impl DuplicateKeys {
 ///
 /// # Errors
 /// [`DuplicateKeys`] when `policy` is to refuse and a key stands more than once.
-pub fn keep_mask(keys: &[u64], policy: OnDuplicate) -> Result<Option<Vec<bool>>, DuplicateKeys> {
+pub fn keep_mask(all: &RowKeys, policy: OnDuplicate) -> Result<Option<Vec<bool>>, KeysError> {
+    let keys = &all.numbers;
     let mut order: Vec<usize> = (0..keys.len()).collect();
     order.sort_unstable_by_key(|&at| (keys[at], at));
     let runs = || {
@@ -70,6 +84,17 @@ pub fn keep_mask(keys: &[u64], policy: OnDuplicate) -> Result<Option<Vec<bool>>,
             .chunk_by(|&a, &b| keys[a] == keys[b])
             .filter(|run| run.len() > 1)
     };
+    if let Some(ids) = &all.strings
+        && let Some(pair) = runs()
+            .flat_map(|run| run.windows(2))
+            .find(|at| ids[at[0]] != ids[at[1]])
+    {
+        let (stored, pushed) = (all.text(pair[0]), all.text(pair[1]));
+        return Err(KeysError::Collision(Refusal::IdCollision {
+            stored,
+            pushed,
+        }));
+    }
     let total = runs().count();
     if total == 0 {
         return Ok(None);
@@ -77,9 +102,9 @@ pub fn keep_mask(keys: &[u64], policy: OnDuplicate) -> Result<Option<Vec<bool>>,
     if policy == OnDuplicate::Refuse {
         let named = runs()
             .take(NAMES_LISTED_MAX)
-            .map(|run| (keys[run[0]], run[0], run[1]))
+            .map(|run| (all.text(run[0]), run[0], run[1]))
             .collect();
-        return Err(DuplicateKeys { named, total });
+        return Err(KeysError::Duplicates(DuplicateKeys { named, total }));
     }
     let mut keep = vec![true; keys.len()];
     for run in runs() {
@@ -98,11 +123,18 @@ pub fn keep_mask(keys: &[u64], policy: OnDuplicate) -> Result<Option<Vec<bool>>,
 mod tests {
     use super::*;
 
+    fn keep_mask(keys: &[u64], policy: OnDuplicate) -> Result<Option<Vec<bool>>, DuplicateKeys> {
+        super::keep_mask(&keys.to_vec().into(), policy).map_err(|error| match error {
+            KeysError::Duplicates(keys) => keys,
+            KeysError::Collision(_) => panic!("integers have no ids"),
+        })
+    }
+
     /// B089.
     #[test]
     fn duplicates_are_refused_by_default_naming_key_and_positions() {
         let refused = keep_mask(&[1, 2, 1], OnDuplicate::Refuse).expect_err("1 stands twice");
-        assert_eq!(refused.named, [(1, 0, 2)]);
+        assert_eq!(refused.named, [("1".into(), 0, 2)]);
         assert_eq!(
             refused.to_string(),
             "duplicate keys: key 1 at positions 0 and 2; --on-duplicate first or last takes one \

@@ -2,6 +2,8 @@
 
 use mneme_proto::schema::Dtype;
 
+use super::Form;
+
 /// A dtype with its names in the formats: npy's `descr`, safetensors' `dtype`. numpy has no names
 /// for bf16 and fp8: they are untyped bytes there, and `--dtype` says what they are.
 const NAMES: [(Dtype, &str, &str); 7] = [
@@ -30,7 +32,14 @@ pub(super) enum Element {
     Untyped(u32),
     /// f64: no row has it, and vectors are often kept so by mistake.
     Double,
-    /// Anything else: text, dates, pickled objects.
+    /// Strings. In arrays each is padded with zeros to the same length.
+    Text {
+        /// Bytes of each in an array.
+        bytes: u32,
+        /// Whether it is numpy's UTF-32 and not UTF-8.
+        wide: bool,
+    },
+    /// Anything else: dates, pickled objects.
     Other,
 }
 
@@ -50,6 +59,35 @@ pub(super) fn safetensors_word(of: Dtype) -> &'static str {
 }
 
 impl Element {
+    /// Strings of any length, in formats that have them.
+    pub const TEXT: Self = Self::Text {
+        bytes: 0,
+        wide: false,
+    };
+
+    /// Whether these are strings.
+    pub const fn is_text(self) -> bool {
+        matches!(self, Self::Text { .. })
+    }
+
+    /// Whether these are the elements of optimizer state of this form.
+    pub fn is_state_of(self, form: Form) -> bool {
+        match form {
+            Form::Count => matches!(self, Self::Integer { bytes: 4, .. }),
+            _ => self == Self::Row(Dtype::F32),
+        }
+    }
+
+    /// numpy's `U8` and `S8`.
+    fn of_npy_text(kind: &str) -> Option<Self> {
+        let (length, wide) = (kind.strip_prefix(['U', 'S'])?, kind.starts_with('U'));
+        let bytes = length
+            .parse::<u32>()
+            .ok()?
+            .checked_mul(if wide { 4 } else { 1 })?;
+        (bytes > 0).then_some(Self::Text { bytes, wide })
+    }
+
     /// i64.
     pub const I64: Self = Self::whole(8, true);
 
@@ -76,7 +114,7 @@ impl Element {
         match self {
             Self::Row(_) | Self::Untyped(_) | Self::Double => true,
             Self::Integer { bytes, .. } => asked.is_some_and(|asked| asked.bytes() == bytes),
-            Self::Other => false,
+            Self::Other | Self::Text { .. } => false,
         }
     }
 
@@ -101,9 +139,9 @@ impl Element {
             "f2" => Self::Row(Dtype::F16),
             "i1" => Self::Row(Dtype::I8),
             "u1" => Self::Row(Dtype::U8),
-            _ => Self::Other,
+            _ => Self::of_npy_text(kind).unwrap_or(Self::Other),
         };
-        let numbers = matches!(element, Self::Row(_) | Self::Integer { .. });
+        let numbers = !matches!(element, Self::Untyped(_) | Self::Other);
         (element, order == ">" && numbers)
     }
 
@@ -145,7 +183,7 @@ impl Element {
             }
             (Self::Row(_) | Self::Untyped(_), Some(asked)) => {
                 let asked = asked.word();
-                let why = "rows are moved bit for bit, never converted";
+                let why = "rows are moved bit for bit, never converted without --cast";
                 Err(format!("are {written}, --dtype says {asked}: {why}"))
             }
             (Self::Untyped(bytes), None) => {
@@ -164,7 +202,11 @@ impl Element {
                 "are {written}; tables take {}: if these are the bits of bf16, say --dtype bf16",
                 Dtype::WORDS
             )),
-            (Self::Integer { .. } | Self::Double | Self::Other, _) => {
+            (Self::Double, _) => Err(format!(
+                "are {written}; tables take {}: --cast f32 rounds them",
+                Dtype::WORDS
+            )),
+            (Self::Integer { .. } | Self::Text { .. } | Self::Other, _) => {
                 Err(format!("are {written}; tables take {}", Dtype::WORDS))
             }
         }
@@ -210,7 +252,7 @@ mod tests {
             let found = Element::of_npy(descr).0.row_dtype(descr, Some(asked));
             assert_eq!(found.is_ok(), taken, "{descr} as {asked}");
         }
-        for unknown in ["", "f4", "<f16", "<V3", ">V2 ", "é4", "<U4", "<M8[ns]"] {
+        for unknown in ["", "f4", "<f16", "<V3", ">V2 ", "é4", "<U0", "<M8[ns]"] {
             assert_eq!(Element::of_npy(unknown).0, Element::Other, "{unknown}");
         }
         assert_eq!(Element::of_npy(">f4"), (f32, true));

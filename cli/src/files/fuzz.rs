@@ -20,6 +20,7 @@ pub const TARGETS: &[Target] = &[
     ("parquet", parquet),
     ("manifest", manifest),
     ("hugectr", hugectr),
+    ("text", text),
 ];
 
 /// Rows that are read of a file that opens.
@@ -58,6 +59,13 @@ pub fn npy(data: &[u8]) {
 /// A container of arrays.
 pub fn npz(data: &[u8]) {
     alone("x.npz", data);
+}
+
+/// Word vectors of both forms, and CSV.
+pub fn text(data: &[u8]) {
+    for name in ["x.vec", "x.bin", "x.csv"] {
+        alone(name, data);
+    }
 }
 
 /// A parquet file.

@@ -9,7 +9,7 @@ use mneme_proto::schema::Dtype;
 use super::array::{Array, Part, Source};
 use super::element::Element;
 use super::rows::{Body, Keys, RowFile, VALUES, width_of};
-use super::{Column, FileError};
+use super::{Column, FileError, Form};
 
 const FORMAT: &str = "HugeCTR";
 
@@ -39,6 +39,7 @@ pub(super) fn open(folder: &Path) -> Result<RowFile, FileError> {
         )));
     }
     let column = Column {
+        form: Form::Plain,
         name: VALUES.into(),
         dtype: Dtype::F32,
         width: width_of(folder, "it", row_bytes / rows / 4)?,

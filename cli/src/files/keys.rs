@@ -1,8 +1,10 @@
 //! Which column of a file holds the keys of its rows.
 //!
 //! Its name says so: `id`, `ids`, `key` or `keys`, and where there is none of these a name that
-//! ends in `_id` or `_ids`. Only whole numbers count, one for each row. What could be meant in two
+//! ends in `_id` or `_ids`. Integers come before strings. What could be meant in two
 //! ways is refused: rows under wrong keys look like any others.
+
+use mneme_proto::schema::KeyType;
 
 use super::element::Element;
 use super::listed;
@@ -43,7 +45,7 @@ pub(super) struct Found {
 
 /// How clearly a name says that a column holds keys; less is clearer.
 fn rank(name: &str) -> Option<u8> {
-    let name = name.to_ascii_lowercase();
+    let name = name.to_ascii_lowercase().replace(' ', "_");
     match name.as_str() {
         "id" | "ids" | "key" | "keys" => Some(0),
         _ if name.ends_with("_id") || name.ends_with("_ids") => Some(1),
@@ -62,25 +64,33 @@ pub(super) fn may_hold(name: &str) -> bool {
 }
 
 impl Beside<'_> {
+    fn has_strings(&self) -> bool {
+        self.each_row && self.element.is_text()
+    }
+
     fn has_integers(&self) -> bool {
         self.each_row && self.element.integer().is_some()
     }
 }
 
 /// Looks for the keys among the columns beside the rows. A column that the caller names is found
-/// whatever it holds.
+/// whatever it holds. `key_type` is that of the table, where it is known.
 ///
 /// # Errors
 /// What is wrong, as part of an error line about the file.
-pub(super) fn find(columns: &[Beside<'_>], from: KeysFrom<'_>) -> Result<Found, String> {
+pub(super) fn find_typed(
+    columns: &[Beside<'_>],
+    from: KeysFrom<'_>,
+    key_type: Option<KeyType>,
+) -> Result<Found, String> {
     let named = |name: &str| columns.iter().position(|column| column.name == name);
     let column = match from {
         KeysFrom::Position => None,
         KeysFrom::Export => ["keys", "key"]
             .into_iter()
             .filter_map(named)
-            .find(|&at| columns[at].has_integers()),
-        KeysFrom::Name => by_name(columns)?,
+            .find(|&at| columns[at].has_integers() || columns[at].has_strings()),
+        KeysFrom::Name => by_name_and_type(columns, key_type)?,
         KeysFrom::Column(name) => Some(named(name).ok_or_else(|| {
             let names = listed(columns.iter().map(|column| column.name));
             let others = if names.is_empty() { "nothing" } else { &names };
@@ -88,8 +98,12 @@ pub(super) fn find(columns: &[Beside<'_>], from: KeysFrom<'_>) -> Result<Found, 
         })?),
     };
     let is_left_out = |(at, beside): &(usize, &Beside<'_>)| {
-        let is_number = !matches!(beside.element, Element::Other | Element::Untyped(_));
-        Some(*at) != column && beside.each_row && (is_number || may_hold(beside.name))
+        let is_number = !matches!(
+            beside.element,
+            Element::Other | Element::Untyped(_) | Element::Text { .. }
+        );
+        let may_be_key = may_hold(beside.name) || column.is_none() && beside.has_strings();
+        Some(*at) != column && beside.each_row && (is_number || may_be_key)
     };
     let left_out = columns.iter().enumerate().filter(is_left_out);
     Ok(Found {
@@ -99,14 +113,15 @@ pub(super) fn find(columns: &[Beside<'_>], from: KeysFrom<'_>) -> Result<Found, 
 }
 
 /// Looks for the keys among the columns of a table in memory: their names, each with numpy's letter
-/// for its kind (`i`, `u`, `f` or another). Returns the index of the column with the keys, and the
-/// names of those that are left out.
+/// for its kind (`i`, `u`, `f`, `U` or another). Returns the index of the column with the keys, and
+/// the names of those that are left out.
 ///
 /// # Errors
 /// What is wrong, as part of an error line about the columns.
 pub fn column_of_keys(
     columns: &[(String, char)],
     from: KeysFrom<'_>,
+    key_type: KeyType,
 ) -> Result<(Option<usize>, Vec<String>), String> {
     let columns = columns.iter().map(|(name, kind)| Beside {
         name,
@@ -114,16 +129,45 @@ pub fn column_of_keys(
             'i' => Element::I64,
             'u' => Element::U64,
             'f' => Element::Double,
+            'U' => Element::TEXT,
             _ => Element::Other,
         },
         each_row: true,
     });
-    let found = find(&columns.collect::<Vec<_>>(), from)?;
+    let found = find_typed(&columns.collect::<Vec<_>>(), from, Some(key_type))?;
     Ok((found.column, found.left_out))
 }
 
-fn by_name(columns: &[Beside<'_>]) -> Result<Option<usize>, String> {
-    let candidates = columns.iter().enumerate().filter(|(_, c)| c.has_integers());
+/// Strings without a name of keys count where they are pandas' index, or the only ones for a table
+/// of string ids.
+fn by_name_and_type(
+    columns: &[Beside<'_>],
+    key_type: Option<KeyType>,
+) -> Result<Option<usize>, String> {
+    let strings: Vec<usize> = (0..columns.len())
+        .filter(|at| columns[*at].has_strings())
+        .collect();
+    let named = strings.iter().any(|at| may_hold(columns[*at].name));
+    if named && key_type == Some(KeyType::String) {
+        return by_name(columns, Beside::has_strings);
+    }
+    let integers = by_name(columns, Beside::has_integers)?;
+    Ok(match (key_type, &strings[..]) {
+        _ if integers.is_some() => integers,
+        (Some(KeyType::U64), _) => None,
+        _ if named => by_name(columns, Beside::has_strings)?,
+        (Some(KeyType::String), [only]) => Some(*only),
+        _ => strings
+            .into_iter()
+            .find(|at| columns[*at].name == "__index_level_0__"),
+    })
+}
+
+fn by_name<'a>(
+    columns: &[Beside<'a>],
+    holds: fn(&Beside<'a>) -> bool,
+) -> Result<Option<usize>, String> {
+    let candidates = columns.iter().enumerate().filter(|(_, c)| holds(c));
     let ranked = candidates.filter_map(|(at, column)| Some((rank(column.name)?, at)));
     let ranked: Vec<(u8, usize)> = ranked.collect();
     let Some(best) = ranked.iter().map(|(rank, _)| *rank).min() else {
@@ -159,6 +203,10 @@ mod tests {
     use mneme_proto::schema::Dtype;
 
     use super::*;
+
+    fn find(columns: &[Beside<'_>], from: KeysFrom<'_>) -> Result<Found, String> {
+        find_typed(columns, from, None)
+    }
 
     fn column(name: &str, element: Element) -> Beside<'_> {
         Beside {

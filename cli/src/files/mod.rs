@@ -7,6 +7,7 @@
 //! | parquet (cargo feature) | `parquet` | `parquet` |
 //! | HugeCTR's folders | `hugectr` | |
 //! | raw rows with a manifest | `raw` | |
+//! | word2vec, GloVe, CSV, TSV | `text` | |
 //!
 //! Most formats are arrays (`array`) of elements (`element`) at known places; `rows` chooses those
 //! that make up the rows, `keys` the one that has their keys. A file is checked as a whole (header,
@@ -16,6 +17,7 @@
 
 mod ahead;
 mod array;
+mod cast;
 mod duplicates;
 mod element;
 pub mod fuzz;
@@ -27,22 +29,27 @@ mod npz;
 mod order;
 #[cfg(feature = "parquet")]
 mod parquet;
+mod parts;
 mod pending;
 mod raw;
+mod row_keys;
 mod rows;
 mod safetensors;
 mod sharded;
+mod state;
+mod text;
 mod write;
 mod zip;
 
 use std::path::{Path, PathBuf};
 
-use mneme_proto::schema::Dtype;
+use mneme_proto::schema::{Dtype, KeyType};
 
 pub use ahead::read_ahead;
-pub use duplicates::{DuplicateKeys, OnDuplicate, keep_mask};
+pub use duplicates::{DuplicateKeys, KeysError, OnDuplicate, keep_mask};
 pub use json::read_json;
 pub use keys::{KeysFrom, column_of_keys};
+pub use row_keys::{KeyColumn, RowKeys};
 pub use rows::{RowFile, Wanted};
 pub use write::RowWriter;
 
@@ -120,6 +127,14 @@ pub enum Format {
     HugeCtr,
     /// A manifest beside raw rows.
     Manifest,
+    /// A folder of parquet files.
+    Parts,
+    /// Word vectors as text.
+    Words,
+    /// Word vectors of word2vec's binary form.
+    WordsBinary,
+    /// CSV or TSV.
+    Delimited,
 }
 
 /// The manifest of a folder of raw rows.
@@ -146,11 +161,25 @@ impl Format {
             (".parquet", Self::Parquet),
             (".json", Self::Manifest),
         ];
+        let streamed = [
+            (".txt", Self::Words),
+            (".vec", Self::Words),
+            (".bin", Self::WordsBinary),
+            (".csv", Self::Delimited),
+            (".tsv", Self::Delimited),
+        ];
+        let name = name.to_ascii_lowercase();
+        let unpacked = name.strip_suffix(".gz").unwrap_or(&name);
         let found = of_name.into_iter().find(|(end, _)| name.ends_with(end));
+        let found = found.or_else(|| {
+            streamed
+                .into_iter()
+                .find(|(end, _)| unpacked.ends_with(end))
+        });
         found.map(|(_, format)| format).ok_or_else(|| {
             let why = "its name tells no known format: use FILE.safetensors, .npy, .npz, \
-                       .parquet, or to import also a .safetensors.index.json, a manifest \
-                       FILE.json or a folder";
+                       .parquet, or to import also .csv, .tsv, .txt, .vec, .bin, a \
+                       .safetensors.index.json, a manifest FILE.json or a folder";
             FileError::unsuitable(path, why)
         })
     }
@@ -180,7 +209,12 @@ impl Format {
         if path.join(hugectr::KEY_FILE).is_file() {
             return Ok((Self::HugeCtr, path.to_owned()));
         }
-        let why = format!("the folder has none of {INDEX}, {MODEL}, {MANIFEST} and HugeCTR's key");
+        if !parts::list(path)?.is_empty() {
+            return Ok((Self::Parts, path.to_owned()));
+        }
+        let why = format!(
+            "the folder has none of {INDEX}, {MODEL}, {MANIFEST}, *.parquet and HugeCTR's key"
+        );
         Err(FileError::unsuitable(path, why))
     }
 }
@@ -191,6 +225,33 @@ impl Format {
 /// [`FileError`] when the file is damaged, or does not hold the rows that are wanted.
 pub fn open(path: &Path, wanted: &Wanted<'_>) -> Result<RowFile, FileError> {
     let (format, file) = Format::of_existing(path)?;
+    let rows = open_as(format, path, file, wanted)?;
+    if !wanted.state.is_empty() && !rows.columns.iter().any(Column::is_state) {
+        return Err(FileError::unsuitable(path, state::NONE));
+    }
+    let is_text = matches!(format, Format::Words | Format::Delimited);
+    match wanted
+        .cast
+        .or(wanted.dtype.or(wanted.text_dtype).filter(|_| is_text))
+    {
+        Some(dtype) => rows.cast(dtype),
+        None if rows
+            .columns
+            .iter()
+            .any(|column| column.form == Form::Double) =>
+        {
+            rows.cast(Dtype::F32)
+        }
+        None => Ok(rows),
+    }
+}
+
+fn open_as(
+    format: Format,
+    path: &Path,
+    file: PathBuf,
+    wanted: &Wanted<'_>,
+) -> Result<RowFile, FileError> {
     let alone = |word: &str| match wanted.tensor {
         Some(_) => {
             let why = format!("{word} has no names to choose by: leave --tensor out");
@@ -213,6 +274,19 @@ pub fn open(path: &Path, wanted: &Wanted<'_>) -> Result<RowFile, FileError> {
             named(vec![npy_array(&file)?])
         }
         Format::Parquet => open_parquet(&file, wanted),
+        Format::Parts => parts::join(path, open_parts(path, wanted)?),
+        Format::Delimited => text::delimited::open(path, wanted),
+        Format::Words => {
+            alone("a file of word vectors")?;
+            text::words::text(path, wanted.keys)?.checked(&Wanted {
+                dtype: None,
+                ..*wanted
+            })
+        }
+        Format::WordsBinary => {
+            alone("a file of word vectors")?;
+            text::words::binary(path, wanted.keys)?.checked(wanted)
+        }
         Format::HugeCtr => {
             alone("a HugeCTR folder")?;
             hugectr::open(&file)?.checked(wanted)
@@ -224,12 +298,15 @@ pub fn open(path: &Path, wanted: &Wanted<'_>) -> Result<RowFile, FileError> {
     }
 }
 
-/// Reads the keys of a file, whatever else it holds: its array or column `keys`, or an npy file's
-/// only array.
+/// Reads the keys of a file, whatever else it holds: its array or column `keys`, an npy file's
+/// only array, or the lines of a text file or pipe.
 ///
 /// # Errors
 /// [`FileError`] when the file is damaged or has no keys.
-pub fn keys_of(path: &Path) -> Result<Vec<u64>, FileError> {
+pub fn keys_of(path: &Path) -> Result<RowKeys, FileError> {
+    if !path.is_dir() && Format::of(path).is_err() {
+        return text::keys(path);
+    }
     let (format, file) = Format::of_existing(path)?;
     let named = |arrays: Vec<array::Array>| {
         let keys = arrays.into_iter().find(|array| array.name == rows::KEYS);
@@ -239,8 +316,11 @@ pub fn keys_of(path: &Path) -> Result<Vec<u64>, FileError> {
         Format::Safetensors => named(safetensors::arrays(&file)?),
         Format::SafetensorsIndex => named(sharded::arrays(&file, &Wanted::default())?),
         Format::Npz => named(npz::arrays(&file)?),
-        Format::Npy => read_keys(&file).map(Some),
+        Format::Npy => npy_array(&file)?.read_keys().map(Some),
         Format::Parquet => parquet_keys(&file),
+        Format::Words => text::keys(path).map(Some),
+        Format::Delimited => text::delimited::keys(path),
+        Format::Parts | Format::WordsBinary => open(path, &Wanted::default())?.take_keys(),
         Format::HugeCtr => hugectr::open(&file)?.take_keys(),
         Format::Manifest => raw::open(&file)?.take_keys(),
     };
@@ -248,12 +328,12 @@ pub fn keys_of(path: &Path) -> Result<Vec<u64>, FileError> {
 }
 
 #[cfg(feature = "parquet")]
-fn parquet_keys(path: &Path) -> Result<Option<Vec<u64>>, FileError> {
+fn parquet_keys(path: &Path) -> Result<Option<RowKeys>, FileError> {
     parquet::keys(path)
 }
 
 #[cfg(not(feature = "parquet"))]
-fn parquet_keys(path: &Path) -> Result<Option<Vec<u64>>, FileError> {
+fn parquet_keys(path: &Path) -> Result<Option<RowKeys>, FileError> {
     Err(no_parquet(path))
 }
 
@@ -273,6 +353,23 @@ fn no_parquet(path: &Path) -> FileError {
     FileError::unsuitable(path, why)
 }
 
+#[cfg(feature = "parquet")]
+fn open_parts(folder: &Path, wanted: &Wanted<'_>) -> Result<Vec<RowFile>, FileError> {
+    let mut opened = Vec::new();
+    for part in parts::list(folder)? {
+        // Spark writes files for partitions without rows, which cannot tell a row's length.
+        if parquet::has_rows(&part)? {
+            opened.push(parquet::open(&part, wanted)?);
+        }
+    }
+    Ok(opened)
+}
+
+#[cfg(not(feature = "parquet"))]
+fn open_parts(folder: &Path, _: &Wanted<'_>) -> Result<Vec<RowFile>, FileError> {
+    Err(no_parquet(folder))
+}
+
 fn npy_array(path: &Path) -> Result<array::Array, FileError> {
     let source = Source::open(path)?;
     npy::array(&source, 0, source.bytes)
@@ -286,7 +383,9 @@ pub fn read_keys(path: &Path) -> Result<Vec<u64>, FileError> {
     if Format::of(path)? != Format::Npy {
         return Err(FileError::unsuitable(path, "keys come as FILE.npy"));
     }
-    npy_array(path)?.read_keys()
+    let keys = npy_array(path)?.read_keys()?.into_type(KeyType::U64);
+    keys.map(|keys| keys.numbers)
+        .map_err(|_| FileError::unsuitable(path, "it holds strings, and integers are wanted"))
 }
 
 /// A column group of a file's rows, or of rows to be written.
@@ -298,13 +397,42 @@ pub struct Column {
     pub dtype: Dtype,
     /// Elements per row.
     pub width: u32,
+    /// What the elements are beside their dtype.
+    pub form: Form,
+}
+
+/// What the elements of a [`Column`] are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Form {
+    /// A plane of its dtype.
+    Plain,
+    /// A plane of f64, which is cast before anybody reads it.
+    Double,
+    /// Optimizer state of f32.
+    State,
+    /// Optimizer state of u32.
+    Count,
 }
 
 impl Column {
+    /// Whether it is optimizer state and no plane.
+    #[must_use]
+    pub const fn is_state(&self) -> bool {
+        matches!(self.form, Form::State | Form::Count)
+    }
+
+    fn element_bytes(&self) -> u32 {
+        if self.form == Form::Double {
+            8
+        } else {
+            self.dtype.bytes()
+        }
+    }
+
     /// Bytes of one row's part.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.dtype.bytes() as usize * self.width as usize
+        self.element_bytes() as usize * self.width as usize
     }
 }
 

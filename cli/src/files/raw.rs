@@ -29,7 +29,7 @@ use super::array::{Array, Part, Source};
 use super::element::Element;
 use super::rows::{Body, KEYS, Keys, RowFile, VALUES, width_of};
 use super::sharded::is_plain_name;
-use super::{Column, FileError, read_json};
+use super::{Column, FileError, Form, read_json};
 use crate::limits::MANIFEST_BYTES_MAX;
 
 const FORMAT: &str = "manifest";
@@ -122,6 +122,7 @@ fn columns(path: &Path, manifest: &Manifest) -> Result<Vec<Column>, FileError> {
             return Err(FileError::unsuitable(path, why));
         }
         Ok(Column {
+            form: Form::Plain,
             name: name.to_owned(),
             dtype,
             width,

@@ -3,12 +3,12 @@
 use std::fmt::Debug;
 use std::path::{Path, PathBuf};
 
-use mneme_proto::schema::{Dtype, Plane};
+use mneme_proto::schema::{Dtype, KeyType, Plane};
 
 use super::array::{Array, Part, names};
 use super::element::Element;
 use super::keys::{self, Beside, KeysFrom};
-use super::{Column, FileError};
+use super::{Column, FileError, Form, RowKeys, listed, state};
 
 /// The array that holds the keys of hashed rows, in formats whose arrays have names.
 pub(super) const KEYS: &str = "keys";
@@ -30,6 +30,33 @@ pub struct Wanted<'a> {
     pub dtype: Option<Dtype>,
     /// Where the keys are looked for.
     pub keys: KeysFrom<'a>,
+    /// What the table's keys are, where that is known.
+    pub key_type: Option<KeyType>,
+    /// What the planes are converted to.
+    pub cast: Option<Dtype>,
+    /// Whether planes of f64 become f32 without `cast`.
+    pub cast_doubles: bool,
+    /// What numbers in text become without `cast` and `dtype`; else f32.
+    pub text_dtype: Option<Dtype>,
+    /// Optimizer state that is read behind each row.
+    pub state: &'a [Column],
+}
+
+impl Wanted<'_> {
+    /// What a plane of these elements is read as: see [`Element::row_dtype`].
+    pub(super) fn plane_of(
+        &self,
+        element: Element,
+        written: &str,
+        asked: Option<Dtype>,
+    ) -> Result<(Dtype, Form), String> {
+        match element {
+            Element::Double if self.cast.is_some() || self.cast_doubles => {
+                Ok((Dtype::F32, Form::Double))
+            }
+            _ => Ok((element.row_dtype(written, asked)?, Form::Plain)),
+        }
+    }
 }
 
 /// The rows of a file, checked as a whole and not yet read.
@@ -62,8 +89,7 @@ pub(super) enum Place {
     /// In the file.
     At(Array),
     /// Read already.
-    #[cfg_attr(not(feature = "parquet"), allow(dead_code))]
-    Read(Vec<u64>),
+    Read(RowKeys),
 }
 
 impl Keys {
@@ -83,7 +109,6 @@ pub(super) enum Body {
     /// At known places: any can be read.
     Placed(Vec<Part>),
     /// In pages that are decoded one after the other.
-    #[cfg_attr(not(feature = "parquet"), allow(dead_code))]
     Encoded(Box<dyn Decoder>),
 }
 
@@ -119,7 +144,7 @@ impl RowFile {
     ///
     /// # Errors
     /// [`FileError::Io`].
-    pub fn take_keys(&mut self) -> Result<Option<Vec<u64>>, FileError> {
+    pub fn take_keys(&mut self) -> Result<Option<RowKeys>, FileError> {
         match std::mem::take(&mut self.keys.place) {
             Place::None => Ok(None),
             Place::At(array) => array.read_keys().map(Some),
@@ -207,9 +232,8 @@ impl RowFile {
             let untyped = matches!(array.element, Element::Untyped(_));
             let asked = plane.filter(|_| untyped).map(|plane| plane.dtype);
             let asked = wanted.dtype.or(asked);
-            let dtype = array
-                .element
-                .row_dtype(&array.written, asked)
+            let (dtype, form) = wanted
+                .plane_of(array.element, &array.written, asked)
                 .map_err(|why| {
                     FileError::unsuitable(path, format!("{what}: its elements {why}"))
                 })?;
@@ -222,20 +246,72 @@ impl RowFile {
                 return Err(FileError::unsuitable(path, why));
             }
             let width = width_of(path, &what, width)?;
-            parts.push(Part::of(array, width, dtype.bytes()));
-            columns.push(Column {
+            let column = Column {
                 name: array.name.clone(),
                 dtype,
                 width,
-            });
+                form,
+            };
+            parts.push(Part::of(array, width, column.element_bytes()));
+            columns.push(column);
         }
+        parts.extend(
+            state_parts(arrays, rows, wanted.state)
+                .map_err(|why| FileError::unsuitable(path, why))?,
+        );
+        columns.extend_from_slice(wanted.state);
         Ok(Self {
             path: path.to_owned(),
             rows,
             columns,
-            keys: keys_beside(path, &others, rows, wanted.keys)?,
+            keys: keys_beside(path, &others, rows, wanted)?,
             body: Body::Placed(parts),
         })
+    }
+}
+
+/// Where the optimizer state of `rows` rows is.
+fn state_parts(arrays: &[Array], rows: u64, wanted: &[Column]) -> Result<Vec<Part>, String> {
+    let names: Vec<&str> = arrays.iter().map(|array| array.name.as_str()).collect();
+    let part = |(at, column): (usize, &Column)| {
+        let array = &arrays[at];
+        let fits =
+            array.element.is_state_of(column.form) && array.shape == [rows, column.width.into()];
+        fits.then(|| Part::of(array, column.width, 4))
+            .ok_or_else(|| state::misfit(column))
+    };
+    state::find(&names, wanted)?
+        .into_iter()
+        .zip(wanted)
+        .map(part)
+        .collect()
+}
+
+/// The array of this name, else the only 2-D one whose name starts with it. Whole components come
+/// first: `layers.1` is not `layers.10`.
+fn named<'a>(arrays: &'a [Array], name: &str) -> Result<&'a Array, String> {
+    if let Some(array) = arrays.iter().find(|array| array.name == name) {
+        return Ok(array);
+    }
+    let starting = |prefix: &str| -> Vec<&Array> {
+        arrays
+            .iter()
+            .filter(|a| a.shape.len() == 2 && a.name.starts_with(prefix))
+            .collect()
+    };
+    let below = Some(starting(&format!("{name}."))).filter(|found| !found.is_empty());
+    match &below.unwrap_or_else(|| starting(name))[..] {
+        [only] => Ok(only),
+        [] => Err(format!(
+            "it has no tensor '{name}'; it has {}",
+            names(arrays.iter())
+        )),
+        several => {
+            let names = listed(several.iter().map(|array| array.name.as_str()));
+            Err(format!(
+                "several tensors start with '{name}', choose one by --tensor: {names}"
+            ))
+        }
     }
 }
 
@@ -244,15 +320,17 @@ fn keys_beside(
     path: &Path,
     others: &[&Array],
     rows: u64,
-    from: KeysFrom<'_>,
+    wanted: &Wanted<'_>,
 ) -> Result<Keys, FileError> {
+    let from = wanted.keys;
     let columns = others.iter().map(|array| Beside {
         name: &array.name,
         element: array.element,
         each_row: array.shape == [rows],
     });
     let columns: Vec<Beside<'_>> = columns.collect();
-    let found = keys::find(&columns, from).map_err(|why| FileError::unsuitable(path, why))?;
+    let found = keys::find_typed(&columns, from, wanted.key_type)
+        .map_err(|why| FileError::unsuitable(path, why))?;
     let array = match (found.column, from) {
         (Some(at), _) => Some(others[at]),
         (None, KeysFrom::Position) => None,
@@ -308,13 +386,9 @@ fn choose<'a>(
 ) -> Result<Vec<&'a Array>, FileError> {
     let find = |name: &str| arrays.iter().find(|array| array.name == name);
     if let Some(name) = wanted.tensor {
-        let named = [Some(name), wanted.beside].into_iter().flatten();
-        let found = named.map(|name| {
-            find(name).ok_or_else(|| {
-                let why = format!("it has no tensor '{name}'; it has {}", names(arrays.iter()));
-                FileError::unsuitable(path, why)
-            })
-        });
+        let asked = [Some(name), wanted.beside].into_iter().flatten();
+        let found =
+            asked.map(|name| named(arrays, name).map_err(|why| FileError::unsuitable(path, why)));
         return found.collect();
     }
     if let Some(planes) = wanted.planes {
@@ -325,7 +399,7 @@ fn choose<'a>(
     }
     let two_d = || arrays.iter().filter(|array| array.shape.len() == 2);
     let candidates: Vec<&Array> = two_d()
-        .filter(|a| a.element.is_value(wanted.dtype))
+        .filter(|a| a.element.is_value(wanted.dtype) && !state::is_state(&a.name))
         .collect();
     match candidates[..] {
         [_] => Ok(candidates),

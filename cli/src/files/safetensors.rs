@@ -43,8 +43,24 @@ pub(super) fn arrays(path: &Path) -> Result<Vec<Array>, FileError> {
     }
     let mut json = vec![0; length as usize]; // the file has these bytes
     source.read(&mut json, 8)?;
-    parse(&json, &source).map_err(malformed)
+    let mut arrays = parse(&json, &source).map_err(malformed)?;
+    for array in arrays
+        .iter_mut()
+        .filter(|a| a.name == STRING_IDS && a.written == "U8")
+    {
+        if let [rows, bytes @ 1..=0xFFFF] = array.shape[..] {
+            array.element = Element::Text {
+                bytes: bytes as u32,
+                wide: false,
+            };
+            (array.name, array.shape) = (super::rows::KEYS.into(), vec![rows]);
+        }
+    }
+    Ok(arrays)
 }
+
+/// The format has no strings: this tensor of bytes has a row of zero-padded UTF-8 for each id.
+pub(super) const STRING_IDS: &str = "keys.utf8";
 
 /// Parses the JSON header of a file; tensors in the order of their bytes.
 ///

@@ -95,12 +95,21 @@ fn needed<'a>(
     let planes: Option<Vec<&str>> = planes.map(|plane| file_of(&plane.name)).collect();
     if let Some(tensor) = wanted.tensor {
         for name in [Some(tensor), wanted.beside].into_iter().flatten() {
-            let file = file_of(name).ok_or_else(|| {
+            let starting = |prefix: String| {
+                let found = map.iter().filter(|(tensor, _)| tensor.starts_with(&prefix));
+                Some(found.map(|(_, file)| file.as_str()).collect::<Vec<_>>())
+                    .filter(|f| !f.is_empty())
+            };
+            let files = file_of(name).map(|file| vec![file]);
+            let files = files
+                .or_else(|| starting(format!("{name}.")))
+                .or_else(|| starting(name.into()));
+            let files = files.ok_or_else(|| {
                 let names = listed(map.iter().map(|(tensor, _)| tensor.as_str()));
                 let why = format!("it has no tensor '{name}'; it has {names}");
                 FileError::unsuitable(path, why)
             })?;
-            needed.insert(file, Need::Rows);
+            needed.extend(files.into_iter().map(|file| (file, Need::Rows)));
         }
     } else if let Some(files) = planes.filter(|files| !files.is_empty()) {
         needed.extend(files.into_iter().map(|file| (file, Need::Rows)));

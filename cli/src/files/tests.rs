@@ -1,6 +1,7 @@
 //! B086 and the refusals of damaged files; round trips against the `safetensors` crate.
 
 mod choice;
+mod tools;
 
 use std::path::PathBuf;
 
@@ -296,6 +297,7 @@ fn safetensors_content_refusals() {
 
 fn column(name: &str, dtype: Dtype, width: u32) -> Column {
     Column {
+        form: Form::Plain,
         name: name.into(),
         dtype,
         width,
@@ -309,18 +311,21 @@ fn unfinished_exports_leave_nothing() {
     let columns = [column("values", Dtype::F32, 2)];
     for name in ["a.safetensors", "a.npy", "a.npz"] {
         let path = dir.file(name, b"before");
-        let mut writer = RowWriter::create(&path, &columns, 2, true).expect("created");
-        writer.write(&[7], &[1; 8]).expect("written");
+        let mut writer =
+            RowWriter::create(&path, &columns, 2, KeyColumn::Integers).expect("created");
+        writer
+            .write(&[7].to_vec().into(), &[1; 8])
+            .expect("written");
         drop(writer);
         assert_eq!(std::fs::read(&path).expect("kept"), b"before");
     }
     assert_eq!(dir.names(), ["a.npy", "a.npz", "a.safetensors"]);
     let mixed = [column("a", Dtype::F32, 2), column("b", Dtype::U8, 2)];
     let path = dir.0.path().join("b.npy");
-    let error = RowWriter::create(&path, &mixed, 2, false).expect_err("two dtypes");
+    let error = RowWriter::create(&path, &mixed, 2, KeyColumn::None).expect_err("two dtypes");
     assert!(error.to_string().contains("one dtype"), "{error}");
     let path = dir.0.path().join("b.pt");
-    let error = RowWriter::create(&path, &mixed, 2, false).expect_err("no format");
+    let error = RowWriter::create(&path, &mixed, 2, KeyColumn::None).expect_err("no format");
     assert!(
         error.to_string().contains("FILE.safetensors, .npy, .npz"),
         "{error}"
@@ -334,8 +339,10 @@ fn npz_with_64_bit_records_that_are_not_announced() {
     let dir = Dir::new();
     let path = dir.0.path().join("a.npz");
     let columns = [column("values", Dtype::U8, 2)];
-    let mut writer = RowWriter::create(&path, &columns, 2, true).expect("created");
-    writer.write(&[7, 8], &[1, 2, 3, 4]).expect("written");
+    let mut writer = RowWriter::create(&path, &columns, 2, KeyColumn::Integers).expect("created");
+    writer
+        .write(&[7, 8].to_vec().into(), &[1, 2, 3, 4])
+        .expect("written");
     writer.finish().expect("finished");
     let mut bytes = std::fs::read(&path).expect("a file");
     let end = bytes.len() - 22;
@@ -359,12 +366,12 @@ fn written_safetensors_read_by_the_crate() {
         column("codes", Dtype::U8, 3),
         column("scale", Dtype::F32, 1),
     ];
-    let mut writer = RowWriter::create(&path, &columns, 2, true).expect("created");
+    let mut writer = RowWriter::create(&path, &columns, 2, KeyColumn::Integers).expect("created");
     writer
-        .write(&[7], &[1, 2, 3, 0, 0, 128, 63])
+        .write(&[7].to_vec().into(), &[1, 2, 3, 0, 0, 128, 63])
         .expect("row 0");
     writer
-        .write(&[u64::MAX], &[4, 5, 6, 0, 0, 0, 64])
+        .write(&[u64::MAX].to_vec().into(), &[4, 5, 6, 0, 0, 0, 64])
         .expect("row 1");
     assert_eq!(
         writer.finish().expect("finished"),
@@ -416,16 +423,21 @@ fn planes_there_and_back() {
     let keys = [5, 4, 3, 2, u64::MAX];
     for name in WRITTEN.iter().filter(|name| **name != "a.npy") {
         let path = dir.0.path().join(name);
-        let mut writer = RowWriter::create(&path, &columns, 5, true).expect("created");
-        writer.write(&keys[..3], &rows[..39]).expect("three");
-        writer.write(&keys[3..], &rows[39..]).expect("two");
+        let mut writer =
+            RowWriter::create(&path, &columns, 5, KeyColumn::Integers).expect("created");
+        writer
+            .write(&keys[..3].to_vec().into(), &rows[..39])
+            .expect("three");
+        writer
+            .write(&keys[3..].to_vec().into(), &rows[39..])
+            .expect("two");
         writer.finish().expect("finished");
         let mut file = open(&path, None, Some(&planes)).expect(name);
         assert_eq!(file.columns(), columns, "{name}");
         assert_eq!(rows_of(&mut file, 0, 5), rows, "{name}");
         assert_eq!(rows_of(&mut file, 3, 2), rows[39..], "{name}");
         assert_eq!(rows_of(&mut file, 1, 1), rows[13..26], "{name}: back again");
-        let found = file.take_keys().expect("keys");
+        let found = file.take_keys().expect("keys").map(|keys| keys.numbers);
         assert_eq!(found.as_deref(), Some(&keys[..]), "{name}");
     }
 }
@@ -450,9 +462,10 @@ proptest! {
         let data: Vec<u8> = (0..rows * stride as u64).map(|i| mix(i) as u8).collect();
         let keys: Vec<u64> = (0..rows).map(mix).collect();
         let path = dir.0.path().join(name);
-        let mut writer = RowWriter::create(&path, &columns, rows, keyed).unwrap();
+        let kind = if keyed { KeyColumn::Integers } else { KeyColumn::None };
+        let mut writer = RowWriter::create(&path, &columns, rows, kind).unwrap();
         for (chunk, keys) in data.chunks(piece * stride).zip(keys.chunks(piece)) {
-            writer.write(if keyed { keys } else { &[] }, chunk).unwrap();
+            writer.write(&if keyed { keys } else { &[] }.to_vec().into(), chunk).unwrap();
         }
         let files = writer.finish().unwrap();
         let beside = name == "a.npy" && keyed;
@@ -472,7 +485,7 @@ proptest! {
         let found = if beside {
             Some(read_keys(&keys_path(&path)).unwrap())
         } else {
-            file.take_keys().unwrap()
+            file.take_keys().unwrap().map(|keys| keys.numbers)
         };
         prop_assert_eq!(found, keyed.then_some(keys));
     }

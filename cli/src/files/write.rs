@@ -5,7 +5,43 @@ use std::path::{Path, PathBuf};
 use super::pending::Pending;
 use super::rows::{KEYS, VALUES};
 use super::zip::Written as Member;
-use super::{Column, FileError, Format, element, npy, safetensors, zip};
+use super::{Column, FileError, Form, Format, KeyColumn, RowKeys, element, npy, safetensors, zip};
+
+impl KeyColumn {
+    /// Its npy header, and the bytes of a key.
+    fn npy(self, rows: u64) -> Option<(Vec<u8>, usize)> {
+        match self {
+            Self::None => None,
+            Self::Integers => Some((npy::write("<u8", &[rows]), 8)),
+            Self::Strings(most) => Some((npy::write(&format!("<U{most}"), &[rows]), 4 * most)),
+        }
+    }
+}
+
+/// Keys as elements of `width` bytes; strings padded with zeros, as UTF-32 where `wide`.
+fn key_bytes(keys: &RowKeys, width: usize, wide: bool) -> Result<Vec<u8>, String> {
+    let Some(ids) = &keys.strings else {
+        return Ok(keys
+            .numbers
+            .iter()
+            .flat_map(|key| key.to_le_bytes())
+            .collect());
+    };
+    let mut bytes = Vec::with_capacity(ids.len() * width);
+    for (id, count) in ids.iter().zip(1..) {
+        if id.ends_with('\0') {
+            return Err(format!(
+                "id {id:?} ends in a zero byte, which only .parquet keeps"
+            ));
+        }
+        match wide {
+            true => bytes.extend(id.chars().flat_map(|c| u32::from(c).to_le_bytes())),
+            false => bytes.extend(id.bytes()),
+        }
+        bytes.resize(count * width, 0);
+    }
+    Ok(bytes)
+}
 
 /// A file of rows being written, in order.
 #[derive(Debug)]
@@ -50,7 +86,7 @@ pub fn keys_path(values: &Path) -> PathBuf {
 }
 
 impl RowWriter {
-    /// Starts a file of `rows` rows of `columns`, with a key per row where `keyed`. The format is
+    /// Starts a file of `rows` rows of `columns`, and their keys as `keyed` says. The format is
     /// told by the name of `path`.
     ///
     /// # Errors
@@ -60,11 +96,26 @@ impl RowWriter {
         path: &Path,
         columns: &[Column],
         rows: u64,
-        keyed: bool,
+        keyed: KeyColumn,
     ) -> Result<Self, FileError> {
         let format = Format::of(path)?;
-        if keyed && format != Format::Npy && columns.iter().any(|c| c.name == KEYS) {
+        if format == Format::Npy && columns.iter().any(Column::is_state) {
+            let why = "optimizer state needs FILE.safetensors, .npz or .parquet";
+            return Err(FileError::unsuitable(path, why));
+        }
+        if keyed != KeyColumn::None
+            && format != Format::Npy
+            && columns.iter().any(|c| c.name == KEYS)
+        {
             let why = "a plane named 'keys' cannot stand beside the keys: export to .npy";
+            return Err(FileError::unsuitable(path, why));
+        }
+        let is_plane = |name: &str| columns.iter().any(|c| !c.is_state() && c.name == name);
+        if let Some(part) = columns.iter().find(|c| c.is_state() && is_plane(&c.name)) {
+            let why = format!(
+                "a plane named '{}' cannot stand beside the state",
+                part.name
+            );
             return Err(FileError::unsuitable(path, why));
         }
         let placed = match format {
@@ -72,7 +123,7 @@ impl RowWriter {
             Format::Npy => Placed::npy(path, columns, rows, keyed),
             Format::Npz => Placed::npz(path, columns, rows, keyed),
             Format::Parquet => return Self::create_parquet(path, columns, keyed),
-            Format::SafetensorsIndex | Format::HugeCtr | Format::Manifest => {
+            _ => {
                 let why = "rows are exported to FILE.safetensors, .npy, .npz or .parquet";
                 Err(FileError::unsuitable(path, why))
             }
@@ -81,13 +132,17 @@ impl RowWriter {
     }
 
     #[cfg(feature = "parquet")]
-    fn create_parquet(path: &Path, columns: &[Column], keyed: bool) -> Result<Self, FileError> {
+    fn create_parquet(
+        path: &Path,
+        columns: &[Column],
+        keyed: KeyColumn,
+    ) -> Result<Self, FileError> {
         let writer = super::parquet::Writer::create(path, columns, keyed)?;
         Ok(Self(Writer::Parquet(Box::new(writer))))
     }
 
     #[cfg(not(feature = "parquet"))]
-    fn create_parquet(path: &Path, _: &[Column], _: bool) -> Result<Self, FileError> {
+    fn create_parquet(path: &Path, _: &[Column], _: KeyColumn) -> Result<Self, FileError> {
         Err(super::no_parquet(path))
     }
 
@@ -98,7 +153,7 @@ impl RowWriter {
     ///
     /// # Panics
     /// If keys and rows are not equally many, or not those that the file was created for.
-    pub fn write(&mut self, keys: &[u64], rows: &[u8]) -> Result<(), FileError> {
+    pub fn write(&mut self, keys: &RowKeys, rows: &[u8]) -> Result<(), FileError> {
         match &mut self.0 {
             Writer::Placed(placed) => placed.write(keys, rows),
             #[cfg(feature = "parquet")]
@@ -150,18 +205,34 @@ impl Placed {
         path: &Path,
         columns: &[Column],
         rows: u64,
-        keyed: bool,
+        keyed: KeyColumn,
     ) -> Result<Self, FileError> {
         // Keys first, so that 8 B elements start at a multiple of 8.
-        let keys = keyed.then(|| safetensors::Written {
-            name: KEYS,
-            dtype: "U64",
-            shape: vec![rows],
-            bytes: rows * 8,
+        let (name, dtype, shape, width) = match keyed {
+            KeyColumn::Strings(most) => {
+                let width = most.next_multiple_of(8);
+                (
+                    safetensors::STRING_IDS,
+                    "U8",
+                    vec![rows, width as u64],
+                    width,
+                )
+            }
+            _ => (KEYS, "U64", vec![rows], 8),
+        };
+        let (keyed, bytes) = (keyed != KeyColumn::None, rows * width as u64);
+        let keys = keyed.then_some(safetensors::Written {
+            name,
+            dtype,
+            shape,
+            bytes,
         });
         let planes = columns.iter().map(|column| safetensors::Written {
             name: &column.name,
-            dtype: element::safetensors_word(column.dtype),
+            dtype: match column.form {
+                Form::Count => "U32",
+                _ => element::safetensors_word(column.dtype),
+            },
             shape: vec![rows, u64::from(column.width)],
             bytes: rows * column.bytes() as u64,
         });
@@ -174,12 +245,17 @@ impl Placed {
             .map(|(&start, column)| Slot::new(&column.name, start, column.bytes()));
         Ok(Self {
             columns: slots.collect(),
-            keys: keyed.then(|| Slot::new(KEYS, starts[0], 8)),
+            keys: keyed.then(|| Slot::new(KEYS, starts[0], width)),
             ..Self::empty(Pending::create(path, &header)?)
         })
     }
 
-    fn npy(path: &Path, columns: &[Column], rows: u64, keyed: bool) -> Result<Self, FileError> {
+    fn npy(
+        path: &Path,
+        columns: &[Column],
+        rows: u64,
+        keyed: KeyColumn,
+    ) -> Result<Self, FileError> {
         let dtype = columns[0].dtype;
         if columns.iter().any(|c| c.dtype != dtype) {
             let why = "an npy file holds one dtype, the table's planes have several: export to \
@@ -191,15 +267,19 @@ impl Placed {
         let row_bytes = columns.iter().map(Column::bytes).sum();
         let mut placed = Self::empty(Pending::create(path, &header)?);
         placed.columns = vec![Slot::new(VALUES, header.len() as u64, row_bytes)];
-        if keyed {
-            let header = npy::write("<u8", &[rows]);
+        if let Some((header, width)) = keyed.npy(rows) {
             placed.key_file = Some(Pending::create(&keys_path(path), &header)?);
-            placed.keys = Some(Slot::new(KEYS, header.len() as u64, 8));
+            placed.keys = Some(Slot::new(KEYS, header.len() as u64, width));
         }
         Ok(placed)
     }
 
-    fn npz(path: &Path, columns: &[Column], rows: u64, keyed: bool) -> Result<Self, FileError> {
+    fn npz(
+        path: &Path,
+        columns: &[Column],
+        rows: u64,
+        keyed: KeyColumn,
+    ) -> Result<Self, FileError> {
         let mut placed = Self::empty(Pending::create(path, &[])?);
         placed.zipped = true;
         let mut end = 0;
@@ -214,12 +294,15 @@ impl Placed {
             end = start + member_bytes;
             Ok(slot)
         };
-        if keyed {
-            placed.keys = Some(slot(KEYS, npy::write("<u8", &[rows]), 8)?);
+        if let Some((header, width)) = keyed.npy(rows) {
+            placed.keys = Some(slot(KEYS, header, width)?);
         }
         for column in columns {
             let shape = [rows, u64::from(column.width)];
-            let header = npy::write(element::npy_descr(column.dtype), &shape);
+            let header = match column.form {
+                Form::Count => npy::write("<u4", &shape),
+                _ => npy::write(element::npy_descr(column.dtype), &shape),
+            };
             placed
                 .columns
                 .push(slot(&column.name, header, column.bytes())?);
@@ -238,14 +321,20 @@ impl Placed {
         }
     }
 
-    fn write(&mut self, keys: &[u64], rows: &[u8]) -> Result<(), FileError> {
+    fn write(&mut self, keys: &RowKeys, rows: &[u8]) -> Result<(), FileError> {
         let stride: usize = self.columns.iter().map(|slot| slot.row_bytes).sum();
         let (count, first) = (rows.len() / stride, self.rows_written);
         assert_eq!(rows.len() % stride, 0, "whole rows");
         let keyed = if self.keys.is_some() { count } else { 0 };
-        assert_eq!(keys.len(), keyed, "a key for every row that has one");
+        assert_eq!(
+            keys.numbers.len(),
+            keyed,
+            "a key for every row that has one"
+        );
         if let Some(slot) = &mut self.keys {
-            let bytes: Vec<u8> = keys.iter().flat_map(|key| key.to_le_bytes()).collect();
+            let is_numpy = self.zipped || self.key_file.is_some();
+            let bytes = key_bytes(keys, slot.row_bytes, is_numpy)
+                .map_err(|why| FileError::unsuitable(self.values.path(), why))?;
             let file = self.key_file.as_ref().unwrap_or(&self.values);
             slot.write(file, first, &bytes, self.zipped)?;
         }

@@ -11,6 +11,7 @@
 mod drive;
 mod engram;
 mod scan;
+mod strings;
 
 use std::sync::Arc;
 use std::time::Duration;

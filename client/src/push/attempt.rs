@@ -250,7 +250,8 @@ fn outgoing(router: &Router, parts: &[PendingPart], frame: &[usize]) -> Outgoing
         keys: (keys as u32).into(),
         value_bytes: (push.merged.value_bytes as u32).into(),
         mode: push.mode as u8,
-        reserved: [0; 3],
+        assigned: push.merged.assigned as u8,
+        reserved: [0; 2],
     };
     let mut head = header.as_bytes().to_vec();
     let mut body = Vec::with_capacity(1 + 2 * frame.len());
@@ -272,6 +273,9 @@ fn outgoing(router: &Router, parts: &[PendingPart], frame: &[usize]) -> Outgoing
     body.push(head.into());
     body.extend(frame.iter().map(|&at| parts[at].key_bytes()));
     body.extend(frame.iter().map(|&at| parts[at].value_bytes()));
+    if !push.merged.ids.is_empty() {
+        body.extend(frame.iter().map(|&at| parts[at].id_bytes()));
+    }
     Outgoing {
         kind: FrameKind::Push,
         want: FrameKind::Pushed,

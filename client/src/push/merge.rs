@@ -7,11 +7,12 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use bytes::Bytes;
-use mneme_proto::frame::PushMode;
+use mneme_proto::frame::{Assigned, PushMode};
 use mneme_proto::limits::FRAME_KEYS_MAX;
 use mneme_proto::numeric::widen;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableSpec};
+use mneme_proto::schema::{Dtype, KeyType, Optimizer, RowSchema, TableSpec};
+use mneme_proto::string_ids::{self, listed_bytes};
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::U64;
 
@@ -28,6 +29,9 @@ pub(crate) struct Merged {
     /// `value_bytes` per key.
     pub(crate) values: Bytes,
     pub(crate) value_bytes: usize,
+    pub(crate) assigned: Assigned,
+    /// The string id of each key, as a list.
+    pub(crate) ids: Bytes,
     /// By shard, each with a range of keys.
     pub(crate) parts: Vec<PartKeys>,
 }
@@ -51,6 +55,17 @@ impl Merged {
 pub(crate) struct PartKeys {
     pub(crate) shard: u32,
     pub(crate) keys: Range<usize>,
+    /// The bytes of their string ids.
+    pub(crate) ids: Range<usize>,
+}
+
+/// What a push has beside its mode, keys and values.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Extras<'a> {
+    pub(crate) step: u64,
+    pub(crate) assigned: Assigned,
+    /// The string ids that the keys were made of, their lengths checked.
+    pub(crate) ids: Option<&'a [&'a str]>,
 }
 
 /// Checks and prepares a push.
@@ -63,12 +78,19 @@ pub(crate) fn merge(
     mode: PushMode,
     keys: &[u64],
     values: Values<'_>,
-    step: u64,
+    Extras {
+        step,
+        assigned,
+        ids,
+    }: Extras<'_>,
 ) -> Result<Merged, ClientError> {
     let spec = &*router.spec;
     check_mode(spec, mode, step)?;
-    let value_bytes = value_bytes(spec, mode);
-    let bytes = bytes_of(spec, mode, keys.len(), values)?;
+    spec.key_type
+        .check(ids.map_or(KeyType::U64, |_| KeyType::String))?;
+    let (value_bytes, bytes) = payload(spec, mode, assigned, keys.len(), values)?;
+    let id_bytes = ids.and_then(|ids| ids.iter().copied().map(listed_bytes).max());
+    let key_bytes = 8 + value_bytes + id_bytes.unwrap_or(0);
     let bytes = &*bytes;
     let sums = matches!(mode, PushMode::Gradient | PushMode::Add);
     if sums {
@@ -79,12 +101,16 @@ pub(crate) fn merge(
         keys: Vec::with_capacity(order.len()),
         values: Vec::with_capacity(order.len() * value_bytes),
         parts: Vec::new(),
-        part_keys_max: (PART_BYTES_MAX / (8 + value_bytes)).min(FRAME_KEYS_MAX as usize),
+        ids: Vec::new(),
+        part_keys_max: (PART_BYTES_MAX / key_bytes).min(FRAME_KEYS_MAX as usize),
     };
     let row = |index: u32| &bytes[index as usize * value_bytes..][..value_bytes];
     for run in order.chunk_by(|a, b| a.key == b.key) {
         let (first, last) = (run[0], run[run.len() - 1]);
         merged.key(first.shard, first.key);
+        if let Some(ids) = ids {
+            merged.id(ids, run)?;
+        }
         if !sums || run.len() == 1 {
             // The last one wins; for `delete` there is nothing to copy.
             merged.values.extend_from_slice(row(last.index));
@@ -110,6 +136,8 @@ pub(crate) fn merge(
         values: merged.values.into(),
         value_bytes,
         parts: merged.parts,
+        assigned,
+        ids: merged.ids.into(),
     })
 }
 
@@ -138,11 +166,26 @@ fn order(router: &Router, keys: &[u64]) -> Result<Vec<KeyInOrder>, ClientError> 
 struct Gather {
     keys: Vec<U64>,
     values: Vec<u8>,
+    ids: Vec<u8>,
     parts: Vec<PartKeys>,
     part_keys_max: usize,
 }
 
 impl Gather {
+    /// The string id of the last key, on which all its repeats must agree.
+    fn id(&mut self, ids: &[&str], run: &[KeyInOrder]) -> Result<(), Refusal> {
+        let id = ids[run[0].index as usize];
+        let mut repeats = run[1..].iter().map(|key| ids[key.index as usize]);
+        if let Some(other) = repeats.find(|other| *other != id) {
+            let (stored, pushed) = (id.into(), other.into());
+            return Err(Refusal::IdCollision { stored, pushed });
+        }
+        string_ids::append(&mut self.ids, id);
+        let part = self.parts.last_mut().expect("the key is in a part");
+        part.ids.end = self.ids.len();
+        Ok(())
+    }
+
     fn key(&mut self, shard: u32, key: u64) {
         let at = self.keys.len();
         self.keys.push(key.into());
@@ -153,6 +196,7 @@ impl Gather {
             _ => self.parts.push(PartKeys {
                 shard,
                 keys: at..at + 1,
+                ids: self.ids.len()..self.ids.len(),
             }),
         }
     }
@@ -209,6 +253,36 @@ fn check_mode(spec: &TableSpec, mode: PushMode, step: u64) -> Result<(), Refusal
             ))
         }
         _ => Ok(()),
+    }
+}
+
+/// The bytes that each key has of the payload, and the payload.
+fn payload<'a>(
+    spec: &TableSpec,
+    mode: PushMode,
+    assigned: Assigned,
+    keys: usize,
+    values: Values<'a>,
+) -> Result<(usize, Cow<'a, [u8]>), ClientError> {
+    match (assigned, mode, values) {
+        (Assigned::Rows, ..) => Ok((value_bytes(spec, mode), bytes_of(spec, mode, keys, values)?)),
+        (Assigned::Initial, ..) => Ok((0, Cow::Borrowed(&[]))),
+        (Assigned::RowsAndState, PushMode::Assign, Values::Rows(rows)) => {
+            let stride = (spec.row_bytes() + spec.state_bytes()) as usize;
+            if keys > CALL_KEYS_MAX || rows.len() != keys * stride {
+                let wanted = format!("{keys} x {stride} B of rows with their state");
+                return Err(ClientError::shape(
+                    "the push",
+                    format!("{} B", rows.len()),
+                    wanted,
+                ));
+            }
+            Ok((stride, Cow::Borrowed(rows)))
+        }
+        (Assigned::RowsAndState, ..) => Err(ClientError::Refused(Refusal::Mode {
+            mode: mode.word().into(),
+            why: "optimizer state is set by an assign of Values::Rows".into(),
+        })),
     }
 }
 

@@ -62,7 +62,7 @@ impl Push {
     /// Whether parts of both may stand in one frame.
     pub(crate) fn shares_frames_with(&self, other: &Self) -> bool {
         let of = |push: &Self| (push.mode, push.step, push.merged.value_bytes, push.path);
-        of(self) == of(other)
+        of(self) == of(other) && self.merged.assigned == other.merged.assigned
     }
 }
 
@@ -96,7 +96,9 @@ impl PendingPart {
 
     /// What it takes in a frame.
     pub(crate) fn frame_bytes(&self) -> usize {
-        size_of::<PushPart>() + self.keys() * (8 + self.push.merged.value_bytes)
+        size_of::<PushPart>()
+            + self.keys() * (8 + self.push.merged.value_bytes)
+            + self.place().ids.len()
     }
 
     /// Its keys as bytes of a frame.
@@ -107,6 +109,11 @@ impl PendingPart {
     /// Its values as bytes of a frame.
     pub(crate) fn value_bytes(&self) -> Bytes {
         self.push.merged.values_of(self.place())
+    }
+
+    /// Its string ids as bytes of a frame.
+    pub(crate) fn id_bytes(&self) -> Bytes {
+        self.push.merged.ids.slice(self.place().ids.clone())
     }
 
     pub(crate) fn is_open(&self) -> bool {

@@ -7,12 +7,13 @@ pub(crate) mod describe;
 pub(crate) mod open;
 mod persist;
 pub(crate) mod scan;
+pub(crate) mod strings;
 mod whereabouts;
 
 use std::sync::Arc;
 use std::time::Instant;
 
-use mneme_proto::frame::{PushMode, Status};
+use mneme_proto::frame::{Assigned, PushMode, Status};
 use mneme_proto::ids::TableId;
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::refusal::Refusal;
@@ -29,7 +30,7 @@ use crate::pull::in_place::Now;
 use crate::pull::plan::Ask;
 use crate::pull::widen::Widening;
 use crate::pull::{Begun, check_missing};
-use crate::push::merge::merge;
+use crate::push::merge::{Extras, merge};
 use crate::push::parts::Push;
 use crate::push::{NotPushed, push};
 use open::TableShared;
@@ -323,14 +324,20 @@ impl Table {
         values: impl Into<Values<'_>>,
         options: &PushOptions,
     ) -> Result<PushReport, ClientError> {
+        self.push_with(mode, keys, values.into(), extras(options, None), options)
+            .await
+    }
+
+    async fn push_with(
+        &self,
+        mode: PushMode,
+        keys: &[u64],
+        values: Values<'_>,
+        extras: Extras<'_>,
+        options: &PushOptions,
+    ) -> Result<PushReport, ClientError> {
         let deadline = self.cluster().deadline(options.deadline);
-        let merged = merge(
-            &self.0.map.router(),
-            mode,
-            keys,
-            values.into(),
-            options.step,
-        )?;
+        let merged = merge(&self.0.map.router(), mode, keys, values, extras)?;
         if merged.parts.is_empty() {
             return Ok(PushReport::default());
         }
@@ -351,6 +358,18 @@ impl Table {
                 Err(refusal.into())
             }
         }
+    }
+}
+
+fn extras<'a>(options: &PushOptions, ids: Option<&'a [&'a str]>) -> Extras<'a> {
+    let assigned = match options.with_state {
+        true => Assigned::RowsAndState,
+        false => Assigned::Rows,
+    };
+    Extras {
+        step: options.step,
+        assigned,
+        ids,
     }
 }
 

@@ -9,6 +9,7 @@ use mneme_proto::ids::ShardIndex;
 use mneme_proto::limits::FRAME_KEYS_MAX;
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::string_ids::IdList;
 use tracing::Instrument;
 
 use super::Table;
@@ -37,6 +38,8 @@ pub struct ScanRows {
     pub shard: ShardIndex,
     /// Their keys: row ids of a dense table.
     pub keys: Vec<u64>,
+    /// The string id of each key; empty where keys are integers.
+    pub ids: Vec<String>,
     /// The rows in the same order, `stride_bytes` each.
     pub rows: Vec<u8>,
     /// `row_bytes`, and where the node sends them along the bytes of the optimizer's state.
@@ -82,6 +85,7 @@ impl Scan {
                 let stride_bytes = found.rows.len() / found.keys.len();
                 let (keys, rows) = (found.keys, found.rows);
                 return Ok(Some(ScanRows {
+                    ids: IdList(&found.ids).map(str::to_owned).collect(),
                     shard,
                     keys,
                     rows,
@@ -121,9 +125,19 @@ impl Scan {
             let by = tries.begin(std::time::Instant::now());
             let route = self.router.primary(shard.0)?.clone();
             let error = match cached.ask_node(&route, &request, by).await {
-                Ok(NodeResponse::Rows { keys, rows, next }) => {
+                Ok(NodeResponse::Rows {
+                    keys,
+                    rows,
+                    next,
+                    ids,
+                }) => {
                     if keys.is_empty() || rows.len() % keys.len() == 0 {
-                        return Ok(Step { keys, rows, next });
+                        return Ok(Step {
+                            keys,
+                            rows,
+                            next,
+                            ids,
+                        });
                     }
                     let what = format!("{} keys with {} B of rows", keys.len(), rows.len());
                     let from = format!("node '{}'", route.name);
@@ -159,6 +173,7 @@ impl Scan {
 }
 
 struct Step {
+    ids: Vec<u8>,
     keys: Vec<u64>,
     rows: Vec<u8>,
     next: Option<u64>,

@@ -12,6 +12,7 @@ use mneme_proto::ids::{ShardIndex, TableGeneration};
 use mneme_proto::limits::FRAME_KEYS_MAX;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableKind, TableSpec};
+use mneme_proto::string_ids;
 use tokio::task::JoinSet;
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::U64;
@@ -25,6 +26,7 @@ use crate::paths::frames::{Outgoing, exchange};
 use crate::retry::Tries;
 use crate::router::Router;
 use crate::table::Table;
+use crate::table::strings::to_store;
 
 /// What a load will bring, so that every node can make room, or refuse, before the first row.
 #[derive(Debug, Clone, Copy)]
@@ -225,6 +227,30 @@ impl Loader {
     /// [`ClientError::Unavailable`], of these rows or of earlier ones. The load cannot be finished
     /// after an error.
     pub async fn put_bytes(&mut self, at: LoadAt<'_>, rows: Bytes) -> Result<(), ClientError> {
+        self.put_with(at, &[], rows).await
+    }
+
+    /// Sends rows of a table of string ids. The load was begun with their keys
+    /// ([`crate::string_key`]).
+    ///
+    /// # Errors
+    /// As [`Loader::put_bytes`].
+    pub async fn put_strings(
+        &mut self,
+        ids: &[impl AsRef<str>],
+        rows: &[u8],
+    ) -> Result<(), ClientError> {
+        let (ids, keys) = to_store(ids)?;
+        self.put_with(LoadAt::Keys(&keys), &ids, Bytes::copy_from_slice(rows))
+            .await
+    }
+
+    async fn put_with(
+        &mut self,
+        at: LoadAt<'_>,
+        ids: &[&str],
+        rows: Bytes,
+    ) -> Result<(), ClientError> {
         let row_bytes = self.router.spec.row_bytes() as usize;
         let count = match at {
             LoadAt::Row(_) => rows.len() / row_bytes,
@@ -240,7 +266,7 @@ impl Loader {
         }
         let frames = match (at, self.dense) {
             (LoadAt::Row(first), Some(layout)) => self.dense_frames(&layout, first, rows)?,
-            (LoadAt::Keys(keys), None) => self.keyed_frames(keys, &rows)?,
+            (LoadAt::Keys(keys), None) => self.keyed_frames(keys, ids, &rows)?,
             (LoadAt::Row(_), None) => return Err(kind_error("row ids", "keys: it is hashed")),
             (LoadAt::Keys(_), Some(_)) => return Err(kind_error("keys", "row ids: it is dense")),
         };
@@ -375,6 +401,7 @@ impl Loader {
                 first: local,
                 count: run,
                 keys: Vec::new(),
+                ids: Vec::new(),
                 rows: here,
             });
             id += run as u64;
@@ -383,22 +410,31 @@ impl Loader {
     }
 
     /// Groups keyed rows by shard; each takes the next slot of its shard.
-    fn keyed_frames(&mut self, keys: &[u64], rows: &[u8]) -> Result<Vec<LoadFrame>, ClientError> {
+    fn keyed_frames(
+        &mut self,
+        keys: &[u64],
+        ids: &[&str],
+        rows: &[u8],
+    ) -> Result<Vec<LoadFrame>, ClientError> {
         let row_bytes = self.router.spec.row_bytes() as usize;
         let frame_rows = self.frame_rows();
         let mut open: Vec<Option<usize>> = vec![None; self.router.shards() as usize];
         let mut frames: Vec<(LoadFrame, Vec<u8>)> = Vec::new();
+        let has_room =
+            |frame: &LoadFrame| frame.count < frame_rows && frame.ids.len() < PUSH_FRAME_BYTES;
+        let mut ids = ids.iter();
         for (&key, row) in keys.iter().zip(rows.chunks_exact(row_bytes)) {
             let shard = self.router.shard(key).map_err(Refusal::from)?;
             let next = &mut self.put[shard as usize];
             let place = match open[shard as usize] {
-                Some(place) if frames[place].0.count < frame_rows => place,
+                Some(place) if has_room(&frames[place].0) => place,
                 _ => {
                     let frame = LoadFrame {
                         shard,
                         first: *next,
                         count: 0,
                         keys: Vec::new(),
+                        ids: Vec::new(),
                         rows: Bytes::new(),
                     };
                     frames.push((frame, Vec::new()));
@@ -409,6 +445,9 @@ impl Loader {
             *next += 1;
             let (frame, gathered) = &mut frames[place];
             frame.keys.push(key.into());
+            if let Some(id) = ids.next() {
+                string_ids::append(&mut frame.ids, id);
+            }
             gathered.extend_from_slice(row);
             frame.count += 1;
         }
@@ -447,7 +486,10 @@ async fn send(
     };
     let head = [header.as_bytes(), frame.keys.as_bytes()].concat();
     let bytes = frame.rows.len();
-    let body = vec![Bytes::from(head), frame.rows];
+    let mut body = vec![Bytes::from(head), frame.rows];
+    if !frame.ids.is_empty() {
+        body.push(frame.ids.into());
+    }
     let mut tries = Tries::new(until);
     cluster.budget.earn();
     loop {
@@ -493,6 +535,8 @@ struct LoadFrame {
     first: u64,
     count: usize,
     keys: Vec<U64>,
+    /// Their string ids, as a list.
+    ids: Vec<u8>,
     rows: Bytes,
 }
 

@@ -531,6 +531,7 @@ impl State {
                     .collect();
                 let next = cursor + keys.len() as u64;
                 NodeResponse::Rows {
+                    ids: Vec::new(),
                     keys,
                     rows: bytes,
                     next: (next < all).then_some(next),

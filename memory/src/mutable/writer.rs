@@ -11,6 +11,7 @@ use mneme_proto::ids::Epoch;
 use super::{MutableKind, MutableReader, Shared, Slot};
 use crate::growth::IndexWriter;
 use crate::header::{LiveHeader, RegionHeader, RegionState};
+use crate::ids::StringIds;
 use crate::pool::{Pool, PoolError};
 use crate::region::Region;
 use crate::slab::Slab;
@@ -43,6 +44,8 @@ impl Drop for StateSlab {
 /// The one writer of a shard. Not cloned; moved to whichever thread runs the shard.
 #[derive(Debug)]
 pub struct MutableWriter {
+    /// The string ids of its rows, which whoever writes the rows keeps in step with them.
+    pub ids: StringIds,
     pub(super) pool: Arc<Pool>,
     pub(super) shared: Arc<Shared>,
     pub(super) state: Option<StateSlab>,
@@ -68,6 +71,7 @@ impl MutableWriter {
     ) -> Self {
         let scratch = vec![0; shared.row_bytes];
         Self {
+            ids: StringIds::new(&pool),
             pool,
             shared,
             state,
@@ -118,7 +122,7 @@ impl MutableWriter {
     #[must_use]
     pub fn bytes(&self) -> u64 {
         let state = self.state.as_ref().map_or(0, |state| state.slab.bytes());
-        self.shared.rows.bytes() + state + self.index.bytes()
+        self.shared.rows.bytes() + state + self.index.bytes() + self.ids.bytes()
     }
 
     /// The region of rows and index, once it has memory; the state's is never handed out.

@@ -58,7 +58,8 @@ impl SealedShard {
         if pool.folder().is_none() {
             return Ok(None);
         }
-        let (info, _) = SealedInfo::open(path, load)?;
+        let (info, file) = SealedInfo::open(path, load)?;
+        let ids = info.read_ids(&file, path, pool)?;
         let wanted = |header: &RegionHeader| info.is_of(header, load);
         let Some((kept, mut taken)) = pool.claim(wanted) else {
             return Ok(None);
@@ -87,6 +88,7 @@ impl SealedShard {
             index,
             index_bytes: header.index_bytes,
             digests: info.digests,
+            ids,
             header: LiveHeader::new(header),
         };
         // Whoever still has the region mapped as what it was finds another generation (I-6).

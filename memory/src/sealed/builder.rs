@@ -8,6 +8,7 @@ use mneme_proto::mix64::mix64;
 use super::{Digests, Inner, KEY_BYTES, SealedShard, SealedSpec};
 use crate::buckets::Probe;
 use crate::header::{LayoutKind, LiveHeader, RegionHeader, RegionState};
+use crate::ids::StringIds;
 use crate::index::Table;
 use crate::keys::KeySource;
 use crate::limits::{DISPLACEMENTS_MAX, PREFETCH_ROWS, SLOTS_MAX};
@@ -120,6 +121,7 @@ impl SealedBuilder {
             slab,
             index: None,
             index_bytes,
+            ids: StringIds::new(pool),
             digests: Digests::of(&[], 0, stride, spec.keyed),
         };
         inner.update_header(|_| {});
@@ -203,6 +205,11 @@ impl SealedBuilder {
         }
         self.mark_written(first, end);
         Ok(())
+    }
+
+    /// The string ids of its rows, to be filled with them.
+    pub const fn ids_mut(&mut self) -> &mut StringIds {
+        &mut self.inner.ids
     }
 
     fn mark_written(&mut self, first: u64, end: u64) {

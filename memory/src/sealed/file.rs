@@ -6,10 +6,11 @@
 //! | 4096 | head, 64 bytes, see below |
 //! | 4160 | CRC32C u32 of each 64 MiB chunk of the content |
 //! | next multiple of 4096 | the slab: `rows` slots |
+//! | behind the slab | string ids, if any: their list, then its CRC32C u32 |
 //!
 //! The head: magic `mnemesea` u64, version u32, CRC32C u32 over head (this field zero) and chunk
 //! digests, rows u64, row bytes u32, keyed u32, content bytes u64, combined digest u64, chunks u64,
-//! zeros u64. All little-endian. It may grow as the header page does: by fields
+//! bytes of string ids u64. All little-endian. It may grow as the header page does: by fields
 //! in which 0 means nothing, or by a new version beside a reader for this one.
 //!
 //! A file is written under a temporary name, fsynced, renamed, and its directory
@@ -18,17 +19,20 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId};
 use mneme_proto::limits::{DIGEST_CHUNK_BYTES, ROW_BYTES_MAX};
+use mneme_proto::string_ids::IdList;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::{Digests, SealError, SealedBuilder, SealedShard, SealedSpec};
 use crate::header::{HeaderError, LayoutKind, PlaneLayout, RegionHeader};
+use crate::ids::StringIds;
 use crate::limits::{HEADER_PAGE_BYTES, SLOTS_MAX};
 use crate::plan;
 use crate::pool::{Pool, PoolError};
@@ -49,7 +53,7 @@ struct Head {
     content_bytes: U64,
     combined: U64,
     chunks: U64,
-    zeros: U64,
+    ids_bytes: U64,
 }
 
 /// Why a sealed shard was not saved or loaded.
@@ -198,6 +202,10 @@ impl SealedShard {
             .iter()
             .map(|crc| U32::new(*crc))
             .collect();
+        let mut ids = inner.ids.list_all();
+        if !ids.is_empty() {
+            ids.extend(crc32c::crc32c(&ids).to_le_bytes());
+        }
         let mut head = Head {
             magic: MAGIC.into(),
             version: VERSION.into(),
@@ -208,7 +216,7 @@ impl SealedShard {
             content_bytes: (inner.content().len() as u64).into(),
             combined: inner.digests.combined.into(),
             chunks: (digests.len() as u64).into(),
-            zeros: 0.into(),
+            ids_bytes: (ids.len() as u64).into(),
         };
         head.crc = head_crc(head, digests.as_bytes()).into();
         out.write_all(self.header().encode().as_slice())?;
@@ -217,7 +225,8 @@ impl SealedShard {
         let offset = content_offset(digests.len() as u64);
         let padding = offset - HEADER_PAGE_BYTES - HEAD_BYTES - digests.len() as u64 * 4;
         out.write_all(&vec![0; padding as usize])?;
-        out.write_all(inner.content())
+        out.write_all(inner.content())?;
+        out.write_all(&ids)
     }
 
     /// Saves the shard as `path`: a temporary name beside it, fsync, rename, fsync of the
@@ -261,6 +270,7 @@ impl SealedShard {
     /// [`SealedFileError`] naming the file, and the chunk where one is damaged; no memory is kept.
     pub fn load(path: &Path, pool: &Arc<Pool>, load: &LoadAs) -> Result<Self, SealedFileError> {
         let (info, mut file) = SealedInfo::open(path, load)?;
+        let ids = info.read_ids(&file, path, pool)?;
         let spec = SealedSpec {
             cluster: load.cluster,
             shard: load.shard,
@@ -273,6 +283,7 @@ impl SealedShard {
             planes: info.planes,
         };
         let mut builder = SealedBuilder::new(pool, &spec)?;
+        *builder.ids_mut() = ids;
         let chunks = builder
             .content_mut()
             .chunks_mut(DIGEST_CHUNK_BYTES as usize);
@@ -303,6 +314,8 @@ pub(super) struct SealedInfo {
     pub(super) keyed: bool,
     pub(super) digests: Digests,
     planes: Vec<PlaneLayout>,
+    /// Where its string ids stand.
+    ids: Range<u64>,
 }
 
 impl SealedInfo {
@@ -326,8 +339,30 @@ impl SealedInfo {
             keyed: head.keyed.get() == 1,
             digests,
             planes: header.planes,
+            ids: length - head.ids_bytes.get()..length,
         };
         Ok((info, file))
+    }
+
+    /// Reads and checks the file's string ids. Its length bears their size out (I-12).
+    pub(super) fn read_ids(
+        &self,
+        file: &File,
+        path: &Path,
+        pool: &Arc<Pool>,
+    ) -> Result<StringIds, SealedFileError> {
+        let mut bytes = vec![0; (self.ids.end - self.ids.start) as usize];
+        file.read_exact_at(&mut bytes, self.ids.start)
+            .map_err(io_at("reading", path))?;
+        let mut ids = StringIds::new(pool);
+        if let Some((list, crc)) = bytes.split_last_chunk() {
+            if crc32c::crc32c(list) != u32::from_le_bytes(*crc) {
+                let (path, why) = (path.to_owned(), "its string ids are damaged".into());
+                return Err(SealedFileError::Head { path, why });
+            }
+            ids.add(IdList(list))?;
+        }
+        Ok(ids)
     }
 }
 
@@ -396,12 +431,13 @@ fn read_head(
         ));
     }
     let offset = content_offset(head.chunks.get());
-    if length != offset + content {
+    let expected = (offset + content).saturating_add(head.ids_bytes.get());
+    if length != expected {
         let whole = length.min(offset + content).saturating_sub(offset) / DIGEST_CHUNK_BYTES;
         return Err(SealedFileError::Length {
             path: path.to_owned(),
             found: length,
-            expected: offset + content,
+            expected,
             chunk: whole.min(head.chunks.get().saturating_sub(1)),
         });
     }

@@ -6,7 +6,8 @@
 
 use mneme_proto::engram::EngramSpec;
 use mneme_proto::schema::{
-    Adam, Decay, Durability, Initializer, Optimizer, Rounding, RowSchema, TableKind, TableSpec,
+    Adam, Decay, Durability, Initializer, KeyType, Optimizer, Rounding, RowSchema, TableKind,
+    TableSpec,
 };
 use mneme_proto::since;
 use mneme_proto::table_limits::TableLimits;
@@ -32,6 +33,8 @@ struct StoredSpec {
     limits: TableLimits,
     #[serde(deserialize_with = "durability")]
     durability: Durability,
+    #[serde(deserialize_with = "mneme_proto::since::version::<3, _, _>")]
+    key_type: KeyType,
 }
 
 /// Tables of earlier versions are in memory, whatever the default of new ones is.

@@ -220,7 +220,7 @@ frozen! {
         Sessions(sessions: Vec<SessionId>),
         Done,
         Sealed(replicas: Vec<SealedReplica>),
-        Rows { keys: Vec<u64>, rows: Vec<u8>, next: Option<u64> },
+        Rows { keys: Vec<u64>, rows: Vec<u8>, next: Option<u64>; ids: Vec::new() },
         Shards(shards: Vec<(ShardIndex, Descriptor)>),
         Refused(refusal: Refusal),
         LocalAccess { socket: String, ticket: [u8; 32] },

@@ -37,7 +37,7 @@ use crate::frame::{FrameKind, PulledHeader, PushedHeader};
 use crate::frozen::Frozen;
 use crate::records::TableRecord;
 use crate::refusal::Refusal;
-use crate::schema::Durability;
+use crate::schema::{Durability, KeyType};
 use crate::version::{LAYOUT_VERSION, WIRE_VERSION, WIRE_VERSION_MIN};
 
 /// This version.
@@ -126,9 +126,7 @@ fn refused(why: String) -> (FrameKind, Vec<Bytes>) {
 /// [`Refusal::Version`]: such a server has nothing like it.
 pub fn request(server: Server, kind: FrameKind, body: Vec<Bytes>) -> Result<Vec<Bytes>, Refusal> {
     let frozen = match (kind, server) {
-        (FrameKind::Control, Server::Catalogue) => {
-            frozen::<control::CatalogueRequest>(&body.concat())
-        }
+        (FrameKind::Control, Server::Catalogue) => frozen_catalogue_request(&body.concat()),
         (FrameKind::Control, Server::Node) => frozen::<control::NodeRequest>(&body.concat()),
         _ => return Ok(body),
     };
@@ -141,6 +139,14 @@ pub fn request(server: Server, kind: FrameKind, body: Vec<Bytes>) -> Result<Vec<
         Err(error) => Err(Refusal::Malformed {
             why: error.to_string(),
         }),
+    }
+}
+
+/// A catalogue of this version would make a table of integer keys for one of string ids.
+fn frozen_catalogue_request(archive: &[u8]) -> Result<Option<Bytes>, CodecError> {
+    match codec::decode(archive)? {
+        CatalogueRequest::CreateTable { spec, .. } if spec.key_type != KeyType::U64 => Ok(None),
+        _ => frozen::<control::CatalogueRequest>(archive),
     }
 }
 

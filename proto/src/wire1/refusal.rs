@@ -43,5 +43,7 @@ frozen! {
         },
         AwaitsRebuild { who: String },
         NodeRuns { node: String, address: String },
+    } else {
+        Today::IdCollision { .. } => None,
     }
 }

@@ -23,6 +23,7 @@ frozen! {
         master: bool,
         engram: Option<Box<EngramSpec>>,
         limits: TableLimits;
+        key_type: schema::KeyType::U64,
         durability: schema::Durability::Memory,
     }
 

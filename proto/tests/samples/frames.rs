@@ -90,7 +90,8 @@ pub fn push() -> Vec<u8> {
         keys: 3.into(),
         value_bytes: ROW_BYTES.into(),
         mode: PushMode::Gradient as u8,
-        reserved: [0; 3],
+        assigned: 0,
+        reserved: [0; 2],
     };
     let part = |shard: u32, keys: u32, sequence: u64| PushPart {
         shard: shard.into(),

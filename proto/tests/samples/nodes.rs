@@ -63,6 +63,7 @@ pub fn node_responses() -> Vec<NodeResponse> {
         NodeResponse::Done,
         NodeResponse::Sealed(vec![sealed()]),
         NodeResponse::Rows {
+            ids: Vec::new(),
             keys: vec![u64::MAX, 24],
             rows: vec![25, 26],
             next: Some(27),

@@ -78,6 +78,18 @@ def key(item: object) -> int:
     return number & (2**64 - 1)
 
 
+def strings(given: object) -> tuple[list[str], tuple[int, ...]]:
+    """String ids as a flat list, and the shape that they had."""
+    if isinstance(given, (str, bytes)) or not isinstance(given, Iterable):
+        raise TypeError(f"keys are {type(given).__name__}: an array or a list of str is wanted")
+    array = np.asarray(given if hasattr(given, "__array__") else list(given), dtype=object)
+    ids: list[str] = array.ravel().tolist()
+    for item in ids:
+        if not isinstance(item, str):
+            raise TypeError(f"a key is {item!r:.60}: the table has string ids")
+    return ids, array.shape
+
+
 def values(given: object, dtype: np.dtype[Any], shape: tuple[int, ...], table: str) -> Array:
     """Values of a push as a plain array of the table's dtype or f32, in `shape`."""
     if isinstance(given, np.ndarray) or hasattr(given, "__array__"):

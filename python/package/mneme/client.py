@@ -132,6 +132,7 @@ class Client:
         options: Optional[Mapping[str, Union[float, str]]] = None,
         rows: Optional[int] = None,
         *,
+        key_type: Literal["u64", "string"] = "u64",
         planes: Optional[Sequence[tuple[str, object, int]]] = None,
         shards: Optional[int] = None,
         init: str = "zeros",
@@ -150,7 +151,7 @@ class Client:
         `kind` is "hashed" (any 64-bit key, rows made on demand) or "dense" (`rows` of them, all
         there from the start). A row has `dim` elements of `dtype`: f32, f16, bf16, f8e4m3, f8e5m2,
         i8 or u8, or the dtype of numpy or torch that is meant; or `planes` of (name, dtype, width),
-        one after the other.
+        one after the other. With `key_type="string"` the keys of a hashed table are strings.
 
         `optimizer` is what gradients do: sgd, adagrad, rowwise_adagrad, adam, adamw or ftrl, with
         `options` such as `{"lr": 0.1}`; `None` for tables that take no gradients, as those of i8
@@ -174,6 +175,7 @@ class Client:
         wanted = {
             "name": name,
             "kind": kind,
+            "key_type": key_type,
             "rows": rows,
             "planes": columns,
             "optimizer": optimizer,
@@ -203,6 +205,9 @@ class Client:
         keys: Union[str, os.PathLike[str], None] = None,
         no_keys: bool = False,
         dtype: Optional[object] = None,
+        cast: Optional[object] = None,
+        key_type: Optional[Literal["u64", "string"]] = None,
+        state: bool = False,
         create: bool = False,
         seal: bool = False,
         no_publish: bool = False,
@@ -224,6 +229,10 @@ class Client:
         without a type are, `on_duplicate` which row of a key counts: "refuse", "first" or "last".
         `deadline` is that of each step, in seconds.
 
+        `cast` converts the values to a dtype: "f32" for the float64 of pandas. Ids that are strings
+        make a table of string ids, unless `key_type` says otherwise. `state` sets the optimizer
+        state too, from a file of `Table.export_file(state=True)`.
+
         Raises `InvalidError` for a file that the table does not take, `FileError`, `NoTableError`,
         `TableExistsError`, `TableStateError`, `OutOfRangeError`, `LimitError`. A file that is
         refused has changed nothing.
@@ -233,6 +242,9 @@ class Client:
             "keys": keys,
             "no_keys": no_keys,
             "dtype": dtype,
+            "cast": cast,
+            "key_type": key_type,
+            "state": state,
             "create": create,
             "seal": seal,
             "no_publish": no_publish,

@@ -186,28 +186,10 @@ def normalize(texts: Iterable[str]) -> Iterator[str]:
     """What tokens have in common that count as one: the published normalisation of Engram models.
 
     Compatible forms and letter cases are one, accents fall away, blanks are single spaces, and none
-    stands at an end unless there is nothing else. It is done by the package `tokenizers`, as it was
-    for the models: its Unicode tables are part of what they learned.
+    stands at an end unless there is nothing else. The result is that of `tokenizers` 0.x, with
+    which the models were trained.
     """
-    from tokenizers import Regex, normalizers
-
-    if not hasattr(normalizers.Sequence, "normalize_str"):
-        raise ImportError("texts are normalised by tokenizers 0.x: pip install 'tokenizers<1'")
-    # Stands in for a lone space while the others are cut off.
-    space = "\ue000"
-    steps = normalizers.Sequence(
-        [
-            normalizers.NFKC(),
-            normalizers.NFD(),
-            normalizers.StripAccents(),
-            normalizers.Lowercase(),
-            normalizers.Replace(Regex("[ \t\r\n]+"), " "),
-            normalizers.Replace(Regex("^ $"), space),
-            normalizers.Strip(),
-            normalizers.Replace(space, " "),
-        ]
-    )
-    return map(steps.normalize_str, texts)
+    return map(_mneme.normalize, texts)
 
 
 def vocabulary(tokenizer: Any) -> npt.NDArray[np.uint64]:

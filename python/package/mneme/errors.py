@@ -15,7 +15,7 @@ class MnemeError(Exception):
     #: The table that the call was about.
     table: Optional[str] = None
     #: The key that was refused; the first, where there are several.
-    key: Optional[int] = None
+    key: Any = None
     #: The limit that was reached, or the number of rows that a key is beyond.
     limit: Optional[int] = None
 
@@ -47,7 +47,7 @@ class MissingKeysError(MnemeError, LookupError):
     """Keys without a row, in a pull with `missing="error"`."""
 
     #: The first ten of them.
-    keys: list[int] = []
+    keys: list[Any] = []
     #: How many there are.
     total: int = 0
 

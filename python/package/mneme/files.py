@@ -37,6 +37,8 @@ class Exported:
     bytes: int
     #: The file, and that of the keys where it has one.
     files: list[str]
+    #: The table has optimizer state, and the file has not.
+    state_left_out: bool = False
 
 
 def import_file(
@@ -45,13 +47,18 @@ def import_file(
     """See `Client.import_file`."""
     if options["keys"] is not None:
         options["keys"] = os.fspath(options["keys"])
-    if options["dtype"] is not None:
-        options["dtype"] = words.dtype(options["dtype"])
+    for option in ("dtype", "cast"):
+        if options[option] is not None:
+            options[option] = words.dtype(options[option])
     return Imported(**json.loads(_mneme.import_file(link, name, os.fspath(path), options)))
 
 
 def export_file(
-    link: _mneme.Link, name: str, path: Union[str, os.PathLike[str]], deadline: Optional[float]
+    link: _mneme.Link,
+    name: str,
+    path: Union[str, os.PathLike[str]],
+    state: bool,
+    deadline: Optional[float],
 ) -> Exported:
     """See `Table.export_file`."""
-    return Exported(**json.loads(_mneme.export_file(link, name, os.fspath(path), deadline)))
+    return Exported(**json.loads(_mneme.export_file(link, name, os.fspath(path), state, deadline)))

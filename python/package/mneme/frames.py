@@ -38,16 +38,20 @@ def import_dataframe(
         raise arrays.invalid("keys and no_keys: only one can be given", table.name)
     columns, described = _columns(frame), table.describe()
     planes = {plane["name"]: plane["width"] for plane in described["planes"]}
+    strings = table.key_type == "string"
     if not values:
-        values = _of_rows(columns, planes, keys, no_keys, table.name)
+        values = _of_rows(columns, planes, keys, no_keys, table.name, strings)
     elif unknown := [name for name in values if name not in columns]:
         raise arrays.invalid(f"values: the data frame has no column '{unknown[0]}'", table.name)
     rows = _rows(table, [columns[name] for name in values], planes)
     beside = {name: column for name, column in columns.items() if name not in values}
     kinds = [(name, _kind(column)) for name, column in beside.items()]
-    at, left_out = _mneme.key_column(kinds, keys, no_keys)
+    at, left_out = _mneme.key_column(kinds, keys, no_keys, strings)
     key_column = None if at is None else list(beside)[at]
-    if key_column is not None:
+    ids: Array
+    if key_column is not None and strings:
+        ids = np.array(arrays.strings(beside[key_column])[0], dtype=object)
+    elif key_column is not None:
         ids = arrays.keys(beside[key_column])
     elif described["kind"] == "dense" and len(rows) != described["rows"]:
         line = f"the data frame has {len(rows)} rows, table '{table.name}' {described['rows']}"
@@ -74,11 +78,15 @@ def _columns(frame: Any) -> dict[str, Array]:
         )
     if any(name is not None for name in getattr(getattr(frame, "index", None), "names", ())):
         frame = frame.reset_index()  # pandas keeps ids there, once it was told of them
-    return {str(name): _array(frame[name].to_numpy()) for name in frame.columns}
+    columns = {str(name): _array(frame[name].to_numpy()) for name in frame.columns}
+    index = np.asarray(getattr(frame, "index", ()))
+    if _kind(index) == "U":
+        columns["__index_level_0__"] = index  # as pandas calls it in files
+    return columns
 
 
 def _array(column: Array) -> Array:
-    if column.dtype.kind != "O":
+    if column.dtype.kind != "O" or _kind(column) == "U":
         return column
     try:
         return np.asarray(column.tolist())  # vectors of one length, or ints
@@ -87,6 +95,8 @@ def _array(column: Array) -> Array:
 
 
 def _kind(column: Array) -> str:
+    if column.dtype.kind == "O" and any(isinstance(item, str) for item in column):
+        return "U"
     return column.dtype.kind if column.ndim == 1 else "O"
 
 
@@ -96,6 +106,7 @@ def _of_rows(
     keys: Optional[str],
     no_keys: bool,
     table: str,
+    strings: bool,
 ) -> list[str]:
     """The columns that make up the rows, where nobody names them."""
     if len(planes) > 1:
@@ -107,7 +118,7 @@ def _of_rows(
         raise arrays.invalid(f"choose a column of rows by values: {', '.join(vectors)}", table)
     if vectors:
         return vectors
-    at, _ = _mneme.key_column([(n, _kind(c)) for n, c in columns.items()], keys, no_keys)
+    at, _ = _mneme.key_column([(n, _kind(c)) for n, c in columns.items()], keys, no_keys, strings)
     numbers = [n for i, (n, c) in enumerate(columns.items()) if i != at and _kind(c) in "iuf"]
     if len(numbers) != sum(planes.values()):
         line = f"the data frame has no column of vectors, and {len(numbers)} of numbers"
@@ -133,7 +144,7 @@ def _rows(table: Table, columns: list[Array], planes: dict[str, int]) -> Array:
     return rows
 
 
-def _refuse_duplicates(ids: npt.NDArray[np.uint64], table: str) -> None:
+def _refuse_duplicates(ids: Array, table: str) -> None:
     known, counts = np.unique(ids, return_counts=True)
     if len(known) < len(ids):
         line = f"key {known[counts > 1][0]} occurs several times in the data frame"

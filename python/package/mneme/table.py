@@ -33,7 +33,8 @@ class Table(_mneme.Table):
 
     **Keys** are arrays of integers of any shape and strides, or lists of ints. Negative ones count
     as their two's complement: -1 is key 2^64 - 1 (and out of range of a dense table). Floats, bools
-    and ints that fit no 64 bits are refused.
+    and ints that fit no 64 bits are refused. A table of `key_type="string"` takes arrays or lists
+    of strings instead.
 
     **Rows** have the keys' shape and one axis more, `dim` long, in the table's dtype: float32,
     float16, int8, uint8, or bfloat16, float8_e4m3fn, float8_e5m2 of `ml_dtypes`. A table whose
@@ -66,7 +67,7 @@ class Table(_mneme.Table):
         return True  # also without rows: `if table:` asks whether there is one
 
     def __contains__(self, key: object) -> bool:
-        wanted = np.array([arrays.key(key)], np.uint64)
+        wanted: list[Any] = [key if self.key_type == "string" else arrays.key(key)]
         try:
             _, status = self.pull(wanted, return_status=True)
         except OutOfRangeError:
@@ -177,7 +178,7 @@ class Table(_mneme.Table):
 
     def scan(
         self, rows_max: int = 4096, deadline: Optional[float] = None
-    ) -> Iterator[tuple[npt.NDArray[np.uint64], Array]]:
+    ) -> Iterator[tuple[Array, Array]]:
         """All rows, in pieces of `rows_max` at most: `(keys, rows)`, in no particular order.
 
         Of a sealed table it sees one version whole; of another each row as it is when its turn
@@ -185,13 +186,15 @@ class Table(_mneme.Table):
         """
         scan, dtype = self.begin_scan(deadline), self.dtype
         while (piece := scan.next(rows_max)) is not None:
-            keys, rows = piece
+            keys, ids, rows = piece
             shape = (len(keys),) if dtype.fields is not None else (len(keys), self.dim)
-            yield keys, rows.view(dtype).reshape(shape)
+            yield np.array(ids, dtype=object) if ids else keys, rows.view(dtype).reshape(shape)
 
-    def where(self, key: int) -> dict[str, Any]:
+    def where(self, key: Union[int, str]) -> dict[str, Any]:
         """Where a key's row is, and what every path to it costs: as `mneme where --json`."""
-        found: dict[str, Any] = json.loads(self.locate(key))
+        if isinstance(key, str) and self.key_type == "string":
+            return {**self.where(_mneme.string_key(key)), "key": key}
+        found: dict[str, Any] = json.loads(self.locate(arrays.key(key)))
         return {**found, "key": int(found["key"])}
 
     def describe(self) -> dict[str, Any]:
@@ -212,14 +215,20 @@ class Table(_mneme.Table):
         self._client._link.set_table(self.name, wanted)
 
     def export_file(
-        self, path: Union[str, os.PathLike[str]], *, deadline: Optional[float] = None
+        self,
+        path: Union[str, os.PathLike[str]],
+        *,
+        state: bool = False,
+        deadline: Optional[float] = None,
     ) -> Exported:
         """Writes the rows to a .safetensors, .npy, .npz or .parquet file, as `mneme export` does.
 
         `Client.import_file` reads it back. A file that is there is replaced once the new one is
-        complete. `deadline` is that of each step, in seconds. Raises `FileError`.
+        complete. `state` adds the optimizer state.
+
+        `deadline` is that of each step, in seconds. Raises `FileError`.
         """
-        return export_file(self._client._link, self.name, path, deadline)
+        return export_file(self._client._link, self.name, path, state, deadline)
 
     def import_dataframe(
         self,
@@ -254,6 +263,9 @@ class Table(_mneme.Table):
         `deadline` is that of each step, in seconds.
         """
         return export_dataframe(self, library, deadline)
+
+    from_dataframe = import_dataframe
+    to_dataframe = export_dataframe
 
     def seal(self, *, deadline: Optional[float] = None) -> int:
         """Makes the rows final, and returns the number of this version. Pushes are refused then.

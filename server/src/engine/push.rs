@@ -7,7 +7,7 @@ use mneme_proto::refusal::Refusal;
 use zerocopy::IntoBytes;
 
 use crate::shard::session::Outcome;
-use crate::shard::work::PartData;
+use crate::shard::work::{Extras, PartData};
 use crate::tables::row_limit::{Admission, keys_by_shard};
 use crate::tables::{Commit, Table};
 use crate::{Moment, Scratch};
@@ -43,8 +43,7 @@ pub fn untouched(table: &Table, view: &PushView<'_>) -> Vec<ShardIndex> {
 /// # Errors
 /// What every part is refused with.
 pub async fn admit<'t>(table: &'t Table, view: &PushView<'_>) -> Result<Admission<'t>, Refusal> {
-    let (value_bytes, step) = (view.header.value_bytes.get(), view.header.step.get());
-    table.rules.check_push(view.mode, value_bytes, step)?;
+    table.rules.check_frame(view)?;
     match view.mode {
         PushMode::Delete => Ok(Admission::Free),
         _ => {
@@ -69,6 +68,7 @@ pub fn settle<'t>(
     let value_bytes = view.header.value_bytes.get() as usize;
     let mut all = Vec::with_capacity(view.parts.len());
     let mut left_open: Option<(u32, Refusal)> = None;
+    let mut ids = view.ids;
     let mut at = 0;
     for part in view.parts {
         let to = at + part.keys.get() as usize;
@@ -77,6 +77,10 @@ pub fn settle<'t>(
             keys: &view.keys[at..to],
             payload: &view.payload[at * value_bytes..to * value_bytes],
             step: view.header.step.get(),
+            extras: Extras {
+                assigned: view.assigned,
+                ids: ids.split_off_first(to - at),
+            },
         };
         at = to;
         let (shard, epoch) = (part.shard.get(), Epoch(part.epoch.get()));

@@ -435,7 +435,8 @@ proptest! {
                 session: opened.0.into(),
                 sequence: (at as u64 + 1).into(),
             };
-            let data = PartData { mode, keys: &keys, payload: &payload, step: 0 };
+            let extras = Default::default();
+            let data = PartData { extras, mode, keys: &keys, payload: &payload, step: 0 };
             let real = mutable.core().push(&part, Ok(()), data, 0, &mut real_work);
             let wanted = plain.push(&part, Ok(()), data, 0, &mut plain_work);
             prop_assert_eq!(real, wanted);

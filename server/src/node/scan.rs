@@ -17,6 +17,7 @@ struct Page {
     keys: Vec<u64>,
     rows: Vec<u8>,
     next: Option<u64>,
+    ids: Vec<u8>,
 }
 
 impl Page {
@@ -56,7 +57,7 @@ impl Holdings {
             None => self.refresh(table).await?,
         };
         let rules = &*table.rules;
-        let bytes = rules.row_bytes + size_of::<u64>();
+        let bytes = rules.row_bytes + size_of::<u64>() + rules.id_bytes_max();
         let rows_max = (rows_max as usize).clamp(1, (SCAN_BYTES_MAX / bytes).max(1));
         let epoch = table
             .places
@@ -82,6 +83,7 @@ impl Holdings {
             keys: page.keys,
             rows: page.rows,
             next: page.next,
+            ids: page.ids,
         })
     }
 }
@@ -107,7 +109,9 @@ fn scan_mutable(
         let (place, row, _) = found.next()?;
         Some((found.next_slot(), key_of(rules, shard, place), row))
     });
-    Page::fill(next, rows_max)
+    let mut page = Page::fill(next, rows_max);
+    core.rows().ids.list(&page.keys, &mut page.ids);
+    page
 }
 
 fn scan_sealed(
@@ -119,5 +123,7 @@ fn scan_sealed(
 ) -> Page {
     let found = sealed.iter_from(cursor).zip(cursor + 1..);
     let found = found.map(|((place, row), next)| (next, key_of(rules, shard, place), row));
-    Page::fill(found, rows_max)
+    let mut page = Page::fill(found, rows_max);
+    sealed.ids().list(&page.keys, &mut page.ids);
+    page
 }

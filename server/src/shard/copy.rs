@@ -177,7 +177,10 @@ impl<R: Rows> Shard<R> {
         entry.body = Body::Rows;
         let effects = &mut entry.effects;
         self.rows.each_from(cursor, most, &mut |place, row, state| {
-            effects.push(place, row, state)
+            effects.push(place, row, state);
+            if let Some(id) = self.rows.ids().get(place) {
+                effects.push_id(id);
+            }
         })
     }
 
@@ -211,8 +214,10 @@ impl<R: Rows> Shard<R> {
     /// may hold rows that never existed together; without those it never has more than the shard
     /// that it was made of.
     pub fn clear_for(&mut self, work: &Work) {
-        let places = &work.entry.effects.places;
-        places.iter().for_each(|place| self.rows.remove(*place));
+        for place in &work.entry.effects.places {
+            self.rows.remove(*place);
+            self.rows.ids_mut().remove(*place);
+        }
     }
 
     /// Applies the next entry, `work.entry`, of a log that is known to be committed.

@@ -1,7 +1,8 @@
 //! Effects: what each row and its state become. An entry owns them; a store that is given the same
 //! ones twice is as it was after the first time.
 
-use mneme_memory::Slot;
+use mneme_memory::{Slot, StringIds};
+use mneme_proto::string_ids::{self, IdList};
 use zerocopy::IntoBytes;
 
 use super::rows::Rows;
@@ -23,6 +24,10 @@ pub struct Effects {
     state_bytes: usize,
     /// Whether the rows are removed: then there are no words.
     pub(super) removes: bool,
+    /// The string id of each place that is set, as an [`IdList`]; empty where keys are integers.
+    ids: Vec<u8>,
+    /// Where each of them starts.
+    id_starts: Vec<u32>,
 }
 
 impl Effects {
@@ -49,6 +54,7 @@ impl Effects {
         let place = size_of::<u64>() + size_of::<Option<Slot>>();
         size_of::<Self>()
             + self.places.capacity() * place
+            + self.ids.capacity()
             + self.words.capacity() * size_of::<f32>()
     }
 
@@ -56,6 +62,8 @@ impl Effects {
     pub(super) fn begin(&mut self, (row_bytes, state_bytes): (usize, usize)) {
         self.places.clear();
         self.slots.clear();
+        self.ids.clear();
+        self.id_starts.clear();
         self.removes = false;
         self.row_bytes = row_bytes;
         self.state_bytes = state_bytes;
@@ -110,10 +118,35 @@ impl Effects {
         to_state.copy_from_slice(state);
     }
 
+    /// The string id of the next place that has none yet.
+    pub(super) fn push_id(&mut self, id: &str) {
+        self.id_starts.push(self.ids.len() as u32);
+        string_ids::append(&mut self.ids, id);
+    }
+
+    /// The string id of effect `at`.
+    pub(super) fn id(&self, at: usize) -> Option<&str> {
+        IdList(&self.ids[*self.id_starts.get(at)? as usize..]).next()
+    }
+
+    /// What the string ids of places without a row cost.
+    pub(super) fn new_id_bytes(&self) -> u64 {
+        let new = IdList(&self.ids)
+            .zip(&self.slots)
+            .filter(|(_, slot)| slot.is_none());
+        new.map(|(id, _)| StringIds::cost(id)).sum()
+    }
+
     /// Sets or removes the rows.
     pub(super) fn apply(&self, rows: &mut impl Rows) {
         if self.removes {
-            return self.places.iter().for_each(|place| rows.remove(*place));
+            return self.places.iter().for_each(|place| {
+                rows.remove(*place);
+                rows.ids_mut().remove(*place);
+            });
+        }
+        for (id, place) in IdList(&self.ids).zip(&self.places) {
+            rows.ids_mut().set(*place, id);
         }
         for (at, place) in self.places.iter().enumerate() {
             let hint = self.slots.get(at).copied().flatten();
@@ -129,10 +162,10 @@ impl Effects {
         } else {
             self.row_bytes + self.state_bytes
         };
-        self.places.len() * (8 + row)
+        self.places.len() * (8 + row) + self.ids.len()
     }
 
-    /// Writes places, then row and state of each, without padding.
+    /// Writes places, then row and state of each without padding, then string ids.
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         out.extend(self.places.iter().flat_map(|place| place.to_le_bytes()));
         if self.removes {
@@ -140,13 +173,15 @@ impl Effects {
         }
         let stride = self.row_words + self.state_words;
         if stride * 4 == self.row_bytes + self.state_bytes {
-            return out.extend_from_slice(self.words[..self.places.len() * stride].as_bytes());
+            out.extend_from_slice(self.words[..self.places.len() * stride].as_bytes());
+        } else {
+            for at in 0..self.places.len() {
+                let (row, state) = self.get(at);
+                out.extend_from_slice(row);
+                out.extend_from_slice(state);
+            }
         }
-        for at in 0..self.places.len() {
-            let (row, state) = self.get(at);
-            out.extend_from_slice(row);
-            out.extend_from_slice(state);
-        }
+        out.extend_from_slice(&self.ids);
     }
 
     /// Reads what [`Effects::write`] wrote of `count` rows, after [`Effects::begin`]. `bytes` are

@@ -7,6 +7,7 @@
 
 use mneme_proto::ids::{Epoch, LogIndex, SessionId, TableGeneration};
 use mneme_proto::limits::{FRAME_KEYS_MAX, ROW_BYTES_MAX};
+use mneme_proto::string_ids::IdList;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -151,9 +152,9 @@ impl Entry {
             u64::from(row_bytes) + u64::from(state_bytes)
         };
         // Nothing is allocated for more rows than there are bytes (I-12).
-        if rest.len() as u64 != text_bytes as u64 + rows as u64 * (8 + row) {
-            return Err(damaged("its length is not that of its rows"));
-        }
+        let misfit = || damaged("its length is not that of its rows");
+        let ids_at = text_bytes + rows * (8 + row as usize);
+        let (rest, ids) = rest.split_at_checked(ids_at).ok_or_else(misfit)?;
         let (text, effects) = rest.split_at(text_bytes);
         let text = std::str::from_utf8(text).map_err(|_| damaged("its text is none"))?;
         self.body = head.body(text).ok_or_else(|| damaged("its kind is none"))?;
@@ -163,6 +164,12 @@ impl Entry {
         self.effects
             .begin((row_bytes as usize, state_bytes as usize));
         self.effects.read(rows, removes, effects);
+        if !ids.is_empty() {
+            let ids = IdList::of_keys(ids, self.effects.places.iter().copied());
+            ids.filter(|_| !removes)
+                .ok_or_else(misfit)?
+                .for_each(|id| self.effects.push_id(id));
+        }
         Ok(())
     }
 }

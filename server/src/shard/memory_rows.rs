@@ -1,6 +1,6 @@
 //! The shard engine over `memory`'s mutable store.
 
-use mneme_memory::{MutableWriter, PoolError, RegionState, Slot, SmallPages};
+use mneme_memory::{MutableWriter, PoolError, RegionState, Slot, SmallPages, StringIds};
 use mneme_proto::ids::Epoch;
 use mneme_proto::refusal::Refusal;
 
@@ -34,7 +34,7 @@ impl Shard<MutableWriter> {
     /// About the bytes of a copy's rows.
     pub fn copy_bytes(&self) -> u64 {
         let row = size_of::<u64>() + self.rules.row_bytes + self.rules.state_bytes;
-        self.rows.len() * row as u64
+        self.rows.len() * row as u64 + self.rows.ids.used_bytes()
     }
 
     /// Takes the memory for `rows` rows of a copy at once, so that the index need not grow.
@@ -61,6 +61,14 @@ impl Shard<MutableWriter> {
 }
 
 impl Rows for MutableWriter {
+    fn ids(&self) -> &StringIds {
+        &self.ids
+    }
+
+    fn ids_mut(&mut self) -> &mut StringIds {
+        &mut self.ids
+    }
+
     fn locate_each(&self, places: &[u64], slots: &mut Vec<Option<Slot>>) {
         self.locate_batch(places, slots);
     }

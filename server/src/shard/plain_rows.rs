@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use mneme_memory::Slot;
+use mneme_memory::{Slot, StringIds};
 use mneme_proto::refusal::Refusal;
 
 use super::rows::{Rows, TakeRow};
@@ -11,6 +11,7 @@ use super::rows::{Rows, TakeRow};
 /// Row and state of each key.
 #[derive(Debug, Default)]
 pub struct PlainRows {
+    ids: StringIds,
     slots: BTreeMap<u64, (Vec<u8>, Vec<u8>)>,
     /// The most rows that there is memory for; none: any number.
     pub room: Option<u64>,
@@ -36,6 +37,14 @@ impl PlainRows {
 }
 
 impl Rows for PlainRows {
+    fn ids(&self) -> &StringIds {
+        &self.ids
+    }
+
+    fn ids_mut(&mut self) -> &mut StringIds {
+        &mut self.ids
+    }
+
     fn locate_each(&self, places: &[u64], slots: &mut Vec<Option<Slot>>) {
         let slot = |place: &u64| self.slots.contains_key(place).then_some(Slot::hint(*place));
         slots.clear();

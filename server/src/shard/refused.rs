@@ -75,6 +75,10 @@ impl Refused {
                 table: word(5)?,
             },
             8 => Refusal::Internal { why: word(0)? },
+            9 => Refusal::IdCollision {
+                stored: word(0)?,
+                pushed: word(1)?,
+            },
             _ => return None,
         })
     }
@@ -107,6 +111,14 @@ impl From<&Refusal> for Refused {
                 limit,
             } => Self::new(7, &[asked, used, share, limit, option, table]),
             Refusal::Internal { why } => Self::new(8, &[why]),
+            Refusal::IdCollision { stored, pushed } => {
+                // Both have to fit the text, at 4 B a character.
+                let short = |id: &str| {
+                    let start = id.chars().take(REFUSED_TEXT_BYTES_MAX / 8 - 1);
+                    start.collect::<String>().replace(BETWEEN, "?")
+                };
+                Self::new(9, &[&short(stored), &short(pushed)])
+            }
             other => Self::new(0, &[other]),
         }
     }
@@ -167,6 +179,10 @@ mod tests {
                 limit: 4,
             },
             Refusal::Internal { why: word() },
+            Refusal::IdCollision {
+                stored: word(),
+                pushed: "b".into(),
+            },
         ];
         for (refusal, code) in all.into_iter().zip(1..) {
             let refused = Refused::from(&refusal);

@@ -1,7 +1,7 @@
 //! What the shard engine needs of the memory under it. `memory`'s mutable store is the one that
 //! serves; simulations and property tests put a plain map in its place.
 
-use mneme_memory::Slot;
+use mneme_memory::{Slot, StringIds};
 use mneme_proto::refusal::Refusal;
 
 /// Takes a place with its row and state.
@@ -13,6 +13,12 @@ pub type TakeRow<'a> = dyn FnMut(u64, &[u8], &[u8]) + 'a;
 /// one, which has every row. Setting and removing say what a place becomes, not what is done to
 /// it: doing either again changes nothing.
 pub trait Rows {
+    /// The string ids of the rows.
+    fn ids(&self) -> &StringIds;
+
+    /// The same, to be changed with the rows.
+    fn ids_mut(&mut self) -> &mut StringIds;
+
     /// The slot of each place, in order; `slots` is cleared first.
     fn locate_each(&self, places: &[u64], slots: &mut Vec<Option<Slot>>);
 

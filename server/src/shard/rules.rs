@@ -1,11 +1,12 @@
 //! What a table's pushes and pulls need to know of it, worked out once per table.
 
 use mneme_proto::dense::DenseLayout;
-use mneme_proto::frame::PushMode;
+use mneme_proto::frame::{Assigned, PushMode, PushView};
 use mneme_proto::ids::{ShardId, ShardIndex, TableId};
+use mneme_proto::limits::ID_BYTES_MAX;
 use mneme_proto::mix64::shard_of_key;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Optimizer, RowSchema, TableSpec};
+use mneme_proto::schema::{KeyType, Optimizer, RowSchema, TableSpec};
 use zerocopy::IntoBytes;
 
 use super::narrow::Narrow;
@@ -42,6 +43,7 @@ pub struct TableRules {
     /// Placement of a dense table's rows; `None` for a hashed one.
     pub dense: Option<DenseLayout>,
     wants_step: bool,
+    key_type: KeyType,
 }
 
 impl TableRules {
@@ -64,6 +66,7 @@ impl TableRules {
             shards: spec.shards,
             dense: spec.dense_layout(),
             wants_step: spec.optimizer.wants_step(),
+            key_type: spec.key_type,
         }
     }
 
@@ -98,6 +101,43 @@ impl TableRules {
         state.copy_from_slice(made.as_bytes());
     }
 
+    /// Bytes that a row's string id may take in a list; 0 where keys are integers.
+    #[must_use]
+    pub const fn id_bytes_max(&self) -> usize {
+        match self.key_type {
+            KeyType::U64 => 0,
+            KeyType::String => size_of::<u16>() + ID_BYTES_MAX,
+        }
+    }
+
+    /// Checks that a request that makes rows brings string ids if, and only if, the table has them.
+    ///
+    /// # Errors
+    /// [`Refusal::Shape`].
+    pub fn check_ids(&self, has_ids: bool) -> Result<(), Refusal> {
+        self.key_type.check(if has_ids {
+            KeyType::String
+        } else {
+            KeyType::U64
+        })
+    }
+
+    /// Checks a push frame as a whole.
+    ///
+    /// # Errors
+    /// As [`TableRules::check_ids`] and [`TableRules::check_push`].
+    pub fn check_frame(&self, view: &PushView<'_>) -> Result<(), Refusal> {
+        self.check_ids(!view.ids.0.is_empty())?;
+        let (value_bytes, step) = (view.header.value_bytes.get(), view.header.step.get());
+        match view.assigned {
+            Assigned::Rows => self.check_push(view.mode, value_bytes, step),
+            Assigned::RowsAndState => {
+                check_payload(view.mode, value_bytes, self.row_bytes + self.state_bytes)
+            }
+            Assigned::Initial => check_payload(view.mode, value_bytes, 0),
+        }
+    }
+
     /// Checks that the table takes pushes of this mode with payloads of this size and this step
     /// number, 0 for none.
     ///
@@ -130,14 +170,7 @@ impl TableRules {
             PushMode::Assign => self.row_bytes,
             PushMode::Delete => 0,
         };
-        if value_bytes as usize == wanted {
-            return Ok(());
-        }
-        Err(Refusal::Shape {
-            what: format!("the {} payload of a key", mode.word()),
-            found: format!("{value_bytes} B"),
-            wanted: format!("{wanted} B"),
-        })
+        check_payload(mode, value_bytes, wanted)
     }
 
     /// The local row of a dense row id in `shard`; a hashed key's check that it belongs there.
@@ -166,6 +199,17 @@ impl TableRules {
             why: format!("key {key} belongs to shard {found}, it was sent to shard {shard}"),
         })
     }
+}
+
+fn check_payload(mode: PushMode, value_bytes: u32, wanted: usize) -> Result<(), Refusal> {
+    if value_bytes as usize == wanted {
+        return Ok(());
+    }
+    Err(Refusal::Shape {
+        what: format!("the {} payload of a key", mode.word()),
+        found: format!("{value_bytes} B"),
+        wanted: format!("{wanted} B"),
+    })
 }
 
 /// A spec that the node cannot work with, though a catalogue sent it.

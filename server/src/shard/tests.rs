@@ -71,6 +71,7 @@ impl Bench {
         let part = self.part(keys.len(), sequence);
         let keys: Vec<U64> = keys.iter().map(|k| (*k).into()).collect();
         let data = PartData {
+            extras: Default::default(),
             mode,
             keys: &keys,
             payload,
@@ -394,6 +395,7 @@ fn a_wrong_epoch_is_told_the_right_one() {
     let mut part = t.part(1, 1);
     part.epoch = 2.into();
     let data = PartData {
+        extras: Default::default(),
         mode: PushMode::Gradient,
         keys: &[U64::new(1)],
         payload: &[0; 4],

@@ -44,6 +44,7 @@ pub(super) struct Waiting {
     /// Sessions that were last used by then end with an entry that waits.
     expires_ms: Option<u64>,
     promised: u64,
+    promised_id_bytes: u64,
     seals: usize,
 }
 
@@ -69,6 +70,11 @@ impl Waiting {
         self.promised
     }
 
+    /// Bytes that were reserved for the string ids of new rows.
+    pub(super) fn promised_id_bytes(&self) -> u64 {
+        self.promised_id_bytes
+    }
+
     /// Whether a seal begins or ends with one of them.
     pub(super) fn has_seal(&self) -> bool {
         self.seals > 0
@@ -77,6 +83,7 @@ impl Waiting {
     /// Adds the next entry, which reserved memory for `inserts` new rows.
     pub(super) fn push(&mut self, entry: Entry, inserts: u64) {
         self.promised += inserts;
+        self.promised_id_bytes += entry.effects.new_id_bytes();
         self.seals += usize::from(entry.body.is_seal());
         self.held.push_back(Held { entry, inserts });
     }
@@ -115,6 +122,7 @@ impl Waiting {
 
     fn forget(&mut self, entry: &Entry, inserts: u64) {
         self.promised -= inserts;
+        self.promised_id_bytes -= entry.effects.new_id_bytes();
         self.seals -= usize::from(entry.body.is_seal());
     }
 

@@ -1,13 +1,15 @@
 //! How a push becomes effects: worked out whole before anything is written, so that a part is
 //! applied whole or not at all. The memory for it is used again.
 
-use mneme_proto::frame::PushMode;
+use mneme_proto::frame::{Assigned, PushMode};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::string_ids::IdList;
 use zerocopy::little_endian::{F32, U64};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::entry::Entry;
 use super::narrow::Salt;
+use super::refusal_of;
 use super::rows::Rows;
 use super::rules::TableRules;
 use super::waiting::{Earlier, Waiting};
@@ -25,6 +27,17 @@ pub struct PartData<'a> {
     pub payload: &'a [u8],
     /// The step's number, where the caller counts them; else 0.
     pub step: u64,
+    /// What only some pushes have.
+    pub extras: Extras<'a>,
+}
+
+/// What a push part has beside integer keys and their values; by default nothing.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Extras<'a> {
+    /// What the payload of an `assign` is.
+    pub assigned: Assigned,
+    /// The string id of each key.
+    pub ids: IdList<'a>,
 }
 
 /// What a part is worked out on: the rows that are applied, below the entries that wait.
@@ -103,13 +116,19 @@ impl Work {
     ) -> Result<u32, Refusal> {
         self.begin(ground.rules);
         self.locate(ground, part.keys)?;
+        self.check_ids(ground, part.extras.ids)?;
         let asked = self.entry.effects.len();
         match part.mode {
             PushMode::Gradient => self.step(ground, part, salt)?,
             PushMode::Add => self.add(ground, part, salt)?,
-            PushMode::Assign => self.assign(ground, part.payload),
+            PushMode::Assign => match part.extras.assigned {
+                Assigned::Rows => self.assign(ground, part.payload),
+                Assigned::RowsAndState => self.restore(ground.rules, part.payload),
+                Assigned::Initial => self.initialize(ground.rules),
+            },
             PushMode::Delete => self.delete(ground.rules),
         }
+        self.keep_ids(part);
         self.reserve(ground)?;
         Ok((asked - self.entry.effects.len()) as u32)
     }
@@ -125,6 +144,7 @@ impl Work {
         keys: &[U64],
     ) -> Result<(), Refusal> {
         let rules = ground.rules;
+        rules.check_ids(false)?;
         self.begin(rules);
         let places = &mut self.entry.effects.places;
         for key in keys.iter().map(|k| k.get()) {
@@ -136,12 +156,61 @@ impl Work {
         places.sort_unstable();
         places.dedup();
         self.look_up(ground);
+        self.initialize(rules);
+        self.reserve(ground)
+    }
+
+    /// Keeps the places without a row, and gives each its initial one.
+    fn initialize(&mut self, rules: &TableRules) {
         self.keep_where(false);
         self.entry.effects.make_words();
         for at in 0..self.entry.effects.len() {
             self.fresh(rules, at);
         }
-        self.reserve(ground)
+    }
+
+    /// Sets rows and their state as they come, bit for bit.
+    fn restore(&mut self, rules: &TableRules, payload: &[u8]) {
+        self.entry.effects.make_words();
+        let stride = rules.row_bytes + rules.state_bytes;
+        for (at, source) in self.sources.iter().enumerate() {
+            let given = &payload[*source as usize * stride..][..stride];
+            let (row, state) = self.entry.effects.get_mut(at);
+            row.copy_from_slice(&given[..rules.row_bytes]);
+            state.copy_from_slice(&given[rules.row_bytes..]);
+        }
+    }
+
+    /// Refuses a string id whose key is another id's once everything that waits is applied. Tables
+    /// of string ids have no padding key, so there is a place for each id.
+    fn check_ids<R: Rows>(&self, ground: &Ground<'_, R>, ids: IdList<'_>) -> Result<(), Refusal> {
+        for (at, (pushed, key)) in ids.zip(&self.entry.effects.places).enumerate() {
+            let stored = match self.earlier.get(at) {
+                None | Some(Earlier::Untouched) => ground.rows.ids().get(*key),
+                Some(Earlier::Removed) => None,
+                Some(Earlier::Set { index, effect }) => {
+                    let entry = ground.waiting.entry(*index);
+                    entry.and_then(|entry| entry.effects.id(*effect as usize))
+                }
+            };
+            if let Some(stored) = stored.filter(|stored| *stored != pushed) {
+                let (stored, pushed) = (stored.into(), pushed.into());
+                return Err(Refusal::IdCollision { stored, pushed });
+            }
+        }
+        Ok(())
+    }
+
+    /// Puts the string ids of the rows that are set into the entry.
+    fn keep_ids(&mut self, part: PartData<'_>) {
+        let effects = &mut self.entry.effects;
+        let mut kept = 0;
+        for (id, key) in part.extras.ids.zip(part.keys) {
+            if !effects.removes && effects.places.get(kept) == Some(&key.get()) {
+                effects.push_id(id);
+                kept += 1;
+            }
+        }
     }
 
     /// Looks the places up: in the store, and in what waits.
@@ -375,6 +444,12 @@ impl Work {
             return Ok(());
         }
         self.inserts = inserts;
+        let id_bytes = ground.waiting.promised_id_bytes() + effects.new_id_bytes();
+        ground
+            .rows
+            .ids_mut()
+            .reserve(id_bytes)
+            .map_err(|error| refusal_of(&error))?;
         ground.rows.reserve(ground.waiting.promised() + inserts)
     }
 

@@ -142,7 +142,8 @@ impl Client {
             keys: (keys.len() as u32).into(),
             value_bytes: ((payload.len() / keys.len().max(1)) as u32).into(),
             mode: mode as u8,
-            reserved: [0; 3],
+            assigned: 0,
+            reserved: [0; 2],
         };
         let part = PushPart {
             shard: 0.into(),

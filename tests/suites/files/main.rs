@@ -6,6 +6,8 @@ mod keys;
 mod refused;
 mod resized;
 mod round_trips;
+mod state;
+mod strings;
 
 use std::path::PathBuf;
 
@@ -58,6 +60,12 @@ impl Site {
         let pulled = self.mneme.json(&["pull", table, "--keys", keys]);
         let rows = pulled["rows"].as_array().expect("rows");
         rows.iter().map(|row| row["values"].clone()).collect()
+    }
+
+    /// Runs a command line without quoting in the folder of the files, and returns what it printed.
+    fn line(&self, line: &str) -> String {
+        let words: Vec<&str> = line.split(' ').collect();
+        self.dev.mneme().in_folder(self.path("")).ok(&words).stdout
     }
 
     fn drop_table(&self, table: &str) {

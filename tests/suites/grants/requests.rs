@@ -269,7 +269,8 @@ fn push_body(of: &Target, mode: PushMode) -> Vec<u8> {
         keys: 1.into(),
         value_bytes: value_bytes.into(),
         mode: mode as u8,
-        reserved: [0; 3],
+        assigned: 0,
+        reserved: [0; 2],
     };
     let part = PushPart {
         shard: 0.into(),

@@ -165,6 +165,7 @@ impl ImportArgs {
                 planes: tensor.is_none().then_some(&usual[..]),
                 dtype: None,
                 keys: KeysFrom::Position,
+                ..Wanted::default()
             };
             files.push(files::open(&self.file, &wanted)?);
         }

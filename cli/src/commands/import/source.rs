@@ -3,14 +3,14 @@
 
 use std::path::Path;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use bytes::Bytes;
 use indicatif::ProgressBar;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Plane, RowSchema, TableKind, TableSpec};
+use mneme_proto::schema::{KeyType, Optimizer, Plane, RowSchema, TableKind, TableSpec};
 
 use super::{ImportArgs, Told, elements};
-use crate::files::{self, KeysFrom, RowFile, Wanted, keep_mask, read_ahead};
+use crate::files::{self, Column, KeysFrom, RowFile, RowKeys, Wanted, keep_mask, read_ahead};
 use crate::interrupt::Interrupt;
 use crate::output::of;
 
@@ -19,7 +19,7 @@ pub(super) struct Source {
     pub file: RowFile,
     /// A key for each row, or a row id where a dense table is there; without them rows count from
     /// 0.
-    pub keys: Option<Vec<u64>>,
+    pub keys: Option<RowKeys>,
     /// Which positions count, where keys stand twice.
     pub keep: Option<Vec<bool>>,
     /// Whether the keys are in a file of their own.
@@ -33,7 +33,12 @@ impl Source {
         let planes = spec.map(|spec| &spec.schema.planes[..]);
         let key_file = args.keys.as_deref().filter(|path| is_file(path));
         let column = args.keys.as_ref().map(|name| name.to_string_lossy());
+        let (key_type, state) = (key_type(args, spec)?, state(args, spec)?);
         let wanted = Wanted {
+            key_type,
+            state: &state,
+            cast: args.cast,
+            text_dtype: spec.and_then(|spec| spec.schema.dtype()),
             tensor: args.tensor.as_deref(),
             planes: planes.filter(|planes| planes.len() > 1),
             dtype: args.dtype,
@@ -46,7 +51,7 @@ impl Source {
         };
         let mut file = files::open(&args.file, &wanted)?;
         let keys = match key_file {
-            Some(path) => Some(files::read_keys(path)?),
+            Some(path) => Some(files::keys_of(path)?),
             None => file.take_keys()?,
         };
         let mut source = Self {
@@ -57,12 +62,22 @@ impl Source {
             interrupt: Interrupt::default(),
         };
         let named = source.named(args);
-        if let Some(keys) = &source.keys {
-            if keys.len() as u64 != source.file.rows() {
-                let (keys, rows) = (of(keys.len() as u64, "key"), of(source.file.rows(), "row"));
+        if let Some(keys) = source.keys.take() {
+            let key_type = key_type.unwrap_or(keys.key_type());
+            let keys = keys
+                .into_type(key_type)
+                .map_err(|why| anyhow!("{named}: {why}"))?;
+            if keys.numbers.len() as u64 != source.file.rows() {
+                let (keys, rows) = (
+                    of(keys.numbers.len() as u64, "key"),
+                    of(source.file.rows(), "row"),
+                );
                 bail!("{named}: {keys} for the {rows} of {}", args.file.display());
             }
-            source.keep = keep_mask(keys, args.on_duplicate).context(named)?;
+            source.keep = keep_mask(&keys, args.on_duplicate).context(named)?;
+            source.keys = Some(keys);
+        } else if key_type == Some(KeyType::String) {
+            bail!("{named} has no string ids: name their column or file by --keys");
         }
         if let Some(spec) = spec {
             source.fits(args, spec)?;
@@ -106,7 +121,7 @@ impl Source {
     pub fn stream(
         &mut self,
         progress: &ProgressBar,
-        mut send: impl FnMut(u64, &[u64], Bytes) -> anyhow::Result<()>,
+        mut send: impl FnMut(u64, Option<RowKeys>, Bytes) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let Self {
             file,
@@ -121,11 +136,13 @@ impl Source {
             let at = first as usize..end as usize;
             interrupt.check()?;
             match (&*keys, &*keep) {
-                (None, _) => send(first, &[], rows.into())?,
-                (Some(keys), None) => send(first, &keys[at], rows.into())?,
+                (None, _) => send(first, None, rows.into())?,
+                (Some(keys), None) => send(first, Some(keys.select(at)), rows.into())?,
                 (Some(keys), Some(keep)) => {
-                    let (keys, rows) = kept(&keys[at.clone()], &rows, &keep[at]);
-                    send(first, &keys, rows.into())?;
+                    let kept = at.clone().filter(|at| keep[*at]);
+                    let row = |row: usize| &rows[(row - at.start) * stride..][..stride];
+                    let rows = kept.clone().map(row).collect::<Vec<_>>().concat();
+                    send(first, Some(keys.select(kept)), rows.into())?;
                 }
             }
             progress.set_position(end);
@@ -134,8 +151,14 @@ impl Source {
     }
 
     pub fn schema(&self) -> RowSchema {
-        let plane = |column: &files::Column| Plane {
-            name: match self.file.columns().len() {
+        let planes = self
+            .file
+            .columns()
+            .iter()
+            .filter(|column| !column.is_state());
+        let count = planes.clone().count();
+        let plane = |column: &Column| Plane {
+            name: match count {
                 // A tensor's own name says where it comes from, not what a row is.
                 1 => "values".into(),
                 _ => column.name.clone(),
@@ -144,7 +167,7 @@ impl Source {
             width: column.width,
         };
         RowSchema {
-            planes: self.file.columns().iter().map(plane).collect(),
+            planes: planes.map(plane).collect(),
         }
     }
 
@@ -153,8 +176,15 @@ impl Source {
         let (found, wanted) = (elements(&self.schema()), elements(&spec.schema));
         if found != wanted {
             let file = args.file.display();
+            let cast = spec
+                .schema
+                .dtype()
+                .filter(|_| self.schema().dim() == spec.schema.dim());
+            let advice = cast
+                .map(|to| format!(": --cast {to} converts them"))
+                .unwrap_or_default();
             bail!(
-                "{file} has rows of {found}, table '{}' of {wanted}",
+                "{file} has rows of {found}, table '{}' of {wanted}{advice}",
                 spec.name
             );
         }
@@ -164,13 +194,13 @@ impl Source {
             (TableKind::Dense { rows }, None) if rows != self.file.rows() => {
                 let (file, found) = (args.file.display(), of(self.file.rows(), "row"));
                 bail!(
-                    "{file} has {found}, table '{}' has {rows}: only a new version (--seal) changes \
-                     that number",
+                    "{file} has {found}, table '{}' has {rows}: only a new version (--seal) \
+                     changes that number",
                     spec.name
                 )
             }
             (TableKind::Hashed, None) if args.no_keys => {
-                self.keys = Some((0..self.file.rows()).collect());
+                self.keys = Some(Vec::from_iter(0..self.file.rows()).into());
                 Ok(())
             }
             (TableKind::Hashed, None) => bail!(
@@ -184,7 +214,7 @@ impl Source {
 
     /// Takes the keys for the row ids of a dense table of `rows` rows.
     fn place(&mut self, args: &ImportArgs, spec: &TableSpec, rows: u64) -> anyhow::Result<()> {
-        let Some(keys) = &self.keys else {
+        let Some(RowKeys { numbers: keys, .. }) = &self.keys else {
             return Ok(());
         };
         let name = &spec.name;
@@ -215,7 +245,7 @@ impl Source {
         if found == 0 && spec.kind != (TableKind::Dense { rows: 0 }) {
             bail!("{file} has no rows, and a new version would replace all of table '{name}'");
         }
-        let Some(keys) = self.keys.take() else {
+        let Some(RowKeys { numbers: keys, .. }) = self.keys.take() else {
             return Ok(());
         };
         if let Some(last) = keys.iter().max().filter(|last| **last >= found) {
@@ -238,17 +268,25 @@ fn is_file(path: &Path) -> bool {
     std::fs::metadata(path).is_ok_and(|about| !about.is_dir())
 }
 
-fn kept(keys: &[u64], rows: &[u8], keep: &[bool]) -> (Vec<u64>, Vec<u8>) {
-    let stride = rows.len() / keys.len();
-    let mut kept = (Vec::new(), Vec::new());
-    for ((key, row), _) in keys
-        .iter()
-        .zip(rows.chunks_exact(stride))
-        .zip(keep)
-        .filter(|(_, keep)| **keep)
-    {
-        kept.0.push(*key);
-        kept.1.extend_from_slice(row);
+/// What the keys must be, where the table or the caller says so.
+fn key_type(args: &ImportArgs, spec: Option<&TableSpec>) -> anyhow::Result<Option<KeyType>> {
+    match (spec.map(|spec| spec.key_type), args.key_type) {
+        (Some(has), Some(asked)) if has != asked => bail!(
+            "table '{}' has {has} keys, --key-type says {asked}",
+            args.name
+        ),
+        (has, asked) => Ok(has.or(asked)),
     }
-    kept
+}
+
+/// The optimizer state that is to be read.
+fn state(args: &ImportArgs, spec: Option<&TableSpec>) -> anyhow::Result<Vec<Column>> {
+    match spec {
+        _ if !args.state => Ok(Vec::new()),
+        _ if args.seal => bail!("a sealed table keeps no optimizer state: leave --state out"),
+        Some(spec) if spec.optimizer != Optimizer::None || spec.master => {
+            Ok(spec.state_parts().iter().map(Column::from).collect())
+        }
+        _ => bail!("--state needs a table that has the optimizer: create it before the import"),
+    }
 }

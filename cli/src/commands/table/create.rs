@@ -5,7 +5,8 @@ use clap::{Args, ValueEnum};
 use mneme_memory::parse_size;
 use mneme_proto::limits::DENSE_ROWS_MAX;
 use mneme_proto::schema::{
-    Dtype, Durability, Initializer, Optimizer, Plane, Rounding, RowSchema, TableKind, TableSpec,
+    Dtype, Durability, Initializer, KeyType, Optimizer, Plane, Rounding, RowSchema, TableKind,
+    TableSpec,
 };
 use mneme_proto::table_limits::TableLimits;
 
@@ -21,6 +22,9 @@ pub struct CreateArgs {
     /// hashed: any u64 keys; dense: row ids from 0 to --rows.
     #[arg(long, value_enum)]
     kind: Kind,
+    /// What names the rows of a hashed table: u64 or string.
+    #[arg(long, value_name = "TYPE", default_value = "u64")]
+    key_type: KeyType,
     /// Rows of a dense table. With --dry-run also the expected rows of a hashed one.
     #[arg(long, value_name = "N")]
     rows: Option<u64>,
@@ -176,6 +180,7 @@ impl CreateArgs {
             padding_key: self.padding_key,
             rounding: self.rounding.into(),
             master: self.master.is_some(),
+            key_type: self.key_type,
             engram: None,
             durability: self.durability,
             limits: TableLimits {

@@ -47,8 +47,12 @@ pub fn run(args: &ScanArgs, session: &Session) -> anyhow::Result<()> {
     let spec = table.spec();
     let rows = pieces.iter().flat_map(|piece| {
         let rows = piece.rows.chunks_exact(piece.stride_bytes);
-        piece.keys.iter().zip(rows).map(|(key, bytes)| ScannedRow {
-            key: key.to_string(),
+        rows.enumerate().map(|(at, bytes)| ScannedRow {
+            key: piece
+                .ids
+                .get(at)
+                .cloned()
+                .unwrap_or_else(|| piece.keys[at].to_string()),
             values: RowValues {
                 schema: &spec.schema,
                 bytes: &bytes[..spec.row_bytes() as usize],

@@ -2,7 +2,9 @@
 
 use mneme_proto::schema::Dtype;
 use parquet::column::reader::{ColumnReader, ColumnReaderImpl, get_typed_column_reader};
-use parquet::data_type::{DataType, FixedLenByteArrayType, FloatType, Int32Type, Int64Type};
+use parquet::data_type::{
+    DataType, DoubleType, FixedLenByteArrayType, FloatType, Int32Type, Int64Type,
+};
 use parquet::errors::Result as Decoded;
 
 use super::super::element::Element;
@@ -12,6 +14,8 @@ use super::super::element::Element;
 pub(super) enum Encoding {
     /// FLOAT.
     Float,
+    /// DOUBLE.
+    Double,
     /// INT32 that holds integers of so many bytes.
     Narrow {
         /// 1, 2 or 4.
@@ -91,7 +95,7 @@ impl Encoding {
         match self {
             Self::Float => 4,
             Self::Narrow { bytes, .. } => bytes,
-            Self::Long | Self::Short { .. } => 8,
+            Self::Double | Self::Long | Self::Short { .. } => 8,
             Self::Fixed(bytes) => bytes,
         }
     }
@@ -131,6 +135,7 @@ pub(super) enum Fault {
 /// Decodes a leaf of one row group in order.
 pub(super) enum LeafReader {
     Float(ColumnReaderImpl<FloatType>),
+    Double(ColumnReaderImpl<DoubleType>),
     Int(ColumnReaderImpl<Int32Type>),
     Long(ColumnReaderImpl<Int64Type>),
     Fixed(ColumnReaderImpl<FixedLenByteArrayType>),
@@ -150,6 +155,7 @@ impl LeafReader {
             Encoding::Narrow { .. } | Encoding::Short { .. } => {
                 Self::Int(get_typed_column_reader(column))
             }
+            Encoding::Double => Self::Double(get_typed_column_reader(column)),
             Encoding::Long => Self::Long(get_typed_column_reader(column)),
             Encoding::Fixed(_) => Self::Fixed(get_typed_column_reader(column)),
         }
@@ -169,6 +175,10 @@ impl LeafReader {
     ) -> Result<(), Fault> {
         match self {
             Self::Float(reader) => {
+                let values = values(reader, of, first, rows)?;
+                place(of, stride, out, values.iter().map(|v| v.to_le_bytes()));
+            }
+            Self::Double(reader) => {
                 let values = values(reader, of, first, rows)?;
                 place(of, stride, out, values.iter().map(|v| v.to_le_bytes()));
             }
@@ -207,7 +217,7 @@ impl LeafReader {
 }
 
 /// The values of the next `rows` rows: none null, every row as long as the first.
-fn values<T: DataType>(
+pub(super) fn values<T: DataType>(
     reader: &mut ColumnReaderImpl<T>,
     of: &Chosen,
     first: u64,

@@ -1,5 +1,5 @@
 //! Parquet files: rows as a list column, or as one column per element; keys as a column of
-//! integers.
+//! integers or strings.
 //!
 //! Parquet has f32, f16 and bytes. What it has no type for (bf16, fp8) is written as one
 //! fixed-length binary value per row, and the file's metadata say what it is ([`PLANES`]).
@@ -13,7 +13,7 @@ mod read;
 mod schema;
 mod write;
 
-pub(super) use read::{keys, open};
+pub(super) use read::{has_rows, keys, open};
 pub(super) use write::Writer;
 
 use super::FileError;

@@ -3,15 +3,17 @@
 use std::path::{Path, PathBuf};
 
 use mneme_proto::schema::Dtype;
+use parquet::column::reader::get_typed_column_reader;
+use parquet::data_type::ByteArrayType;
 use parquet::file::metadata::ParquetMetaData;
 use parquet::file::reader::{FileReader, SerializedFileReader};
 
 use super::super::array::Source;
 use super::super::element::Element;
 use super::super::rows::{Body, Decoder, Keys, Place, RowFile, VALUES, Wanted, width_of};
-use super::super::{Column, FileError};
+use super::super::{Column, FileError, Form, RowKeys, state};
 use super::guard::guarded;
-use super::leaf::{Chosen, Encoding, Fault, Leaf, LeafReader};
+use super::leaf::{Chosen, Encoding, Fault, Leaf, LeafReader, values};
 use super::schema::{self, Layout, layout};
 use super::{PLANES, PlaneNote, damaged};
 use crate::limits::PARQUET_PIECE_BYTES;
@@ -51,7 +53,7 @@ pub(in super::super) fn open(path: &Path, wanted: &Wanted<'_>) -> Result<RowFile
 ///
 /// # Errors
 /// [`FileError`] when it is damaged.
-pub(in super::super) fn keys(path: &Path) -> Result<Option<Vec<u64>>, FileError> {
+pub(in super::super) fn keys(path: &Path) -> Result<Option<RowKeys>, FileError> {
     guarded(path, || {
         let (file, rows) = reader(path)?;
         let schema = file.metadata().file_metadata().schema_descr();
@@ -60,6 +62,11 @@ pub(in super::super) fn keys(path: &Path) -> Result<Option<Vec<u64>>, FileError>
             None => Ok(None),
         }
     })
+}
+
+/// Whether a file has any row.
+pub(in super::super) fn has_rows(path: &Path) -> Result<bool, FileError> {
+    guarded(path, || Ok(reader(path)?.1 > 0))
 }
 
 /// A file's reader, and how many rows it has.
@@ -91,6 +98,7 @@ fn open_unguarded(path: &Path, wanted: &Wanted<'_>) -> Result<RowFile, FileError
         left_out,
         leaves,
         elements,
+        state,
     } = layout(
         path,
         file.metadata().file_metadata().schema_descr(),
@@ -100,18 +108,35 @@ fn open_unguarded(path: &Path, wanted: &Wanted<'_>) -> Result<RowFile, FileError
     let mut chosen = Vec::new();
     let mut at = 0;
     for leaf in leaves {
-        let one = choose(path, &file, leaf, &notes, wanted.dtype, at)?;
+        let one = choose(path, &file, leaf, &notes, wanted, at)?;
         at += one.row_bytes();
         chosen.push(one);
     }
-    let columns = match elements {
+    let mut columns = match elements {
         true => vec![Column {
+            form: form_of(&chosen[0]),
             name: VALUES.into(),
             dtype: chosen[0].dtype,
             width: width_of(path, "it", chosen.len() as u64)?,
         }],
         false => columns(path, &chosen)?,
     };
+    for (leaf, column) in state.into_iter().zip(wanted.state) {
+        let encoding = leaf
+            .encoding
+            .filter(|_| leaf.element.is_state_of(column.form));
+        let encoding =
+            encoding.ok_or_else(|| FileError::unsuitable(path, state::misfit(column)))?;
+        chosen.push(Chosen {
+            leaf,
+            encoding,
+            values: column.width as usize,
+            at,
+            dtype: column.dtype,
+        });
+        at += column.bytes();
+        columns.push(column.clone());
+    }
     let mut cursor = Cursor::new(path, file, chosen, at);
     let column = keys.as_ref().map(|leaf| leaf.name.clone());
     let keys = cursor.check(rows, keys.map(|leaf| keyed(leaf, at)))?;
@@ -158,7 +183,7 @@ fn choose(
     file: &SerializedFileReader<std::fs::File>,
     leaf: Leaf,
     notes: &[PlaneNote],
-    asked: Option<Dtype>,
+    wanted: &Wanted<'_>,
     at: usize,
 ) -> Result<Chosen, FileError> {
     let unsuitable =
@@ -175,7 +200,7 @@ fn choose(
             "has lists of lists; rows are one list each".into(),
         ));
     }
-    let dtype = match (leaf.element, encoding, asked) {
+    let dtype = match (leaf.element, encoding, wanted.dtype) {
         // Binary values are whole rows: any dtype may be in them.
         (Element::Untyped(_), Encoding::Fixed(bytes), Some(asked)) => {
             let whole = bytes.is_multiple_of(asked.bytes() as usize);
@@ -187,7 +212,12 @@ fn choose(
             let why = format!("is {written}, bytes without a type: say which by --dtype");
             return Err(unsuitable(why));
         }
-        (element, _, asked) => element.row_dtype(written, asked).map_err(elements)?,
+        (element, _, asked) => {
+            wanted
+                .plane_of(element, written, asked)
+                .map_err(elements)?
+                .0
+        }
     };
     let note = notes.iter().find(|note| note.name == leaf.name);
     let values = match leaf.max_rep {
@@ -225,6 +255,7 @@ fn first_length(
     // The crate's readers differ by type only.
     let (_, values, _) = match column {
         ColumnReader::FloatColumnReader(mut c) => c.read_records(1, d, r, &mut Vec::new())?,
+        ColumnReader::DoubleColumnReader(mut c) => c.read_records(1, d, r, &mut Vec::new())?,
         ColumnReader::Int32ColumnReader(mut c) => c.read_records(1, d, r, &mut Vec::new())?,
         ColumnReader::Int64ColumnReader(mut c) => c.read_records(1, d, r, &mut Vec::new())?,
         ColumnReader::FixedLenByteArrayColumnReader(mut c) => {
@@ -249,10 +280,21 @@ fn fault(path: &Path, of: &Chosen, fault: Fault) -> FileError {
     }
 }
 
+fn form_of(plane: &Chosen) -> Form {
+    match plane.encoding {
+        Encoding::Double => Form::Double,
+        _ => Form::Plain,
+    }
+}
+
 fn columns(path: &Path, chosen: &[Chosen]) -> Result<Vec<Column>, FileError> {
     let column = |one: &Chosen| {
-        let elements = one.row_bytes() as u64 / u64::from(one.dtype.bytes());
+        let elements = match form_of(one) {
+            Form::Double => one.values as u64,
+            _ => one.row_bytes() as u64 / u64::from(one.dtype.bytes()),
+        };
         Ok(Column {
+            form: form_of(one),
             name: one.leaf.name.clone(),
             dtype: one.dtype,
             width: width_of(path, &format!("column '{}'", one.leaf.name), elements)?,
@@ -288,7 +330,13 @@ impl Cursor {
     }
 
     /// Decodes everything once. Returns the keys where there is a leaf of them.
-    fn check(&mut self, rows: u64, keys: Option<Chosen>) -> Result<Option<Vec<u64>>, FileError> {
+    fn check(&mut self, rows: u64, keys: Option<Chosen>) -> Result<Option<RowKeys>, FileError> {
+        if let Some(of) = keys.as_ref().filter(|keys| keys.leaf.element.is_text()) {
+            if !self.leaves.is_empty() {
+                self.check(rows, None)?;
+            }
+            return self.strings(of).map(RowKeys::of_strings).map(Some);
+        }
         let keyed = keys.is_some();
         let (values, stride) = (self.row_bytes, self.row_bytes + if keyed { 8 } else { 0 });
         self.leaves.extend(keys);
@@ -314,7 +362,29 @@ impl Cursor {
         }
         self.row_bytes = values;
         self.rewind();
-        Ok(keyed.then_some(found))
+        Ok(keyed.then(|| found.into()))
+    }
+
+    /// All values of a column of strings.
+    fn strings(&self, of: &Chosen) -> Result<Vec<String>, FileError> {
+        let (path, mut ids) = (&self.path, Vec::new());
+        for group in 0..self.file.num_row_groups() {
+            let group = self.file.get_row_group(group).map_err(damaged(path))?;
+            let column = group
+                .get_column_reader(of.leaf.index)
+                .map_err(damaged(path))?;
+            let mut reader = get_typed_column_reader::<ByteArrayType>(column);
+            let mut left = group.metadata().num_rows() as usize;
+            while left > 0 {
+                let rows = left.min(PARQUET_PIECE_BYTES / size_of::<String>());
+                let read = values(&mut reader, of, ids.len() as u64, rows);
+                for id in read.map_err(|why| fault(path, of, why))? {
+                    ids.push(id.as_utf8().map_err(damaged(path))?.to_owned());
+                }
+                left -= rows;
+            }
+        }
+        Ok(ids)
     }
 
     fn rewind(&mut self) {

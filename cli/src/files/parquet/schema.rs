@@ -7,9 +7,9 @@ use parquet::basic::{ConvertedType, LogicalType, Type as Physical};
 use parquet::schema::types::{ColumnDescriptor, SchemaDescriptor};
 
 use super::super::element::Element;
-use super::super::keys::{self, Beside, KeysFrom};
+use super::super::keys::{self, Beside};
 use super::super::rows::Wanted;
-use super::super::{FileError, listed};
+use super::super::{FileError, listed, state};
 use super::PlaneNote;
 use super::leaf::{Encoding, Leaf};
 
@@ -24,6 +24,8 @@ pub(super) struct Layout {
     pub leaves: Vec<Leaf>,
     /// Whether the leaves are elements of one plane.
     pub elements: bool,
+    /// One leaf for each part of the optimizer state that is wanted.
+    pub state: Vec<Leaf>,
 }
 
 /// The leaves of a file.
@@ -100,7 +102,10 @@ fn kind(column: &ColumnDescriptor, note: Option<&PlaneNote>) -> (Option<Encoding
     };
     match column.physical_type() {
         Physical::FLOAT => (Some(Encoding::Float), Element::Row(Dtype::F32)),
-        Physical::DOUBLE => (None, Element::Double),
+        Physical::DOUBLE => (Some(Encoding::Double), Element::Double),
+        Physical::BYTE_ARRAY if column.converted_type() == ConvertedType::UTF8 => {
+            (None, Element::TEXT)
+        }
         Physical::INT32 => whole(4),
         Physical::INT64 => whole(8),
         Physical::FIXED_LEN_BYTE_ARRAY => {
@@ -146,8 +151,11 @@ pub(super) fn layout(
     let (chosen, elements) = choose(&leaves, notes, wanted).map_err(unsuitable)?;
     let is_chosen = |leaf: &&Leaf| chosen.iter().any(|chosen| chosen.index == leaf.index);
     let others: Vec<&Leaf> = leaves.iter().filter(|leaf| !is_chosen(leaf)).collect();
-    let (keys, left_out) = find_keys(&others, wanted.keys).map_err(unsuitable)?;
+    let (keys, left_out) = find_keys(&others, wanted).map_err(unsuitable)?;
+    let names: Vec<&str> = leaves.iter().map(|leaf| leaf.name.as_str()).collect();
+    let state = state::find(&names, wanted.state).map_err(unsuitable)?;
     Ok(Layout {
+        state: state.into_iter().map(|at| leaves[at].clone()).collect(),
         keys,
         left_out,
         leaves: chosen.into_iter().cloned().collect(),
@@ -161,24 +169,25 @@ pub(super) fn layout(
 /// [`FileError::Unsuitable`] when the file is no table of columns.
 pub(super) fn keys(path: &Path, schema: &SchemaDescriptor) -> Result<Option<Leaf>, FileError> {
     let leaves = leaves(path, schema, &[])?;
-    let found = find_keys(&leaves.iter().collect::<Vec<_>>(), KeysFrom::Export);
+    let found = find_keys(&leaves.iter().collect::<Vec<_>>(), &Wanted::default());
     found
         .map(|(keys, _)| keys)
         .map_err(|why| FileError::unsuitable(path, why))
 }
 
 /// The column of the keys, and others that might be taken for it.
-fn find_keys(others: &[&Leaf], from: KeysFrom<'_>) -> Result<(Option<Leaf>, Vec<String>), String> {
+fn find_keys(others: &[&Leaf], wanted: &Wanted<'_>) -> Result<(Option<Leaf>, Vec<String>), String> {
     let columns = others.iter().map(|leaf| Beside {
         name: &leaf.name,
         element: leaf.element,
         each_row: leaf.is_scalar(),
     });
-    let found = keys::find(&columns.collect::<Vec<_>>(), from)?;
+    let found = keys::find_typed(&columns.collect::<Vec<_>>(), wanted.keys, wanted.key_type)?;
     let keys = found.column.map(|at| others[at]);
-    match keys.filter(|leaf| !leaf.is_scalar() || leaf.element.integer().is_none()) {
+    let is_key = |element: Element| element.integer().is_some() || element.is_text();
+    match keys.filter(|leaf| !leaf.is_scalar() || !is_key(leaf.element)) {
         Some(Leaf { name, written, .. }) => Err(format!(
-            "column '{name}' is {written}, and keys are one integer for each row"
+            "column '{name}' is {written}, and keys are one integer or string for each row"
         )),
         None => Ok((keys.cloned(), found.left_out)),
     }
@@ -217,7 +226,7 @@ fn choose<'a>(
     }
     let is_value = |leaf: &&Leaf| {
         let asked = wanted.dtype.filter(|_| leaf.max_rep > 0);
-        !leaf.nested && leaf.element.is_value(asked)
+        !leaf.nested && leaf.element.is_value(asked) && !state::is_state(&leaf.name)
     };
     let values = leaves.iter().filter(is_value);
     // Lists, and what an export says is a plane: a value may be a whole row of bytes.

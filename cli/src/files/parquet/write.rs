@@ -1,4 +1,4 @@
-//! Writing parquet files: `keys` (UINT64) where the rows have them, and a column for each plane.
+//! Writing parquet files: `keys` (UINT64 or STRING) if there are any, and a column for each plane.
 
 use std::fs::File;
 use std::io;
@@ -9,7 +9,8 @@ use bytes::Bytes;
 use mneme_proto::schema::Dtype;
 use parquet::basic::{Compression, LogicalType, Repetition, Type as Physical};
 use parquet::data_type::{
-    ByteArray, DataType, FixedLenByteArray, FixedLenByteArrayType, FloatType, Int32Type, Int64Type,
+    ByteArray, ByteArrayType, DataType, FixedLenByteArray, FixedLenByteArrayType, FloatType,
+    Int32Type, Int64Type,
 };
 use parquet::errors::{ParquetError, Result as Encoded};
 use parquet::file::metadata::KeyValue;
@@ -19,7 +20,7 @@ use parquet::schema::types::{Type, TypePtr};
 
 use super::super::pending::Pending;
 use super::super::rows::KEYS;
-use super::super::{Column, FileError};
+use super::super::{Column, FileError, Form, KeyColumn, RowKeys};
 use super::{PLANES, PlaneNote};
 use crate::limits::PARQUET_GROUP_BYTES;
 
@@ -28,9 +29,10 @@ pub(in super::super) struct Writer {
     pending: Pending,
     file: SerializedFileWriter<File>,
     columns: Vec<Column>,
-    keyed: bool,
+    keyed: KeyColumn,
     stride: usize,
     keys: Vec<u64>,
+    ids: Vec<ByteArray>,
     rows: Vec<u8>,
 }
 
@@ -54,6 +56,9 @@ fn plane_type(column: &Column) -> Encoded<Type> {
         Type::primitive_type_builder("element", physical).with_repetition(Repetition::REQUIRED)
     };
     let element = match column.dtype {
+        _ if column.form == Form::Count => {
+            element(Physical::INT32).with_logical_type(Some(LogicalType::integer(32, false)))
+        }
         Dtype::F32 => element(Physical::FLOAT),
         Dtype::F16 => element(Physical::FIXED_LEN_BYTE_ARRAY)
             .with_length(2)
@@ -82,12 +87,16 @@ fn plane_type(column: &Column) -> Encoded<Type> {
         .build()
 }
 
-fn schema(columns: &[Column], keyed: bool) -> Encoded<TypePtr> {
+fn schema(columns: &[Column], keyed: KeyColumn) -> Encoded<TypePtr> {
     let mut fields = Vec::new();
-    if keyed {
-        let keys = Type::primitive_type_builder(KEYS, Physical::INT64)
+    if keyed != KeyColumn::None {
+        let (physical, logical) = match keyed {
+            KeyColumn::Strings(_) => (Physical::BYTE_ARRAY, LogicalType::String),
+            _ => (Physical::INT64, LogicalType::integer(64, false)),
+        };
+        let keys = Type::primitive_type_builder(KEYS, physical)
             .with_repetition(Repetition::REQUIRED)
-            .with_logical_type(Some(LogicalType::integer(64, false)));
+            .with_logical_type(Some(logical));
         fields.push(Arc::new(keys.build()?));
     }
     for column in columns {
@@ -106,7 +115,7 @@ fn failed(path: &Path) -> impl FnOnce(ParquetError) -> FileError + '_ {
 
 impl Writer {
     /// Begins a file.
-    pub fn create(path: &Path, columns: &[Column], keyed: bool) -> Result<Self, FileError> {
+    pub fn create(path: &Path, columns: &[Column], keyed: KeyColumn) -> Result<Self, FileError> {
         let note = |column: &Column| PlaneNote {
             name: column.name.clone(),
             dtype: column.dtype,
@@ -116,7 +125,9 @@ impl Writer {
         let notes = serde_json::to_string(&notes).expect("plain values are JSON");
         // Rows are noise to a compressor, and every one is different.
         let properties = WriterProperties::builder()
-            .set_created_by(concat!("mneme ", env!("CARGO_PKG_VERSION")).into())
+            .set_created_by(
+                concat!("mneme version ", env!("CARGO_PKG_VERSION"), " (build 0)").into(),
+            )
             .set_compression(Compression::UNCOMPRESSED)
             .set_dictionary_enabled(false)
             .set_statistics_enabled(EnabledStatistics::None)
@@ -133,17 +144,32 @@ impl Writer {
             keyed,
             stride: columns.iter().map(Column::bytes).sum(),
             keys: Vec::new(),
+            ids: Vec::new(),
             rows: Vec::new(),
         })
     }
 
     /// Takes the next rows.
-    pub fn write(&mut self, keys: &[u64], rows: &[u8]) -> Result<(), FileError> {
+    pub fn write(&mut self, keys: &RowKeys, rows: &[u8]) -> Result<(), FileError> {
         let count = rows.len() / self.stride;
         assert_eq!(rows.len() % self.stride, 0, "whole rows");
-        let keyed = if self.keyed { count } else { 0 };
-        assert_eq!(keys.len(), keyed, "a key for every row that has one");
-        self.keys.extend_from_slice(keys);
+        let keyed = if self.keyed == KeyColumn::None {
+            0
+        } else {
+            count
+        };
+        assert_eq!(
+            keys.numbers.len(),
+            keyed,
+            "a key for every row that has one"
+        );
+        self.keys.extend_from_slice(&keys.numbers);
+        self.ids.extend(
+            keys.strings
+                .iter()
+                .flatten()
+                .map(|id| ByteArray::from(id.as_str())),
+        );
         self.rows.extend_from_slice(rows);
         if self.rows.len() < PARQUET_GROUP_BYTES {
             return Ok(());
@@ -157,7 +183,9 @@ impl Writer {
         } = self;
         let mut write = || {
             let mut group = file.next_row_group()?;
-            if self.keyed {
+            if let KeyColumn::Strings(_) = self.keyed {
+                write_column::<ByteArrayType>(&mut group, &self.ids, None)?;
+            } else if self.keyed == KeyColumn::Integers {
                 let keys: Vec<i64> = keys.iter().map(|key| key.cast_signed()).collect();
                 write_column::<Int64Type>(&mut group, &keys, None)?;
             }
@@ -173,6 +201,7 @@ impl Writer {
         };
         write().map_err(failed(self.pending.path()))?;
         self.keys.clear();
+        self.ids.clear();
         self.rows.clear();
         Ok(())
     }
@@ -199,6 +228,11 @@ fn write_plane<'r>(
         return write_column::<FixedLenByteArrayType>(group, &values, None);
     }
     match column.dtype {
+        _ if column.form == Form::Count => {
+            let words = parts.flat_map(|part| part.as_chunks::<4>().0);
+            let values: Vec<i32> = words.map(|word| i32::from_le_bytes(*word)).collect();
+            write_column::<Int32Type>(group, &values, Some(width))
+        }
         Dtype::F32 => {
             let words = parts.flat_map(|part| part.as_chunks::<4>().0);
             let values: Vec<f32> = words.map(|word| f32::from_le_bytes(*word)).collect();

@@ -29,7 +29,9 @@ fn keys_are_told_by_name_and_type() {
         let mut file = beside(&dir, name, dtype, "[2]", bytes).expect("keys");
         assert_eq!(file.key_column(), Some(name));
         assert_eq!(
-            file.take_keys().expect("read").map(|keys| keys.len()),
+            file.take_keys()
+                .expect("read")
+                .map(|keys| keys.numbers.len()),
             Some(2)
         );
     }

@@ -15,7 +15,7 @@ fn merge(
     keys: &[u64],
     values: Values<'_>,
 ) -> Result<Merged, ClientError> {
-    super::merge(router, mode, keys, values, 0)
+    super::merge(router, mode, keys, values, Extras::default())
 }
 
 fn floats(bytes: &[u8]) -> Vec<f32> {
@@ -217,7 +217,17 @@ fn step_numbers_are_asked_for_or_refused() {
         Router::new(&codec::encode(&map(spec, 1))).expect("good")
     };
     let push = |router: &Router, mode, step| {
-        super::merge(router, mode, &[1], Values::F32(&[1.0]), step).map_err(|e| e.to_string())
+        super::merge(
+            router,
+            mode,
+            &[1],
+            Values::F32(&[1.0]),
+            Extras {
+                step,
+                ..Extras::default()
+            },
+        )
+        .map_err(|e| e.to_string())
     };
     let caller = with("adam", &[("step".into(), "caller".into())]);
     assert!(push(&caller, PushMode::Gradient, 1).is_ok());

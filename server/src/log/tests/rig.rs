@@ -78,6 +78,7 @@ pub(super) fn order(shard: &mut Primary, index: u64) -> Option<Outcome> {
         sequence: (index - 1).into(),
     };
     let data = PartData {
+        extras: Default::default(),
         mode,
         keys: &keys,
         payload: &testing::bytes(&values),

@@ -95,8 +95,14 @@ impl Holdings {
         let load = self.loads.get(load_of(&body)?)?;
         let view = LoadView::parse(&body, load.row_bytes()).map_err(|e| malformed(&e))?;
         let shard = ShardIndex(view.header.shard.get());
+        let table = self.table(TableId(view.header.table.get())).await?;
+        table.rules.check_ids(!view.ids.0.is_empty())?;
         block_in_place(|| {
             let mut builder = load.shard(shard)?;
+            builder
+                .ids_mut()
+                .add(view.ids)
+                .map_err(|error| refusal_of(&error))?;
             let put = builder.put(view.header.first.get(), view.keys, view.rows);
             put.map_err(|error| seal_refused(&error))
         })

@@ -6,6 +6,7 @@ use mneme_memory::SealedBuilder;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::string_ids::IdList;
 use tokio::task::block_in_place;
 
 use super::seal_refused;
@@ -108,7 +109,13 @@ fn copy_rows(
             bytes.extend_from_slice(row);
         }
         cursor = rows.next_slot();
+        let mut ids = Vec::new();
+        core.rows().ids.list(&keys, &mut ids);
         drop(core);
+        builder
+            .ids_mut()
+            .add(IdList(&ids))
+            .map_err(|error| refusal_of(&error))?;
         let count = keys.len() as u64;
         if count == 0 {
             return Ok(());

@@ -119,6 +119,7 @@ impl Push {
 
     pub(super) fn data<'a>(&'a self, keys: &'a [U64]) -> PartData<'a> {
         PartData {
+            extras: Default::default(),
             mode: self.mode,
             keys,
             payload: &self.payload,

@@ -1,0 +1,164 @@
+//! Rows that are read from start to end: word vectors, CSV and TSV, plain or gzipped.
+//!
+//! A file is parsed when it is opened, into a temporary file of f32 rows without a name.
+
+pub(super) mod delimited;
+pub(super) mod words;
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::path::Path;
+
+use flate2::read::MultiGzDecoder;
+use mneme_proto::schema::Dtype;
+
+use super::array::{Part, Source};
+use super::rows::{Body, Keys, VALUES, width_of};
+use super::{Column, FileError, Form, RowFile, RowKeys};
+use crate::limits::LINE_BYTES_MAX;
+
+/// The bytes of a file, unpacked and without a byte order mark.
+fn reader(path: &Path) -> Result<Box<dyn BufRead>, FileError> {
+    if path.is_file() {
+        Source::open(path)?; // refuses a Git LFS pointer
+    }
+    let file = File::open(path).map_err(FileError::io(path))?;
+    let mut reader: Box<dyn BufRead> = match path.extension().is_some_and(|end| end == "gz") {
+        true => Box::new(BufReader::new(MultiGzDecoder::new(file))),
+        false => Box::new(BufReader::new(file)),
+    };
+    match reader.fill_buf().map_err(FileError::io(path))? {
+        [0xEF, 0xBB, 0xBF, ..] => reader.consume(3),
+        [0xFF, 0xFE, ..] | [0xFE, 0xFF, ..] => {
+            return Err(FileError::unsuitable(
+                path,
+                "it is UTF-16: save it as UTF-8",
+            ));
+        }
+        _ => (),
+    }
+    Ok(reader)
+}
+
+/// The lines of a file that are not blank.
+struct Lines<'a> {
+    path: &'a Path,
+    reader: Box<dyn BufRead>,
+    /// Of the last one, from 1.
+    number: u64,
+}
+
+impl<'a> Lines<'a> {
+    fn open(path: &'a Path) -> Result<Self, FileError> {
+        Ok(Self {
+            path,
+            reader: reader(path)?,
+            number: 0,
+        })
+    }
+
+    fn next(&mut self) -> Result<Option<String>, FileError> {
+        loop {
+            let mut line = Vec::new();
+            let read = self
+                .reader
+                .by_ref()
+                .take(LINE_BYTES_MAX)
+                .read_until(b'\n', &mut line);
+            self.number += 1;
+            match read.map_err(FileError::io(self.path))? as u64 {
+                0 => return Ok(None),
+                LINE_BYTES_MAX => return Err(self.refuse("is longer than any row")),
+                _ if line.trim_ascii().is_empty() => continue,
+                _ => (),
+            }
+            let mut line = String::from_utf8(line).map_err(|_| self.refuse(NOT_UTF8))?;
+            line.truncate(line.trim_end_matches(['\r', '\n']).len());
+            if line.contains('\r') {
+                return Err(self.refuse("has a bare carriage return: end lines with a line feed"));
+            }
+            return Ok(Some(line));
+        }
+    }
+
+    fn refuse(&self, why: &str) -> FileError {
+        FileError::unsuitable(self.path, format!("line {} {why}", self.number))
+    }
+}
+
+const NOT_UTF8: &str = "is not UTF-8: save the file as UTF-8";
+
+/// The keys of a file that has one on each line.
+pub(super) fn keys(path: &Path) -> Result<RowKeys, FileError> {
+    let (mut lines, mut ids) = (Lines::open(path)?, Vec::new());
+    while let Some(line) = lines.next()? {
+        ids.push(line);
+    }
+    Ok(RowKeys::of_strings(ids))
+}
+
+/// Appends a number to a row of f32.
+fn push_number(row: &mut Vec<u8>, text: &str) -> Result<(), String> {
+    let value: f32 = text
+        .parse()
+        .map_err(|_| format!("has '{text:.40}', which is no number"))?;
+    if value.is_infinite() && text.contains(|c: char| c.is_ascii_digit()) {
+        return Err(format!("has {text:.40}, which f32 does not hold"));
+    }
+    row.extend(value.to_le_bytes());
+    Ok(())
+}
+
+/// Parsed rows on their way to the temporary file.
+struct Spool<'a> {
+    path: &'a Path,
+    file: BufWriter<File>,
+    rows: u64,
+}
+
+impl<'a> Spool<'a> {
+    fn new(path: &'a Path) -> Result<Self, FileError> {
+        let file = BufWriter::new(tempfile::tempfile().map_err(Self::failed(path))?);
+        Ok(Self {
+            path,
+            file,
+            rows: 0,
+        })
+    }
+
+    fn failed(path: &Path) -> impl FnOnce(io::Error) -> FileError + '_ {
+        move |error| {
+            FileError::io(path)(io::Error::other(format!(
+                "keeping its rows in TMPDIR: {error}"
+            )))
+        }
+    }
+
+    fn push(&mut self, row: &[u8]) -> Result<(), FileError> {
+        self.rows += 1;
+        self.file.write_all(row).map_err(Self::failed(self.path))
+    }
+
+    fn finish(self, dim: usize, keys: Keys) -> Result<RowFile, FileError> {
+        let Self { path, file, rows } = self;
+        let file = file
+            .into_inner()
+            .map_err(|error| Self::failed(path)(error.into_error()))?;
+        let column = Column {
+            name: VALUES.into(),
+            dtype: Dtype::F32,
+            width: width_of(path, "it", dim as u64)?,
+            form: Form::Plain,
+        };
+        Ok(RowFile {
+            path: path.to_owned(),
+            rows,
+            body: Body::Placed(vec![Part::whole_rows(
+                &Source::of(path, file)?,
+                column.bytes(),
+            )]),
+            columns: vec![column],
+            keys,
+        })
+    }
+}

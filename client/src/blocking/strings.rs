@@ -1,0 +1,68 @@
+//! String ids for blocking callers.
+
+use mneme_proto::frame::{Missing, PushMode, Status};
+
+use super::{Loader, Table};
+use crate::error::ClientError;
+use crate::options::{PullOptions, PushOptions, PushReport, Values};
+use crate::table::strings::by_ids;
+
+impl Table {
+    /// See [`crate::Table::pull_strings`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn pull_strings(
+        &self,
+        ids: &[impl AsRef<str>],
+        out: &mut [u8],
+        options: &PullOptions,
+    ) -> Result<Vec<Status>, ClientError> {
+        if options.missing == Missing::Init {
+            return self.wait(self.inner.pull_strings(ids, out, options));
+        }
+        let pulled = self.pull(&self.inner.keys_of(ids)?, out, options);
+        pulled.map_err(|error| by_ids(error, ids))
+    }
+
+    /// See [`crate::Table::pull_strings_f32`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn pull_strings_f32(
+        &self,
+        ids: &[impl AsRef<str>],
+        out: &mut [f32],
+        options: &PullOptions,
+    ) -> Result<Vec<Status>, ClientError> {
+        if options.missing == Missing::Init {
+            return self.wait(self.inner.pull_strings_f32(ids, out, options));
+        }
+        let pulled = self.pull_f32(&self.inner.keys_of(ids)?, out, options);
+        pulled.map_err(|error| by_ids(error, ids))
+    }
+
+    /// See [`crate::Table::push_strings`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn push_strings<'v>(
+        &self,
+        mode: PushMode,
+        ids: &[impl AsRef<str>],
+        values: impl Into<Values<'v>>,
+        options: &PushOptions,
+    ) -> Result<PushReport, ClientError> {
+        self.wait(self.inner.push_strings(mode, ids, values, options))
+    }
+}
+
+impl Loader {
+    /// See [`crate::Loader::put_strings`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn put_strings(&mut self, ids: &[impl AsRef<str>], rows: &[u8]) -> Result<(), ClientError> {
+        self.runtime.block_on(self.inner.put_strings(ids, rows))
+    }
+}

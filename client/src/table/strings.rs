@@ -1,0 +1,140 @@
+//! Pulls and pushes by string ids. A pull sends only their hashes; a push sends the strings too,
+//! for the node to keep.
+
+use std::time::Instant;
+
+use mneme_proto::frame::{Assigned, Missing, PushMode, Status};
+use mneme_proto::limits::ID_BYTES_MAX;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::string_ids::{KeyType, string_key};
+use zerocopy::IntoBytes;
+
+use super::{Table, extras};
+use crate::error::ClientError;
+use crate::options::{PullOptions, PushOptions, PushReport, Values};
+use crate::push::merge::Extras;
+
+/// Ids that are to be stored, and their keys.
+///
+/// # Errors
+/// [`Refusal::Shape`] for one that is too long.
+pub(crate) fn to_store(ids: &[impl AsRef<str>]) -> Result<(Vec<&str>, Vec<u64>), ClientError> {
+    let ids: Vec<&str> = ids.iter().map(AsRef::as_ref).collect();
+    if let Some(id) = ids.iter().find(|id| id.len() > ID_BYTES_MAX) {
+        let (what, found) = (format!("id '{id:.20}...'"), format!("{} B", id.len()));
+        return Err(ClientError::shape(
+            &what,
+            found,
+            format!("at most {ID_BYTES_MAX} B"),
+        ));
+    }
+    let keys = ids.iter().copied().map(string_key).collect();
+    Ok((ids, keys))
+}
+
+/// Names missing keys by their ids.
+pub(crate) fn by_ids(error: ClientError, ids: &[impl AsRef<str>]) -> ClientError {
+    let ClientError::Refused(Refusal::MissingKeys { keys, total }) = error else {
+        return error;
+    };
+    let id = |key| {
+        ids.iter()
+            .map(AsRef::as_ref)
+            .find(|id| string_key(id) == key)
+    };
+    let ids = keys.into_iter().filter_map(id).map(str::to_owned).collect();
+    ClientError::MissingIds { ids, total }
+}
+
+impl Table {
+    /// The keys of ids that are pulled.
+    pub(crate) fn keys_of(&self, ids: &[impl AsRef<str>]) -> Result<Vec<u64>, Refusal> {
+        self.spec().key_type.check(KeyType::String)?;
+        Ok(ids.iter().map(|id| string_key(id.as_ref())).collect())
+    }
+
+    /// [`Table::pull`] from a table of [`KeyType::String`].
+    ///
+    /// # Errors
+    /// As there, with [`ClientError::MissingIds`] for ids without a row.
+    pub async fn pull_strings(
+        &self,
+        ids: &[impl AsRef<str>],
+        out: &mut [u8],
+        options: &PullOptions,
+    ) -> Result<Vec<Status>, ClientError> {
+        let keys = self.keys_of(ids)?;
+        if options.missing != Missing::Init {
+            let pulled = self.pull(&keys, out, options).await;
+            return pulled.map_err(|error| by_ids(error, ids));
+        }
+        let until = self.cluster().deadline(options.deadline);
+        let left = || Some(until.saturating_duration_since(Instant::now()));
+        let plain = || PullOptions {
+            missing: Missing::Default,
+            deadline: left(),
+            ..*options
+        };
+        let statuses = self.pull(&keys, out, &plain()).await?;
+        let absent = (0..ids.len()).filter(|at| statuses[*at] != Status::Found);
+        let absent: Vec<&str> = absent.map(|at| ids[at].as_ref()).collect();
+        if absent.is_empty() {
+            return Ok(statuses);
+        }
+        let (absent, new_keys) = to_store(&absent)?;
+        let push = PushOptions {
+            deadline: left(),
+            path: options.path,
+            ..PushOptions::default()
+        };
+        let initial = Extras {
+            step: 0,
+            assigned: Assigned::Initial,
+            ids: Some(&absent),
+        };
+        self.push_with(PushMode::Assign, &new_keys, Values::None, initial, &push)
+            .await?;
+        self.pull(&keys, out, &plain()).await
+    }
+
+    /// [`Table::pull_f32`] from a table of [`KeyType::String`].
+    ///
+    /// # Errors
+    /// As [`Table::pull_strings`].
+    pub async fn pull_strings_f32(
+        &self,
+        ids: &[impl AsRef<str>],
+        out: &mut [f32],
+        options: &PullOptions,
+    ) -> Result<Vec<Status>, ClientError> {
+        let Some(widening) = self.widening(ids.len(), out.len(), options)? else {
+            return self.pull_strings(ids, out.as_mut_bytes(), options).await;
+        };
+        let mut rows = widening.rows();
+        let statuses = self.pull_strings(ids, &mut rows, options).await?;
+        widening.widen(&rows, out);
+        Ok(statuses)
+    }
+
+    /// [`Table::push`] to a table of [`KeyType::String`].
+    ///
+    /// # Errors
+    /// As there; [`Refusal::IdCollision`] for an id whose hash is another id's.
+    pub async fn push_strings(
+        &self,
+        mode: PushMode,
+        ids: &[impl AsRef<str>],
+        values: impl Into<Values<'_>>,
+        options: &PushOptions,
+    ) -> Result<PushReport, ClientError> {
+        let (ids, keys) = to_store(ids)?;
+        self.push_with(
+            mode,
+            &keys,
+            values.into(),
+            extras(options, Some(&ids)),
+            options,
+        )
+        .await
+    }
+}

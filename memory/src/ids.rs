@@ -1,0 +1,110 @@
+//! The string ids of a shard's rows. They are private to the node: in no region, and never read by
+//! a pull. Their memory counts against the shard's pool (I-12).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use mneme_proto::string_ids::{self, IdList, string_key};
+
+use crate::limits::ID_OVERHEAD_BYTES;
+use crate::pool::{Pool, PoolError, Taken};
+
+/// String ids by their keys. A tree, so that no insert has to move all of them. The default one
+/// counts against no pool.
+#[derive(Debug, Default)]
+pub struct StringIds {
+    ids: BTreeMap<u64, Box<str>>,
+    used_bytes: u64,
+    pool: Option<Arc<Pool>>,
+    /// As with slots, the memory of removed ids is kept for later ones.
+    taken: Option<Taken>,
+}
+
+impl StringIds {
+    pub(crate) fn new(pool: &Arc<Pool>) -> Self {
+        Self {
+            pool: Some(Arc::clone(pool)),
+            ..Self::default()
+        }
+    }
+
+    /// Bytes that an id counts.
+    #[must_use]
+    pub const fn cost(id: &str) -> u64 {
+        id.len() as u64 + ID_OVERHEAD_BYTES
+    }
+
+    /// What the ids that are here count.
+    #[must_use]
+    pub const fn used_bytes(&self) -> u64 {
+        self.used_bytes
+    }
+
+    /// Bytes taken from the pool.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.taken.as_ref().map_or(0, Taken::bytes)
+    }
+
+    /// The id of a key.
+    #[must_use]
+    pub fn get(&self, key: u64) -> Option<&str> {
+        self.ids.get(&key).map(|id| &**id)
+    }
+
+    /// Appends the ids of those of `keys` that have one to a list.
+    pub fn list(&self, keys: &[u64], list: &mut Vec<u8>) {
+        for id in keys.iter().filter_map(|key| self.get(*key)) {
+            string_ids::append(list, id);
+        }
+    }
+
+    /// All ids as a list, in the order of their keys.
+    pub(crate) fn list_all(&self) -> Vec<u8> {
+        let mut list = Vec::new();
+        self.ids
+            .values()
+            .for_each(|id| string_ids::append(&mut list, id));
+        list
+    }
+
+    /// Makes sure that there is room for ids that cost `bytes`, beyond those that are here.
+    ///
+    /// # Errors
+    /// [`PoolError::Full`]; nothing is taken.
+    pub fn reserve(&mut self, bytes: u64) -> Result<(), PoolError> {
+        let lacking = (self.used_bytes + bytes).saturating_sub(self.bytes());
+        if let Some(pool) = self.pool.as_ref().filter(|_| lacking > 0) {
+            let more = pool.take(lacking)?;
+            match &mut self.taken {
+                Some(taken) => taken.join(more),
+                None => self.taken = Some(more),
+            }
+        }
+        Ok(())
+    }
+
+    /// Sets the id of a key. Room for it was reserved.
+    pub fn set(&mut self, key: u64, id: &str) {
+        if self.get(key) != Some(id) {
+            let before = self.ids.insert(key, id.into());
+            self.used_bytes += Self::cost(id);
+            self.used_bytes -= before.as_deref().map_or(0, Self::cost);
+        }
+    }
+
+    /// Reserves room for ids and sets them.
+    ///
+    /// # Errors
+    /// As [`StringIds::reserve`].
+    pub fn add(&mut self, ids: IdList<'_>) -> Result<(), PoolError> {
+        self.reserve(ids.map(Self::cost).sum())?;
+        ids.for_each(|id| self.set(string_key(id), id));
+        Ok(())
+    }
+
+    /// Forgets the id of a key.
+    pub fn remove(&mut self, key: u64) {
+        self.used_bytes -= self.ids.remove(&key).as_deref().map_or(0, Self::cost);
+    }
+}

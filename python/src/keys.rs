@@ -1,0 +1,90 @@
+//! The keys of a call, copied out of Python: integers, or the strings of a table of string ids.
+
+use mneme_client::{
+    ClientError, KeyType, PullOptions, PushMode, PushOptions, PushReport, Status, Values, blocking,
+};
+use pyo3::prelude::*;
+
+use crate::arrays::{Shape, read_keys};
+
+/// The keys of one call.
+#[derive(Debug, Clone, Default)]
+pub struct Keys {
+    pub numbers: Vec<u64>,
+    /// Stand in the place of `numbers`.
+    pub strings: Option<Vec<String>>,
+}
+
+impl Keys {
+    pub const NONE: Self = Self {
+        numbers: Vec::new(),
+        strings: None,
+    };
+
+    /// Takes a caller's keys, and says what shape they had.
+    ///
+    /// # Errors
+    /// `TypeError`, `OverflowError`, `InvalidError`.
+    pub fn read(&mut self, given: &Bound<'_, PyAny>, key_type: KeyType) -> PyResult<Shape> {
+        if key_type == KeyType::U64 {
+            return read_keys(given, &mut self.numbers);
+        }
+        let made = given
+            .py()
+            .import("mneme.arrays")?
+            .call_method1("strings", (given,))?;
+        let (ids, sizes): (Vec<String>, Vec<usize>) = made.extract()?;
+        self.strings = Some(ids);
+        Shape::of_keys(given.py(), &sizes)
+    }
+
+    pub fn len(&self) -> usize {
+        self.strings.as_ref().map_or(self.numbers.len(), Vec::len)
+    }
+
+    pub fn pull(
+        &self,
+        table: &blocking::Table,
+        out: &mut [u8],
+        statuses: &mut Vec<Status>,
+        options: &PullOptions,
+    ) -> Result<(), ClientError> {
+        match &self.strings {
+            Some(ids) => table
+                .pull_strings(ids, out, options)
+                .map(|found| *statuses = found),
+            None => table.pull_into(&self.numbers, out, statuses, options),
+        }
+    }
+
+    pub fn pull_f32(
+        &self,
+        table: &blocking::Table,
+        out: &mut [f32],
+        options: &PullOptions,
+    ) -> Result<Vec<Status>, ClientError> {
+        match &self.strings {
+            Some(ids) => table.pull_strings_f32(ids, out, options),
+            None => table.pull_f32(&self.numbers, out, options),
+        }
+    }
+
+    pub fn push(
+        &self,
+        table: &blocking::Table,
+        mode: PushMode,
+        values: Values<'_>,
+        options: &PushOptions,
+    ) -> Result<PushReport, ClientError> {
+        match &self.strings {
+            Some(ids) => table.push_strings(mode, ids, values, options),
+            None => table.push(mode, &self.numbers, values, options),
+        }
+    }
+}
+
+/// The key of a string id: the XXH3-64 of its UTF-8 bytes.
+#[pyfunction]
+pub fn string_key(id: &str) -> u64 {
+    mneme_client::string_key(id)
+}
