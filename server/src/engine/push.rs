@@ -45,7 +45,8 @@ pub fn untouched(table: &Table, view: &PushView<'_>) -> Vec<ShardIndex> {
 pub async fn admit<'t>(table: &'t Table, view: &PushView<'_>) -> Result<Admission<'t>, Refusal> {
     table.rules.check_frame(view)?;
     match view.mode {
-        PushMode::Delete => Ok(Admission::Free),
+        // It needs no room, but must not take rows away while another thread counts them.
+        PushMode::Delete => table.allowance.admit(table, std::iter::empty()).await,
         _ => {
             let parts = view.parts.iter().map(|p| (p.shard.get(), p.keys.get()));
             let keys = keys_by_shard(parts, view.keys);
