@@ -49,14 +49,21 @@ impl Holdings {
         let bytes = rows.saturating_mul(table.rules.row_bytes as u64);
         self.make_room(bytes).await;
         let mut numbers = self.catalogue.numbers(shards.len() as u64).await?;
-        let build = |(shard, rows): (ShardIndex, u64)| {
-            let spec = maker.sealed_spec(shard, rows, &mut numbers);
+        let spec = |(shard, rows)| (shard, maker.sealed_spec(shard, rows, &mut numbers));
+        let specs = shards.into_iter().map(spec);
+        let build = |(shard, spec)| {
             let builder = SealedBuilder::new(self.pools.roomiest(), &spec);
             builder
                 .map(|b| (shard, Mutex::new(b)))
                 .map_err(|error| refusal_of(&error))
         };
-        let shards = block_in_place(|| shards.into_iter().map(build).collect::<Result<_, _>>())?;
+        // Clearing pages is the largest part of a load. Among several pools, each shard's choice
+        // must see what the one before has taken.
+        let shards = block_in_place(|| match self.pools.iter().count() {
+            1 => side_by_side(specs, build),
+            _ => specs.map(build).collect(),
+        })?;
+        let shards = shards.into_iter().collect();
         let load = OpenLoad::new(table.rules.row_bytes as u32, shards, place);
         self.loads.insert((table.id, generation), load);
         if self.engine.tables.get(table.id).is_none() {
