@@ -65,7 +65,8 @@ test-miri:
 bench: ## Measure against redis, memcached, bare loops and transfers (installs the peers with apt if missing).
 	for peer in redis-server memcached; do command -v $$peer >/dev/null || { echo "installing $$peer with apt"; apt-get install -y $$peer; }; done
 	$(CARGO) build --locked --profile dist --workspace --bins
-	$(TARGET)/dist/peers
+	$(TARGET)/dist/peers --only engine,pull,push,import
+	benches/scaling.py --mneme $(TARGET)/dist/mneme $$([ $$EUID = 0 ] || echo --share 0)
 	$(TARGET)/dist/durability
 
 lint: ## Format, clippy, rustdoc, the house rules, ruff and mypy, all without warnings.

@@ -88,7 +88,8 @@ class Cluster:
         (self.folder / "client.toml").write_text(config + 'deadline = "30s"\n')
         self.run(
             f"table create t --kind dense --rows {options.rows} --dtype f32 --dim 66 "
-            f"--optimizer adagrad --shards {options.shards} --config client.toml"
+            f"--optimizer adagrad --shards {options.shards} --durability memory "
+            "--config client.toml"
         )
         if options.share:
             throttle(pid, options.share, groups)
@@ -97,7 +98,7 @@ class Cluster:
         return subprocess.check_output([self.mneme, *words.split()], cwd=self.folder)
 
     def start(self, words: str) -> tuple[int, dict[str, str]]:
-        command = [self.mneme, *words.split(), "--listen", "127.0.0.1:0", "--json"]
+        command = [self.mneme, *words.split(), "--listen", "127.0.0.1:0", "--json", "--log=warn"]
         process = subprocess.Popen(command, cwd=self.folder, stdout=subprocess.PIPE)
         self.stack.enter_context(process)
         self.stack.callback(process.terminate)

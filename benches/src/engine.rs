@@ -16,6 +16,7 @@ use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableKind, TableSpec};
 use mneme_server::shard::Shard;
 use mneme_server::shard::rules::TableRules;
 use mneme_server::shard::work::{PartData, Work};
+use rustc_hash::FxHashMap;
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::U64;
 
@@ -125,6 +126,30 @@ pub fn pull_mutable(reader: &MutableReader, batch: usize, seconds: f64) -> Resul
         batch,
         seconds,
         |keys, out, status| Ok(reader.read_batch(keys, out, status).map(drop)?),
+    )
+}
+
+/// Times the same batches out of what a program would keep for itself: a hash map (hashbrown) from
+/// keys to places in `flat`. It looks all keys up before it copies, so that cache misses overlap.
+///
+/// # Errors
+/// When a row is not the one asked for.
+pub fn pull_hash_map(flat: &[u8], row_bytes: usize, batch: usize, seconds: f64) -> Result<Figure> {
+    let map: FxHashMap<u64, usize> = (0..).zip((0..flat.len()).step_by(row_bytes)).collect();
+    let mut places = Vec::with_capacity(batch);
+    pull(
+        map.len() as u64,
+        row_bytes,
+        batch,
+        seconds,
+        |keys, out, _| {
+            places.clear();
+            places.extend(keys.iter().map(|key| map[key]));
+            for (at, row) in places.iter().zip(out.chunks_exact_mut(row_bytes)) {
+                row.copy_from_slice(&flat[*at..][..row_bytes]);
+            }
+            Ok(())
+        },
     )
 }
 

@@ -13,6 +13,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 
 use crate::peers::mneme;
+use crate::report::median;
 use crate::workload::fill_row;
 
 /// Bytes of a row: 256 f32.
@@ -28,10 +29,10 @@ pub struct Moved {
 }
 
 impl Moved {
-    /// The best round, in GB/s.
+    /// The median round, in GB/s.
     #[must_use]
-    pub fn best_gb_per_s(&self) -> f64 {
-        self.bytes_per_s.iter().copied().fold(0.0, f64::max) / 1e9
+    pub fn median_gb_per_s(&self) -> f64 {
+        median(&self.bytes_per_s, |rate| *rate).map_or(0.0, |rate| rate / 1e9)
     }
 }
 

@@ -89,8 +89,15 @@ impl Figure {
     }
 }
 
-/// A table of figures: one line per (workload, peer) with the best of its rounds, and ratios
-/// against named peers. The machine's noise only ever takes away.
+/// The round in the middle by `rate`; the faster of two.
+pub fn median<T>(rounds: &[T], rate: impl Fn(&T) -> f64) -> Option<&T> {
+    let mut sorted: Vec<&T> = rounds.iter().collect();
+    sorted.sort_by(|a, b| rate(a).total_cmp(&rate(b)));
+    sorted.get(rounds.len() / 2).copied()
+}
+
+/// A table of figures: one line per (workload, peer) with the median of its rounds, and ratios
+/// against named peers.
 #[derive(Debug, Default)]
 pub struct Table {
     lines: Vec<Line>,
@@ -104,12 +111,9 @@ struct Line {
 }
 
 impl Line {
-    fn best(&self) -> &Figure {
-        let best = self
-            .rounds
-            .iter()
-            .max_by(|a, b| a.rows_per_s.total_cmp(&b.rows_per_s));
-        best.expect("a line is made with its first figure")
+    fn median(&self) -> &Figure {
+        let median = median(&self.rounds, |figure| figure.rows_per_s);
+        median.expect("a line is made with its first figure")
     }
 }
 
@@ -131,12 +135,12 @@ impl Table {
         }
     }
 
-    /// The best of a peer in a workload, if it took part.
+    /// The median of a peer in a workload, if it took part.
     #[must_use]
     pub fn rows_per_s(&self, workload: &str, peer: &str) -> Option<f64> {
         let mut lines = self.lines.iter();
         let line = lines.find(|line| line.workload == workload && line.peer == peer)?;
-        Some(line.best().rows_per_s)
+        Some(line.median().rows_per_s)
     }
 
     /// Everybody who took part in a workload.
@@ -148,31 +152,31 @@ impl Table {
         lines.map(|line| line.peer.clone())
     }
 
-    /// Markdown: the rounds' rows/s, the best one's latencies, and its ratio to every peer of
+    /// Markdown: the rounds' rows/s, the median one's latencies, and its ratio to every peer of
     /// `against` in the workload.
     #[must_use]
     pub fn markdown(&self, against: &[&str]) -> String {
         let mut text =
-            String::from("| workload | peer | M rows/s, rounds | best | p50 us | p99 us |");
+            String::from("| workload | peer | M rows/s, rounds | median | p50 us | p99 us |");
         text.extend(against.iter().map(|peer| format!(" x {peer} |")));
         text.push_str("\n|---|---|---|---:|---:|---:|");
         text.push_str(&"---:|".repeat(against.len()));
         text.push('\n');
         for line in &self.lines {
-            let best = line.best();
+            let median = line.median();
             let million = |figure: &Figure| format!("{:.3}", figure.rows_per_s / 1e6);
             let rounds: Vec<String> = line.rounds.iter().map(million).collect();
             let ratio = |other: &&str| match self.rows_per_s(&line.workload, other) {
-                Some(of) => format!(" {:.2} |", best.rows_per_s / of),
+                Some(of) => format!(" {:.2} |", median.rows_per_s / of),
                 None => " |".into(),
             };
             let cells = [
                 line.workload.clone(),
                 line.peer.clone(),
                 rounds.join(", "),
-                million(best),
-                format!("{:.1}", best.p50_us),
-                format!("{:.1}", best.p99_us),
+                million(median),
+                format!("{:.1}", median.p50_us),
+                format!("{:.1}", median.p99_us),
             ];
             text.push_str(&format!("| {} |", cells.join(" | ")));
             text.extend(against.iter().map(ratio));
@@ -187,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_best_round_counts() {
+    fn the_median_round_counts() {
         let figure = |rows_per_s| Figure {
             rows_per_s,
             p50_us: 1.0,
@@ -195,7 +199,7 @@ mod tests {
             calls: 3,
         };
         let mut table = Table::default();
-        for (peer, rows_per_s) in [("a", 1e6), ("b", 4e6), ("a", 2e6)] {
+        for (peer, rows_per_s) in [("a", 1e6), ("b", 4e6), ("a", 2e6), ("a", 9e6)] {
             table.add("w", peer, figure(rows_per_s));
         }
         let text = table.markdown(&["a", "c"]);
@@ -203,7 +207,7 @@ mod tests {
         assert_eq!(
             lines,
             [
-                "| w | a | 1.000, 2.000 | 2.000 | 1.0 | 2.0 | 1.00 | |",
+                "| w | a | 1.000, 2.000, 9.000 | 2.000 | 1.0 | 2.0 | 1.00 | |",
                 "| w | b | 4.000 | 4.000 | 1.0 | 2.0 | 2.00 | |"
             ]
         );

@@ -1,7 +1,7 @@
 //! Runs mneme and its peers in turns over the same rows; prints and writes one Markdown table and a
 //! plot.
 //!
-//! Several rounds, every peer once a round, the best figure of each counts: the machine's noise
+//! Several rounds, every peer once a round, the median of each counts: the machine's noise
 //! then falls on all of them alike.
 
 use std::path::PathBuf;
@@ -38,7 +38,7 @@ struct Options {
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
     /// Rounds over all peers.
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = 5)]
     rounds: u32,
     /// What is measured.
     #[arg(long, value_delimiter = ',', default_values = ["engine", "pull", "push"])]
@@ -93,10 +93,11 @@ const fn readers(threads: u64, every_ms: u64) -> Readers {
 /// Bytes of the file that is imported.
 const IMPORT_BYTES: u64 = 2 << 30;
 /// Whom the ratios are against.
-const AGAINST: [&str; 5] = [
+const AGAINST: [&str; 6] = [
     "redis",
     "memcached",
     "bare gather",
+    "hash map",
     "bare unix socket",
     "bare quinn",
 ];
@@ -158,6 +159,8 @@ fn engine_figures(options: &Options, table: &mut Table) -> Result<()> {
             "bare gather",
             bare_gather::run(&flat, row_bytes, 1024, seconds),
         );
+        let by_map = engine::pull_hash_map(&flat, row_bytes, 1024, seconds)?;
+        table.add(&name, "hash map", by_map);
         table.add(
             &name,
             "sealed dense",
@@ -190,7 +193,7 @@ fn engine_figures(options: &Options, table: &mut Table) -> Result<()> {
         );
     }
     drop((flat, sealed, dense, hashed, local_sealed, local_hashed));
-    for optimizer in ["sgd", "adagrad"] {
+    for optimizer in (0..options.rounds).flat_map(|_| ["sgd", "adagrad"]) {
         let name = format!("engine push {optimizer} f32 x {PUSH_DIM} x 1024");
         let figure = engine::push(optimizer, PUSH_ROWS, PUSH_DIM, 1024, options.seconds)?;
         table.add(&name, "mneme", figure);
@@ -248,7 +251,7 @@ fn beside_writer(options: &Options) -> Result<()> {
 
 /// A file into a table, and the same file copied.
 fn import_figures(rounds: u32) -> Result<()> {
-    println!("| {IMPORT_BYTES} B by | GB/s, rounds | best |");
+    println!("| {IMPORT_BYTES} B by | GB/s, rounds | median |");
     println!("|---|---|---:|");
     for moved in import::run(IMPORT_BYTES, rounds)? {
         let rounds: Vec<String> = moved
@@ -256,8 +259,8 @@ fn import_figures(rounds: u32) -> Result<()> {
             .iter()
             .map(|rate| format!("{:.2}", rate / 1e9))
             .collect();
-        let best = moved.best_gb_per_s();
-        println!("| {} | {} | {best:.2} |", moved.name, rounds.join(", "));
+        let median = moved.median_gb_per_s();
+        println!("| {} | {} | {median:.2} |", moved.name, rounds.join(", "));
     }
     Ok(())
 }
