@@ -69,11 +69,12 @@ impl Cluster {
     ///
     /// # Errors
     /// One line; what was started is stopped again.
-    pub async fn start(options: ClusterOptions) -> anyhow::Result<Self> {
+    pub async fn start(mut options: ClusterOptions) -> anyhow::Result<Self> {
         let dir = &options.dir;
         private::directory(dir, is_own).with_context(|| dir.display().to_string())?;
         let lock = lock_soon(dir).await?;
         let names = node_names(dir, options.nodes)?;
+        crate::cgroup::fit(std::slice::from_mut(&mut options.memory), names.len());
         let certs = Certificates::new(dir)?;
         let identity = |name: &str| certs.identity(Role::Catalogue, name);
         let (members, listen) = (options.members, options.listen);

@@ -18,6 +18,7 @@
 // Comments of arguments are help texts that a terminal shows as they are: `dram:SIZE[,numa=N]`.
 #![allow(rustdoc::broken_intra_doc_links, rustdoc::invalid_html_tags)]
 
+mod cgroup;
 mod cli;
 mod cluster;
 mod commands;

@@ -8,6 +8,17 @@ use mneme_net::limits::{AUTHORITY_VALIDITY, CERT_VALIDITY};
 /// and connections take some.
 pub const OPEN_FILES_WANTED: u64 = 16_384;
 
+/// A quarter of a cgroup's limit is not given to pools, within these bounds: what an import has in
+/// flight, and twice a node's buffers for answers.
+pub const BESIDE_POOLS_BYTES: [u64; 2] = [128 << 20, 1 << 30];
+
+/// Of a large limit one part in so many is not: page tables take one in 512 for each mapping.
+pub const BESIDE_POOLS_PART: u64 = 64;
+
+/// Tables of a list whose nodes are asked for their rows. A longer list shows what heartbeats
+/// brought, which is up to three seconds old.
+pub const TABLES_COUNTED_MAX: usize = 32;
+
 /// Bytes of rows that an import or export holds at once: large enough that a chunk spreads over
 /// many shards, small enough to be nothing beside the table.
 pub const FILE_CHUNK_BYTES: usize = 8 << 20;

@@ -18,6 +18,30 @@ use crate::limits::made_within;
 use crate::table::Table;
 use crate::table::open::Tables;
 
+/// How a table is made, beside what it is.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CreateOptions {
+    expected_rows: Option<u64>,
+    to_load: bool,
+}
+
+impl CreateOptions {
+    /// The rows that a hashed table will grow to. They decide its nodes and shards, and are no
+    /// limit. Without them it gets up to 8 nodes.
+    #[must_use]
+    pub const fn expected_rows(mut self, rows: Option<u64>) -> Self {
+        self.expected_rows = rows;
+        self
+    }
+
+    /// Whether the table is made as by [`Client::create_table_to_load`].
+    #[must_use]
+    pub const fn to_load(mut self, to_load: bool) -> Self {
+        self.to_load = to_load;
+        self
+    }
+}
+
 /// A client of one cluster. Clones are cheap and share everything: one client serves all threads
 /// and tasks of a process. [`ClientConfig::io_threads`] lets it move more than one core can.
 #[derive(Debug, Clone)]
@@ -96,8 +120,7 @@ impl Client {
     /// other refusals; [`ClientError::Catalogue`].
     #[tracing::instrument(level = "debug", skip_all, fields(table = spec.name))]
     pub async fn create_table(&self, spec: TableSpec) -> Result<Table, ClientError> {
-        let (map, deadline) = self.create(spec, false).await?;
-        self.0.open_served(&map, deadline).await
+        self.create_table_with(spec, CreateOptions::default()).await
     }
 
     /// Makes a table that takes no memory and serves nothing until a generation is loaded and
@@ -107,16 +130,19 @@ impl Client {
     /// As [`Client::create_table`].
     #[tracing::instrument(level = "debug", skip_all, fields(table = spec.name))]
     pub async fn create_table_to_load(&self, spec: TableSpec) -> Result<Table, ClientError> {
-        let (map, _) = self.create(spec, true).await?;
-        self.0.open(&map)
+        self.create_table_with(spec, CreateOptions::default().to_load(true))
+            .await
     }
 
-    /// The map of a new table, and until when its maker waits for it.
-    async fn create(
+    /// Makes a table in one of these two ways, and places it for an expected size.
+    ///
+    /// # Errors
+    /// As [`Client::create_table`].
+    pub async fn create_table_with(
         &self,
         mut spec: TableSpec,
-        loading: bool,
-    ) -> Result<(Vec<u8>, Instant), ClientError> {
+        options: CreateOptions,
+    ) -> Result<Table, ClientError> {
         if spec.tenant.is_empty() {
             spec.tenant.clone_from(&self.0.cluster.config.tenant);
         }
@@ -126,9 +152,14 @@ impl Client {
         let request = CatalogueRequest::CreateTable {
             request: rand::random(),
             spec,
-            loading,
+            loading: options.to_load,
+            expected_rows: options.expected_rows,
         };
-        Ok((self.0.cluster.ask_map(request, deadline).await?, deadline))
+        let map = self.0.cluster.ask_map(request, deadline).await?;
+        match options.to_load {
+            true => self.0.open(&map),
+            false => self.0.open_served(&map, deadline).await,
+        }
     }
 
     /// Removes a table and its rows.

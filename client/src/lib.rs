@@ -61,6 +61,7 @@ mod cluster;
 mod config;
 mod engram;
 mod error;
+mod in_flight;
 mod interrupt;
 pub mod limits;
 mod maps;
@@ -77,7 +78,7 @@ mod testing;
 mod versions;
 
 pub use bytes::Bytes;
-pub use client::Client;
+pub use client::{Client, CreateOptions};
 pub use config::{CONFIG_VARIABLE, ClientConfig, ConfigError, Span, TENANT_DEFAULT};
 pub use engram::{Engram, Shape, Ticket, Tokens, Vocabulary};
 pub use error::{

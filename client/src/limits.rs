@@ -109,7 +109,7 @@ pub const JOINT_SLOW_AFTER: Duration = Duration::from_millis(20);
 /// enough that a node's other callers are not held up by one.
 pub const FRAME_ROWS_BYTES: usize = 1 << 20;
 
-/// Frames of one pull or push in flight. More would only queue in the same links.
+/// Frames of one pull or push in flight to one node, and of a load. More would only queue.
 pub const FRAMES_IN_FLIGHT: usize = 8;
 
 /// Kept free in an answer's frame for the text of refusals.
@@ -143,6 +143,10 @@ pub(crate) const FOLLOW_PAUSE_FIRST: Duration = Duration::from_millis(250);
 /// Longest pause of that kind: how long after an outage of the catalogue a client may still read
 /// an old version.
 pub(crate) const FOLLOW_PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// How often nodes that have sealed their shards hear that the client waits for others: a quarter
+/// of the time after which they give up.
+pub(crate) const SEAL_RENEWED_EVERY: Duration = Duration::from_secs(5);
 
 /// Bytes of rows asked of a node in one scan answer: half a control frame.
 pub const SCAN_BYTES: usize = 4 << 20;

@@ -103,6 +103,21 @@ impl Router {
     pub(crate) fn new(archive: &[u8]) -> Result<Self, MapError> {
         let map: TableMap = codec::decode(archive)?;
         check(&map)?;
+        Ok(Self::of(map, archive))
+    }
+
+    /// The router of a load: it sends the shards of dead nodes to their stand-ins.
+    pub(crate) fn for_load(&self) -> Self {
+        let mut map = self.map();
+        for shard in &mut map.shards {
+            shard
+                .replicas
+                .sort_by_key(|replica| map.nodes[replica.node as usize].dead);
+        }
+        Self::of(map, &self.archive)
+    }
+
+    fn of(map: TableMap, archive: &[u8]) -> Self {
         let shards: Vec<ShardRoute> = map
             .shards
             .iter()
@@ -119,7 +134,7 @@ impl Router {
         for (at, &shard) in by_rank.iter().enumerate() {
             rank[shard as usize] = at as u32;
         }
-        Ok(Self {
+        Self {
             cluster: map.cluster,
             table: map.table,
             revision: map.revision,
@@ -134,7 +149,7 @@ impl Router {
             rank,
             nodes,
             archive: archive.into(),
-        })
+        }
     }
 
     /// The whole map, for those who want every detail.

@@ -352,7 +352,8 @@ impl Drop for Taken {
 }
 
 /// Bytes of memory of the machine, if it says.
-fn machine_bytes() -> Option<u64> {
+#[must_use]
+pub fn machine_bytes() -> Option<u64> {
     let info = std::fs::read_to_string("/proc/meminfo").ok()?;
     let line = info.lines().find_map(|l| l.strip_prefix("MemTotal:"))?;
     let kib: u64 = line.split_whitespace().next()?.parse().ok()?;

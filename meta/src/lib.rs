@@ -28,6 +28,7 @@ pub mod limits;
 pub mod log_store;
 pub mod metrics;
 pub mod network;
+pub mod placement;
 pub mod raft;
 pub mod service;
 pub mod state;

@@ -101,6 +101,9 @@ pub const PING_WAIT: Duration = Duration::from_millis(500);
 /// How often a member that starts looks whether its group is complete.
 pub const SETTLE_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How often a member compares addresses with the stored ones. One that moved waits for that.
+pub const ADDRESS_INTERVAL: Duration = Duration::from_millis(50);
+
 /// Entries in one letter: a member that catches up must have them on its disk before the next
 /// heartbeat is due, or it is sent the same ones again.
 pub const ENTRIES_AT_ONCE: u64 = 32;
@@ -164,6 +167,30 @@ pub const REVOCATION_AHEAD_MAX: Duration = Duration::from_secs(3600);
 /// Shards of all tables: a million were seen to work, in a few hundred bytes each of a member's
 /// memory.
 pub const SHARDS_TOTAL_MAX: usize = 1 << 20;
+
+/// Bytes of one table that a node is given while other nodes have room: it reloads as many within
+/// seconds, and a table of 200 GB costs a pull a dozen frames.
+pub const PLACED_NODE_BYTES: u64 = 16 << 30;
+
+/// A table's nodes have this many times its size free, where the cluster has: three versions fit,
+/// and may grow.
+pub const PLACED_HEADROOM: u64 = 4;
+
+/// A small table gets a shard for so many bytes. Each shard rounds its memory up to 2 MiB.
+pub const PLACED_SHARD_BYTES: u64 = 16 << 20;
+
+/// Shards per node of a table on several nodes, at least: fewer could not follow free memory.
+pub const SPREAD_SHARDS_MIN: u32 = 8;
+
+/// Nodes of a hashed table of unknown size. It cannot get more later, and each costs a pull a
+/// frame.
+pub const UNSIZED_NODES_MAX: usize = 8;
+
+/// Its shards: all tables of a cluster may have as many.
+pub const UNSIZED_SHARDS_MAX: u32 = (SHARDS_TOTAL_MAX / TABLES_MAX) as u32;
+
+/// A node whose free memory is below the average divided by this takes no new shards.
+pub const NEARLY_FULL_PART: u64 = 8;
 
 /// Open loads of one table. A loader that died leaves one behind; the oldest gives way.
 pub const LOADS_OPEN_MAX: usize = 4;

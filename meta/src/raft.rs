@@ -23,7 +23,7 @@ pub struct DiskId(pub u64);
 /// A member as the group's membership has it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberNode {
-    /// `host:port`, as it was when the member joined.
+    /// `host:port`, as the leader stored it last.
     pub address: String,
     /// The disk that votes for it.
     pub disk: DiskId,

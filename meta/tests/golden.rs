@@ -155,11 +155,15 @@ fn commands() -> Vec<Command> {
                 node,
                 free_bytes: 14,
             }],
+            placed: vec![],
         },
         Command::AbandonTable { table: id },
         Command::DropTable { table: table() },
         Command::ResetTable { table: table() },
-        Command::BeginLoad { table: table() },
+        Command::BeginLoad {
+            table: table(),
+            stand_ins: vec![],
+        },
         Command::Publish {
             table: id,
             generation,

@@ -94,6 +94,7 @@ fn a_creator_is_admin_of_what_it_made() {
             spec: spec("t"),
             candidates: candidates.clone(),
             loading: false,
+            placed: vec![],
         })
     };
     let table = table_of(&create("ann"));
@@ -141,6 +142,7 @@ async fn what_is_not_granted_is_not_there() {
             request: 1,
             spec: spec("t"),
             loading: false,
+            expected_rows: None,
         })
         .await;
     assert_eq!(map.grants, [], "a client is not told who else there is");
@@ -212,6 +214,7 @@ async fn grants_survive_and_admins_need_none() {
         request: 1,
         spec: spec("t"),
         loading: false,
+        expected_rows: None,
     })
     .await;
     done(&ops, give("t", "ann", Some(Level::Read))).await;

@@ -246,6 +246,7 @@ async fn a_minority_says_that_it_is_one() {
         request: 1,
         spec: spec("t"),
         loading: false,
+        expected_rows: None,
     };
     let asked = Instant::now();
     let deadline = asked + std::time::Duration::from_secs(3);

@@ -186,6 +186,7 @@ impl World {
                     spec: wanted,
                     loading,
                     candidates,
+                    placed: vec![],
                 });
                 if let Outcome::Table { table, .. } = outcome
                     && !known.contains(&table)
@@ -268,6 +269,7 @@ impl World {
         };
         let begun = self.apply(Command::BeginLoad {
             table: TableRef::Id(table),
+            stand_ins: vec![],
         });
         let Outcome::Load { generation, .. } = begun else {
             return;

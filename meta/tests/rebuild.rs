@@ -74,6 +74,7 @@ impl Lost {
             pools: vec![],
             generations_from: process.generations.first,
             digest: 1,
+            roster: Default::default(),
             parts: 1,
             part: None,
             tables: tables.collect(),

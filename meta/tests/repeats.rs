@@ -63,6 +63,7 @@ fn create(name: &str) -> CatalogueRequest {
         request: 1,
         spec: spec(name),
         loading: false,
+        expected_rows: None,
     }
 }
 
@@ -90,7 +91,10 @@ async fn a_number_is_no_licence() {
         CatalogueRequest::Versions { table: table() },
         CatalogueRequest::Grants { table: table() },
         CatalogueRequest::DropTable { table: table() },
-        CatalogueRequest::BeginLoad { table: table() },
+        CatalogueRequest::BeginLoad {
+            table: table(),
+            stand_ins: false,
+        },
         give("his", "ann", Some(Level::Admin)),
         CatalogueRequest::Members,
         CatalogueRequest::RemoveMember { member: 1 },
@@ -127,7 +131,10 @@ async fn a_repeat_shows_nothing_new() {
     let reset = CatalogueRequest::ResetTable { table: named("t") };
     let answer = ann.ask(2, reset.clone()).await;
     assert!(matches!(answer, CatalogueResponse::Map(_)), "{answer:?}");
-    let begin = CatalogueRequest::BeginLoad { table: named("t") };
+    let begin = CatalogueRequest::BeginLoad {
+        table: named("t"),
+        stand_ins: false,
+    };
     let first = ann.ask(3, begin.clone()).await;
     assert!(matches!(first, CatalogueResponse::Load { .. }), "{first:?}");
     assert_eq!(ann.ask(3, begin.clone()).await, first);

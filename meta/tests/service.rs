@@ -26,6 +26,7 @@ fn create(request: u64, name: &str) -> CatalogueRequest {
         request,
         spec: spec(name),
         loading: false,
+        expected_rows: None,
     }
 }
 
@@ -51,7 +52,10 @@ async fn a_table_from_creation_to_drop() {
     let taken = client.refused(create(3, "t")).await;
     assert_eq!(taken, Refusal::TableExists { table: "t".into() });
 
-    let begun = CatalogueRequest::BeginLoad { table: named("t") };
+    let begun = CatalogueRequest::BeginLoad {
+        table: named("t"),
+        stand_ins: false,
+    };
     let CatalogueResponse::Load { generation, .. } = client.ask(begun).await else {
         panic!("no load");
     };

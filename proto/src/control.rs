@@ -9,6 +9,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::grant::{Grant, Level};
+use crate::heartbeat::{Assignments, Roster, Vitals};
 use crate::ids::{
     ClusterId, Epoch, Generation, Incarnation, NodeId, RegionId, Revision, SessionId, ShardId,
     ShardIndex, TableGeneration, TableId,
@@ -202,6 +203,7 @@ pub enum CatalogueRequest {
         incarnation: Incarnation,
         pools: Vec<PoolReport>,
         disk: DiskReport,
+        vitals: Vitals,
     },
     /// Node only: shards made, sealed or failed.
     Report {
@@ -219,17 +221,21 @@ pub enum CatalogueRequest {
     NodeTables { node: NodeId, after: TableId },
     /// Make a table. `request` makes a retry harmless: a random number of the caller's. With
     /// `loading` it has no rows until a generation is published.
+    /// A hashed table is placed for `expected_rows`.
     CreateTable {
         request: u64,
         spec: TableSpec,
         loading: bool,
+        expected_rows: Option<u64>,
     },
     /// Remove a table and its rows.
     DropTable { table: TableRef },
     /// Empty a mutable or lost table: a new epoch, no rows.
     ResetTable { table: TableRef },
     /// Allocate a generation to load, or to seal a mutable table into.
-    BeginLoad { table: TableRef },
+    /// With `stand_ins`, each shard of a dead node gets a replica on a live one. The map lists it
+    /// last and as lost; it takes the shard over if the generation is published with it.
+    BeginLoad { table: TableRef, stand_ins: bool },
     /// Flip the table to a generation whose every replica is as named (I-8).
     Publish {
         table: TableId,
@@ -241,7 +247,7 @@ pub enum CatalogueRequest {
     /// A table's map.
     GetMap { table: TableRef },
     /// What changed after `from`, of what the principal may read; waits up to `wait_ms` for
-    /// something to.
+    /// something to. A node hears only of what it must act on.
     Watch { from: Revision, wait_ms: u32 },
     /// The state of the cluster.
     Status,
@@ -287,6 +293,10 @@ pub enum CatalogueRequest {
     Unrevoke { name: String },
     /// The certificates that are revoked.
     Revocations,
+    /// Give up the generation that a rollback would go back to, and its memory.
+    ReleasePrevious { table: TableRef },
+    /// Forget a dead node, and the rows that only it held.
+    RemoveNode { name: String },
 }
 
 /// A table's sealed generations.
@@ -328,7 +338,7 @@ pub enum Change {
     Table(TableId),
     /// A table is gone.
     Dropped(TableId),
-    /// A node registered.
+    /// A node registered, died, returned or was removed: so changed the maps of all its tables.
     Node(NodeId),
 }
 
@@ -363,6 +373,12 @@ pub enum CatalogueResponse {
         term: u64,
         /// When the list of revoked certificates was last changed.
         revoked: Revision,
+        /// What changed for the node after the revision that it named.
+        assignments: Assignments,
+        /// If the node has another one.
+        roster: Option<Roster>,
+        /// Where all members are.
+        members: Vec<String>,
     },
     /// To `Report`, `DropTable`, `Publish`, `SetTable`, `Grant`, `Revoke`, `Unrevoke`: done at this
     /// revision.

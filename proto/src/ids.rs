@@ -116,3 +116,9 @@ impl std::fmt::Display for ShardId {
         write!(f, "{}/{}", self.table, self.shard)
     }
 }
+
+impl Generation {
+    /// No catalogue gives generations from here on. A node that loads sealed shards before it can
+    /// register draws theirs at random among these (I-6).
+    pub const SELF_DRAWN: Self = Self(1 << 63);
+}

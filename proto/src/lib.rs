@@ -17,6 +17,7 @@ pub mod frame;
 mod frozen;
 pub mod fuzz;
 pub mod grant;
+pub mod heartbeat;
 pub mod ids;
 pub mod init;
 pub mod layout;

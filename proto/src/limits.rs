@@ -17,7 +17,7 @@ pub const CONTROL_BODY_BYTES_MAX: u32 = 8 << 20;
 /// Shards of one table (DESIGN 5).
 pub const SHARDS_MAX: u32 = 4096;
 
-/// Shards per node that a table gets when its creator names no number (DESIGN 5).
+/// Shards per node that a large table gets when its creator names no number (DESIGN 5).
 pub const SHARDS_PER_NODE_DEFAULT: u32 = 16;
 
 /// Bytes of one row. A row must fit a frame many times over.

@@ -8,6 +8,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::control::{Held, PoolReport};
 use crate::grant::Grant;
+use crate::heartbeat::Roster;
 use crate::ids::{
     ClusterId, Epoch, Generation, Incarnation, Revision, ShardIndex, TableGeneration, TableId,
 };
@@ -197,6 +198,8 @@ pub struct NodeRecords {
     pub tables: Vec<RememberedTable>,
     /// The certificates that were revoked.
     pub revoked: Vec<Revocation>,
+    /// The nodes that there were.
+    pub roster: Roster,
 }
 
 /// A node in a plan.

@@ -118,7 +118,9 @@ pub enum Refusal {
     #[error("{what} changed meanwhile: {why}")]
     Conflict { what: String, why: String },
     /// The node's process was replaced by a newer one of the same name.
-    #[error("node '{node}' was registered again by another process: this one must stop")]
+    #[error(
+        "node '{node}' was registered again by another process, or removed: this one must stop"
+    )]
     StaleIncarnation { node: String },
     /// The catalogue has no leader, or the node is not ready; worth a retry.
     #[error("unavailable: {why}")]

@@ -46,6 +46,8 @@ pub struct DiskReport {
     pub recovering_shards: u32,
     /// Why pushes are refused or shards are out of service, if they are.
     pub fault: Option<String>,
+    /// Whether the node takes no new shards because of that fault.
+    pub unwritable: bool,
 }
 
 /// A table in a list.

@@ -147,6 +147,8 @@ impl Options {
             create: self.create,
             seal: self.seal,
             no_publish: self.no_publish,
+            replace_previous: false,
+            shards: None,
             on_duplicate: self.on_duplicate.parse()?,
         })
     }

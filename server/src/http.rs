@@ -1,6 +1,6 @@
 //! What a node's HTTP service shows of it: whether it is ready, and its metrics.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use mneme_memory::Pool;
 use mneme_net::Endpoint;
@@ -35,6 +35,10 @@ impl Shown {
                 table: name,
                 rows: table.rows(),
                 bytes: table.bytes(),
+                session_bytes: table
+                    .shards()
+                    .map(|(_, shard)| shard.core().sessions().bytes())
+                    .sum(),
             }
         };
         let pool = |(at, pool): (usize, &Arc<Pool>)| {
@@ -70,14 +74,33 @@ impl Probe for Shown {
 
     fn health(&self) -> Result<(), String> {
         self.life()?;
-        match self.node.is_ready() {
-            true if self.node.log().fault().is_some() => Err("the disk is full".into()),
-            true => Ok(()),
-            false => Err("not ready".into()),
-        }
+        self.node.health()
     }
 
     fn metrics(&self) -> String {
         self.node.engine().metrics.text(&self.figures())
+    }
+}
+
+/// The same from the start of the process, which may wait long for its catalogue.
+#[derive(Default)]
+pub(crate) struct Starting(pub(crate) OnceLock<Shown>);
+
+impl Probe for Starting {
+    fn life(&self) -> Result<(), String> {
+        self.0.get().map_or(Ok(()), Shown::life)
+    }
+
+    fn health(&self) -> Result<(), String> {
+        self.0
+            .get()
+            .ok_or("not ready: it waits for the catalogue")?
+            .health()
+    }
+
+    fn metrics(&self) -> String {
+        self.0
+            .get()
+            .map_or_else(|| "# EOF\n".into(), Shown::metrics)
     }
 }

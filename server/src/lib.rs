@@ -44,6 +44,7 @@ pub mod metrics;
 pub mod node;
 pub mod optimizer;
 pub mod pools;
+mod resources;
 mod service;
 pub mod shard;
 pub mod sharing;

@@ -126,8 +126,8 @@ pub const SCAN_BYTES_MAX: usize = CONTROL_BODY_BYTES_MAX as usize / 2;
 /// memory, nor keep a table from taking pushes.
 pub const LOAD_IDLE: Duration = Duration::from_secs(120);
 
-/// A seal that is copied and not published within this time is given up: until then its table takes
-/// no pushes, and publishing it is one command.
+/// A seal that is copied, and neither published nor asked for again within this time, is given up:
+/// until then its table takes no pushes. Clients ask again while they wait for slower nodes.
 pub const SEAL_IDLE: Duration = Duration::from_secs(20);
 
 /// Rows copied at a time when a mutable shard is sealed: the shard's lock is held for well under
@@ -200,7 +200,7 @@ pub const BACKGROUND_THREADS: usize = 2;
 /// How long a stopping node waits for its peers to hear of it.
 pub const CLOSE_WAIT: Duration = Duration::from_millis(500);
 
-/// How often figures are reported and idle loads looked for.
+/// How often rows are counted and idle loads looked for.
 pub const TICK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// One question to the catalogue. Above an election of its leader.
@@ -211,6 +211,16 @@ pub const WATCH_WAIT: Duration = Duration::from_secs(10);
 
 /// First and last pause between tries of something that failed.
 pub const RETRY_PAUSE: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
+
+/// Tables that a starting node follows side by side. Their reports share entries of the
+/// catalogue's log.
+pub const TABLES_AT_ONCE: usize = 32;
+
+/// How long the change of one table keeps the next change waiting.
+pub const CHANGE_WAIT: Duration = Duration::from_secs(1);
+
+/// How long a node that has tables waits for its catalogue before it serves sealed rows without.
+pub const MAJORITY_WAIT: Duration = Duration::from_millis(500);
 
 /// A starting node says so when its catalogue was silent for as long.
 pub const SILENCE_TOLD: Duration = Duration::from_secs(3);
@@ -235,6 +245,17 @@ pub const GENERATIONS_PER_BLOCK: u32 = 16_384;
 /// Distance between looks at the catalogue for one table: a client with a wrong map or id must
 /// not turn the node into a flood.
 pub const REFRESH_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Shards in one report to the catalogue: its members pass so many on within one of their
+/// heartbeats.
+pub const REPORTED_SHARDS_AT_ONCE: usize = 2048;
+
+/// A node whose disk has less room takes no new shards and is not ready: the records of the tables
+/// that it has must find some.
+pub const DISK_FREE_MIN_BYTES: u64 = 16 << 20;
+
+/// Open files that new tables leave for sockets and records.
+pub const FILES_SPARE: u64 = 64;
 
 /// Tables with series of their own on `/metrics` (B111).
 pub const METRIC_TABLES_MAX: usize = 1000;

@@ -55,6 +55,8 @@ pub struct TableFigures {
     pub rows: u64,
     /// Bytes held.
     pub bytes: u64,
+    /// Bytes of its push sessions, which are in no pool.
+    pub session_bytes: u64,
 }
 
 /// Figures of one pool.
@@ -218,6 +220,7 @@ pub struct Metrics {
     refusals: Family<RefusalLabel, Counter>,
     table_rows: BytesGauge<TableLabel>,
     table_bytes: BytesGauge<TableLabel>,
+    session_bytes: BytesGauge<TableLabel>,
     pool_limit: BytesGauge<PoolLabel>,
     pool_used: BytesGauge<PoolLabel>,
     pool_resident: BytesGauge<PoolLabel>,
@@ -314,6 +317,7 @@ impl Metrics {
             refusals: family(r, "refusals", "Requests and parts refused, by kind", None),
             table_rows: family(r, "table_rows", "Rows held of a table", None),
             table_bytes: family(r, "table", "Memory held of a table", Some(Unit::Bytes)),
+            session_bytes: family(r, "push_sessions", "Memory of sessions", Some(Unit::Bytes)),
             pool_limit: family(r, "pool_limit", "What a pool may hold", Some(Unit::Bytes)),
             pool_used: family(r, "pool_used", "What regions have taken", Some(Unit::Bytes)),
             pool_resident: family(
@@ -371,6 +375,7 @@ impl Metrics {
     pub fn text(&self, figures: &Figures) -> String {
         self.table_rows.clear();
         self.table_bytes.clear();
+        self.session_bytes.clear();
         for (at, t) in figures.tables.iter().enumerate() {
             let label = if at < METRIC_TABLES_MAX {
                 TableLabel {
@@ -385,6 +390,9 @@ impl Metrics {
             };
             self.table_rows.get_or_create(&label).inc_by(t.rows);
             self.table_bytes.get_or_create(&label).inc_by(t.bytes);
+            self.session_bytes
+                .get_or_create(&label)
+                .inc_by(t.session_bytes);
         }
         for p in &figures.pools {
             let label = PoolLabel {
@@ -490,6 +498,7 @@ mod tests {
             table: format!("t{i}\"\n"),
             rows: 1,
             bytes: 10,
+            session_bytes: 0,
         };
         let tables = (0..METRIC_TABLES_MAX + 500).map(table).collect();
         let text = metrics.text(&Figures {

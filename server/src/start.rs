@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::http::Shown;
+use crate::http::{Shown, Starting};
 use crate::limits::{BACKGROUND_THREADS, CLOSE_WAIT, SERVING_THREADS_MAX};
 use crate::node::directory::DataDir;
 use crate::node::{Node, NodeError, Process};
@@ -183,6 +183,11 @@ async fn enter(
         .map_err(NodeError::Options)?;
     let dialer = Endpoint::dialer(options.identity.clone(), options.links.clone())?;
     let guards = [endpoint.guard(), dialer.guard()];
+    let (starting, mut http) = (Arc::new(Starting::default()), None);
+    if let Some(addr) = options.http {
+        let server = HttpServer::bind(addr, starting.clone()).await;
+        http = Some(server.map_err(|source| NodeError::Http { addr, source })?);
+    }
     let node = Node::enter(Process {
         name: options.identity.principal().name.clone(),
         address,
@@ -196,17 +201,13 @@ async fn enter(
         guards,
     })
     .await?;
-    let Some(addr) = options.http else {
-        return Ok((node, None));
-    };
     let shown = Shown {
         node: Arc::clone(&node),
         endpoint: endpoint.clone(),
         names: options.metrics_names,
     };
-    let http = HttpServer::bind(addr, Arc::new(shown)).await;
-    let http = http.map_err(|source| NodeError::Http { addr, source })?;
-    Ok((node, Some(http)))
+    starting.0.get_or_init(|| shown);
+    Ok((node, http))
 }
 
 impl Background for Node {

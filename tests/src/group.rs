@@ -175,6 +175,17 @@ impl Group {
         self.begin(id).line("ready");
     }
 
+    /// Gives a member another address for its next start. Commands know it; the node does not.
+    pub fn readdress(&mut self, id: u64) {
+        self.addresses[id as usize - 1] = format!("127.0.0.1:{}", free_port());
+        write_client(&self.config, &self.addresses);
+    }
+
+    /// Starts a member again that is told of no other one.
+    pub fn begin_alone(&mut self, id: u64) -> &mut Process {
+        self.begin_as(id, false)
+    }
+
     /// The same, without waiting until it is let in.
     pub fn begin(&mut self, id: u64) -> &mut Process {
         self.begin_as(id, id > 1)

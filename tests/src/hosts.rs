@@ -214,3 +214,45 @@ impl Drop for SmallDisk {
         let _ = system(&format!("umount -l {}", self.path().display()));
     }
 }
+
+/// A cgroup with a limit of memory, below that of this process.
+#[derive(Debug)]
+pub struct SmallCgroup(std::path::PathBuf);
+
+impl SmallCgroup {
+    /// Makes one; none where that is not permitted, or the memory controller is not delegated.
+    #[must_use]
+    pub fn new(megabytes: u64) -> Option<Self> {
+        let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        let own = |mark| {
+            groups
+                .lines()
+                .find_map(|line| Some(line.split_once(mark)?.1))
+        };
+        let (parent, file) = match own(":memory:") {
+            Some(group) => (format!("memory{group}"), "memory.limit_in_bytes"),
+            None => (own("0::")?.to_owned(), "memory.max"),
+        };
+        let group = Self(format!("/sys/fs/cgroup/{parent}/mneme-{}", std::process::id()).into());
+        let made = std::fs::create_dir(&group.0).and_then(|()| {
+            let mut limit = File::options().write(true).open(group.0.join(file))?;
+            std::io::Write::write_all(&mut limit, format!("{megabytes}M").as_bytes())
+        });
+        made.inspect_err(|error| eprintln!("left out: no cgroup: {error}"))
+            .ok()
+            .map(|()| group)
+    }
+
+    /// The command with which a shell enters it.
+    #[must_use]
+    pub fn enter(&self) -> String {
+        format!("echo $$ > {}/cgroup.procs", self.0.display())
+    }
+}
+
+impl Drop for SmallCgroup {
+    fn drop(&mut self) {
+        // What was not made cannot be removed.
+        let _ = std::fs::remove_dir(&self.0);
+    }
+}

@@ -5,6 +5,7 @@
 //! * [`dev`]: a `mneme dev` with free ports over a directory of its own.
 //! * [`trio`]: a catalogue, two nodes and certificates, started by hand as the README shows.
 //! * [`group`]: a catalogue of three members, and a node.
+//! * [`fleet`]: one member, and any number of nodes that differ.
 //! * [`hosts`]: hosts whose ways to each other can be cut, disks that fill up.
 //! * [`command`]: `mneme` commands that end: exit code, stdout (JSON), stderr.
 //! * [`rows`]: tables as tests want them, over the blocking client.
@@ -20,6 +21,7 @@
 pub mod command;
 pub mod dev;
 pub mod files;
+pub mod fleet;
 pub mod group;
 pub mod hosts;
 pub mod http;

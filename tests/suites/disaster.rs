@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use mneme_client::{ClientError, PullOptions};
 use mneme_proto::frame::PushMode;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::TableSpec;
 use mneme_tests::command::Output;
 use mneme_tests::files::{f32_bytes, write_npy};
 use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd};
@@ -35,14 +36,22 @@ fn fate(plan: &Output, name: &str) -> String {
     fate.unwrap_or_else(|| panic!("no {name} in {plan}"))
 }
 
+/// A dense table on both nodes.
+fn spread(name: &str) -> TableSpec {
+    TableSpec {
+        shards: 32,
+        ..dense(name, 1 << 20, 4, sgd(1.0))
+    }
+}
+
 /// Three tables with rows of 1, 2 and 3 at ids over both nodes; ann may read the first.
 fn tables(trio: &Trio) -> [Rows; 2] {
     let client = trio.client();
     let [sealed, mutable] = ["sealed", "mutable"].map(|name| {
-        let spec = in_memory(dense(name, 1 << 20, 4, sgd(1.0)));
+        let spec = in_memory(spread(name));
         Rows::create(&client, spec)
     });
-    Rows::create(&client, dense("on-disk", 1 << 20, 4, sgd(1.0))).assign(&KEYS, &[3.0; 16]);
+    Rows::create(&client, spread("on-disk")).assign(&KEYS, &[3.0; 16]);
     sealed.assign(&KEYS, &[1.0; 16]);
     mutable.assign(&KEYS, &[2.0; 16]);
     let mneme = trio.mneme();
@@ -200,7 +209,7 @@ fn a_node_at_the_wrong_catalogue_is_refused() {
 fn a_dead_node_is_named_and_returns_with_its_rows() {
     let trio = Trio::start();
     let client = trio.client();
-    let rows = Rows::create(&client, dense("t", 1 << 20, 4, sgd(1.0)));
+    let rows = Rows::create(&client, spread("t"));
     rows.assign(&KEYS, &[5.0; 16]);
     let on_n2 = |key: &&u64| rows.table.where_key(**key).expect("a place").node == "n2";
     let key = *KEYS.iter().find(on_n2).expect("a row on n2");
@@ -247,4 +256,16 @@ fn a_dead_node_is_named_and_returns_with_its_rows() {
     });
     assert_eq!(rows.pull(&[key]), [6.0; 4]);
     assert_eq!(state("n2"), "alive");
+}
+
+/// A small table is on one node, so no other node's tables name that one.
+#[test]
+fn a_node_that_shares_no_table_is_missed_too() {
+    let mut trio = Trio::start();
+    let _table = Rows::create(&trio.client(), dense("t", 10, 1, sgd(1.0)));
+    trio.servers[0].kill();
+    trio.lose_catalogue();
+    let mneme = trio.mneme();
+    wait_until(limits::SOON, "the other node", || waiting(&mneme) == ["n2"]);
+    mneme.refused(1, &["catalogue", "rebuild"], &["n1", "--yes"]);
 }

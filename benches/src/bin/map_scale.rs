@@ -258,6 +258,7 @@ impl Cluster {
                 incarnation: node.incarnation,
                 pools: vec![pool()],
                 disk: Default::default(),
+                vitals: Default::default(),
             };
             if let Err(error) = self.ask(&node.peer, heartbeat).await {
                 eprintln!("{}: {error}", node.peer);
@@ -273,6 +274,7 @@ impl Cluster {
                 request: u64::from(table) + 1,
                 spec: spec(&table_name(table)),
                 loading: false,
+                expected_rows: None,
             };
             let name = table_ref(table);
             let made = revisions.wait_for(|_| {

@@ -4,6 +4,8 @@
 //! their keys: two exports of the same rows are the same bytes. Of a mutable table every row is
 //! as it was when it was read.
 
+mod partial;
+
 use std::path::{Path, PathBuf};
 
 use anyhow::bail;
@@ -11,7 +13,7 @@ use clap::Args;
 use mneme_client::blocking::Table;
 use mneme_client::{KeyType, Plane, PullOptions, Status, TableState};
 use mneme_proto::frame::Missing;
-use mneme_proto::schema::TableKind;
+use mneme_proto::schema::{TableKind, TableSpec};
 use serde::Serialize;
 
 use super::Session;
@@ -19,6 +21,7 @@ use super::import::progress;
 use crate::files::{Column, Form, Format, KeyColumn, RowKeys, RowWriter};
 use crate::limits::FILE_CHUNK_BYTES;
 use crate::output::{bytes, of};
+use partial::{MissingShards, shards_text};
 
 /// Write a table's rows to a file: .safetensors, .npy, .npz or .parquet.
 ///
@@ -34,6 +37,9 @@ pub struct ExportArgs {
     /// Write the optimizer state too, as `state_acc`, `state_m` and so on; not to .npy.
     #[arg(long)]
     state: bool,
+    /// Where shards are lost or on dead nodes, write the rows of the others, with their keys.
+    #[arg(long, conflicts_with = "state")]
+    partial: bool,
 }
 
 /// What was exported.
@@ -49,6 +55,8 @@ pub struct Exported {
     /// Keys of a pull that have no row.
     #[serde(skip_serializing_if = "Option::is_none")]
     not_found: Option<u64>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    missing_shards: Vec<u32>,
 }
 
 impl Exported {
@@ -58,6 +66,9 @@ impl Exported {
         let (rows, size) = (of(self.rows, "row"), bytes(self.bytes));
         let note = match self.not_found {
             Some(keys) => format!("; the default row for {}", of(keys, "key")),
+            None if !self.missing_shards.is_empty() => {
+                format!("; missing shards: {}", shards_text(&self.missing_shards))
+            }
             None if self.state_left_out => "; optimizer state is left out (--state adds it)".into(),
             None => String::new(),
         };
@@ -75,7 +86,10 @@ impl Exported {
 /// One line; the file then is what it was before.
 pub fn run(args: &ExportArgs, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(&args.name)?;
-    let exported = export(&table, &args.file, args.state, session)?;
+    let exported = match MissingShards::of(&table) {
+        Some(missing) => missing.export_rest(args.partial, &table, &args.file, session)?,
+        None => export(&table, &args.file, args.state, session)?,
+    };
     client.close();
     session.output.print(&exported, || exported.text())?;
     Ok(())
@@ -115,6 +129,16 @@ pub fn export(
     })
 }
 
+fn columns_of(spec: &TableSpec) -> Vec<Column> {
+    let column = |plane: &Plane| Column {
+        name: plane.name.clone(),
+        dtype: plane.dtype,
+        width: plane.width,
+        form: Form::Plain,
+    };
+    spec.schema.planes.iter().map(column).collect()
+}
+
 /// All keys, ascending.
 fn sorted_keys(table: &Table, session: &Session) -> anyhow::Result<RowKeys> {
     let (mut keys, mut ids) = (Vec::new(), Vec::new());
@@ -147,13 +171,7 @@ pub(super) fn write(
     options.deadline = session.step_deadline();
     let begun = table.map();
     let spec = &begun.spec;
-    let column = |plane: &Plane| Column {
-        name: plane.name.clone(),
-        dtype: plane.dtype,
-        width: plane.width,
-        form: Form::Plain,
-    };
-    let mut columns: Vec<Column> = spec.schema.planes.iter().map(column).collect();
+    let mut columns = columns_of(spec);
     if options.with_state {
         columns.extend(spec.state_parts().iter().map(Column::from));
     }
@@ -190,6 +208,7 @@ pub(super) fn write(
         bytes: rows * stride as u64,
         files: writer.finish()?,
         state_left_out: false,
+        missing_shards: Vec::new(),
         not_found: Some(not_found).filter(|keys| *keys > 0),
     })
 }

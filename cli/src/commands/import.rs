@@ -3,10 +3,12 @@
 //! Everything that can be wrong with the file is found before the first row is sent; what then
 //! fails leaves a sealed load unpublished and a table that was made for it dropped.
 
+pub mod room;
 mod source;
 
 use std::fmt::Display;
 use std::io::IsTerminal;
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Instant;
@@ -15,7 +17,7 @@ use anyhow::Context;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use mneme_client::blocking::{Client, Loader, Table};
-use mneme_client::{ClientError, Level, LoadAt, LoadRows, PushOptions, Values};
+use mneme_client::{ClientError, CreateOptions, Level, LoadAt, LoadRows, PushOptions, Values};
 use mneme_proto::control::TableSummary;
 use mneme_proto::frame::PushMode;
 use mneme_proto::map::TableState;
@@ -82,6 +84,14 @@ pub struct ImportArgs {
     /// Leave the sealed generation to wait for `table publish`.
     #[arg(long, requires = "seal")]
     pub no_publish: bool,
+    /// Release the version that is kept for a rollback first: the table then takes the memory of
+    /// two versions, not of three.
+    #[arg(long, requires = "seal")]
+    pub replace_previous: bool,
+    /// Shards of the new table, a power of two; they are spread over all nodes [default: by the
+    /// file's size, so that a small one is on one node].
+    #[arg(long, value_name = "S", requires = "create")]
+    pub shards: Option<NonZeroU32>,
     /// What to do when a key stands twice.
     #[arg(long, value_enum, value_name = "HOW", default_value = "refuse")]
     pub on_duplicate: OnDuplicate,
@@ -149,6 +159,8 @@ impl ImportArgs {
             create: true,
             seal: true,
             no_publish: false,
+            replace_previous: false,
+            shards: None,
             on_duplicate: OnDuplicate::Refuse,
         }
     }
@@ -213,7 +225,9 @@ pub fn import(
     let mut source = Source::open(args, existing.as_ref().map(|table| &table.spec))?;
     source.interrupt = watch()?;
     let table = target(args, client, existing.as_ref(), &source)?;
-    let done = store(args, session, &mut source, &table);
+    let fits = fits_nodes(args, client, &source, &table);
+    let fits = fits.with_context(|| args.file.display().to_string());
+    let done = fits.and_then(|()| store(args, session, &mut source, &table));
     if done.is_err() && args.create {
         // Best effort: the error that is reported is the one that counts.
         let _ = client.drop_table(&args.name);
@@ -245,32 +259,38 @@ fn target(
         let spec = new_spec(args, client, source);
         spec.validate().with_context(|| file.to_string())?;
         has_room(client, &file, spec.clone(), rows, args.seal, 0)?;
-        return Ok(match args.seal {
-            true => client.create_table_to_load(spec)?,
-            false => client.create_table(spec)?,
-        });
-    };
-    let reused = match found.spec.kind {
-        _ if args.seal => 0,
-        // Rows that are assigned take the place of those that are there.
-        TableKind::Dense { .. } => found.bytes,
-        // They may all have new keys, for which there is the room of deleted ones.
-        TableKind::Hashed => {
-            let held = table_bytes(&found.spec, found.rows, false);
-            found.bytes.saturating_sub(held)
-        }
+        let options = CreateOptions::default().expected_rows(Some(rows));
+        return Ok(client.create_table_with(spec, options.to_load(args.seal))?);
     };
     if let Some(keys) = &source.keys {
         within::check(client, &found.spec, &keys.numbers, rows, args.seal)
             .with_context(|| file.to_string())?;
     }
-    has_room(client, &file, found.spec.clone(), rows, args.seal, reused)?;
     // What is lost is gone; assigning rows needs a table that takes pushes.
     let gone = matches!(found.state, TableState::Lost | TableState::Loading);
-    Ok(match gone && !args.seal {
-        true => client.reset_table(&args.name)?,
-        false => client.table(&args.name)?,
-    })
+    if !gone || args.seal {
+        return Ok(client.table(&args.name)?);
+    }
+    has_room(client, &file, found.spec.clone(), rows, false, found.bytes)?;
+    Ok(client.reset_table(&args.name)?)
+}
+
+/// Checks that each of the table's nodes has room for its part of the rows.
+fn fits_nodes(
+    args: &ImportArgs,
+    client: &Client,
+    source: &Source,
+    table: &Table,
+) -> anyhow::Result<()> {
+    let keys = source.keys.as_ref().map_or(&[][..], |keys| &keys.numbers);
+    if !args.seal {
+        return room::for_keys(client, table, keys);
+    }
+    let is_kept = |at: usize| source.keep.as_ref().is_none_or(|keep| keep[at]);
+    let kept = (0..keys.len())
+        .filter(|at| is_kept(*at))
+        .map(|at| &keys[at]);
+    room::for_version(client, table, source.rows(), kept, args.replace_previous)
 }
 
 /// The client's table of this name, if it is there.
@@ -314,6 +334,7 @@ fn new_spec(args: &ImportArgs, client: &Client, source: &Source) -> TableSpec {
     TableSpec {
         tenant: client.config().tenant.clone(),
         key_type: source.keys.as_ref().map_or(KeyType::U64, RowKeys::key_type),
+        shards: args.shards.map_or(0, NonZeroU32::get),
         ..TableSpec::new(
             args.name.clone(),
             match source.keys {

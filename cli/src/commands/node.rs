@@ -1,14 +1,16 @@
-//! `mneme node list`: the storage nodes.
+//! `mneme node`: the storage nodes.
 
 use clap::{Args, Subcommand};
-use mneme_proto::control::{NodeStatus, PoolReport};
+use mneme_proto::control::{CatalogueRequest, NodeStatus, PoolReport};
+use mneme_proto::map::TableState;
 use serde::Serialize;
 
 use super::Session;
 use super::status::state_word;
-use crate::output::{bytes, columns};
+use crate::files::listed;
+use crate::output::{bytes, columns, plain};
 
-/// Show the storage nodes.
+/// List and remove storage nodes.
 #[derive(Debug, Args)]
 pub struct NodeArgs {
     #[command(subcommand)]
@@ -19,6 +21,11 @@ pub struct NodeArgs {
 enum NodeCommand {
     /// List the nodes with address, state and memory in use.
     List,
+    /// Forget a dead node that is gone for ever. Tables that had rows on it become lost.
+    Remove {
+        /// The node.
+        name: String,
+    },
 }
 
 #[derive(Serialize)]
@@ -36,6 +43,8 @@ struct Node {
     used_bytes: u64,
     limit_bytes: u64,
     shards: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fault: Option<String>,
 }
 
 impl From<&NodeStatus> for Node {
@@ -50,6 +59,7 @@ impl From<&NodeStatus> for Node {
             used_bytes: sum(|pool| pool.used_bytes),
             limit_bytes: sum(|pool| pool.limit_bytes),
             shards: node.shards,
+            fault: node.disk.as_ref().and_then(|disk| disk.fault.clone()),
         }
     }
 }
@@ -71,7 +81,15 @@ impl Nodes {
         let header = [
             "node", "id", "domain", "state", "address", "used", "memory", "shards",
         ];
-        columns(&header, self.nodes.iter().map(line))
+        let fault = |node: &Node| {
+            Some(format!(
+                "\n\nnode {}: {}",
+                node.name,
+                plain(node.fault.as_ref()?)
+            ))
+        };
+        let faults: String = self.nodes.iter().filter_map(fault).collect();
+        columns(&header, self.nodes.iter().map(line)) + &faults
     }
 }
 
@@ -80,7 +98,41 @@ impl Nodes {
 /// # Errors
 /// One line.
 pub fn run(args: &NodeArgs, session: &Session) -> anyhow::Result<()> {
-    let NodeCommand::List = args.command;
+    match &args.command {
+        NodeCommand::List => list(session),
+        NodeCommand::Remove { name } => remove(name, session),
+    }
+}
+
+#[derive(Serialize)]
+struct Removed<'a> {
+    node: &'a str,
+    did: &'static str,
+    /// All tables that are lost afterwards.
+    lost: Vec<String>,
+}
+
+fn remove(name: &str, session: &Session) -> anyhow::Result<()> {
+    let client = session.client()?;
+    session.ask_catalogue(CatalogueRequest::RemoveNode { name: name.into() }, None)?;
+    let tables = client.list_tables()?.into_iter();
+    client.close();
+    let lost = tables.filter(|table| table.state == TableState::Lost);
+    let removed = Removed {
+        node: name,
+        did: "removed",
+        lost: lost.map(|table| table.spec.name).collect(),
+    };
+    session.output.print(&removed, || {
+        match listed(removed.lost.iter().map(String::as_str)) {
+            lost if lost.is_empty() => format!("node '{name}' removed"),
+            lost => format!("node '{name}' removed; import or reset the lost tables: {lost}"),
+        }
+    })?;
+    Ok(())
+}
+
+fn list(session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
     let status = client.status()?;
     client.close();

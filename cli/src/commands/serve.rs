@@ -238,7 +238,8 @@ fn serve_member(args: MemberArgs, session: &Session) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// One line.
-pub fn server(args: ServerArgs, session: &Session) -> anyhow::Result<()> {
+pub fn server(mut args: ServerArgs, session: &Session) -> anyhow::Result<()> {
+    crate::cgroup::fit(&mut args.memory, 1);
     let runtime = runtime()?;
     let ended = runtime.block_on(async {
         let identity = Identity::load(&args.cert)?;

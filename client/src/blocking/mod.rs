@@ -126,6 +126,19 @@ impl Client {
         Ok(self.handle(inner))
     }
 
+    /// See [`crate::Client::create_table_with`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn create_table_with(
+        &self,
+        spec: TableSpec,
+        options: crate::CreateOptions,
+    ) -> Result<Table, ClientError> {
+        let inner = self.drive(self.inner.create_table_with(spec, options))?;
+        Ok(self.handle(inner))
+    }
+
     /// See [`crate::Client::drop_table`].
     ///
     /// # Errors
@@ -423,6 +436,14 @@ impl Table {
     /// As there.
     pub fn rollback(&self, deadline: Option<Duration>) -> Result<TableGeneration, ClientError> {
         self.drive(self.inner.rollback(deadline))
+    }
+
+    /// See [`crate::Table::release_previous`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn release_previous(&self) -> Result<(), ClientError> {
+        self.drive(self.inner.release_previous())
     }
 }
 

@@ -27,6 +27,16 @@ impl Table {
             failed: false,
         })
     }
+
+    /// See [`crate::Table::scan_shard`].
+    #[must_use]
+    pub fn scan_shard(&self, shard: u32, deadline: Option<Duration>) -> Scan {
+        Scan {
+            inner: self.inner.scan_shard(shard, deadline),
+            table: self.clone(),
+            failed: false,
+        }
+    }
 }
 
 impl Scan {

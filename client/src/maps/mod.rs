@@ -140,6 +140,7 @@ impl CachedMap {
         mut router: Arc<Router>,
         deadline: Instant,
     ) -> Result<Arc<Router>, ClientError> {
+        let mut answered = false;
         while router.state == TableState::Creating && Instant::now() < deadline {
             let left = deadline.saturating_duration_since(Instant::now());
             let wait_ms = WATCH_WAIT_MS.min(left.as_millis() as u32 / 2);
@@ -148,8 +149,16 @@ impl CachedMap {
                 wait_ms,
             };
             // Whatever it says, the map is looked at again.
-            self.cluster.ask(watch, deadline).await?;
-            router = self.refresh(&router, deadline).await?;
+            let looked = async {
+                self.cluster.ask(watch, deadline).await?;
+                self.refresh(&router, deadline).await
+            };
+            match looked.await {
+                Ok(fresh) => (router, answered) = (fresh, true),
+                // The time went on the table, not on the catalogue.
+                Err(error) if answered && error.is_deadline() => break,
+                Err(error) => return Err(error),
+            }
         }
         Ok(router)
     }

@@ -16,7 +16,7 @@ use super::plan::{Ask, Cut, Plan, PlanPool};
 use super::scatter::{Failed, fill_duplicates_but, scatter};
 use crate::cluster::ClusterLinks;
 use crate::error::NodeFault;
-use crate::limits::FRAMES_IN_FLIGHT;
+use crate::in_flight::Backlog;
 use crate::options::Out;
 use crate::paths::frames::{Exchanged, Outgoing, exchange};
 use crate::router::Router;
@@ -115,11 +115,11 @@ impl Try<'_> {
             return failed;
         }
         let mut waiting = FuturesUnordered::new();
-        let mut cuts = plan.cuts.iter();
+        let cuts = plan.cuts.iter().map(|cut| (cut.node, cut));
         let tagged = |cut| async move { (cut, request(cut).await) };
-        waiting.extend(cuts.by_ref().take(FRAMES_IN_FLIGHT).map(tagged));
+        let mut backlog = Backlog::start(cuts, |cut| waiting.push(tagged(cut)));
         while let Some((cut, reply)) = waiting.next().await {
-            waiting.extend(cuts.next().map(tagged));
+            waiting.extend(backlog.after(cut.node).map(tagged));
             receive(self.router, plan, cut, reply, out, &mut failed);
         }
         failed

@@ -18,7 +18,8 @@ use super::Pusher;
 use super::parts::{PendingPart, Push, hold_back, is_final, receive};
 use super::session::SequenceGuard;
 use crate::error::NodeFault;
-use crate::limits::{FRAMES_IN_FLIGHT, PUSH_FRAME_BYTES};
+use crate::in_flight::Backlog;
+use crate::limits::PUSH_FRAME_BYTES;
 use crate::options::PathChoice;
 use crate::paths::frames::control::{ControlFault, control};
 use crate::paths::frames::{Exchanged, Outgoing, exchange};
@@ -178,12 +179,13 @@ async fn send(
             (first.shard(), first.push.path, frame, send)
         })
         .collect();
-    let mut frames = frames
-        .into_iter()
-        .map(|(shard, path, frame, send)| request(frame, shard, send, path));
-    let mut waiting: FuturesUnordered<_> = frames.by_ref().take(FRAMES_IN_FLIGHT).collect();
+    let frames = frames.into_iter().map(|(shard, path, frame, send)| {
+        (router.node_of(shard), request(frame, shard, send, path))
+    });
+    let mut waiting = FuturesUnordered::new();
+    let mut backlog = Backlog::start(frames, |frame| waiting.push(frame));
     while let Some((frame, exchanged)) = waiting.next().await {
-        waiting.extend(frames.next());
+        waiting.extend(backlog.after(router.node_of(parts[frame[0]].shard())));
         receive(parts, &frame, exchanged);
     }
 }

@@ -27,6 +27,8 @@ pub struct Scan {
     router: Arc<Router>,
     deadline: Option<Duration>,
     shard: u32,
+    /// The shard after the last one.
+    end: u32,
     cursor: u64,
 }
 
@@ -54,15 +56,35 @@ impl Table {
     /// cached map and no newer one can be had.
     pub async fn scan(&self, deadline: Option<Duration>) -> Result<Scan, ClientError> {
         let cached = self.cached();
-        let until = self.cluster().deadline(deadline);
+        // A step may be long because it copies rows. Waiting for a map is none.
+        let until = self
+            .cluster()
+            .deadline(deadline)
+            .min(self.cluster().deadline(None));
         let router = cached.served(cached.router(), until).await?;
         Ok(Scan {
             table: self.clone(),
+            end: router.shards(),
             router,
             deadline,
             shard: 0,
             cursor: 0,
         })
+    }
+
+    /// Begins a scan of one shard. It works while other shards of the table are lost or out of
+    /// reach. A shard that the table does not have has no rows.
+    #[must_use]
+    pub fn scan_shard(&self, shard: u32, deadline: Option<Duration>) -> Scan {
+        let router = self.cached().router();
+        Scan {
+            table: self.clone(),
+            end: router.shards().min(shard.saturating_add(1)),
+            router,
+            deadline,
+            shard,
+            cursor: 0,
+        }
     }
 }
 
@@ -73,7 +95,7 @@ impl Scan {
     /// [`Refusal::GenerationGone`] if the generation was replaced: scan again;
     /// [`ClientError::Unavailable`]. The same step may be tried again after an error.
     pub async fn next(&mut self, rows_max: u32) -> Result<Option<ScanRows>, ClientError> {
-        while self.shard < self.router.shards() {
+        while self.shard < self.end {
             let shard = ShardIndex(self.shard);
             let span = tracing::debug_span!("scan", table = self.router.spec.name, %shard);
             let found = self.step(shard, rows_max).instrument(span).await?;

@@ -129,7 +129,8 @@ impl Table {
     ) -> Result<Loader, ClientError> {
         let counts = self.load_counts(rows, dense)?;
         let step = deadline.unwrap_or(self.cluster().config.deadline);
-        let (generation, router) = self.begin_generation(Instant::now() + step).await?;
+        let (generation, router) = self.begin_generation(true, Instant::now() + step).await?;
+        let router = Arc::new(router.for_load());
         let put = vec![0; router.shards() as usize];
         let row_bytes = router.spec.row_bytes().into();
         let loader = Loader {

@@ -79,6 +79,24 @@ impl Table {
         Ok(previous.generation)
     }
 
+    /// Gives up the version before the published one, if there is one, so that the next one can
+    /// have its memory. There is no rollback until that is published.
+    ///
+    /// # Errors
+    /// [`Refusal::NotPermitted`]; [`ClientError::Catalogue`].
+    pub async fn release_previous(&self) -> Result<(), ClientError> {
+        let table = TableRef::Id(self.id());
+        let request = CatalogueRequest::ReleasePrevious { table };
+        match self
+            .cached()
+            .ask(request, self.cluster().deadline(None))
+            .await?
+        {
+            CatalogueResponse::Done { .. } => Ok(()),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     fn no_version(&self, why: &str) -> ClientError {
         Refusal::TableState {
             table: self.spec().name.clone(),
@@ -100,7 +118,7 @@ impl Table {
     }
 
     async fn forget_versions(&self, versions: Vec<SealedVersion>) {
-        let nodes = self.cached().router().routes();
+        let nodes = self.cached().router().nodes.clone();
         for version in versions {
             self.abandon(&nodes, self.id(), version.generation).await;
         }

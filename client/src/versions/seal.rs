@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse, SealedReplica, TableRef,
 };
@@ -11,7 +13,7 @@ use mneme_proto::ids::{TableGeneration, TableId};
 
 use crate::cluster::unexpected;
 use crate::error::ClientError;
-use crate::limits::made_within;
+use crate::limits::{SEAL_RENEWED_EVERY, made_within};
 use crate::maps;
 use crate::router::{NodeRoute, Router};
 use crate::table::Table;
@@ -28,15 +30,11 @@ impl Table {
         let mut until = self.cluster().deadline(deadline);
         // The step goes over all rows, so it gets the time that these take on top.
         until += made_within(self.describe().await?.bytes);
-        let (generation, router) = self.begin_generation(until).await?;
+        let (generation, router) = self.begin_generation(false, until).await?;
         let table = router.table;
         let nodes = router.routes();
-        let seal =
-            |node: &Arc<NodeRoute>| (node.clone(), NodeRequest::SealShards { table, generation });
-        let sealed = self
-            .cached()
-            .ask_nodes(nodes.iter().map(seal).collect(), until)
-            .await;
+        let request = NodeRequest::SealShards { table, generation };
+        let sealed = self.seal_on(&nodes, &request, until).await;
         let (published, forget) = match sealed {
             Ok(answers) => {
                 let replicas = sealed_of(answers)?;
@@ -53,14 +51,52 @@ impl Table {
         published.map(|()| generation)
     }
 
-    /// A generation that nobody has used, and a router of now.
+    /// Has all nodes seal. A node gives a seal up that nobody attends to, so those that have
+    /// finished are asked again for as long as the slowest takes.
+    async fn seal_on(
+        &self,
+        nodes: &[Arc<NodeRoute>],
+        request: &NodeRequest,
+        until: Instant,
+    ) -> Result<Vec<(Arc<NodeRoute>, NodeResponse)>, ClientError> {
+        let ask = |node: Arc<NodeRoute>| {
+            self.cached()
+                .ask_nodes(vec![(node, request.clone())], until)
+        };
+        let mut sealing: FuturesUnordered<_> = nodes.iter().cloned().map(ask).collect();
+        let (mut renewing, mut answers, mut failed) = (FuturesUnordered::new(), Vec::new(), None);
+        let mut due = tokio::time::interval(SEAL_RENEWED_EVERY);
+        due.reset();
+        // Renewals are awaited too: one that came after the seal was given up would seal again.
+        while !sealing.is_empty() || !renewing.is_empty() {
+            tokio::select! {
+                Some(sealed) = sealing.next() => match sealed {
+                    Ok(answer) => answers.extend(answer),
+                    Err(error) => failed = failed.or(Some(error)),
+                },
+                // If a node gave up, publishing says so.
+                Some(_) = renewing.next() => {}
+                _ = due.tick(), if !sealing.is_empty() && failed.is_none() => {
+                    for (node, _) in &answers {
+                        renewing.push(ask(Arc::clone(node)));
+                    }
+                }
+            }
+        }
+        failed.map_or(Ok(answers), Err)
+    }
+
+    /// A generation that nobody has used, and a router of now. With `stand_ins` live nodes take its
+    /// rows in the place of dead ones.
     pub(crate) async fn begin_generation(
         &self,
+        stand_ins: bool,
         until: Instant,
     ) -> Result<(TableGeneration, Arc<Router>), ClientError> {
         let cached = self.cached();
         let request = CatalogueRequest::BeginLoad {
             table: TableRef::Id(self.id()),
+            stand_ins,
         };
         match cached.ask(request, until).await? {
             CatalogueResponse::Load { generation, map } => {
@@ -107,7 +143,10 @@ impl Table {
         // A node that cannot be told forgets the load by itself after a while.
         if let Err(error) = self
             .cached()
-            .ask_nodes(nodes.iter().map(forget).collect(), until)
+            .ask_nodes(
+                nodes.iter().filter(|node| !node.dead).map(forget).collect(),
+                until,
+            )
             .await
         {
             tracing::debug!(%error, "a load was not abandoned on every node");

@@ -133,7 +133,7 @@ impl World {
                     changes: changes.collect(),
                 }
             }
-            CatalogueRequest::BeginLoad { table } => match self.find(&table) {
+            CatalogueRequest::BeginLoad { table, .. } => match self.find(&table) {
                 Some(map) => CatalogueResponse::Load {
                     generation: TableGeneration(
                         self.generations.fetch_add(1, Ordering::SeqCst) + 1,

@@ -47,6 +47,7 @@ pub enum Seen {
     Push(Vec<(u32, u64, u64)>),
     Open(Vec<u32>),
     Void(u32, u64, u64),
+    Seal,
 }
 
 #[derive(Default)]
@@ -188,7 +189,10 @@ impl State {
         } else {
             None
         };
-        if data {
+        let seals = kind == FrameKind::Control
+            && matches!(decode(&body), Ok(NodeRequest::SealShards { .. }));
+        lock(&self.seen).extend(seals.then_some(Seen::Seal));
+        if data || seals {
             let mut held = self.hold.subscribe();
             let _ = held.wait_for(|held| !held).await;
         }

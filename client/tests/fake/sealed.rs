@@ -1,11 +1,14 @@
 //! Sealed tables: loaded, published, and read in one generation.
 
+use std::time::Duration;
+
 use mneme_client::{ClientError, LoadAt, LoadRows, PullOptions, PushMode, PushOptions, Table};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableKind;
 
 use crate::cluster::{Cluster, lock};
+use crate::node::Seen;
 
 /// 2048 rows of 1 KiB make a block: five blocks over two shards, the last one cut.
 const ROWS: u64 = 10_000;
@@ -126,4 +129,22 @@ async fn one_pull_sees_one_generation() {
         assert_eq!(found, row(key, 0.75));
     }
     assert!(reader.map().revision > seen.revision);
+}
+
+/// A node gives a seal up that nobody attends to.
+#[tokio::test]
+async fn a_seal_is_renewed_while_another_node_is_slow() {
+    let cluster = Cluster::start(2).await;
+    cluster.table(TableKind::Hashed, 1, 4);
+    let table = cluster.client().await.table("t").await.expect("there");
+    cluster.nodes[1].hold(true);
+    let renewed = async {
+        let mut look = tokio::time::interval(Duration::from_millis(50));
+        while cluster.nodes[0].seen() != [Seen::Seal, Seen::Seal] {
+            look.tick().await;
+        }
+        cluster.nodes[1].hold(false);
+        Ok(())
+    };
+    tokio::try_join!(table.seal(Some(Duration::from_secs(15))), renewed).expect("sealed");
 }

@@ -113,12 +113,27 @@ impl Post {
         content: Content,
         within: Duration,
     ) -> Result<Reply, PostError> {
-        let address = self.address_of(to, node);
+        let (address, disk) = (self.address_of(to, node), node.disk);
+        self.send_at(to, MemberNode { address, disk }, content, within)
+            .await
+    }
+
+    /// The same to this address, wherever the member was heard of last.
+    ///
+    /// # Errors
+    /// [`PostError`].
+    pub async fn send_at(
+        &self,
+        to: MemberId,
+        MemberNode { address, disk }: MemberNode,
+        content: Content,
+        within: Duration,
+    ) -> Result<Reply, PostError> {
         let letter = Letter {
             from: self.0.me,
             sender: self.0.node.clone(),
             to,
-            disk: node.disk,
+            disk,
             content,
         };
         let letter = format::encode("a letter", &letter)?;

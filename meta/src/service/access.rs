@@ -44,6 +44,8 @@ pub(super) fn word(request: &CatalogueRequest) -> &'static str {
         CatalogueRequest::Revoke(_) => "revoke_certificates",
         CatalogueRequest::Unrevoke { .. } => "unrevoke_certificates",
         CatalogueRequest::Revocations => "list_revoked_certificates",
+        CatalogueRequest::ReleasePrevious { .. } => "release_previous",
+        CatalogueRequest::RemoveNode { .. } => "remove_node",
     }
 }
 
@@ -58,6 +60,8 @@ pub(super) const fn takes_effect_once(request: &CatalogueRequest) -> bool {
             | CatalogueRequest::SetTable { .. }
             | CatalogueRequest::Grant { .. }
             | CatalogueRequest::Rebuild { .. }
+            | CatalogueRequest::ReleasePrevious { .. }
+            | CatalogueRequest::RemoveNode { .. }
             | CatalogueRequest::Revoke(_)
             | CatalogueRequest::Unrevoke { .. }
     )
@@ -102,6 +106,7 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         Ask::Join { .. } => Rule::Members,
         Ask::AddMember { .. }
         | Ask::RemoveMember { .. }
+        | Ask::RemoveNode { .. }
         | Ask::Members
         | Ask::Answering
         | Ask::Rebuild { .. }
@@ -109,7 +114,7 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         | Ask::Unrevoke { .. } => Rule::Admins,
         Ask::Revocations => Rule::AdminsAndNodes,
         Ask::GetMap { table } | Ask::Versions { table } => Rule::Table(table, Level::Read),
-        Ask::BeginLoad { table } => Rule::NewVersion(table),
+        Ask::BeginLoad { table, .. } | Ask::ReleasePrevious { table } => Rule::NewVersion(table),
         Ask::Publish { table, .. } => Rule::Publish(*table),
         Ask::DropTable { table }
         | Ask::ResetTable { table }
@@ -301,6 +306,7 @@ mod tests {
             incarnation: 1.into(),
             pools: vec![],
             disk: Default::default(),
+            vitals: Default::default(),
         };
         let cases = [
             (Role::Node, "n1", &register, true),

@@ -13,9 +13,9 @@ use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, ClusterStatus, DiskReport, NodeRegistration, NodeStatus,
     PoolReport, TableRef,
 };
+use mneme_proto::heartbeat::Vitals;
 use mneme_proto::ids::{Incarnation, NodeId, TableId};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::TableSpec;
 use ring::digest::{Context, SHA256};
 
 use crate::limits::MAPS_BYTES;
@@ -205,7 +205,8 @@ impl Member {
                 incarnation,
                 pools,
                 disk,
-            } => self.heartbeat(node, incarnation, pools, disk).await,
+                vitals,
+            } => self.heartbeat(node, incarnation, pools, disk, vitals).await,
             Ask::Report {
                 node,
                 incarnation,
@@ -228,7 +229,11 @@ impl Member {
                 request,
                 spec,
                 loading,
-            } => self.create_table(peer, request, spec, loading).await,
+                expected_rows,
+            } => {
+                self.create_table(peer, request, spec, loading, expected_rows)
+                    .await
+            }
             Ask::ListTables => Ok(self.list_tables(peer)),
             Ask::Versions { table } => self.versions(&table),
             Ask::GetMap { table } => Ok(CatalogueResponse::Map(self.encoded_map(peer, &table)?)),
@@ -262,7 +267,15 @@ impl Member {
         let command = match request {
             Ask::DropTable { table } => Command::DropTable { table },
             Ask::ResetTable { table } => Command::ResetTable { table },
-            Ask::BeginLoad { table } => Command::BeginLoad { table },
+            Ask::BeginLoad { table, stand_ins } => {
+                let stand_ins = match stand_ins {
+                    true => self.moves(&table)?,
+                    false => Vec::new(),
+                };
+                Command::BeginLoad { table, stand_ins }
+            }
+            Ask::ReleasePrevious { table } => Command::ReleasePrevious { table },
+            Ask::RemoveNode { name } => Command::RemoveNode { name },
             Ask::Publish {
                 table,
                 generation,
@@ -301,7 +314,11 @@ impl Member {
 
     fn list_tables(&self, peer: &Principal) -> CatalogueResponse {
         let shown = |table: &TableRecord| access::may_read(peer, table);
-        CatalogueResponse::Tables(self.view.read(|state| state.summaries(shown)))
+        let (leases, _) = self.leases();
+        CatalogueResponse::Tables(
+            self.view
+                .read(|state| leases.counts.summaries(state, shown)),
+        )
     }
 
     fn hello(&self) -> Answer {
@@ -363,37 +380,6 @@ impl Member {
         }
     }
 
-    /// The nodes that may take shards are the leader's to know, so they travel in the command.
-    async fn create_table(
-        &self,
-        peer: &Principal,
-        request: u64,
-        spec: TableSpec,
-        loading: bool,
-    ) -> Answer {
-        self.check_remembered()?;
-        let candidates = {
-            let (leases, now) = self.leases();
-            self.view.read(|state| leases.candidates(state, now))
-        };
-        let name = (spec.tenant.clone(), spec.name.clone());
-        let command = Command::CreateTable {
-            creator: (peer.role == Role::Client).then(|| peer.name.clone()),
-            request,
-            spec,
-            loading,
-            candidates,
-        };
-        match self.write(command).await? {
-            Outcome::Table { table, .. } => {
-                self.view
-                    .read(|state| access::check_made(peer, table, &name, state))?;
-                self.until_served(peer, table, true).await
-            }
-            other => Err(unexpected(&other)),
-        }
-    }
-
     /// The quorum round before this began after the renewal arrived (DESIGN 10), so a deposed
     /// leader renews nobody.
     async fn heartbeat(
@@ -402,8 +388,10 @@ impl Member {
         incarnation: Incarnation,
         pools: Vec<PoolReport>,
         disk: DiskReport,
+        vitals: Vitals,
     ) -> Answer {
         check_pools(&pools)?;
+        let (assigned, roster) = (vitals.assigned, vitals.roster);
         let dead = {
             // Checked and noted as one: whoever registers next finds this renewal.
             let (mut leases, now) = self.leases();
@@ -417,6 +405,9 @@ impl Member {
             }
             leases.hear(node, incarnation, now, pools);
             leases.hear_disk(node, disk);
+            if let Some(counts) = vitals.counts {
+                leases.counts.hear(node, counts);
+            }
             dead
         };
         if dead {
@@ -424,12 +415,16 @@ impl Member {
             self.write(returned).await?;
             tracing::info!(%node, %incarnation, "a dead node is back");
         }
+        let members = self.members().into_iter().map(|(_, at)| at).collect();
         let alive = self.view.read(|state| {
             state.check_incarnation(node, incarnation)?;
             Ok::<_, Refusal>(CatalogueResponse::Alive {
                 revision: state.revision(),
                 term: state.term(),
                 revoked: state.revocations().changed,
+                assignments: state.assignments(node, assigned),
+                roster: state.roster(roster),
+                members,
             })
         });
         Ok(alive?)
@@ -470,7 +465,12 @@ impl Member {
     }
 
     /// The map of a table whose shards are being made, when its nodes have made them.
-    async fn until_served(&self, peer: &Principal, table: TableId, created: bool) -> Answer {
+    pub(super) async fn until_served(
+        &self,
+        peer: &Principal,
+        table: TableId,
+        created: bool,
+    ) -> Answer {
         self.wait_until_served(table, created).await?;
         let map = self.encoded_map(peer, &TableRef::Id(table))?;
         Ok(CatalogueResponse::Map(map))
@@ -513,7 +513,9 @@ impl Member {
                     .collect(),
                 members,
                 nodes: state.nodes().map(node_status).collect(),
-                tables: state.summaries(|table| access::may_read(peer, table)),
+                tables: leases
+                    .counts
+                    .summaries(state, |table| access::may_read(peer, table)),
                 waiting,
             }
         });

@@ -48,7 +48,8 @@ impl Member {
         known.await.map_err(|error| error.to_string())
     }
 
-    /// Waits until this member belongs to a group that has a leader and its cluster's id.
+    /// Waits until this member belongs to a group that has a leader and its cluster's id, and
+    /// that has stored where this member is.
     ///
     /// # Errors
     /// A line: it has stopped, or was taken out.
@@ -67,11 +68,12 @@ impl Member {
             if *removed.borrow() {
                 return Err(was_removed(self.id));
             }
-            if state == ServerState::Leader && self.name_cluster().await? {
+            let is_stored = !self.has_moved();
+            if is_stored && state == ServerState::Leader && self.name_cluster().await? {
                 return Ok(());
             }
             let follows = known && leader.is_some_and(|leader| leader != self.id);
-            if follows && self.view.read(|state| state.cluster().is_some()) {
+            if is_stored && follows && self.view.read(|state| state.cluster().is_some()) {
                 return Ok(());
             }
             // Not every step shows in the figures.

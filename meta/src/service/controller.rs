@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mneme_proto::ids::{Incarnation, NodeId};
+use mneme_proto::map::TableState;
 use tokio::time::sleep;
 
 use crate::limits::CONTROL_INTERVAL;
@@ -53,6 +54,18 @@ impl Member {
         };
         for (node, incarnation) in over {
             tokio::spawn(self.clone().declare_dead(node, incarnation, term));
+        }
+        // Whoever asked for these tables may have stopped waiting.
+        let unmade: Vec<_> = self.view.read(|state| {
+            let unmade = state
+                .tables()
+                .filter(|table| table.state() == TableState::Creating);
+            unmade.map(|table| table.id).collect()
+        });
+        for table in unmade {
+            if let Err(declined) = self.move_stranded(table).await {
+                tracing::debug!(%table, ?declined, "shards stay on a dead node");
+            }
         }
     }
 

@@ -10,8 +10,9 @@ use mneme_proto::control::{DiskReport, PoolReport};
 use mneme_proto::ids::{Incarnation, NodeId};
 
 use crate::limits::{FAILURE_BYTES_MAX, NODE_LEASE};
+use crate::placement::{Target, free_bytes};
+use crate::service::counts::Counts;
 use crate::state::State;
-use crate::state::command::Candidate;
 use crate::state::record::NodeRecord;
 
 #[derive(Debug)]
@@ -30,6 +31,7 @@ pub struct Leases {
     heard: BTreeMap<NodeId, Heard>,
     /// Nodes that are being declared dead.
     condemned: BTreeSet<NodeId>,
+    pub(super) counts: Counts,
 }
 
 impl Leases {
@@ -41,6 +43,7 @@ impl Leases {
             since: now,
             heard: BTreeMap::new(),
             condemned: BTreeSet::new(),
+            counts: Counts::default(),
         }
     }
 
@@ -83,6 +86,14 @@ impl Leases {
     #[must_use]
     pub fn disk(&self, node: NodeId) -> Option<&DiskReport> {
         self.heard.get(&node)?.disk.as_ref()
+    }
+
+    /// Why a node takes no new shards.
+    pub(super) fn fault(&self, node: NodeId) -> Option<&str> {
+        self.disk(node)
+            .filter(|disk| disk.unwritable)?
+            .fault
+            .as_deref()
     }
 
     /// Whether a node is to be declared dead: its lease is over. From then on it gets no other
@@ -146,22 +157,19 @@ impl Leases {
         heard.map_or(&node.pools, |h| &h.pools)
     }
 
-    /// The nodes that may take shards: those alive, with what their pools have left.
-    #[must_use]
-    pub fn candidates(&self, state: &State, now: Duration) -> Vec<Candidate> {
-        let alive = state
+    /// The nodes that may take shards: those alive and without a fault.
+    pub(super) fn targets<'a>(&self, state: &'a State, now: Duration) -> Vec<Target<'a>> {
+        let is_fit = |node| self.is_alive(node, now) && self.fault(node).is_none();
+        let fit = state
             .nodes()
-            .filter(|n| !n.entry.dead && self.is_alive(n.entry.node, now));
-        alive
-            .map(|node| Candidate {
-                node: node.entry.node,
-                free_bytes: self
-                    .pools(node)
-                    .iter()
-                    .map(|p| p.limit_bytes.saturating_sub(p.used_bytes))
-                    .fold(0, u64::saturating_add),
-            })
-            .collect()
+            .filter(|n| !n.entry.dead && is_fit(n.entry.node));
+        fit.map(|node| Target {
+            node: node.entry.node,
+            domain: &node.entry.domain,
+            shards: node.shards,
+            free_bytes: free_bytes(self.pools(node)),
+        })
+        .collect()
     }
 }
 

@@ -58,6 +58,8 @@ pub struct Member {
     pub(super) maps: SharedMaps,
     /// One change of members at a time.
     pub(super) changing: tokio::sync::Mutex<()>,
+    /// One new table at a time, so that each is placed with the last one in sight.
+    pub(super) placing: tokio::sync::Mutex<()>,
     pub(super) offers: Mutex<Offers>,
     /// Whether it was taken out of its group, and its disk knows it.
     pub(super) removed: watch::Sender<bool>,
@@ -128,6 +130,7 @@ impl Member {
             metrics: Metrics::default(),
             maps: SharedMaps::default(),
             changing: tokio::sync::Mutex::default(),
+            placing: tokio::sync::Mutex::default(),
             offers: Mutex::default(),
             removed: watch::Sender::new(false),
             clock: setup.clock,

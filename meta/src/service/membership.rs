@@ -206,7 +206,7 @@ impl Member {
         Ok(CatalogueResponse::Members(members))
     }
 
-    fn membership(&self) -> Membership<MemberId, MemberNode> {
+    pub(super) fn membership(&self) -> Membership<MemberId, MemberNode> {
         let metrics = self.raft.metrics();
         let stored = metrics.borrow().membership_config.clone();
         stored.membership().clone()
@@ -224,7 +224,7 @@ impl Member {
         }
     }
 
-    async fn change_raft(
+    pub(super) async fn change_raft(
         &self,
         change: ChangeMembers<MemberId, MemberNode>,
     ) -> Result<(), Declined> {

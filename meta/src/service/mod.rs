@@ -1,15 +1,18 @@
 //! A running catalogue member: opened over a data directory, serving links, closed in order.
 
 mod access;
+mod addresses;
 mod answer;
 mod belonging;
 mod clock;
 mod controller;
+mod counts;
 mod inbox;
 mod leases;
 mod links;
 mod member;
 mod membership;
+mod placing;
 mod rebuild;
 mod revocations;
 mod rounds;
@@ -194,6 +197,7 @@ impl Catalogue {
             }
         };
         let mut serving = JoinSet::new();
+        serving.spawn(member.clone().keep_addresses(options.join.clone()));
         serving.spawn(links::serve(member.clone(), endpoint.clone()));
         serving.spawn(revocations::enforce(member.view.clone(), endpoint.guard()));
         Ok(Self {

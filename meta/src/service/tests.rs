@@ -85,6 +85,7 @@ async fn create(member: &Member, node: NodeId, request: u64, shards: u32) -> Tab
             node,
             free_bytes: 1,
         }],
+        placed: vec![],
     };
     match member.write(command).await {
         Ok(Outcome::Table { table, .. }) => table,
@@ -177,8 +178,8 @@ async fn a_gap_in_the_changes_is_told() {
     };
     assert_eq!(changes.len(), tables as usize);
 
-    // Each new life of its node changes every table.
-    for _ in 0..=EVENTS_KEPT / tables as usize {
+    // Each new life of a node is one change.
+    for _ in 0..=EVENTS_KEPT - tables as usize {
         life = register_after(member, Some(life)).await.1;
     }
     let CatalogueResponse::Compacted { revision } = answer(from).await else {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mneme_net::Principal;
+use mneme_net::{Principal, Role};
 use mneme_proto::control::{CatalogueResponse, TableRef};
 use mneme_proto::ids::{Revision, TableId};
 use mneme_proto::map::TableState;
@@ -22,6 +22,8 @@ enum Making {
     Over,
     /// A node cannot make its shard.
     Failed(Refusal),
+    /// Shards are on dead nodes.
+    Stranded,
     /// `serving` of `all` shards serve.
     UnderWay { serving: u32, all: u32 },
 }
@@ -30,6 +32,9 @@ fn making(state: &State, table: TableId) -> Result<Making, Refusal> {
     let record = state.table(&TableRef::Id(table))?;
     if record.state() != TableState::Creating {
         return Ok(Making::Over);
+    }
+    if !state.stranded(record).is_empty() {
+        return Ok(Making::Stranded);
     }
     if let Some((shard, node, why)) = record.failure() {
         let name = state.node(node).map(|n| n.entry.name.clone());
@@ -66,25 +71,29 @@ impl Member {
         let deadline = Instant::now() + SERVE_WAIT;
         loop {
             revisions.borrow_and_update();
-            let (serving, all) = match self.view.read(|state| making(state, table))? {
+            let failure = match self.view.read(|state| making(state, table))? {
                 Making::Over => return Ok(()),
-                Making::Failed(refusal) => {
-                    if created {
-                        self.write(Command::AbandonTable { table }).await?;
+                Making::Failed(refusal) => refusal,
+                Making::Stranded => match self.move_stranded(table).await {
+                    Ok(()) => continue,
+                    Err(Declined::Refused(Refusal::NoNodes)) => Refusal::NoNodes,
+                    Err(declined) => return Err(declined),
+                },
+                Making::UnderWay { serving, all } => {
+                    if timeout_at(deadline, revisions.changed()).await.is_ok() {
+                        continue;
                     }
-                    return Err(refusal.into());
-                }
-                Making::UnderWay { serving, all } => (serving, all),
-            };
-            if timeout_at(deadline, revisions.changed()).await.is_err() {
-                return Err(Refusal::Unavailable {
-                    why: format!(
+                    let why = format!(
                         "{serving} of {all} shards serve after {} s; are all nodes up?",
                         SERVE_WAIT.as_secs()
-                    ),
+                    );
+                    return Err(Refusal::Unavailable { why }.into());
                 }
-                .into());
+            };
+            if created {
+                self.write(Command::AbandonTable { table }).await?;
             }
+            return Err(failure.into());
         }
     }
 
@@ -103,14 +112,24 @@ impl Member {
         }
     }
 
-    async fn changes(&self, peer: &Principal, from: Revision, wait_ms: u32) -> CatalogueResponse {
+    async fn changes(
+        &self,
+        peer: &Principal,
+        mut from: Revision,
+        wait_ms: u32,
+    ) -> CatalogueResponse {
         let mut revisions = self.view.revisions();
         let wait = Duration::from_millis(wait_ms.into()).min(WATCH_WAIT);
         let deadline = Instant::now() + wait;
+        let named = |state: &State| Some(state.node_named(&peer.name)?.entry.node);
+        let node = (peer.role == Role::Node)
+            .then(|| self.view.read(named))
+            .flatten();
         loop {
             revisions.borrow_and_update();
             let (since, revision) = self.view.read(|state| {
-                let mut since = state.since(from);
+                let mut since =
+                    node.map_or_else(|| state.since(from), |node| state.since_on(node, from));
                 if let Since::Changes(changes) = &mut since {
                     changes.retain(|change| access::may_hear(peer, change, state));
                 }
@@ -124,6 +143,7 @@ impl Member {
                     if !waited {
                         return CatalogueResponse::Changes { revision, changes };
                     }
+                    from = revision;
                 }
             }
         }

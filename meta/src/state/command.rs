@@ -8,7 +8,7 @@
 use mneme_proto::control::{NodeRegistration, SealedReplica, ShardReport, TableRef};
 use mneme_proto::grant::Level;
 use mneme_proto::ids::{
-    ClusterId, Generation, Incarnation, NodeId, Revision, TableGeneration, TableId,
+    ClusterId, Generation, Incarnation, NodeId, Revision, ShardIndex, TableGeneration, TableId,
 };
 use mneme_proto::refusal::Refusal;
 use mneme_proto::revocation::Revocation;
@@ -27,6 +27,9 @@ pub struct Candidate {
     /// What its pools have left.
     pub free_bytes: u64,
 }
+
+/// A shard, and the node that it goes to.
+pub type Move = (ShardIndex, NodeId);
 
 /// A change of the catalogue's state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -67,8 +70,11 @@ pub enum Command {
         spec: TableSpec,
         /// Whether it has no rows until a generation is published.
         loading: bool,
-        /// Where its shards may go.
+        /// Where its shards may go, unless they are `placed`.
         candidates: Vec<Candidate>,
+        /// The node of each shard.
+        #[serde(deserialize_with = "mneme_proto::since::version::<3, _, _>")]
+        placed: Vec<NodeId>,
     },
     /// Removes a table that could not be made; harmless once it serves.
     AbandonTable {
@@ -89,6 +95,9 @@ pub enum Command {
     BeginLoad {
         /// The table.
         table: TableRef,
+        /// Where shards of dead nodes are loaded.
+        #[serde(deserialize_with = "mneme_proto::since::version::<3, _, _>")]
+        stand_ins: Vec<Move>,
     },
     /// Flips a table to a generation whose every replica is as named (I-8).
     Publish {
@@ -154,6 +163,23 @@ pub enum Command {
     },
     /// Changes a shard's replica set.
     ChangeSet(SetChange),
+    /// Takes shards of a table that is being made away from dead nodes.
+    MoveShards {
+        /// The table.
+        table: TableId,
+        /// Where they go.
+        moves: Vec<Move>,
+    },
+    /// Gives up the generation that a rollback would go back to.
+    ReleasePrevious {
+        /// The table.
+        table: TableRef,
+    },
+    /// Forgets a dead node, and the rows that only it held.
+    RemoveNode {
+        /// Its name.
+        name: String,
+    },
 }
 
 /// What applying a command answers.

@@ -7,11 +7,12 @@
 
 pub mod command;
 pub mod compact;
+mod even_placement;
 pub mod events;
+mod feeds;
 mod grants;
 mod maps;
 pub(crate) mod nodes;
-pub mod placement;
 mod publish;
 pub mod rebuild;
 pub mod record;
@@ -19,9 +20,10 @@ pub mod replica_set;
 mod report;
 mod revocations;
 mod stored_spec;
+mod stranded;
 mod tables;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use mneme_proto::control::{Change, TableRef};
 use mneme_proto::ids::{ClusterId, Generation, Incarnation, NodeId, Revision, TableId};
@@ -33,6 +35,7 @@ use crate::limits::ANSWERS_KEPT;
 use crate::state::command::{Command, Outcome};
 use crate::state::compact::Shared;
 use crate::state::events::{Events, Since};
+use crate::state::feeds::Feeds;
 use crate::state::record::{NodeRecord, TableRecord};
 
 /// The last number given out of each kind (I-6).
@@ -79,6 +82,8 @@ pub struct State {
     term: u64,
     #[serde(deserialize_with = "mneme_proto::since::version::<2, _, _>")]
     revocations: Revocations,
+    #[serde(skip)]
+    feeds: Feeds,
 }
 
 impl State {
@@ -107,11 +112,12 @@ impl State {
                 spec,
                 loading,
                 candidates,
-            } => self.create_table(creator, request, spec, loading, &candidates),
+                placed,
+            } => self.create_table(creator, request, spec, loading, &candidates, placed),
             Command::AbandonTable { table } => self.abandon_table(table),
             Command::DropTable { table } => self.drop_table(&table),
             Command::ResetTable { table } => self.reset_table(&table),
-            Command::BeginLoad { table } => self.begin_load(&table),
+            Command::BeginLoad { table, stand_ins } => self.begin_load(&table, &stand_ins),
             Command::Publish {
                 table,
                 generation,
@@ -129,6 +135,9 @@ impl State {
             Command::Revoke { revocation, now_ms } => self.revoke(revocation, now_ms),
             Command::Unrevoke { name } => self.unrevoke(&name),
             Command::ChangeSet(change) => self.change_set(change),
+            Command::MoveShards { table, moves } => self.move_shards(table, &moves),
+            Command::ReleasePrevious { table } => self.release_previous(&table),
+            Command::RemoveNode { name } => self.remove_node(&name),
             Command::Once {
                 caller,
                 number,
@@ -172,12 +181,26 @@ impl State {
 
     /// Moves to the next revision. Called once by a command that changes something.
     fn advance(&mut self) -> Revision {
+        self.feeds.advance_from(self.revision);
         self.revision.0 += 1;
         self.revision
     }
 
-    /// Notes a change at the current revision.
+    /// Notes a change at the current revision, for clients and for the nodes that it is about.
     fn note(&mut self, change: Change) {
+        let nodes = match change {
+            Change::Table(id) | Change::Dropped(id) => self.tables.get(&id).map(|t| t.nodes()),
+            Change::Node(node) => {
+                self.feeds.restart(node, self.revision);
+                None
+            }
+        };
+        self.note_to(nodes.unwrap_or_default(), change);
+    }
+
+    /// The same for clients and for these nodes.
+    fn note_to(&mut self, nodes: BTreeSet<NodeId>, change: Change) {
+        self.feeds.push(nodes, self.revision, &change);
         self.events.push(self.revision, change);
     }
 
@@ -219,7 +242,13 @@ impl State {
 
     /// All nodes.
     pub fn nodes(&self) -> impl Iterator<Item = &NodeRecord> {
-        self.nodes.values()
+        self.nodes.values().filter(|node| !node.removed)
+    }
+
+    /// The node of this name.
+    #[must_use]
+    pub fn node_named(&self, name: &str) -> Option<&NodeRecord> {
+        self.nodes().find(|node| node.entry.name == name)
     }
 
     /// A node.
@@ -261,7 +290,9 @@ impl State {
         incarnation: Incarnation,
     ) -> Result<&NodeRecord, Refusal> {
         match self.nodes.get(&node) {
-            Some(record) if record.entry.incarnation == incarnation => Ok(record),
+            Some(record) if record.entry.incarnation == incarnation && !record.removed => {
+                Ok(record)
+            }
             Some(record) => Err(Refusal::StaleIncarnation {
                 node: record.entry.name.clone(),
             }),

@@ -70,19 +70,20 @@ impl State {
                 pools: node.pools,
                 generations_from: generations.first,
                 shards,
+                removed: false,
             },
         );
         self.note(Change::Node(id));
-        let on_node = self.tables.values_mut().filter(|t| t.is_on(id));
-        let changed: Vec<_> = on_node
-            .map(|table| {
-                table.rejoin(id, incarnation, &held);
-                table.id
-            })
-            .collect();
-        changed
-            .into_iter()
-            .for_each(|t| self.note(Change::Table(t)));
+        let mut without_previous = Vec::new();
+        for table in self.tables.values_mut().filter(|t| t.is_on(id)) {
+            let previous = table.previous;
+            table.rejoin(id, incarnation, &held);
+            without_previous.extend((table.previous != previous).then_some(table.id));
+        }
+        // The other nodes release their parts of it.
+        for table in without_previous {
+            self.note(Change::Table(table));
+        }
         Ok(Outcome::Registered {
             node: id,
             incarnation,
@@ -122,18 +123,13 @@ impl State {
         record.entry.dead = dead;
         self.advance();
         self.note(Change::Node(node));
-        let on_node = self.tables.values_mut().filter(|t| t.is_on(node));
-        let changed: Vec<_> = on_node
-            .map(|table| {
-                let shards = table.shards.iter_mut();
-                let its = shards.filter(|shard| dead && shard.is_led_by(node));
-                its.for_each(|shard| shard.epoch.0 += 1);
-                table.id
-            })
-            .collect();
-        changed
-            .into_iter()
-            .for_each(|table| self.note(Change::Table(table)));
+        for table in self.tables.values_mut().filter(|t| dead && t.is_on(node)) {
+            let its = table
+                .shards
+                .iter_mut()
+                .filter(|shard| shard.is_led_by(node));
+            its.for_each(|shard| shard.epoch.0 += 1);
+        }
     }
 
     pub(super) fn take_generations(
@@ -183,6 +179,10 @@ impl TableRecord {
             let held = held.get(&id).map_or(&[][..], Vec::as_slice);
             replica.incarnation = incarnation;
             replica.failed = None;
+            if replica.stand_in {
+                replica.contents.clear();
+                continue;
+            }
             if current == MUTABLE {
                 if !replica.keep_rows(held, CopyId(next.0), may_return) || led {
                     shard.epoch = next;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mneme_proto::control::{Change, SealedReplica, SealedVersion, TableVersions};
+use mneme_proto::control::{SealedReplica, SealedVersion, TableVersions};
 use mneme_proto::ids::{NodeId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::RegionState;
 use mneme_proto::refusal::Refusal;
@@ -10,7 +10,7 @@ use mneme_proto::schema::{TableKind, TableSpec};
 
 use crate::state::State;
 use crate::state::command::Outcome;
-use crate::state::record::{Contents, MUTABLE, ReplicaRecord, TableRecord};
+use crate::state::record::{Contents, MUTABLE, ReplicaRecord, ShardRecord, TableRecord};
 use crate::state::report::check_region;
 
 type Named = BTreeMap<(ShardIndex, NodeId), SealedReplica>;
@@ -50,10 +50,10 @@ impl State {
         let spec = record.spec_of_version(&named)?;
 
         self.advance();
-        let record = self.tables.get_mut(&table).expect("it was found above");
-        record.spec = spec;
-        record.flip(generation, named);
-        self.note(Change::Table(table));
+        self.reshape(table, |record| {
+            record.spec = spec;
+            record.flip(generation, named);
+        });
         Ok(self.done())
     }
 }
@@ -91,7 +91,7 @@ impl TableRecord {
     fn version(&self, generation: TableGeneration) -> Option<SealedVersion> {
         let mut replicas = Vec::new();
         for (shard, index) in self.shards.iter().zip(0..) {
-            for replica in &shard.replicas {
+            for replica in shard.holders(|replica| replica.region(generation).is_some()) {
                 replicas.push(SealedReplica {
                     shard: ShardIndex(index),
                     node: replica.node,
@@ -121,7 +121,7 @@ impl TableRecord {
     fn check_named(&self, generation: TableGeneration, named: &Named) -> Result<(), Refusal> {
         let mut replicas = 0;
         for (shard, index) in self.shards.iter().zip(0..) {
-            for replica in &shard.replicas {
+            for replica in shard.holders(|r| named.contains_key(&(ShardIndex(index), r.node))) {
                 replicas += 1;
                 let what = || format!("shard {index} on node {}", replica.node);
                 let sealed = named
@@ -165,6 +165,16 @@ impl TableRecord {
     }
 
     fn flip(&mut self, generation: TableGeneration, named: Named) {
+        for (shard, index) in self.shards.iter_mut().zip(0..) {
+            let is_named = |r: &ReplicaRecord| named.contains_key(&(ShardIndex(index), r.node));
+            shard.replicas.retain(is_named);
+            if let [only] = &mut shard.replicas[..]
+                && only.stand_in
+            {
+                only.stand_in = false;
+                shard.epoch.0 += 1;
+            }
+        }
         let whole = self.generation != MUTABLE && self.replicas().all(|replica| !replica.gone);
         self.previous = if whole { self.generation } else { MUTABLE };
         self.generation = generation;
@@ -189,7 +199,19 @@ impl TableRecord {
                 },
             );
         }
-        self.count();
+    }
+}
+
+impl ShardRecord {
+    /// The replicas that must hold a generation: the stand-in if it `holds` it, else all others.
+    fn holders(
+        &self,
+        holds: impl Fn(&ReplicaRecord) -> bool,
+    ) -> impl Iterator<Item = &ReplicaRecord> {
+        let stands_in = self.replicas.iter().any(|r| r.stand_in && holds(r));
+        self.replicas
+            .iter()
+            .filter(move |r| r.stand_in == stands_in)
     }
 }
 

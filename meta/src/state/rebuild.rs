@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use crate::limits::TERM_NUMBERS_BITS;
 use crate::state::command::Outcome;
 use crate::state::events::Events;
+use crate::state::feeds::Feeds;
 use crate::state::record::{
     Contents, MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord, Tally,
 };
@@ -93,6 +94,7 @@ impl State {
             creates: std::mem::take(&mut self.creates),
             answered: std::mem::take(&mut self.answered),
             events: Events::from(revision),
+            feeds: Feeds::default(),
             term: rebuilt.term,
             revocations: Revocations {
                 changed: revision,
@@ -242,10 +244,11 @@ impl<'a> Sources<'a> {
         let previous = self.previous(record);
         let loads = self.loads(record);
         let shards = record.shards.iter().zip(0..).map(|(shard, index)| {
-            let replicas = shard.replicas.iter().map(|replica| {
+            let replicas = shard.replicas.iter().enumerate().map(|(at, replica)| {
                 let node = &record.nodes[replica.node as usize];
                 let shard = (shard, ShardIndex(index));
                 let mut rebuilt = self.replica(record, shard, replica, node, previous);
+                rebuilt.stand_in = at > 0 && replica.lost;
                 for &load in &loads {
                     let digest = self.digest(node.node, record.table, shard.1, load);
                     let (region, digest) = (None, digest.unwrap_or_default());
@@ -392,6 +395,7 @@ impl<'a> Sources<'a> {
             pools: node.pools.clone(),
             generations_from: node.generations_from,
             shards: 0,
+            removed: false,
         });
         let missing = self.missing.values().map(|entry| NodeRecord {
             entry: NodeEntry {
@@ -401,6 +405,7 @@ impl<'a> Sources<'a> {
             pools: Vec::new(),
             generations_from: Generation(0),
             shards: 0,
+            removed: false,
         });
         let nodes: Vec<_> = answered.chain(missing).collect();
         let planned = |node: &NodeRecord| PlannedNode {
@@ -410,6 +415,18 @@ impl<'a> Sources<'a> {
             lives: !node.entry.dead,
         };
         let mut planned: Vec<_> = nodes.iter().map(planned).collect();
+        let rosters = self.answered.values().map(|node| &node.roster);
+        let newest = rosters.max_by_key(|roster| roster.revision);
+        for (name, address) in newest.into_iter().flat_map(|roster| roster.nodes.clone()) {
+            if planned.iter().all(|node| node.name != name) {
+                planned.push(PlannedNode {
+                    name,
+                    address,
+                    answered: false,
+                    lives: false,
+                });
+            }
+        }
         planned.sort_by(|a, b| a.name.cmp(&b.name));
         (nodes, planned)
     }

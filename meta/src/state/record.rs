@@ -30,6 +30,9 @@ pub struct NodeRecord {
     pub generations_from: Generation,
     /// Replicas placed on it, of all tables.
     pub shards: u32,
+    /// An operator removed it. Its record stays for as long as maps name it.
+    #[serde(deserialize_with = "mneme_proto::since::version::<3, _, _>")]
+    pub removed: bool,
 }
 
 /// What one replica holds of one table generation.
@@ -58,6 +61,9 @@ pub struct ReplicaRecord {
     /// What tells its mutable rows from those of any other copy that the node had or will have.
     #[serde(deserialize_with = "mneme_proto::since::version::<3, _, _>")]
     pub copy: CopyId,
+    /// It takes loads in the place of a copy on a dead node, and holds nothing else.
+    #[serde(deserialize_with = "mneme_proto::since::version::<3, _, _>")]
+    pub stand_in: bool,
 }
 
 /// A shard with its replica set.
@@ -147,6 +153,7 @@ impl ReplicaRecord {
             failed: None,
             contents: FewMap::default(),
             copy,
+            stand_in: false,
         }
     }
 
@@ -277,6 +284,12 @@ impl TableRecord {
     #[must_use]
     pub fn is_on(&self, node: NodeId) -> bool {
         self.replicas().any(|r| r.node == node)
+    }
+
+    /// The nodes that have a replica of it.
+    #[must_use]
+    pub fn nodes(&self) -> BTreeSet<NodeId> {
+        self.replicas().map(|replica| replica.node).collect()
     }
 
     /// Counts all shards anew, after a change of many.

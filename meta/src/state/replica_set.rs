@@ -5,14 +5,14 @@
 //! change names the epoch and the processes that it knows, and is refused where one of them is
 //! over: of two requests at once one is granted. While every shard has one copy, only tests ask.
 
-use mneme_proto::control::{Change, TableRef};
+use mneme_proto::control::TableRef;
 use mneme_proto::ids::{CopyId, Epoch, Incarnation, NodeId, ShardId};
 use mneme_proto::refusal::Refusal;
 use serde::{Deserialize, Serialize};
 
 use crate::state::State;
 use crate::state::command::Outcome;
-use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord, Tally};
+use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
 
 /// A change of a shard's set, as who asks for it saw the set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,6 +70,7 @@ impl ShardRecord {
     pub(super) fn begin(&mut self) {
         self.epoch.0 += 1;
         let copy = CopyId(self.epoch.0);
+        self.replicas.retain(|replica| !replica.stand_in);
         for replica in &mut self.replicas {
             *replica = ReplicaRecord::new(replica.node, replica.incarnation, copy);
         }
@@ -130,22 +131,7 @@ impl State {
         })?;
 
         self.advance();
-        let placed = match change.step {
-            SetStep::Add { node, .. } => Some((node, 1)),
-            SetStep::Remove { node } => Some((node, -1)),
-            SetStep::Promote { .. } => None,
-        };
-        if let Some((node, by)) = placed
-            && let Some(record) = self.nodes.get_mut(&node)
-        {
-            record.shards = record.shards.saturating_add_signed(by);
-        }
-        let table = self.tables.get_mut(&id.table).expect("it was found above");
-        let before = Tally::of(&table.shards[index], table.generation);
-        let now = Tally::of(&next, table.generation);
-        table.tally.replace(before, now);
-        table.shards[index] = next;
-        self.note(Change::Table(id.table));
+        self.reshape(id.table, |table| table.shards[index] = next);
         Ok(self.done())
     }
 

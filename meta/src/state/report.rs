@@ -3,11 +3,11 @@
 //! A report about a table, epoch or generation that is no longer current is not an error: the node
 //! will learn of the change and report again. It is simply not recorded.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mneme_proto::control::{Change, ShardReport, ShardStatus};
-use mneme_proto::ids::{Incarnation, NodeId, TableGeneration};
-use mneme_proto::map::Descriptor;
+use mneme_proto::ids::{Generation, Incarnation, NodeId, TableGeneration};
+use mneme_proto::map::{Descriptor, RegionState};
 use mneme_proto::refusal::Refusal;
 
 use crate::limits::FAILURE_BYTES_MAX;
@@ -24,7 +24,9 @@ enum Effect {
     None,
     /// Only what nobody acts on: counts of rows and bytes, or a part of an open load.
     Figures,
-    /// The table's map.
+    /// Where readers find rows. No node acts on that.
+    Regions,
+    /// What nodes are to hold.
     Map,
 }
 
@@ -59,8 +61,11 @@ impl State {
             self.advance();
         }
         for (table, effect) in effects {
-            if effect == Effect::Map {
-                self.note(Change::Table(table));
+            match effect {
+                Effect::None | Effect::Figures => {}
+                Effect::Regions => self.note_to(BTreeSet::new(), Change::Table(table)),
+                // Stand-ins leave with the last load.
+                Effect::Map => self.reshape(table, |_| {}),
             }
         }
         Ok(self.done())
@@ -179,7 +184,7 @@ impl ReplicaRecord {
             _ if was_gone || had_failed => Effect::Map,
             Some(before) if before == *now => Effect::None,
             Some(before) if same_but_for_figures(&before, now) => Effect::Figures,
-            _ => Effect::Map,
+            _ => Effect::Regions,
         }
     }
 
@@ -238,7 +243,9 @@ pub(super) fn check_region(
         });
     }
     let generations = node.generations_from.0..=given;
-    if !generations.contains(&region.generation.0) {
+    let self_drawn =
+        region.state == RegionState::Sealed && region.generation >= Generation::SELF_DRAWN;
+    if !self_drawn && !generations.contains(&region.generation.0) {
         return Err(Refusal::Conflict {
             what: format!("region {} of node '{}'", region.region, node.entry.name),
             why: format!(

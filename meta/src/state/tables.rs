@@ -10,8 +10,8 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, SchemaError, TableSpec};
 
 use crate::limits::{CREATES_KEPT, LOADS_OPEN_MAX, SHARDS_TOTAL_MAX, TABLES_MAX};
-use crate::state::command::{Candidate, Outcome};
-use crate::state::placement::{Place, place, shards_default};
+use crate::state::command::{Candidate, Move, Outcome};
+use crate::state::even_placement::{Place, place, shards_default};
 use crate::state::record::{MUTABLE, ShardRecord, TableRecord, Tally};
 use crate::state::{Creation, State};
 
@@ -25,6 +25,7 @@ impl State {
         mut spec: TableSpec,
         loading: bool,
         candidates: &[Candidate],
+        mut placed: Vec<NodeId>,
     ) -> Result<Outcome, Refusal> {
         let made = |c: &&Creation| c.request == request && c.creator == creator;
         if let Some(made) = self.creates.iter().rev().find(made) {
@@ -36,15 +37,15 @@ impl State {
         if self.names.contains_key(&name) {
             return Err(Refusal::TableExists { table: spec.name });
         }
-        let nodes = self.placeable(candidates);
-        if nodes.is_empty() {
-            return Err(Refusal::NoNodes);
+        if placed.is_empty() {
+            placed = self.place_evenly(spec.shards, candidates)?;
         }
-        if spec.shards == 0 {
-            spec.shards = shards_default(nodes.len());
+        if !placed.iter().all(|node| self.nodes.contains_key(node)) {
+            let why = "a node was removed while the table was placed".into();
+            return Err(Refusal::Unavailable { why });
         }
+        spec.shards = placed.len() as u32;
         self.check_room(&spec)?;
-        let placed = place(spec.shards, &nodes);
 
         self.advance();
         self.given.table.0 += 1;
@@ -85,9 +86,9 @@ impl State {
         Ok(self.table_outcome(id))
     }
 
-    /// Candidates that are registered and not dead.
-    fn placeable(&self, candidates: &[Candidate]) -> BTreeMap<NodeId, Place<'_>> {
-        let place = |candidate: &Candidate| {
+    /// Spreads shards over the candidates that are registered and not dead.
+    fn place_evenly(&self, shards: u32, candidates: &[Candidate]) -> Result<Vec<NodeId>, Refusal> {
+        let living = |candidate: &Candidate| {
             let record = self.nodes.get(&candidate.node)?;
             let place = Place {
                 domain: &record.entry.domain,
@@ -96,7 +97,12 @@ impl State {
             };
             (!record.entry.dead).then_some((record.entry.node, place))
         };
-        candidates.iter().filter_map(place).collect()
+        let nodes: BTreeMap<_, _> = candidates.iter().filter_map(living).collect();
+        match (nodes.len(), shards) {
+            (0, _) => Err(Refusal::NoNodes),
+            (count, 0) => Ok(place(shards_default(count), &nodes)),
+            _ => Ok(place(shards, &nodes)),
+        }
     }
 
     fn check_room(&self, spec: &TableSpec) -> Result<(), Refusal> {
@@ -148,6 +154,7 @@ impl State {
 
     fn remove_table(&mut self, id: TableId) {
         self.advance();
+        self.note(Change::Dropped(id));
         if let Some(table) = self.tables.remove(&id) {
             for replica in table.replicas() {
                 if let Some(node) = self.nodes.get_mut(&replica.node) {
@@ -157,7 +164,7 @@ impl State {
             let spec = &table.spec;
             self.names.remove(&(spec.tenant.clone(), spec.name.clone()));
         }
-        self.note(Change::Dropped(id));
+        self.forget_removed();
     }
 
     /// A new epoch without rows. The epoch tells nodes to make the shards anew and fences pushes
@@ -177,13 +184,12 @@ impl State {
             return Ok(self.table_outcome(id));
         }
         self.advance();
-        let record = self.tables.get_mut(&id).expect("it was found above");
-        (record.made, record.loading) = (false, false);
-        (record.generation, record.previous) = (MUTABLE, MUTABLE);
-        record.loads.clear();
-        record.shards.iter_mut().for_each(ShardRecord::begin);
-        record.count();
-        self.note(Change::Table(id));
+        self.reshape(id, |record| {
+            (record.made, record.loading) = (false, false);
+            (record.generation, record.previous) = (MUTABLE, MUTABLE);
+            record.loads.clear();
+            record.shards.iter_mut().for_each(ShardRecord::begin);
+        });
         Ok(self.table_outcome(id))
     }
 
@@ -221,9 +227,23 @@ impl State {
         Ok(self.done())
     }
 
+    pub(super) fn release_previous(&mut self, table: &TableRef) -> Result<Outcome, Refusal> {
+        let record = self.table(table)?;
+        if record.previous != MUTABLE {
+            let id = record.id;
+            self.advance();
+            self.reshape(id, TableRecord::forget_previous);
+        }
+        Ok(self.done())
+    }
+
     /// Allocates a table generation, never one that was used before (I-6). A loader that died
     /// leaves its load open, so the oldest gives way when there are too many.
-    pub(super) fn begin_load(&mut self, table: &TableRef) -> Result<Outcome, Refusal> {
+    pub(super) fn begin_load(
+        &mut self,
+        table: &TableRef,
+        stand_ins: &[Move],
+    ) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
         if record.state() == TableState::Creating {
             return Err(Refusal::TableState {
@@ -246,6 +266,7 @@ impl State {
         if oldest.is_some() {
             self.note(Change::Table(id));
         }
+        self.add_stand_ins(id, stand_ins);
         Ok(Outcome::Load {
             table: id,
             generation,

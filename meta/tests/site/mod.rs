@@ -293,6 +293,7 @@ impl TestNode {
             incarnation: self.incarnation,
             pools: vec![],
             disk: Default::default(),
+            vitals: Default::default(),
         }
     }
 }

@@ -229,6 +229,10 @@ impl CatalogueLink {
                 return Err(error.into());
             }
         };
+        if let CatalogueResponse::Alive { members, .. } = &answer {
+            // All of them may move while this link lasts.
+            self.route().reached(members);
+        }
         if let CatalogueResponse::NotLeader { leader } = &answer {
             let leader = leader.as_ref().and_then(|(_, at)| at.parse().ok());
             let leave = self.route().told(leader, Instant::now());

@@ -37,10 +37,10 @@ frozen! {
         Report: nodes,
         TakeGenerations: nodes,
         NodeTables: nodes,
-        CreateTable { request: u64, spec: TableSpec, loading: bool },
+        CreateTable { request: u64, spec: TableSpec, loading: bool; expected_rows: None },
         DropTable { table: TableRef },
         ResetTable { table: TableRef },
-        BeginLoad { table: TableRef },
+        BeginLoad { table: TableRef; stand_ins: false },
         Publish {
             table: TableId,
             generation: TableGeneration,
@@ -63,6 +63,7 @@ frozen! {
         Answering,
     } else {
         Today::Revoke(_) | Today::Unrevoke { .. } | Today::Revocations => None,
+        Today::ReleasePrevious { .. } | Today::RemoveNode { .. } => None,
     }
 
     enum CatalogueResponse = control::CatalogueResponse {

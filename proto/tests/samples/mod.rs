@@ -306,6 +306,7 @@ pub fn catalogue_requests() -> Vec<CatalogueRequest> {
             incarnation: INCARNATION,
             pools: vec![pool()],
             disk: Default::default(),
+            vitals: Default::default(),
         },
         CatalogueRequest::Report {
             node: NODE,
@@ -328,12 +329,16 @@ pub fn catalogue_requests() -> Vec<CatalogueRequest> {
             request: 11,
             spec: spec(),
             loading: true,
+            expected_rows: None,
         },
         CatalogueRequest::DropTable { table: by_name() },
         CatalogueRequest::ResetTable {
             table: TableRef::Id(TABLE),
         },
-        CatalogueRequest::BeginLoad { table: by_name() },
+        CatalogueRequest::BeginLoad {
+            table: by_name(),
+            stand_ins: false,
+        },
         CatalogueRequest::Publish {
             table: TABLE,
             generation: GENERATION,
@@ -374,6 +379,8 @@ pub fn catalogue_requests() -> Vec<CatalogueRequest> {
         CatalogueRequest::Revoke(revocation()),
         CatalogueRequest::Unrevoke { name: text("ann") },
         CatalogueRequest::Revocations,
+        CatalogueRequest::ReleasePrevious { table: by_name() },
+        CatalogueRequest::RemoveNode { name: text("n1") },
     ]
 }
 
@@ -383,6 +390,7 @@ pub fn create_tables() -> Vec<CatalogueRequest> {
         request: 11,
         spec,
         loading: false,
+        expected_rows: None,
     };
     specs().into_iter().map(create).collect()
 }
@@ -411,6 +419,7 @@ fn records(held: Vec<(ShardIndex, Held)>) -> NodeRecords {
             held,
         }],
         revoked: vec![revocation()],
+        roster: Default::default(),
     }
 }
 
@@ -499,6 +508,9 @@ pub fn catalogue_responses() -> Vec<CatalogueResponse> {
             revision: REVISION,
             term: 60,
             revoked: REVISION,
+            assignments: Default::default(),
+            members: vec![],
+            roster: None,
         },
         CatalogueResponse::Done { revision: REVISION },
         CatalogueResponse::Generations {

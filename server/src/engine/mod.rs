@@ -108,6 +108,7 @@ impl Engine {
             free_bytes: figures.free_bytes,
             recovering_shards: recovering.len() as u32,
             fault: log.fault().or_else(out),
+            unwritable: log.fault().is_some(),
         }
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use mneme_memory::PoolError;
+use mneme_proto::heartbeat::TableCount;
 use tokio::task::block_in_place;
 use tokio::time::MissedTickBehavior;
 
@@ -12,7 +13,7 @@ use crate::shard::work::Work;
 use crate::tables::Table;
 
 impl Node {
-    /// Every little while: figures for the catalogue, loads that nobody goes on with.
+    /// Every little while: counts for the catalogue, loads that nobody goes on with.
     pub(crate) async fn keep_house(self: Arc<Self>) {
         let mut tick = tokio::time::interval(TICK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -20,24 +21,43 @@ impl Node {
             tick.tick().await;
             self.holdings.forget_idle_loads().await;
             self.sharing().forget_idle();
-            for table in self.engine().tables.all() {
-                settle_memory(&table);
+            let tables = self.engine().tables.all();
+            block_in_place(|| {
+                let counts = tables.iter().filter_map(|table| count(table)).collect();
+                *self.catalogue.counts() = Some(counts);
+                tables.iter().for_each(|table| settle_memory(table));
+            });
+            for table in tables {
                 if let Err(refusal) = self.holdings.check_log(&table).await {
                     tracing::debug!(table = %table.spec.name, %refusal, "not out of service yet");
                 }
-                if let Err(refusal) = self.holdings.report_figures(&table).await {
-                    tracing::debug!(table = %table.spec.name, %refusal, "figures not reported");
+                if self.pools().media().len() > 1
+                    && let Err(refusal) = self.holdings.report_pools(&table).await
+                {
+                    tracing::debug!(table = %table.spec.name, %refusal, "pools not reported");
                 }
             }
         }
     }
 }
 
+/// Rows and bytes of a table, if it has mutable shards here.
+fn count(table: &Table) -> Option<TableCount> {
+    let (shard, first) = table.shards().next()?;
+    Some(TableCount {
+        table: table.id,
+        shard,
+        began: first.began,
+        rows: table.rows(),
+        bytes: table.bytes(),
+    })
+}
+
 /// Ends the growth of indexes whose last push is over: two of them would stand until the next. Then
 /// makes huge pages of some of what has grown.
 fn settle_memory(table: &Table) {
     for (shard, mutable) in table.shards() {
-        let settled = block_in_place(|| {
+        let settle = || {
             // What a request has left that was given up while it waited for the disk.
             mutable.core().commit(&mut Work::default());
             while mutable
@@ -53,8 +73,8 @@ fn settle_memory(table: &Table) {
                 pages.gather();
             }
             Ok::<_, PoolError>(())
-        });
-        if let Err(error) = settled {
+        };
+        if let Err(error) = settle() {
             let table = &table.spec.name;
             tracing::warn!(%table, %shard, %error, "an index could not end its growth");
         }

@@ -19,13 +19,16 @@ mod rebuild;
 mod recover;
 mod scan;
 mod side_by_side;
+mod unregistered;
 mod watch;
 
+use std::pin::Pin;
 use std::sync::Arc;
 
 use mneme_memory::Pool;
 use mneme_net::Guard;
 use mneme_net::catalogue::CatalogueLink;
+use mneme_proto::control::NodeRegistration;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
@@ -47,6 +50,8 @@ pub struct Node {
     registration: Arc<Registration>,
     catalogue: Arc<CatalogueConnection>,
     holdings: Holdings,
+    /// Of a process that starts unregistered.
+    pending: Option<NodeRegistration>,
 }
 
 /// What a process brings to be a node.
@@ -96,8 +101,8 @@ impl Node {
             has_tables: !tables.is_empty(),
             held: tables.iter().flat_map(|(id, t)| t.contents(*id)).collect(),
         };
-        let registered = newcomer.register(&process.catalogue).await?;
-        let rebuilt = registered.rebuilt;
+        let mut registered = newcomer.register(&process.catalogue).await?;
+        let (rebuilt, pending) = (registered.rebuilt, registered.pending.take());
         let sharing = Arc::new(Sharing::new(process.socket, Arc::clone(&registered.pools)));
         let engine = Arc::new(Engine::under(lease, Arc::clone(&log)));
         let directory = Arc::new(directory);
@@ -109,6 +114,7 @@ impl Node {
             log_threads,
             registration: Arc::clone(&catalogue.registration),
             catalogue: Arc::clone(&catalogue),
+            pending,
             holdings: Holdings::new(catalogue, engine, sharing, directory, log, tables, rebuilt),
         }))
     }
@@ -116,14 +122,24 @@ impl Node {
     /// Starts what runs for as long as the node does.
     pub(crate) fn spawn_tasks(self: &Arc<Self>, background: &Handle) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
-        if self.registration.catalogue_lost {
-            tasks.spawn_on(Arc::clone(self).wait_for_rebuild(), background);
-        } else {
-            tasks.spawn_on(Arc::clone(&self.catalogue).heartbeats(), background);
-            tasks.spawn_on(Arc::clone(self).watch(), background);
-            tasks.spawn_on(Arc::clone(self).recover(), background);
-            tasks.spawn_on(Arc::clone(self).keep_house(), background);
-            tasks.spawn_on(Arc::clone(self).watch_for_rebuild(), background);
+        if let Some(pending) = self.pending.clone() {
+            tasks.spawn_on(Arc::clone(self).serve_unregistered(pending), background);
+        }
+        let of_registered: [Pin<Box<dyn Future<Output = ()> + Send>>; _] = [
+            Box::pin(Arc::clone(&self.catalogue).heartbeats()),
+            Box::pin(Arc::clone(&self.catalogue).deliver_reports()),
+            Box::pin(Arc::clone(self).watch()),
+            Box::pin(Arc::clone(self).recover()),
+            Box::pin(Arc::clone(self).keep_house()),
+            Box::pin(Arc::clone(self).watch_for_rebuild()),
+        ];
+        for task in of_registered {
+            let registration = Arc::clone(&self.registration);
+            let task = async move {
+                registration.registered().await;
+                task.await;
+            };
+            tasks.spawn_on(task, background);
         }
         let node = Arc::clone(self);
         tasks.spawn_on(
@@ -182,6 +198,23 @@ impl Node {
         *self.holdings.followed.borrow()
             && self.holdings.recovery.is_over()
             && self.engine().moment().lease_live
+    }
+
+    /// Whether it serves and takes new shards.
+    ///
+    /// # Errors
+    /// A line that says why not.
+    pub fn health(&self) -> Result<(), String> {
+        if !self.engine().moment().lease_live {
+            return Err("not ready: it has no lease from the catalogue".into());
+        }
+        if !self.is_ready() {
+            return Err("not ready: it is loading its shards".into());
+        }
+        match self.catalogue.disk().unwritable {
+            true => Err("the disk is full".into()),
+            false => Ok(()),
+        }
     }
 
     /// Waits until the node stops by itself, and says why.

@@ -11,12 +11,12 @@ use std::time::Instant;
 use mneme_net::catalogue::CatalogueLink;
 use tokio::time::sleep;
 
+use super::Node;
 use super::catalogue::{RememberedTables, find_catalogue};
-use super::{Node, NodeError};
-use crate::limits::{CATALOGUE_DEADLINE, REMEMBER_INTERVAL};
+use crate::limits::REMEMBER_INTERVAL;
 
 /// Says once why a node waits.
-fn say_that_it_waits() {
+pub(super) fn say_that_it_waits() {
     tracing::error!(
         "the catalogue is a new one and knows nothing of this node's tables: if the old one is \
          lost, run `mneme catalogue rebuild`"
@@ -58,56 +58,7 @@ impl Node {
         }
     }
 
-    /// A process that started when its catalogue was lost: it serves the sealed rows of its last
-    /// life, and ends when the catalogue was rebuilt, to begin anew as a node.
-    pub(crate) async fn wait_for_rebuild(self: Arc<Self>) {
-        say_that_it_waits();
-        // What it remembers is what it found: told before rows are loaded, which may take long.
-        let remembered = self.remembered().await;
-        tokio::spawn(Arc::clone(&self).follow_records());
-        while !self.catalogue.stop.is_requested() {
-            match find_catalogue(&self.catalogue.link, Instant::now() + CATALOGUE_DEADLINE).await {
-                Ok(found) if found.cluster == self.registration.cluster => {
-                    self.catalogue.stop.request(NodeError::Rebuilt)
-                }
-                Ok(found) if !found.young => {
-                    let (own, other) = (self.registration.cluster, found.cluster);
-                    self.catalogue
-                        .stop
-                        .request(self.holdings.directory.other_cluster(own, other).into());
-                }
-                Ok(_) => {
-                    if let Err(error) = remembered.tell(&self.catalogue.link).await {
-                        tracing::warn!(%error, "the new catalogue was not told everything");
-                    }
-                }
-                Err(error) => tracing::debug!(%error, "no catalogue yet"),
-            }
-            sleep(REMEMBER_INTERVAL).await;
-        }
-    }
-
-    /// Loads the sealed tables that are on record, as their last map had them.
-    async fn follow_records(self: Arc<Self>) {
-        for table in self.holdings.table_ids() {
-            let record = self.holdings.table_cell(table).lock().await.record.clone();
-            let sealed = record.filter(|record| record.generation.0 != 0);
-            let Some(record) = sealed else {
-                continue;
-            };
-            if let Err(refusal) = self
-                .holdings
-                .follow(record.map(self.registration.cluster))
-                .await
-            {
-                let table = &record.spec.name;
-                tracing::warn!(%table, %refusal, "a sealed table is not served while waiting");
-            }
-        }
-        self.holdings.followed.send_replace(true);
-    }
-
-    async fn remembered(&self) -> RememberedTables {
+    pub(super) async fn remembered(&self) -> RememberedTables {
         let (mut tables, mut ids) = (Vec::new(), self.holdings.table_ids());
         // The same digest as long as nothing changes.
         ids.sort_unstable();
@@ -118,6 +69,7 @@ impl Node {
         }
         let (term, pools) = (self.catalogue.term(), &self.holdings.pools);
         let revoked = self.catalogue.revoked.list().await;
-        RememberedTables::new(&self.registration, term, pools, tables, revoked)
+        let roster = self.catalogue.roster.lock().await.clone();
+        RememberedTables::new(&self.registration, term, pools, tables, revoked, roster)
     }
 }

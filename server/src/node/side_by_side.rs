@@ -19,7 +19,9 @@ where
     A: Send,
     E: Send,
 {
-    let next = Mutex::new(items.into_iter().enumerate());
+    let items = items.into_iter();
+    let most = items.size_hint().1.unwrap_or(usize::MAX);
+    let next = Mutex::new(items.enumerate());
     let failed = AtomicBool::new(false);
     let run = || {
         let mut done = Vec::new();
@@ -34,7 +36,12 @@ where
         }
         done
     };
-    let threads = thread::available_parallelism().map_or(1, NonZero::get);
+    let threads = match most {
+        0 | 1 => 1,
+        _ => thread::available_parallelism()
+            .map_or(1, NonZero::get)
+            .min(most),
+    };
     let mut done = thread::scope(|scope| {
         let others: Vec<_> = (1..threads).map(|_| scope.spawn(run)).collect();
         let mut done = run();

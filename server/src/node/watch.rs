@@ -1,7 +1,10 @@
 //! Watching the catalogue: all tables once, then every change, as long as the node runs.
+//!
+//! Each table is followed by a task of its own. One that loads for minutes, or fails again and
+//! again, holds no other up.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use mneme_proto::codec;
@@ -9,108 +12,146 @@ use mneme_proto::control::{CatalogueRequest, CatalogueResponse, Change};
 use mneme_proto::ids::{Revision, TableId};
 use mneme_proto::map::TableMap;
 use mneme_proto::refusal::Refusal;
-use rustc_hash::FxHashSet;
+use tokio::sync::{Semaphore, oneshot};
+use tokio::task::{JoinSet, yield_now};
+use tokio::time::{sleep, timeout};
 
 use super::Node;
 use super::catalogue::unexpected;
 use super::error::internal;
-use crate::limits::{CATALOGUE_DEADLINE, RETRY_PAUSE, WATCH_WAIT};
+use crate::limits::{CATALOGUE_DEADLINE, CHANGE_WAIT, RETRY_PAUSE, TABLES_AT_ONCE, WATCH_WAIT};
+
+/// Archived maps of all tables with a replica here.
+type Maps = BTreeMap<TableId, Vec<u8>>;
+
+/// Repeats a step until it succeeds.
+pub(super) async fn until_done<T, F: Future<Output = Result<T, Refusal>>>(
+    what: &str,
+    step: impl Fn() -> F,
+) -> T {
+    let mut pause = RETRY_PAUSE[0];
+    loop {
+        match step().await {
+            Ok(done) => return done,
+            Err(refusal) => tracing::warn!(%refusal, "{what} is tried again"),
+        }
+        // A node that has stopped meanwhile has no timers: its tasks end here.
+        yield_now().await;
+        sleep(pause).await;
+        pause = (pause * 2).min(RETRY_PAUSE[1]);
+    }
+}
 
 impl Node {
-    /// Follows all tables, then every change, until the node stops. What fails is tried again.
+    /// Follows all tables, then every change, until it is dropped.
     pub(crate) async fn watch(self: Arc<Self>) {
-        let mut pause = RETRY_PAUSE[0];
-        while !self.catalogue.stop.is_requested() {
-            let from = match self.follow_all().await {
-                Ok(revision) => revision,
-                Err(refusal) => {
-                    tracing::warn!(%refusal, "the catalogue's maps could not be followed yet");
-                    tokio::time::sleep(pause).await;
-                    pause = (pause * 2).min(RETRY_PAUSE[1]);
-                    continue;
-                }
-            };
-            self.holdings.after_rebuild.store(false, Ordering::Relaxed);
-            self.holdings.followed.send_replace(true);
-            match self.watch_from(from).await {
-                Ok(()) => pause = RETRY_PAUSE[0],
-                Err(refusal) => {
-                    tracing::warn!(%refusal, "watching the catalogue was interrupted");
-                    tokio::time::sleep(pause).await;
-                    pause = (pause * 2).min(RETRY_PAUSE[1]);
-                }
+        let mut tasks = JoinSet::new();
+        loop {
+            let (mut from, maps) = until_done("fetching all maps", || self.all_maps()).await;
+            tasks.spawn(Arc::clone(&self).follow_all(from, maps));
+            while let Some((revision, changes)) =
+                until_done("watching the catalogue", || self.changes(from)).await
+            {
+                while tasks.try_join_next().is_some() {}
+                self.follow_changes(revision, changes, &mut tasks).await;
+                from = revision;
             }
         }
     }
 
-    /// Follows the maps of all tables with a replica here and drops what is not among them.
-    async fn follow_all(&self) -> Result<Revision, Refusal> {
-        let mut known = FxHashSet::default();
-        let (mut first_fault, mut first_revision) = (None, None);
-        let mut after = TableId(0);
+    /// The maps, none older than the revision that comes with them.
+    async fn all_maps(&self) -> Result<(Revision, Maps), Refusal> {
+        let (node, mut all, mut first) = (self.registration.node, Maps::new(), None);
         loop {
-            let node = self.registration.node;
-            let request = CatalogueRequest::NodeTables { node, after };
-            let maps = match self.catalogue.ask(request).await? {
-                CatalogueResponse::Maps { revision, maps } => {
-                    first_revision.get_or_insert(revision);
-                    maps
-                }
-                other => return Err(unexpected(&other)),
+            let after = all.keys().next_back().copied().unwrap_or_default();
+            let answer = self
+                .catalogue
+                .ask(CatalogueRequest::NodeTables { node, after })
+                .await?;
+            let CatalogueResponse::Maps { revision, maps } = answer else {
+                return Err(unexpected(&answer));
             };
+            let first = *first.get_or_insert(revision);
             if maps.is_empty() {
-                break;
+                return Ok((first, all));
             }
             for map in maps {
-                let map: TableMap = codec::decode(&map).map_err(internal)?;
-                after = map.table;
-                known.insert(map.table);
-                let name = map.spec.name.clone();
-                if let Err(refusal) = self.holdings.follow(map).await {
-                    tracing::warn!(table = %name, %refusal, "a table's map could not be followed");
-                    first_fault.get_or_insert(refusal);
-                }
+                let table = codec::decode::<TableMap>(&map).map_err(internal)?.table;
+                all.insert(table, map);
+                yield_now().await;
             }
         }
+    }
+
+    /// Drops the tables that are not among `maps`, and follows these.
+    async fn follow_all(self: Arc<Self>, revision: Revision, maps: Maps) {
         for table in self.holdings.table_ids() {
-            if !known.contains(&table) {
-                self.holdings.forget(table).await;
+            if !maps.contains_key(&table) {
+                self.holdings.forget(table, Some(revision)).await;
             }
         }
-        first_fault.map_or(Ok(first_revision.unwrap_or_default()), Err)
-    }
-
-    /// Follows changes from `from` on; back when the catalogue no longer keeps them.
-    async fn watch_from(&self, mut from: Revision) -> Result<(), Refusal> {
-        loop {
-            let wait_ms = WATCH_WAIT.as_millis() as u32;
-            let deadline = Instant::now() + WATCH_WAIT + CATALOGUE_DEADLINE;
-            let watch = CatalogueRequest::Watch { from, wait_ms };
-            match self.catalogue.ask_until(deadline, watch).await? {
-                CatalogueResponse::Changes { revision, changes } => {
-                    self.follow_changes(&changes).await?;
-                    from = revision;
+        let (mut tasks, turns) = (JoinSet::new(), Arc::new(Semaphore::new(TABLES_AT_ONCE)));
+        for (table, map) in maps {
+            let (node, turn) = (Arc::clone(&self), Arc::clone(&turns).acquire_owned().await);
+            tasks.spawn(async move {
+                let follow = async {
+                    node.holdings
+                        .follow(codec::decode(&map).map_err(internal)?)
+                        .await
+                };
+                let failed = follow.await.is_err();
+                drop(turn);
+                if failed {
+                    node.follow_table(table).await;
                 }
-                CatalogueResponse::Compacted { .. } => return Ok(()),
-                other => return Err(unexpected(&other)),
-            }
+            });
+        }
+        while tasks.join_next().await.is_some() {}
+        self.holdings.all_followed();
+    }
+
+    /// Follows a table's newest map, however many tries that takes.
+    pub(super) async fn follow_table(&self, table: TableId) {
+        let what = format!("following table #{table}");
+        until_done(&what, || self.holdings.follow_change(table)).await;
+    }
+
+    /// The next changes after `from`; none if all tables must be followed anew.
+    async fn changes(&self, from: Revision) -> Result<Option<(Revision, Vec<Change>)>, Refusal> {
+        let wait_ms = WATCH_WAIT.as_millis() as u32;
+        let deadline = Instant::now() + WATCH_WAIT + CATALOGUE_DEADLINE;
+        let watch = CatalogueRequest::Watch { from, wait_ms };
+        match self.catalogue.ask_until(deadline, watch).await? {
+            CatalogueResponse::Changes { revision, changes } => Ok(Some((revision, changes))),
+            CatalogueResponse::Compacted { .. } => Ok(None),
+            other => Err(unexpected(&other)),
         }
     }
 
-    async fn follow_changes(&self, changes: &[Change]) -> Result<(), Refusal> {
-        let mut seen = FxHashSet::default();
+    /// In their order, unless one takes long: a new table may need the memory of a dropped one.
+    async fn follow_changes(
+        self: &Arc<Self>,
+        revision: Revision,
+        changes: Vec<Change>,
+        tasks: &mut JoinSet<()>,
+    ) {
+        let mut seen = BTreeSet::new();
         for change in changes {
-            if let Change::Table(table) | Change::Dropped(table) = change {
-                self.holdings.forget_lookup(*table);
-            }
-            match change {
-                Change::Table(table) if seen.insert(*table) => {
-                    self.holdings.follow_change(*table).await?;
+            let (table, dropped) = match change {
+                Change::Table(table) if seen.insert(table) => (table, false),
+                Change::Dropped(table) => (table, true),
+                Change::Table(_) | Change::Node(_) => continue,
+            };
+            self.holdings.forget_lookup(table);
+            let (node, (running, ended)) = (Arc::clone(self), oneshot::channel::<()>());
+            tasks.spawn(async move {
+                match dropped {
+                    true => node.holdings.forget(table, Some(revision)).await,
+                    false => node.follow_table(table).await,
                 }
-                Change::Dropped(table) => self.holdings.forget(*table).await,
-                Change::Table(_) | Change::Node(_) => {}
-            }
+                drop(running);
+            });
+            let _ = timeout(CHANGE_WAIT, ended).await;
         }
-        Ok(())
     }
 }

@@ -138,6 +138,11 @@ impl<R: Rows> Shard<R> {
         self.epoch
     }
 
+    /// Its push sessions.
+    pub fn sessions(&self) -> &Sessions {
+        &self.applied.sessions
+    }
+
     /// Its rows.
     pub fn rows(&self) -> &R {
         &self.rows

@@ -175,6 +175,12 @@ impl Sessions {
         self.by_id.len()
     }
 
+    /// What they count towards their limits, notes included.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.by_id.len() as u64 * SESSION_BYTES + self.notes_bytes
+    }
+
     /// Whether none is open.
     #[must_use]
     pub fn is_empty(&self) -> bool {

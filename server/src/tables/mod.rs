@@ -41,6 +41,20 @@ impl Tables {
         });
     }
 
+    /// The same for many at once. Those that were taken out meanwhile stay out.
+    pub fn replace(&self, tables: &[Arc<Table>]) {
+        if tables.is_empty() {
+            return;
+        }
+        self.map.rcu(|map| {
+            let mut map = FxHashMap::clone(map);
+            for table in tables {
+                map.entry(table.id).and_modify(|old| old.clone_from(table));
+            }
+            map
+        });
+    }
+
     /// Takes a table out.
     pub fn remove(&self, table: TableId) {
         self.map.rcu(|map| {

@@ -10,7 +10,8 @@ use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, Change, HeldShard, ShardReport, TableRef,
 };
 use mneme_proto::frame::FrameKind;
-use mneme_proto::ids::{Generation, Incarnation, NodeId, Revision, TableId};
+use mneme_proto::heartbeat::{AssignedShard, Assignments};
+use mneme_proto::ids::{Generation, Incarnation, NodeId, Revision, ShardIndex, TableId};
 use mneme_proto::map::{Medium, TableMap};
 use mneme_proto::refusal::Refusal;
 
@@ -71,6 +72,33 @@ pub async fn serve(link: Link, script: Arc<Mutex<Script>>) {
 }
 
 impl Script {
+    /// All shards of node 1, if anything changed after `from`.
+    fn assignments(&self, from: Revision) -> Assignments {
+        let shards = |map: &TableMap| {
+            let here = (0..).zip(&map.shards).filter(|(_, shard)| {
+                let mut nodes = shard
+                    .replicas
+                    .iter()
+                    .filter_map(|r| map.nodes.get(r.node as usize));
+                nodes.any(|node| node.node == NodeId(1))
+            });
+            let here = here.map(|(index, shard)| AssignedShard {
+                shard: ShardIndex(index),
+                epoch: shard.epoch,
+                began: shard.began,
+            });
+            (map.table, here.collect())
+        };
+        let complete = from.0 < self.revision;
+        let tables = self
+            .maps
+            .values()
+            .filter(|_| complete)
+            .map(shards)
+            .collect();
+        Assignments { complete, tables }
+    }
+
     fn answer(&mut self, asked: CatalogueRequest) -> CatalogueResponse {
         use CatalogueRequest as Ask;
         let revision = Revision(self.revision);
@@ -113,10 +141,13 @@ impl Script {
             Ask::Heartbeat { incarnation, .. } if incarnation.0 < self.stale_below => {
                 CatalogueResponse::Refused(Refusal::StaleIncarnation { node: "n1".into() })
             }
-            Ask::Heartbeat { .. } => CatalogueResponse::Alive {
+            Ask::Heartbeat { vitals, .. } => CatalogueResponse::Alive {
                 revision,
                 term: 0,
                 revoked: Revision(0),
+                assignments: self.assignments(vitals.assigned),
+                members: vec![],
+                roster: None,
             },
             Ask::Report { shards, .. } => {
                 self.reports.extend(shards);

@@ -108,6 +108,7 @@ impl Client {
                 ..TableSpec::new(name, TableKind::Hashed, RowSchema::single(Dtype::F32, 4))
             },
             loading: false,
+            expected_rows: None,
         };
         match self.caller.ask(create, PATIENCE).await {
             Some(CatalogueResponse::Map(map)) => {
@@ -145,7 +146,10 @@ impl Client {
 
     /// A load allocates one generation, however often its request arrives.
     async fn load(&mut self, name: &str) {
-        let begin = CatalogueRequest::BeginLoad { table: named(name) };
+        let begin = CatalogueRequest::BeginLoad {
+            table: named(name),
+            stand_ins: false,
+        };
         let generation = match self.caller.ask(begin, PATIENCE).await {
             Some(CatalogueResponse::Load { generation, .. }) => Some(generation),
             Some(_) => return,

@@ -344,6 +344,7 @@ impl Registered {
                 incarnation: self.incarnation,
                 pools: vec![pool()],
                 disk: Default::default(),
+                vitals: Default::default(),
             };
             match caller.ask(beat, NODE_LEASE_HELD).await {
                 // Shards stay on their nodes: there is nothing to let go of first.

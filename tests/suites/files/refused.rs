@@ -158,7 +158,7 @@ fn more_than_there_is_room_for() {
 /// the memory that it gave back.
 #[test]
 fn memory_that_is_used_again_is_no_reason() {
-    let site = Site::with("dram:24MiB");
+    let site = Site::with("dram:16MiB");
     let rows = 9_000;
     let file = site.text("x.npy");
     let write = |value: f32| {

@@ -74,6 +74,7 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
         incarnation: INCARNATION,
         pools: vec![],
         disk: Default::default(),
+        vitals: Default::default(),
     },
     CatalogueRequest::Report { .. } => CatalogueRequest::Report {
         node: NODE,
@@ -93,10 +94,14 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
         request: 77,
         spec: of.spec.clone(),
         loading: false,
+        expected_rows: None,
     },
     CatalogueRequest::DropTable { .. } => CatalogueRequest::DropTable { table: of.table.clone() },
     CatalogueRequest::ResetTable { .. } => CatalogueRequest::ResetTable { table: of.table.clone() },
-    CatalogueRequest::BeginLoad { .. } => CatalogueRequest::BeginLoad { table: of.table.clone() },
+    CatalogueRequest::BeginLoad { .. } => CatalogueRequest::BeginLoad {
+        table: of.table.clone(),
+        stand_ins: true,
+    },
     CatalogueRequest::Publish { .. } => CatalogueRequest::Publish {
         table: of.id,
         generation: GENERATION,
@@ -124,6 +129,10 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
     },
     CatalogueRequest::AddMember { .. } => CatalogueRequest::AddMember { member: 2 },
     CatalogueRequest::RemoveMember { .. } => CatalogueRequest::RemoveMember { member: 1 },
+    CatalogueRequest::RemoveNode { .. } => CatalogueRequest::RemoveNode { name: "n1".into() },
+    CatalogueRequest::ReleasePrevious { .. } => CatalogueRequest::ReleasePrevious {
+        table: of.table.clone(),
+    },
     CatalogueRequest::Members => CatalogueRequest::Members,
     CatalogueRequest::Answering => CatalogueRequest::Answering,
     CatalogueRequest::Remember(_) => CatalogueRequest::Remember(NodeRecords {
@@ -145,6 +154,7 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
         part: Some(0),
         tables: vec![],
         revoked: vec![],
+        roster: Default::default(),
     }),
     CatalogueRequest::Rebuild { .. } => CatalogueRequest::Rebuild {
         dry_run: false,

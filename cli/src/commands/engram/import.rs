@@ -1,5 +1,6 @@
 //! `mneme engram import`: a model's Engram rows into a sealed table.
 
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 
 use anyhow::{Context, bail};
@@ -13,7 +14,7 @@ use mneme_proto::schema::{Dtype, Plane, RowSchema, TableKind, TableSpec};
 
 use super::Session;
 use super::numbers::NumbersArgs;
-use crate::commands::import::{Imported, elements, find, has_room, progress};
+use crate::commands::import::{Imported, elements, find, has_room, progress, room};
 use crate::files::{self, Column, KeysFrom, RowFile, Wanted, read_ahead};
 use crate::output::of;
 
@@ -58,6 +59,14 @@ pub struct ImportArgs {
     /// Leave the new version to wait for `table publish`.
     #[arg(long)]
     no_publish: bool,
+    /// Release the version that is kept for a rollback first: the table then takes the memory of
+    /// two versions, not of three.
+    #[arg(long)]
+    replace_previous: bool,
+    /// Shards of the new table, a power of two; they are spread over all nodes [default: by its
+    /// size].
+    #[arg(long, value_name = "S", requires = "create")]
+    shards: Option<NonZeroU32>,
 }
 
 /// Runs the command.
@@ -79,6 +88,7 @@ pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
         Some(found) => args.fits(&found.spec, layers[0].columns(), rows)?,
         None => TableSpec {
             tenant: client.config().tenant.clone(),
+            shards: args.shards.map_or(0, NonZeroU32::get),
             engram: numbers.map(Box::new),
             ..TableSpec::new(
                 args.name.clone(),
@@ -89,12 +99,16 @@ pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
     };
     spec.validate()
         .with_context(|| args.file.display().to_string())?;
-    has_room(&client, &args.file.display(), spec.clone(), rows, true, 0)?;
     let table = match &existing {
         Some(_) => client.table(&args.name)?,
-        None => client.create_table_to_load(spec)?,
+        None => {
+            has_room(&client, &args.file.display(), spec.clone(), rows, true, 0)?;
+            client.create_table_to_load(spec)?
+        }
     };
-    let stored = args.store(session, &mut layers, &table, rows);
+    let stored = room::for_version(&client, &table, rows, [].iter(), args.replace_previous)
+        .with_context(|| args.file.display().to_string())
+        .and_then(|()| args.store(session, &mut layers, &table, rows));
     if stored.is_err() && existing.is_none() {
         // Best effort: the error that is reported is the one that counts.
         let _ = client.drop_table(&args.name);

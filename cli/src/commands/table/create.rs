@@ -2,6 +2,7 @@
 
 use anyhow::bail;
 use clap::{Args, ValueEnum};
+use mneme_client::CreateOptions;
 use mneme_memory::parse_size;
 use mneme_proto::limits::DENSE_ROWS_MAX;
 use mneme_proto::schema::{
@@ -38,7 +39,11 @@ pub struct CreateArgs {
     #[arg(long, value_name = "NAME:DTYPE:WIDTH", value_parser = parse_plane,
           conflicts_with_all = ["dtype", "dim"])]
     plane: Vec<Plane>,
-    /// Number of shards, a power of two [default: 16 per node, rounded up].
+    /// The rows that a hashed table will grow to. They decide its nodes and shards, and are no
+    /// limit [default: it gets up to 8 nodes].
+    #[arg(long, value_name = "N", conflicts_with_all = ["rows", "shards"])]
+    expected_rows: Option<u64>,
+    /// Number of shards, a power of two; they are spread over all nodes [default: by its size].
     #[arg(long, value_name = "S")]
     shards: Option<u32>,
     /// disk: a push is acknowledged after its fsync, and rows survive a restart. memory: pushes are
@@ -205,12 +210,13 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
     let spec = args.spec(&tenant)?;
     let client = session.client()?;
     if args.dry_run {
-        let plan = Plan::of(spec, args.rows, &client.status()?);
+        let plan = Plan::of(spec, args.rows, args.expected_rows, &client.status()?);
         client.close();
         session.output.print(&plan, || plan.text())?;
         return Ok(());
     }
-    let table = client.create_table(spec)?;
+    let options = CreateOptions::default().expected_rows(args.expected_rows);
+    let table = client.create_table_with(spec, options)?;
     let made = Description::of(&client, &table)?;
     client.close();
     session.output.print(&made, || made.text())?;

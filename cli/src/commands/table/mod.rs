@@ -17,6 +17,7 @@ use mneme_proto::table_limits::TableLimits;
 use serde::Serialize;
 
 use super::{Session, parse_assignment};
+use crate::limits::TABLES_COUNTED_MAX;
 use crate::output::{bytes, columns, count};
 
 /// Create, show, reset, seal, publish and drop tables.
@@ -153,17 +154,19 @@ impl TableLine {
     }
 }
 
-/// Lines of tables, by name. Rows and memory are what the nodes count now; where a node does not
-/// answer, what it last reported stands.
+/// Lines of tables, by name. Rows and memory of a few tables are what the nodes count now. Of many,
+/// and once a node does not answer, they are what heartbeats brought.
 pub fn lines(client: &Client, summaries: &[TableSummary]) -> Vec<TableLine> {
+    let mut asks = summaries.len() <= TABLES_COUNTED_MAX;
     let counted = |summary: &TableSummary| {
         let mut line = TableLine::from(summary);
-        let report = client
-            .table_by_id(summary.table)
-            .and_then(|table| table.describe());
-        if let Ok(report) = report {
-            line.rows = rows_of(&summary.spec.kind, report.rows);
-            line.bytes = report.bytes;
+        match asks.then(|| client.table_by_id(summary.table)?.describe()) {
+            Some(Ok(report)) => {
+                line.rows = rows_of(&summary.spec.kind, report.rows);
+                line.bytes = report.bytes;
+            }
+            Some(Err(ClientError::Refused(_))) | None => {}
+            Some(Err(_)) => asks = false,
         }
         line
     };

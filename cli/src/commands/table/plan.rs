@@ -1,8 +1,8 @@
 //! What a table would take: `mneme table create --dry-run`.
 
 use mneme_memory::plan::{mutable_bytes, sealed_bytes};
+use mneme_meta::placement::{self, Target, place};
 use mneme_proto::control::ClusterStatus;
-use mneme_proto::limits::{SHARDS_MAX, SHARDS_PER_NODE_DEFAULT};
 use mneme_proto::schema::{TableKind, TableSpec};
 use serde::Serialize;
 
@@ -18,30 +18,38 @@ pub struct Plan {
     row_bytes: u32,
     state_bytes: u32,
     shards: u32,
+    nodes: usize,
     mutable_bytes: u64,
     sealed_bytes: u64,
     free_bytes: u64,
 }
 
 impl Plan {
-    /// Plans `spec`; a hashed table for `rows` keys (none when not told).
+    /// Plans `spec`; a hashed table as it is placed for `expected_rows` and holds `rows` keys.
     #[must_use]
-    pub fn of(mut spec: TableSpec, rows: Option<u64>, cluster: &ClusterStatus) -> Self {
-        if spec.shards == 0 {
-            let nodes = cluster
-                .nodes
-                .iter()
-                .filter(|node| node.alive)
-                .count()
-                .max(1);
-            let wanted = u32::try_from(nodes)
-                .unwrap_or(SHARDS_MAX)
-                .saturating_mul(SHARDS_PER_NODE_DEFAULT);
-            spec.shards = wanted.min(SHARDS_MAX).next_power_of_two();
-        }
+    pub fn of(
+        mut spec: TableSpec,
+        rows: Option<u64>,
+        expected_rows: Option<u64>,
+        cluster: &ClusterStatus,
+    ) -> Self {
+        let fit = cluster
+            .nodes
+            .iter()
+            .filter(|node| node.alive && !node.disk.as_ref().is_some_and(|disk| disk.unwritable));
+        let targets = fit.map(|node| Target {
+            node: node.entry.node,
+            domain: &node.entry.domain,
+            shards: node.shards,
+            free_bytes: placement::free_bytes(&node.pools),
+        });
+        let mut nodes = place(&spec, expected_rows, &targets.collect::<Vec<_>>());
+        spec.shards = spec.shards.max(nodes.len() as u32).max(1);
+        nodes.sort_unstable();
+        nodes.dedup();
         let rows = match spec.kind {
             TableKind::Dense { rows } => rows,
-            TableKind::Hashed => rows.unwrap_or(0),
+            TableKind::Hashed => rows.or(expected_rows).unwrap_or(0),
         };
         Self {
             kind: kind_word(&spec.kind),
@@ -49,6 +57,7 @@ impl Plan {
             row_bytes: spec.row_bytes(),
             state_bytes: spec.state_bytes(),
             shards: spec.shards,
+            nodes: nodes.len(),
             mutable_bytes: table_bytes(&spec, rows, false),
             sealed_bytes: table_bytes(&spec, rows, true),
             free_bytes: free_bytes(cluster),
@@ -66,6 +75,7 @@ impl Plan {
             ("row", format!("{} B", self.row_bytes)),
             ("state", format!("{} B a row", self.state_bytes)),
             ("shards", self.shards.to_string()),
+            ("nodes", self.nodes.to_string()),
             ("memory while mutable", bytes(self.mutable_bytes)),
             ("memory when sealed", bytes(self.sealed_bytes)),
             ("free in the cluster", bytes(self.free_bytes)),
@@ -99,8 +109,7 @@ pub fn table_bytes(spec: &TableSpec, rows: u64, sealed: bool) -> u64 {
 pub fn free_bytes(cluster: &ClusterStatus) -> u64 {
     let alive = cluster.nodes.iter().filter(|node| node.alive);
     alive
-        .flat_map(|node| &node.pools)
-        .map(|pool| pool.limit_bytes.saturating_sub(pool.used_bytes))
+        .map(|node| placement::free_bytes(&node.pools))
         .fold(0, u64::saturating_add)
 }
 

@@ -28,7 +28,7 @@ pub fn check(
         let table = client.table(&spec.name)?;
         there = table.describe()?.rows;
         if there > 0 && there.saturating_add(new) > max.rows {
-            new = count_missing(&table, keys)?;
+            new = missing(&table, keys)?.len() as u64;
         }
     }
     if there.saturating_add(new) <= max.rows {
@@ -37,8 +37,8 @@ pub fn check(
     Err(max.refusal(&spec.name, new, there, max.rows).into())
 }
 
-/// How many of the keys have no row.
-fn count_missing(table: &Table, keys: &[u64]) -> anyhow::Result<u64> {
+/// Those of the keys that have no row, each once.
+pub(crate) fn missing(table: &Table, keys: &[u64]) -> anyhow::Result<Vec<u64>> {
     let mut keys = keys.to_vec();
     keys.sort_unstable();
     keys.dedup();
@@ -46,11 +46,14 @@ fn count_missing(table: &Table, keys: &[u64]) -> anyhow::Result<u64> {
     let row_bytes = table.pulled_row_bytes(&options);
     let piece_keys = (FILE_CHUNK_BYTES / row_bytes).clamp(1, keys.len().max(1));
     let mut out = vec![0; piece_keys * row_bytes];
-    let mut missing = 0;
+    let mut missing = Vec::new();
     for keys in keys.chunks(piece_keys) {
         let statuses = table.pull(keys, &mut out[..keys.len() * row_bytes], &options)?;
-        let found = statuses.iter().filter(|status| **status == Status::Found);
-        missing += (keys.len() - found.count()) as u64;
+        let absent = keys
+            .iter()
+            .zip(statuses)
+            .filter(|(_, status)| *status != Status::Found);
+        missing.extend(absent.map(|(key, _)| *key));
     }
     Ok(missing)
 }

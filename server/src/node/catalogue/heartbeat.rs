@@ -1,17 +1,19 @@
 //! Heartbeats: they tell the catalogue about the node's pools and renew its lease (DESIGN 10). What
 //! has to happen before a renewal takes effect is in `lease_renewal`.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse, DiskReport};
+use mneme_proto::heartbeat::{Roster, TableCount, Vitals};
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::{MissedTickBehavior, timeout};
 
 use super::{CatalogueConnection, unexpected};
 use crate::clock::now_ms;
 use crate::limits::{HEARTBEAT_INTERVAL, NODE_LEASE_HELD};
+use crate::resources::check_disk;
 
 impl CatalogueConnection {
     /// Renews the lease until the node stops. A renewal that waits for a leader which is gone does
@@ -33,13 +35,35 @@ impl CatalogueConnection {
         }
     }
 
+    /// The counts that the next heartbeat carries.
+    pub(crate) fn counts(&self) -> MutexGuard<'_, Option<Vec<TableCount>>> {
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The node's disk. It takes no new shards a while before the log finds it full.
+    pub(crate) fn disk(&self) -> DiskReport {
+        let mut disk = self.engine.disk();
+        if !disk.unwritable
+            && let Err(full) = check_disk(self.directory.root())
+        {
+            (disk.fault, disk.unwritable) = (Some(full), true);
+        }
+        disk
+    }
+
     async fn renew_lease(&self) {
         let sent_ms = now_ms();
         let beat = CatalogueRequest::Heartbeat {
             node: self.registration.node,
-            incarnation: self.registration.incarnation,
+            incarnation: self.registration.incarnation(),
             pools: self.pools.reports(),
-            disk: self.engine.disk(),
+            disk: self.disk(),
+            vitals: Vitals {
+                assigned: self.assigned.revision(),
+                // No heartbeat waits for the disk.
+                roster: self.roster.try_lock().map_or(0, |roster| roster.digest),
+                counts: self.counts().take(),
+            },
         };
         let deadline = Instant::now() + NODE_LEASE_HELD;
         match self.ask_until(deadline, beat).await {
@@ -47,18 +71,32 @@ impl CatalogueConnection {
                 revision,
                 term,
                 revoked,
+                assignments,
+                roster,
+                ..
             }) => {
                 self.record_term(term);
-                match self.release_reassigned(revision).await {
-                    Ok(()) => self.engine.lease.renewed(sent_ms),
-                    Err(refusal) => {
-                        tracing::warn!(%refusal, "a lease renewal does not take effect");
-                    }
-                }
+                self.release_reassigned(revision, assignments);
+                self.engine.lease.renewed(sent_ms);
                 self.follow_revocations(revoked).await;
+                roster
+                    .into_iter()
+                    .for_each(|roster| self.record_roster(roster));
             }
             Ok(other) => tracing::warn!(refusal = %unexpected(&other), "no lease renewal"),
             Err(refusal) => tracing::warn!(%refusal, "the lease was not renewed"),
+        }
+    }
+
+    /// What is not written comes again with the next heartbeat.
+    fn record_roster(&self, roster: Roster) {
+        if let Ok(mut kept) = self.roster.try_lock()
+            && kept.digest != roster.digest
+        {
+            match block_in_place(|| self.directory.put_roster(&roster)) {
+                Ok(()) => *kept = roster,
+                Err(error) => tracing::debug!(%error, "the roster was not kept"),
+            }
         }
     }
 

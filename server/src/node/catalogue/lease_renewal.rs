@@ -1,148 +1,131 @@
 //! When a lease renewal takes effect: after the node has stopped serving every shard that was
 //! reassigned (I-3, DESIGN 10).
 //!
-//! A renewal speaks for the revision in its answer: all that was reassigned by then is released
-//! first. Following a change may take long, because it makes rows; releasing shards does not, so
-//! that a large new table costs no other one its lease.
+//! The renewal's answer says which shards the node keeps of the tables that changed for it. Nothing
+//! is fetched and no rows are made here, so a renewal takes effect as soon as it arrives.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use mneme_proto::control::{CatalogueRequest, CatalogueResponse, Change};
+use mneme_proto::heartbeat::{AssignedShard, Assignments};
 use mneme_proto::ids::{Revision, TableId};
-use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
 
-use super::{CatalogueConnection, unexpected};
-use crate::tables::{Place, Table};
+use super::CatalogueConnection;
+use crate::tables::Table;
 
-/// What renewals have heard of changes, ahead of the maps that are followed.
+/// What renewals have said, ahead of the maps that are followed.
 #[derive(Debug, Default)]
-pub(super) struct HeardChanges(Mutex<Changes>);
+pub(super) struct Assigned(Mutex<Heard>);
 
 #[derive(Debug, Default)]
-struct Changes {
-    /// Every change up to here was heard.
+struct Heard {
+    /// All assignments up to here are applied.
     revision: Revision,
-    /// When it was last heard that any table may have changed.
-    all: Revision,
-    /// When it was last heard that one has.
-    changed: FxHashMap<TableId, Revision>,
-    /// The map that a table was last compared with.
-    compared: FxHashMap<TableId, Revision>,
+    /// When the node had no tables but those that were listed.
+    complete: Revision,
+    /// The last assignment of each table since then.
+    tables: FxHashMap<TableId, (Revision, Vec<AssignedShard>)>,
+    /// The map that each table is served by.
+    served: FxHashMap<TableId, Revision>,
 }
 
-impl Changes {
-    /// Renewals may overlap: what was heard last is not always the newest.
-    fn hear(&mut self, revision: Revision, changes: Option<Vec<Change>>) {
-        self.revision = self.revision.max(revision);
-        let Some(changes) = changes else {
-            self.all = self.all.max(revision);
-            return;
+impl Heard {
+    /// The table as the assignments leave it, if they are newer than its map and change it.
+    fn cut(&self, table: &Table) -> Option<Arc<Table>> {
+        let (revision, kept) = match self.tables.get(&table.id) {
+            Some((revision, kept)) => (*revision, kept.as_slice()),
+            None => (self.complete, &[][..]),
         };
-        for change in changes {
-            if let Change::Table(table) | Change::Dropped(table) = change {
-                let heard = self.changed.entry(table).or_default();
-                *heard = revision.max(*heard);
-            }
+        let served = self.served.get(&table.id).copied().unwrap_or_default();
+        (served < revision)
+            .then(|| keep_only(table, kept))
+            .flatten()
+            .map(Arc::new)
+    }
+}
+
+/// Stops the shards that are not `kept` or began anew, and takes the others to their epochs. None
+/// if that changes nothing.
+fn keep_only(table: &Table, kept: &[AssignedShard]) -> Option<Table> {
+    let mut changed = None;
+    for (index, before) in table.places.iter().enumerate().filter(|(_, p)| p.mine) {
+        let found = kept.binary_search_by_key(&index, |kept| kept.shard.0 as usize);
+        let now = found.ok().map(|at| (kept[at].epoch, kept[at].began));
+        if now == Some((before.epoch, before.began)) {
+            continue;
+        }
+        let place = &mut changed.get_or_insert_with(|| table.clone()).places[index];
+        match now {
+            Some(now) => (place.epoch, place.began) = now,
+            None => place.mine = false,
+        }
+        if place.mine && place.began == before.began {
+            place
+                .mutable
+                .iter()
+                .for_each(|rows| rows.enter(place.epoch));
+            continue;
+        }
+        (place.lost, place.outage) = (false, None);
+        if let Some(rows) = place.mutable.take() {
+            rows.replace(place.epoch);
         }
     }
+    changed
+}
 
-    /// Whether a table may have changed since the map of `revision`.
-    fn is_old(&self, table: TableId, revision: Revision) -> bool {
-        let changed = self.changed.get(&table).copied().unwrap_or_default();
-        revision < changed.max(self.all)
+impl Assigned {
+    fn lock(&self) -> MutexGuard<'_, Heard> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn is_settled(&self, table: TableId) -> bool {
-        let compared = self.compared.get(&table).copied().unwrap_or_default();
-        !self.is_old(table, compared)
+    /// The process registered at `revision`: it serves no mutable rows by an older map.
+    pub(super) fn begin(&self, revision: Revision) {
+        self.lock().revision = revision;
+    }
+
+    /// All assignments up to here are applied.
+    pub(super) fn revision(&self) -> Revision {
+        self.lock().revision
     }
 }
 
 impl CatalogueConnection {
-    fn heard(&self) -> MutexGuard<'_, Changes> {
-        self.heard.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Stops serving the shards that were reassigned up to `revision`.
-    ///
-    /// # Errors
-    /// [`Refusal`]: the catalogue could not be asked, so that a renewal must not take effect.
-    pub(super) async fn release_reassigned(&self, revision: Revision) -> Result<(), Refusal> {
-        let from = self.heard().revision;
-        if from < revision {
-            let watch = CatalogueRequest::Watch { from, wait_ms: 0 };
-            let (revision, changes) = match self.ask(watch).await? {
-                CatalogueResponse::Changes { revision, changes } => (revision, Some(changes)),
-                CatalogueResponse::Compacted { revision } => (revision, None),
-                other => return Err(unexpected(&other)),
-            };
-            self.heard().hear(revision, changes);
+    pub(super) fn release_reassigned(&self, revision: Revision, assignments: Assignments) {
+        let mut heard = self.assigned.lock();
+        // Renewals overlap: a later answer has said all of this.
+        if revision <= heard.revision {
+            return;
         }
-        for table in self.engine.tables.all() {
-            if self.heard().is_settled(table.id) {
-                continue;
-            }
-            let (revision, kept) = self.compare(&table).await?;
-            let mut heard = self.heard();
-            let served = self.engine.tables.get(table.id);
-            // Where another map was followed meanwhile, that has seen to it.
-            if served.is_some_and(|served| Arc::ptr_eq(&served, &table)) {
-                self.engine.tables.put(Arc::new(kept));
-                heard.compared.insert(table.id, revision);
-            }
-        }
-        Ok(())
+        heard.revision = revision;
+        let tables = &self.engine.tables;
+        let concerned = if assignments.complete {
+            heard.complete = revision;
+            heard.tables.clear();
+            tables.all()
+        } else {
+            let listed = assignments.tables.iter();
+            listed.filter_map(|(id, _)| tables.get(*id)).collect()
+        };
+        let listed = assignments.tables.into_iter();
+        heard
+            .tables
+            .extend(listed.map(|(id, kept)| (id, (revision, kept))));
+        let cut: Vec<_> = concerned
+            .iter()
+            .filter_map(|table| heard.cut(table))
+            .collect();
+        tables.replace(&cut);
     }
 
     /// Serves a table that was made by the map of `revision`, without what was taken from this node
     /// while it was made.
-    pub(crate) async fn serve(
-        &self,
-        mut table: Arc<Table>,
-        mut revision: Revision,
-    ) -> Result<Arc<Table>, Refusal> {
-        loop {
-            {
-                let mut heard = self.heard();
-                if !heard.is_old(table.id, revision) {
-                    heard.compared.insert(table.id, revision);
-                    self.engine.tables.put(Arc::clone(&table));
-                    return Ok(table);
-                }
-            }
-            let (newer, kept) = self.compare(&table).await?;
-            (revision, table) = (newer, Arc::new(kept));
-        }
-    }
-
-    /// The table without the shards that are another node's by the catalogue's map, or began anew;
-    /// and that map's revision.
-    async fn compare(&self, table: &Table) -> Result<(Revision, Table), Refusal> {
-        let (revision, mut places) = match self.map_of(table.id).await {
-            Ok(map) => (map.revision, self.registration.places_of(&map)?),
-            // It is gone, and its number never comes back.
-            Err(Refusal::UnknownTable { .. }) => (Revision(u64::MAX), Vec::new()),
-            Err(refusal) => return Err(refusal),
-        };
-        places.resize(table.places.len(), Place::default());
-        for (place, before) in places.iter_mut().zip(&table.places) {
-            place.outage = before
-                .outage
-                .clone()
-                .filter(|_| place.began == before.began);
-            let Some(mutable) = &before.mutable else {
-                continue;
-            };
-            if place.mine && place.began == mutable.began {
-                mutable.enter(place.epoch);
-                place.mutable = Some(Arc::clone(mutable));
-            } else {
-                place.epoch = place.epoch.max(before.epoch);
-                mutable.replace(place.epoch);
-            }
-        }
-        let table = table.clone();
-        Ok((revision, Table { places, ..table }))
+    pub(crate) fn serve(&self, table: Arc<Table>, revision: Revision) -> Arc<Table> {
+        let mut heard = self.assigned.lock();
+        heard.served.insert(table.id, revision);
+        let table = heard.cut(&table).unwrap_or(table);
+        self.engine.tables.put(Arc::clone(&table));
+        table
     }
 }

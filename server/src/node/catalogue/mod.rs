@@ -6,17 +6,19 @@ mod certificates;
 mod heartbeat;
 mod lease_renewal;
 mod number_block;
+mod outbox;
 mod placement;
 mod registration;
 mod remembered;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use mneme_net::catalogue::{CatalogueError, CatalogueLink};
 use mneme_proto::codec::{self, kind_of};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
+use mneme_proto::heartbeat::{Roster, TableCount};
 use mneme_proto::ids::TableId;
 use mneme_proto::map::TableMap;
 use mneme_proto::refusal::Refusal;
@@ -27,12 +29,13 @@ use crate::engine::Engine;
 use crate::limits::CATALOGUE_DEADLINE;
 use crate::pools::Pools;
 use crate::sharing::Sharing;
-use lease_renewal::HeardChanges;
+use lease_renewal::Assigned;
+use outbox::Outbox;
 
 pub(crate) use certificates::Revoked;
 pub(crate) use number_block::NumberBlock;
-pub(crate) use registration::{Newcomer, Registered, Registration};
-pub(crate) use remembered::{RememberedTables, find_catalogue};
+pub(crate) use registration::{Newcomer, Registered, Registration, find_majority};
+pub(crate) use remembered::{FoundCatalogue, RememberedTables, find_catalogue};
 
 /// The connection of a node that runs.
 pub(crate) struct CatalogueConnection {
@@ -47,7 +50,12 @@ pub(crate) struct CatalogueConnection {
     /// Whether a new catalogue stands in the place of this node's, and nothing is allocated.
     pub(super) awaits_rebuild: AtomicBool,
     numbers: tokio::sync::Mutex<NumberBlock>,
-    heard: HeardChanges,
+    assigned: Assigned,
+    outbox: Outbox,
+    /// As the data directory has it.
+    pub(super) roster: tokio::sync::Mutex<Roster>,
+    /// For the next heartbeat.
+    counts: Mutex<Option<Vec<TableCount>>>,
     pub(super) revoked: Revoked,
     /// Its sessions end with their certificates.
     sharing: Arc<Sharing>,
@@ -63,7 +71,8 @@ impl CatalogueConnection {
         sharing: &Arc<Sharing>,
         directory: &Arc<DataDir>,
     ) -> Self {
-        let catalogue_lost = registered.registration.catalogue_lost;
+        let assigned = Assigned::default();
+        assigned.begin(registered.revision);
         Self {
             registration: registered.registration,
             link,
@@ -71,9 +80,13 @@ impl CatalogueConnection {
             pools: registered.pools,
             directory: Arc::clone(directory),
             term: registered.term.into(),
-            awaits_rebuild: catalogue_lost.into(),
+            awaits_rebuild: false.into(),
             numbers: registered.numbers.into(),
-            heard: HeardChanges::default(),
+            assigned,
+            outbox: Outbox::default(),
+            // One that cannot be read is replaced with the first heartbeat.
+            roster: directory.roster().unwrap_or_default().into(),
+            counts: Mutex::default(),
             revoked,
             sharing: Arc::clone(sharing),
             stop: Stop::default(),

@@ -28,7 +28,7 @@ impl NumberBlock {
 
     /// Numbers that no catalogue gives (I-6): for a process that serves without one.
     pub(crate) fn of_nobody() -> Self {
-        let next = 1 << 63 | rand::random::<u64>() >> 2;
+        let next = Generation::SELF_DRAWN.0 | rand::random::<u64>() >> 2;
         Self {
             next,
             end: u64::MAX,
@@ -65,11 +65,15 @@ impl NumberBlock {
 }
 
 impl CatalogueConnection {
-    /// Refuses to allocate while the catalogue that kept account of it is lost.
+    /// Refuses to allocate while the catalogue that kept account of it is lost or not found yet.
     pub(crate) fn check_allocates(&self) -> Result<(), Refusal> {
         if self.awaits_rebuild.load(Ordering::Relaxed) {
             let who = format!("node '{}'", self.registration.name);
             return Err(Refusal::AwaitsRebuild { who });
+        }
+        if !self.registration.is_registered() {
+            let why = "the node waits for a majority of the catalogue: it serves sealed rows only";
+            return Err(Refusal::Unavailable { why: why.into() });
         }
         Ok(())
     }
@@ -82,7 +86,7 @@ impl CatalogueConnection {
             let ask = u32::try_from(count)
                 .map_err(internal)?
                 .max(GENERATIONS_PER_BLOCK);
-            let (node, incarnation) = (self.registration.node, self.registration.incarnation);
+            let (node, incarnation) = (self.registration.node, self.registration.incarnation());
             let request = CatalogueRequest::TakeGenerations {
                 node,
                 incarnation,

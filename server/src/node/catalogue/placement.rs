@@ -10,6 +10,7 @@ impl Registration {
     /// Where the map puts shards on this node, in this life of it. A map that speaks of another
     /// life says nothing about this one: nothing is made of it, and nothing dropped.
     pub(crate) fn places_of(&self, map: &TableMap) -> Result<Vec<Place>, Refusal> {
+        let ours = self.incarnation();
         let own = |node: u32| {
             map.nodes
                 .get(node as usize)
@@ -17,8 +18,8 @@ impl Registration {
         };
         let place = |shard: &ShardEntry| {
             let replica = shard.replicas.iter().find(|r| own(r.node));
-            if let Some(replica) = replica.filter(|r| r.incarnation != self.incarnation) {
-                let (found, ours) = (replica.incarnation, self.incarnation);
+            if let Some(replica) = replica.filter(|r| r.incarnation != ours) {
+                let found = replica.incarnation;
                 let why = format!("a map names incarnation {found} of this node, which is {ours}");
                 return Err(Refusal::Unavailable { why });
             }

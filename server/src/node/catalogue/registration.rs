@@ -1,72 +1,98 @@
 //! How a process becomes a node: it looks for the catalogue of its last life and registers. Where
-//! that catalogue is lost it cannot, and waits until it was rebuilt.
+//! that catalogue is lost or has no majority, it starts unregistered.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use mneme_memory::{Pool, PoolError};
 use mneme_net::catalogue::{CatalogueError, CatalogueLink};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, HeldShard, NodeRegistration};
-use mneme_proto::ids::{ClusterId, Generation, Incarnation, NodeId};
+use mneme_proto::ids::{ClusterId, Generation, Incarnation, NodeId, Revision};
 use mneme_proto::refusal::Refusal;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::{NumberBlock, find_catalogue, unexpected};
+use super::{CatalogueConnection, FoundCatalogue, NumberBlock, find_catalogue, unexpected};
 use crate::limits::{
-    HEARTBEAT_INTERVAL, REGISTER_DEADLINE, REMEMBER_INTERVAL, REPLACE_WAIT, SILENCE_TOLD,
+    HEARTBEAT_INTERVAL, MAJORITY_WAIT, REGISTER_DEADLINE, REMEMBER_INTERVAL, REPLACE_WAIT,
+    SILENCE_TOLD,
 };
 use crate::node::directory::{DataDir, Life};
 use crate::node::error::NodeError;
 use crate::pools::Pools;
 
-/// Who this process is in its cluster. It never changes.
+/// Who this process is in its cluster.
 #[derive(Debug)]
 pub(crate) struct Registration {
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
-    pub(crate) incarnation: Incarnation,
     /// As in its certificate.
     pub(crate) name: String,
     /// Where clients and the catalogue reach it.
     pub(crate) address: String,
     /// Its failure domain.
     pub(crate) domain: String,
-    /// The first region generation of this life.
-    pub(crate) generations_from: Generation,
-    /// Whether the process could not register, since its catalogue is lost. It is then who it was
-    /// in its last life.
-    pub(crate) catalogue_lost: bool,
+    /// The incarnation of its last life, which stands for it until it is registered.
+    last: Incarnation,
+    /// Its own, with its first region generation.
+    own: watch::Sender<Option<(Incarnation, Generation)>>,
 }
 
 impl Registration {
+    pub(crate) fn incarnation(&self) -> Incarnation {
+        self.own.borrow().map_or(self.last, |(own, _)| own)
+    }
+
+    /// The first region generation that the catalogue gave this life.
+    pub(crate) fn generations_from(&self) -> Generation {
+        self.own
+            .borrow()
+            .map_or(Generation::SELF_DRAWN, |(_, first)| first)
+    }
+
+    pub(crate) fn is_registered(&self) -> bool {
+        self.own.borrow().is_some()
+    }
+
+    /// Waits until it is.
+    pub(crate) async fn registered(&self) {
+        // The sender is here: it cannot be gone while this runs.
+        let _ = self.own.subscribe().wait_for(Option::is_some).await;
+    }
+
     /// What the data directory keeps of it.
-    pub(super) const fn life(&self, term: u64) -> Life {
+    pub(super) fn life(&self, term: u64) -> Life {
         Life {
             cluster: self.cluster,
             term,
             node: self.node,
-            incarnation: self.incarnation,
+            incarnation: self.incarnation(),
         }
     }
 }
 
-/// What a process has once it is registered.
+/// What a process has when it starts to serve.
 pub(crate) struct Registered {
     pub(crate) registration: Arc<Registration>,
     pub(crate) pools: Arc<Pools>,
     /// How often the catalogue was rebuilt.
     pub(super) term: u64,
     pub(super) numbers: NumberBlock,
+    /// The catalogue's revision when it registered.
+    pub(super) revision: Revision,
     /// Whether the catalogue was rebuilt since the last life.
     pub(crate) rebuilt: bool,
+    /// What it has still to ask for, if it is unregistered.
+    pub(crate) pending: Option<NodeRegistration>,
 }
 
 /// Where the catalogue of a directory is.
 enum Own {
     /// Here; with the life that the process succeeds.
     Found(ClusterId, Option<Incarnation>),
-    /// A new one stands in its place.
-    Lost(Life),
+    /// It has no majority, or a new one stands in its place.
+    Away(Life),
 }
 
 /// A process that is to be a node.
@@ -89,18 +115,16 @@ pub(crate) struct Newcomer<'a> {
 
 impl Newcomer<'_> {
     /// Enters the cluster with a new incarnation, to which the directory then belongs; or finds
-    /// that its catalogue is lost.
+    /// that its catalogue is away.
     ///
     /// # Errors
     /// [`NodeError`]: the catalogue is silent, or refuses the node; the directory or a pool is of
     /// another cluster.
     pub(crate) async fn register(self, catalogue: &CatalogueLink) -> Result<Registered, NodeError> {
-        let (cluster, succeeds) = match self.find_own(catalogue).await? {
-            Own::Found(cluster, succeeds) => (cluster, succeeds),
-            Own::Lost(life) => {
-                let pools = self.pools(life.cluster)?;
-                return Ok(self.registered(life, NumberBlock::of_nobody(), pools, true));
-            }
+        let own = self.find_own(catalogue).await?;
+        let (cluster, succeeds) = match &own {
+            Own::Found(cluster, succeeds) => (*cluster, *succeeds),
+            Own::Away(life) => (life.cluster, Some(life.incarnation)),
         };
         let pools = self.pools(cluster)?;
         let registration = NodeRegistration {
@@ -112,8 +136,11 @@ impl Newcomer<'_> {
             held: self.held.clone(),
             succeeds,
         };
+        if let Own::Away(life) = own {
+            return Ok(self.registered(life, NumberBlock::of_nobody(), pools, Some(registration)));
+        }
         let last = self.directory.last_life()?;
-        let (life, numbers) = ask_to_register(catalogue, registration).await?;
+        let (life, numbers, revision) = ask_to_register(catalogue, registration).await?;
         self.directory.begin_life(&life)?;
         catalogue.bind(life.cluster);
         tracing::info!(
@@ -123,7 +150,8 @@ impl Newcomer<'_> {
         let rebuilt = last.is_some_and(|last| last.term < life.term);
         Ok(Registered {
             rebuilt,
-            ..self.registered(life, numbers, pools, false)
+            revision,
+            ..self.registered(life, numbers, pools, None)
         })
     }
 
@@ -132,17 +160,20 @@ impl Newcomer<'_> {
         life: Life,
         numbers: NumberBlock,
         pools: Pools,
-        catalogue_lost: bool,
+        pending: Option<NodeRegistration>,
     ) -> Registered {
         let registration = Registration {
             cluster: life.cluster,
             node: life.node,
-            incarnation: life.incarnation,
             name: self.name,
             address: self.address,
             domain: self.domain,
-            generations_from: numbers.first(),
-            catalogue_lost,
+            last: life.incarnation,
+            own: watch::Sender::new(
+                pending
+                    .is_none()
+                    .then(|| (life.incarnation, numbers.first())),
+            ),
         };
         Registered {
             registration: Arc::new(registration),
@@ -150,6 +181,8 @@ impl Newcomer<'_> {
             term: life.term,
             numbers,
             rebuilt: false,
+            pending,
+            revision: Revision::default(),
         }
     }
 
@@ -165,20 +198,18 @@ impl Newcomer<'_> {
         if let Some(life) = &last {
             catalogue.outgrow(life.cluster, life.term);
         }
-        let finding = find_catalogue(catalogue, Instant::now() + REGISTER_DEADLINE);
-        tokio::pin!(finding);
-        let found = match timeout(SILENCE_TOLD, &mut finding).await {
-            Ok(found) => found?,
-            Err(_) => {
-                tracing::warn!("no member of the catalogue answers yet: it is asked again");
-                finding.await?
-            }
+        let found = match last {
+            Some(life) if self.has_tables => match find_majority(catalogue, MAJORITY_WAIT).await? {
+                Some(found) => found,
+                None => return Ok(Own::Away(life)),
+            },
+            _ => wait_for_catalogue(catalogue).await?,
         };
         match last {
             Some(life) if life.cluster == found.cluster => {
                 Ok(Own::Found(found.cluster, Some(life.incarnation)))
             }
-            Some(life) if found.young => Ok(Own::Lost(life)),
+            Some(life) if found.young => Ok(Own::Away(life)),
             Some(life) if self.has_tables => Err(self
                 .directory
                 .other_cluster(life.cluster, found.cluster)
@@ -188,13 +219,70 @@ impl Newcomer<'_> {
     }
 }
 
+impl CatalogueConnection {
+    /// Registers a process that started unregistered. It goes on with the sealed rows that it
+    /// serves. `before` is told whether the catalogue was rebuilt, before anything else goes on.
+    pub(crate) async fn register_late(
+        &self,
+        pending: NodeRegistration,
+        before: impl FnOnce(bool),
+    ) -> Result<(), NodeError> {
+        self.link.bind(self.registration.cluster);
+        let (life, numbers, revision) = ask_to_register(&self.link, pending).await?;
+        self.directory.begin_life(&life)?;
+        if life.node != self.registration.node {
+            // It was removed, or a rebuild did not know it: it is another node.
+            return Err(NodeError::Rebuilt);
+        }
+        let own = (life.incarnation, numbers.first());
+        *self.numbers.lock().await = numbers;
+        self.assigned.begin(revision);
+        before(self.term.swap(life.term, Ordering::Relaxed) < life.term);
+        self.registration.own.send_replace(Some(own));
+        tracing::info!(node = %life.node, incarnation = %life.incarnation, "registered");
+        Ok(())
+    }
+}
+
+/// The catalogue, if a majority of its members answers in time.
+pub(crate) async fn find_majority(
+    catalogue: &CatalogueLink,
+    within: Duration,
+) -> Result<Option<FoundCatalogue>, NodeError> {
+    let by = Instant::now() + within;
+    let found = async {
+        let found = find_catalogue(catalogue, by).await?;
+        // Any member says who it is. Only a leader answers this.
+        let (from, wait_ms) = (Revision(u64::MAX), 0);
+        catalogue
+            .ask(CatalogueRequest::Watch { from, wait_ms }, by)
+            .await?;
+        Ok(found)
+    };
+    match found.await {
+        Err(NodeError::Catalogue(CatalogueError::Unreachable { .. })) => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+/// For a process that has nothing to serve meanwhile.
+async fn wait_for_catalogue(catalogue: &CatalogueLink) -> Result<FoundCatalogue, NodeError> {
+    let finding = find_catalogue(catalogue, Instant::now() + REGISTER_DEADLINE);
+    tokio::pin!(finding);
+    if let Ok(found) = timeout(SILENCE_TOLD, &mut finding).await {
+        return found;
+    }
+    tracing::warn!("no member of the catalogue answers yet: it is asked again");
+    finding.await
+}
+
 /// Registers. A new node waits while others await a rebuild of the catalogue, and one whose disk
 /// was lost until its old lease is over. Where another process goes on under the name, it is
 /// refused.
 async fn ask_to_register(
     catalogue: &CatalogueLink,
     registration: NodeRegistration,
-) -> Result<(Life, NumberBlock), NodeError> {
+) -> Result<(Life, NumberBlock, Revision), NodeError> {
     let mut waits_until = None;
     let registered = loop {
         let register = CatalogueRequest::Register(registration.clone());
@@ -221,7 +309,7 @@ async fn ask_to_register(
             first_generation,
             generations,
             term,
-            ..
+            revision,
         } => {
             let life = Life {
                 cluster,
@@ -229,7 +317,11 @@ async fn ask_to_register(
                 node,
                 incarnation,
             };
-            Ok((life, NumberBlock::new(first_generation, generations)))
+            Ok((
+                life,
+                NumberBlock::new(first_generation, generations),
+                revision,
+            ))
         }
         other => Err(unexpected(&other).into()),
     }

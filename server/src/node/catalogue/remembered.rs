@@ -6,6 +6,7 @@ use std::time::Instant;
 use mneme_net::catalogue::{CatalogueError, CatalogueLink};
 use mneme_proto::codec;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
+use mneme_proto::heartbeat::Roster;
 use mneme_proto::ids::ClusterId;
 use mneme_proto::map::NodeEntry;
 use mneme_proto::records::{NodeRecords, RememberedTable};
@@ -49,6 +50,7 @@ impl RememberedTables {
         pools: &Pools,
         tables: Vec<RememberedTable>,
         revoked: Vec<Revocation>,
+        roster: Roster,
     ) -> Self {
         let (mut parts, mut bytes) = (vec![Vec::new()], 0);
         let mut digest = 0_u64;
@@ -64,11 +66,11 @@ impl RememberedTables {
         }
         let entry = NodeEntry {
             node: registration.node,
-            incarnation: registration.incarnation,
+            incarnation: registration.incarnation(),
             name: registration.name.clone(),
             address: registration.address.clone(),
             domain: registration.domain.clone(),
-            dead: registration.catalogue_lost,
+            dead: !registration.is_registered(),
             media: pools.media().to_vec(),
         };
         let head = NodeRecords {
@@ -76,12 +78,13 @@ impl RememberedTables {
             term,
             entry,
             pools: pools.reports(),
-            generations_from: registration.generations_from,
+            generations_from: registration.generations_from(),
             digest,
             parts: parts.len() as u32,
             part: None,
             tables: Vec::new(),
             revoked,
+            roster,
         };
         Self { head, parts }
     }

@@ -3,6 +3,7 @@
 //! ```text
 //! DIR/lock                                  held by the running process
 //! DIR/life                                  the last life of the node, and the cluster it was in
+//! DIR/roster                                all nodes of the cluster
 //! DIR/revoked                               the certificates that the catalogue revoked
 //! DIR/tables/ID/table                       the table as the catalogue's map last told it
 //! DIR/tables/ID/mutable                     mutable shards held: pushed to or not, and journals
@@ -24,6 +25,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use mneme_net::private;
+use mneme_proto::heartbeat::Roster;
 use mneme_proto::ids::{ClusterId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::records::TableRecord;
 use mneme_proto::revocation::Revocations;
@@ -35,10 +37,12 @@ pub use error::DataError;
 pub use records::{Life, MutableRecord};
 
 /// What a data directory holds.
-const OWN_NAMES: [&str; 8] = [
+const OWN_NAMES: [&str; 10] = [
     "lock",
     "life",
     "life.tmp",
+    "roster",
+    "roster.tmp",
     "revoked",
     "revoked.tmp",
     "tables",
@@ -123,6 +127,12 @@ impl DataDir {
         Ok(folder)
     }
 
+    /// Where it is.
+    #[must_use]
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
     /// Why a node of this directory cannot be one of another cluster.
     #[must_use]
     pub fn other_cluster(&self, found: ClusterId, wanted: ClusterId) -> DataError {
@@ -163,6 +173,22 @@ impl DataDir {
     /// Those of records.
     pub fn put_revocations(&self, revocations: &Revocations) -> Result<(), DataError> {
         write_record(&self.root.join("revoked"), revocations)
+    }
+
+    /// The nodes of the cluster when the catalogue was last heard.
+    ///
+    /// # Errors
+    /// Those of records.
+    pub fn roster(&self) -> Result<Roster, DataError> {
+        read_record(&self.root.join("roster")).map(Option::unwrap_or_default)
+    }
+
+    /// Remembers them.
+    ///
+    /// # Errors
+    /// Those of records.
+    pub fn put_roster(&self, roster: &Roster) -> Result<(), DataError> {
+        write_record(&self.root.join("roster"), roster)
     }
 
     /// All tables in the directory. Left-overs of interrupted writes are removed.

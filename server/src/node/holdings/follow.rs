@@ -11,12 +11,13 @@ use mneme_proto::ids::{ShardIndex, TableGeneration};
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::records::TableRecord;
 use mneme_proto::refusal::Refusal;
-use tokio::task::block_in_place;
+use tokio::task::{block_in_place, yield_now};
 use tokio::time::sleep;
 
 use super::{HeldTable, Holdings};
 use crate::clock::now_ms;
 use crate::node::error::internal;
+use crate::resources::{check_disk, check_files};
 use crate::shard::rules::{TableRules, check_spec};
 use crate::tables::access::Grants;
 use crate::tables::row_limit::share;
@@ -29,35 +30,20 @@ impl Holdings {
     /// # Errors
     /// [`Refusal`]; the table stays as it was, and the map may be followed again.
     pub(crate) async fn follow(&self, map: TableMap) -> Result<Arc<Table>, Refusal> {
-        check_spec(&map.spec)?;
-        let places = self.registration.places_of(&map)?;
         let cell = self.table_cell(map.table);
         let mut held = cell.lock().await;
-        if map.revision < held.revision
-            && let Some(table) = self.engine.tables.get(map.table)
-        {
-            return Ok(table);
+        if map.revision < held.revision {
+            let table = map.spec.name;
+            return self
+                .engine
+                .tables
+                .get(map.table)
+                .ok_or(Refusal::UnknownTable { table });
         }
-        let before = self.engine.tables.get(map.table);
-        let allowance = before.as_ref().map(|table| Arc::clone(&table.allowance));
-        let rules = match before {
-            Some(table) if *table.spec == map.spec => Arc::clone(&table.rules),
-            _ => Arc::new(TableRules::new(map.table, &map.spec)),
-        };
-        let mut table = Table {
-            id: map.table,
-            spec: Arc::new(map.spec.clone()),
-            rules,
-            grants: Arc::new(Grants::new(&map.grants)),
-            allowance: allowance.unwrap_or_default(),
-            generation: map.generation,
-            loading: map.state == TableState::Loading,
-            previous: map.previous,
-            places,
-            sealed: BTreeMap::new(),
-        };
+        let mut table = self.table_of(&map)?;
         if !table.places.iter().any(|place| place.mine) {
             block_in_place(|| self.drop_held(map.table, &mut held));
+            held.revision = map.revision;
             return Ok(Arc::new(table));
         }
         self.make_room(bytes_needed(&table, &held)).await;
@@ -66,6 +52,12 @@ impl Holdings {
             .numbers(numbers_needed(&table, &held))
             .await?;
         let begins = begins(&table, &held);
+        if begins
+            && map.state == TableState::Creating
+            && let Err(why) = self.can_make(&table, &held)
+        {
+            return Err(self.report_unmade(&table, why).await);
+        }
         block_in_place(|| self.put_record(&map, &mut held))?;
         let share = table.spec.rows_max().map(|max| share(&table, max));
         table.allowance.set(share.unwrap_or(u64::MAX)).await;
@@ -76,13 +68,47 @@ impl Holdings {
             self.settle(&mut table, &mut held, numbers)
         })?;
         if begins {
+            // A node that has stopped meanwhile has no timers: its tasks end here.
+            yield_now().await;
             // Who asked for them pushes as soon as they are reported: a process that was just
             // started waits for the readers of the one before it.
             sleep(self.engine.lease.begins_in(now_ms())).await;
         }
         self.report(&table, &mut held, &failures).await?;
         held.revision = map.revision;
-        self.catalogue.serve(Arc::new(table), map.revision).await
+        Ok(self.catalogue.serve(Arc::new(table), map.revision))
+    }
+
+    /// The table of a map, without rows yet.
+    pub(super) fn table_of(&self, map: &TableMap) -> Result<Table, Refusal> {
+        check_spec(&map.spec)?;
+        let places = self.registration.places_of(map)?;
+        let before = self.engine.tables.get(map.table);
+        let allowance = before.as_ref().map(|table| Arc::clone(&table.allowance));
+        let rules = match before {
+            Some(table) if *table.spec == map.spec => Arc::clone(&table.rules),
+            _ => Arc::new(TableRules::new(map.table, &map.spec)),
+        };
+        Ok(Table {
+            id: map.table,
+            spec: Arc::new(map.spec.clone()),
+            rules,
+            grants: Arc::new(Grants::new(&map.grants)),
+            allowance: allowance.unwrap_or_default(),
+            generation: map.generation,
+            loading: map.state == TableState::Loading,
+            previous: map.previous,
+            places,
+            sealed: BTreeMap::new(),
+        })
+    }
+
+    /// Checks that a new table finds room on the disk, and the files that its rows will take.
+    fn can_make(&self, table: &Table, held: &HeldTable) -> Result<(), String> {
+        check_disk(self.directory.root())?;
+        let shards = table.places.iter().filter(|place| place.mine).count();
+        let regions = 1 + u64::from(table.rules.state_bytes > 0);
+        check_files(shards.saturating_sub(held.mutable.len()) as u64 * regions)
     }
 
     /// Keeps what the map says beside the rows, for a catalogue that loses its disks.

@@ -5,6 +5,7 @@ mod durability;
 mod first_push;
 mod follow;
 mod held_table;
+mod on_record;
 mod open_loads;
 mod recovery;
 mod refresh;
@@ -93,6 +94,11 @@ impl Holdings {
     pub(super) fn table_cell(&self, table: TableId) -> TableCell {
         let mut tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(tables.entry(table).or_default())
+    }
+
+    fn known_cell(&self, table: TableId) -> Option<TableCell> {
+        let tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
+        tables.get(&table).cloned()
     }
 
     pub(super) fn table_ids(&self) -> Vec<TableId> {

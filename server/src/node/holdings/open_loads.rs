@@ -163,6 +163,13 @@ impl OpenLoads {
         Copying { loads: self, key }
     }
 
+    /// The client of a seal that is copied still waits for other nodes.
+    pub(crate) fn renew_seal(&self, key: LoadKey, now_ms: u64) {
+        if let Some(Some(since)) = lock(&self.seals).get_mut(&key) {
+            *since = now_ms;
+        }
+    }
+
     /// Forgets a seal. Answers whether it kept pushes out.
     pub(crate) fn end_seal(&self, key: LoadKey) -> bool {
         lock(&self.seals).remove(&key).is_some()
@@ -251,6 +258,8 @@ mod tests {
         drop(copying);
         assert_eq!(loads.idle(now_ms()), []);
         assert_eq!(loads.idle(later), [key]);
+        loads.renew_seal(key, later);
+        assert_eq!(loads.idle(later), []);
     }
 
     /// I-13: one loader that begins load after load leaves room for others.

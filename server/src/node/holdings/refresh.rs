@@ -56,10 +56,16 @@ impl Lookups {
 impl Holdings {
     /// Fetches a table's map and follows it.
     async fn fetch(&self, table: TableId) -> Result<Arc<Table>, Refusal> {
+        if !self.registration.is_registered() {
+            if let Some(table) = self.follow_record(table).await {
+                return Ok(table);
+            }
+            self.catalogue.check_allocates()?;
+        }
         match self.catalogue.map_of(table).await {
             Ok(map) => self.follow(map).await,
             Err(refusal @ Refusal::UnknownTable { .. }) => {
-                self.forget(table).await;
+                self.forget(table, None).await;
                 Err(refusal)
             }
             Err(refusal) => Err(refusal),

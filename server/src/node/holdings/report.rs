@@ -1,12 +1,12 @@
 //! Telling the catalogue what is here of a table.
 
-use mneme_proto::control::{CatalogueRequest, CatalogueResponse, ShardReport, ShardStatus};
+use mneme_proto::control::{ShardReport, ShardStatus};
 use mneme_proto::ids::{ShardIndex, TableGeneration};
+use mneme_proto::map::Descriptor;
 use mneme_proto::refusal::Refusal;
 
 use super::settle::Failures;
 use super::{HeldTable, Holdings};
-use crate::node::catalogue::unexpected;
 use crate::tables::Table;
 
 impl Holdings {
@@ -30,7 +30,7 @@ impl Holdings {
                 status: ShardStatus::Failed(why.clone()),
             });
         }
-        if reports == held.reported || reports.is_empty() || self.registration.catalogue_lost {
+        if !is_news(&reports, &held.reported) || reports.is_empty() {
             return Ok(());
         }
         self.send_reports(reports.clone()).await?;
@@ -38,10 +38,13 @@ impl Holdings {
         Ok(())
     }
 
-    /// Reports again where rows or bytes have changed: figures for `table list`.
-    pub(crate) async fn report_figures(&self, table: &Table) -> Result<(), Refusal> {
+    /// Reports again where a shard has got its first memory, and with it a pool. A table that is
+    /// being changed is reported by that change.
+    pub(crate) async fn report_pools(&self, table: &Table) -> Result<(), Refusal> {
         let cell = self.table_cell(table.id);
-        let mut held = cell.lock().await;
+        let Ok(mut held) = cell.try_lock() else {
+            return Ok(());
+        };
         let has_failures = held
             .reported
             .iter()
@@ -54,16 +57,21 @@ impl Holdings {
 
     /// Sends a report, whatever was sent before.
     pub(crate) async fn send_reports(&self, shards: Vec<ShardReport>) -> Result<(), Refusal> {
-        let (node, incarnation) = (self.registration.node, self.registration.incarnation);
-        let request = CatalogueRequest::Report {
-            node,
-            incarnation,
-            shards,
-        };
-        match self.catalogue.ask(request).await? {
-            CatalogueResponse::Done { .. } => Ok(()),
-            other => Err(unexpected(&other)),
-        }
+        self.catalogue.report(shards).await
+    }
+
+    /// Tells the catalogue that this node cannot make its shards of a new table.
+    pub(super) async fn report_unmade(&self, table: &Table, why: String) -> Refusal {
+        let here = (0..).zip(&table.places).filter(|(_, place)| place.mine);
+        let reports = here.take(1).map(|(shard, place)| ShardReport {
+            shard: table.rules.shard_id(shard),
+            epoch: place.epoch,
+            generation: TableGeneration(0),
+            status: ShardStatus::Failed(why.clone()),
+        });
+        let reports = reports.collect();
+        let sent = self.send_reports(reports).await;
+        sent.err().unwrap_or(Refusal::Unavailable { why })
     }
 
     fn reports(&self, table: &Table, held: &HeldTable) -> Vec<ShardReport> {
@@ -92,4 +100,16 @@ impl Holdings {
         });
         mutable.chain(sealed).collect()
     }
+}
+
+/// Whether reports differ in more than rows and bytes, which travel in heartbeats.
+fn is_news(now: &[ShardReport], before: &[ShardReport]) -> bool {
+    let uncounted = |report: &ShardReport| {
+        let mut report = report.clone();
+        if let ShardStatus::Serving(Descriptor { rows, bytes, .. }) = &mut report.status {
+            (*rows, *bytes) = (0, 0);
+        }
+        report
+    };
+    now.iter().map(uncounted).ne(before.iter().map(uncounted))
 }

@@ -1,10 +1,11 @@
 //! Making and dropping shards until a table is here as its map wants it.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration, TableId};
+use mneme_proto::ids::{Epoch, Revision, ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
 use tokio::task::block_in_place;
@@ -13,6 +14,7 @@ use super::verify_sealed::UnverifiedShard;
 use super::{HeldTable, Holdings};
 use crate::node::catalogue::NumberBlock;
 use crate::node::directory::MutableRecord;
+use crate::node::side_by_side::side_by_side;
 use crate::sharing::Dropped;
 use crate::tables::{MutableShard, SealedSet, Table};
 
@@ -37,14 +39,6 @@ impl Holdings {
         }
         self.settle_journals(table, held)?;
         self.load_sealed(table, held, &mut numbers, &mut failures);
-        let read = [table.generation, table.previous];
-        let readable = held
-            .sealed
-            .iter()
-            .filter(|(generation, _)| read.contains(generation));
-        table.sealed = readable
-            .map(|(g, set)| (*g, Arc::new(set.clone())))
-            .collect();
         Ok(failures)
     }
 
@@ -118,38 +112,52 @@ impl Holdings {
         }
     }
 
-    fn load_sealed(
+    /// Loads the files that are wanted side by side, and gives `table` the rows that are read.
+    pub(super) fn load_sealed(
         &self,
-        table: &Table,
+        table: &mut Table,
         held: &mut HeldTable,
         numbers: &mut NumberBlock,
         failures: &mut Failures,
     ) {
         let maker = self.shard_maker(&table.spec, &table.rules);
         let staged: Vec<_> = held.staged.iter().copied().collect();
+        let mut unread = Vec::new();
         for generation in [table.generation, table.previous].into_iter().chain(staged) {
-            for (shard, file) in held.files.remove(&generation).unwrap_or_default() {
-                if !table
+            let files = held.files.remove(&generation).unwrap_or_default();
+            let is_here = |shard: &ShardIndex| {
+                table
                     .places
                     .get(shard.0 as usize)
                     .is_some_and(|place| place.mine)
-                {
+            };
+            for (shard, file) in files.into_iter().filter(|(shard, _)| is_here(shard)) {
+                let Some(sealed) = maker.adopt(shard, &file, numbers) else {
+                    unread.push((generation, shard, file, numbers.split(1)));
                     continue;
-                }
-                if let Some(sealed) = maker.adopt(shard, &file, numbers) {
-                    let kept = UnverifiedShard::new(table.id, generation, shard, file, &sealed);
-                    self.unverified.push(kept);
-                    held.add_sealed(generation, shard, sealed);
-                    continue;
-                }
-                match maker.load(shard, &file, numbers) {
-                    Ok(sealed) => held.add_sealed(generation, shard, sealed),
-                    Err(error) => {
-                        failures.insert((generation, shard), error.to_string());
-                    }
-                }
+                };
+                let kept = UnverifiedShard::new(table.id, generation, shard, file, &sealed);
+                self.unverified.push(kept);
+                held.add_sealed(generation, shard, sealed);
             }
         }
+        let Ok(read) = side_by_side(unread, |(generation, shard, file, mut number)| {
+            Ok::<_, Infallible>((generation, shard, maker.load(shard, &file, &mut number)))
+        });
+        for (generation, shard, loaded) in read {
+            match loaded {
+                Ok(sealed) => held.add_sealed(generation, shard, sealed),
+                Err(error) => drop(failures.insert((generation, shard), error.to_string())),
+            }
+        }
+        let read = [table.generation, table.previous];
+        let readable = held
+            .sealed
+            .iter()
+            .filter(|(generation, _)| read.contains(generation));
+        table.sealed = readable
+            .map(|(g, set)| (*g, Arc::new(set.clone())))
+            .collect();
     }
 
     /// Drops sealed generations that are neither read, nor kept for a rollback, nor waiting to be
@@ -178,11 +186,16 @@ impl Holdings {
         }
     }
 
-    /// The table is gone: so are its rows and records here.
-    pub(crate) async fn forget(&self, table: TableId) {
+    /// The table is gone: so are its rows and records here. With the revision at which it was
+    /// missed, a newer map keeps it and no older one brings it back.
+    pub(crate) async fn forget(&self, table: TableId, missed: Option<Revision>) {
         let cell = self.table_cell(table);
         let mut held = cell.lock().await;
-        block_in_place(|| self.drop_held(table, &mut held));
+        let missed = missed.unwrap_or(held.revision);
+        if held.revision <= missed {
+            block_in_place(|| self.drop_held(table, &mut held));
+            held.revision = missed;
+        }
     }
 
     pub(super) fn drop_held(&self, table: TableId, held: &mut HeldTable) {

@@ -133,7 +133,16 @@ impl ShardMaker<'_> {
         numbers: &mut NumberBlock,
     ) -> Result<Arc<SealedShard>, SealedFileError> {
         let load = self.load_as(shard, numbers);
-        SealedShard::load(&file.path, self.pools.roomiest(), &load).map(Arc::new)
+        let (mut pool, mut tries) = (self.pools.roomiest(), self.pools.media().len());
+        loop {
+            let loaded = SealedShard::load(&file.path, pool, &load);
+            tries -= 1;
+            // Shards that are loaded beside this one may have filled the pool.
+            if loaded.is_ok() || tries == 0 || Arc::ptr_eq(pool, self.pools.roomiest()) {
+                return loaded.map(Arc::new);
+            }
+            pool = self.pools.roomiest();
+        }
     }
 
     fn load_as(&self, shard: ShardIndex, numbers: &mut NumberBlock) -> LoadAs {

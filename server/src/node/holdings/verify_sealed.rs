@@ -5,6 +5,7 @@
 //! the data directory; if that is damaged too, the catalogue hears that the shard is lost.
 
 use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use mneme_memory::SealedShard;
@@ -36,6 +37,8 @@ pub(super) struct UnverifiedShard {
 pub(super) struct Unverified {
     waiting: Mutex<VecDeque<UnverifiedShard>>,
     more: Notify,
+    /// Everything serves that can.
+    begun: Notify,
 }
 
 impl UnverifiedShard {
@@ -63,6 +66,10 @@ impl Unverified {
         self.more.notify_one();
     }
 
+    pub(super) fn begin(&self) {
+        self.begun.notify_one();
+    }
+
     fn pop(&self) -> Option<UnverifiedShard> {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         waiting.pop_front()
@@ -70,14 +77,18 @@ impl Unverified {
 }
 
 impl Holdings {
+    /// All maps were followed: what nobody took over is of no table any more.
+    pub(crate) fn all_followed(&self) {
+        self.after_rebuild.store(false, Ordering::Relaxed);
+        if !self.followed.send_replace(true) {
+            block_in_place(|| self.pools.iter().for_each(|pool| pool.discard_kept()));
+            self.unverified.begin();
+        }
+    }
+
     /// Verifies, one at a time, once everything serves that can.
     pub(crate) async fn verify_adopted(&self) {
-        let mut followed = self.followed.subscribe();
-        if followed.wait_for(|followed| *followed).await.is_err() {
-            return;
-        }
-        // All maps were followed: what nobody took over is of no table any more.
-        block_in_place(|| self.pools.iter().for_each(|pool| pool.discard_kept()));
+        self.unverified.begun.notified().await;
         loop {
             while let Some(kept) = self.unverified.pop() {
                 let Some(sealed) = kept.sealed.upgrade() else {

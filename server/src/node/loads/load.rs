@@ -16,6 +16,7 @@ use super::seal_refused;
 use crate::engine::load_of;
 use crate::node::holdings::{Holdings, LoadKey, OpenLoad};
 use crate::node::side_by_side::side_by_side;
+use crate::resources::{check_disk, check_files};
 use crate::shard::refusal_of;
 use crate::tables::Table;
 use crate::tables::row_limit::check_load;
@@ -30,7 +31,13 @@ impl Holdings {
         shards: Vec<(ShardIndex, u64)>,
     ) -> Result<NodeResponse, Refusal> {
         self.catalogue.check_allocates()?;
-        let table = self.table(table).await?;
+        let mut table = self.table(table).await?;
+        let is_here = |shard: &ShardIndex| table.knows_epoch(shard.0, 0);
+        if !shards.iter().all(|(shard, _)| is_here(shard)) {
+            // It may have become a stand-in a moment ago.
+            table = self.refresh(table.id).await?;
+        }
+        self.check_resources(shards.len())?;
         self.check_load(&table, generation)?;
         let place = self.loads.place((table.id, generation), loader)?;
         let maker = self.shard_maker(&table.spec, &table.rules);
@@ -74,6 +81,14 @@ impl Holdings {
             });
         }
         Ok(NodeResponse::Done)
+    }
+
+    /// Checks that a generation of so many shards finds open files, and a disk that is not full.
+    pub(super) fn check_resources(&self, shards: usize) -> Result<(), Refusal> {
+        let checked = check_disk(self.directory.root()).and_then(|()| check_files(shards as u64));
+        checked.map_err(|why| Refusal::Unavailable {
+            why: format!("node '{}': {why}", self.registration.name),
+        })
     }
 
     pub(super) fn check_load(

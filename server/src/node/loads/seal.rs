@@ -27,6 +27,7 @@ impl Holdings {
     ) -> Result<NodeResponse, Refusal> {
         let table = self.table(table).await?;
         if let Some(again) = self.finished_replicas(&table, generation).await {
+            self.loads.renew_seal((table.id, generation), now_ms());
             return Ok(NodeResponse::Sealed(again));
         }
         self.catalogue.check_allocates()?;
@@ -36,6 +37,7 @@ impl Holdings {
         if table.places.iter().any(|place| place.lost) {
             return Err(table.lost());
         }
+        self.check_resources(table.shards().count())?;
         self.make_room(table.bytes()).await;
         let mut numbers = self.catalogue.numbers(table.places.len() as u64).await?;
         let copying = self.loads.copying((table.id, generation));

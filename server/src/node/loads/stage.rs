@@ -77,7 +77,7 @@ impl Holdings {
         let replica = |(shard, sealed): (&ShardIndex, &Arc<SealedShard>)| SealedReplica {
             shard: *shard,
             node: self.registration.node,
-            incarnation: self.registration.incarnation,
+            incarnation: self.registration.incarnation(),
             region: pools.describe_sealed(sealed),
         };
         set.iter().map(replica).collect()

@@ -1,4 +1,5 @@
-//! Where the shards of a new table go: a pure function of the command and the state.
+//! Where the shards of a table go whose command names candidates only, as in the logs of formats 1
+//! and 2. Such a log must give the same state for ever, so this never changes.
 //!
 //! A table is spread over failure domains first, then over the nodes of each, so that the loss of a
 //! domain takes no more of it than it must.

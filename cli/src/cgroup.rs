@@ -1,0 +1,121 @@
+//! The memory limit of this process's cgroup (v1 and v2), and pools that keep to it. A pool beyond
+//! it would end in the OOM killer instead of a limit error.
+
+use std::fs::read_to_string;
+use std::path::Path;
+
+use mneme_memory::PoolSpec;
+use mneme_memory::pool::machine_bytes;
+
+use crate::limits::{BESIDE_POOLS_BYTES, BESIDE_POOLS_PART};
+use crate::output::bytes;
+
+/// `f_type` of a tmpfs, from statfs(2).
+const TMPFS_MAGIC: u64 = 0x0102_1994;
+
+/// Cuts the pools of each of the `nodes` in this process to what its cgroup allows, with one
+/// warning.
+pub fn fit(pools: &mut [PoolSpec], nodes: usize) {
+    let read = |path| read_to_string(path).unwrap_or_default();
+    let limit = limit_bytes(&read("/proc/self/cgroup"), &read("/proc/self/mountinfo"));
+    let machine = machine_bytes().unwrap_or(u64::MAX);
+    let Some(limit) = limit.filter(|limit| *limit < machine) else {
+        return;
+    };
+    // One that is larger than the machine is a slip, and is refused when it is opened.
+    let counts = |pool: &&mut PoolSpec| is_charged(pool) && pool.limit_bytes <= machine;
+    let charged: Vec<_> = pools.iter_mut().filter(counts).collect();
+    let asked = charged.iter().map(|pool| pool.limit_bytes).sum::<u64>() * nodes as u64;
+    let allowed = for_pools(limit);
+    if asked <= allowed {
+        return;
+    }
+    for pool in charged {
+        let share = u128::from(pool.limit_bytes) * u128::from(allowed) / u128::from(asked);
+        pool.limit_bytes = (share as u64 >> 20).max(2) << 20;
+    }
+    let (asked, limit, allowed) = (bytes(asked), bytes(limit), bytes(allowed));
+    tracing::warn!(
+        "--memory asks for {asked}, and the cgroup allows this process {limit}: the pools are cut \
+         to {allowed}; raise the cgroup's limit, or lower --memory"
+    );
+}
+
+/// What pools may take of a limit. The rest is for links, buffers and page tables.
+fn for_pools(limit: u64) -> u64 {
+    let [least, usual] = BESIDE_POOLS_BYTES;
+    let beside = (limit / 4)
+        .clamp(least, usual)
+        .max(limit / BESIDE_POOLS_PART);
+    limit - beside.min(limit / 2)
+}
+
+/// Whether a pool's memory counts and cannot be reclaimed. Explicit huge pages have a controller of
+/// their own, and files on a disk are written back.
+fn is_charged(pool: &PoolSpec) -> bool {
+    let Some(folder) = &pool.folder else {
+        return !pool.huge;
+    };
+    let mut above = folder.ancestors().chain([Path::new(".")]);
+    let system = above.find_map(|folder| rustix::fs::statfs(folder).ok());
+    system.is_some_and(|system| system.f_type as u64 == TMPFS_MAGIC)
+}
+
+/// The lowest limit of a process's cgroup and those above it, by its `cgroup` and `mountinfo`.
+fn limit_bytes(groups: &str, mounts: &str) -> Option<u64> {
+    let under = |mount: &str| {
+        let (place, system) = mount.split_once(" - ")?;
+        let (controller, file) = match system.split(' ').next()? {
+            "cgroup2" => ("", "memory.max"),
+            "cgroup" => ("memory", "memory.limit_in_bytes"),
+            _ => return None,
+        };
+        let group = groups.lines().find_map(|line| {
+            let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+            controllers
+                .split(',')
+                .any(|c| c == controller)
+                .then_some(path)
+        })?;
+        let mut place = place.split(' ');
+        let (root, point) = (place.nth(3)?, Path::new(place.next()?));
+        let above = Path::new(group).strip_prefix(root).ok()?.ancestors();
+        let texts = above.filter_map(|group| read_to_string(point.join(group).join(file)).ok());
+        // Without a limit v2 says "max".
+        texts
+            .filter_map(|text| text.trim().parse::<u64>().ok())
+            .min()
+    };
+    mounts.lines().filter_map(under).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_above_a_process_counts() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let point = folder.path().display();
+        std::fs::create_dir_all(folder.path().join("pod/app")).expect("made");
+        let write = |file, text| std::fs::write(folder.path().join(file), text).expect("written");
+        write("pod/app/memory.max", "max\n");
+        let v2 = format!("30 24 0:26 / {point} rw shared:4 - cgroup2 cgroup2 rw");
+        assert_eq!(limit_bytes("0::/pod/app\n", &v2), None);
+        write("pod/memory.max", "4096\n");
+        assert_eq!(limit_bytes("0::/pod/app\n", &v2), Some(4096));
+        // A container has its own group at the mount point.
+        write("memory.limit_in_bytes", "8192\n");
+        let v1 = format!("31 24 0:27 /docker/a {point} rw - cgroup cgroup rw,memory");
+        assert_eq!(
+            limit_bytes("5:cpu:/\n4:memory:/docker/a\n", &v1),
+            Some(8192)
+        );
+    }
+
+    #[test]
+    fn the_process_keeps_a_part_for_itself() {
+        let mib = [128, 512, 1024, 16_384, 1 << 20].map(|mib| for_pools(mib << 20) >> 20);
+        assert_eq!(mib, [64, 384, 768, 15_360, 1_032_192]);
+    }
+}

@@ -1,0 +1,99 @@
+//! Commands that place shards. Which nodes are alive and how full they are is known to the leader
+//! alone, so it writes its choice into the command.
+
+use mneme_net::{Principal, Role};
+use mneme_proto::control::TableRef;
+use mneme_proto::ids::TableId;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::TableSpec;
+
+use crate::placement::{place, place_again};
+use crate::service::access;
+use crate::service::answer::{Answer, unexpected};
+use crate::service::member::{Declined, Member};
+use crate::state::command::{Command, Move, Outcome};
+
+impl Member {
+    pub(super) async fn create_table(
+        &self,
+        peer: &Principal,
+        request: u64,
+        spec: TableSpec,
+        loading: bool,
+        expected_rows: Option<u64>,
+    ) -> Answer {
+        self.check_remembered()?;
+        spec.validate().map_err(Refusal::from)?;
+        let name = (spec.tenant.clone(), spec.name.clone());
+        let turn = self.placing.lock().await;
+        let placed = {
+            let (leases, now) = self.leases();
+            self.view
+                .read(|state| place(&spec, expected_rows, &leases.targets(state, now)))
+        };
+        let command = Command::CreateTable {
+            creator: (peer.role == Role::Client).then(|| peer.name.clone()),
+            request,
+            spec,
+            loading,
+            candidates: Vec::new(),
+            placed,
+        };
+        let written = self.write(command).await;
+        drop(turn);
+        match written {
+            Ok(Outcome::Table { table, .. }) => {
+                self.view
+                    .read(|state| access::check_made(peer, table, &name, state))?;
+                self.until_served(peer, table, true).await
+            }
+            Ok(other) => Err(unexpected(&other)),
+            Err(Declined::Refused(Refusal::NoNodes)) => Err(self.no_nodes(&name.1).into()),
+            Err(declined) => Err(declined),
+        }
+    }
+
+    /// Why no node takes a table's shards: one that is alive is named with its fault.
+    fn no_nodes(&self, table: &str) -> Refusal {
+        let (leases, _) = self.leases();
+        let named = self.view.read(|state| {
+            let nodes = state.nodes().map(|node| &node.entry);
+            nodes.filter(|node| !node.dead).find_map(|node| {
+                Some(Refusal::ShardFailed {
+                    why: leases.fault(node.node)?.into(),
+                    table: table.into(),
+                    shard: 0.into(),
+                    node: node.name.clone(),
+                })
+            })
+        });
+        named.unwrap_or(Refusal::NoNodes)
+    }
+
+    /// Live nodes for the shards of a table that are on dead ones.
+    ///
+    /// # Errors
+    /// [`Refusal::UnknownTable`]; [`Refusal::NoNodes`] if there are such shards and no such nodes.
+    pub(super) fn moves(&self, table: &TableRef) -> Result<Vec<Move>, Refusal> {
+        let (leases, now) = self.leases();
+        self.view.read(|state| {
+            let table = state.table(table)?;
+            let shards = state.stranded(table);
+            let bytes = table.tally.bytes / table.shards.len().max(1) as u64 * shards.len() as u64;
+            let nodes = place_again(shards.len(), bytes, &leases.targets(state, now));
+            if nodes.len() < shards.len() {
+                return Err(Refusal::NoNodes);
+            }
+            Ok(shards.into_iter().zip(nodes).collect())
+        })
+    }
+
+    /// Takes the shards of a table that is being made away from dead nodes.
+    pub(super) async fn move_stranded(&self, table: TableId) -> Result<(), Declined> {
+        let moves = self.moves(&TableRef::Id(table))?;
+        if !moves.is_empty() {
+            self.write(Command::MoveShards { table, moves }).await?;
+        }
+        Ok(())
+    }
+}

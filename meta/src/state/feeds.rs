@@ -1,0 +1,107 @@
+//! The changes that each node must act on. What happens to one node is in no other node's feed, so
+//! its death or restart costs the others nothing.
+//!
+//! Feeds are an index over the commands that this process applied. They are not stored, and no
+//! outcome depends on them. A node that asks for more than they hold reloads its tables.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mneme_proto::control::Change;
+use mneme_proto::heartbeat::{AssignedShard, Assignments, Roster};
+use mneme_proto::ids::{NodeId, Revision, ShardIndex, TableId};
+use mneme_proto::mix64::mix64;
+
+use crate::state::State;
+use crate::state::events::{Events, Since};
+
+/// One feed for each node.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Feeds {
+    /// The revision of the snapshot that the state came from; none while it is still at it.
+    start: Option<Revision>,
+    by_node: BTreeMap<NodeId, Events>,
+}
+
+/// Two members hold the same state, from whichever snapshots they started.
+impl PartialEq for Feeds {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Feeds {
+    /// The state leaves `revision`.
+    pub(super) fn advance_from(&mut self, revision: Revision) {
+        self.start.get_or_insert(revision);
+    }
+
+    /// All shards of a node have changed.
+    pub(super) fn restart(&mut self, node: NodeId, revision: Revision) {
+        self.by_node.insert(node, Events::from(revision));
+    }
+
+    pub(super) fn push(&mut self, nodes: BTreeSet<NodeId>, revision: Revision, change: &Change) {
+        for node in nodes {
+            let feed = self.by_node.entry(node).or_default();
+            feed.push(revision, change.clone());
+        }
+    }
+}
+
+impl State {
+    /// What changed for a node after `from`.
+    #[must_use]
+    pub fn since_on(&self, node: NodeId, from: Revision) -> Since {
+        let start = self.feeds.start.unwrap_or(self.revision);
+        if !(start..=self.revision).contains(&from) {
+            return Since::Compacted;
+        }
+        let feed = self.feeds.by_node.get(&node);
+        feed.map_or(Since::Changes(Vec::new()), |feed| feed.since(from))
+    }
+
+    /// A node's shards of the tables that changed for it after `from` (I-3).
+    #[must_use]
+    pub fn assignments(&self, node: NodeId, from: Revision) -> Assignments {
+        let table_of = |change| match change {
+            Change::Table(table) | Change::Dropped(table) => Some(table),
+            Change::Node(_) => None,
+        };
+        let (complete, tables): (_, BTreeSet<_>) = match self.since_on(node, from) {
+            Since::Changes(changes) => (false, changes.into_iter().filter_map(table_of).collect()),
+            Since::Compacted => {
+                let here = self.tables().filter(|table| table.is_on(node));
+                (true, here.map(|table| table.id).collect())
+            }
+        };
+        let assigned = |table| (table, self.assigned(table, node));
+        let tables = tables.into_iter().map(assigned).collect();
+        Assignments { complete, tables }
+    }
+
+    /// All nodes, unless `known` is their digest.
+    #[must_use]
+    pub fn roster(&self, known: u64) -> Option<Roster> {
+        let nodes = || self.nodes().map(|node| &node.entry);
+        // An incarnation has one name and one address.
+        let digest = nodes().fold(0, |digest, node| mix64(digest ^ node.incarnation.0));
+        (digest != known).then(|| Roster {
+            revision: self.revision,
+            digest,
+            nodes: nodes()
+                .map(|n| (n.name.clone(), n.address.clone()))
+                .collect(),
+        })
+    }
+
+    fn assigned(&self, table: TableId, node: NodeId) -> Vec<AssignedShard> {
+        let shards = self.tables.get(&table).map_or(&[][..], |t| &t.shards);
+        let here = (0..).zip(shards).filter(|(_, s)| s.replica(node).is_some());
+        here.map(|(index, shard)| AssignedShard {
+            shard: ShardIndex(index),
+            epoch: shard.epoch,
+            began: shard.began(Some(node)),
+        })
+        .collect()
+    }
+}

@@ -1,0 +1,140 @@
+//! Shards whose nodes are dead, and the three ways to go on without these.
+//!
+//! A dead node may return with its rows, so they are given up only when something replaces them or
+//! an operator says so:
+//!
+//! * A table that is being made or reset has no rows: its shards move at once.
+//! * A new version is loaded onto *stand-ins*, which take the shards over when it is published. A
+//!   load that fails leaves the table as it was.
+//! * A node that is removed takes its rows with it.
+
+use mneme_proto::control::{Change, TableRef};
+use mneme_proto::ids::{CopyId, NodeId, ShardIndex, TableId};
+use mneme_proto::map::TableState;
+use mneme_proto::refusal::Refusal;
+
+use crate::state::State;
+use crate::state::command::{Move, Outcome};
+use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
+
+impl State {
+    fn is_dead(&self, node: NodeId) -> bool {
+        self.node(node).is_none_or(|node| node.entry.dead)
+    }
+
+    fn is_stranded(&self, shard: &ShardRecord) -> bool {
+        shard.replicas.iter().all(|r| self.is_dead(r.node))
+    }
+
+    /// The shards of a table that are on dead nodes only.
+    #[must_use]
+    pub fn stranded(&self, table: &TableRecord) -> Vec<ShardIndex> {
+        let shards = (0..).zip(&table.shards);
+        let stranded = shards.filter(|(_, shard)| self.is_stranded(shard));
+        stranded.map(|(index, _)| ShardIndex(index)).collect()
+    }
+
+    /// Empty copies for the moves that still lead from dead nodes to a live one, by shard.
+    fn arrivals(&self, table: TableId, moves: &[Move]) -> Vec<(usize, ReplicaRecord)> {
+        let arrival = |&(index, node): &Move| {
+            let shard = self.tables.get(&table)?.shards.get(index.0 as usize)?;
+            let incarnation = self.node(node)?.entry.incarnation;
+            let copy = ReplicaRecord::new(node, incarnation, CopyId(shard.epoch.0 + 1));
+            (self.is_stranded(shard) && !self.is_dead(node)).then_some((index.0 as usize, copy))
+        };
+        moves.iter().filter_map(arrival).collect()
+    }
+
+    /// The lease of a dead node is over, so the shard has one primary at a time (I-3).
+    pub(super) fn move_shards(&mut self, id: TableId, moves: &[Move]) -> Result<Outcome, Refusal> {
+        let state = self.table(&TableRef::Id(id))?.state();
+        let arrivals = self.arrivals(id, moves);
+        if state == TableState::Creating && !arrivals.is_empty() {
+            self.advance();
+            self.reshape(id, |table| {
+                for (index, copy) in arrivals {
+                    table.shards[index].replicas = vec![copy];
+                    table.shards[index].begin();
+                }
+            });
+        }
+        Ok(self.done())
+    }
+
+    pub(super) fn add_stand_ins(&mut self, id: TableId, moves: &[Move]) {
+        let arrivals = self.arrivals(id, moves);
+        if arrivals.is_empty() {
+            return;
+        }
+        self.reshape(id, |table| {
+            for (index, mut copy) in arrivals {
+                (copy.stand_in, copy.gone) = (true, true);
+                let replicas = &mut table.shards[index].replicas;
+                replicas.retain(|replica| !replica.stand_in);
+                replicas.push(copy);
+            }
+        });
+    }
+
+    pub(super) fn remove_node(&mut self, name: &str) -> Result<Outcome, Refusal> {
+        let refused = |why: &str| Refusal::Schema {
+            field: format!("node '{name}'"),
+            why: why.into(),
+        };
+        let found = self.node_named(name);
+        let found = found.ok_or_else(|| refused("there is none: see `mneme node list`"))?;
+        if !found.entry.dead {
+            let why = "it is not dead: stop it, and wait until `mneme node list` shows that";
+            return Err(refused(why));
+        }
+        let node = found.entry.node;
+        self.advance();
+        let mut changed = Vec::new();
+        for table in self.tables.values_mut().filter(|table| table.is_on(node)) {
+            if !matches!(table.state(), TableState::Creating | TableState::Loading) {
+                let its = table.replicas_mut().filter(|replica| replica.node == node);
+                its.for_each(|replica| replica.gone = true);
+                table.forget_previous();
+                table.count();
+                changed.push(table.id);
+            }
+        }
+        for table in changed {
+            self.note(Change::Table(table));
+        }
+        self.nodes.entry(node).and_modify(|n| n.removed = true);
+        self.forget_removed();
+        self.note(Change::Node(node));
+        Ok(self.done())
+    }
+
+    /// Drops the records of removed nodes that no map names.
+    pub(super) fn forget_removed(&mut self) {
+        self.nodes
+            .retain(|_, node| !node.removed || node.shards > 0);
+    }
+
+    /// Makes a change that may add or remove replicas of a table. Nodes that had one hear of it,
+    /// and those that have one.
+    pub(super) fn reshape(&mut self, id: TableId, change: impl FnOnce(&mut TableRecord)) {
+        let table = self.tables.get_mut(&id).expect("its caller found it");
+        let mut count = |table: &TableRecord, by| {
+            for replica in table.replicas() {
+                let node = self.nodes.entry(replica.node);
+                node.and_modify(|node| node.shards = node.shards.saturating_add_signed(by));
+            }
+        };
+        let mut nodes = table.nodes();
+        count(table, -1);
+        change(table);
+        if table.loads.is_empty() {
+            let sets = table.shards.iter_mut().map(|shard| &mut shard.replicas);
+            sets.for_each(|set| set.retain(|replica| !replica.stand_in));
+        }
+        table.count();
+        count(table, 1);
+        nodes.append(&mut table.nodes());
+        self.note_to(nodes, Change::Table(id));
+        self.forget_removed();
+    }
+}

@@ -1,0 +1,75 @@
+//! Reports on their way to the catalogue. Each message is an entry of its log, so reports that wait
+//! at the same time share one: a node that restarts with thousands of tables writes few entries.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse, ShardReport};
+use mneme_proto::refusal::Refusal;
+use tokio::sync::{Notify, oneshot};
+
+use super::{CatalogueConnection, unexpected};
+use crate::limits::REPORTED_SHARDS_AT_ONCE;
+use crate::node::error::internal;
+
+type Sender = oneshot::Sender<Result<(), Refusal>>;
+
+/// Reports that wait, oldest first: one for each table at most.
+#[derive(Debug, Default)]
+pub(super) struct Outbox {
+    waiting: Mutex<VecDeque<(Vec<ShardReport>, Sender)>>,
+    more: Notify,
+}
+
+impl Outbox {
+    fn waiting(&self) -> MutexGuard<'_, VecDeque<(Vec<ShardReport>, Sender)>> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The next message, and who waits for its answer.
+    fn take(&self) -> (Vec<ShardReport>, Vec<Sender>) {
+        let (mut waiting, mut shards, mut senders) = (self.waiting(), Vec::new(), Vec::new());
+        while shards.len() < REPORTED_SHARDS_AT_ONCE
+            && let Some((more, sender)) = waiting.pop_front()
+        {
+            shards.extend(more);
+            senders.push(sender);
+        }
+        (shards, senders)
+    }
+}
+
+impl CatalogueConnection {
+    /// Reports shards; back when the catalogue has acknowledged that.
+    pub(crate) async fn report(&self, shards: Vec<ShardReport>) -> Result<(), Refusal> {
+        let (sender, answer) = oneshot::channel();
+        self.outbox.waiting().push_back((shards, sender));
+        self.outbox.more.notify_one();
+        answer.await.map_err(internal)?
+    }
+
+    /// Sends what is reported, until it is dropped.
+    pub(crate) async fn deliver_reports(self: Arc<Self>) {
+        loop {
+            let (shards, senders) = self.outbox.take();
+            if senders.is_empty() {
+                self.outbox.more.notified().await;
+                continue;
+            }
+            let (node, incarnation) = (self.registration.node, self.registration.incarnation());
+            let request = CatalogueRequest::Report {
+                node,
+                incarnation,
+                shards,
+            };
+            let answer = self.ask(request).await.and_then(|answer| match answer {
+                CatalogueResponse::Done { .. } => Ok(()),
+                other => Err(unexpected(&other)),
+            });
+            for sender in senders {
+                // Its request may have been given up.
+                let _ = sender.send(answer.clone());
+            }
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Serving sealed tables by their records, without a catalogue. A record may be old, so nothing is
+//! removed, written or reported on its word.
+
+use std::sync::Arc;
+
+use mneme_proto::ids::TableId;
+use tokio::task::{block_in_place, yield_now};
+
+use super::Holdings;
+use super::settle::Failures;
+use crate::node::catalogue::NumberBlock;
+use crate::tables::Table;
+
+impl Holdings {
+    /// Loads all sealed tables that are on record.
+    pub(crate) async fn follow_records(&self) {
+        for table in self.table_ids() {
+            self.follow_record(table).await;
+            yield_now().await;
+        }
+        self.unverified.begin();
+    }
+
+    /// Loads one; none if it is not sealed, or the node has registered meanwhile.
+    pub(super) async fn follow_record(&self, table: TableId) -> Option<Arc<Table>> {
+        let cell = self.known_cell(table)?;
+        let mut held = cell.lock().await;
+        let record = held
+            .record
+            .as_ref()
+            .filter(|record| record.generation.0 != 0);
+        let mut map = record?.map(self.registration.cluster);
+        if self.registration.is_registered() {
+            return None;
+        }
+        // The last life may have ended before it followed this table.
+        for replica in map.shards.iter_mut().flat_map(|shard| &mut shard.replicas) {
+            replica.incarnation = self.registration.incarnation();
+        }
+        let mut table = self.table_of(&map).ok()?;
+        let (files, mut failures) = (held.files.clone(), Failures::new());
+        let numbers = &mut NumberBlock::of_nobody();
+        block_in_place(|| self.load_sealed(&mut table, &mut held, numbers, &mut failures));
+        for ((_, shard), why) in failures {
+            tracing::warn!(table = %table.spec.name, %shard, %why, "a shard could not be loaded");
+        }
+        // The catalogue's map tries again what is not loaded, and reports it.
+        for (generation, mut files) in files {
+            let loaded = held.sealed.get(&generation);
+            files.retain(|shard, _| loaded.is_none_or(|set| !set.contains_key(shard)));
+            held.files.insert(generation, files);
+        }
+        held.files.retain(|_, files| !files.is_empty());
+        Some(self.catalogue.serve(Arc::new(table), map.revision))
+    }
+}

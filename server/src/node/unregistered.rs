@@ -1,0 +1,63 @@
+//! A process that started while its catalogue had no majority, or was lost. It serves the sealed
+//! rows of its last life, which cannot change (I-9), and registers when it can.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use mneme_net::catalogue::CatalogueError;
+use mneme_proto::control::NodeRegistration;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::catalogue::{RememberedTables, find_majority};
+use super::rebuild::say_that_it_waits;
+use super::{Node, NodeError};
+use crate::limits::{CATALOGUE_DEADLINE, REMEMBER_INTERVAL};
+
+impl Node {
+    /// Serves what is on record until the node is registered, or stops.
+    pub(super) async fn serve_unregistered(self: Arc<Self>, pending: NodeRegistration) {
+        tracing::warn!("this node's catalogue does not answer yet: only sealed rows are served");
+        // What it remembers is what it found: taken before rows are loaded, which may take long.
+        let remembered = self.remembered().await;
+        let (mut loading, node) = (JoinSet::new(), Arc::clone(&self));
+        loading.spawn(async move { node.holdings.follow_records().await });
+        loop {
+            match self.try_to_register(&pending, &remembered).await {
+                Ok(()) if self.registration.is_registered() => return,
+                Ok(()) | Err(NodeError::Catalogue(CatalogueError::Unreachable { .. })) => {}
+                Err(error) => return self.catalogue.stop.request(error),
+            }
+            sleep(REMEMBER_INTERVAL).await;
+        }
+    }
+
+    async fn try_to_register(
+        &self,
+        pending: &NodeRegistration,
+        remembered: &RememberedTables,
+    ) -> Result<(), NodeError> {
+        let (link, holdings) = (self.catalogue.link.afresh(), &self.holdings);
+        let Some(found) = find_majority(&link, CATALOGUE_DEADLINE).await? else {
+            return Ok(());
+        };
+        let (own, awaits_rebuild) = (self.registration.cluster, &self.catalogue.awaits_rebuild);
+        if found.cluster == own {
+            if awaits_rebuild.load(Ordering::Relaxed) {
+                return Err(NodeError::Rebuilt);
+            }
+            let before = |rebuilt| holdings.after_rebuild.store(rebuilt, Ordering::Relaxed);
+            return self.catalogue.register_late(pending.clone(), before).await;
+        }
+        if !found.young {
+            return Err(holdings.directory.other_cluster(own, found.cluster).into());
+        }
+        if !awaits_rebuild.swap(true, Ordering::Relaxed) {
+            say_that_it_waits();
+        }
+        if let Err(error) = remembered.tell(&link).await {
+            tracing::warn!(%error, "the new catalogue was not told everything");
+        }
+        Ok(())
+    }
+}

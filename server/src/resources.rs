@@ -1,0 +1,49 @@
+//! What shards need of the operating system beside memory: room on the disk, and open files. Where
+//! the system does not say how much there is, the attempt will tell.
+
+use std::path::Path;
+
+use rustix::process::{Resource, getrlimit};
+
+use crate::limits::{DISK_FREE_MIN_BYTES, FILES_SPARE};
+
+/// Checks that the disk under `folder` is not full.
+///
+/// # Errors
+/// A line.
+pub(crate) fn check_disk(folder: &Path) -> Result<(), String> {
+    let disk = rustix::fs::statvfs(folder);
+    let free = disk.map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+    if free >= DISK_FREE_MIN_BYTES {
+        return Ok(());
+    }
+    let (free, least) = (free >> 20, DISK_FREE_MIN_BYTES >> 20);
+    Err(format!(
+        "the disk under its --data is full: {free} MiB are free, {least} must be"
+    ))
+}
+
+/// Checks that this process may open `more` files.
+///
+/// # Errors
+/// A line.
+pub(crate) fn check_files(more: u64) -> Result<(), String> {
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let open = open_files();
+    if open + more + FILES_SPARE <= limit {
+        return Ok(());
+    }
+    Err(format!(
+        "the table takes {more} open files there, and {open} of {limit} are in use: give fewer \
+         --shards, or raise the node's limit (LimitNOFILE, `ulimit -Hn`)"
+    ))
+}
+
+fn open_files() -> u64 {
+    let folder = Path::new("/proc/self/fd");
+    // Since Linux 6.2 the folder's size is their number.
+    match folder.metadata().map(|folder| folder.len()) {
+        Ok(open @ 1..) => open,
+        _ => folder.read_dir().map_or(0, |files| files.count() as u64),
+    }
+}

@@ -1,0 +1,159 @@
+//! One catalogue member and any number of nodes, each with its own memory, disk and limits. It uses
+//! the command line only, so it runs with the binary of any release.
+
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::command::{Mneme, Output};
+use crate::limits::SOON;
+use crate::process::{Process, binary};
+use crate::trio::free_port;
+use crate::wait::wait_until;
+
+/// How a node is started.
+#[derive(Debug, Clone, Default)]
+pub struct NodeSetup {
+    /// Its pool, in MiB.
+    pub mib: u64,
+    /// Its data directory, if not in the fleet's folder.
+    pub data: Option<PathBuf>,
+    /// A shell command that runs before it, in its process.
+    pub before: Option<String>,
+}
+
+/// `mneme meta`, and `mneme server` as `n0`, `n1` and so on.
+pub struct Fleet {
+    /// The member.
+    pub meta: Process,
+    /// The nodes.
+    pub nodes: Vec<Process>,
+    setups: Vec<(NodeSetup, u16)>,
+    catalogue: String,
+    folder: TempDir,
+}
+
+fn words(line: &str) -> Vec<&str> {
+    line.split_whitespace().collect()
+}
+
+fn issue(folder: &Path, role: &str, name: &str) {
+    let line = format!("cert issue {name} --authority ca --role {role} --out certs/{name}");
+    Mneme::new().in_folder(folder).ok(&words(&line));
+}
+
+fn member(folder: &Path, listen: &str) -> Process {
+    let at = folder.display();
+    let line = format!("meta --id 1 --listen {listen} --data {at}/m1 --cert {at}/certs/m1 --init");
+    let mut member = Process::start("mneme meta", words(&(line + " --http 127.0.0.1:0")));
+    member.line("ready");
+    member
+}
+
+impl Fleet {
+    /// Starts the member, and nodes with pools of so many MiB.
+    ///
+    /// # Panics
+    /// If anything of it fails; so do all other functions.
+    #[must_use]
+    pub fn start(pools_mib: &[u64]) -> Self {
+        let folder = TempDir::new().expect("a temporary directory");
+        Mneme::new()
+            .in_folder(folder.path())
+            .ok(&["cert", "init", "ca"]);
+        issue(folder.path(), "catalogue", "m1");
+        issue(folder.path(), "admin", "admin");
+        let catalogue = format!("127.0.0.1:{}", free_port());
+        let config = format!("catalogue = [\"{catalogue}\"]\nidentity = \"certs/admin\"\n");
+        std::fs::write(folder.path().join("client.toml"), config).expect("writable");
+        let meta = member(folder.path(), &catalogue);
+        let mut fleet = Self {
+            meta,
+            nodes: Vec::new(),
+            setups: Vec::new(),
+            catalogue,
+            folder,
+        };
+        for &mib in pools_mib {
+            fleet
+                .add(NodeSetup {
+                    mib,
+                    ..NodeSetup::default()
+                })
+                .line("ready");
+        }
+        fleet
+    }
+
+    /// Starts one more node, without waiting for it.
+    pub fn add(&mut self, setup: NodeSetup) -> &mut Process {
+        let node = self.nodes.len();
+        issue(self.folder.path(), "node", &format!("n{node}"));
+        self.setups.push((setup, free_port()));
+        self.nodes.push(self.launch(node));
+        &mut self.nodes[node]
+    }
+
+    /// Kills a node and starts it again, without waiting for it.
+    pub fn restart(&mut self, node: usize) -> &mut Process {
+        self.nodes[node].kill();
+        self.nodes[node] = self.launch(node);
+        &mut self.nodes[node]
+    }
+
+    /// Kills the member and starts it again.
+    pub fn restart_meta(&mut self) {
+        self.meta.kill();
+        self.meta = member(self.folder.path(), &self.catalogue);
+    }
+
+    fn launch(&self, node: usize) -> Process {
+        let ((setup, port), name) = (&self.setups[node], format!("n{node}"));
+        let line = format!(
+            "{} && exec '{}' server --catalogue {} --listen 127.0.0.1:{port} --memory dram:{}MiB \
+             --data '{}' --cert '{}' --http 127.0.0.1:0",
+            setup.before.as_deref().unwrap_or("true"),
+            binary().display(),
+            self.catalogue,
+            setup.mib,
+            setup.data.as_ref().unwrap_or(&self.path(&name)).display(),
+            self.path("certs").join(&name).display(),
+        );
+        Process::of(Path::new("sh"), &name, ["-c", &line])
+    }
+
+    /// Kills a node, and waits until the catalogue has declared it dead.
+    pub fn lose(&mut self, node: usize) {
+        self.nodes[node].kill();
+        wait_until(SOON, "a dead node", || self.node(node)["state"] == "dead");
+    }
+
+    /// A node's line of `node list`.
+    #[must_use]
+    pub fn node(&self, node: usize) -> Value {
+        self.ok("node list")["nodes"][node].clone()
+    }
+
+    /// A file of the folder in which commands run.
+    #[must_use]
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    /// Runs commands as the client `admin`.
+    #[must_use]
+    pub fn mneme(&self) -> Mneme {
+        Mneme::on(self.path("client.toml")).in_folder(self.folder.path())
+    }
+
+    /// Runs a command that must succeed, and parses what it prints with `--json`.
+    pub fn ok(&self, line: &str) -> Value {
+        self.mneme().json(&words(line))
+    }
+
+    /// Runs a command that must be refused with a line that has all of `parts`.
+    pub fn refused(&self, line: &str, parts: &[&str]) -> Output {
+        self.mneme().refused(1, &words(line), parts)
+    }
+}

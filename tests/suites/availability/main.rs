@@ -1,0 +1,43 @@
+//! The service goes on where it can: without a node, with one that is full, with members that move.
+
+mod capacity;
+mod dead_nodes;
+mod restarts;
+mod room;
+
+use mneme_tests::files::{f32_bytes, write_npy};
+use mneme_tests::fleet::Fleet;
+use mneme_tests::{Process, http};
+
+/// The rest of `table create NAME`.
+const HASHED: &str = "--kind hashed --dtype f32 --dim 1";
+
+/// Writes `NAME.npy`, whose every element is `value`, and its keys from 0 on as `keys.npy`.
+fn write_rows(fleet: &Fleet, name: &str, [rows, dim]: [usize; 2], value: f32) {
+    let bytes = f32_bytes(&[value]).repeat(rows * dim);
+    write_npy(
+        &fleet.path(&format!("{name}.npy")),
+        "<f4",
+        &[rows, dim],
+        &bytes,
+    );
+    let keys: Vec<u8> = (0..rows as u64).flat_map(u64::to_le_bytes).collect();
+    write_npy(&fleet.path("keys.npy"), "<u8", &[rows], &keys);
+}
+
+/// Checks that the first hundred rows begin with `value`.
+fn assert_rows(fleet: &Fleet, table: &str, value: f32) {
+    let keys: Vec<_> = (0..100).map(|key| key.to_string()).collect();
+    let keys = keys.join(",");
+    let pulled = fleet.ok(&format!("pull {table} --keys {keys} --missing error"));
+    let rows = pulled["rows"].as_array().expect("rows");
+    assert!(
+        !rows.is_empty() && rows.iter().all(|row| row["values"][0] == value),
+        "{pulled}"
+    );
+}
+
+/// The status of a page of a process, once it listens.
+fn probe(process: &Process, path: &str) -> Option<u16> {
+    Some(http::get(*process.tcp_ports().first()?, path)?.status)
+}

@@ -1,0 +1,141 @@
+//! What a restart costs the processes that keep running.
+
+use mneme_client::blocking::Client;
+use mneme_client::{ClientConfig, Missing};
+use mneme_tests::fleet::{Fleet, NodeSetup};
+use mneme_tests::group::Group;
+use mneme_tests::limits::SOON;
+use mneme_tests::rows::Rows;
+use mneme_tests::{Process, http, wait_until};
+
+use crate::{HASHED, assert_rows, probe, write_rows};
+
+#[test]
+fn members_find_each_other_at_new_addresses() {
+    let mut group = Group::start();
+    let whole = |group: &Group| {
+        wait_until(SOON, "three members that answer", || {
+            group.list().iter().filter(|m| m["answers"] == true).count() == 3
+        });
+    };
+    for id in 1..=3 {
+        group.member(id).kill();
+        group.readdress(id);
+        group.begin_alone(id).line("ready");
+        whole(&group);
+        // The node follows, though it was told the first addresses only.
+        let create = format!("table create t{id} {HASHED} --deadline 20s");
+        let create: Vec<_> = create.split(' ').collect();
+        wait_until(SOON, "a table", || group.mneme().run(&create).code == 0);
+    }
+    // All at once: they must be told where the others are.
+    for id in 1..=3 {
+        group.member(id).kill();
+        group.readdress(id);
+    }
+    for id in 1..=3 {
+        group.begin_joining(id);
+    }
+    whole(&group);
+}
+
+/// Requests of a kind that the catalogue has answered.
+fn asked(fleet: &Fleet, kind: &str) -> f64 {
+    let (metrics, label) = (fleet.meta.metrics(), format!("\"{kind}\""));
+    let lines: Vec<_> = metrics
+        .lines()
+        .filter(|line| line.contains(&label))
+        .collect();
+    http::total(&lines.join("\n"), "mneme_catalogue_requests_total")
+}
+
+#[test]
+fn a_nodes_death_and_restart_cost_other_nodes_no_map() {
+    const TABLES: u32 = 40;
+    let mut fleet = Fleet::start(&[64, 64]);
+    for table in 0..TABLES {
+        fleet.ok(&format!("table create t{table} {HASHED} --shards 2"));
+    }
+    let maps = asked(&fleet, "get_map");
+    assert!(maps >= TABLES.into());
+    fleet.lose(1);
+    assert_eq!(asked(&fleet, "get_map"), maps);
+    fleet.restart(1).line("ready");
+    let revision = fleet.ok("status")["revision"].clone();
+    // The node that restarted looks at each of its tables when it has recovered it.
+    assert!(asked(&fleet, "get_map") <= maps + f64::from(TABLES));
+
+    // Counts come with heartbeats, and are void after a reset.
+    let rows = || fleet.ok("table list")["tables"][0]["rows"].clone();
+    fleet.ok("push t0 --mode assign --keys 1,2,3 --values [[1],[2],[3]]");
+    wait_until(SOON, "counted rows", || rows() == 3);
+    assert_eq!(fleet.ok("status")["revision"], revision);
+    let sessions = |node: &Process| http::total(&node.metrics(), "mneme_push_sessions_bytes");
+    assert!(fleet.nodes.iter().map(sessions).sum::<f64>() >= 96.0);
+    fleet.ok("table reset t0");
+    assert_eq!(rows(), 0);
+}
+
+/// I-9: sealed rows need no catalogue, not even after a restart of their node.
+#[test]
+fn a_node_serves_sealed_rows_before_it_can_register() {
+    let mut fleet = Fleet::start(&[64]);
+    for (value, how) in [(1.0, "--create"), (2.0, "--no-publish")] {
+        write_rows(&fleet, "rows", [100, 1], value);
+        fleet.ok(&format!("import t rows.npy --seal {how}"));
+    }
+    fleet.ok("import mutable rows.npy --create");
+    let config = ClientConfig::load(&fleet.path("client.toml")).expect("a valid client.toml");
+    let client = Client::connect(config).expect("the catalogue answers");
+    let (sealed, mutable) = (Rows::open(&client, "t"), Rows::open(&client, "mutable"));
+    fleet.meta.kill();
+    fleet.restart(0);
+    fleet.add(NodeSetup {
+        mib: 64,
+        ..NodeSetup::default()
+    });
+    for node in &fleet.nodes {
+        wait_until(SOON, "HTTP", || probe(node, "/livez") == Some(200));
+        assert_eq!(probe(node, "/readyz"), Some(503));
+    }
+    wait_until(SOON, "sealed rows", || {
+        sealed.pull_with(&[7], Missing::Error).is_ok()
+    });
+    mutable
+        .pull_with(&[7], Missing::Error)
+        .expect_err("there is no lease");
+
+    fleet.restart_meta();
+    wait_until(SOON, "a ready node", || {
+        assert_eq!(sealed.lane(7), 1.0);
+        probe(&fleet.nodes[0], "/readyz") == Some(200)
+    });
+    assert_rows(&fleet, "mutable", 2.0);
+    // Its record did not know the staged version.
+    fleet.ok("table publish t");
+    assert_rows(&fleet, "t", 2.0);
+    fleet.ok("table rollback t");
+    assert_rows(&fleet, "t", 1.0);
+}
+
+/// A named pipe in the place of a shard's file is a disk that takes for ever.
+#[test]
+fn a_table_that_loads_slowly_holds_no_other_up() {
+    let mut fleet = Fleet::start(&[64]);
+    write_rows(&fleet, "rows", [100, 1], 1.0);
+    fleet.ok("import slow rows.npy --create --seal");
+    for file in fleet
+        .path("n0/tables/1/sealed/1")
+        .read_dir()
+        .expect("its files")
+        .flatten()
+        .take(1)
+    {
+        std::fs::remove_file(file.path()).expect("it is there");
+        rustix::fs::mkfifoat(rustix::fs::CWD, file.path(), 0o600.into()).expect("a pipe");
+    }
+    fleet.restart(0);
+    fleet.ok("import new rows.npy --create --deadline 20s");
+    assert_rows(&fleet, "new", 1.0);
+    assert_eq!(probe(&fleet.nodes[0], "/readyz"), Some(503));
+}
