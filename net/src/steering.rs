@@ -1,12 +1,18 @@
 //! Several threads behind one UDP port: which of them gets a packet.
 //!
 //! Each thread has a socket of an `SO_REUSEPORT` group. The kernel chooses among them by the
-//! packet's addresses.
+//! packet's connection id, not by its addresses, so a link keeps its thread when its dialer's
+//! address changes. The first two bytes of an id, modulo the number of threads, name the thread.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
+use nix::libc::{
+    BPF_A, BPF_ABS, BPF_ALU, BPF_B, BPF_H, BPF_JA, BPF_JMP, BPF_JSET, BPF_LD, BPF_MOD, BPF_RET,
+    sock_filter, sock_fprog,
+};
+use nix::sys::socket::{setsockopt, sockopt};
 use quinn::{ConnectionId, ConnectionIdGenerator, Incoming};
 use quinn_proto::InvalidCid;
 use ring::rand::{SecureRandom, SystemRandom};
@@ -97,13 +103,75 @@ pub(crate) fn bind(
         next.bind(&bound)?;
         sockets.push(next);
     }
+    let steered = steer(&sockets[0], threads).inspect_err(|error| {
+        tracing::warn!(
+            %error,
+            "this kernel does not steer packets: links are spread over threads by their addresses"
+        );
+    });
+    let steering = |thread| steered.map_or(Steering::NONE, |()| Steering { thread, threads });
     let sockets = sockets.into_iter().map(UdpSocket::from);
-    Ok(sockets.map(|socket| (socket, Steering::NONE)).collect())
+    Ok(sockets.zip((0..threads).map(steering)).collect())
+}
+
+/// Gives the group its classic BPF program, which needs no privilege. It sees the UDP payload, and
+/// returns the number of a socket in the order in which they were bound.
+fn steer(socket: &socket2::Socket, threads: u16) -> nix::Result<()> {
+    // RFC 8999, section 5.
+    const LONG_HEADER: u32 = 0x80;
+    const ID_AT_LONG: u32 = 6;
+    const ID_AT_SHORT: u32 = 1;
+    let step = |code: u32, k: u32, skipped_if_false: u8| sock_filter {
+        code: code as u16,
+        jt: 0,
+        jf: skipped_if_false,
+        k,
+    };
+    let mut steps = [
+        step(BPF_LD | BPF_B | BPF_ABS, 0, 0),
+        step(BPF_JMP | BPF_JSET, LONG_HEADER, 2),
+        step(BPF_LD | BPF_H | BPF_ABS, ID_AT_LONG, 0),
+        step(BPF_JMP | BPF_JA, 1, 0),
+        step(BPF_LD | BPF_H | BPF_ABS, ID_AT_SHORT, 0),
+        step(BPF_ALU | BPF_MOD, threads.into(), 0),
+        step(BPF_RET | BPF_A, 0, 0),
+    ];
+    let program = sock_fprog {
+        len: steps.len() as u16,
+        filter: steps.as_mut_ptr(),
+    };
+    setsockopt(socket, sockopt::AttachReusePortCbpf, &program)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_kernel_hands_a_packet_to_the_thread_that_its_id_names() {
+        let loopback = SocketAddr::from(([127, 0, 0, 1], 0));
+        let sockets = bind(loopback, 5, &LinkOptions::default()).unwrap();
+        let sender = UdpSocket::bind(loopback).unwrap();
+        for (socket, steering) in &sockets {
+            socket.set_nonblocking(false).unwrap();
+            socket
+                .set_read_timeout(Some(Duration::from_secs(20)))
+                .unwrap();
+            for header in [&[0x40][..], &[0xc0, 0, 0, 0, 1, 8]] {
+                let id = steering.clone().generate_cid();
+                let packet = [header, &id].concat();
+                sender
+                    .send_to(&packet, socket.local_addr().unwrap())
+                    .unwrap();
+                let mut came = [0; 32];
+                let bytes = socket.recv(&mut came).unwrap();
+                assert_eq!(came[..bytes], packet);
+                for (_, other) in &sockets {
+                    assert_eq!(other.validate(&id).is_ok(), other.thread == steering.thread);
+                }
+            }
+        }
+    }
 
     #[test]
     fn a_port_that_is_taken_is_not_shared() {

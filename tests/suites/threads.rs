@@ -73,6 +73,27 @@ fn all_threads_serve_and_no_push_is_lost() {
     });
 }
 
+#[test]
+fn links_go_to_the_threads_in_turn() {
+    let dev = node();
+    let _ = Rows::create(&dev.client(), hashed("t", 1, Optimizer::None));
+    // A first packet that is sent twice takes two turns.
+    wait_until(SOON, "every thread once, twice in the same order", || {
+        let threads: [_; 2 * THREADS] = std::array::from_fn(|_| {
+            let before = answered(&dev);
+            let own = Rows::open(&dev.client_by(PathChoice::Quic), "t");
+            assert_eq!(own.lane(1), 0.0);
+            let after = answered(&dev);
+            (0..THREADS)
+                .find(|n| after[*n] > before[*n])
+                .expect("one answered")
+        });
+        threads
+            .windows(2)
+            .all(|two| two[1] == (two[0] + 1) % THREADS)
+    });
+}
+
 /// I-12: threads that insert at once, by pushes and by pulls, fill a table exactly.
 #[test]
 fn a_limit_of_rows_is_exact() {
