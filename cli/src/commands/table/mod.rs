@@ -150,13 +150,16 @@ impl TableLine {
     /// # Errors
     /// As [`Client::list_tables`].
     pub fn all(client: &Client) -> Result<Vec<Self>, ClientError> {
-        Ok(lines(client, &client.list_tables()?))
+        lines(client, &client.list_tables()?)
     }
 }
 
 /// Lines of tables, by name. Rows and memory of a few tables are what the nodes count now. Of many,
 /// and once a node does not answer, they are what heartbeats brought.
-pub fn lines(client: &Client, summaries: &[TableSummary]) -> Vec<TableLine> {
+///
+/// # Errors
+/// [`ClientError::Interrupted`].
+pub fn lines(client: &Client, summaries: &[TableSummary]) -> Result<Vec<TableLine>, ClientError> {
     let mut asks = summaries.len() <= TABLES_COUNTED_MAX;
     let counted = |summary: &TableSummary| {
         let mut line = TableLine::from(summary);
@@ -166,13 +169,14 @@ pub fn lines(client: &Client, summaries: &[TableSummary]) -> Vec<TableLine> {
                 line.bytes = report.bytes;
             }
             Some(Err(ClientError::Refused(_))) | None => {}
+            Some(Err(error @ ClientError::Interrupted)) => return Err(error),
             Some(Err(_)) => asks = false,
         }
-        line
+        Ok(line)
     };
-    let mut lines: Vec<TableLine> = summaries.iter().map(counted).collect();
+    let mut lines: Vec<TableLine> = summaries.iter().map(counted).collect::<Result<_, _>>()?;
     lines.sort_by(|a, b| (&a.name, &a.tenant).cmp(&(&b.name, &b.tenant)));
-    lines
+    Ok(lines)
 }
 
 /// Tables for people. The tenant is named where there is more than one.
