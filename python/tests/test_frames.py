@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pathlib
 from typing import Any
 
 import mneme
@@ -100,3 +101,16 @@ def test_an_empty_table(cluster: mneme.Embedded, name: str) -> None:
     frame = table.export_dataframe()
     assert (list(frame.columns), len(frame)) == (["keys", "values"], 0)
     assert frame["keys"].dtype == np.uint64
+
+
+@pytest.mark.parametrize("label", ["id", "sku", None])
+@pytest.mark.parametrize("ids", [range(1, 4), range(30, 0, -10), [10, 20, 35]], ids=str)
+def test_the_index_of_a_parquet_file_gives_its_ids(
+    cluster: mneme.Embedded, name: str, tmp_path: pathlib.Path, label: Any, ids: Any
+) -> None:
+    """pandas writes no column for a range. An index without a name must be asked for."""
+    path, rows = tmp_path / "t.parquet", np.arange(6, dtype=np.float32).reshape(3, 2)
+    pd.DataFrame({"v": list(rows)}, index=pd.Index(ids, name=label)).to_parquet(path)
+    keys = None if label else "__index_level_0__"
+    assert cluster.import_file(name, path, create=True, keys=keys).key_column == (label or keys)
+    assert cluster.table(name).pull(list(ids)).tolist() == rows.tolist()

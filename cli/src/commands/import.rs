@@ -192,7 +192,9 @@ impl Imported {
         let others = listed(quoted.iter().map(String::as_str));
         match (&self.key_column, others.is_empty()) {
             (None, true) => String::new(),
-            (None, false) => format!("; row ids are positions, left out: {others}"),
+            (None, false) => {
+                format!("; row ids are positions (--keys NAME takes a column), left out: {others}")
+            }
             (Some(column), true) => format!("; keys from '{column}'"),
             (Some(column), false) => format!("; keys from '{column}', left out: {others}"),
         }

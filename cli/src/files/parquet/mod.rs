@@ -9,6 +9,7 @@
 
 mod guard;
 mod leaf;
+mod pandas;
 mod read;
 mod schema;
 mod write;

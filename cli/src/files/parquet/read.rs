@@ -14,7 +14,8 @@ use super::super::rows::{Body, Decoder, Keys, Place, RowFile, VALUES, Wanted, wi
 use super::super::{Column, FileError, Form, RowKeys, state};
 use super::guard::guarded;
 use super::leaf::{Chosen, Encoding, Fault, Leaf, LeafReader, values};
-use super::schema::{self, Layout, layout};
+use super::pandas::Index;
+use super::schema::{self, KeysAt, Layout, layout};
 use super::{PLANES, PlaneNote, damaged};
 use crate::limits::PARQUET_PIECE_BYTES;
 
@@ -92,19 +93,15 @@ fn keyed(leaf: Leaf, at: usize) -> Chosen {
 
 fn open_unguarded(path: &Path, wanted: &Wanted<'_>) -> Result<RowFile, FileError> {
     let (file, rows) = reader(path)?;
-    let notes = notes(file.metadata());
+    let (notes, index) = (notes(file.metadata()), Index::of(file.metadata(), rows));
+    let schema = file.metadata().file_metadata().schema_descr();
     let Layout {
         keys,
         left_out,
         leaves,
         elements,
         state,
-    } = layout(
-        path,
-        file.metadata().file_metadata().schema_descr(),
-        &notes,
-        wanted,
-    )?;
+    } = layout(path, schema, &notes, index.as_ref(), wanted)?;
     let mut chosen = Vec::new();
     let mut at = 0;
     for leaf in leaves {
@@ -138,8 +135,13 @@ fn open_unguarded(path: &Path, wanted: &Wanted<'_>) -> Result<RowFile, FileError
         columns.push(column.clone());
     }
     let mut cursor = Cursor::new(path, file, chosen, at);
-    let column = keys.as_ref().map(|leaf| leaf.name.clone());
-    let keys = cursor.check(rows, keys.map(|leaf| keyed(leaf, at)))?;
+    let index = index.filter(|_| matches!(keys, KeysAt::Range));
+    let leaf = keys.leaf();
+    let column = leaf.as_ref().map(|leaf| leaf.name.clone());
+    let column = column.or_else(|| Some(index.as_ref()?.name().into()));
+    // A range is made after the rows were decoded: their number is then no mere claim (I-12).
+    let keys = cursor.check(rows, leaf.map(|leaf| keyed(leaf, at)))?;
+    let keys = keys.or_else(|| Some(index?.range()?.keys().into()));
     Ok(RowFile {
         path: path.to_owned(),
         rows,

@@ -2,22 +2,23 @@
 
 use std::path::Path;
 
-use mneme_proto::schema::Dtype;
+use mneme_proto::schema::{Dtype, KeyType};
 use parquet::basic::{ConvertedType, LogicalType, Type as Physical};
 use parquet::schema::types::{ColumnDescriptor, SchemaDescriptor};
 
 use super::super::element::Element;
-use super::super::keys::{self, Beside};
+use super::super::keys::{self, Beside, KeysFrom};
 use super::super::rows::Wanted;
 use super::super::{FileError, listed, state};
 use super::PlaneNote;
 use super::leaf::{Encoding, Leaf};
+use super::pandas::{Index, UNNAMED};
 
 /// The columns of a file's rows.
 #[derive(Debug)]
 pub(super) struct Layout {
-    /// The leaf of the keys.
-    pub keys: Option<Leaf>,
+    /// Where the keys are.
+    pub keys: KeysAt,
     /// Other columns that might be taken for keys.
     pub left_out: Vec<String>,
     /// One leaf per plane, or one per element of a single plane.
@@ -26,6 +27,24 @@ pub(super) struct Layout {
     pub elements: bool,
     /// One leaf for each part of the optimizer state that is wanted.
     pub state: Vec<Leaf>,
+}
+
+/// Where the keys of a file's rows are.
+#[derive(Debug)]
+pub(super) enum KeysAt {
+    Nowhere,
+    Leaf(Leaf),
+    /// In pandas' index, which is a range.
+    Range,
+}
+
+impl KeysAt {
+    pub(super) fn leaf(self) -> Option<Leaf> {
+        match self {
+            Self::Leaf(leaf) => Some(leaf),
+            Self::Nowhere | Self::Range => None,
+        }
+    }
 }
 
 /// The leaves of a file.
@@ -144,6 +163,7 @@ pub(super) fn layout(
     path: &Path,
     schema: &SchemaDescriptor,
     notes: &[PlaneNote],
+    index: Option<&Index>,
     wanted: &Wanted<'_>,
 ) -> Result<Layout, FileError> {
     let unsuitable = |why: String| FileError::unsuitable(path, why);
@@ -151,7 +171,7 @@ pub(super) fn layout(
     let (chosen, elements) = choose(&leaves, notes, wanted).map_err(unsuitable)?;
     let is_chosen = |leaf: &&Leaf| chosen.iter().any(|chosen| chosen.index == leaf.index);
     let others: Vec<&Leaf> = leaves.iter().filter(|leaf| !is_chosen(leaf)).collect();
-    let (keys, left_out) = find_keys(&others, wanted).map_err(unsuitable)?;
+    let (keys, left_out) = find_keys(&others, index, wanted).map_err(unsuitable)?;
     let names: Vec<&str> = leaves.iter().map(|leaf| leaf.name.as_str()).collect();
     let state = state::find(&names, wanted.state).map_err(unsuitable)?;
     Ok(Layout {
@@ -169,27 +189,57 @@ pub(super) fn layout(
 /// [`FileError::Unsuitable`] when the file is no table of columns.
 pub(super) fn keys(path: &Path, schema: &SchemaDescriptor) -> Result<Option<Leaf>, FileError> {
     let leaves = leaves(path, schema, &[])?;
-    let found = find_keys(&leaves.iter().collect::<Vec<_>>(), &Wanted::default());
+    let found = find_keys(&leaves.iter().collect::<Vec<_>>(), None, &Wanted::default());
     found
-        .map(|(keys, _)| keys)
+        .map(|(keys, _)| keys.leaf())
         .map_err(|why| FileError::unsuitable(path, why))
 }
 
 /// The column of the keys, and others that might be taken for it.
-fn find_keys(others: &[&Leaf], wanted: &Wanted<'_>) -> Result<(Option<Leaf>, Vec<String>), String> {
+/// Where no name says so, they are in an index that somebody has named.
+fn find_keys(
+    others: &[&Leaf],
+    index: Option<&Index>,
+    wanted: &Wanted<'_>,
+) -> Result<(KeysAt, Vec<String>), String> {
     let columns = others.iter().map(|leaf| Beside {
         name: &leaf.name,
         element: leaf.element,
         each_row: leaf.is_scalar(),
     });
-    let found = keys::find_typed(&columns.collect::<Vec<_>>(), wanted.keys, wanted.key_type)?;
+    let is_apart = |index: &&Index| {
+        index.range().is_some() && others.iter().all(|leaf| leaf.name != index.name())
+    };
+    let range = index.filter(is_apart).map(|index| Beside {
+        name: index.name(),
+        element: Element::I64,
+        each_row: true,
+    });
+    let columns: Vec<_> = columns.chain(range).collect();
+    let mut found = keys::find_typed(&columns, wanted.keys, wanted.key_type)?;
+    let named = index.map(Index::name).filter(|name| *name != UNNAMED);
+    let fits = |element: Element| {
+        element.integer().is_some() || element.is_text() && wanted.key_type != Some(KeyType::U64)
+    };
+    let named = columns
+        .iter()
+        .find(|c| Some(c.name) == named && fits(c.element));
+    if let (None, KeysFrom::Name, Some(index)) = (found.column, wanted.keys, named) {
+        found = keys::find_typed(&columns, KeysFrom::Column(index.name), wanted.key_type)?;
+    }
+    if found.column == Some(others.len()) {
+        return Ok((KeysAt::Range, found.left_out));
+    }
     let keys = found.column.map(|at| others[at]);
     let is_key = |element: Element| element.integer().is_some() || element.is_text();
     match keys.filter(|leaf| !leaf.is_scalar() || !is_key(leaf.element)) {
         Some(Leaf { name, written, .. }) => Err(format!(
             "column '{name}' is {written}, and keys are one integer or string for each row"
         )),
-        None => Ok((keys.cloned(), found.left_out)),
+        None => Ok((
+            keys.cloned().map_or(KeysAt::Nowhere, KeysAt::Leaf),
+            found.left_out,
+        )),
     }
 }
 

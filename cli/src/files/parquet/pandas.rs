@@ -1,0 +1,76 @@
+//! The index of a data frame, as pandas notes it in a file's metadata. Evenly spaced integers stand
+//! in that note alone, and in no column.
+
+use parquet::file::metadata::ParquetMetaData;
+use serde::Deserialize;
+
+/// The column that pandas makes of an index without a name.
+pub(super) const UNNAMED: &str = "__index_level_0__";
+
+/// An index of one level.
+#[derive(Debug, Deserialize)]
+#[serde(untagged)]
+pub(super) enum Index {
+    Column(String),
+    Range(Range),
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Range {
+    name: Option<String>,
+    start: i64,
+    stop: i64,
+    step: i64,
+}
+
+impl Index {
+    /// The index of a file of `rows` rows; none if it only numbers them. A range of another length
+    /// is none either: other tools keep the note when they filter a file.
+    pub(super) fn of(metadata: &ParquetMetaData, rows: u64) -> Option<Self> {
+        #[derive(Deserialize)]
+        struct Note {
+            index_columns: (Index,),
+        }
+        let notes = metadata.file_metadata().key_value_metadata()?;
+        let note = notes.iter().find(|pair| pair.key == "pandas")?;
+        let note: Note = serde_json::from_str(note.value.as_deref()?).ok()?;
+        match note.index_columns.0 {
+            Self::Range(Range {
+                name: None,
+                start: 0,
+                step: 1,
+                ..
+            }) => None,
+            Self::Range(range) if range.len() != Some(rows) => None,
+            index => Some(index),
+        }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        match self {
+            Self::Column(name) => name,
+            Self::Range(range) => range.name.as_deref().unwrap_or(UNNAMED),
+        }
+    }
+
+    /// Its values, if they stand in no column.
+    pub(super) const fn range(&self) -> Option<&Range> {
+        match self {
+            Self::Column(_) => None,
+            Self::Range(range) => Some(range),
+        }
+    }
+}
+
+impl Range {
+    fn len(&self) -> Option<u64> {
+        let span = self.stop.abs_diff(self.start);
+        (self.step != 0).then(|| span.div_ceil(self.step.unsigned_abs()))
+    }
+
+    /// Its values as keys.
+    pub(super) fn keys(&self) -> Vec<u64> {
+        let key = |row: u64| (self.start as u64).wrapping_add(row.wrapping_mul(self.step as u64));
+        (0..self.len().unwrap_or(0)).map(key).collect()
+    }
+}
