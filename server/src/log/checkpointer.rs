@@ -65,6 +65,7 @@ impl Checkpointer {
             }
             bytes += state.checkpoint_bytes;
         }
+        checkpoints.sort_unstable_by_key(|(id, _)| id.0);
         let free = log.disk.free_bytes().unwrap_or(0);
         counters.checkpoint_bytes.store(bytes, Ordering::Relaxed);
         counters.free_bytes.store(free, Ordering::Relaxed);
@@ -78,6 +79,7 @@ impl Checkpointer {
         };
         log.queue
             .announce(|state| (state.cut, state.limit) = (Some(cut), plan.limit));
+        log.queue.writer.ring();
         let due = plan.due.iter().map(|at| Arc::clone(&journals[*at]));
         let due = due.collect();
         (plan, due)

@@ -66,7 +66,7 @@ impl LogError {
     #[must_use]
     pub const fn remedy(&self) -> &'static str {
         match self {
-            Self::Damaged { .. } => "restore the node's data directory, or reset the table",
+            Self::Damaged { .. } => "restore the file and start the node again, or reset the table",
             Self::Memory(_) => "start the node with more --memory",
             _ => "check the disk and start the node again",
         }

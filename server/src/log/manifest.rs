@@ -29,7 +29,7 @@ pub(super) struct Manifest {
     pub(super) first_group: u64,
     /// In the order in which they are written, spare ones included.
     pub(super) segments: Vec<SegmentFile>,
-    /// The checkpoints that the last cut relied on.
+    /// The checkpoints that must be there, each at this index or a later one.
     pub(super) checkpoints: Vec<(JournalId, LogIndex)>,
 }
 
@@ -111,7 +111,7 @@ impl Manifest {
         let (bytes, crc) = bytes.split_last_chunk().ok_or(SHORT)?;
         let (head, rest) = Head::ref_from_prefix(bytes).map_err(|_| SHORT)?;
         if head.magic != MAGIC || crc32c(bytes) != u32::from_le_bytes(*crc) {
-            return Err("the manifest has another checksum: restore the data directory".into());
+            return Err("the manifest has another checksum".into());
         }
         super::check_version(head.version.get())?;
         let pairs = <[[U64; 2]]>::ref_from_bytes(rest).map_err(|_| SHORT)?;

@@ -47,6 +47,8 @@ pub(super) struct Scan {
     pub(super) records: FxHashMap<JournalId, Vec<Located>>,
     /// The last gap.
     pub(super) gap: Option<Gap>,
+    /// Whether that gap is at the log's end, so that no journal can be recovered.
+    pub(super) lacks_end: bool,
     /// Where the next group goes, and its number.
     pub(super) end: Spot,
     pub(super) next_group: u64,
@@ -93,6 +95,7 @@ pub(super) fn scan(
     }
     let mut scan = scanner.scan;
     if let Some(error) = scanner.short {
+        scan.lacks_end = true;
         scan.next_group += NUMBERS_SKIPPED;
         let end = scan.end;
         scan.gap = Some(Gap { end, error });
@@ -119,7 +122,10 @@ impl Scanner<'_> {
         }
         // The last page holds an end mark at most.
         if bytes + PAGE_BYTES < listed.bytes && self.short.is_none() {
-            let why = format!("the file has {bytes} B of its {} B", listed.bytes);
+            let why = match bytes {
+                0 => "the file is missing or empty".into(),
+                _ => format!("the file has {bytes} B of its {} B", listed.bytes),
+            };
             let offset = bytes;
             self.short = Some(self.damaged(Spot { segment, offset }, why));
         }

@@ -13,7 +13,7 @@ use zerocopy::IntoBytes;
 use super::disk::{Disk, DiskFile, Result};
 use super::group::{HEADER_BYTES, Header, PAGE_BYTES, span};
 use super::manifest::{Manifest, SegmentFile};
-use super::scan::Scan;
+use super::scan::{Scan, Spot};
 use super::{JournalId, LogError, Position};
 use crate::limits::SEGMENT_BYTES_MIN;
 
@@ -56,6 +56,8 @@ pub(super) struct Segments {
     manifest: Manifest,
     /// The first segments of the manifest; the others are spare. The last one is being written.
     used: VecDeque<Used>,
+    /// The last process's last group, until it is written anew.
+    tail: Option<(Spot, u64)>,
     file: Option<Box<dyn DiskFile>>,
     offset: u64,
     next_group: u64,
@@ -64,22 +66,14 @@ pub(super) struct Segments {
 }
 
 impl Segments {
-    /// Goes on behind what a scan has found, and makes that durable first (I-1). `starts` has the
-    /// position of each segment's first byte.
-    pub(super) fn resume(
+    /// The log as a scan has found it. `starts` has the position of each segment's first byte.
+    /// Nothing may be written or answered from it before [`Segments::resume`].
+    pub(super) fn new(
         disk: Arc<dyn Disk>,
         manifest: Manifest,
         scan: &Scan,
         starts: &[Position],
-    ) -> Result<Self> {
-        if let Some((spot, bytes)) = scan.tail {
-            // Written anew, not only synced: its pages may be those that a failed fsync left clean.
-            let file = disk.expect(&manifest.segments[spot.segment].name())?;
-            let mut tail = vec![0; bytes.min(file.bytes()? - spot.offset) as usize];
-            file.read(spot.offset, &mut tail)?;
-            file.write(spot.offset, &[&tail])?;
-            file.sync()?;
-        }
+    ) -> Self {
         let used = (0..manifest.segments.len().min(scan.end.segment + 1)).map(|at| Used {
             first_group: scan.first_groups[at],
             end: match at == scan.end.segment {
@@ -88,7 +82,8 @@ impl Segments {
             },
         });
         let ids = manifest.segments.iter().map(|segment| segment.id);
-        let mut segments = Self {
+        Self {
+            tail: scan.tail,
             used: used.collect(),
             file: None,
             offset: scan.end.offset,
@@ -97,16 +92,30 @@ impl Segments {
             segment_bytes: SEGMENT_BYTES_MIN,
             disk,
             manifest,
-        };
-        if let Some(current) = segments.manifest.segments.get(scan.end.segment) {
-            // The mark cuts a torn group off, and records a gap before its cause is mended.
-            let file = segments.open_or_create(*current)?;
-            file.write(segments.offset, &[&segments.end_mark()])?;
-            file.sync()?;
-            segments.file = Some(file);
-            segments.mend()?;
         }
-        Ok(segments)
+    }
+
+    /// Makes what was found durable, and gets ready to write behind it (I-1).
+    pub(super) fn resume(&mut self) -> Result<()> {
+        if let Some((spot, bytes)) = self.tail.take() {
+            // Written anew, not only synced: its pages may be those that a failed fsync left clean.
+            let file = self
+                .disk
+                .expect(&self.manifest.segments[spot.segment].name())?;
+            let mut tail = vec![0; bytes.min(file.bytes()? - spot.offset) as usize];
+            file.read(spot.offset, &mut tail)?;
+            file.write(spot.offset, &[&tail])?;
+            file.sync()?;
+        }
+        if let Some(current) = self.used.len().checked_sub(1) {
+            // The mark cuts a torn group off, and records a gap before its cause is mended.
+            let file = self.open_or_create(self.manifest.segments[current])?;
+            file.write(self.offset, &[&self.end_mark()])?;
+            file.sync()?;
+            self.file = Some(file);
+            self.mend()?;
+        }
+        Ok(())
     }
 
     fn open_or_create(&self, segment: SegmentFile) -> Result<Box<dyn DiskFile>> {
@@ -225,7 +234,7 @@ impl Segments {
                 unlisted.push(segments.remove(at).name());
             }
         }
-        if count > 0 || !unlisted.is_empty() {
+        if count > 0 || !unlisted.is_empty() || cut.checkpoints != self.manifest.checkpoints {
             let first = self.used.get(count);
             self.replace(Manifest {
                 log: self.manifest.log,

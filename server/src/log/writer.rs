@@ -21,6 +21,9 @@ pub(super) struct Writer {
     segments: Segments,
     /// Taken from the queue, and not written for lack of room.
     backlog: VecDeque<Queued>,
+    /// A log that lacks its end is left as it is until a new shard needs it: the missing file may
+    /// yet be put back.
+    is_dormant: bool,
 }
 
 impl Writer {
@@ -50,7 +53,10 @@ impl Writer {
         let journals = log.journals().into_iter().map(|journal| journal.id);
         let mut scan = scan(&*log.disk, &manifest, journals, || !log.is_closed())?;
         let found = Found::new(&manifest, &scan);
-        let segments = Segments::resume(Arc::clone(&log.disk), manifest, &scan, &found.starts)?;
+        let mut segments = Segments::new(Arc::clone(&log.disk), manifest, &scan, &found.starts);
+        if !scan.lacks_end {
+            segments.resume()?;
+        }
         for journal in log.journals() {
             if let Some(records) = scan.records.remove(&journal.id) {
                 journal.state().found = records;
@@ -61,6 +67,7 @@ impl Writer {
             log: Arc::clone(log),
             segments,
             backlog: VecDeque::new(),
+            is_dormant: scan.lacks_end,
         })
     }
 
@@ -74,6 +81,13 @@ impl Writer {
             self.backlog.extend(state.records.drain(..));
             state.cut.take()
         };
+        if self.is_dormant {
+            if self.backlog.is_empty() {
+                return Ok(());
+            }
+            self.segments.resume()?;
+            self.is_dormant = false;
+        }
         let written = passing(self.write_backlog())?;
         // A cut that finds no room comes again.
         if let Some(cut) = cut

@@ -25,9 +25,12 @@ pub enum NodeError {
     /// The data directory cannot be used.
     #[error(transparent)]
     Data(#[from] DataError),
-    /// The write-ahead log cannot be opened.
+    /// The manifest of the write-ahead log cannot be read.
+    #[error("{0}: restore the data directory, or remove its wal/ and reset the mutable tables")]
+    DamagedLog(LogError),
+    /// Its folder cannot be used.
     #[error(transparent)]
-    Log(#[from] LogError),
+    Log(LogError),
     /// The network cannot be used.
     #[error(transparent)]
     Net(#[from] NetError),
@@ -51,6 +54,15 @@ pub enum NodeError {
     /// A thread or runtime could not be made.
     #[error("cannot start a thread: {0}")]
     Thread(#[from] io::Error),
+}
+
+impl From<LogError> for NodeError {
+    fn from(error: LogError) -> Self {
+        match error {
+            LogError::Damaged { .. } => Self::DamagedLog(error),
+            _ => Self::Log(error),
+        }
+    }
 }
 
 /// Whether a node stops by itself, and why: the first reason counts.

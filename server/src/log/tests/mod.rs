@@ -150,6 +150,21 @@ fn a_log_that_was_removed_is_no_empty_one_and_takes_new_shards() {
     next.recover(rig.records[0]).unwrap();
 }
 
+#[test]
+fn a_file_that_is_put_back_brings_its_rows() {
+    let ((whole, before), model) = (worked(0), Model::new());
+    for (name, _) in whole.list().unwrap() {
+        let disk = whole.after_kill();
+        disk.rename(&name, "elsewhere").unwrap();
+        if let Ok(mut rig) = Rig::open(disk.clone(), &before.records) {
+            Checkpointer::new(&rig.log, None).plan(0);
+            rig.writer.turn().unwrap();
+        }
+        disk.rename("elsewhere", &name).unwrap();
+        restart(&before, &disk, &model, &name);
+    }
+}
+
 /// I-2, I-4.
 #[test]
 fn a_push_to_many_shards_is_seen_after_one_fsync_and_once() {
@@ -211,6 +226,10 @@ fn a_shard_from_memory_is_on_disk_from_its_first_checkpoint_on() {
     rig.work(1, 0).unwrap();
     ended(rig.log.based(rig.records[0].id)).unwrap();
     restart(&rig, &disk.after_kill(), &Model::new(), "with a checkpoint");
+    rig.work(1, 0).unwrap();
+    disk.remove(&checkpoint::name(rig.records[0].id)).unwrap();
+    let missing = Rig::start(disk.after_kill(), &rig.records);
+    assert!(matches!(missing, Err(LogError::Damaged { .. })));
 }
 
 #[test]
