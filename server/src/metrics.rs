@@ -513,7 +513,8 @@ mod tests {
             &text[..2000]
         );
         assert!(text.contains("table=\"(others)\"} 500\n"));
-        assert!(text.lines().count() < 2 * METRIC_TABLES_MAX + 100);
+        // Rows, memory and sessions of each table.
+        assert!(text.lines().count() < 3 * METRIC_TABLES_MAX + 150);
         let text = metrics.text(&Figures::default());
         assert!(!text.contains("table=\""));
     }
