@@ -3,9 +3,11 @@
 //! A node's process may be killed, frozen, or replaced by another one on an empty disk while it
 //! is frozen: two lives of one node, of which only one may serve at a time (I-3).
 //!
+//! * [`assigned`]: the shards that lease renewals leave to a node.
 //! * [`follow`]: the regions that the catalogue's maps want of a node.
 //! * [`push`]: pushes to its mutable shards.
 
+mod assigned;
 mod follow;
 mod push;
 
@@ -18,6 +20,7 @@ use mneme_net::{Principal, Role};
 use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, Held, HeldShard, NodeRegistration, PoolReport,
 };
+use mneme_proto::heartbeat::Vitals;
 use mneme_proto::ids::{Epoch, Incarnation, NodeId, ShardId, TableId};
 use mneme_proto::map::{Coherence, Medium, Tier};
 use mneme_proto::refusal::Refusal;
@@ -221,6 +224,7 @@ pub struct Registered {
     /// When the lease was last seen to be over.
     lapsed: Mutex<Instant>,
     regions: Mutex<Regions>,
+    assigned: Mutex<assigned::Assigned>,
 }
 
 impl Life {
@@ -294,6 +298,7 @@ impl Life {
             },
             lapsed: Mutex::new(Instant::now()),
             regions: Mutex::default(),
+            assigned: Mutex::default(),
         });
         let _reachable = links.open(process, &registered);
         tokio::select! {
@@ -344,11 +349,21 @@ impl Registered {
                 incarnation: self.incarnation,
                 pools: vec![pool()],
                 disk: Default::default(),
-                vitals: Default::default(),
+                vitals: Vitals {
+                    assigned: lock(&self.assigned).revision,
+                    ..Vitals::default()
+                },
             };
             match caller.ask(beat, NODE_LEASE_HELD).await {
-                // Shards stay on their nodes: there is nothing to let go of first.
-                Some(CatalogueResponse::Alive { .. }) => self.lease.renewed(sent_ms),
+                Some(CatalogueResponse::Alive {
+                    revision,
+                    assignments,
+                    ..
+                }) => {
+                    lock(&self.assigned).hear(revision, assignments);
+                    self.release_reassigned();
+                    self.lease.renewed(sent_ms);
+                }
                 Some(CatalogueResponse::Refused(Refusal::StaleIncarnation { .. })) => return,
                 _ => {}
             }

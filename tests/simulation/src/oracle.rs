@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use mneme_meta::state::State;
 use mneme_proto::control::TableRef;
-use mneme_proto::ids::{Generation, Incarnation, RegionId, ShardId, TableGeneration, TableId};
+use mneme_proto::ids::{
+    Epoch, Generation, Incarnation, RegionId, ShardId, TableGeneration, TableId,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -45,6 +47,8 @@ struct Known {
     serving: BTreeMap<String, Incarnation>,
     /// The newest region in which each mutable shard was served, and since when.
     owners: BTreeMap<ShardId, (RegionId, Instant)>,
+    /// The epoch in which each region's rows began.
+    began: BTreeMap<RegionId, Epoch>,
     tables: BTreeMap<String, Fate>,
     loads: BTreeMap<String, Loads>,
     /// A digest of all events so far, messages included.
@@ -64,6 +68,13 @@ pub struct Oracle {
 impl std::fmt::Debug for Oracle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Oracle({:?})", self.known)
+    }
+}
+
+impl Known {
+    /// Orders the regions of one shard. Their numbers alone do so on one node only.
+    fn age(&self, region: RegionId) -> (Option<Epoch>, RegionId) {
+        (self.began.get(&region).copied(), region)
     }
 }
 
@@ -184,17 +195,22 @@ impl Oracle {
         *newest = incarnation;
     }
 
+    /// A region is made for rows that began in this epoch.
+    pub fn begins(&self, region: RegionId, began: Epoch) {
+        self.note((region, began.0)).began.insert(region, began);
+    }
+
     /// I-3: a mutable shard is served in a region. Once it was in a newer one, it may not be.
     pub fn owns(&self, shard: ShardId, region: RegionId) {
         let mut known = self.note((shard, region));
         let new = (region, Instant::now());
         let (newest, _) = *known.owners.entry(shard).or_insert(new);
-        if newest > region {
+        if known.age(newest) > known.age(region) {
             drop(known);
             let rule = format!("I-3: shard {shard} is served in {region}, after {newest} was");
             return self.broken(&rule);
         }
-        if newest < region {
+        if newest != region {
             known.owners.insert(shard, new);
         }
     }
@@ -203,8 +219,9 @@ impl Oracle {
     pub fn returned(&self, rows: Rows, region: RegionId, begun: Instant) {
         let known = self.note((rows, region));
         let owner = known.owners.get(&rows.shard).copied();
+        let newer = owner
+            .filter(|(newest, since)| known.age(*newest) > known.age(region) && *since < begun);
         drop(known);
-        let newer = owner.filter(|(newest, since)| *newest > region && *since < begun);
         if let Some((newest, since)) = newer.filter(|_| rows.generation == MUTABLE) {
             let ago = begun - since;
             let shard = rows.shard;

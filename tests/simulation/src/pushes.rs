@@ -136,7 +136,8 @@ impl Log {
         };
         let ones = vec![F32::new(1.0); keys.len() * self.rules.dim];
         let data = PartData {
-extras: Default::default(),             mode: PushMode::Add,
+            extras: Default::default(),
+            mode: PushMode::Add,
             keys: &keys,
             payload: ones.as_bytes(),
             step: 0,

@@ -105,6 +105,20 @@ impl Registered {
         lock(&self.life.kept).forget(|rows| rows.shard.table == table);
     }
 
+    /// Stops serving the mutable shards that renewals have taken away.
+    pub(super) fn release_reassigned(&self) {
+        let taken: Vec<Rows> = {
+            let (regions, assigned) = (lock(&self.regions), lock(&self.assigned));
+            let is_taken = |rows: &Rows| {
+                let region = regions.get(*rows).filter(|_| rows.generation == MUTABLE);
+                region.is_some_and(|region| !assigned.keeps(rows.shard, region.began))
+            };
+            let held = regions.tables().into_iter().flat_map(|t| regions.of(t));
+            held.filter(is_taken).collect()
+        };
+        taken.into_iter().for_each(|rows| self.retire(rows));
+    }
+
     fn retire(&self, rows: Rows) {
         let at_once = self.life.world.fault == Some(Fault::ReadersNotAwaited);
         self.with(|regions, moment| regions.retire(rows, moment.now_ms, at_once));
@@ -142,6 +156,7 @@ impl Registered {
         }
         lock(&self.life.followed).insert(map.table);
         self.drop_unwanted(map, &mine);
+        lock(&self.assigned).served.insert(map.table, map.revision);
         for (shard, entry, replica) in mine {
             for generation in wanted(map) {
                 let rows = Rows { shard, generation };
@@ -156,11 +171,13 @@ impl Registered {
                 if has_rows {
                     let region = self.generation(caller).await;
                     let epochs = (entry.epoch, entry.began);
+                    self.life.world.oracle.begins(region, entry.began);
                     lock(&self.regions).add(rows, region, epochs);
                     self.begin_log(rows, entry.epoch, &map.spec);
                 }
             }
         }
+        self.release_reassigned();
         self.report(caller, map).await
     }
 
