@@ -152,6 +152,11 @@ fn pushes(args: &Args) -> Result<()> {
     Ok(())
 }
 
+/// A cluster with twice the memory that so many rows of [`trained`] take.
+fn start_for(rows: u64) -> Dev {
+    start(&format!("dram:{}MiB", 256 + rows / 1024))
+}
+
 fn trained() -> TableSpec {
     hashed("t", DIM as u32, Optimizer::adagrad(0.01))
 }
@@ -183,7 +188,7 @@ fn recovery(args: &Args) -> Result<()> {
     );
     println!("| pushes to each row | log | checkpoints | served after | peak memory |");
     println!("|---|---|---|---|---|");
-    let mut dev = start("dram:1TiB");
+    let mut dev = start_for(args.rows);
     let _ = Rows::create(&dev.client(), trained());
     let gigabytes = |bytes: u64| format!("{:.2} GB", bytes as f64 / 1e9);
     for pass in 1..=2 {
@@ -207,7 +212,7 @@ fn recovery(args: &Args) -> Result<()> {
 /// A table that goes from memory to disk is checkpointed without a push beside it.
 fn pulls(args: &Args) -> Result<()> {
     println!("\np99 of pulls by quic\n\n| rows | alone | beside a checkpoint |\n|---|---|---|");
-    let dev = start("dram:1TiB");
+    let dev = start_for(args.rows);
     let client = dev.client_by(PathChoice::Quic);
     let rows = Rows::create(&client, in_memory(trained()));
     fill(&rows, args.rows);
