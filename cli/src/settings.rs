@@ -13,7 +13,7 @@ use clap::{Arg, ArgAction, Command};
 use mneme_client::ClientConfig;
 
 /// Keys of the file that configure clients rather than stand for an option.
-const CLIENT_KEYS: [&str; 9] = [
+const CLIENT_KEYS: [&str; 10] = [
     "catalogue",
     "identity",
     "tenant",
@@ -21,6 +21,7 @@ const CLIENT_KEYS: [&str; 9] = [
     "connect_timeout",
     "coalesce_us",
     "busy_poll_us",
+    "io_threads",
     "path",
     "segmentation_offload",
 ];
@@ -292,6 +293,14 @@ mod tests {
             keys: text.parse().expect("TOML"),
             absent: false,
         }
+    }
+
+    /// A client's refusal of a key lists those that it takes.
+    #[test]
+    fn every_key_of_a_client_is_known() {
+        let error = toml::from_str::<ClientConfig>("other = 1").unwrap_err();
+        let taken: Vec<_> = error.message().split('`').skip(3).step_by(2).collect();
+        assert_eq!(taken, CLIENT_KEYS);
     }
 
     #[test]
