@@ -52,10 +52,10 @@ pub enum Refusal {
         state: String,
         remedy: String,
     },
-    /// Rows were lost with their node's memory.
+    /// Rows were lost with their node's memory or disk.
     #[error(
-        "the rows of table '{table}' are lost (its node restarted): `mneme import` them again, \
-         or `mneme table reset {table}`"
+        "the rows of table '{table}' are lost with a node: `mneme import` all of them again, or \
+         `mneme table reset {table}`; both drop what is left, which `export --partial` saves"
     )]
     TableLost { table: String },
     /// No node can hold a shard.

@@ -126,7 +126,10 @@ fn remove(name: &str, session: &Session) -> anyhow::Result<()> {
     session.output.print(&removed, || {
         match listed(removed.lost.iter().map(String::as_str)) {
             lost if lost.is_empty() => format!("node '{name}' removed"),
-            lost => format!("node '{name}' removed; import or reset the lost tables: {lost}"),
+            lost => format!(
+                "node '{name}' removed; save what is left with `mneme export --partial`, then \
+                 import or reset the lost tables: {lost}"
+            ),
         }
     })?;
     Ok(())

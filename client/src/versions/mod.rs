@@ -72,7 +72,9 @@ impl Table {
         let until = self.cluster().deadline(deadline);
         let previous = self.versions_until(until).await?.previous;
         let previous = previous.ok_or_else(|| {
-            self.no_version("to go back to: a second one must have been published")
+            self.no_version(
+                "to go back to: none came before, or that was released, or lost with a node",
+            )
         })?;
         self.publish_replicas(previous.generation, previous.replicas, until)
             .await?;
