@@ -48,11 +48,12 @@ pub const LOG_TICK: Duration = Duration::from_millis(500);
 /// without which nothing could be cut or dropped.
 pub const DISK_RESERVE_BYTES: u64 = 2 << 20;
 
-/// Rows that a checkpoint copies under a shard's lock, in bytes: a push waits about 0.1 ms.
-pub const CHECKPOINT_PIECE_BYTES: u64 = if cfg!(test) { 2 << 10 } else { 256 << 10 };
+/// Rows that a checkpoint copies under a shard's lock, in bytes. A pull that shares its core
+/// waits for a piece too: four times as much more than doubles their p99.
+pub const CHECKPOINT_PIECE_BYTES: u64 = if cfg!(test) { 2 << 10 } else { 64 << 10 };
 
 /// A checkpoint is synced after so many bytes, so that no fsync of the log queues behind more.
-pub const CHECKPOINT_SYNC_BYTES: u64 = 16 * CHECKPOINT_PIECE_BYTES;
+pub const CHECKPOINT_SYNC_BYTES: u64 = 64 * CHECKPOINT_PIECE_BYTES;
 
 /// The rate of checkpoints beside a log that does not grow: a small part of any SSD's.
 pub const CHECKPOINT_BYTES_PER_S: u64 = 64 << 20;

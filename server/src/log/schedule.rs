@@ -69,9 +69,9 @@ impl Schedule {
         }
         let is_idle = now_ms - self.end.1 >= CHECKPOINT_IDLE_MS;
         let live = || journals.iter().filter(|journal| journal.is_live);
-        // The fsyncs of a small checkpoint cost as much as a piece.
+        // The fsyncs of a small checkpoint cost as much as a few pieces.
         let cost = |journal: &Standing| match journal.pin {
-            Some(_) => journal.shard_bytes.max(CHECKPOINT_PIECE_BYTES),
+            Some(_) => journal.shard_bytes.max(4 * CHECKPOINT_PIECE_BYTES),
             None => journal.shard_bytes,
         };
         let all_bytes: u64 = live().map(cost).sum();
