@@ -171,13 +171,15 @@ impl Group {
         Some(process.member.clone())
     }
 
-    /// How many members vote, as who leads knows it.
+    /// How many members vote, as who leads knows it. During a change the smaller set counts: each
+    /// needs a majority of its own.
     #[must_use]
     pub fn votes(&self) -> usize {
         let running = MEMBERS.iter().filter_map(|id| self.running(*id));
         let known = running.map(|member| {
             let metrics = member.raft().metrics().borrow().clone();
-            let votes = metrics.membership_config.voter_ids().count();
+            let sets = metrics.membership_config.membership().get_joint_config();
+            let votes = sets.iter().map(|set| set.len()).min().unwrap_or(0);
             (metrics.membership_config.log_id().map(|id| id.index), votes)
         });
         known.max().map_or(0, |(_, votes)| votes)
