@@ -7,6 +7,7 @@
 //! * [`group`]: a catalogue of three members, and a node.
 //! * [`fleet`]: one member, and any number of nodes that differ.
 //! * [`hosts`]: hosts whose ways to each other can be cut, disks that fill up.
+//! * [`guest`]: emulated machines with RDMA and CXL devices, for the tests in `vm/`.
 //! * [`command`]: `mneme` commands that end: exit code, stdout (JSON), stderr.
 //! * [`rows`]: tables as tests want them, over the blocking client.
 //! * [`files`]: safetensors and npy, written and read without the product's own code.
@@ -15,6 +16,7 @@
 //! * [`wait`]: conditions with a deadline. No test sleeps to wait.
 //!
 //! What it must never do: use a fixed port, a directory outside its own, or the user's home.
+//! Only the guests' image is kept in the user's cache directory.
 
 #![forbid(unsafe_code)]
 
@@ -23,6 +25,7 @@ pub mod dev;
 pub mod files;
 pub mod fleet;
 pub mod group;
+pub mod guest;
 pub mod hosts;
 pub mod http;
 pub mod limits;

@@ -15,6 +15,12 @@ pub const CLEAN_END: Duration = Duration::from_secs(3);
 /// Anything else comes to be.
 pub const SOON: Duration = Duration::from_secs(30);
 
+/// A guest boots, runs a test's body and powers off.
+pub const GUEST: Duration = Duration::from_secs(600);
+
+/// In a guest, whose CPU is emulated, deadlines and pauses are this many times as long.
+pub const GUEST_SLOWDOWN: u32 = 5;
+
 /// Pause between two looks at a condition.
 pub const POLL: Duration = Duration::from_millis(10);
 

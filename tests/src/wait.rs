@@ -2,12 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use crate::limits::POLL;
+use crate::limits::{GUEST_SLOWDOWN, POLL};
+
+/// Whether this process runs in an emulated guest, whose `init` sets the variable.
+pub(crate) fn in_guest() -> bool {
+    std::env::var_os("GUEST_ID").is_some()
+}
 
 /// Looks at `condition` every few milliseconds until it holds.
 ///
 /// # Panics
-/// After `within`, naming `what`.
+/// After `within` (in a guest [`GUEST_SLOWDOWN`] times that), naming `what`.
 pub fn wait_until(within: Duration, what: &str, mut condition: impl FnMut() -> bool) {
     wait_for(within, what, || condition().then_some(()));
 }
@@ -17,6 +22,8 @@ pub fn wait_until(within: Duration, what: &str, mut condition: impl FnMut() -> b
 /// # Panics
 /// After `within`, naming `what`.
 pub fn wait_for<T>(within: Duration, what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+    let slowdown = if in_guest() { GUEST_SLOWDOWN } else { 1 };
+    let within = within * slowdown;
     let deadline = Instant::now() + within;
     loop {
         if let Some(found) = look() {
@@ -26,6 +33,6 @@ pub fn wait_for<T>(within: Duration, what: &str, mut look: impl FnMut() -> Optio
             Instant::now() < deadline,
             "did not come to be within {within:?}: {what}"
         );
-        std::thread::park_timeout(POLL);
+        std::thread::park_timeout(POLL * slowdown);
     }
 }

@@ -1,0 +1,3 @@
+//! Tests that need RDMA or CXL devices. Each runs in emulated guests: see `README.md` here.
+
+mod hosts;
