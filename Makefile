@@ -13,10 +13,15 @@ BUILT := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
 DEMO_TABLE := .demo/model.safetensors
 DEMO_TENSOR := embeddings.word_embeddings.weight
 
-.PHONY: help demo build wheel test test-workspace test-python test-doc test-simulation test-loom test-address test-miri bench lint fuzz sim soak
+.PHONY: help packages demo build wheel test test-workspace test-python test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim soak
 
 help: ## List the targets.
 	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-8s %s\n' "$$name" "$$what"; done
+
+# What builds with all features needs cmake, libclang and the headers of libibverbs.
+demo build wheel test-workspace test-python test-doc vm bench lint soak: packages
+packages:
+	@scripts/build_packages
 
 demo: ## Build, fetch a real table, and run the demo.
 	python3 scripts/demo_table.py $(DEMO_TABLE)
@@ -30,7 +35,7 @@ build: ## Build the `mneme` binary: release, all features.
 wheel: ## Build the manylinux wheel into target/wheels (needs pip).
 	MATURIN_PEP517_ARGS="--compatibility pypi --profile $(PROFILE)" python3 -m pip wheel --no-deps --wheel-dir $(TARGET)/wheels ./python
 
-test: test-loom test-address test-miri test-doc test-simulation test-workspace test-python ## Run all tests (25 minutes at most on two cores).
+test: test-loom test-address test-miri test-doc test-simulation test-workspace test-python vm ## Run all tests (25 minutes at most on two cores).
 
 # The process tests run the real binary, so it is built first, in the tests' profile.
 test-workspace:
@@ -41,6 +46,13 @@ test-workspace:
 test-python:
 	$(CARGO) build --locked --workspace --all-features --lib --bins --examples
 	scripts/test_python $(TARGET)
+
+# The same build as test-workspace. `make vm ONLY=word` runs the tests with that word in their name.
+vm: ## Test RDMA and CXL in emulated guests (downloads Debian packages into the user's cache).
+	@why=$$(tests/vm/guest/fetch --check) || { echo "SKIP vm: $$why"; exit 0; }; set -x; \
+	tests/vm/guest/image; \
+	$(CARGO) build --locked --workspace --all-features --lib --bins --examples; \
+	$(CARGO) test --locked --workspace --all-features --test vm -- --test-threads 1 $(ONLY)
 
 # Hundreds of histories of catalogue, nodes and clients, and mistakes that must be found.
 test-simulation:
@@ -73,6 +85,7 @@ lint: ## Format, clippy, rustdoc, the house rules, ruff and mypy, all without wa
 	scripts/lint_python $(TARGET)
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --locked --workspace --all-targets --all-features -- -D warnings
+	$(CARGO) clippy --locked --workspace --test vm --all-features -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps
 	$(CARGO) test --locked --workspace --test tidy
 
