@@ -6,8 +6,8 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use mneme_client::Span;
 
 use crate::commands::{
-    Session, bench, catalogue, cert, demo, dev, engram, export, grant, import, node, pull, push,
-    serve, status, table, whereabouts,
+    Session, bench, catalogue, cert, demo, dev, doctor, engram, export, grant, import, node, pull,
+    push, serve, status, table, whereabouts,
 };
 use crate::failure::{FAILED, USAGE, Usage, line, usage_line};
 use crate::log;
@@ -57,6 +57,8 @@ enum Command {
     Node(node::NodeArgs),
     /// Show the cluster: members, nodes, tables.
     Status,
+    /// Check this host's limits, kernel settings and devices; needs no cluster.
+    Doctor,
     Table(table::TableArgs),
     Grant(grant::GrantArgs),
     Push(push::PushArgs),
@@ -151,6 +153,7 @@ fn dispatch(command: Command, session: &Session) -> anyhow::Result<()> {
         Command::Cert(args) => cert::run(&args, session),
         Command::Node(args) => node::run(&args, session),
         Command::Status => status::run(session),
+        Command::Doctor => doctor::run(session),
         Command::Table(args) => table::run(&args, session),
         Command::Grant(args) => grant::run(&args, session),
         Command::Push(args) => push::run(&args, session),

@@ -8,6 +8,10 @@ use mneme_net::limits::{AUTHORITY_VALIDITY, CERT_VALIDITY};
 /// and connections take some.
 pub const OPEN_FILES_WANTED: u64 = 16_384;
 
+/// Mappings below which `doctor` warns: the kernel's default, for which the segments of slabs are
+/// sized.
+pub const MAPPINGS_WANTED: u64 = 65_530;
+
 /// A quarter of a cgroup's limit is not given to pools, within these bounds: what an import has in
 /// flight, and twice a node's buffers for answers.
 pub const BESIDE_POOLS_BYTES: [u64; 2] = [128 << 20, 1 << 30];

@@ -1,3 +1,4 @@
 //! Tests that need RDMA or CXL devices. Each runs in emulated guests: see `README.md` here.
 
+mod doctor;
 mod hosts;

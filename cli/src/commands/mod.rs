@@ -5,6 +5,7 @@ pub mod catalogue;
 pub mod cert;
 pub mod demo;
 pub mod dev;
+pub mod doctor;
 pub mod engram;
 pub mod export;
 pub mod grant;
