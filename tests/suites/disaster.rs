@@ -258,6 +258,48 @@ fn a_dead_node_is_named_and_returns_with_its_rows() {
     assert_eq!(state("n2"), "alive");
 }
 
+#[test]
+fn a_table_with_a_dead_node_does_not_look_healthy() {
+    let mut trio = Trio::start();
+    let (client, mneme) = (trio.client(), trio.mneme());
+    let spec = |name: &str, shards| TableSpec {
+        shards,
+        ..hashed(name, 1, sgd(1.0))
+    };
+    let keys: Vec<u64> = (0..100).collect();
+    Rows::create(&client, spec("a", 8)).assign(&keys, &[1.0; 100]);
+    wait_until(limits::SOON, "heartbeats with all rows", || {
+        client.list_tables().expect("a list")[0].rows == 100
+    });
+    trio.servers[1].kill();
+    wait_until(limits::SOON, "n2 is dead", || {
+        let nodes = client.status().expect("a status").nodes;
+        nodes.iter().any(|node| node.entry.dead)
+    });
+    let state = "mutable, 4 of 8 shards unavailable";
+    // Nodes count the rows of a short list, but not those of a long one.
+    for more in [0..1, 1..mneme_cli::limits::TABLES_COUNTED_MAX] {
+        for n in more {
+            let _healthy = Rows::create(&client, spec(&format!("b{n}"), 1));
+        }
+        for command in [&["status"][..], &["table", "list"]] {
+            let tables = &mneme.json(command)["tables"];
+            assert_eq!(tables[0]["state"], "mutable");
+            assert_eq!(tables[0]["rows"], 100);
+            assert_eq!(tables[0]["unavailable"], json!(["n2"]));
+            assert_eq!(tables[0]["shards_unavailable"], 4);
+            assert_eq!(tables[1].get("unavailable"), None);
+            let text = mneme.ok(command).stdout;
+            assert!(text.contains(&format!("{state} on n2")), "{text}");
+        }
+    }
+    let describe = ["table", "describe", "a"];
+    assert_eq!(mneme.json(&describe)["shards_unavailable"], 4);
+    let text = mneme.ok(&describe).stdout;
+    assert!(text.contains(state), "{text}");
+    assert_eq!(text.matches("on live nodes").count(), 2, "{text}");
+}
+
 /// A small table is on one node, so no other node's tables name that one.
 #[test]
 fn a_node_that_shares_no_table_is_missed_too() {

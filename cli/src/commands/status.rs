@@ -121,7 +121,7 @@ impl Status {
     /// As [`Client::status`].
     pub fn of(client: &Client) -> Result<Self, ClientError> {
         let status = client.status()?;
-        Ok(Self::new(&status, lines(client, &status.tables)?))
+        Ok(Self::new(&status, lines(client, &status)?))
     }
 
     fn new(status: &ClusterStatus, tables: Vec<TableLine>) -> Self {

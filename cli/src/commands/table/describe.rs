@@ -10,6 +10,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, Initializer, Optimizer, OptionValue, Plane, Rounding};
 use serde::Serialize;
 
+use super::outage::Outage;
 use super::{kind_word, rows_of};
 use crate::commands::Session;
 use crate::output::{bytes, columns, count, fields};
@@ -49,9 +50,8 @@ pub struct Description {
     #[serde(skip_serializing_if = "Option::is_none")]
     grants: Option<BTreeMap<String, Level>>,
     placement: Vec<ShardLine>,
-    /// Dead nodes whose shards are out of reach.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    unavailable: Vec<String>,
+    #[serde(flatten)]
+    outage: Option<Outage>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     lost_shards: Vec<u32>,
 }
@@ -98,10 +98,10 @@ impl Description {
             Err(ClientError::Refused(Refusal::NotPermitted { .. })) => None,
             Err(error) => return Err(error),
         };
-        Ok(Self::new(&report, grants))
+        Ok(Self::new(&report, grants, Outage::of(&table.map())))
     }
 
-    fn new(report: &TableReport, grants: Option<Vec<Grant>>) -> Self {
+    fn new(report: &TableReport, grants: Option<Vec<Grant>>, outage: Option<Outage>) -> Self {
         let spec = &report.spec;
         let placement = report.shards.iter().map(|shard| ShardLine {
             shard: shard.shard.0,
@@ -141,9 +141,23 @@ impl Description {
             previous_generation: report.previous.0,
             grants: grants.map(|all| all.into_iter().map(|g| (g.principal, g.level)).collect()),
             placement: placement.collect(),
-            unavailable: report.dead.clone(),
+            outage,
             lost_shards: report.lost.iter().map(|shard| shard.0).collect(),
         }
+    }
+
+    /// State, rows and memory for people. Dead nodes count nothing.
+    fn condition(&self) -> [String; 3] {
+        let (mut rows, memory) = (count(self.rows), bytes(self.bytes));
+        let Some(outage) = &self.outage else {
+            return [self.state.into(), rows, memory];
+        };
+        // The rows of a dense table are not counted: its spec has their number.
+        if self.kind == "hashed" {
+            rows += " on live nodes";
+        }
+        let state = outage.state(self.state, self.shards);
+        [state, rows, memory + " on live nodes"]
     }
 
     /// The table for people; of its shards, what each node holds.
@@ -162,15 +176,16 @@ impl Description {
         let padding = self.padding_key.clone().unwrap_or_else(|| "none".into());
         let limit =
             |limit: Option<u64>, text: fn(u64) -> String| limit.map_or_else(|| "none".into(), text);
+        let [state, rows, memory] = self.condition();
         let mut lines = vec![
             ("name", self.name.clone()),
             ("tenant", self.tenant.clone()),
             ("kind", self.kind.into()),
             ("key type", self.key_type.into()),
-            ("state", self.state.into()),
+            ("state", state),
             ("durability", self.durability.to_string()),
-            ("rows", count(self.rows)),
-            ("memory", bytes(self.bytes)),
+            ("rows", rows),
+            ("memory", memory),
             ("planes", planes.join(" ")),
             ("row", format!("{} B", self.row_bytes)),
             ("optimizer", optimizer.trim_end().into()),
@@ -194,9 +209,7 @@ impl Description {
                 .collect();
             lines.push(("grants", grants.join(" ")));
         }
-        if !self.unavailable.is_empty() {
-            lines.push(("unavailable", format!("on {}", self.unavailable.join(", "))));
-        }
+        lines.extend(self.outage.iter().map(|o| ("unavailable", o.place())));
         if !self.lost_shards.is_empty() {
             let lost = format!("{} of {}", self.lost_shards.len(), self.shards);
             lines.push(("lost shards", lost));

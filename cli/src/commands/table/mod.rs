@@ -2,6 +2,7 @@
 
 pub mod create;
 pub mod describe;
+mod outage;
 pub mod plan;
 mod scan;
 pub mod within;
@@ -11,11 +12,12 @@ use clap::{ArgGroup, Args, Subcommand};
 use mneme_client::ClientError;
 use mneme_client::blocking::Client;
 use mneme_memory::parse_size;
-use mneme_proto::control::TableSummary;
+use mneme_proto::control::{ClusterStatus, TableSummary};
 use mneme_proto::schema::{Durability, TableKind};
 use mneme_proto::table_limits::TableLimits;
 use serde::Serialize;
 
+use self::outage::Outage;
 use super::{Session, parse_assignment};
 use crate::limits::TABLES_COUNTED_MAX;
 use crate::output::{bytes, columns, count};
@@ -125,6 +127,8 @@ pub struct TableLine {
     row_bytes: u32,
     shards: u32,
     generation: u64,
+    #[serde(flatten)]
+    outage: Option<Outage>,
 }
 
 impl From<&TableSummary> for TableLine {
@@ -140,6 +144,7 @@ impl From<&TableSummary> for TableLine {
             row_bytes: spec.row_bytes(),
             shards: spec.shards,
             generation: table.generation.0,
+            outage: None,
         }
     }
 }
@@ -148,22 +153,50 @@ impl TableLine {
     /// A line for each table that the client may read, by name.
     ///
     /// # Errors
-    /// As [`Client::list_tables`].
+    /// As [`Client::status`].
     pub fn all(client: &Client) -> Result<Vec<Self>, ClientError> {
-        lines(client, &client.list_tables()?)
+        lines(client, &client.status()?)
+    }
+
+    /// Adds what the table's map says of dead nodes.
+    fn find_outage(&mut self, client: &Client, summary: &TableSummary) -> Result<(), ClientError> {
+        match client.table_by_id(summary.table) {
+            Ok(table) => self.outage = Outage::of(&table.map()),
+            // It was dropped meanwhile, or its rows are not this client's to read.
+            Err(ClientError::Refused(_)) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    fn state_text(&self) -> String {
+        match &self.outage {
+            Some(outage) => format!(
+                "{} {}",
+                outage.state(self.state, self.shards),
+                outage.place()
+            ),
+            None => self.state.into(),
+        }
     }
 }
 
 /// Lines of tables, by name. Rows and memory of a few tables are what the nodes count now. Of many,
-/// and once a node does not answer, they are what heartbeats brought.
+/// of one with a dead node, and once a node does not answer, they are what heartbeats brought.
 ///
 /// # Errors
-/// [`ClientError::Interrupted`].
-pub fn lines(client: &Client, summaries: &[TableSummary]) -> Result<Vec<TableLine>, ClientError> {
+/// [`ClientError::Interrupted`]; a catalogue that stops answering.
+pub fn lines(client: &Client, status: &ClusterStatus) -> Result<Vec<TableLine>, ClientError> {
+    let summaries = &status.tables;
+    let any_dead = status.nodes.iter().any(|n| n.entry.dead && n.shards > 0);
     let mut asks = summaries.len() <= TABLES_COUNTED_MAX;
     let counted = |summary: &TableSummary| {
         let mut line = TableLine::from(summary);
-        match asks.then(|| client.table_by_id(summary.table)?.describe()) {
+        if any_dead {
+            line.find_outage(client, summary)?;
+        }
+        let counts = asks && line.outage.is_none();
+        match counts.then(|| client.table_by_id(summary.table)?.describe()) {
             Some(Ok(report)) => {
                 line.rows = rows_of(&summary.spec.kind, report.rows);
                 line.bytes = report.bytes;
@@ -194,7 +227,7 @@ pub fn list_text(tables: &[TableLine]) -> String {
                 false => table.name.clone(),
             },
             table.kind.into(),
-            table.state.into(),
+            table.state_text(),
             count(table.rows),
             bytes(table.bytes),
             format!("{} B", table.row_bytes),

@@ -1,0 +1,44 @@
+//! The part of a table that is out of reach, because its nodes are dead.
+
+use std::collections::BTreeSet;
+
+use mneme_proto::map::{TableMap, TableState};
+use serde::Serialize;
+
+/// Keys beside a table's own in JSON; a table without an outage has neither.
+#[derive(Debug, Serialize)]
+pub(super) struct Outage {
+    /// Names of the dead nodes.
+    unavailable: BTreeSet<String>,
+    /// How many shards they hold.
+    shards_unavailable: usize,
+}
+
+impl Outage {
+    /// That of a table which would serve its rows otherwise.
+    pub(super) fn of(map: &TableMap) -> Option<Self> {
+        let primaries = map.shards.iter().filter_map(|shard| shard.replicas.first());
+        let names: Vec<&String> = primaries
+            .filter_map(|primary| map.nodes.get(primary.node as usize))
+            .filter(|node| node.dead)
+            .map(|node| &node.name)
+            .collect();
+        let serves = matches!(map.state, TableState::Mutable | TableState::Sealed);
+        (serves && !names.is_empty()).then(|| Self {
+            shards_unavailable: names.len(),
+            unavailable: names.into_iter().cloned().collect(),
+        })
+    }
+
+    /// `on n2, n3`.
+    pub(super) fn place(&self) -> String {
+        let names: Vec<&str> = self.unavailable.iter().map(String::as_str).collect();
+        format!("on {}", names.join(", "))
+    }
+
+    /// The state of a table of so many shards: `mutable, 8 of 16 shards unavailable`.
+    pub(super) fn state(&self, state: &str, shards: u32) -> String {
+        let unavailable = self.shards_unavailable;
+        format!("{state}, {unavailable} of {shards} shards unavailable")
+    }
+}
