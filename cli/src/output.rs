@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::io::{self, BufWriter, ErrorKind, Write};
 
 use comfy_table::{Table, presets};
+pub use mneme_proto::readable::bytes;
 use serde::Serialize;
 
 /// How to print.
@@ -94,16 +95,6 @@ pub fn fields<'a>(fields: impl IntoIterator<Item = (&'a str, String)>) -> String
 fn trimmed(table: &Table) -> String {
     let lines: Vec<String> = table.lines().map(|l| l.trim_end().to_owned()).collect();
     lines.join("\n")
-}
-
-/// Bytes as people read them: `1.5 GiB`.
-#[must_use]
-pub fn bytes(count: u64) -> String {
-    let units = [(30, "GiB"), (20, "MiB"), (10, "KiB")];
-    match units.into_iter().find(|&(shift, _)| count >= 1 << shift) {
-        Some((shift, unit)) => format!("{:.1} {unit}", count as f64 / f64::from(1 << shift)),
-        None => format!("{count} B"),
-    }
 }
 
 /// So many of something: `1 row`, `1,234 rows`.

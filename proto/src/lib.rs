@@ -29,6 +29,7 @@ pub mod mix64;
 pub mod numeric;
 pub mod optimizer;
 pub mod packed;
+pub mod readable;
 pub mod records;
 pub mod refusal;
 pub mod revocation;

@@ -9,7 +9,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 use crate::grant::Level;
 use crate::ids::{Epoch, ShardIndex, TableGeneration};
 use crate::limits::ERROR_KEYS_NAMED_MAX;
+use crate::readable::bytes;
 use crate::schema::SchemaError;
+use crate::table_limits::MAX_BYTES;
 
 /// Why a request was refused. A refused request, or refused part of one, changed nothing.
 #[derive(
@@ -106,8 +108,8 @@ pub enum Refusal {
         sequence: u64,
         why: String,
     },
-    /// A limit was reached.
-    #[error("{what}: {asked} asked, {} of {limit} free", limit.saturating_sub(*used))]
+    /// A limit was reached. The figures are bytes if `what` is `memory` or starts with `bytes`.
+    #[error("{}", limit_line(what, *asked, *used, *limit))]
     Limit {
         what: String,
         asked: u64,
@@ -247,6 +249,21 @@ fn missing_keys_line(keys: &[u64], total: u64) -> String {
     format!("{total} {have} no row: {}{more}", named.join(", "))
 }
 
+fn limit_line(what: &str, asked: u64, used: u64, limit: u64) -> String {
+    let free = limit.saturating_sub(used);
+    let mut line = format!("{what}: {asked} asked, {free} of {limit} free");
+    if what == "memory" || what.starts_with("bytes") {
+        line += &in_units(asked, used, limit);
+    }
+    line
+}
+
+/// What follows exact counts of bytes, for people.
+fn in_units(asked: u64, used: u64, limit: u64) -> String {
+    let [asked, free, limit] = [asked, limit.saturating_sub(used), limit].map(bytes);
+    format!(" ({asked} asked, {free} of {limit} free)")
+}
+
 fn table_limit_line(
     table: &str,
     option: &str,
@@ -255,11 +272,14 @@ fn table_limit_line(
     share: u64,
     limit: u64,
 ) -> String {
-    let here = if share == limit {
+    let mut here = if share == limit {
         String::new()
     } else {
         format!(", of which this node may hold {share}")
     };
+    if option == MAX_BYTES {
+        here += &in_units(asked, used, share);
+    }
     format!(
         "table '{table}' is at its limit: {used} used, {asked} more asked, {option} is {limit}\
          {here}: delete rows, or raise it with `mneme table set {table} --{option} N`"
@@ -280,5 +300,24 @@ fn not_permitted_line(principal: &str, table: &str, needs: Level, has: Option<Le
              there is one, an admin of it can run {command}",
             needs.verb()
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_of_bytes_are_given_in_units_too() {
+        let line = |what| limit_line(what, 2 << 20, 1023 << 20, 1 << 30);
+        let exact = "2097152 asked, 1048576 of 1073741824 free";
+        assert_eq!(line("rows"), format!("rows: {exact}"));
+        let both = format!("{exact} (2.0 MiB asked, 1.0 MiB of 1.0 GiB free)");
+        assert!(line("bytes of the node's pool").ends_with(&both));
+
+        let line = |option| table_limit_line("t", option, 1024, 2048, 2560, 5120);
+        let both = "may hold 2560 (1.0 KiB asked, 512 B of 2.5 KiB free): delete";
+        assert!(line("max-bytes").contains(both));
+        assert!(line("max-rows").contains("may hold 2560: delete"));
     }
 }

@@ -38,7 +38,7 @@ pub struct TableLimits {
 
 /// Names of the options, as `table set` and errors have them.
 const MAX_ROWS: &str = "max-rows";
-const MAX_BYTES: &str = "max-bytes";
+pub(crate) const MAX_BYTES: &str = "max-bytes";
 
 impl TableLimits {
     /// Changes a limit by its option's name; false if it is none. `none` lifts it.

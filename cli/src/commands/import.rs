@@ -377,9 +377,11 @@ pub fn has_room(
     }
     if wanted > free {
         let line = format!(
-            "{what}: the memory that {} would take is {wanted} B, the cluster has {free} B free: \
-             add a node or larger pools",
-            of(rows, "row")
+            "{what}: the memory that {} would take is {wanted} B, the cluster has {free} B free \
+             ({} asked, {} free): add a node or larger pools",
+            of(rows, "row"),
+            bytes(wanted),
+            bytes(free)
         );
         let refusal = Refusal::Limit {
             what: "memory".into(),

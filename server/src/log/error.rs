@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use mneme_proto::readable;
 use mneme_proto::refusal::Refusal;
 
 /// Why the log, or one shard's part of it, cannot be used.
@@ -29,7 +30,12 @@ pub enum LogError {
         why: String,
     },
     /// A new file does not fit.
-    #[error("the disk of {} is full: {asked} B asked, {free} B free", path.display())]
+    #[error(
+        "the disk of {} is full: {asked} B asked, {free} B free ({} asked, {} free)",
+        path.display(),
+        readable::bytes(*asked),
+        readable::bytes(*free)
+    )]
     Full {
         /// The folder.
         path: PathBuf,

@@ -14,6 +14,7 @@ use mneme_proto::refusal::Refusal;
 use super::Told;
 use crate::commands::table::within::missing;
 use crate::limits::{MEMORY_ASKED_EVERY, MEMORY_FREED_WITHIN};
+use crate::output::bytes;
 
 /// Bytes by node.
 type Bytes = BTreeMap<NodeId, u64>;
@@ -127,7 +128,9 @@ fn lack(client: &Client, wanted: &Bytes, remedy: &str) -> anyhow::Result<Option<
             .filter(|asked| **asked > free)?;
         let line = format!(
             "the memory that the rows would take on node '{name}' is {asked} B, it has {free} B \
-             free: {remedy}"
+             free ({} asked, {} free): {remedy}",
+            bytes(asked),
+            bytes(free)
         );
         let refusal = Refusal::Limit {
             what: "memory".into(),
