@@ -78,8 +78,8 @@ impl Device {
             Mode::Devdax if self.align_bytes > Some(EXTENT_BYTES) => found("devdax").warn(
                 format!("pools map extents of {}", bytes(EXTENT_BYTES)),
                 format!(
-                    "`daxctl disable-device {name} && {reconfigure} --align 2M`; for an NVDIMM, \
-                     create its namespace again with that alignment"
+                    "`daxctl disable-device {name} && echo {EXTENT_BYTES} > {DEVICES}/{name}/align \
+                     && {reconfigure}`; for an NVDIMM, create a namespace with that alignment"
                 ),
             ),
             Mode::Devdax => self.judge_access(host, found("devdax")),
