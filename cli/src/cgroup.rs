@@ -51,10 +51,10 @@ fn for_pools(limit: u64) -> u64 {
 }
 
 /// Whether a pool's memory counts and cannot be reclaimed. Explicit huge pages have a controller of
-/// their own, and files on a disk are written back.
+/// their own, a device's memory is not the system's, and files on a disk are written back.
 fn is_charged(pool: &PoolSpec) -> bool {
     let Some(folder) = &pool.folder else {
-        return !pool.huge;
+        return !pool.huge && pool.device.is_none();
     };
     let mut above = folder.ancestors().chain([Path::new(".")]);
     let system = above.find_map(|folder| rustix::fs::statfs(folder).ok());

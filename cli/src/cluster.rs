@@ -74,6 +74,12 @@ impl Cluster {
         private::directory(dir, is_own).with_context(|| dir.display().to_string())?;
         let lock = lock_soon(dir).await?;
         let names = node_names(dir, options.nodes)?;
+        if options.memory.device.is_some() && names.len() > 1 {
+            bail!(
+                "pool '{}': a device has one owner: give --nodes 1",
+                options.memory
+            );
+        }
         crate::cgroup::fit(std::slice::from_mut(&mut options.memory), names.len());
         let certs = Certificates::new(dir)?;
         let identity = |name: &str| certs.identity(Role::Catalogue, name);

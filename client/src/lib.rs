@@ -94,7 +94,7 @@ pub use mneme_proto::engram::{EngramGeometry, EngramLayer, EngramSpec, Vocabular
 pub use mneme_proto::frame::{Missing, PushMode, Status};
 pub use mneme_proto::grant::{Grant, Level};
 pub use mneme_proto::ids::{NodeId, ShardIndex, TableGeneration, TableId};
-pub use mneme_proto::map::{PathKind, TableMap, TableState, Tier};
+pub use mneme_proto::map::{PathKind, TableMap, TableState, Tier, TierChoice};
 pub use mneme_proto::refusal::Refusal;
 pub use mneme_proto::schema::{
     Adam, Decay, Dtype, EpsForm, Initializer, Optimizer, Plane, Rounding, RowSchema, SchemaError,

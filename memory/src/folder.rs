@@ -60,7 +60,7 @@ pub(crate) struct Kept {
 /// A region that an earlier process left and nobody can use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damaged {
-    /// Its file, which is removed.
+    /// Its file, which is removed, or its device.
     pub path: PathBuf,
     /// What is wrong with it.
     pub why: String,

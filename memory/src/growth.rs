@@ -194,19 +194,9 @@ impl IndexWriter {
         Ok(pool.rounded(plan::index_bytes(need)))
     }
 
-    /// Begins to grow into memory that [`IndexWriter::asks`] asked for. `keys` names the keys in
-    /// the slots.
-    pub(crate) fn grow(
-        &mut self,
-        region: &Arc<Region>,
-        taken: Taken,
-        keys: &impl SlotKeys,
-    ) -> Result<(), PoolError> {
-        // A push that is large against the table may come while it still grows: then it waits
-        // for the rest of a move that is as small as the table.
-        while !self.is_resting() {
-            self.step(keys)?;
-        }
+    /// Begins to grow into memory that [`IndexWriter::asks`] asked for. The last growth has ended.
+    pub(crate) fn grow(&mut self, region: &Arc<Region>, taken: Taken) -> Result<(), PoolError> {
+        assert!(self.is_resting(), "one growth at a time");
         self.give_all_back();
         let bytes = taken.bytes();
         let mut piece = Piece::map(region, self.next_offset, taken)?;

@@ -44,7 +44,6 @@ use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::limits::HEADER_PAGE_BYTES;
-use crate::words::copy_in;
 
 const PAGE: usize = HEADER_PAGE_BYTES as usize;
 const MAGIC: u64 = u64::from_le_bytes(*b"mnemereg");
@@ -392,7 +391,7 @@ pub(crate) struct Standing {
 impl MappedPage {
     /// # Safety
     /// `page` is a whole mapped page for as long as this or a copy of it is used, and touched only
-    /// by [`copy_in`], which tears no word.
+    /// by [`crate::words::copy_in`], which tears no word.
     pub(crate) const unsafe fn new(page: *const u8) -> Self {
         Self(page)
     }
@@ -423,6 +422,12 @@ impl MappedPage {
             identity,
             state: (first >> 32) as u32,
         }
+    }
+
+    /// Begins to drop the line of [`MappedPage::standing`] from this host's caches.
+    pub(crate) fn flush(self) {
+        // SAFETY: the page is mapped (see `new`).
+        unsafe { crate::cache::flush_line(self.0) };
     }
 
     /// Slots that have memory.
@@ -504,18 +509,16 @@ impl LiveHeader {
         is_readable(self.state.load(Ordering::Acquire))
     }
 
-    /// Changes the header and writes the page, if the region has memory.
-    ///
-    /// # Safety
-    /// `page` is null or the region's own mapped and populated header page.
-    pub(crate) unsafe fn update(&self, page: *mut u8, change: impl FnOnce(&mut RegionHeader)) {
+    /// Changes the header and has it written, under its lock.
+    pub(crate) fn update(
+        &self,
+        change: impl FnOnce(&mut RegionHeader),
+        write: impl FnOnce(&RegionHeader),
+    ) {
         let mut fields = self.fields.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut fields);
         self.state.store(fields.state as u32, Ordering::Release);
-        if !page.is_null() {
-            // SAFETY: the caller's contract; the lock makes this the page's only writer.
-            unsafe { copy_in(page, fields.encode().as_slice()) };
-        }
+        write(&fields);
     }
 }
 

@@ -112,18 +112,18 @@ impl Table {
         self.buckets.reseed(seed);
     }
 
-    /// CRC32C over all of it, when nothing is written any more.
+    /// All of it, when nothing is written any more.
     #[cfg(not(loom))]
-    pub(crate) fn crc(&self) -> u32 {
+    pub(crate) fn content(&self) -> &[u8] {
         match &self.memory {
             Memory::Mapped(piece) => {
                 let (base, bytes) = (piece.span().base(), piece.bytes() as usize);
                 // SAFETY: the piece is mapped and populated as long as `self`; the caller says that
                 // nobody writes it.
-                crc32c::crc32c(unsafe { std::slice::from_raw_parts(base, bytes) })
+                unsafe { std::slice::from_raw_parts(base, bytes) }
             }
             #[cfg(test)]
-            Memory::Heap(_) => 0,
+            Memory::Heap(_) => &[],
         }
     }
 

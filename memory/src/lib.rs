@@ -56,6 +56,10 @@ pub use mapped::*;
 #[cfg(not(loom))]
 pub mod attached;
 #[cfg(not(loom))]
+mod cache;
+#[cfg(not(loom))]
+pub mod device;
+#[cfg(not(loom))]
 mod folder;
 #[cfg(not(loom))]
 mod growth;
@@ -72,6 +76,8 @@ mod mapping;
 #[cfg(not(loom))]
 pub mod mutable;
 #[cfg(not(loom))]
+mod numa;
+#[cfg(not(loom))]
 pub mod plan;
 #[cfg(not(loom))]
 pub mod pool;
@@ -85,5 +91,7 @@ mod slab;
 mod span;
 #[cfg(not(loom))]
 pub mod spec;
+#[cfg(not(loom))]
+pub mod sysfs;
 #[cfg(not(loom))]
 pub mod words;

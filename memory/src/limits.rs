@@ -84,6 +84,20 @@ pub const ATTACHED_RESERVE_FACTOR: u64 = 4;
 /// what takes milliseconds. The rest is mapped as it is touched.
 pub const ATTACHED_POPULATE_BYTES: u64 = 1 << 30;
 
+/// Pages of a range whose NUMA node is asked for: pages stray by whole zones, not one by one.
+pub const PLACEMENT_SAMPLES: usize = 16;
+
+/// The smallest pool on a device: an extent for its directory, and one for rows.
+pub const DEVICE_BYTES_MIN: u64 = 2 * EXTENT_BYTES;
+
+/// Regions on one device, a part of its format: four times the shards of the largest table, in a
+/// directory of 194 MiB.
+pub const DEVICE_ENTRIES_MAX: u32 = 16_384;
+
+/// Runs of one region: what a page of the directory holds. Runs double, so a region of a terabyte
+/// has about twenty unless its pool is fragmented.
+pub const RUNS_MAX: usize = 292;
+
 const _: () = assert!(EXTENT_BYTES.is_multiple_of(PIECE_BYTES));
 const _: () = assert!(EXTENT_BYTES.is_multiple_of(POPULATE_BYTES));
 const _: () = assert!(PIECE_BYTES.is_multiple_of(HEADER_PAGE_BYTES));

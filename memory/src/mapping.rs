@@ -75,6 +75,48 @@ impl Mapping {
         Ok(around.not_dumped())
     }
 
+    /// Reserves whole extents of addresses, for [`Mapping::overlay`].
+    pub(crate) fn window(bytes: u64) -> io::Result<Self> {
+        let (extent, kept) = (EXTENT_BYTES as usize, length(bytes)?);
+        let bytes = kept + extent;
+        // SAFETY: the system chooses addresses that are free.
+        let base =
+            unsafe { mmap_anonymous(null_mut(), bytes, ProtFlags::empty(), MapFlags::PRIVATE) }?;
+        let mut around = Self {
+            base: base.cast(),
+            bytes,
+        };
+        around.keep(base.addr().wrapping_neg() % extent, kept);
+        Ok(around)
+    }
+
+    /// Maps a part of a file over this mapping's bytes from `at` on.
+    pub(crate) fn overlay(
+        &self,
+        at: u64,
+        file: &File,
+        offset: u64,
+        bytes: u64,
+        access: Access,
+    ) -> io::Result<()> {
+        let (at, bytes) = (length(at)?, length(bytes)?);
+        assert!(
+            at <= self.bytes && bytes <= self.bytes - at,
+            "within the mapping"
+        );
+        let (address, flags) = (
+            self.base.wrapping_add(at).cast(),
+            access.shared() | MapFlags::FIXED,
+        );
+        // SAFETY: the addresses are this mapping's own and stay mapped; the advice is that of
+        // `not_dumped`.
+        unsafe {
+            mmap(address, bytes, access.prot(), flags, file, offset)?;
+            let _ = madvise(address, bytes, Advice::LinuxDontDump);
+        }
+        Ok(())
+    }
+
     /// Reserves anonymous memory, of explicit huge pages if so asked.
     pub(crate) fn anonymous(bytes: u64, huge: bool) -> io::Result<Self> {
         let bytes = length(bytes)?;

@@ -200,10 +200,7 @@ impl Shared {
     }
 
     fn update_header(&self, change: impl FnOnce(&mut RegionHeader)) {
-        let page = self.rows.header_page().filter(|_| self.rows.slots() > 0);
-        let page = page.unwrap_or(std::ptr::null_mut());
-        // SAFETY: the page is this region's, mapped and populated: the slab has slots.
-        unsafe { self.header.update(page, change) };
+        self.rows.update_header(&self.header, change);
     }
 
     fn is_live(&self, slot: u64) -> bool {

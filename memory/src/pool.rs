@@ -4,28 +4,33 @@
 //! would go over is refused before anything has changed (I-12).
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
-use mneme_proto::ids::ClusterId;
+use mneme_proto::ids::{ClusterId, PoolId};
+use mneme_proto::map::Tier;
 
-use crate::folder::{Damaged, Folder, Kept};
-use crate::header::RegionHeader;
-use crate::limits::{EXTENT_BYTES, PIECE_BYTES};
+use crate::device::{Device, DeviceError, Lack, OwnedDevice, Owner};
+use crate::folder::{Damaged, Folder};
+use crate::limits::{EXTENT_BYTES, PIECE_BYTES, RUNS_MAX};
 use crate::region::Region;
 use crate::spec::PoolSpec;
+use crate::sysfs::Sysfs;
 
 /// Memory that a node was given, shared by all its regions.
 #[derive(Debug)]
 pub struct Pool {
     spec: PoolSpec,
+    limit_bytes: u64,
     used_bytes: AtomicU64,
     /// Its regions, for `resident`; dead ones are dropped when the next comes.
     regions: Mutex<Vec<Weak<Region>>>,
     /// Where its regions are files.
     folder: Option<Folder>,
-    /// Whether sealed regions stay in the folder when they are dropped.
+    /// Where its regions are extents, and the same once it is claimed.
+    device: Option<(Device, OnceLock<Arc<OwnedDevice>>)>,
+    /// Whether sealed regions stay in the folder or on the device when they are dropped.
     left: AtomicBool,
     damaged_regions: AtomicU32,
 }
@@ -125,7 +130,7 @@ impl Pool {
     ///
     /// # Errors
     /// [`PoolError::Unfit`]: larger than the machine's memory, no such NUMA node, fewer huge
-    /// pages than the size needs; a folder that cannot be used or has no room.
+    /// pages than the size needs; a folder or device that cannot be used or has no room.
     pub fn open(spec: PoolSpec) -> Result<Arc<Self>, PoolError> {
         let unfit = |why: String| PoolError::Unfit {
             spec: spec.to_string(),
@@ -135,30 +140,16 @@ impl Pool {
             Some(root) => Some(Folder::open(root, spec.limit_bytes).map_err(unfit)?),
             None => None,
         };
-        if let Some(total) = machine_bytes()
-            && folder.as_ref().is_none_or(Folder::in_memory)
-            && spec.limit_bytes > total
-        {
-            return Err(unfit(format!(
-                "{} bytes are asked, the machine has {total}",
-                spec.limit_bytes
-            )));
-        }
-        if let Some(node) = spec.numa
-            && !Path::new(&format!("/sys/devices/system/node/node{node}")).exists()
-        {
-            return Err(unfit(format!("this machine has no NUMA node {node}")));
-        }
-        if spec.huge {
-            let free = free_huge_bytes();
-            if free < spec.limit_bytes {
-                return Err(unfit(format!(
-                    "huge pages for {free} bytes are free; set vm.nr_hugepages to {} or more",
-                    spec.limit_bytes.div_ceil(EXTENT_BYTES)
-                )));
-            }
+        let device = match &spec.device {
+            Some(device) => Some(Device::open(device, spec.limit_bytes).map_err(unfit)?),
+            None => None,
+        };
+        if device.is_none() && folder.as_ref().is_none_or(Folder::in_memory) {
+            check_machine(&spec).map_err(unfit)?;
         }
         Ok(Arc::new(Self {
+            limit_bytes: device.as_ref().map_or(spec.limit_bytes, Device::data_bytes),
+            device: device.map(|device| (device, OnceLock::new())),
             spec,
             used_bytes: AtomicU64::new(folder.as_ref().map_or(0, Folder::kept_bytes)),
             regions: Mutex::default(),
@@ -187,11 +178,29 @@ impl Pool {
                 .unwrap_or(0)
         };
         PoolUsage {
-            limit_bytes: self.spec.limit_bytes,
+            limit_bytes: self.limit_bytes,
             used_bytes: self.used_bytes(),
             resident_bytes: regions.iter().map(resident).sum(),
             damaged_regions: self.damaged_regions(),
         }
+    }
+
+    /// Bytes that its regions may take together.
+    #[must_use]
+    pub const fn limit_bytes(&self) -> u64 {
+        self.limit_bytes
+    }
+
+    /// Bytes that can still be taken.
+    #[must_use]
+    pub fn free_bytes(&self) -> u64 {
+        self.limit_bytes.saturating_sub(self.used_bytes())
+    }
+
+    /// The NUMA node of its memory, where that is known.
+    #[must_use]
+    pub fn numa(&self) -> Option<u32> {
+        self.spec.numa.or_else(|| self.device.as_ref()?.0.numa())
     }
 
     /// Bytes that its regions have taken.
@@ -201,10 +210,10 @@ impl Pool {
     }
 
     /// Bytes that a range of `bytes` occupies in this pool: whole pieces below one extent, whole
-    /// extents above and on huge pages.
+    /// extents above, on huge pages and on a device.
     #[must_use]
     pub const fn rounded(&self, bytes: u64) -> u64 {
-        let step = if self.spec.huge || bytes > EXTENT_BYTES {
+        let step = if self.page_bytes() == EXTENT_BYTES || bytes > EXTENT_BYTES {
             EXTENT_BYTES
         } else {
             PIECE_BYTES
@@ -212,8 +221,8 @@ impl Pool {
         bytes.next_multiple_of(step)
     }
 
-    /// Leaves the pool to a later process: sealed regions in its folder stay when they are dropped
-    /// from now on.
+    /// Leaves the pool to a later process: sealed regions in its folder or on its device stay when
+    /// they are dropped from now on.
     pub fn leave(&self) {
         self.left.store(true, Ordering::Relaxed);
     }
@@ -222,10 +231,22 @@ impl Pool {
         self.left.load(Ordering::Relaxed)
     }
 
-    /// Regions of an earlier process that were damaged, and removed when the pool was opened.
+    /// Regions of an earlier process that were damaged, and removed at start.
     #[must_use]
-    pub fn damaged(&self) -> &[Damaged] {
-        self.folder.as_ref().map_or(&[], Folder::damaged)
+    pub fn damaged(&self) -> Vec<Damaged> {
+        let Some((device, spec)) = self.device().zip(self.spec.device.as_ref()) else {
+            return self
+                .folder
+                .iter()
+                .flat_map(Folder::damaged)
+                .cloned()
+                .collect();
+        };
+        let damaged = |why: &String| Damaged {
+            path: spec.path.clone(),
+            why: why.clone(),
+        };
+        device.damaged.iter().map(damaged).collect()
     }
 
     /// How many regions of an earlier process were damaged, those included that were found so when
@@ -263,23 +284,17 @@ impl Pool {
     /// Removes what an earlier process left and nobody took over ([`crate::SealedShard::adopt`]),
     /// and gives its bytes back.
     pub fn discard_kept(&self) {
-        if let Some(folder) = &self.folder {
-            let bytes = folder.discard_kept();
-            self.used_bytes.fetch_sub(bytes, Ordering::Relaxed);
-        }
+        let bytes = self.folder().map_or(0, Folder::discard_kept)
+            + self.device().map_or(0, |device| device.discard_kept());
+        self.used_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Takes over a region that an earlier process left, with its bytes, which are counted already.
-    pub(crate) fn claim(
-        self: &Arc<Self>,
-        wanted: impl Fn(&RegionHeader) -> bool,
-    ) -> Option<(Kept, Taken)> {
-        let kept = self.folder.as_ref()?.claim(wanted)?;
-        let taken = Taken {
+    /// The account of a region that an earlier process left: its bytes are counted already.
+    pub(crate) fn counted(self: &Arc<Self>, bytes: u64) -> Taken {
+        Taken {
             pool: Arc::clone(self),
-            bytes: kept.bytes(),
-        };
-        Some((kept, taken))
+            bytes,
+        }
     }
 
     pub(crate) const fn folder(&self) -> Option<&Folder> {
@@ -287,13 +302,18 @@ impl Pool {
     }
 
     /// The page that mappings and offsets are aligned to.
-    pub(crate) const fn page_bytes(&self) -> u64 {
-        if self.spec.huge { EXTENT_BYTES } else { 4096 }
+    #[must_use]
+    pub const fn page_bytes(&self) -> u64 {
+        if self.spec.huge || self.device.is_some() {
+            EXTENT_BYTES
+        } else {
+            4096
+        }
     }
 
     /// Counts `asked` more bytes, or refuses and changes nothing (I-12).
     pub(crate) fn take(self: &Arc<Self>, asked: u64) -> Result<Taken, PoolError> {
-        let limit = self.spec.limit_bytes;
+        let limit = self.limit_bytes;
         let more = |used: u64| used.checked_add(asked).filter(|sum| *sum <= limit);
         self.used_bytes
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, more)
@@ -308,6 +328,82 @@ impl Pool {
         let mut regions = self.regions.lock().unwrap_or_else(PoisonError::into_inner);
         regions.retain(|r| r.strong_count() > 0);
         regions.push(Arc::downgrade(region));
+    }
+}
+
+/// Pools on a device.
+impl Pool {
+    /// Makes the device `owner`'s, before its first region. An empty one is formatted; on the
+    /// owner's own, sealed regions are kept and all others freed.
+    ///
+    /// # Errors
+    /// [`PoolError::Unfit`]: it holds something else, and was not written.
+    pub fn claim(&self, owner: &Owner) -> Result<(), PoolError> {
+        if let Some((device, owned)) = &self.device
+            && owned.get().is_none()
+        {
+            let claimed = device.claim(owner).map_err(|why| self.unfit(why))?;
+            self.used_bytes
+                .fetch_add(claimed.kept_bytes(), Ordering::Relaxed);
+            claimed.damaged.iter().for_each(|_| self.count_damaged());
+            owned.get_or_init(|| claimed);
+        }
+        Ok(())
+    }
+
+    /// Checks that no other host has claimed the device since.
+    ///
+    /// # Errors
+    /// [`PoolError::Unfit`]: its rows are gone, and the node must stop.
+    pub fn check_claim(&self) -> Result<(), PoolError> {
+        match self.device() {
+            Some(device) if device.is_taken() => Err(self.refusal(DeviceError::Taken)),
+            _ => Ok(()),
+        }
+    }
+
+    /// What is written in its device.
+    #[must_use]
+    pub fn id(&self) -> Option<PoolId> {
+        self.device().map(|device| device.id)
+    }
+
+    pub(crate) fn device(&self) -> Option<&Arc<OwnedDevice>> {
+        self.device.as_ref()?.1.get()
+    }
+
+    pub(crate) fn refusal(&self, error: DeviceError) -> PoolError {
+        let bytes = |extents| u64::from(extents) * EXTENT_BYTES;
+        match error {
+            DeviceError::Lack(Lack::Extents { asked, free }) => PoolError::Full {
+                asked: bytes(asked),
+                used: self.limit_bytes - bytes(free),
+                limit: self.limit_bytes,
+            },
+            DeviceError::Lack(Lack::Entries(entries)) => PoolError::TooLarge {
+                what: "regions on one device",
+                asked: u64::from(entries) + 1,
+                limit: entries.into(),
+            },
+            DeviceError::Lack(Lack::Runs(runs)) => PoolError::TooLarge {
+                what: "runs of one shard on a fragmented device",
+                asked: runs as u64,
+                limit: RUNS_MAX as u64,
+            },
+            DeviceError::Taken => {
+                self.unfit("another node has taken the device: give each its own")
+            }
+            DeviceError::Mapping(error) => {
+                PoolError::system(format!("mapping {}", self.spec), error)
+            }
+        }
+    }
+
+    pub(crate) fn unfit(&self, why: impl Into<String>) -> PoolError {
+        PoolError::Unfit {
+            spec: self.spec.to_string(),
+            why: why.into(),
+        }
     }
 }
 
@@ -360,12 +456,48 @@ pub fn machine_bytes() -> Option<u64> {
     Some(kib << 10)
 }
 
-/// Bytes in free 2 MiB pages.
-fn free_huge_bytes() -> u64 {
-    std::fs::read_to_string("/sys/kernel/mm/hugepages/hugepages-2048kB/free_hugepages")
-        .ok()
-        .and_then(|text| text.trim().parse::<u64>().ok())
-        .map_or(0, |pages| pages * EXTENT_BYTES)
+/// Refuses system memory that the machine does not have.
+fn check_machine(spec: &PoolSpec) -> Result<(), String> {
+    let asked = spec.limit_bytes;
+    if let Some(node) = spec.numa {
+        let remedy = "`numactl -H` lists the nodes, and `daxctl reconfigure-device \
+                      --mode=system-ram --no-movable` makes one of a CXL device";
+        match Sysfs::default().numa_node(node).map(|found| found.bytes) {
+            None => return Err(format!("this machine has no NUMA node {node}: {remedy}")),
+            Some(has) if spec.tier == Tier::Cxl && asked > has => {
+                return Err(format!(
+                    "{asked} bytes are asked, NUMA node {node} has {has}: {remedy}"
+                ));
+            }
+            Some(_) => {}
+        }
+    }
+    if let Some(total) = machine_bytes().filter(|total| asked > *total) {
+        return Err(format!("{asked} bytes are asked, the machine has {total}"));
+    }
+    if spec.huge
+        && let free = free_huge_bytes(spec.numa)
+        && free < asked
+    {
+        return Err(format!(
+            "huge pages for {free} bytes are free; set vm.nr_hugepages to {} or more",
+            asked.div_ceil(EXTENT_BYTES)
+        ));
+    }
+    Ok(())
+}
+
+/// Bytes in free 2 MiB pages, of one NUMA node or of all.
+fn free_huge_bytes(node: Option<u32>) -> u64 {
+    let of = node.map_or("kernel/mm".into(), |node| {
+        format!("devices/system/node/node{node}")
+    });
+    std::fs::read_to_string(format!(
+        "/sys/{of}/hugepages/hugepages-2048kB/free_hugepages"
+    ))
+    .ok()
+    .and_then(|text| text.trim().parse::<u64>().ok())
+    .map_or(0, |pages| pages * EXTENT_BYTES)
 }
 
 #[cfg(test)]

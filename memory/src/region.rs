@@ -9,6 +9,9 @@
 //! The file is sparse and only ever grows: a part that was given back is a hole, and its offset
 //! never serves anything else, so a reader with a stale mapping reads zeros and never somebody
 //! else's rows (I-6). Nothing all zeros is valid anywhere in a region.
+//!
+//! On a device a region is an entry of its directory instead. Its extents serve other regions
+//! after it, so there the header page alone fences a stale mapping ([`crate::device`]).
 
 use std::fs::File;
 use std::io;
@@ -16,11 +19,14 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use mneme_proto::control::PoolEntry;
 use rustix::fs::{FallocateFlags, MemfdFlags, Mode, OFlags, SealFlags};
 
-use crate::folder::{Kept, Named};
+use crate::device::Entry;
+use crate::folder::Named;
+use crate::header::RegionHeader;
 use crate::mapping::{Access, Mapping};
-use crate::pool::{Pool, PoolError};
+use crate::pool::{Pool, PoolError, Taken};
 use crate::span::Span;
 
 /// One contiguous range of a node's memory, belonging to one replica. The last owner's drop gives
@@ -43,6 +49,8 @@ pub(crate) enum Backing {
     Own(Store),
     /// Anonymous memory, with the bytes of it that are populated.
     Anonymous { populated: AtomicU64 },
+    /// Extents of a device, and whether clients may map them.
+    Device { entry: Entry, shared: bool },
 }
 
 /// The file of a region.
@@ -60,7 +68,15 @@ impl Backing {
     pub(crate) const fn store(&self) -> Option<&Store> {
         match self {
             Self::Shared(store) | Self::Own(store) => Some(store),
-            Self::Anonymous { .. } => None,
+            Self::Anonymous { .. } | Self::Device { .. } => None,
+        }
+    }
+
+    /// The region's entry, if it is on a device.
+    pub(crate) const fn entry(&self) -> Option<&Entry> {
+        match self {
+            Self::Device { entry, .. } => Some(entry),
+            _ => None,
         }
     }
 }
@@ -71,6 +87,9 @@ impl Region {
     /// # Errors
     /// [`PoolError::System`].
     pub fn create(pool: &Arc<Pool>, name: &str) -> Result<Arc<Self>, PoolError> {
+        if pool.spec().device.is_some() {
+            return Self::on_device(pool, name, pool.spec().is_shared());
+        }
         let (file, named) = match pool.folder() {
             Some(folder) => {
                 let (file, named) = folder.create(name)?;
@@ -87,6 +106,9 @@ impl Region {
     /// # Errors
     /// [`PoolError::System`].
     pub fn create_private(pool: &Arc<Pool>, name: &str) -> Result<Arc<Self>, PoolError> {
+        if pool.spec().device.is_some() {
+            return Self::on_device(pool, name, false);
+        }
         let backing = match pool.folder() {
             Some(folder) => {
                 let (file, named) = folder.create(name)?;
@@ -99,16 +121,41 @@ impl Region {
         Ok(Self::register(pool, name, backing))
     }
 
-    /// Takes over what an earlier process left.
-    pub(crate) fn adopt(pool: &Arc<Pool>, name: &str, kept: Kept) -> Arc<Self> {
-        let store = Store {
-            file: kept.file,
-            bytes: Mutex::new(kept.length),
-            named: Some(kept.named),
+    fn on_device(pool: &Arc<Pool>, name: &str, shared: bool) -> Result<Arc<Self>, PoolError> {
+        let device = pool
+            .device()
+            .ok_or_else(|| pool.unfit("it is not claimed yet"))?;
+        let entry = Entry::create(device).map_err(|error| pool.refusal(error))?;
+        Ok(Self::register(
+            pool,
+            name,
+            Backing::Device { entry, shared },
+        ))
+    }
+
+    /// Takes over a region that an earlier process left, with its header and its bytes.
+    pub(crate) fn adopt(
+        pool: &Arc<Pool>,
+        name: &str,
+        wanted: impl Fn(&RegionHeader) -> bool,
+    ) -> Option<(Arc<Self>, RegionHeader, Taken)> {
+        let (bytes, backing, header) = if let Some(device) = pool.device() {
+            let (entry, header) = Entry::adopt(device, wanted)?;
+            let shared = pool.spec().is_shared();
+            (entry.bytes(), Backing::Device { entry, shared }, header)
+        } else {
+            let kept = pool.folder()?.claim(wanted)?;
+            let bytes = kept.bytes();
+            let store = Store {
+                file: kept.file,
+                bytes: Mutex::new(kept.length),
+                named: Some(kept.named),
+            };
+            (bytes, Backing::Shared(store), kept.header)
         };
-        let region = Self::register(pool, name, Backing::Shared(store));
+        let region = Self::register(pool, name, backing);
         region.kept.store(true, Ordering::Relaxed);
-        region
+        Some((region, header, pool.counted(bytes)))
     }
 
     fn register(pool: &Arc<Pool>, name: &str, backing: Backing) -> Arc<Self> {
@@ -125,26 +172,43 @@ impl Region {
     /// Makes what stands in the region durable, and leaves it to later processes from then on;
     /// false if it cannot be, as in memory without a name.
     pub(crate) fn keep(&self) -> bool {
-        let Some(Store {
-            file,
-            named: Some(named),
-            ..
-        }) = self.backing.store()
-        else {
-            return false;
+        let durable = match &self.backing {
+            Backing::Shared(Store {
+                file,
+                named: Some(named),
+                ..
+            }) => named.in_memory || file.sync_data().is_ok(),
+            Backing::Device { entry, .. } => entry.sync(),
+            _ => false,
         };
-        let durable = named.in_memory || file.sync_data().is_ok();
         self.kept.store(durable, Ordering::Relaxed);
         durable
     }
 
     /// Whether the region is left as it is when it is dropped: the process ends, its rows do not.
+    /// Or its device is another node's by now.
     pub(crate) fn stays(&self) -> bool {
-        self.kept.load(Ordering::Relaxed) && self.pool.is_left()
+        (self.kept.load(Ordering::Relaxed) && self.pool.is_left())
+            || self.pool.check_claim().is_err()
+    }
+
+    /// Says that a range will be populated, so that a device can give it one run. Its bytes were
+    /// counted before.
+    pub(crate) fn reserve(&self, offset: u64, bytes: u64) -> Result<(), PoolError> {
+        let reserved = self
+            .backing
+            .entry()
+            .map_or(Ok(()), |e| e.reserve(&(offset..offset + bytes)));
+        reserved.map_err(|error| self.pool.refusal(error))
     }
 
     /// Maps `bytes` bytes of the region from `offset`, both multiples of the page. Takes no memory.
     pub(crate) fn map(self: &Arc<Self>, offset: u64, bytes: u64) -> Result<Span, PoolError> {
+        if let Some(entry) = self.backing.entry() {
+            let window = entry.window(&(offset..offset + bytes));
+            let window = window.map_err(|error| self.pool.refusal(error))?;
+            return Span::new(Arc::clone(self), window, offset, bytes);
+        }
         let map = match self.backing.store() {
             Some(store) => {
                 store
@@ -159,22 +223,47 @@ impl Region {
         Span::new(Arc::clone(self), map, offset, bytes)
     }
 
+    /// Whether clients may map it. The descriptor of a device opens all of it, so there it takes a
+    /// pool that is one trust domain (I-13).
+    #[must_use]
+    pub const fn is_shared(&self) -> bool {
+        matches!(
+            self.backing,
+            Backing::Shared(_) | Backing::Device { shared: true, .. }
+        )
+    }
+
+    /// Where it is, if it is on a device.
+    #[must_use]
+    pub fn entry(&self) -> Option<PoolEntry> {
+        self.backing.entry().map(Entry::place)
+    }
+
     /// A read-only descriptor of the region's file, for a process of another user on this host:
     /// it can neither map it writable nor reopen it for writing.
     ///
     /// # Errors
     /// What the system says.
     pub fn share(&self) -> io::Result<OwnedFd> {
-        let Backing::Shared(Store { file, named, .. }) = &self.backing else {
-            return Err(io::Error::new(
-                io::ErrorKind::PermissionDenied,
-                format!("{} is private", self.name),
-            ));
+        let file = match &self.backing {
+            Backing::Shared(Store { file, named, .. }) => {
+                if named.is_none() {
+                    // A named file is its owner's alone from the start, who must open it again.
+                    rustix::fs::fchmod(file, Mode::RUSR)?;
+                }
+                file
+            }
+            Backing::Device {
+                entry,
+                shared: true,
+            } => entry.file(),
+            _ => {
+                return Err(io::Error::new(
+                    io::ErrorKind::PermissionDenied,
+                    format!("{} is private", self.name),
+                ));
+            }
         };
-        if named.is_none() {
-            // A named file is its owner's alone from the start, who must open it again later.
-            rustix::fs::fchmod(file, Mode::RUSR)?;
-        }
         let path = format!("/proc/self/fd/{}", file.as_fd().as_raw_fd());
         Ok(rustix::fs::open(
             path,
@@ -192,6 +281,7 @@ impl Region {
             Backing::Shared(store) | Backing::Own(store) => {
                 Ok(rustix::fs::fstat(&store.file)?.st_blocks as u64 * 512)
             }
+            Backing::Device { entry, .. } => Ok(entry.bytes()),
             Backing::Anonymous { populated } => Ok(populated.load(Ordering::Relaxed)),
         }
     }
@@ -257,8 +347,10 @@ impl Drop for Region {
         if self.stays() {
             return;
         }
-        let (Backing::Shared(store) | Backing::Own(store)) = &mut self.backing else {
-            return;
+        let store = match &mut self.backing {
+            Backing::Shared(store) | Backing::Own(store) => store,
+            Backing::Device { entry, .. } => return entry.release(),
+            Backing::Anonymous { .. } => return,
         };
         if let Some(named) = &store.named {
             named.remove();

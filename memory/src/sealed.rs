@@ -26,9 +26,10 @@ use crate::index::Table;
 use crate::keys::KeySource;
 use crate::limits::PREFETCH_ROWS;
 use crate::mutable::{BatchOutcome, Gone, ReadError, check_buffers, status_byte};
+use crate::pool::Pool;
 use crate::region::Region;
 use crate::slab::Slab;
-use crate::words;
+use crate::{cache, words};
 
 /// Bytes of the key before a hashed row.
 const KEY_BYTES: usize = 8;
@@ -90,6 +91,7 @@ pub struct SealedShard {
 /// Memory and shape of a sealed shard, while it is built and after.
 #[derive(Debug)]
 struct Inner {
+    pool: Arc<Pool>,
     header: LiveHeader,
     row_bytes: usize,
     stride: usize,
@@ -161,11 +163,13 @@ impl Inner {
         unsafe { words::copy_out(row, out) };
     }
 
+    fn flush(&self) {
+        cache::flush_slice(self.content());
+        cache::flush_slice(self.index.as_ref().map_or(&[], Table::content));
+    }
+
     fn update_header(&self, change: impl FnOnce(&mut RegionHeader)) {
-        let page = self.slab.header_page().filter(|_| self.slab.slots() > 0);
-        let page = page.unwrap_or(std::ptr::null_mut());
-        // SAFETY: the page is this region's, mapped and populated: the slab has slots.
-        unsafe { self.header.update(page, change) };
+        self.slab.update_header(&self.header, change);
     }
 }
 
@@ -213,6 +217,17 @@ impl SealedShard {
     #[must_use]
     pub fn header(&self) -> RegionHeader {
         self.inner.header.get()
+    }
+
+    /// The pool that it was made in.
+    #[must_use]
+    pub fn pool(&self) -> &Arc<Pool> {
+        &self.inner.pool
+    }
+
+    /// Drops it from the processor's caches, so that the next reads show what its memory costs.
+    pub fn evict(&self) {
+        self.inner.flush();
     }
 
     /// The region; `None` for a shard without rows.

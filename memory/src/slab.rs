@@ -7,6 +7,7 @@
 use std::sync::atomic::{AtomicPtr, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
+use crate::header::{LiveHeader, RegionHeader};
 use crate::huge::{Gathered, SmallPages};
 use crate::limits::{
     EXTENT_BYTES, FIRST_SEGMENT_BYTES, HEADER_PAGE_BYTES, INDEX_FILE_OFFSET, POPULATE_BYTES,
@@ -15,6 +16,7 @@ use crate::limits::{
 use crate::pool::{Pool, PoolError, Taken};
 use crate::region::Region;
 use crate::span::Span;
+use crate::words::copy_in;
 
 /// A slab that grows. Its memory is given back when it is dropped.
 #[derive(Debug)]
@@ -225,10 +227,25 @@ impl Slab {
         base.wrapping_add((slot * self.stride) as usize)
     }
 
-    /// The address of the header page, once there is memory.
-    pub(crate) fn header_page(&self) -> Option<*mut u8> {
-        let base = self.bases[0].load(Ordering::Acquire);
-        (!base.is_null()).then(|| base.wrapping_sub(HEADER_PAGE_BYTES as usize))
+    /// Changes the region's header, and writes its page if the region has memory.
+    pub(crate) fn update_header(
+        &self,
+        header: &LiveHeader,
+        change: impl FnOnce(&mut RegionHeader),
+    ) {
+        let region = self.region().filter(|_| self.slots() > 0);
+        header.update(change, |header| {
+            match region.map(|region| region.backing.entry()) {
+                None => {}
+                Some(Some(entry)) => entry.publish(header),
+                Some(None) => {
+                    let page = self.address(0).wrapping_sub(HEADER_PAGE_BYTES as usize);
+                    // SAFETY: the page is mapped and populated, since the slab has slots; the header's
+                    // lock makes this its only writer.
+                    unsafe { copy_in(page, header.encode().as_slice()) };
+                }
+            }
+        });
     }
 
     fn grown(&self) -> std::sync::MutexGuard<'_, Grown> {

@@ -10,6 +10,7 @@ use rustix::mm::Advice;
 
 use crate::limits::EXTENT_BYTES;
 use crate::mapping::Mapping;
+use crate::numa;
 use crate::pool::{PoolError, Taken};
 use crate::region::{Backing, Region, Store};
 
@@ -89,6 +90,11 @@ impl Span {
         if from == to {
             return Ok(());
         }
+        if let Some(entry) = self.region.backing.entry() {
+            let range = self.offset + from..self.offset + to;
+            let populated = entry.populate(&self.map, self.offset, &range);
+            return populated.map_err(|error| self.region.pool().refusal(error));
+        }
         if let Some(store) = self.region.backing.store() {
             self.make_room(store, from, to)?;
         }
@@ -100,7 +106,8 @@ impl Span {
         if let Backing::Anonymous { populated } = &self.region.backing {
             populated.fetch_add(to - from, Ordering::Relaxed);
         }
-        Ok(())
+        // What strayed goes with the region: the range may begin in a page that has rows.
+        self.check_placement(from, to)
     }
 
     /// Makes sure that a file's range has room behind it, before a write finds none: that would end
@@ -146,6 +153,9 @@ impl Span {
             Backing::Shared(store) | Backing::Own(store) => {
                 store.punch(self.offset + from, to - from)
             }
+            // Segments of a slab share extents, and others may still hold its span: they are freed
+            // with the region (I-6).
+            Backing::Device { .. } => Ok(()),
             Backing::Anonymous { populated } => {
                 let address = self.base().wrapping_add(from as usize).cast();
                 // SAFETY: the range lies within this mapping; its owner calls this when it is
@@ -176,10 +186,10 @@ impl Span {
         }
     }
 
-    /// Whether pages can be gathered: not those of a file on a disk, nor explicit huge ones.
+    /// Whether pages can be gathered: not those of a file on a disk, nor those that are huge.
     pub(crate) fn has_small_pages(&self) -> bool {
         let store = self.region.backing.store();
-        store.is_none_or(Store::in_memory) && !self.region.pool().spec().huge
+        store.is_none_or(Store::in_memory) && self.page_bytes() < EXTENT_BYTES
     }
 
     /// Has whole extents of anonymous memory made of huge pages when they are touched.
@@ -218,28 +228,29 @@ impl Span {
         let Some(node) = self.region.pool().spec().numa else {
             return Ok(());
         };
-        let mut nodes = [0u64; 64];
-        nodes[node as usize / 64] |= 1 << (node % 64);
-        // SAFETY: the whole of a live mapping that has no page yet; `nodes` outlives the call and
-        // holds the 4096 bits that it is told of.
-        let answer = unsafe {
-            libc::syscall(
-                libc::SYS_mbind,
-                self.base(),
-                self.bytes,
-                libc::MPOL_BIND,
-                nodes.as_ptr(),
-                nodes.len() * 64 + 1,
-                0,
+        numa::bind(&self.map, self.bytes, node).map_err(|error| {
+            PoolError::system(
+                format!("binding {} to NUMA node {node}", self.region.name()),
+                error,
             )
-        };
-        if answer == 0 {
-            return Ok(());
+        })
+    }
+
+    /// Checks by a sample that the populated pages of `[from, to)` are on the pool's NUMA node, if
+    /// it has one. A cpuset overrides the binding, and pinning moves pages out of a movable zone.
+    pub(crate) fn check_placement(&self, from: u64, to: u64) -> Result<(), PoolError> {
+        let (pool, first) = (self.region.pool(), self.base().wrapping_add(from as usize));
+        match pool
+            .spec()
+            .numa
+            .and_then(|node| numa::stray(first, to - from, node))
+        {
+            None => Ok(()),
+            Some(other) => Err(pool.unfit(format!(
+                "pages of it are on NUMA node {other}: allow its node in cpuset.mems, and bring \
+                 CXL memory online with `daxctl reconfigure-device --mode=system-ram --no-movable`"
+            ))),
         }
-        Err(PoolError::system(
-            format!("binding {} to NUMA node {node}", self.region.name()),
-            io::Error::last_os_error(),
-        ))
     }
 }
 
@@ -256,6 +267,7 @@ impl Piece {
     /// [`Piece::populate_step`] has reached it.
     pub(crate) fn map(region: &Arc<Region>, offset: u64, taken: Taken) -> Result<Self, PoolError> {
         let span = Arc::new(region.map(offset, taken.bytes())?);
+        region.reserve(offset, taken.bytes())?;
         Ok(Self {
             span,
             taken,
@@ -293,10 +305,20 @@ impl Piece {
         }
         let left = self.populated - bytes;
         // Given back before it is uncounted.
-        self.span.retire(left, self.populated);
+        self.give_back_from(left);
         drop(self.taken.split(bytes));
         self.populated = left;
         true
+    }
+
+    fn give_back_from(&self, from: u64) {
+        let span = &self.span;
+        span.retire(from, self.populated);
+        if let Some(entry) = span.region.backing.entry()
+            && !span.region.stays()
+        {
+            entry.shrink(&(span.offset + from..span.offset + span.bytes));
+        }
     }
 
     pub(crate) const fn span(&self) -> &Arc<Span> {
@@ -311,6 +333,6 @@ impl Piece {
 impl Drop for Piece {
     fn drop(&mut self) {
         // Given back before it is uncounted.
-        self.span.retire(0, self.populated);
+        self.give_back_from(0);
     }
 }

@@ -1,17 +1,22 @@
-//! What a pool is made of, as its operator writes it: `dram:8GiB,huge=2M,numa=0` or
-//! `file:/dev/shm/mneme,size=8GiB`.
+//! What a pool is made of, as its operator writes it: `dram:8GiB,huge=2M,numa=0`,
+//! `file:/dev/shm/mneme,size=8GiB`, `numa:2,size=256GiB` or `dax:/dev/dax0.0`.
 
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use mneme_proto::ids::PoolId;
+use mneme_proto::map::{Coherence, Tier};
+
 use crate::limits::EXTENT_BYTES;
 
-/// A pool as configured. Parsed from and shown as `dram:SIZE[,huge=2M][,numa=N]` or
-/// `file:PATH,size=SIZE`; `SIZE` is bytes or a number with `KiB`, `MiB`, `GiB` or `TiB`.
+/// A pool as configured. Parsed from and shown as `dram:SIZE[,huge=2M][,numa=N]`,
+/// `file:PATH,size=SIZE`, `numa:N,size=SIZE[,huge=2M]` or `dax:PATH` with the options of
+/// [`DeviceSpec`]. `SIZE` is bytes or a number with `KiB`, `MiB`, `GiB` or `TiB`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PoolSpec {
-    /// Limit of the pool: all regions together never take more.
+    /// Limit of the pool: all regions together never take more. Of a device, how much of it is
+    /// used; 0 for all.
     pub limit_bytes: u64,
     /// The folder whose files are the memory, so that sealed rows outlive the node's process.
     pub folder: Option<PathBuf>,
@@ -19,13 +24,40 @@ pub struct PoolSpec {
     pub huge: bool,
     /// The NUMA node that the memory is bound to; `None` leaves it to the system.
     pub numa: Option<u32>,
+    /// The kind of its memory.
+    pub tier: Tier,
+    /// The device that is the memory.
+    pub device: Option<DeviceSpec>,
+}
+
+/// What `dax:` says beside `size=`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeviceSpec {
+    /// A DAX device, or a regular file in its place.
+    pub path: PathBuf,
+    /// `trust=shared`: the pool is one trust domain. Clients that may read one table of it map the
+    /// device, and so can read all (I-13).
+    pub shared: bool,
+    /// `coherence=`: what other hosts may map.
+    pub coherence: Coherence,
+    /// `erase=`: the operator's word that what the device holds may be destroyed.
+    pub erase: Option<Erase>,
+}
+
+/// What may be formatted over. The new pool is neither, so the word can stay in a unit file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Erase {
+    /// Data that is no pool.
+    Foreign,
+    /// This pool.
+    Pool(PoolId),
 }
 
 /// Why a pool's description was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "pool '{spec}': {why}; expected dram:SIZE[,huge=2M][,numa=N] or file:PATH,size=SIZE, \
-     as in dram:8GiB,numa=0"
+    "pool '{spec}': {why}; expected dram:SIZE[,huge=2M][,numa=N], file:PATH,size=SIZE, \
+     numa:N,size=SIZE or dax:DEVICE[,size=SIZE][,trust=shared][,coherence=C], as in dram:8GiB"
 )]
 pub struct PoolSpecError {
     /// The whole description.
@@ -43,7 +75,23 @@ impl PoolSpec {
             folder: None,
             huge: false,
             numa: None,
+            tier: Tier::Dram,
+            device: None,
         }
+    }
+
+    /// Whether its clients can read all of it.
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        self.device.as_ref().is_some_and(|device| device.shared)
+    }
+
+    /// Which hosts see its stores.
+    #[must_use]
+    pub fn coherence(&self) -> Coherence {
+        self.device
+            .as_ref()
+            .map_or(Coherence::Host, |device| device.coherence)
     }
 
     /// The same pool for one of several nodes: a folder has one owner.
@@ -70,13 +118,14 @@ impl FromStr for PoolSpec {
         let pool = match kind {
             "dram" => parse_dram(rest),
             "file" => parse_file(rest),
-            "dax" | "numa" => Err(format!(
-                "pools of kind '{kind}' do not exist in this version; it has: dram, file"
+            "numa" => parse_numa(rest),
+            "dax" => parse_dax(rest),
+            other => Err(format!(
+                "kind '{other}' is unknown; known: dram, file, numa, dax"
             )),
-            other => Err(format!("kind '{other}' is unknown; known: dram, file")),
         };
         let pool = pool.map_err(&refuse)?;
-        if pool.limit_bytes < EXTENT_BYTES {
+        if pool.device.is_none() && pool.limit_bytes < EXTENT_BYTES {
             return Err(refuse(format!(
                 "a pool has at least {EXTENT_BYTES} bytes, not {}",
                 pool.limit_bytes
@@ -95,12 +144,7 @@ fn parse_dram(text: &str) -> Result<PoolSpec, String> {
             Some(("huge", page)) => {
                 return Err(format!("huge pages of '{page}': only 2M exist"));
             }
-            Some(("numa", node)) => {
-                let node = node
-                    .parse()
-                    .map_err(|_| format!("NUMA node '{node}' is not a number"))?;
-                pool.numa = Some(node);
-            }
+            Some(("numa", node)) => pool.numa = Some(parse_node(node)?),
             _ => return Err(format!("option '{part}' is unknown")),
         }
     }
@@ -121,33 +165,113 @@ fn parse_file(text: &str) -> Result<PoolSpec, String> {
     })
 }
 
+fn parse_node(node: &str) -> Result<u32, String> {
+    node.parse()
+        .map_err(|_| format!("NUMA node '{node}' is not a number"))
+}
+
+fn parse_numa(text: &str) -> Result<PoolSpec, String> {
+    let (node, rest) = text
+        .split_once(",size=")
+        .ok_or("',size=' must follow the node")?;
+    let pool = parse_dram(rest)?;
+    if pool.numa.is_some() {
+        return Err("it names two NUMA nodes: give a pool for each".into());
+    }
+    Ok(PoolSpec {
+        numa: Some(parse_node(node)?),
+        tier: Tier::Cxl,
+        ..pool
+    })
+}
+
+fn parse_dax(text: &str) -> Result<PoolSpec, String> {
+    let mut parts = text.split(',');
+    let path = parts.next().filter(|path| !path.is_empty());
+    let mut device = DeviceSpec {
+        path: path.ok_or("it names no device")?.into(),
+        shared: false,
+        coherence: Coherence::Host,
+        erase: None,
+    };
+    let mut size = None;
+    for part in parts {
+        match part.split_once('=') {
+            Some(("size", text)) => size = Some(parse_size(text)?),
+            Some(("trust", "shared")) => device.shared = true,
+            Some(("coherence", word)) => {
+                device.coherence = word.parse().map_err(|e| format!("{e}"))?
+            }
+            Some(("erase", "foreign")) => device.erase = Some(Erase::Foreign),
+            Some(("erase", id)) => {
+                let id = id
+                    .parse()
+                    .map_err(|_| "erase= takes what the node's refusal names")?;
+                device.erase = Some(Erase::Pool(PoolId(id)));
+            }
+            _ => return Err(format!("option '{part}' is unknown")),
+        }
+    }
+    if size == Some(0) {
+        return Err("its size is 0: leave size= out to use all of the device".into());
+    }
+    if device.coherence != Coherence::Host && !device.shared {
+        return Err("hosts that map the device can read all its tables: add trust=shared".into());
+    }
+    Ok(PoolSpec {
+        tier: Tier::Cxl,
+        device: Some(device),
+        ..PoolSpec::dram(size.unwrap_or(0))
+    })
+}
+
 impl fmt::Display for PoolSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.folder {
-            Some(folder) => write!(f, "file:{},size=", folder.display())?,
-            None => f.write_str("dram:")?,
+        let size = size_words(self.limit_bytes);
+        let huge = if self.huge { ",huge=2M" } else { "" };
+        match (&self.device, &self.folder, self.numa) {
+            (Some(device), ..) => {
+                write!(f, "dax:{}", device.path.display())?;
+                if self.limit_bytes > 0 {
+                    write!(f, ",size={size}")?;
+                }
+                if device.shared {
+                    f.write_str(",trust=shared")?;
+                }
+                if device.coherence != Coherence::Host {
+                    write!(f, ",coherence={}", device.coherence)?;
+                }
+                device
+                    .erase
+                    .map_or(Ok(()), |erase| write!(f, ",erase={erase}"))
+            }
+            (_, Some(folder), _) => write!(f, "file:{},size={size}", folder.display()),
+            (.., Some(node)) if self.tier == Tier::Cxl => {
+                write!(f, "numa:{node},size={size}{huge}")
+            }
+            (.., Some(node)) => write!(f, "dram:{size}{huge},numa={node}"),
+            (.., None) => write!(f, "dram:{size}{huge}"),
         }
-        let units = [
-            (1u64 << 40, "TiB"),
-            (1 << 30, "GiB"),
-            (1 << 20, "MiB"),
-            (1 << 10, "KiB"),
-        ];
-        match units
-            .iter()
-            .find(|(unit, _)| self.limit_bytes.is_multiple_of(*unit))
-        {
-            Some((unit, word)) => write!(f, "{}{word}", self.limit_bytes / unit)?,
-            None => write!(f, "{}", self.limit_bytes)?,
-        }
-        if self.huge {
-            f.write_str(",huge=2M")?;
-        }
-        if let Some(node) = self.numa {
-            write!(f, ",numa={node}")?;
-        }
-        Ok(())
     }
+}
+
+impl fmt::Display for Erase {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Foreign => f.write_str("foreign"),
+            Self::Pool(pool) => write!(f, "{pool}"),
+        }
+    }
+}
+
+/// What [`parse_size`] reads back, in the largest unit that is exact.
+pub(crate) fn size_words(bytes: u64) -> String {
+    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
+    let exact = units
+        .into_iter()
+        .find(|(bits, _)| bytes.trailing_zeros() >= *bits);
+    let (bits, word) = exact.unwrap_or((0, ""));
+    format!("{}{word}", bytes >> bits)
 }
 
 /// A number of bytes, as `4096` or `8GiB`.
@@ -200,6 +324,15 @@ mod tests {
         let of_node = file.for_node("node-2").to_string();
         assert_eq!(of_node, "file:/dev/shm/a,b/node-2,size=8GiB");
         assert_eq!(all.for_node("node-2"), all);
+        for text in [
+            "numa:2,size=256GiB,huge=2M",
+            "dax:/dev/dax0.0",
+            "dax:pool,erase=foreign",
+            "dax:/dev/dax1.0,size=1TiB,trust=shared,coherence=sealed-only,erase=17",
+        ] {
+            let spec: PoolSpec = text.parse().unwrap();
+            assert_eq!((spec.tier, spec.to_string()), (Tier::Cxl, text.into()));
+        }
     }
 
     #[test]
@@ -211,8 +344,15 @@ mod tests {
             ("file:/dev/shm/x,size=8GB", "units are"),
             ("file:/dev/shm/x,size=8GiB,numa=0", "units are"),
             ("file:/dev/shm/x,size=1MiB", "at least"),
-            ("dax:/dev/dax0.0", "it has: dram"),
-            ("numa:2,size=256GiB", "it has: dram"),
+            ("dax:", "names no device"),
+            ("dax:/dev/dax0.0,size=0", "size is 0"),
+            ("dax:/dev/dax0.0,coherence=multi-host", "add trust=shared"),
+            ("dax:/dev/dax0.0,coherence=yes", "none of host, multi-host"),
+            ("dax:/dev/dax0.0,erase=yes", "refusal names"),
+            ("dax:/dev/dax0.0,trust=all", "'trust=all' is unknown"),
+            ("numa:2", "',size=' must follow"),
+            ("numa:-1,size=1GiB", "not a number"),
+            ("numa:1,size=1GiB,numa=2", "two NUMA nodes"),
             ("ram:1GiB", "'ram' is unknown"),
             ("dram:", "not a number"),
             ("dram:8GB", "units are"),

@@ -20,6 +20,7 @@ use crate::refusal::Refusal;
 use crate::revocation::{Revocation, Revocations};
 use crate::schema::TableSpec;
 
+pub use crate::attached::{AttachedShard, PoolEntry};
 pub use crate::member::{MemberRole, MemberStatus};
 pub use crate::status::{ClusterStatus, DiskReport, NodeStatus, PoolReport, TableSummary};
 
@@ -493,19 +494,6 @@ pub enum NodeRequest {
     },
     /// Follow the table's map of now, and answer when its rows are as durable as that says.
     Persist { table: TableId },
-}
-
-/// A shard that a client of the node's host may read in place, under its session's lease.
-#[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
-pub struct AttachedShard {
-    /// Which.
-    pub shard: ShardIndex,
-    /// Its epoch.
-    pub epoch: Epoch,
-    /// Its region.
-    pub region: Descriptor,
-    /// Whether the region's file came along. A shard that holds no memory yet has none.
-    pub has_file: bool,
 }
 
 /// Answered by a node.

@@ -46,6 +46,10 @@ id! {
     Incarnation(u64)
 }
 id! {
+    /// A pool on a device, drawn at random when the device is formatted.
+    PoolId(u64)
+}
+id! {
     /// One contiguous range of a node's memory, belonging to exactly one replica.
     RegionId(u64)
 }

@@ -7,6 +7,7 @@
 
 #![forbid(unsafe_code)]
 
+mod attached;
 pub mod codec;
 pub mod control;
 pub mod dense;

@@ -14,7 +14,9 @@ use crate::ids::{
 use crate::packed::Packed;
 use crate::schema::TableSpec;
 
-pub use crate::medium::{Coherence, CostOrigin, Medium, PathCost, PathEntry, PathKind, Tier};
+pub use crate::medium::{
+    Coherence, CostOrigin, Medium, PathCost, PathEntry, PathKind, Tier, TierChoice,
+};
 
 /// What a table's rows are doing.
 #[derive(

@@ -24,6 +24,53 @@ pub enum Tier {
     Cxl,
 }
 
+/// The memory that a table's rows may lie in.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum TierChoice {
+    /// Any.
+    #[default]
+    Auto,
+    /// [`Tier::Dram`] alone.
+    Dram,
+    /// [`Tier::Cxl`] alone.
+    Cxl,
+}
+
+impl TierChoice {
+    /// Its word on the command line and in JSON.
+    #[must_use]
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Auto => "auto",
+            Self::Dram => "dram",
+            Self::Cxl => "cxl",
+        }
+    }
+
+    /// Whether rows may lie in a pool of this tier.
+    #[must_use]
+    pub const fn admits(self, tier: Tier) -> bool {
+        matches!(
+            (self, tier),
+            (Self::Auto, _) | (Self::Dram, Tier::Dram) | (Self::Cxl, Tier::Cxl)
+        )
+    }
+}
+
 /// Which hosts see each other's stores.
 #[derive(
     Debug,
@@ -46,6 +93,27 @@ pub enum Coherence {
     MultiHost,
     /// None between hosts: only sealed regions may be shared.
     SealedOnly,
+}
+
+impl Coherence {
+    /// Its word in a pool's description.
+    #[must_use]
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Host => "host",
+            Self::MultiHost => "multi-host",
+            Self::SealedOnly => "sealed-only",
+        }
+    }
+
+    /// Whether other hosts may map a region that is sealed, or one that is not.
+    #[must_use]
+    pub const fn reaches_hosts(self, sealed: bool) -> bool {
+        matches!(
+            (self, sealed),
+            (Self::MultiHost, _) | (Self::SealedOnly, true)
+        )
+    }
 }
 
 /// A way to reach rows.

@@ -14,6 +14,7 @@ pub use crate::durability::Durability;
 use crate::engram::EngramSpec;
 pub use crate::init::Initializer;
 use crate::limits::{DENSE_ROWS_MAX, NAME_BYTES_MAX, PLANES_MAX, ROW_BYTES_MAX, SHARDS_MAX};
+pub use crate::medium::TierChoice;
 use crate::numeric::narrow;
 pub use crate::optimizer::{Adam, Decay, EpsForm, Optimizer, OptionValue, StatePart, StepBy};
 pub use crate::schema_error::SchemaError;
@@ -249,6 +250,9 @@ pub struct TableSpec {
     /// What callers name rows by.
     #[serde(default)]
     pub key_type: KeyType,
+    /// The memory that its rows may lie in.
+    #[serde(default)]
+    pub tier: TierChoice,
 }
 
 /// Checks a name: 1 to 128 of letters, digits, `_`, `-`, `.`, starting with a letter or digit.
@@ -289,6 +293,7 @@ impl TableSpec {
             rounding: Rounding::Nearest,
             master: false,
             key_type: KeyType::U64,
+            tier: TierChoice::Auto,
             engram: None,
             limits: TableLimits::default(),
             durability: Durability::default(),

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use crate::frame::{Missing, PushMode, Status};
 use crate::grant::Level;
-use crate::map::{PathKind, TableState};
+use crate::map::{Coherence, PathKind, TableState, TierChoice};
 use crate::schema::{KeyType, Rounding, SchemaError};
 
 /// The one of `all` that is displayed as `word`.
@@ -41,6 +41,7 @@ macro_rules! words {
 }
 
 words! {
+    Coherence, "coherence": Host | MultiHost | SealedOnly;
     KeyType, "key-type": U64 | String;
     Level, "level": Read | Write | Admin;
     Missing, "missing": Default | Error | Init;
@@ -49,4 +50,5 @@ words! {
     Rounding, "rounding": Nearest | Stochastic;
     Status, "status": Found | Default | Missing;
     TableState, "state": Creating | Mutable | Sealed | Lost | Loading;
+    TierChoice, "tier": Auto | Dram | Cxl;
 }

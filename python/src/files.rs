@@ -148,6 +148,7 @@ impl Options {
             seal: self.seal,
             no_publish: self.no_publish,
             replace_previous: false,
+            tier: None,
             shards: None,
             on_duplicate: self.on_duplicate.parse()?,
         })

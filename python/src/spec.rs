@@ -28,6 +28,7 @@ pub struct Wanted {
     rounding: Rounding,
     master: bool,
     durability: String,
+    tier: String,
     max_rows: Option<u64>,
     max_bytes: Option<u64>,
     engram: Option<EngramSpec>,
@@ -80,6 +81,7 @@ impl Wanted {
         spec.padding_key = self.padding_key;
         spec.rounding = self.rounding;
         spec.master = self.master;
+        spec.tier = self.tier.parse()?;
         spec.durability = self.durability.parse()?;
         spec.limits = TableLimits {
             max_rows: self.max_rows,

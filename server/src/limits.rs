@@ -187,9 +187,9 @@ pub const LOCAL_SESSION_IDLE: Duration = Duration::from_secs(30);
 /// Local sessions. As many as connections, and those that were given up lately.
 pub const LOCAL_SESSIONS_MAX: usize = 2 * LOCAL_CONNECTIONS_MAX;
 
-/// Memory that is taken for a moment to probe a pool: more than the caches next to a processor
-/// hold, and populated within a few milliseconds.
-pub const PROBE_BYTES: u64 = 8 << 20;
+/// Memory that is taken for a moment to probe a pool: less than an extent, and eight cache lines
+/// for each row that is read.
+pub const PROBE_BYTES: u64 = 1 << 20;
 
 /// Rows read in each step of a probe.
 pub const PROBE_ROWS: usize = 2048;
@@ -200,6 +200,9 @@ pub const BACKGROUND_THREADS: usize = 2;
 
 /// How long a stopping node waits for its peers to hear of it.
 pub const CLOSE_WAIT: Duration = Duration::from_millis(500);
+
+/// How often a node looks whether its devices are still its own: one cache line each.
+pub const CLAIM_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often rows are counted and idle loads looked for.
 pub const TICK_INTERVAL: Duration = Duration::from_secs(2);

@@ -141,3 +141,9 @@ fn frames_and_control_messages() {
         run(target, *parse);
     }
 }
+
+/// I-12: the directory of a device, too.
+#[test]
+fn directories_of_devices() {
+    run("device", mneme_memory::device::fuzz::directory);
+}

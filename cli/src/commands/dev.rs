@@ -40,7 +40,7 @@ pub struct DevArgs {
     listen: HostPort,
     /// Memory of each node: `dram:SIZE[,huge=2M][,numa=N]`, or `file:PATH,size=SIZE`, whose sealed
     /// rows are served at once after a restart. Each node has its own folder in PATH. Memory is
-    /// allocated as rows arrive.
+    /// allocated as rows arrive. CXL memory: `numa:N,size=SIZE`, or `dax:DEVICE` for one node.
     #[arg(long, value_name = "POOL", default_value = "dram:2GiB")]
     memory: PoolSpec,
     /// The address where the catalogue serves /readyz and /metrics. Nodes take free ports. All

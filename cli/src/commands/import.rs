@@ -22,11 +22,11 @@ use mneme_proto::control::TableSummary;
 use mneme_proto::frame::PushMode;
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Dtype, KeyType, RowSchema, TableKind, TableSpec};
+use mneme_proto::schema::{Dtype, KeyType, RowSchema, TableKind, TableSpec, TierChoice};
 use serde::Serialize;
 
 use super::Session;
-use super::table::plan::{free_bytes, table_bytes};
+use super::table::plan::{check_tier, free_bytes, table_bytes};
 use super::table::within;
 use crate::files::{OnDuplicate, RowKeys, listed};
 use crate::interrupt::Interrupt;
@@ -92,6 +92,9 @@ pub struct ImportArgs {
     /// file's size, so that a small one is on one node].
     #[arg(long, value_name = "S", requires = "create")]
     pub shards: Option<NonZeroU32>,
+    /// The memory that the rows of the new table lie in [default: auto, which is any].
+    #[arg(long, value_name = "dram|cxl|auto", requires = "create")]
+    pub tier: Option<TierChoice>,
     /// What to do when a key stands twice.
     #[arg(long, value_enum, value_name = "HOW", default_value = "refuse")]
     pub on_duplicate: OnDuplicate,
@@ -155,6 +158,7 @@ impl ImportArgs {
             dtype: None,
             cast: None,
             key_type: None,
+            tier: None,
             state: false,
             create: true,
             seal: true,
@@ -337,6 +341,7 @@ fn new_spec(args: &ImportArgs, client: &Client, source: &Source) -> TableSpec {
         tenant: client.config().tenant.clone(),
         key_type: source.keys.as_ref().map_or(KeyType::U64, RowKeys::key_type),
         shards: args.shards.map_or(0, NonZeroU32::get),
+        tier: args.tier.unwrap_or_default(),
         ..TableSpec::new(
             args.name.clone(),
             match source.keys {
@@ -370,10 +375,12 @@ pub fn has_room(
     }
     let wanted = table_bytes(&spec, rows, sealed).saturating_sub(reused);
     let until = Instant::now() + MEMORY_FREED_WITHIN;
-    let mut free = free_bytes(&client.status()?);
+    let cluster = client.status()?;
+    check_tier(&cluster, spec.tier).map_err(Refusal::from)?;
+    let mut free = free_bytes(&cluster, spec.tier);
     while wanted > free && Instant::now() < until {
         thread::sleep(MEMORY_ASKED_EVERY);
-        free = free_bytes(&client.status()?);
+        free = free_bytes(&client.status()?, spec.tier);
     }
     if wanted > free {
         let line = format!(

@@ -88,8 +88,10 @@ pub struct ServerArgs {
     /// The address that others connect to, if it is not the one of --listen.
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<HostPort>,
-    /// A memory pool: `dram:SIZE[,huge=2M][,numa=N]`, or `file:PATH,size=SIZE` for a folder on a
-    /// disk or in /dev/shm, whose sealed rows are served at once after a restart. May be repeated.
+    /// A memory pool; may be repeated. DRAM: `dram:SIZE[,huge=2M][,numa=N]`, or
+    /// `file:PATH,size=SIZE` for a folder. CXL memory: `numa:N,size=SIZE`, or
+    /// `dax:DEVICE[,size=SIZE][,trust=shared][,coherence=sealed-only|multi-host]`. Sealed rows in a
+    /// folder or on a device are served at once after a restart.
     #[arg(long, value_name = "POOL", num_args = 1.., required = true)]
     memory: Vec<PoolSpec>,
     /// The data directory.

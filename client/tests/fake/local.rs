@@ -221,6 +221,7 @@ impl Local {
                         epoch: Epoch(1),
                         region: descriptor(region),
                         has_file: file.is_some(),
+                        entry: None,
                     });
                     files.extend(file);
                 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use mneme_proto::frame::Status;
 
 use super::view::View;
-use super::{Attached, Inner, Shape};
+use super::{Attached, Inner, Shape, refetch_headers};
 use crate::buckets::{Place, Probe};
 use crate::header::LayoutKind;
 use crate::limits::{ATTACHED_TRIES, PREFETCH_ROWS, READ_SPINS_MAX};
@@ -76,6 +76,7 @@ pub fn gather<P: Places + ?Sized>(
         places,
         out,
         status,
+        coherent: true,
         shape: Shape {
             kind: LayoutKind::State,
             row_bytes: row_bytes as u32,
@@ -94,6 +95,9 @@ pub fn gather<P: Places + ?Sized>(
             0
         }
     };
+    if !batch.coherent {
+        batch.refetch_headers();
+    }
     if found == count && batch.all_live() {
         return Gathered {
             found,
@@ -191,13 +195,16 @@ struct Batch<'a, P: ?Sized> {
     out: &'a mut [u8],
     status: &'a mut [u8],
     shape: Shape,
+    /// Whether all regions that were read are.
+    coherent: bool,
 }
 
 impl<'a, P: Places + ?Sized> Batch<'a, P> {
     /// The region of a shard, if it is attached and laid out like the others.
     #[inline(always)]
-    fn region(&self, shard: u32) -> Option<&'a Inner> {
+    fn region(&mut self, shard: u32) -> Option<&'a Inner> {
         let shard = self.shards.get(shard as usize)?.as_ref()?;
+        self.coherent &= shard.inner.coherent;
         (shard.inner.shape == self.shape).then_some(&*shard.inner)
     }
 
@@ -268,13 +275,27 @@ impl<'a, P: Places + ?Sized> Batch<'a, P> {
         if self.places.count() < self.shards.len() {
             return (0..self.places.count()).all(|index| self.is_live(index));
         }
-        self.shards.iter().flatten().all(Attached::is_live)
+        self.shards.iter().flatten().all(Attached::seems_live)
+    }
+
+    /// All at once, so that a batch waits for the device once and not for each shard.
+    fn refetch_headers(&self) {
+        match self.places.count() {
+            few if few < self.shards.len() => {
+                refetch_headers((0..few).filter_map(|at| self.shard(at)))
+            }
+            _ => refetch_headers(self.shards.iter().flatten()),
+        }
+    }
+
+    fn shard(&self, index: usize) -> Option<&'a Attached> {
+        self.shards
+            .get(self.places.place(index).0 as usize)?
+            .as_ref()
     }
 
     fn is_live(&self, index: usize) -> bool {
-        let (shard, _) = self.places.place(index);
-        let shard = self.shards.get(shard as usize).and_then(Option::as_ref);
-        shard.is_some_and(Attached::is_live)
+        self.shard(index).is_some_and(Attached::seems_live)
     }
 
     /// Takes back what came from regions that are not live.
@@ -366,12 +387,14 @@ impl Inner {
             };
             match index.buckets.probe(&index.buckets.place(key), &mut check) {
                 Probe::Hit(()) => return Status::Found as u8,
+                // An index that is gone may seem to change for ever.
+                Probe::Changing if self.views.renew(view) => spins += READ_SPINS_MAX,
                 Probe::Changing => {
                     spins += 1;
                     std::hint::spin_loop();
                 }
                 Probe::Absent { moved, spilled } => {
-                    if !(moved || spilled || doubt) && index.is_live() {
+                    if !(moved || spilled || doubt) && index.is_live(self.views.page()) {
                         return Status::Missing as u8;
                     }
                     if !self.views.renew(view) {

@@ -1,4 +1,4 @@
-//! Regions of another process on this host, mapped read-only: how a client reads rows by load.
+//! Regions of another process, mapped read-only: how a client reads rows by load.
 //!
 //! The node hands out a region's descriptor ([`crate::region::Region::share`]); [`Attached::open`]
 //! checks the header page against what the client's map says and maps slab and index. [`gather`]
@@ -10,12 +10,12 @@
 //! rules only, and the headers of all regions read are checked after the copies (I-6).
 
 mod gather;
+mod source;
 mod view;
 
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 
@@ -23,12 +23,13 @@ use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId};
 
 pub use gather::{Gathered, Places, UNSETTLED, gather};
 
+use crate::device::{SharedDevice, SharedEntry};
 use crate::header::{HeaderError, LayoutKind, RegionHeader, RegionState, Standing};
-use crate::limits::{ATTACHED_TRIES, HEADER_PAGE_BYTES, READ_SPINS_MAX};
-use crate::plan;
+use crate::{cache, plan};
+use source::Source;
 use view::Views;
 
-/// One shard's region of another process on this host. Cheap to clone, read from any thread; its
+/// One shard's region of another process. Cheap to clone, read from any thread; its
 /// mappings go with the last clone.
 #[derive(Debug, Clone)]
 pub struct Attached {
@@ -99,6 +100,8 @@ struct Inner {
     /// What the header page said when the region was attached.
     standing: Standing,
     stride: usize,
+    /// Whether this host's caches follow the owner's stores.
+    coherent: bool,
     views: Views,
 }
 
@@ -115,10 +118,36 @@ impl Attached {
     /// # Errors
     /// [`AttachError`]; nothing stays mapped.
     pub fn open(file: OwnedFd, wanted: &AttachSpec) -> Result<Self, AttachError> {
-        let file = File::from(file);
-        let header = read_header(&file)?;
+        Self::of(Source::File(File::from(file)), wanted, true)
+    }
+
+    /// Maps an entry of a device if it holds what `wanted` names. Where this host's caches are not
+    /// `coherent` with the owner's, the region must be sealed. They may then hold lines of an
+    /// earlier region, so all of it is flushed once, which takes as long as reading it (I-5).
+    ///
+    /// # Errors
+    /// [`AttachError`]; nothing stays mapped.
+    pub fn on_device(
+        device: &Arc<SharedDevice>,
+        entry: u32,
+        wanted: &AttachSpec,
+        coherent: bool,
+    ) -> Result<Self, AttachError> {
+        let entry = SharedEntry::open(device, entry).map_err(system("mapping"))?;
+        let attached = Self::of(Source::Device(entry), wanted, coherent)?;
+        if !coherent {
+            device.flush_once(wanted.generation, || attached.inner.views.flush());
+        }
+        Ok(attached)
+    }
+
+    fn of(source: Source, wanted: &AttachSpec, coherent: bool) -> Result<Self, AttachError> {
+        let header = source.header()?;
         check(&header, wanted)?;
-        let views = Views::open(file, &header)?;
+        if !coherent && header.state != RegionState::Sealed {
+            return Err(AttachError::State(header.state));
+        }
+        let views = Views::open(source, &header)?;
         let shape = Shape {
             kind: header.kind,
             row_bytes: wanted.row_bytes,
@@ -128,6 +157,7 @@ impl Attached {
                 shape,
                 standing: Standing::of(&header),
                 stride: header.stride_bytes as usize,
+                coherent,
                 views,
             }),
         })
@@ -138,6 +168,15 @@ impl Attached {
     #[inline(always)]
     #[must_use]
     pub fn is_live(&self) -> bool {
+        if !self.inner.coherent {
+            refetch_headers([self]);
+        }
+        self.seems_live()
+    }
+
+    /// The same by what this host's caches hold.
+    #[inline(always)]
+    fn seems_live(&self) -> bool {
         // Pairs with nothing but the order of the node's release: header dead, then memory gone.
         fence(Ordering::Acquire);
         let inner = &*self.inner;
@@ -151,19 +190,14 @@ impl Attached {
     }
 }
 
-/// The header page. Its owner rewrites it when the region grows, so that a damaged one is read
-/// again.
-fn read_header(file: &File) -> Result<RegionHeader, AttachError> {
-    let mut page = [0; HEADER_PAGE_BYTES as usize];
-    let mut tries = 0;
-    loop {
-        file.read_exact_at(&mut page, 0)
-            .map_err(system("reading"))?;
-        match RegionHeader::decode(&page) {
-            Err(HeaderError::Crc { .. }) if tries < ATTACHED_TRIES * READ_SPINS_MAX => tries += 1,
-            header => return Ok(header?),
-        }
+/// Makes the next looks at these regions' headers see the device, after all loads so far.
+#[cold]
+fn refetch_headers<'a>(regions: impl IntoIterator<Item = &'a Attached>) {
+    cache::fence();
+    for region in regions.into_iter().filter(|region| !region.inner.coherent) {
+        region.inner.views.page().flush();
     }
+    cache::fence();
 }
 
 fn check(header: &RegionHeader, wanted: &AttachSpec) -> Result<(), AttachError> {

@@ -1,22 +1,25 @@
 //! Where slab and index of an attached region are mapped, and how the mappings follow its growth.
 //!
 //! Readers take no lock: they load one pointer to a [`View`] that never changes. What a region has
-//! outgrown stays mapped until it is detached; the system has taken the memory behind it back.
+//! outgrown stays mapped until it is detached. It reads as zeros then or, on a device, as
+//! whatever stands there next: an index entry is a hint, so that misleads no read (I-5).
 
-use std::fs::File;
-use std::sync::atomic::{AtomicPtr, Ordering};
+use std::sync::atomic::{AtomicPtr, Ordering, fence};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use mneme_proto::ids::Generation;
 use rustix::mm::Advice;
 
-use super::{AttachError, read_header, system};
+use super::source::Source;
+use super::{AttachError, system};
 use crate::buckets::{BUCKET_BYTES, Buckets, TableHeader};
-use crate::header::{LayoutKind, MappedPage, RegionHeader};
+use crate::cache;
+use crate::header::{LayoutKind, MappedPage, RegionHeader, RegionState};
 use crate::limits::{
     ATTACHED_POPULATE_BYTES, ATTACHED_RESERVE_BYTES, ATTACHED_RESERVE_FACTOR, EXTENT_BYTES,
     HEADER_PAGE_BYTES, INDEX_FILE_OFFSET,
 };
-use crate::mapping::{Access, Mapping};
+use crate::mapping::Mapping;
 
 /// All views that a region had.
 #[derive(Debug)]
@@ -24,14 +27,15 @@ pub(super) struct Views {
     /// The newest; owned by `grown`, which drops none.
     current: AtomicPtr<View>,
     page: MappedPage,
+    generation: Generation,
     grown: Mutex<Grown>,
 }
 
 /// What growth keeps; readers come here only to go on with it.
 #[derive(Debug, Default)]
 struct Grown {
-    /// The file of a region that may grow.
-    file: Option<File>,
+    /// Of a region that may grow, or whose header page it has mapped.
+    source: Option<Source>,
     slab: Vec<Part>,
     index: Vec<Part>,
     views: Vec<Arc<View>>,
@@ -43,6 +47,8 @@ struct Part {
     map: Mapping,
     offset: u64,
     bytes: u64,
+    /// Up to which offset of the region it was made readable.
+    backed: u64,
 }
 
 /// Slab and index at one time.
@@ -74,20 +80,37 @@ unsafe impl Sync for Views {}
 
 impl Views {
     /// Maps what `header` names.
-    pub(super) fn open(file: File, header: &RegionHeader) -> Result<Self, AttachError> {
+    pub(super) fn open(source: Source, header: &RegionHeader) -> Result<Self, AttachError> {
         let mut grown = Grown::default();
-        let view = grown.map(&file, header)?;
+        let view = grown.map(&source, header)?;
         let slab = grown.slab.first().expect("a view has a slab");
-        // SAFETY: the slab's part starts with the header page, and is kept as long as `Self`.
-        let page = unsafe { MappedPage::new(slab.map.base()) };
+        let (page, kept) = match &source {
+            // One descriptor less where nothing can grow: a process may have few.
+            Source::File(_) => (
+                slab.map.base().cast_const(),
+                header.kind == LayoutKind::MutableHashed,
+            ),
+            Source::Device(entry) => (entry.page(), true),
+        };
+        // SAFETY: the page begins the slab's part or is the entry's; both live as long as `Self`.
+        let page = unsafe { MappedPage::new(page) };
         grown.populate(header);
-        // One descriptor less where nothing can grow: a process may have few.
-        grown.file = (header.kind == LayoutKind::MutableHashed).then_some(file);
+        grown.source = kept.then_some(source);
         Ok(Self {
             current: AtomicPtr::new(Arc::as_ptr(&view).cast_mut()),
             page,
+            generation: header.generation,
             grown: Mutex::new(grown),
         })
+    }
+
+    /// Drops slab and index of a sealed region from this host's caches.
+    pub(super) fn flush(&self) {
+        let grown = self.grown.lock().unwrap_or_else(PoisonError::into_inner);
+        for part in grown.slab.iter().chain(&grown.index) {
+            // SAFETY: what does not grow is readable from its part's start.
+            unsafe { cache::flush(part.map.base(), (part.backed - part.offset) as usize) };
+        }
     }
 
     /// The region's header page.
@@ -114,12 +137,17 @@ impl Views {
         if !std::ptr::eq(self.current(), seen) {
             return true;
         }
-        let Some(file) = grown.file.take() else {
+        let Some(source) = grown.source.take() else {
             return false;
         };
         // A region that is gone, or cannot be mapped, is left to the node.
-        let view = read_header(&file).and_then(|header| grown.map(&file, &header));
-        grown.file = Some(file);
+        let view = source
+            .header()
+            .and_then(|header| match header.generation == self.generation {
+                true => grown.map(&source, &header),
+                false => Err(AttachError::State(RegionState::Dead)),
+            });
+        grown.source = Some(source);
         if let Ok(view) = &view {
             let view = Arc::as_ptr(view).cast_mut();
             self.current.store(view, Ordering::Release);
@@ -130,8 +158,8 @@ impl Views {
 
 impl Grown {
     /// Makes a view of what `header` names, with new mappings only where the old do not reach.
-    fn map(&mut self, file: &File, header: &RegionHeader) -> Result<Arc<View>, AttachError> {
-        let length = file.metadata().map_err(system("reading"))?.len();
+    fn map(&mut self, source: &Source, header: &RegionHeader) -> Result<Arc<View>, AttachError> {
+        let length = source.length().map_err(system("reading"))?;
         let grows = header.kind == LayoutKind::MutableHashed;
         let stride = header.stride_bytes;
         let slab_bytes = header
@@ -140,9 +168,9 @@ impl Grown {
             .and_then(|bytes| bytes.checked_add(HEADER_PAGE_BYTES))
             .filter(|bytes| *bytes <= INDEX_FILE_OFFSET);
         let slab_bytes = slab_bytes.unwrap_or(u64::MAX);
-        let slab = reach(&mut self.slab, file, 0, slab_bytes, length, grows, "slab")?;
+        let slab = reach(&mut self.slab, source, 0, slab_bytes, length, grows, "slab")?;
         let first_slot = slab.map.base().wrapping_add(HEADER_PAGE_BYTES as usize);
-        let slots = if grows {
+        let slots = if grows && matches!(source, Source::File(_)) {
             // An index entry names a slot only when it has memory, so all that is mapped will do.
             (slab.bytes - HEADER_PAGE_BYTES) / stride
         } else {
@@ -153,7 +181,7 @@ impl Grown {
             LayoutKind::SealedHashed | LayoutKind::MutableHashed
         );
         let index = if hashed {
-            Some(self.map_index(file, header, length)?)
+            Some(self.map_index(source, header, length)?)
         } else {
             None
         };
@@ -168,21 +196,33 @@ impl Grown {
 
     fn map_index(
         &mut self,
-        file: &File,
+        source: &Source,
         header: &RegionHeader,
         length: u64,
     ) -> Result<IndexView, AttachError> {
         let (offset, bytes) = (header.index_offset, header.index_bytes);
         let grows = header.kind == LayoutKind::MutableHashed;
         let count = (bytes / BUCKET_BYTES).saturating_sub(1);
-        if count < 2 || !offset.is_multiple_of(HEADER_PAGE_BYTES) || offset == 0 {
+        let page = match source {
+            Source::File(_) => HEADER_PAGE_BYTES,
+            Source::Device(_) => EXTENT_BYTES,
+        };
+        if count < 2 || !offset.is_multiple_of(page) || offset == 0 {
             return Err(AttachError::Other {
                 what: "index",
                 found: format!("of {bytes} bytes at {offset}"),
                 wanted: "one of whole buckets".into(),
             });
         }
-        let part = reach(&mut self.index, file, offset, bytes, length, grows, "index")?;
+        let part = reach(
+            &mut self.index,
+            source,
+            offset,
+            bytes,
+            length,
+            grows,
+            "index",
+        )?;
         let base = part
             .map
             .base()
@@ -218,7 +258,7 @@ impl Grown {
 /// file's end, behind which a read ends the process.
 fn reach<'a>(
     parts: &'a mut Vec<Part>,
-    file: &File,
+    source: &Source,
     offset: u64,
     bytes: u64,
     length: u64,
@@ -237,10 +277,24 @@ fn reach<'a>(
             bytes
         };
         let bytes = wanted.next_multiple_of(EXTENT_BYTES).min(length - offset);
-        let map = Mapping::of_file(file, offset, bytes, Access::Read).map_err(system("mapping"))?;
-        parts.push(Part { map, offset, bytes });
+        let map = source.window(offset, bytes).map_err(system("mapping"))?;
+        parts.push(Part {
+            map,
+            offset,
+            bytes,
+            backed: offset,
+        });
     }
-    Ok(parts.last().expect("one was mapped"))
+    let part = parts.last_mut().expect("one was mapped");
+    // Offsets only grow: what lies below `backed` is readable, or was skipped for good.
+    if part.backed < end {
+        let new = part.backed.max(offset)..end;
+        source
+            .back(&part.map, part.offset, &new)
+            .map_err(system("mapping"))?;
+        part.backed = end;
+    }
+    Ok(part)
 }
 
 impl View {
@@ -253,10 +307,12 @@ impl View {
 
 impl IndexView {
     /// Whether the index is one still: asked after a key was not found, since memory that was given
-    /// back reads as an empty index.
+    /// back reads as an empty index or, on a device, as another shard's (I-6).
     #[inline(always)]
-    pub(super) fn is_live(&self) -> bool {
+    pub(super) fn is_live(&self, page: MappedPage) -> bool {
         // SAFETY: the line is mapped as long as the view, and only ever touched as atomics.
-        unsafe { &*self.header }.is_live(self.buckets.count())
+        let announced = unsafe { &*self.header }.is_live(self.buckets.count());
+        fence(Ordering::Acquire);
+        announced && page.index_offset() == self.offset
     }
 }

@@ -75,14 +75,20 @@ impl MutableWriter {
             self.slots = shared.rows.slots().min(in_state);
         }
         if for_index > 0 {
-            self.index.grow(&region, taken, &**shared)?;
+            // A push that is large against the table may come while it still grows: then it waits
+            // for the rest of a move that is as small as the table.
+            while !self.index.is_resting() {
+                self.index.step(&*self.shared)?;
+            }
+            self.follow_index();
+            self.index.grow(&region, taken)?;
         }
         self.publish_header();
         Ok(())
     }
 
     /// Names the index in the header page as soon as it is another: readers in other processes find
-    /// it there, and nothing in the old one.
+    /// it there, and nothing in the old one. The old one's memory goes only afterwards (I-6).
     #[inline(always)]
     pub(super) fn follow_index(&mut self) {
         if self.index.extent().0 != self.index_named {

@@ -28,10 +28,7 @@ pub(super) struct StateSlab {
 
 impl StateSlab {
     pub(super) fn update_header(&self, change: impl FnOnce(&mut RegionHeader)) {
-        let page = self.slab.header_page().filter(|_| self.slab.slots() > 0);
-        let page = page.unwrap_or(std::ptr::null_mut());
-        // SAFETY: the page is this region's, mapped and populated: the slab has slots.
-        unsafe { self.header.update(page, change) };
+        self.slab.update_header(&self.header, change);
     }
 }
 
@@ -123,6 +120,12 @@ impl MutableWriter {
     pub fn bytes(&self) -> u64 {
         let state = self.state.as_ref().map_or(0, |state| state.slab.bytes());
         self.shared.rows.bytes() + state + self.index.bytes() + self.ids.bytes()
+    }
+
+    /// The pool that it takes its memory from.
+    #[must_use]
+    pub const fn pool(&self) -> &Arc<Pool> {
+        &self.pool
     }
 
     /// The region of rows and index, once it has memory; the state's is never handed out.

@@ -1,5 +1,5 @@
-//! Sealed regions that outlive their process: leaving them in a pool's folder, and taking them
-//! over.
+//! Sealed regions that outlive their process: leaving them in a pool's folder or on its device, and
+//! taking them over.
 //!
 //! Taking one over reads its header and maps it; rows and index are used in place. So it takes
 //! moments whatever the size, and [`SealedShard::verify`] must follow: until then the region is
@@ -39,13 +39,15 @@ impl Inner {
 
     /// CRC32C of the index; 0 where there is none.
     fn index_crc(&self) -> u32 {
-        self.index.as_ref().map_or(0, Table::crc)
+        self.index
+            .as_ref()
+            .map_or(0, |index| crc32c::crc32c(index.content()))
     }
 }
 
 impl SealedShard {
     /// Takes over the region with the contents of the file `path` ([`SealedShard::save`]) if an
-    /// earlier process left one in the pool's folder, as a new region and generation. Of the rows
+    /// earlier process left one in the pool, as a new region and generation. Of the rows
     /// none is read: [`SealedShard::verify`] must follow.
     ///
     /// # Errors
@@ -55,22 +57,21 @@ impl SealedShard {
         pool: &Arc<Pool>,
         load: &LoadAs,
     ) -> Result<Option<Self>, SealedFileError> {
-        if pool.folder().is_none() {
+        if pool.folder().is_none() && pool.device().is_none() {
             return Ok(None);
         }
         let (info, file) = SealedInfo::open(path, load)?;
         let ids = info.read_ids(&file, path, pool)?;
-        let wanted = |header: &RegionHeader| info.is_of(header, load);
-        let Some((kept, mut taken)) = pool.claim(wanted) else {
+        let wanted = |header: &RegionHeader| info.is_of(header, load, pool);
+        let name = format!("mneme sealed {} region {}", load.shard, load.region);
+        let Some((region, kept, mut taken)) = Region::adopt(pool, &name, wanted) else {
             return Ok(None);
         };
         let header = RegionHeader {
             region: load.region,
             generation: load.generation,
-            ..kept.header.clone()
+            ..kept
         };
-        let name = format!("mneme sealed {} region {}", load.shard, load.region);
-        let region = Region::adopt(pool, &name, kept);
         let in_index = taken.split(header.index_bytes);
         let slab = Slab::adopt(&region, header.stride_bytes, header.slots, taken)?;
         let index = if info.keyed {
@@ -80,6 +81,7 @@ impl SealedShard {
             None
         };
         let inner = Inner {
+            pool: Arc::clone(pool),
             row_bytes: info.row_bytes as usize,
             stride: header.stride_bytes as usize,
             rows: header.rows,
@@ -122,14 +124,14 @@ impl SealedShard {
 impl SealedInfo {
     /// Whether a region that an earlier process left holds this file's rows, laid out as this
     /// process would.
-    fn is_of(&self, header: &RegionHeader, load: &LoadAs) -> bool {
+    fn is_of(&self, header: &RegionHeader, load: &LoadAs, pool: &Pool) -> bool {
         let kind = if self.keyed {
             LayoutKind::SealedHashed
         } else {
             LayoutKind::SealedDense
         };
         let index_bytes = if self.keyed {
-            plan::sealed_index_bytes(self.rows)
+            pool.rounded(plan::sealed_index_bytes(self.rows))
         } else {
             0
         };

@@ -105,6 +105,7 @@ impl SealedBuilder {
             let mut taken = pool.take(slab_bytes + index_bytes)?;
             let name = format!("mneme sealed {} region {}", spec.shard, spec.region);
             let region = Region::create(pool, &name)?;
+            region.reserve(0, taken.bytes())?;
             slab.grow(&region, spec.rows, taken.split(slab_bytes))?;
             if spec.keyed {
                 let mut piece = Piece::map(&region, slab_bytes, taken)?;
@@ -113,6 +114,7 @@ impl SealedBuilder {
             }
         }
         let inner = Inner {
+            pool: Arc::clone(pool),
             header: LiveHeader::new(header_of(spec, stride, &slab, index.as_ref())),
             row_bytes: spec.row_bytes as usize,
             stride: stride as usize,
@@ -263,6 +265,10 @@ impl SealedBuilder {
         let inner = &mut self.inner;
         let content = inner.content();
         inner.digests = Digests::of(content, inner.rows, inner.stride as u64, inner.keyed);
+        if inner.pool.device().is_some() {
+            // Other hosts read the device, not this host's caches (I-8).
+            inner.flush();
+        }
         let (digest, index_crc) = inner.leave();
         inner.update_header(|header| {
             header.digest = digest;

@@ -263,6 +263,14 @@ impl SealedShard {
             .map_err(io_at("fsync of", directory))
     }
 
+    /// The rows of a file that [`SealedShard::save`] wrote.
+    ///
+    /// # Errors
+    /// [`SealedFileError`], if its head cannot be used.
+    pub fn rows_of(path: &Path, load: &LoadAs) -> Result<u64, SealedFileError> {
+        Ok(SealedInfo::open(path, load)?.0.rows)
+    }
+
     /// Loads a file that [`SealedShard::save`] wrote, as a new region. Length and digests are
     /// checked before memory is taken, each chunk while it is read.
     ///

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use mneme_proto::control::{DiskReport, PoolReport};
 use mneme_proto::ids::{Incarnation, NodeId};
+use mneme_proto::schema::TierChoice;
 
 use crate::limits::{FAILURE_BYTES_MAX, NODE_LEASE};
 use crate::placement::{Target, free_bytes};
@@ -157,17 +158,24 @@ impl Leases {
         heard.map_or(&node.pools, |h| &h.pools)
     }
 
-    /// The nodes that may take shards: those alive and without a fault.
-    pub(super) fn targets<'a>(&self, state: &'a State, now: Duration) -> Vec<Target<'a>> {
+    /// The nodes that may take shards of a tier: those alive and without a fault.
+    pub(super) fn targets<'a>(
+        &self,
+        state: &'a State,
+        tier: TierChoice,
+        now: Duration,
+    ) -> Vec<Target<'a>> {
         let is_fit = |node| self.is_alive(node, now) && self.fault(node).is_none();
         let fit = state
             .nodes()
             .filter(|n| !n.entry.dead && is_fit(n.entry.node));
-        fit.map(|node| Target {
-            node: node.entry.node,
-            domain: &node.entry.domain,
-            shards: node.shards,
-            free_bytes: free_bytes(self.pools(node)),
+        fit.filter_map(|node| {
+            Some(Target {
+                node: node.entry.node,
+                domain: &node.entry.domain,
+                shards: node.shards,
+                free_bytes: free_bytes(self.pools(node), tier)?,
+            })
         })
         .collect()
     }

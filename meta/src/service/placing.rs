@@ -5,9 +5,9 @@ use mneme_net::{Principal, Role};
 use mneme_proto::control::TableRef;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::TableSpec;
+use mneme_proto::schema::{TableSpec, TierChoice};
 
-use crate::placement::{place, place_again};
+use crate::placement::{check_tier, place, place_again};
 use crate::service::access;
 use crate::service::answer::{Answer, unexpected};
 use crate::service::member::{Declined, Member};
@@ -25,11 +25,12 @@ impl Member {
         self.check_remembered()?;
         spec.validate().map_err(Refusal::from)?;
         let name = (spec.tenant.clone(), spec.name.clone());
+        let tier = spec.tier;
         let turn = self.placing.lock().await;
         let placed = {
             let (leases, now) = self.leases();
             self.view
-                .read(|state| place(&spec, expected_rows, &leases.targets(state, now)))
+                .read(|state| place(&spec, expected_rows, &leases.targets(state, spec.tier, now)))
         };
         let command = Command::CreateTable {
             creator: (peer.role == Role::Client).then(|| peer.name.clone()),
@@ -48,15 +49,19 @@ impl Member {
                 self.until_served(peer, table, true).await
             }
             Ok(other) => Err(unexpected(&other)),
-            Err(Declined::Refused(Refusal::NoNodes)) => Err(self.no_nodes(&name.1).into()),
+            Err(Declined::Refused(Refusal::NoNodes)) => Err(self.no_nodes(&name.1, tier).into()),
             Err(declined) => Err(declined),
         }
     }
 
     /// Why no node takes a table's shards: one that is alive is named with its fault.
-    fn no_nodes(&self, table: &str) -> Refusal {
+    fn no_nodes(&self, table: &str, tier: TierChoice) -> Refusal {
         let (leases, _) = self.leases();
         let named = self.view.read(|state| {
+            let live = state.nodes().filter(|node| !node.entry.dead);
+            if let Err(error) = check_tier(tier, live.map(|node| leases.pools(node))) {
+                return Some(error.into());
+            }
             let nodes = state.nodes().map(|node| &node.entry);
             nodes.filter(|node| !node.dead).find_map(|node| {
                 Some(Refusal::ShardFailed {
@@ -80,7 +85,11 @@ impl Member {
             let table = state.table(table)?;
             let shards = state.stranded(table);
             let bytes = table.tally.bytes / table.shards.len().max(1) as u64 * shards.len() as u64;
-            let nodes = place_again(shards.len(), bytes, &leases.targets(state, now));
+            let nodes = place_again(
+                shards.len(),
+                bytes,
+                &leases.targets(state, table.spec.tier, now),
+            );
             if nodes.len() < shards.len() {
                 return Err(Refusal::NoNodes);
             }

@@ -7,7 +7,7 @@
 use mneme_proto::engram::EngramSpec;
 use mneme_proto::schema::{
     Adam, Decay, Durability, Initializer, KeyType, Optimizer, Rounding, RowSchema, TableKind,
-    TableSpec,
+    TableSpec, TierChoice,
 };
 use mneme_proto::since;
 use mneme_proto::table_limits::TableLimits;
@@ -35,6 +35,8 @@ struct StoredSpec {
     durability: Durability,
     #[serde(deserialize_with = "mneme_proto::since::version::<3, _, _>")]
     key_type: KeyType,
+    #[serde(deserialize_with = "mneme_proto::since::version::<3, _, _>")]
+    tier: TierChoice,
 }
 
 /// Tables of earlier versions are in memory, whatever the default of new ones is.

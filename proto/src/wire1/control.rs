@@ -233,6 +233,7 @@ frozen! {
         shard: ShardIndex,
         epoch: Epoch,
         region: Descriptor,
-        has_file: bool,
+        has_file: bool;
+        entry: None,
     }
 }

@@ -37,7 +37,7 @@ use crate::frame::{FrameKind, PulledHeader, PushedHeader};
 use crate::frozen::Frozen;
 use crate::records::TableRecord;
 use crate::refusal::Refusal;
-use crate::schema::{Durability, KeyType};
+use crate::schema::{Durability, KeyType, TierChoice};
 use crate::version::{LAYOUT_VERSION, WIRE_VERSION, WIRE_VERSION_MIN};
 
 /// This version.
@@ -142,10 +142,12 @@ pub fn request(server: Server, kind: FrameKind, body: Vec<Bytes>) -> Result<Vec<
     }
 }
 
-/// A catalogue of this version would make a table of integer keys for one of string ids.
+/// A catalogue of this version would make a table of integer keys for one of string ids, and one
+/// in DRAM for one in CXL memory.
 fn frozen_catalogue_request(archive: &[u8]) -> Result<Option<Bytes>, CodecError> {
     match codec::decode(archive)? {
         CatalogueRequest::CreateTable { spec, .. } if spec.key_type != KeyType::U64 => Ok(None),
+        CatalogueRequest::CreateTable { spec, .. } if spec.tier == TierChoice::Cxl => Ok(None),
         _ => frozen::<control::CatalogueRequest>(archive),
     }
 }

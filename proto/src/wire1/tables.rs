@@ -23,6 +23,7 @@ frozen! {
         master: bool,
         engram: Option<Box<EngramSpec>>,
         limits: TableLimits;
+        tier: schema::TierChoice::Auto,
         key_type: schema::KeyType::U64,
         durability: schema::Durability::Memory,
     }

@@ -88,6 +88,7 @@ pub fn node_responses() -> Vec<NodeResponse> {
                 epoch: EPOCH,
                 region: descriptor(),
                 has_file: true,
+                entry: None,
             }],
         },
     ]

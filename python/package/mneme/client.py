@@ -145,6 +145,7 @@ class Client:
         max_rows: Optional[int] = None,
         max_bytes: Optional[int] = None,
         durability: Literal["memory", "disk"] = "disk",
+        tier: Literal["auto", "dram", "cxl"] = "auto",
     ) -> Table:
         """Makes a table and opens it.
 
@@ -163,6 +164,7 @@ class Client:
         updates of rows narrower than f32. Pushes that would add more than `max_rows` rows or take
         more than `max_bytes` of memory are refused. `engram` is for `mneme.engram.create_table`.
         With `durability="memory"` pushes wait for no disk, and rows end with their node's process.
+        `tier` is the memory that the rows lie in.
         `describe` tells all that is effective.
 
         Raises `InvalidError` naming what is wrong, `TableExistsError`, `LimitError`.
@@ -188,6 +190,7 @@ class Client:
             "rounding": rounding,
             "master": master,
             "durability": durability,
+            "tier": tier,
             "engram": engram,
             "max_rows": max_rows,
             "max_bytes": max_bytes,

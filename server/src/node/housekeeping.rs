@@ -8,11 +8,21 @@ use tokio::task::block_in_place;
 use tokio::time::MissedTickBehavior;
 
 use super::Node;
-use crate::limits::{GATHERED_BYTES_AT_ONCE, INDEX_STEPS_AT_ONCE, TICK_INTERVAL};
+use crate::limits::{CLAIM_INTERVAL, GATHERED_BYTES_AT_ONCE, INDEX_STEPS_AT_ONCE, TICK_INTERVAL};
 use crate::shard::work::Work;
 use crate::tables::Table;
 
 impl Node {
+    /// Stops the node when another host has taken one of its devices: the rows there are gone.
+    pub(crate) async fn watch_devices(self: Arc<Self>) {
+        while self.pools().iter().any(|pool| pool.id().is_some()) {
+            if let Err(error) = self.pools().iter().try_for_each(|pool| pool.check_claim()) {
+                return self.catalogue.stop.request(error.into());
+            }
+            tokio::time::sleep(CLAIM_INTERVAL).await;
+        }
+    }
+
     /// Every little while: counts for the catalogue, loads that nobody goes on with.
     pub(crate) async fn keep_house(self: Arc<Self>) {
         let mut tick = tokio::time::interval(TICK_INTERVAL);
@@ -30,11 +40,6 @@ impl Node {
             for table in tables {
                 if let Err(refusal) = self.holdings.check_log(&table).await {
                     tracing::debug!(table = %table.spec.name, %refusal, "not out of service yet");
-                }
-                if self.pools().media().len() > 1
-                    && let Err(refusal) = self.holdings.report_pools(&table).await
-                {
-                    tracing::debug!(table = %table.spec.name, %refusal, "pools not reported");
                 }
             }
         }

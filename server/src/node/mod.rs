@@ -147,6 +147,7 @@ impl Node {
             background,
         );
         tasks.spawn_on(Arc::clone(&self.catalogue).tend_sessions(), background);
+        tasks.spawn_on(Arc::clone(self).watch_devices(), background);
         let sharing = Arc::clone(self.sharing());
         tasks.spawn_on(async move { sharing.release().await }, background);
         tasks

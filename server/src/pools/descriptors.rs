@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use mneme_memory::region::Region;
 use mneme_memory::{MutableWriter, Pool, RegionHeader, SealedShard};
 use mneme_proto::ids::ClusterId;
 use mneme_proto::map::{
-    Coherence, CostOrigin, Descriptor, Medium, PathCost, PathEntry, PathKind, RegionState, Tier,
+    CostOrigin, Descriptor, Medium, PathCost, PathEntry, PathKind, RegionState, Tier,
 };
 
 use super::Pools;
@@ -31,22 +30,34 @@ pub(super) fn medium(
     address: &str,
     host: Option<&str>,
 ) -> Medium {
+    let (spec, load) = (pool.spec(), probe(pool, cluster));
+    // A frame's rows come from the same memory.
+    let cost = match spec.tier {
+        Tier::Dram => QUIC_COST,
+        Tier::Cxl => PathCost {
+            row_ns: QUIC_COST.row_ns.saturating_add(load.row_ns),
+            kib_ns: QUIC_COST.kib_ns.saturating_add(load.kib_ns),
+            ..QUIC_COST
+        },
+    };
     let quic = PathEntry {
         kind: PathKind::Quic,
         locator: address.to_owned(),
-        cost: QUIC_COST,
+        cost,
     };
     let local = host.map(|host| PathEntry {
         kind: PathKind::Local,
         locator: host.to_owned(),
-        cost: probe(pool, cluster),
+        cost: load,
     });
-    let spec = pool.spec();
     Medium {
-        tier: Tier::Dram,
-        coherence: Coherence::Host,
-        page_bytes: if spec.huge { 2 << 20 } else { 4096 },
-        numa: spec.numa.and_then(|n| i16::try_from(n).ok()).unwrap_or(-1),
+        tier: spec.tier,
+        coherence: spec.coherence(),
+        page_bytes: pool.page_bytes() as u32,
+        numa: pool
+            .numa()
+            .and_then(|n| i16::try_from(n).ok())
+            .unwrap_or(-1),
         // The cheapest first.
         paths: local.into_iter().chain([quic]).collect(),
     }
@@ -60,7 +71,7 @@ impl Pools {
             state: RegionState::Mutable,
             rows: writer.len(),
             bytes: writer.bytes(),
-            ..self.region(&writer.header(), writer.region())
+            ..self.region(&writer.header(), writer.pool())
         }
     }
 
@@ -72,16 +83,12 @@ impl Pools {
             rows: shard.rows(),
             bytes: shard.bytes(),
             digest: shard.digests().combined,
-            ..self.region(&shard.header(), shard.region())
+            ..self.region(&shard.header(), shard.pool())
         }
     }
 
-    /// One that has no memory yet is told as one of the first pool.
-    fn region(&self, header: &RegionHeader, region: Option<&Arc<Region>>) -> Descriptor {
-        let pool = region.and_then(|region| {
-            let mut pools = self.pools.iter();
-            pools.position(|pool| Arc::ptr_eq(region.pool(), pool))
-        });
+    fn region(&self, header: &RegionHeader, pool: &Arc<Pool>) -> Descriptor {
+        let pool = self.pools.iter().position(|own| Arc::ptr_eq(own, pool));
         Descriptor {
             region: header.region,
             generation: header.generation,

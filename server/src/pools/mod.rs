@@ -1,6 +1,7 @@
-//! A node's memory: its pools, the one with the most room, and what the catalogue and clients are
+//! A node's memory: its pools, which one a shard goes to, and what the catalogue and clients are
 //! told of them and of the regions in them.
 
+mod choice;
 mod descriptors;
 mod probe;
 
@@ -9,7 +10,9 @@ use std::sync::Arc;
 use mneme_memory::{Pool, PoolError};
 use mneme_proto::control::PoolReport;
 use mneme_proto::ids::ClusterId;
-use mneme_proto::map::{Medium, Tier};
+use mneme_proto::map::{Medium, TierChoice};
+
+pub use choice::PoolChoice;
 
 /// The pools of a node, at least one.
 #[derive(Debug)]
@@ -57,14 +60,10 @@ impl Pools {
         &self.media
     }
 
-    /// The pool with the most room.
+    /// Chooses among them for the shards of one table.
     #[must_use]
-    pub fn roomiest(&self) -> &Arc<Pool> {
-        let free = |pool: &&Arc<Pool>| pool.spec().limit_bytes.saturating_sub(pool.used_bytes());
-        let pools = self.pools.iter();
-        pools
-            .max_by_key(free)
-            .expect("a node has at least one pool")
+    pub fn choice(&self, tier: TierChoice) -> PoolChoice<'_> {
+        PoolChoice::new(&self.pools, tier)
     }
 
     /// What the catalogue is told of them.
@@ -72,8 +71,8 @@ impl Pools {
     pub fn reports(&self) -> Vec<PoolReport> {
         let report = |pool: &Arc<Pool>| PoolReport {
             spec: pool.spec().to_string(),
-            tier: Tier::Dram,
-            limit_bytes: pool.spec().limit_bytes,
+            tier: pool.spec().tier,
+            limit_bytes: pool.limit_bytes(),
             used_bytes: pool.used_bytes(),
             damaged_regions: pool.damaged_regions(),
         };

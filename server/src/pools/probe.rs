@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use mneme_memory::{Pool, PoolError, SealedBuilder, SealedSpec};
+use mneme_memory::{Pool, PoolError, SealedBuilder, SealedShard, SealedSpec};
 use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId, ShardIndex, TableId};
 use mneme_proto::map::{CostOrigin, PathCost};
 
@@ -47,7 +47,7 @@ fn measure(pool: &Arc<Pool>, cluster: ClusterId) -> Result<PathCost, PoolError> 
     Ok(PathCost {
         fixed_ns,
         row_ns,
-        kib_ns: copied * 1024 / LARGE_BYTES,
+        kib_ns: copied / (LARGE_BYTES / 1024),
         setup_us: SETUP_US,
         origin: CostOrigin::Probed,
     })
@@ -55,7 +55,7 @@ fn measure(pool: &Arc<Pool>, cluster: ClusterId) -> Result<PathCost, PoolError> 
 
 /// Dense rows in the pool, each beginning with the number of another one: one ring through all.
 struct Probe {
-    shard: mneme_memory::SealedShard,
+    shard: SealedShard,
     rows: u64,
 }
 
@@ -93,7 +93,7 @@ impl Probe {
     /// A call for one row that depends on the one before.
     fn chase_ns(&self) -> u32 {
         let mut row = [0; SMALL_BYTES as usize];
-        per_turn_ns(PROBE_ROWS, || {
+        per_turn_ns(&self.shard, PROBE_ROWS, || {
             for _ in 0..PROBE_ROWS {
                 let read = self.shard.read_one(u64::from_le_bytes(row), &mut row);
                 read.expect("the ring stays among the rows");
@@ -104,14 +104,14 @@ impl Probe {
     /// One row of a batch.
     fn batch_ns(&self) -> u32 {
         let mut at = 0;
-        let keys = (0..PROBE_ROWS).map(|_| {
+        let keys = (0..self.rows.min(PROBE_ROWS as u64)).map(|_| {
             at = next(at, self.rows);
             at
         });
         let keys: Vec<u64> = keys.collect();
         let mut out = vec![0; keys.len() * self.shard.row_bytes()];
         let mut status = vec![0; keys.len()];
-        per_turn_ns(PROBE_ROWS, || {
+        per_turn_ns(&self.shard, keys.len(), || {
             let read = self.shard.read_batch(&keys, &mut out, &mut status);
             read.expect("the ring stays among the rows");
         })
@@ -124,9 +124,11 @@ const fn next(row: u64, rows: u64) -> u64 {
     (row.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1)) & (rows - 1)
 }
 
-/// The better of two runs: whoever was interrupted measured something else.
-fn per_turn_ns(turns: usize, mut run: impl FnMut()) -> u32 {
+/// The better of two runs: whoever was interrupted measured something else. Each begins with
+/// cold caches, in which all memory would seem alike.
+fn per_turn_ns(shard: &SealedShard, turns: usize, mut run: impl FnMut()) -> u32 {
     let once = |_| {
+        shard.evict();
         let start = Instant::now();
         run();
         start.elapsed().as_nanos() as u64 / turns as u64
@@ -137,7 +139,6 @@ fn per_turn_ns(turns: usize, mut run: impl FnMut()) -> u32 {
 }
 
 const _: () = assert!(PROBE_BYTES.is_power_of_two());
-const _: () = assert!(PROBE_ROWS as u64 <= PROBE_BYTES / LARGE_BYTES as u64);
 
 #[cfg(test)]
 mod tests {
@@ -164,7 +165,7 @@ mod tests {
         assert_eq!(cost.origin, CostOrigin::Probed);
         assert!(cost.fixed_ns > 0 && cost.row_ns > 0, "{cost:?}");
         assert_eq!(pool.usage().used_bytes, 0);
-        let tiny = Pool::open("dram:4MiB".parse().unwrap()).unwrap();
+        let tiny = Pool::open(mneme_memory::PoolSpec::dram(PROBE_BYTES)).unwrap();
         assert_eq!(probe(&tiny, ClusterId(1)), ASSUMED);
     }
 }

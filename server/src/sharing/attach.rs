@@ -1,9 +1,9 @@
 //! Regions handed to clients on this host: the same rows as a pull's, refused for the same
 //! reasons, with the files that hold them.
 
-use std::io;
 use std::os::fd::OwnedFd;
 
+use mneme_memory::region::Region;
 use mneme_proto::control::{AttachedShard, NodeResponse};
 use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration};
 use mneme_proto::limits::LOCAL_FILES_MAX;
@@ -43,30 +43,35 @@ impl Sharing {
         for shard in shards {
             let place = table.places.get(shard.0 as usize);
             let epoch = place.map_or(Epoch(0), |place| place.epoch);
-            let (region, file) = match table.source(generation, shard.0, epoch)? {
+            let source = table.source(generation, shard.0, epoch)?;
+            let (region, memory) = match source {
                 Source::Mutable(mutable) => {
                     lease.moment().check_lease()?;
-                    let file = shared(mutable.reader.share())?;
-                    if file.is_some() {
-                        let header = || mutable.reader.header();
-                        self.attach_region(peer, table.id, *shard, header)?;
-                    }
-                    (self.pools.describe_mutable(mutable.core().rows()), file)
+                    let core = mutable.core();
+                    (
+                        self.pools.describe_mutable(core.rows()),
+                        core.rows().region().cloned(),
+                    )
                 }
                 Source::Sealed(sealed) => {
-                    let file = shared(sealed.share())?;
-                    if file.is_some() {
-                        let header = || sealed.header();
-                        self.attach_region(peer, table.id, *shard, header)?;
-                    }
-                    (self.pools.describe_sealed(sealed), file)
+                    (self.pools.describe_sealed(sealed), sealed.region().cloned())
                 }
             };
+            let memory = memory.filter(|memory| memory.is_shared());
+            let file = memory.as_deref().map(file_of).transpose()?;
+            if memory.is_some() {
+                let header = || match source {
+                    Source::Mutable(mutable) => mutable.reader.header(),
+                    Source::Sealed(sealed) => sealed.header(),
+                };
+                self.attach_region(peer, table.id, *shard, header)?;
+            }
             attached.push(AttachedShard {
                 shard: *shard,
                 epoch,
                 region,
                 has_file: file.is_some(),
+                entry: memory.and_then(|memory| memory.entry()),
             });
             files.extend(file);
         }
@@ -75,13 +80,8 @@ impl Sharing {
     }
 }
 
-/// A shard without memory has no file.
-fn shared(file: io::Result<OwnedFd>) -> Result<Option<OwnedFd>, Refusal> {
-    match file {
-        Ok(file) => Ok(Some(file)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Refusal::Internal {
-            why: format!("a region cannot be shared: {error}"),
-        }),
-    }
+fn file_of(region: &Region) -> Result<OwnedFd, Refusal> {
+    region.share().map_err(|error| Refusal::Internal {
+        why: format!("a region cannot be shared: {error}"),
+    })
 }

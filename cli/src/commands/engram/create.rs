@@ -3,7 +3,7 @@
 use anyhow::bail;
 use clap::Args;
 use mneme_proto::engram::{EngramLayer, EngramSpec};
-use mneme_proto::schema::{Dtype, Plane, TableKind, TableSpec};
+use mneme_proto::schema::{Dtype, Plane, TableKind, TableSpec, TierChoice};
 use serde::Serialize;
 
 use super::Session;
@@ -37,6 +37,9 @@ pub struct CreateArgs {
     /// Shards, a power of two [default: 16 for every node, rounded up].
     #[arg(long, value_name = "S")]
     shards: Option<u32>,
+    /// The memory that the rows lie in. auto: any.
+    #[arg(long, value_name = "dram|cxl|auto", default_value_t)]
+    tier: TierChoice,
     /// Make nothing; print the numbers.
     #[arg(long)]
     dry_run: bool,
@@ -69,6 +72,7 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
     let spec = TableSpec {
         tenant: session.client_config()?.tenant,
         shards: args.shards.unwrap_or(0),
+        tier: args.tier,
         engram: Some(Box::new(numbers.clone())),
         ..TableSpec::new(
             args.name.clone(),

@@ -10,7 +10,7 @@ use mneme_client::blocking::{Loader, Table};
 use mneme_client::{LoadAt, LoadRows};
 use mneme_proto::control::TableSummary;
 use mneme_proto::engram::EngramSpec;
-use mneme_proto::schema::{Dtype, Plane, RowSchema, TableKind, TableSpec};
+use mneme_proto::schema::{Dtype, Plane, RowSchema, TableKind, TableSpec, TierChoice};
 
 use super::Session;
 use super::numbers::NumbersArgs;
@@ -67,6 +67,9 @@ pub struct ImportArgs {
     /// size].
     #[arg(long, value_name = "S", requires = "create")]
     shards: Option<NonZeroU32>,
+    /// The memory that the rows of the new table lie in [default: auto, which is any].
+    #[arg(long, value_name = "dram|cxl|auto", requires = "create")]
+    tier: Option<TierChoice>,
 }
 
 /// Runs the command.
@@ -89,6 +92,7 @@ pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
         None => TableSpec {
             tenant: client.config().tenant.clone(),
             shards: args.shards.map_or(0, NonZeroU32::get),
+            tier: args.tier.unwrap_or_default(),
             engram: numbers.map(Box::new),
             ..TableSpec::new(
                 args.name.clone(),

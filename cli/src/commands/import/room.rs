@@ -52,10 +52,10 @@ pub fn for_keys(client: &Client, table: &Table, keys: &[u64]) -> anyhow::Result<
         }
         anyhow::Ok(wanted)
     };
-    if lack(client, &wanted(keys)?, REMEDY)?.is_none() {
+    if lack(client, table, &wanted(keys)?, REMEDY)?.is_none() {
         return Ok(());
     }
-    check(client, &wanted(&missing(table, keys)?)?, REMEDY)
+    check(client, table, &wanted(&missing(table, keys)?)?, REMEDY)
 }
 
 /// Refuses a new version if a node has no room for its part. A hashed one has these `keys`. With
@@ -88,28 +88,28 @@ pub fn for_version<'k>(
         }
     }
     let Some(previous) = table.versions()?.previous else {
-        return check(client, &wanted, REMEDY);
+        return check(client, table, &wanted, REMEDY);
     };
     let mut beyond_previous = wanted.clone();
     for replica in previous.replicas {
         let bytes = beyond_previous.entry(replica.node).or_default();
         *bytes = bytes.saturating_sub(replica.region.bytes);
     }
-    check(client, &beyond_previous, REMEDY)?;
+    check(client, table, &beyond_previous, REMEDY)?;
     if !replace_previous {
         let remedy = "--replace-previous releases the version that is kept for a rollback first";
-        return check(client, &wanted, remedy);
+        return check(client, table, &wanted, remedy);
     }
     table.release_previous()?;
     // Nodes wait for the readers of what they release. They check again when the load begins.
-    let _ = check(client, &wanted, REMEDY);
+    let _ = check(client, table, &wanted, REMEDY);
     Ok(())
 }
 
 /// Waits a moment for room: memory that was just released shows with a later heartbeat.
-fn check(client: &Client, wanted: &Bytes, remedy: &str) -> anyhow::Result<()> {
+fn check(client: &Client, table: &Table, wanted: &Bytes, remedy: &str) -> anyhow::Result<()> {
     let until = Instant::now() + MEMORY_FREED_WITHIN;
-    while let Some(lack) = lack(client, wanted, remedy)? {
+    while let Some(lack) = lack(client, table, wanted, remedy)? {
         if Instant::now() >= until {
             return Err(lack.into());
         }
@@ -119,10 +119,18 @@ fn check(client: &Client, wanted: &Bytes, remedy: &str) -> anyhow::Result<()> {
 }
 
 /// The refusal of the first live node that has less free than is wanted of it.
-fn lack(client: &Client, wanted: &Bytes, remedy: &str) -> anyhow::Result<Option<Told>> {
+fn lack(
+    client: &Client,
+    table: &Table,
+    wanted: &Bytes,
+    remedy: &str,
+) -> anyhow::Result<Option<Told>> {
     let nodes = client.status()?.nodes;
     Ok(nodes.iter().filter(|node| node.alive).find_map(|node| {
-        let (name, free) = (&node.entry.name, free_bytes(&node.pools));
+        let (name, free) = (
+            &node.entry.name,
+            free_bytes(&node.pools, table.spec().tier)?,
+        );
         let asked = *wanted
             .get(&node.entry.node)
             .filter(|asked| **asked > free)?;

@@ -7,12 +7,12 @@ use mneme_memory::parse_size;
 use mneme_proto::limits::DENSE_ROWS_MAX;
 use mneme_proto::schema::{
     Dtype, Durability, Initializer, KeyType, Optimizer, Plane, Rounding, RowSchema, TableKind,
-    TableSpec,
+    TableSpec, TierChoice,
 };
 use mneme_proto::table_limits::TableLimits;
 
 use super::describe::Description;
-use super::plan::Plan;
+use super::plan::{Plan, check_tier};
 use crate::commands::{Session, parse_assignment, parse_key};
 
 /// Make a table.
@@ -86,6 +86,9 @@ pub struct CreateArgs {
     /// (24 B in a dense table).
     #[arg(long, value_name = "B", value_parser = parse_size)]
     max_bytes: Option<u64>,
+    /// The memory that the rows lie in. auto: any.
+    #[arg(long, value_name = "dram|cxl|auto", default_value_t)]
+    tier: TierChoice,
     /// Create nothing; print the memory that the table would need.
     #[arg(long)]
     dry_run: bool,
@@ -186,6 +189,7 @@ impl CreateArgs {
             rounding: self.rounding.into(),
             master: self.master.is_some(),
             key_type: self.key_type,
+            tier: self.tier,
             engram: None,
             durability: self.durability,
             limits: TableLimits {
@@ -210,7 +214,9 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
     let spec = args.spec(&tenant)?;
     let client = session.client()?;
     if args.dry_run {
-        let plan = Plan::of(spec, args.rows, args.expected_rows, &client.status()?);
+        let cluster = client.status()?;
+        check_tier(&cluster, spec.tier)?;
+        let plan = Plan::of(spec, args.rows, args.expected_rows, &cluster);
         client.close();
         session.output.print(&plan, || plan.text())?;
         return Ok(());

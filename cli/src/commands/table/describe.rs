@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, Grant, Level, TableReport};
 use mneme_proto::engram::{EngramLayer, EngramSpec};
-use mneme_proto::map::Tier;
+use mneme_proto::map::{Tier, TierChoice};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, Initializer, Optimizer, OptionValue, Plane, Rounding};
 use serde::Serialize;
@@ -33,6 +33,7 @@ pub struct Description {
     state_bytes: u32,
     shards: u32,
     durability: Durability,
+    tier: TierChoice,
     optimizer: OptimizerLine,
     #[serde(serialize_with = "as_text")]
     init: Initializer,
@@ -127,6 +128,7 @@ impl Description {
             state_bytes: spec.state_bytes(),
             shards: spec.shards,
             durability: spec.durability,
+            tier: spec.tier,
             optimizer: (&spec.optimizer).into(),
             init: spec.init,
             seed: spec.seed,
@@ -184,6 +186,7 @@ impl Description {
             ("key type", self.key_type.into()),
             ("state", state),
             ("durability", self.durability.to_string()),
+            ("tier", self.tier.to_string()),
             ("rows", rows),
             ("memory", memory),
             ("planes", planes.join(" ")),

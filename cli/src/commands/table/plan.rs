@@ -3,7 +3,7 @@
 use mneme_memory::plan::{mutable_bytes, sealed_bytes};
 use mneme_meta::placement::{self, Target, place};
 use mneme_proto::control::ClusterStatus;
-use mneme_proto::schema::{TableKind, TableSpec};
+use mneme_proto::schema::{SchemaError, TableKind, TableSpec, TierChoice};
 use serde::Serialize;
 
 use super::kind_word;
@@ -37,11 +37,13 @@ impl Plan {
             .nodes
             .iter()
             .filter(|node| node.alive && !node.disk.as_ref().is_some_and(|disk| disk.unwritable));
-        let targets = fit.map(|node| Target {
-            node: node.entry.node,
-            domain: &node.entry.domain,
-            shards: node.shards,
-            free_bytes: placement::free_bytes(&node.pools),
+        let targets = fit.filter_map(|node| {
+            Some(Target {
+                node: node.entry.node,
+                domain: &node.entry.domain,
+                shards: node.shards,
+                free_bytes: placement::free_bytes(&node.pools, spec.tier)?,
+            })
         });
         let mut nodes = place(&spec, expected_rows, &targets.collect::<Vec<_>>());
         spec.shards = spec.shards.max(nodes.len() as u32).max(1);
@@ -60,7 +62,7 @@ impl Plan {
             nodes: nodes.len(),
             mutable_bytes: table_bytes(&spec, rows, false),
             sealed_bytes: table_bytes(&spec, rows, true),
-            free_bytes: free_bytes(cluster),
+            free_bytes: free_bytes(cluster, spec.tier),
             name: spec.name,
         }
     }
@@ -104,12 +106,21 @@ pub fn table_bytes(spec: &TableSpec, rows: u64, sealed: bool) -> u64 {
         .fold(0, u64::saturating_add)
 }
 
-/// What the pools of all nodes that are alive have left.
+/// Refuses a tier that no node has which is alive.
+///
+/// # Errors
+/// One line with the remedy.
+pub fn check_tier(cluster: &ClusterStatus, tier: TierChoice) -> Result<(), SchemaError> {
+    let alive = cluster.nodes.iter().filter(|node| node.alive);
+    placement::check_tier(tier, alive.map(|node| &node.pools[..]))
+}
+
+/// What the pools of a tier have left on all nodes that are alive.
 #[must_use]
-pub fn free_bytes(cluster: &ClusterStatus) -> u64 {
+pub fn free_bytes(cluster: &ClusterStatus, tier: TierChoice) -> u64 {
     let alive = cluster.nodes.iter().filter(|node| node.alive);
     alive
-        .map(|node| placement::free_bytes(&node.pools))
+        .filter_map(|node| placement::free_bytes(&node.pools, tier))
         .fold(0, u64::saturating_add)
 }
 

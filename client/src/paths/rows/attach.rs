@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use mneme_memory::attached::{AttachSpec, Attached};
+use mneme_memory::device::SharedDevice;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::{RegionId, ShardId, ShardIndex};
 use mneme_proto::limits::LOCAL_FILES_MAX;
@@ -159,7 +160,16 @@ async fn ask(
             generation: found.region.generation,
             row_bytes: router.spec.row_bytes(),
         };
-        match Attached::open(file, &spec) {
+        let opened = match found.entry {
+            None => Attached::open(file, &spec),
+            Some(place) => {
+                let Ok(device) = SharedDevice::received(file) else {
+                    continue;
+                };
+                Attached::on_device(&device, place.entry, &spec, true)
+            }
+        };
+        match opened {
             Ok(memory) => fresh.push(Fresh {
                 shard: found.shard.0,
                 node: at,

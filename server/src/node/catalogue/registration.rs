@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use mneme_memory::{Pool, PoolError};
+use mneme_memory::Pool;
+use mneme_memory::device::Owner;
 use mneme_net::catalogue::{CatalogueError, CatalogueLink};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, HeldShard, NodeRegistration};
 use mneme_proto::ids::{ClusterId, Generation, Incarnation, NodeId, Revision};
@@ -186,9 +187,25 @@ impl Newcomer<'_> {
         }
     }
 
-    /// Its memory, if what stands in it is of this cluster.
-    fn pools(&self, cluster: ClusterId) -> Result<Pools, PoolError> {
-        Pools::new(self.pools, cluster, &self.address, self.host.as_deref())
+    /// Its memory, if what stands in it is of this cluster and, on a device, of this node.
+    fn pools(&self, cluster: ClusterId) -> Result<Pools, NodeError> {
+        for pool in self
+            .pools
+            .iter()
+            .filter(|pool| pool.spec().device.is_some())
+        {
+            pool.claim(&Owner {
+                cluster,
+                name: self.name.clone(),
+                directory: self.directory.id()?,
+            })?;
+        }
+        Ok(Pools::new(
+            self.pools,
+            cluster,
+            &self.address,
+            self.host.as_deref(),
+        )?)
     }
 
     /// Looks for the catalogue of the last life. A node without tables may go over to another

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! DIR/lock                                  held by the running process
+//! DIR/id                                    what the node's devices know it by
 //! DIR/life                                  the last life of the node, and the cluster it was in
 //! DIR/roster                                all nodes of the cluster
 //! DIR/revoked                               the certificates that the catalogue revoked
@@ -37,8 +38,10 @@ pub use error::DataError;
 pub use records::{Life, MutableRecord};
 
 /// What a data directory holds.
-const OWN_NAMES: [&str; 10] = [
+const OWN_NAMES: [&str; 12] = [
     "lock",
+    "id",
+    "id.tmp",
     "life",
     "life.tmp",
     "roster",
@@ -141,6 +144,19 @@ impl DataDir {
             found,
             wanted,
         }
+    }
+
+    /// A random number that tells it from all other directories, drawn when it is first asked for.
+    ///
+    /// # Errors
+    /// Those of records.
+    pub fn id(&self) -> Result<u64, DataError> {
+        let path = self.root.join("id");
+        if let Some(id) = read_record(&path)? {
+            return Ok(id);
+        }
+        let id = rand::random();
+        write_record(&path, &id).map(|()| id)
     }
 
     /// The last life of the node that had this directory. It has ended: the directory is locked.

@@ -18,6 +18,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mneme_proto::ids::TableId;
+use mneme_proto::map::TierChoice;
 use rustc_hash::FxHashMap;
 use tokio::sync::watch;
 
@@ -108,10 +109,8 @@ impl Holdings {
 
     /// Waits for the memory of dropped regions that clients may still be reading, if there is not
     /// much more room than `bytes` without it.
-    pub(crate) async fn make_room(&self, bytes: u64) {
-        let pool = self.pools.roomiest();
-        let free = pool.spec().limit_bytes.saturating_sub(pool.used_bytes());
-        if free / 2 < bytes {
+    pub(crate) async fn make_room(&self, tier: TierChoice, bytes: u64) {
+        if self.pools.choice(tier).room() / 2 < bytes {
             self.sharing.settled().await;
         }
     }

@@ -38,23 +38,6 @@ impl Holdings {
         Ok(())
     }
 
-    /// Reports again where a shard has got its first memory, and with it a pool. A table that is
-    /// being changed is reported by that change.
-    pub(crate) async fn report_pools(&self, table: &Table) -> Result<(), Refusal> {
-        let cell = self.table_cell(table.id);
-        let Ok(mut held) = cell.try_lock() else {
-            return Ok(());
-        };
-        let has_failures = held
-            .reported
-            .iter()
-            .any(|r| matches!(r.status, ShardStatus::Failed(_)));
-        if !table.is_mutable() || has_failures {
-            return Ok(());
-        }
-        self.report(table, &mut held, &Failures::new()).await
-    }
-
     /// Sends a report, whatever was sent before.
     pub(crate) async fn send_reports(&self, shards: Vec<ShardReport>) -> Result<(), Refusal> {
         self.catalogue.report(shards).await

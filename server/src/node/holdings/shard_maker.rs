@@ -4,17 +4,19 @@ use std::sync::Arc;
 
 use mneme_memory::mutable::create_filled;
 use mneme_memory::{
-    LoadAs, MutableKind, MutableSpec, PlaneLayout, PoolError, SealedFileError, SealedShard,
-    SealedSpec,
+    LoadAs, MutableKind, MutableSpec, PlaneLayout, Pool, PoolError, SealedBuilder, SealedFileError,
+    SealedShard, SealedSpec, plan,
 };
 use mneme_proto::ids::{ClusterId, Epoch, ShardIndex};
+use mneme_proto::layout::HEADER_PAGE_BYTES;
+use mneme_proto::limits::DENSE_ROWS_MAX;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
 
 use super::Holdings;
 use crate::node::catalogue::NumberBlock;
 use crate::node::directory::SealedFile;
-use crate::pools::Pools;
+use crate::pools::{PoolChoice, Pools};
 use crate::shard::Shard;
 use crate::shard::rules::TableRules;
 use crate::tables::MutableShard;
@@ -23,6 +25,7 @@ use crate::tables::MutableShard;
 pub(crate) struct ShardMaker<'a> {
     cluster: ClusterId,
     pools: &'a Pools,
+    pub(crate) choice: PoolChoice<'a>,
     spec: &'a TableSpec,
     rules: &'a Arc<TableRules>,
 }
@@ -36,6 +39,7 @@ impl Holdings {
         ShardMaker {
             cluster: self.registration.cluster,
             pools: &self.pools,
+            choice: self.pools.choice(spec.tier),
             spec,
             rules,
         }
@@ -79,7 +83,7 @@ impl ShardMaker<'_> {
                 .expect("only a dense shard's rows are filled");
             rules.fresh(layout.row_of(shard.0, local), row, state, &mut words);
         };
-        let (mut writer, _) = create_filled(self.pools.roomiest(), &spec, fill)?;
+        let (mut writer, _) = create_filled(self.mutable_pool(&spec)?, &spec, fill)?;
         writer.set_primary_since(epoch);
         let core = Shard::new(Arc::clone(rules), shard.0, epoch, writer);
         Ok(Arc::new(MutableShard::new(core, began, generation)))
@@ -133,16 +137,44 @@ impl ShardMaker<'_> {
         numbers: &mut NumberBlock,
     ) -> Result<Arc<SealedShard>, SealedFileError> {
         let load = self.load_as(shard, numbers);
-        let (mut pool, mut tries) = (self.pools.roomiest(), self.pools.media().len());
+        let rows = SealedShard::rows_of(&file.path, &load)?;
+        let (mut pool, mut tries) = (self.sealed_pool(rows)?, self.choice.count());
         loop {
             let loaded = SealedShard::load(&file.path, pool, &load);
             tries -= 1;
             // Shards that are loaded beside this one may have filled the pool.
-            if loaded.is_ok() || tries == 0 || Arc::ptr_eq(pool, self.pools.roomiest()) {
+            let next = self.sealed_pool(rows)?;
+            if loaded.is_ok() || tries == 0 || Arc::ptr_eq(pool, next) {
                 return loaded.map(Arc::new);
             }
-            pool = self.pools.roomiest();
+            pool = next;
         }
+    }
+
+    /// Takes the memory of a sealed shard.
+    pub(crate) fn builder(&self, spec: &SealedSpec) -> Result<SealedBuilder, PoolError> {
+        SealedBuilder::new(self.sealed_pool(spec.rows)?, spec)
+    }
+
+    fn sealed_pool(&self, rows: u64) -> Result<&Arc<Pool>, PoolError> {
+        let keyed = self.rules.dense.is_none();
+        let stride = plan::sealed_stride(self.rules.row_bytes as u32, keyed);
+        // More rows are refused when their memory is asked for.
+        let index = keyed.then(|| plan::sealed_index_bytes(rows.min(DENSE_ROWS_MAX)));
+        self.choice
+            .for_parts(&[slab_bytes(rows, stride), index.unwrap_or(0)])
+    }
+
+    fn mutable_pool(&self, spec: &MutableSpec) -> Result<&Arc<Pool>, PoolError> {
+        let MutableKind::Dense { rows } = spec.kind else {
+            return self.choice.for_growth();
+        };
+        let strides = [
+            plan::mutable_stride(spec.row_bytes),
+            u64::from(spec.state_bytes).next_multiple_of(8),
+        ];
+        self.choice
+            .for_parts(&strides.map(|stride| slab_bytes(rows, stride)))
     }
 
     fn load_as(&self, shard: ShardIndex, numbers: &mut NumberBlock) -> LoadAs {
@@ -171,5 +203,13 @@ impl ShardMaker<'_> {
             found: format!("{rows} rows"),
             wanted: format!("{wanted} rows"),
         })
+    }
+}
+
+/// What a slab takes before it is rounded, whatever a loader claims of its rows.
+fn slab_bytes(rows: u64, stride: u64) -> u64 {
+    match rows.saturating_mul(stride) {
+        0 => 0,
+        bytes => bytes.saturating_add(HEADER_PAGE_BYTES),
     }
 }

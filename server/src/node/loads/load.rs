@@ -54,19 +54,19 @@ impl Holdings {
         let rows: u64 = shards.iter().map(|(_, rows)| *rows).sum();
         check_load(&table, rows)?;
         let bytes = rows.saturating_mul(table.rules.row_bytes as u64);
-        self.make_room(bytes).await;
+        self.make_room(table.spec.tier, bytes).await;
         let mut numbers = self.catalogue.numbers(shards.len() as u64).await?;
         let spec = |(shard, rows)| (shard, maker.sealed_spec(shard, rows, &mut numbers));
         let specs = shards.into_iter().map(spec);
         let build = |(shard, spec)| {
-            let builder = SealedBuilder::new(self.pools.roomiest(), &spec);
+            let builder = maker.builder(&spec);
             builder
                 .map(|b| (shard, Mutex::new(b)))
                 .map_err(|error| refusal_of(&error))
         };
         // Clearing pages is the largest part of a load. Among several pools, each shard's choice
         // must see what the one before has taken.
-        let shards = block_in_place(|| match self.pools.iter().count() {
+        let shards = block_in_place(|| match maker.choice.count() {
             1 => side_by_side(specs, build),
             _ => specs.map(build).collect(),
         })?;

@@ -38,7 +38,7 @@ impl Holdings {
             return Err(table.lost());
         }
         self.check_resources(table.shards().count())?;
-        self.make_room(table.bytes()).await;
+        self.make_room(table.spec.tier, table.bytes()).await;
         let mut numbers = self.catalogue.numbers(table.places.len() as u64).await?;
         let copying = self.loads.copying((table.id, generation));
         set_sealed(
@@ -53,8 +53,7 @@ impl Holdings {
             let shard: &Arc<MutableShard> = shard;
             let rows = shard.core().rows().len();
             let spec = maker.sealed_spec(index, rows, &mut numbers);
-            let builder = SealedBuilder::new(self.pools.roomiest(), &spec)
-                .map_err(|error| refusal_of(&error))?;
+            let builder = maker.builder(&spec).map_err(|error| refusal_of(&error))?;
             Ok((index, shard, spec.keyed, builder))
         };
         let copy = |(index, shard, keyed, mut builder): (_, &Arc<MutableShard>, _, _)| {

@@ -1,0 +1,143 @@
+//! One region's memory on a device. To its region it is what a sparse file is elsewhere: offsets
+//! get memory, which reads as zeros, and give it back. Ranges are whole extents, in bytes.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+
+use mneme_proto::control::PoolEntry;
+
+use super::file::{extents_of, map_runs};
+use super::format::bytes_of;
+use super::owned::{DeviceError, OwnedDevice, lock};
+use super::table::Fit;
+use crate::header::RegionHeader;
+use crate::limits::EXTENT_BYTES;
+use crate::mapping::{Access, Mapping};
+
+/// An entry of the directory. Unless it is released, it stays for the next process.
+#[derive(Debug)]
+pub(crate) struct Entry {
+    device: Arc<OwnedDevice>,
+    number: u32,
+    /// Its extents that still hold what an earlier region wrote.
+    dirty: Mutex<BTreeSet<u32>>,
+}
+
+impl Entry {
+    pub(crate) fn create(device: &Arc<OwnedDevice>) -> Result<Self, DeviceError> {
+        let number = device.table()?.create().map_err(DeviceError::Lack)?;
+        Ok(Self::new(device, number))
+    }
+
+    /// Takes the first sealed region of an earlier process that `wanted` wants.
+    pub(crate) fn adopt(
+        device: &Arc<OwnedDevice>,
+        wanted: impl Fn(&RegionHeader) -> bool,
+    ) -> Option<(Self, RegionHeader)> {
+        let mut kept = lock(&device.kept);
+        let at = kept.iter().position(|(_, header)| wanted(header))?;
+        let (number, header) = kept.swap_remove(at);
+        Some((Self::new(device, number), header))
+    }
+
+    fn new(device: &Arc<OwnedDevice>, number: u32) -> Self {
+        Self {
+            device: Arc::clone(device),
+            number,
+            dirty: Mutex::default(),
+        }
+    }
+
+    /// Where readers find it.
+    pub(crate) fn place(&self) -> PoolEntry {
+        PoolEntry {
+            pool: self.device.id,
+            entry: self.number,
+        }
+    }
+
+    /// The whole device.
+    pub(crate) fn file(&self) -> &File {
+        &self.device.file
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.device.bytes_of(self.number)
+    }
+
+    /// Takes the extents of a range that will not grow.
+    pub(crate) fn reserve(&self, range: &Range<u64>) -> Result<(), DeviceError> {
+        self.grow(range, Fit::Exact)
+    }
+
+    fn grow(&self, range: &Range<u64>, fit: Fit) -> Result<(), DeviceError> {
+        let new = self
+            .device
+            .table()?
+            .grow(self.number, extents_of(range), fit);
+        lock(&self.dirty).extend(new.map_err(DeviceError::Lack)?);
+        Ok(())
+    }
+
+    /// Contiguous addresses for a range, with the extents that it has so far.
+    pub(crate) fn window(&self, range: &Range<u64>) -> Result<Mapping, DeviceError> {
+        let window = Mapping::window(range.end - range.start).map_err(DeviceError::Mapping)?;
+        self.map((&window, range.start), range)?;
+        Ok(window)
+    }
+
+    fn map(&self, window: (&Mapping, u64), range: &Range<u64>) -> Result<bool, DeviceError> {
+        let runs = self.device.table()?.record(self.number).runs.clone();
+        map_runs(self.file(), &runs, window, range, Access::Write).map_err(DeviceError::Mapping)
+    }
+
+    /// Makes a range usable in a window that begins at `origin`. New extents are zeroed: old rows
+    /// have valid checksums (I-5), and may be another tenant's (I-13).
+    pub(crate) fn populate(
+        &self,
+        window: &Mapping,
+        origin: u64,
+        range: &Range<u64>,
+    ) -> Result<(), DeviceError> {
+        self.grow(range, Fit::Doubling)?;
+        assert!(
+            self.map((window, origin), range)?,
+            "it has just got these extents"
+        );
+        let mut dirty = lock(&self.dirty);
+        for extent in extents_of(range).filter(|extent| dirty.remove(extent)) {
+            let address = window
+                .base()
+                .wrapping_add((bytes_of(extent) - origin) as usize);
+            // SAFETY: the extent is mapped there and is this region's, which has not used it yet.
+            unsafe { address.write_bytes(0, EXTENT_BYTES as usize) };
+        }
+        Ok(())
+    }
+
+    /// Frees a range for good. Its addresses lead to other regions' rows from then on.
+    pub(crate) fn shrink(&self, range: &Range<u64>) {
+        if let Ok(mut table) = self.device.table() {
+            table.shrink(self.number, extents_of(range));
+        }
+    }
+
+    /// Writes the region's header page.
+    pub(crate) fn publish(&self, header: &RegionHeader) {
+        if let Ok(mut table) = self.device.table() {
+            table.publish(self.number, header);
+        }
+    }
+
+    /// Whether what was flushed from the caches lasts: a regular file has a page cache too.
+    pub(crate) fn sync(&self) -> bool {
+        self.device.is_dax || self.file().sync_data().is_ok()
+    }
+
+    /// Frees all of it.
+    pub(crate) fn release(&mut self) {
+        self.device.release(self.number);
+    }
+}

@@ -1,0 +1,260 @@
+//! A device as the node has it that writes it: whose it is, and what an earlier process left.
+//!
+//! Nothing is written before the device is known to be this node's, empty, or given up by its
+//! operator. A lock keeps other processes of this host away, the superblock other hosts.
+
+use std::fs::{File, TryLockError};
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use mneme_proto::ids::PoolId;
+use mneme_proto::map::Coherence;
+use rustix::fs::FallocateFlags;
+
+use super::file::{DeviceFile, MappedDirectory};
+use super::format::{CLAIM_OFFSET, Contents, Directory, Geometry, Owner, Superblock, bytes_of};
+use super::table::{ExtentTable, Lack};
+use crate::cache::CAN_FLUSH;
+use crate::header::RegionHeader;
+use crate::limits::{DEVICE_BYTES_MIN, EXTENT_BYTES};
+use crate::mapping::Access;
+use crate::spec::{DeviceSpec, Erase, size_words};
+
+/// An open, locked device.
+#[derive(Debug)]
+pub(crate) struct Device {
+    file: DeviceFile,
+    geometry: Geometry,
+    erase: Option<Erase>,
+}
+
+/// The pool on a device that this process has claimed.
+#[derive(Debug)]
+pub(crate) struct OwnedDevice {
+    pub(crate) id: PoolId,
+    pub(super) file: File,
+    pub(super) is_dax: bool,
+    /// What stands at [`CLAIM_OFFSET`] until another process takes the device.
+    claim: [u8; 8],
+    table: Mutex<ExtentTable<MappedDirectory>>,
+    /// Sealed regions of an earlier process that nobody has taken over yet.
+    pub(super) kept: Mutex<Vec<(u32, RegionHeader)>>,
+    /// What was wrong with entries that were dropped at start.
+    pub(crate) damaged: Vec<String>,
+}
+
+/// Why a device gave no memory.
+#[derive(Debug)]
+pub(crate) enum DeviceError {
+    Lack(Lack),
+    /// Another process has claimed it.
+    Taken,
+    Mapping(io::Error),
+}
+
+impl Device {
+    /// Opens the first `bytes` bytes, or with 0 all. Writes nothing. An error names its remedy.
+    pub(crate) fn open(spec: &DeviceSpec, bytes: u64) -> Result<Self, String> {
+        if spec.coherence == Coherence::SealedOnly && !CAN_FLUSH {
+            return Err("coherence=sealed-only needs the cache flushes of x86-64".into());
+        }
+        let file = DeviceFile::open(&spec.path, Access::Write)?;
+        let geometry = geometry(if bytes == 0 { file.bytes } else { bytes }, file.bytes)?;
+        file.file.try_lock().map_err(|error| match error {
+            TryLockError::WouldBlock => {
+                "another node uses the device: stop that, or give each node its own".into()
+            }
+            TryLockError::Error(error) => format!("cannot lock it: {error}"),
+        })?;
+        Ok(Self {
+            file,
+            geometry,
+            erase: spec.erase,
+        })
+    }
+
+    /// What regions can take.
+    pub(crate) fn data_bytes(&self) -> u64 {
+        bytes_of(self.geometry.data().len() as u32)
+    }
+
+    pub(crate) fn numa(&self) -> Option<u32> {
+        self.file.dax.as_ref()?.numa
+    }
+
+    /// Goes on with the pool of `owner`, or makes one. An error names its remedy.
+    pub(crate) fn claim(&self, owner: &Owner) -> Result<Arc<OwnedDevice>, String> {
+        let (file, geometry) = (&self.file.file, self.geometry);
+        let refused = |error: io::Error| format!("cannot map it: {error}");
+        // An earlier pool may have had all of the device, and more entries than this one.
+        let whole = Geometry {
+            extents: u32::try_from(self.file.bytes / EXTENT_BYTES).unwrap_or(u32::MAX),
+        };
+        if self.file.dax.is_none() {
+            // A page that finds its file system full would end the process.
+            rustix::fs::fallocate(
+                file,
+                FallocateFlags::KEEP_SIZE,
+                0,
+                bytes_of(geometry.extents),
+            )
+            .map_err(|e| format!("cannot reserve it on its file system: {e}; free some room"))?;
+        }
+        let mapped = MappedDirectory::new(file, 0..bytes_of(whole.data().start), Access::Write);
+        let mut directory = mapped.map_err(refused)?;
+        let contents = Contents::read(&directory);
+        let own = self.own_pool(&contents, owner)?;
+        let claim = random().to_le_bytes();
+        directory.write(CLAIM_OFFSET, &claim);
+        let id = own.unwrap_or_else(|| {
+            let earlier = match contents {
+                Contents::Pool(found) => found.geometry.entries().min(whole.entries()),
+                _ => 0,
+            };
+            let (pool, owner) = (PoolId(random()), owner.clone());
+            let superblock = Superblock {
+                pool,
+                geometry,
+                owner,
+            };
+            superblock.format(&mut directory, geometry.entries().max(earlier));
+            pool
+        });
+        let (table, damaged) = ExtentTable::recover(directory, geometry);
+        let kept = table
+            .sealed()
+            .map(|(entry, header)| (entry, header.clone()));
+        Ok(Arc::new(OwnedDevice {
+            id,
+            file: file.try_clone().map_err(refused)?,
+            is_dax: self.file.dax.is_some(),
+            claim,
+            kept: Mutex::new(kept.collect()),
+            table: Mutex::new(table),
+            damaged: damaged
+                .iter()
+                .map(|(entry, why)| format!("entry {entry}: {why}"))
+                .collect(),
+        }))
+    }
+
+    /// The pool to go on with; none if the device may be formatted.
+    fn own_pool(&self, contents: &Contents, owner: &Owner) -> Result<Option<PoolId>, String> {
+        let word = match contents {
+            Contents::Nothing => return Ok(None),
+            Contents::Foreign => Erase::Foreign,
+            Contents::Unreadable(pool, _) | Contents::Pool(Superblock { pool, .. }) => {
+                Erase::Pool(*pool)
+            }
+        };
+        let stop = "give another device, or make sure that its node is off and";
+        let why = match contents {
+            _ if self.erase == Some(word) => return Ok(None),
+            Contents::Nothing | Contents::Foreign => {
+                "data that is no pool: give another device, or".into()
+            }
+            Contents::Unreadable(_, why) => format!("a pool, but {why}: {stop}"),
+            Contents::Pool(Superblock {
+                pool,
+                geometry,
+                owner: found,
+            }) => {
+                let (name, cluster) = (&found.name, found.cluster);
+                if cluster != owner.cluster {
+                    format!("the pool of node '{name}' of another cluster ({cluster}): {stop}")
+                } else if found.directory != owner.directory {
+                    format!("the pool of node '{name}', which has another data directory: {stop}")
+                } else if *geometry != self.geometry {
+                    let size = size_words(bytes_of(geometry.extents));
+                    format!("a pool of another size: give size={size}, or")
+                } else {
+                    return Ok(Some(*pool));
+                }
+            }
+        };
+        Err(format!("it holds {why} add ,erase={word} to destroy it"))
+    }
+}
+
+impl OwnedDevice {
+    /// The table, unless another process has claimed the device: then it is not written any more.
+    pub(super) fn table(
+        &self,
+    ) -> Result<MutexGuard<'_, ExtentTable<MappedDirectory>>, DeviceError> {
+        let (table, mut claim) = (lock(&self.table), [0; 8]);
+        table.directory().read(CLAIM_OFFSET, &mut claim);
+        (claim == self.claim)
+            .then_some(table)
+            .ok_or(DeviceError::Taken)
+    }
+
+    pub(crate) fn is_taken(&self) -> bool {
+        self.table().is_err()
+    }
+
+    /// Bytes of an entry's extents.
+    pub(super) fn bytes_of(&self, entry: u32) -> u64 {
+        bytes_of(lock(&self.table).record(entry).extents())
+    }
+
+    /// Bytes of the regions that nobody has taken over yet.
+    pub(crate) fn kept_bytes(&self) -> u64 {
+        lock(&self.kept)
+            .iter()
+            .map(|(entry, _)| self.bytes_of(*entry))
+            .sum()
+    }
+
+    /// Frees them, and returns their bytes.
+    pub(crate) fn discard_kept(&self) -> u64 {
+        let discard = |(entry, _)| {
+            let bytes = self.bytes_of(entry);
+            self.release(entry);
+            bytes
+        };
+        lock(&self.kept).drain(..).map(discard).sum()
+    }
+
+    pub(super) fn release(&self, entry: u32) {
+        if let Ok(mut table) = self.table() {
+            table.release(entry);
+        }
+    }
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The standard library seeds its hashers from the system.
+fn random() -> u64 {
+    RandomState::new().hash_one(())
+}
+
+fn geometry(bytes: u64, device_bytes: u64) -> Result<Geometry, String> {
+    if bytes < DEVICE_BYTES_MIN {
+        return Err(format!(
+            "a pool on a device needs {DEVICE_BYTES_MIN} bytes, not {bytes}"
+        ));
+    }
+    if bytes > device_bytes {
+        return Err(format!(
+            "{bytes} bytes are asked, the device has {device_bytes}"
+        ));
+    }
+    let (below, above) = (
+        bytes - bytes % EXTENT_BYTES,
+        bytes.next_multiple_of(EXTENT_BYTES),
+    );
+    if below != above {
+        return Err(format!(
+            "{bytes} bytes are no multiple of 2 MiB: it needs {above} ({}), or give size={}",
+            size_words(above),
+            size_words(below)
+        ));
+    }
+    let extents = u32::try_from(bytes / EXTENT_BYTES);
+    let extents = extents.map_err(|_| "a pool has less than 8192 TiB: give size=SIZE")?;
+    Ok(Geometry { extents })
+}

@@ -1,0 +1,153 @@
+//! A device as a client has it, on its owner's host or on another one: read-only, and known by the
+//! pool that is written in it, since each host has its own name for it.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+
+use mneme_proto::ids::{Generation, PoolId};
+use rustc_hash::FxHashSet;
+
+use super::file::{DeviceFile, MappedDirectory, map_runs};
+use super::format::{
+    Contents, Directory, ENTRY_BYTES, Geometry, PAGE, Record, bytes_of, entry_offset,
+};
+use super::owned::lock;
+use crate::limits::{DEVICE_BYTES_MIN, DEVICE_ENTRIES_MAX};
+use crate::mapping::{Access, Mapping};
+
+/// A pool that another process owns.
+#[derive(Debug)]
+pub struct SharedDevice {
+    file: File,
+    pool: PoolId,
+    geometry: Geometry,
+    /// Sealed regions of which this host's caches hold nothing older than their rows.
+    flushed: Mutex<FxHashSet<Generation>>,
+}
+
+impl SharedDevice {
+    /// Opens a device of this host, or a regular file in its place.
+    ///
+    /// # Errors
+    /// It cannot be read, or holds no whole pool.
+    pub fn open(path: &Path) -> io::Result<Arc<Self>> {
+        let device = DeviceFile::open(path, Access::Read).map_err(io::Error::other)?;
+        Self::new(device.file, device.bytes)
+    }
+
+    /// Takes the descriptor that a node has sent. The node has checked a device's size: a client
+    /// may have no sysfs.
+    ///
+    /// # Errors
+    /// As [`SharedDevice::open`].
+    pub fn received(file: OwnedFd) -> io::Result<Arc<Self>> {
+        let file = File::from(file);
+        let about = file.metadata()?;
+        Self::new(
+            file,
+            if about.is_file() {
+                about.len()
+            } else {
+                u64::MAX
+            },
+        )
+    }
+
+    /// Nothing beyond `bytes` is ever mapped: a load from there would end the process.
+    fn new(file: File, bytes: u64) -> io::Result<Arc<Self>> {
+        if bytes >= DEVICE_BYTES_MIN
+            && let start = MappedDirectory::new(&file, 0..ENTRY_BYTES, Access::Read)?
+            && let Contents::Pool(found) = Contents::read(&start)
+            && bytes_of(found.geometry.extents) <= bytes
+        {
+            let (pool, geometry) = (found.pool, found.geometry);
+            return Ok(Arc::new(Self {
+                file,
+                pool,
+                geometry,
+                flushed: Mutex::default(),
+            }));
+        }
+        Err(io::Error::other("it holds no whole pool"))
+    }
+
+    /// The pool that it held when it was opened.
+    #[must_use]
+    pub const fn pool(&self) -> PoolId {
+        self.pool
+    }
+
+    /// Runs `flush`, unless it has run for this sealed region.
+    pub(crate) fn flush_once(&self, generation: Generation, flush: impl FnOnce()) {
+        if lock(&self.flushed).contains(&generation) {
+            return;
+        }
+        flush();
+        let mut flushed = lock(&self.flushed);
+        // Most of them are gone by then.
+        if flushed.len() >= 2 * DEVICE_ENTRIES_MAX as usize {
+            flushed.clear();
+        }
+        flushed.insert(generation);
+    }
+}
+
+/// An entry of such a pool. It may be another region's at any time: what is read through it counts
+/// only if its header page names the same region afterwards (I-6).
+#[derive(Debug)]
+pub(crate) struct SharedEntry {
+    device: Arc<SharedDevice>,
+    number: u32,
+    directory: MappedDirectory,
+}
+
+impl SharedEntry {
+    pub(crate) fn open(device: &Arc<SharedDevice>, number: u32) -> io::Result<Self> {
+        if number >= device.geometry.entries() {
+            return Err(io::Error::other(format!("its pool has no entry {number}")));
+        }
+        let bytes = entry_offset(number)..entry_offset(number + 1);
+        Ok(Self {
+            directory: MappedDirectory::new(&device.file, bytes, Access::Read)?,
+            device: Arc::clone(device),
+            number,
+        })
+    }
+
+    /// The header page, which is mapped for as long as this lives.
+    pub(crate) fn page(&self) -> *const u8 {
+        self.directory.address(entry_offset(self.number), PAGE)
+    }
+
+    pub(crate) fn read_page(&self, page: &mut [u8; PAGE]) {
+        self.directory.read(entry_offset(self.number), page);
+    }
+
+    fn record(&self) -> io::Result<Record> {
+        Record::read(&self.directory, self.device.geometry, self.number).map_err(io::Error::other)
+    }
+
+    /// Where the region's last run ends.
+    pub(crate) fn length(&self) -> io::Result<u64> {
+        Ok(self
+            .record()?
+            .runs
+            .last()
+            .map_or(0, |run| bytes_of(run.in_region().end)))
+    }
+
+    /// Maps a range of the region into a window that begins at `origin`.
+    pub(crate) fn map(&self, window: &Mapping, origin: u64, range: &Range<u64>) -> io::Result<()> {
+        let (file, runs) = (&self.device.file, self.record()?.runs);
+        match map_runs(file, &runs, (window, origin), range, Access::Read)? {
+            true => Ok(()),
+            false => Err(io::Error::other(
+                "its entry lacks extents that its header names",
+            )),
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! What the kernel says of this host's DAX devices and NUMA nodes. It only reads.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::limits::EXTENT_BYTES;
+
+/// A mounted sysfs; by default `/sys`.
+#[derive(Debug, Clone)]
+pub struct Sysfs(PathBuf);
+
+/// What a DAX device's memory is used as.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DaxMode {
+    /// A character device that is mapped: for `dax:` pools.
+    Devdax,
+    /// A NUMA node: for `numa:` pools.
+    SystemRam,
+    /// Neither driver has it.
+    Disabled,
+}
+
+/// A device of the DAX bus.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DaxDevice {
+    /// As `dax0.0`.
+    pub name: String,
+    /// What it is used as.
+    pub mode: DaxMode,
+    /// Its size.
+    pub bytes: u64,
+    /// What offsets and lengths of its mappings are multiples of.
+    pub align_bytes: u64,
+    /// The NUMA node that its memory is, or would be as system RAM, if the firmware names one.
+    pub numa: Option<u32>,
+}
+
+/// A NUMA node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NumaNode {
+    /// Its number.
+    pub node: u32,
+    /// Its memory that is online.
+    pub bytes: u64,
+    /// CXL memory is a node without processors.
+    pub has_cpus: bool,
+    /// Whether memory of it is in the movable zone: pages leave that when they are pinned.
+    pub movable: bool,
+}
+
+impl Default for Sysfs {
+    fn default() -> Self {
+        Self::at("/sys")
+    }
+}
+
+impl Sysfs {
+    /// The one at `root`.
+    pub fn at(root: impl Into<PathBuf>) -> Self {
+        Self(root.into())
+    }
+
+    /// All DAX devices, by name.
+    #[must_use]
+    pub fn dax_devices(&self) -> Vec<DaxDevice> {
+        let folders = children(&self.0.join("bus/dax/devices"));
+        folders.iter().filter_map(|at| dax_device(at)).collect()
+    }
+
+    /// The DAX device with this number of a character device, whatever its file is called.
+    pub(crate) fn dax_device(&self, number: u64) -> Option<DaxDevice> {
+        let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
+        let name = link_name(&self.0.join(format!("dev/char/{major}:{minor}")))?;
+        dax_device(&self.0.join("bus/dax/devices").join(name))
+    }
+
+    /// All NUMA nodes, by number.
+    #[must_use]
+    pub fn numa_nodes(&self) -> Vec<NumaNode> {
+        let node = |folder: &PathBuf| {
+            let number = folder.file_name()?.to_str()?.strip_prefix("node")?;
+            self.numa_node(number.parse().ok()?)
+        };
+        let folders = children(&self.0.join("devices/system/node"));
+        let mut nodes: Vec<_> = folders.iter().filter_map(node).collect();
+        nodes.sort_by_key(|found| found.node);
+        nodes
+    }
+
+    /// One of them.
+    #[must_use]
+    pub fn numa_node(&self, node: u32) -> Option<NumaNode> {
+        let folder = self.0.join(format!("devices/system/node/node{node}"));
+        let info = text(&folder, "meminfo")?;
+        let kib = info.split_once("MemTotal:")?.1.split_whitespace().next()?;
+        let is_movable = |block: &PathBuf| {
+            text(block, "valid_zones").as_deref() == Some("Movable")
+                && text(block, "state").as_deref() == Some("online")
+        };
+        Some(NumaNode {
+            node,
+            bytes: kib.parse::<u64>().ok()? << 10,
+            has_cpus: text(&folder, "cpulist").is_some_and(|list| !list.is_empty()),
+            movable: children(&folder).iter().any(is_movable),
+        })
+    }
+}
+
+impl DaxDevice {
+    /// Its file, which exists in mode devdax.
+    #[must_use]
+    pub fn path(&self) -> PathBuf {
+        Path::new("/dev").join(&self.name)
+    }
+
+    /// Checks that it can be a `dax:` pool.
+    ///
+    /// # Errors
+    /// Why not, with the remedy.
+    pub fn check(&self) -> Result<(), String> {
+        let name = &self.name;
+        let remedy = format!("run `daxctl reconfigure-device --mode=devdax --force {name}`");
+        match self.mode {
+            DaxMode::SystemRam => Err(format!(
+                "{name} is in mode system-ram: give numa:{},size=SIZE, or {remedy}",
+                self.numa.map_or("N".into(), |node| node.to_string())
+            )),
+            DaxMode::Disabled => Err(format!("{name} is not in mode devdax: {remedy}")),
+            DaxMode::Devdax if EXTENT_BYTES.is_multiple_of(self.align_bytes) => Ok(()),
+            DaxMode::Devdax => Err(format!(
+                "{name} is aligned to {} bytes, a pool maps extents of 2 MiB: disable it and run \
+                 `daxctl reconfigure-device --align=2M {name}`",
+                self.align_bytes
+            )),
+        }
+    }
+}
+
+fn dax_device(folder: &Path) -> Option<DaxDevice> {
+    let number = |name| text(folder, name)?.parse::<u64>().ok();
+    Some(DaxDevice {
+        name: folder.file_name()?.to_str()?.to_owned(),
+        mode: match link_name(&folder.join("driver")).as_deref() {
+            Some("device_dax") => DaxMode::Devdax,
+            Some("kmem") => DaxMode::SystemRam,
+            _ => DaxMode::Disabled,
+        },
+        bytes: number("size")?,
+        // Linux before 5.10 does not say; this is its default.
+        align_bytes: number("align").unwrap_or(EXTENT_BYTES),
+        // -1 is unknown.
+        numa: number("target_node").map(|node| node as u32),
+    })
+}
+
+fn text(folder: &Path, name: &str) -> Option<String> {
+    Some(
+        fs::read_to_string(folder.join(name))
+            .ok()?
+            .trim()
+            .to_owned(),
+    )
+}
+
+fn link_name(link: &Path) -> Option<String> {
+    Some(fs::read_link(link).ok()?.file_name()?.to_str()?.to_owned())
+}
+
+fn children(folder: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let mut paths: Vec<_> = entries.map(|entry| entry.path()).collect();
+    paths.sort();
+    paths
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// B066.
+    #[test]
+    fn misuse_of_a_device_is_named_with_its_remedy() {
+        let root = tempfile::tempdir().unwrap();
+        for (name, driver, align, node) in [
+            ("dax0.0", "device_dax", "2097152", "-1"),
+            ("dax1.0", "kmem", "2097152", "2"),
+            ("dax2.0", "device_dax", "1073741824", "3"),
+        ] {
+            let folder = root.path().join("bus/dax/devices").join(name);
+            fs::create_dir_all(&folder).unwrap();
+            std::os::unix::fs::symlink(format!("../{driver}"), folder.join("driver")).unwrap();
+            for (file, text) in [
+                ("size", "1073741824"),
+                ("align", align),
+                ("target_node", node),
+            ] {
+                fs::write(folder.join(file), format!("{text}\n")).unwrap();
+            }
+        }
+        let found = Sysfs::at(root.path()).dax_devices();
+        assert_eq!(
+            (found[0].bytes, found[0].numa, found[0].check()),
+            (1 << 30, None, Ok(()))
+        );
+        for (device, words) in found[1..].iter().zip(["numa:2,size=", "--align=2M dax2.0"]) {
+            let why = device.check().unwrap_err();
+            assert!(
+                why.contains(words) && why.contains("daxctl reconfigure-device"),
+                "{why}"
+            );
+        }
+    }
+}

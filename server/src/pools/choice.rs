@@ -1,0 +1,121 @@
+//! Which pool a shard goes to. It stays there for the life of the process.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use mneme_memory::{Pool, PoolError};
+use mneme_proto::map::{Tier, TierChoice};
+
+/// The pools that the shards of one table may go to.
+#[derive(Debug)]
+pub struct PoolChoice<'a> {
+    tier: TierChoice,
+    /// Each with what it had free at first.
+    pools: Vec<(&'a Arc<Pool>, u64)>,
+    /// Growing shards that each was given.
+    dealt: Mutex<Vec<u64>>,
+}
+
+impl<'a> PoolChoice<'a> {
+    /// The pools of a tier. A node that was restarted without one still serves the table from its
+    /// other pools, but from none that every client can read (I-13).
+    pub(super) fn new(all: &'a [Arc<Pool>], tier: TierChoice) -> Self {
+        let of_tier = |pool: &Arc<Pool>| tier.admits(pool.spec().tier);
+        let has_tier = all.iter().any(of_tier);
+        let fits = |pool: &&Arc<Pool>| of_tier(pool) || !(has_tier || pool.spec().is_shared());
+        let pools: Vec<_> = all
+            .iter()
+            .filter(fits)
+            .map(|p| (p, p.free_bytes()))
+            .collect();
+        let dealt = Mutex::new(vec![0; pools.len()]);
+        Self { tier, pools, dealt }
+    }
+
+    /// How many pools there are to choose from.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.pools.len()
+    }
+
+    /// The most that one of them has free.
+    #[must_use]
+    pub fn room(&self) -> u64 {
+        self.pools
+            .iter()
+            .map(|(pool, _)| pool.free_bytes())
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// For a shard whose slabs and index have these sizes: DRAM where it fits, and the pool with
+    /// the most room among equals.
+    ///
+    /// # Errors
+    /// [`PoolError::Unfit`] without a pool.
+    pub fn for_parts(&self, parts: &[u64]) -> Result<&'a Arc<Pool>, PoolError> {
+        let rank = |pool: &&Arc<Pool>| {
+            let free = pool.free_bytes();
+            let take =
+                |left: u64, part: &u64| left.checked_sub(pool.rounded(*part.min(&(left + 1))));
+            let fits = parts.iter().try_fold(free, take).is_some();
+            (fits, fits && pool.spec().tier == Tier::Dram, free)
+        };
+        let pools = self.pools.iter().map(|(pool, _)| *pool);
+        pools.max_by_key(rank).ok_or_else(|| self.none())
+    }
+
+    /// For a shard of unknown size. Such shards are dealt in proportion to the pools' room, so that
+    /// their table can fill all of them.
+    ///
+    /// # Errors
+    /// [`PoolError::Unfit`] without a pool.
+    pub fn for_growth(&self) -> Result<&'a Arc<Pool>, PoolError> {
+        let mut dealt = self.dealt.lock().unwrap_or_else(PoisonError::into_inner);
+        let pools = self.pools.iter().zip(dealt.iter_mut());
+        let best = pools.max_by_key(|((_, free), shards)| free / (**shards + 1));
+        let ((pool, _), shards) = best.ok_or_else(|| self.none())?;
+        *shards += 1;
+        Ok(pool)
+    }
+
+    fn none(&self) -> PoolError {
+        PoolError::Unfit {
+            spec: self.tier.to_string(),
+            why: "the table needs this tier: start the node with such a --memory".into(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mneme_memory::PoolSpec;
+
+    use super::*;
+
+    #[test]
+    fn shards_go_to_their_tier_and_to_dram_while_they_fit() {
+        let pool = |(tier, mib): (Tier, u64)| {
+            Pool::open(PoolSpec {
+                tier,
+                ..PoolSpec::dram(mib << 20)
+            })
+            .unwrap()
+        };
+        let pools = [(Tier::Dram, 8), (Tier::Cxl, 24)].map(pool);
+        let chosen = |pools, tier, bytes| {
+            PoolChoice::new(pools, tier)
+                .for_parts(&[bytes])
+                .unwrap()
+                .spec()
+                .tier
+        };
+        assert_eq!(chosen(&pools, TierChoice::Auto, 8 << 20), Tier::Dram);
+        assert_eq!(chosen(&pools, TierChoice::Auto, 9 << 20), Tier::Cxl);
+        assert_eq!(chosen(&pools, TierChoice::Dram, u64::MAX), Tier::Dram);
+        assert_eq!(chosen(&pools, TierChoice::Cxl, 1), Tier::Cxl);
+        assert_eq!(chosen(&pools[..1], TierChoice::Cxl, 1), Tier::Dram);
+        let choice = PoolChoice::new(&pools, TierChoice::Auto);
+        let tiers = (0..16).map(|_| choice.for_growth().unwrap().spec().tier);
+        assert_eq!(tiers.filter(|tier| *tier == Tier::Dram).count(), 4);
+    }
+}
