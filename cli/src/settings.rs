@@ -13,7 +13,7 @@ use clap::{Arg, ArgAction, Command};
 use mneme_client::ClientConfig;
 
 /// Keys of the file that configure clients rather than stand for an option.
-const CLIENT_KEYS: [&str; 10] = [
+const CLIENT_KEYS: [&str; 11] = [
     "catalogue",
     "identity",
     "tenant",
@@ -24,6 +24,7 @@ const CLIENT_KEYS: [&str; 10] = [
     "io_threads",
     "path",
     "segmentation_offload",
+    "devices",
 ];
 
 /// A parsed TOML file.

@@ -37,6 +37,7 @@ pub const TENANT_DEFAULT: &str = "default";
 /// io_threads = 0                   # threads that carry QUIC links; 0: the callers do
 /// path = "auto"                    # or "local", "quic": of calls that name none
 /// segmentation_offload = true      # false for network cards that lose such packets
+/// # devices = ["/dev/dax0.0"]      # where shared pools are sought; by default on all DAX devices
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -74,6 +75,9 @@ pub struct ClientConfig {
     /// Send several packets with one system call (GSO).
     #[serde(default = "yes")]
     pub segmentation_offload: bool,
+    /// The devices on which pools of other hosts are sought; without a list, all DAX devices.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub devices: Option<Vec<PathBuf>>,
     /// Lets the thread that waits for a blocking call end it. Not in files.
     #[serde(skip)]
     pub interrupt: Option<Interrupt>,
@@ -130,6 +134,7 @@ impl ClientConfig {
             io_threads: 0,
             path: PathChoice::Auto,
             segmentation_offload: true,
+            devices: None,
             interrupt: None,
             shared_interrupt: None,
         }

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use mneme_proto::codec::{self, CodecError};
 use mneme_proto::dense::DenseLayout;
 use mneme_proto::ids::{
-    ClusterId, Incarnation, NodeId, Revision, ShardIndex, TableGeneration, TableId,
+    ClusterId, Incarnation, NodeId, PoolId, Revision, ShardIndex, TableGeneration, TableId,
 };
 use mneme_proto::limits::SHARDS_MAX;
 use mneme_proto::map::{
-    LOADING_REMEDY, Medium, NodeEntry, PathCost, PathKind, TableMap, TableState,
+    Coherence, LOADING_REMEDY, Medium, NodeEntry, PathCost, PathKind, TableMap, TableState,
 };
 use mneme_proto::mix64::mix64;
 use mneme_proto::refusal::Refusal;
@@ -43,6 +43,19 @@ pub(crate) struct NodeRoute {
     pub(crate) cost: PathCost,
     /// The `local` path, where its regions have one.
     pub(crate) local: Option<LocalOffer>,
+    /// Its pools in which other hosts may map regions of this table.
+    pub(crate) shared: Vec<PoolOffer>,
+}
+
+/// A node's memory can be mapped by hosts that have its device.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct PoolOffer {
+    pub(crate) pool: PoolId,
+    /// Whether their caches follow the node's stores.
+    pub(crate) coherent: bool,
+    pub(crate) cost: PathCost,
+    /// Of the table's regions there.
+    pub(crate) bytes: u64,
 }
 
 /// A node's memory can be mapped by clients on its host.
@@ -340,8 +353,38 @@ fn pools_of(map: &TableMap) -> Vec<Option<&Medium>> {
         .collect()
 }
 
+/// The shared pools in which each node keeps this table, as far as their coherence allows it.
+fn shared_pools_of(map: &TableMap) -> Vec<Vec<PoolOffer>> {
+    let mut offers = vec![Vec::<PoolOffer>::new(); map.nodes.len()];
+    for replica in map.shards.iter().filter_map(|shard| shard.replicas.first()) {
+        let (node, own) = (
+            &map.nodes[replica.node as usize],
+            &mut offers[replica.node as usize],
+        );
+        if let Some(region) = &replica.region
+            && let Some(medium) = node.media.get(usize::from(region.medium))
+            && medium
+                .coherence
+                .reaches_hosts(map.state == TableState::Sealed)
+            && let Some((pool, cost)) = medium.paths.iter().find_map(|p| Some((p.pool()?, p.cost)))
+        {
+            let (coherent, bytes) = (medium.coherence == Coherence::MultiHost, region.bytes);
+            match own.iter_mut().find(|offer| offer.pool == pool) {
+                Some(offer) => offer.bytes = offer.bytes.saturating_add(bytes),
+                None => own.push(PoolOffer {
+                    pool,
+                    coherent,
+                    cost,
+                    bytes,
+                }),
+            }
+        }
+    }
+    offers
+}
+
 fn nodes_of(map: &TableMap) -> Vec<Arc<NodeRoute>> {
-    let node_of = |(node, pool): (&NodeEntry, Option<&Medium>)| {
+    let node_of = |((node, pool), shared): ((&NodeEntry, Option<&Medium>), _)| {
         let path = |kind| pool.and_then(|pool| pool.path(kind));
         Arc::new(NodeRoute {
             id: node.node,
@@ -349,6 +392,7 @@ fn nodes_of(map: &TableMap) -> Vec<Arc<NodeRoute>> {
             name: node.name.as_str().into(),
             address: node.address.as_str().into(),
             dead: node.dead,
+            shared,
             cost: path(PathKind::Quic).map_or(COST_UNKNOWN, |path| path.cost),
             local: path(PathKind::Local).map(|path| LocalOffer {
                 host: path.locator.as_str().into(),
@@ -356,7 +400,8 @@ fn nodes_of(map: &TableMap) -> Vec<Arc<NodeRoute>> {
             }),
         })
     };
-    map.nodes.iter().zip(pools_of(map)).map(node_of).collect()
+    let nodes = map.nodes.iter().zip(pools_of(map));
+    nodes.zip(shared_pools_of(map)).map(node_of).collect()
 }
 
 #[cfg(test)]

@@ -380,11 +380,11 @@ impl RegionHeader {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct MappedPage(*const u8);
 
-/// Who a region is and what it may be used for: half of the first line of its header page.
+/// Who a region is and what it may be used for: from the first line of its header page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Standing {
-    /// Shard, region, generation and `primary_since`.
-    identity: [u64; 4],
+    /// Cluster, shard, region, generation and `primary_since`.
+    identity: [u64; 5],
     state: u32,
 }
 
@@ -413,6 +413,7 @@ impl MappedPage {
         const _: () = assert!(offset_of!(RawHeader, primary_since) == FIRST + 24);
         let first = self.word(FIRST);
         let identity = [
+            self.word(offset_of!(RawHeader, cluster)),
             first & 0xFFFF_FFFF,
             self.word(FIRST + 8),
             self.word(FIRST + 16),
@@ -451,6 +452,7 @@ impl Standing {
     pub(crate) const fn of(header: &RegionHeader) -> Self {
         Self {
             identity: [
+                header.cluster.0,
                 header.shard.shard.0 as u64,
                 header.region.0,
                 header.generation.0,

@@ -494,6 +494,17 @@ pub enum NodeRequest {
     },
     /// Follow the table's map of now, and answer when its rows are as durable as that says.
     Persist { table: TableId },
+    /// Open a session for a client on another host that maps the node's shared pools.
+    PoolAccess,
+    /// `Renew` for such a session.
+    PoolRenew { session: u64, applied: u64 },
+    /// `Attach` for such a session. Regions that it may map have an entry; no file comes along.
+    PoolAttach {
+        session: u64,
+        table: TableId,
+        generation: TableGeneration,
+        shards: Vec<ShardIndex>,
+    },
 }
 
 /// Answered by a node.
@@ -537,4 +548,6 @@ pub enum NodeResponse {
         drained: u64,
         shards: Vec<AttachedShard>,
     },
+    /// To `PoolAccess`.
+    PoolSession { session: u64 },
 }

@@ -95,9 +95,10 @@ impl NodeRequest {
     #[must_use]
     pub const fn needs(&self) -> Option<(TableId, Level)> {
         let (table, level) = match self {
-            Self::Scan { table, .. } | Self::Describe { table } | Self::Attach { table, .. } => {
-                (table, Level::Read)
-            }
+            Self::Scan { table, .. }
+            | Self::Describe { table }
+            | Self::Attach { table, .. }
+            | Self::PoolAttach { table, .. } => (table, Level::Read),
             Self::OpenSessions { table, .. }
             | Self::VoidSequence { table, .. }
             | Self::BeginLoad { table, .. }
@@ -105,6 +106,7 @@ impl NodeRequest {
             | Self::AbandonLoad { table, .. } => (table, Level::Write),
             Self::SealShards { table, .. } | Self::Persist { table } => (table, Level::Admin),
             Self::LocalAccess | Self::LocalHello { .. } | Self::Renew { .. } => return None,
+            Self::PoolAccess | Self::PoolRenew { .. } => return None,
         };
         Some((*table, level))
     }

@@ -2,6 +2,8 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use crate::ids::PoolId;
+
 /// A kind of memory.
 #[derive(
     Debug,
@@ -226,10 +228,33 @@ impl PathCost {
 pub struct PathEntry {
     /// Which path.
     pub kind: PathKind,
-    /// Where: `host:port` (quic), the boot id of the node's host (local), device and key (rdma).
+    /// Where: `host:port` (quic), the boot id of the node's host or `pool:ID` of a pool that other
+    /// hosts map (local), device and key (rdma).
     pub locator: String,
     /// Predicted cost.
     pub cost: PathCost,
+}
+
+impl PathEntry {
+    /// Loads from a shared pool, by any host that has its device.
+    #[must_use]
+    pub fn of_pool(pool: PoolId, cost: PathCost) -> Self {
+        Self {
+            kind: PathKind::Local,
+            locator: format!("pool:{pool}"),
+            cost,
+        }
+    }
+
+    /// The pool of such a path.
+    #[must_use]
+    pub fn pool(&self) -> Option<PoolId> {
+        let id = self
+            .locator
+            .strip_prefix("pool:")
+            .filter(|_| self.kind == PathKind::Local);
+        id?.parse().ok().map(PoolId)
+    }
 }
 
 /// What all regions of a node's pool share: the memory that they stand in, and every path to it

@@ -20,6 +20,8 @@ fn who(request: &NodeRequest) -> String {
         NodeRequest::LocalAccess => "`client`, `admin`",
         NodeRequest::LocalHello { .. } => "whoever shows a ticket or a session of the local socket",
         NodeRequest::Renew { .. } => "a session of the local socket",
+        NodeRequest::PoolAccess => "`client`, `admin`",
+        NodeRequest::PoolRenew { .. } => "the principal that opened the session",
         other => panic!("say who may send {other:?}"),
     };
     who.to_owned()

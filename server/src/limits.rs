@@ -187,6 +187,10 @@ pub const LOCAL_SESSION_IDLE: Duration = Duration::from_secs(30);
 /// Local sessions. As many as connections, and those that were given up lately.
 pub const LOCAL_SESSIONS_MAX: usize = 2 * LOCAL_CONNECTIONS_MAX;
 
+/// Sessions of clients on other hosts that read shared pools: a CXL fabric joins some tens of
+/// hosts, each with as many clients as a local socket takes.
+pub const POOL_SESSIONS_MAX: usize = 16 * LOCAL_CONNECTIONS_MAX;
+
 /// Memory that is taken for a moment to probe a pool: less than an extent, and eight cache lines
 /// for each row that is read.
 pub const PROBE_BYTES: u64 = 1 << 20;

@@ -17,6 +17,8 @@ use crate::wait::wait_until;
 pub struct NodeSetup {
     /// Its pool, in MiB.
     pub mib: u64,
+    /// Its further pools.
+    pub pools: Vec<String>,
     /// Its data directory, if not in the fleet's folder.
     pub data: Option<PathBuf>,
     /// A shell command that runs before it, in its process.
@@ -112,11 +114,12 @@ impl Fleet {
         let ((setup, port), name) = (&self.setups[node], format!("n{node}"));
         let line = format!(
             "{} && exec '{}' server --catalogue {} --listen 127.0.0.1:{port} --memory dram:{}MiB \
-             --data '{}' --cert '{}' --http 127.0.0.1:0",
+             {} --data '{}' --cert '{}' --http 127.0.0.1:0",
             setup.before.as_deref().unwrap_or("true"),
             binary().display(),
             self.catalogue,
             setup.mib,
+            setup.pools.join(" "),
             setup.data.as_ref().unwrap_or(&self.path(&name)).display(),
             self.path("certs").join(&name).display(),
         );

@@ -10,6 +10,7 @@
 //! * [`guest`]: emulated machines with RDMA and CXL devices, for the tests in `vm/`.
 //! * [`command`]: `mneme` commands that end: exit code, stdout (JSON), stderr.
 //! * [`rows`]: tables as tests want them, over the blocking client.
+//! * [`cxl`]: what must hold of a `dax:` pool, over a file and over a device.
 //! * [`files`]: safetensors and npy, written and read without the product's own code.
 //! * [`raw`]: QUIC connections that misbehave.
 //! * [`http`]: one GET.
@@ -21,6 +22,7 @@
 #![forbid(unsafe_code)]
 
 pub mod command;
+pub mod cxl;
 pub mod dev;
 pub mod files;
 pub mod fleet;

@@ -26,7 +26,8 @@ pub struct Trio {
 
 /// A UDP port that was free a moment ago. It is none of those that the system gives to whoever asks
 /// for any: a client of another test would take it before its server has started.
-pub(crate) fn free_port() -> u16 {
+#[must_use]
+pub fn free_port() -> u16 {
     let mut drawn = std::iter::repeat_with(|| 10_000 + rand::random::<u16>() % 20_000);
     let free = drawn.find(|port| UdpSocket::bind(("127.0.0.1", *port)).is_ok());
     free.expect("the draws never end")

@@ -112,6 +112,11 @@ impl Chooser {
         !self.by_path[path as usize].is_healthy(now_ns)
     }
 
+    /// Whether the last call by this path failed.
+    pub(crate) fn has_failed(&self, path: PathKind) -> bool {
+        self.by_path[path as usize].failures > 0
+    }
+
     /// A call by this path worked.
     pub(crate) fn worked(&mut self, path: PathKind) {
         self.by_path[path as usize].failures = 0;

@@ -2,7 +2,7 @@
 //!
 //! Pure: times are nanoseconds of `crate::clock`, handed in. The holder counts from when it
 //! *sent* the renewal and stops a tenth early, so that however long the answer took, and however
-//! the two clocks drift, the node counts longer. There is no background task: the call that finds
+//! the two clocks drift, the node counts longer. There is no timer: the call that finds
 //! less than half of the lease left renews it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,6 +27,17 @@ pub struct Lease {
     mutable: Term,
     /// Before this no renewal is tried, whatever the last one brought.
     next_ns: AtomicU64,
+}
+
+/// What a session knows that reads in place: its lease, and what the node wants back.
+#[derive(Debug, Default)]
+pub(crate) struct Holder {
+    pub(crate) lease: Lease,
+    /// The newest list of regions that the node wanted back.
+    pub(crate) drained: AtomicU64,
+    /// Held while the lease is renewed: the newest of these lists of which nothing is read any
+    /// more.
+    pub(crate) applied: tokio::sync::Mutex<u64>,
 }
 
 #[derive(Debug, Default)]

@@ -103,7 +103,9 @@ impl Puller {
             let rest = mapped.read(keys, ask.missing, out)?;
             let ended_ns = now_ns();
             if mapped.is_valid(ended_ns) && self.map.is_current(router) {
-                mapped.observe(keys.len(), out.row_bytes, ended_ns - begun_ns);
+                if rest.len() < keys.len() {
+                    mapped.observe(keys.len(), out.row_bytes, ended_ns - begun_ns);
+                }
                 return Ok(Some(rest));
             }
         }
@@ -133,7 +135,7 @@ impl Puller {
                 Worth::Nothing => {}
                 // This pull has no time for it, later ones are spared the wait.
                 Worth::Beginning => drop(self.mapped.attaching.begin(background, attach)),
-                Worth::Waiting => {
+                Worth::Waiting(by) => {
                     self.mapped.attaching.join(background, by, attach).await;
                     mapped = self.mapped.of(router);
                 }

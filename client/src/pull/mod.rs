@@ -66,7 +66,7 @@ impl Puller {
         Self {
             cluster: map.cluster.clone(),
             map: map.clone(),
-            mapped: MappedTable::new(all),
+            mapped: MappedTable::new(all, map.cluster.config.devices.clone()),
             lanes: Lanes::new(map.router()),
             plans: plans.clone(),
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mneme_proto::ids::NodeId;
 use mneme_proto::layout::Layout;
-use mneme_proto::map::{Descriptor, PathKind, RegionState};
+use mneme_proto::map::{Descriptor, Medium, PathKind, RegionState};
 use mneme_proto::refusal::Refusal;
 
 use super::Table;
@@ -44,6 +44,7 @@ impl Table {
             let node = &map.nodes[replica?.node as usize];
             node.media.get(usize::from(region.medium))
         };
+        let medium = region.and_then(medium);
         Ok(WhereReport {
             table: router.spec.name.clone(),
             key,
@@ -52,13 +53,19 @@ impl Table {
             region: region.map(|r| r.region.0),
             generation: region.map(|r| r.generation.0),
             offset: region.and_then(|r| offset_of(&router, r, key)),
-            tier: region.and_then(medium).map(|medium| medium.tier),
-            paths: self.paths(&router, shard, &self.cluster().nodes.to(route)),
+            tier: medium.map(|medium| medium.tier),
+            paths: self.paths(&router, shard, medium, &self.cluster().nodes.to(route)),
         })
     }
 
     /// The paths to a row of `shard`, and which one a pull of it would take now.
-    fn paths(&self, router: &Arc<Router>, shard: u32, node: &NodeLink) -> Vec<PathReport> {
+    fn paths(
+        &self,
+        router: &Arc<Router>,
+        shard: u32,
+        medium: Option<&Medium>,
+        node: &NodeLink,
+    ) -> Vec<PathReport> {
         let bytes = u64::from(router.spec.row_bytes());
         let mapped = self.0.puller.mapped.of(router);
         let reads = mapped.is_some_and(|mapped| mapped.has(shard) && mapped.is_open());
@@ -67,18 +74,30 @@ impl Table {
         let (chosen, why) = match (forced, node.local.offer()) {
             (PathChoice::Quic, _) => (PathKind::Quic, "the configuration says so"),
             (PathChoice::Local, _) => (PathKind::Local, "the configuration says so"),
+            (PathChoice::Auto, None) if reads => (PathKind::Local, "its pool is mapped here"),
             (PathChoice::Auto, None) => (PathKind::Quic, "the only one from here"),
             (PathChoice::Auto, Some(_)) if reads => (PathKind::Local, "its memory is mapped here"),
             (PathChoice::Auto, Some(_)) => by_frames(node, &[socket, quic]),
         };
         let us = |ns: u64| ns as f64 / 1000.0;
         let mut paths = Vec::new();
-        if let Some(cost) = node.local.offer() {
+        // A node's pools differ: each was probed.
+        let of_pool = |kind| Some(&medium?.path(kind)?.cost);
+        let shares = router
+            .node(shard)
+            .is_some_and(|route| !route.shared.is_empty());
+        if let Some(cost) = node
+            .local
+            .load_cost()
+            .filter(|_| shares || node.local.offer().is_some())
+        {
             let seen = node.local.rows.estimate_ns(cost, 1, bytes);
+            let cost = of_pool(PathKind::Local).unwrap_or(cost);
             paths.push((PathKind::Local, cost.predict_ns(1, bytes), seen));
         }
         let cost = &node.route.cost;
         let seen = node.observed.estimate_ns(cost, 1, bytes);
+        let cost = of_pool(PathKind::Quic).unwrap_or(cost);
         paths.push((PathKind::Quic, cost.predict_ns(1, bytes), seen));
         let report = |(path, predicted_ns, seen_ns): (PathKind, u64, Option<u64>)| PathReport {
             path,

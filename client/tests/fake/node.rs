@@ -498,6 +498,9 @@ impl State {
             }
             NodeRequest::BeginLoad { .. }
             | NodeRequest::AbandonLoad { .. }
+            | NodeRequest::PoolAccess
+            | NodeRequest::PoolRenew { .. }
+            | NodeRequest::PoolAttach { .. }
             | NodeRequest::Persist { .. } => NodeResponse::Done,
             NodeRequest::FinishLoad { table, generation } => {
                 lock(&self.held).insert(generation.0);

@@ -24,7 +24,7 @@ use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId};
 pub use gather::{Gathered, Places, UNSETTLED, gather};
 
 use crate::device::{SharedDevice, SharedEntry};
-use crate::header::{HeaderError, LayoutKind, RegionHeader, RegionState, Standing};
+use crate::header::{HeaderError, LayoutKind, RegionHeader, RegionState};
 use crate::{cache, plan};
 use source::Source;
 use view::Views;
@@ -97,8 +97,6 @@ fn system(call: &'static str) -> impl FnOnce(io::Error) -> AttachError {
 #[derive(Debug)]
 struct Inner {
     shape: Shape,
-    /// What the header page said when the region was attached.
-    standing: Standing,
     stride: usize,
     /// Whether this host's caches follow the owner's stores.
     coherent: bool,
@@ -155,7 +153,7 @@ impl Attached {
         Ok(Self {
             inner: Arc::new(Inner {
                 shape,
-                standing: Standing::of(&header),
+
                 stride: header.stride_bytes as usize,
                 coherent,
                 views,
@@ -179,8 +177,8 @@ impl Attached {
     fn seems_live(&self) -> bool {
         // Pairs with nothing but the order of the node's release: header dead, then memory gone.
         fence(Ordering::Acquire);
-        let inner = &*self.inner;
-        inner.views.page().standing().answers_for(&inner.standing)
+        let views = &self.inner.views;
+        views.page().standing().answers_for(&views.standing)
     }
 
     /// Rows, as of the region's last growth or sealing; 0 once it is gone.

@@ -7,14 +7,13 @@
 use std::sync::atomic::{AtomicPtr, Ordering, fence};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use mneme_proto::ids::Generation;
 use rustix::mm::Advice;
 
 use super::source::Source;
 use super::{AttachError, system};
 use crate::buckets::{BUCKET_BYTES, Buckets, TableHeader};
 use crate::cache;
-use crate::header::{LayoutKind, MappedPage, RegionHeader, RegionState};
+use crate::header::{LayoutKind, MappedPage, RegionHeader, RegionState, Standing};
 use crate::limits::{
     ATTACHED_POPULATE_BYTES, ATTACHED_RESERVE_BYTES, ATTACHED_RESERVE_FACTOR, EXTENT_BYTES,
     HEADER_PAGE_BYTES, INDEX_FILE_OFFSET,
@@ -27,7 +26,8 @@ pub(super) struct Views {
     /// The newest; owned by `grown`, which drops none.
     current: AtomicPtr<View>,
     page: MappedPage,
-    generation: Generation,
+    /// What the page said when the region was attached.
+    pub(super) standing: Standing,
     grown: Mutex<Grown>,
 }
 
@@ -99,7 +99,7 @@ impl Views {
         Ok(Self {
             current: AtomicPtr::new(Arc::as_ptr(&view).cast_mut()),
             page,
-            generation: header.generation,
+            standing: Standing::of(header),
             grown: Mutex::new(grown),
         })
     }
@@ -141,12 +141,12 @@ impl Views {
             return false;
         };
         // A region that is gone, or cannot be mapped, is left to the node.
-        let view = source
-            .header()
-            .and_then(|header| match header.generation == self.generation {
+        let view = source.header().and_then(|header| {
+            match Standing::of(&header).answers_for(&self.standing) {
                 true => grown.map(&source, &header),
                 false => Err(AttachError::State(RegionState::Dead)),
-            });
+            }
+        });
         grown.source = Some(source);
         if let Ok(view) = &view {
             let view = Arc::as_ptr(view).cast_mut();

@@ -215,6 +215,7 @@ frozen! {
         Attach { table: TableId, generation: TableGeneration, shards: Vec<ShardIndex> },
     } else {
         Today::Persist { .. } => None,
+        Today::PoolAccess | Today::PoolRenew { .. } | Today::PoolAttach { .. } => None,
     }
 
     enum NodeResponse = control::NodeResponse {
@@ -228,6 +229,8 @@ frozen! {
         LocalSession { session: [u8; 32] },
         Lease { sealed_ms: u32, mutable_ms: u32, drained: u64, detach: Vec<RegionId> },
         Attached { drained: u64, shards: Vec<AttachedShard> },
+    } else {
+        Today::PoolSession { .. } => None,
     }
     struct AttachedShard = control::AttachedShard {
         shard: ShardIndex,

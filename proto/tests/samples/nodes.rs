@@ -53,6 +53,17 @@ pub fn node_requests() -> Vec<NodeRequest> {
             shards: vec![SHARD],
         },
         NodeRequest::Persist { table: TABLE },
+        NodeRequest::PoolAccess,
+        NodeRequest::PoolRenew {
+            session: 51,
+            applied: 52,
+        },
+        NodeRequest::PoolAttach {
+            session: 53,
+            table: TABLE,
+            generation: GENERATION,
+            shards: vec![SHARD],
+        },
     ]
 }
 
@@ -91,5 +102,6 @@ pub fn node_responses() -> Vec<NodeResponse> {
                 entry: None,
             }],
         },
+        NodeResponse::PoolSession { session: 54 },
     ]
 }

@@ -37,6 +37,7 @@ def connect(config: Union[str, os.PathLike[str], None] = None, **options: Any) -
     all; others are `tenant`, `deadline` and `connect_timeout` (in seconds), `path` ("auto", "local"
     or "quic"), `coalesce_us`, `busy_poll_us`, `segmentation_offload`, and `io_threads`: threads
     that carry the connections to nodes, where one core is too slow for all rows of a process.
+    `devices` lists where shared CXL pools are sought, if not on all DAX devices.
 
     Raises `ConfigError` for what cannot be used, by name; `UnavailableError` if no member of the
     catalogue answers.

@@ -44,6 +44,9 @@ impl Holdings {
             NodeRequest::Persist { table } => self.persist(table).await,
             NodeRequest::OpenSessions { .. }
             | NodeRequest::VoidSequence { .. }
+            | NodeRequest::PoolAccess
+            | NodeRequest::PoolRenew { .. }
+            | NodeRequest::PoolAttach { .. }
             | NodeRequest::LocalAccess
             | NodeRequest::LocalHello { .. }
             | NodeRequest::Renew { .. }

@@ -50,6 +50,8 @@ pub(super) fn medium(
         locator: host.to_owned(),
         cost: load,
     });
+    let shared = pool.id().filter(|_| spec.coherence().reaches_hosts(true));
+    let shared = shared.map(|id| PathEntry::of_pool(id, load));
     Medium {
         tier: spec.tier,
         coherence: spec.coherence(),
@@ -59,7 +61,7 @@ pub(super) fn medium(
             .and_then(|n| i16::try_from(n).ok())
             .unwrap_or(-1),
         // The cheapest first.
-        paths: local.into_iter().chain([quic]).collect(),
+        paths: local.into_iter().chain(shared).chain([quic]).collect(),
     }
 }
 

@@ -33,8 +33,8 @@ use crate::limits::{
     LOCAL_CONNECTIONS_MAX, LOCAL_STRANGERS_MAX, LOCAL_STRANGERS_WAITING_MAX, links_max,
 };
 use crate::metrics::ThreadMetrics;
-use crate::sharing::Sharing;
 use crate::sharing::tickets::LocalPeer;
+use crate::sharing::{Reader, Sharing};
 use crate::tables::Table;
 use crate::tables::access;
 
@@ -247,7 +247,19 @@ impl<B: Background> Service<B> {
             }
             NodeRequest::Attach {
                 generation, shards, ..
-            } => return self.attach(caller, table, generation, shards).await,
+            } => {
+                let reader = Reader::Local(caller.local()?.session);
+                return self.attach(reader, table, generation, shards).await;
+            }
+            NodeRequest::PoolAttach {
+                session,
+                generation,
+                shards,
+                ..
+            } => {
+                let reader = Reader::Pool(self.sharing.pool_session(caller.principal(), session)?);
+                return self.attach(reader, table, generation, shards).await;
+            }
             other => {
                 let (background, peer) = (Arc::clone(&self.background), caller.principal().clone());
                 self.in_background(async move { background.control(&peer, other).await })
@@ -260,16 +272,21 @@ impl<B: Background> Service<B> {
     /// Requests of a client about its own standing with the node.
     fn about_no_table(&self, caller: Caller<'_>, request: &NodeRequest) -> Answered {
         let sharing = &self.sharing;
+        let renew = |session, applied| {
+            let may_read = |table| {
+                let table = self.engine.tables.get(table);
+                table.is_some_and(|table| access::may(caller.principal(), &table, Level::Read))
+            };
+            sharing.renew(session, applied, self.engine.lease_left_ms(), may_read)
+        };
         let answer = match request {
             NodeRequest::LocalAccess => sharing.access(caller.certificate)?,
-            NodeRequest::Renew { applied } => {
-                let peer = caller.local()?;
-                let may_read = |table| {
-                    let table = self.engine.tables.get(table);
-                    table.is_some_and(|table| access::may(caller.principal(), &table, Level::Read))
-                };
-                sharing.renew(peer, *applied, self.engine.lease_left_ms(), may_read)
-            }
+            NodeRequest::Renew { applied } => renew(caller.local()?.session, *applied),
+            NodeRequest::PoolAccess => sharing.pool_access(caller.principal())?,
+            NodeRequest::PoolRenew { session, applied } => renew(
+                sharing.pool_session(caller.principal(), *session)?,
+                *applied,
+            ),
             _ => {
                 return Err(Refusal::Malformed {
                     why: "a hello belongs at the start of a local connection".into(),
@@ -281,15 +298,15 @@ impl<B: Background> Service<B> {
 
     async fn attach(
         &self,
-        caller: Caller<'_>,
+        reader: Reader,
         table: Arc<Table>,
         generation: TableGeneration,
         shards: Vec<ShardIndex>,
     ) -> Answered {
-        let (peer, sharing) = (caller.local()?.clone(), Arc::clone(&self.sharing));
+        let sharing = Arc::clone(&self.sharing);
         let lease = Arc::clone(&self.engine.lease);
         // Opening files takes microseconds each, and there may be hundreds.
-        let attaching = async move { sharing.attach(&lease, &peer, &table, generation, &shards) };
+        let attaching = async move { sharing.attach(&lease, reader, &table, generation, &shards) };
         let (answer, files) = self.in_background(attaching).await?;
         Ok(Answer {
             files,
@@ -361,7 +378,9 @@ fn knows_map(table: &Table, request: &NodeRequest) -> bool {
         NodeRequest::OpenSessions { shards, .. } => shards
             .iter()
             .all(|(shard, epoch)| table.knows_epoch(shard.0, epoch.0)),
-        NodeRequest::Attach { generation, .. } => table.knows_generation(*generation),
+        NodeRequest::Attach { generation, .. } | NodeRequest::PoolAttach { generation, .. } => {
+            table.knows_generation(*generation)
+        }
         _ => true,
     }
 }

@@ -1,5 +1,5 @@
-//! Regions handed to clients on this host: the same rows as a pull's, refused for the same
-//! reasons, with the files that hold them.
+//! Regions handed to clients that read in place: the same rows as a pull's, refused for the same
+//! reasons, with the files or the entries of a device that hold them.
 
 use std::os::fd::OwnedFd;
 
@@ -11,8 +11,17 @@ use mneme_proto::refusal::Refusal;
 
 use super::Sharing;
 use crate::clock::Lease;
-use crate::sharing::tickets::LocalPeer;
+use crate::sharing::client_leases::SessionNumber;
 use crate::tables::{Source, Table};
+
+/// The session that attaches.
+#[derive(Debug, Clone, Copy)]
+pub enum Reader {
+    /// Of the local socket: it is sent files.
+    Local(SessionNumber),
+    /// Of another host, which has a pool's device itself.
+    Pool(SessionNumber),
+}
 
 impl Sharing {
     /// Attaches shards of a table for a client that may read it; mutable ones under the node's
@@ -24,7 +33,7 @@ impl Sharing {
     pub fn attach(
         &self,
         lease: &Lease,
-        peer: &LocalPeer,
+        reader: Reader,
         table: &Table,
         generation: TableGeneration,
         shards: &[ShardIndex],
@@ -37,6 +46,8 @@ impl Sharing {
                 limit: LOCAL_FILES_MAX as u64,
             });
         }
+        let (Reader::Local(session) | Reader::Pool(session)) = reader;
+        let is_local = matches!(reader, Reader::Local(_));
         // Asked first: what drains meanwhile makes the answer an old one.
         let drained = self.drained();
         let (mut attached, mut files) = (Vec::new(), Vec::new());
@@ -57,14 +68,22 @@ impl Sharing {
                     (self.pools.describe_sealed(sealed), sealed.region().cloned())
                 }
             };
-            let memory = memory.filter(|memory| memory.is_shared());
-            let file = memory.as_deref().map(file_of).transpose()?;
+            let is_sealed = matches!(source, Source::Sealed(_));
+            let memory = memory.filter(|memory| {
+                let coherence = memory.pool().spec().coherence();
+                memory.is_shared() && (is_local || coherence.reaches_hosts(is_sealed))
+            });
+            let file = memory
+                .as_deref()
+                .filter(|_| is_local)
+                .map(file_of)
+                .transpose()?;
             if memory.is_some() {
                 let header = || match source {
                     Source::Mutable(mutable) => mutable.reader.header(),
                     Source::Sealed(sealed) => sealed.header(),
                 };
-                self.attach_region(peer, table.id, *shard, header)?;
+                self.attach_region(session, table.id, *shard, header)?;
             }
             attached.push(AttachedShard {
                 shard: *shard,

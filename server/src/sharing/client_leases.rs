@@ -15,7 +15,7 @@ use rustc_hash::FxHashMap;
 
 use crate::limits::CLIENT_LEASE;
 
-/// A client's session at the local socket.
+/// A session of a client that reads in place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SessionNumber(pub u64);
 

@@ -1,15 +1,16 @@
-//! What the node shares with processes of its host: tickets to the local socket, regions that
-//! clients read in place, and the memory of dropped ones until nobody can be reading it (I-6).
-//! A thin shell around [`Tickets`] and [`ClientLeases`].
+//! What the node shares with processes of its host, and of hosts on its shared pools: sessions,
+//! regions that clients read in place, and the memory of dropped ones until nobody can be reading
+//! it (I-6). A thin shell around [`Tickets`] and [`ClientLeases`].
 
 mod attach;
 pub mod client_leases;
+mod pool_sessions;
 pub mod tickets;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mneme_memory::{RegionHeader, RegionState, SealedShard};
-use mneme_net::Certificate;
+use mneme_net::{Certificate, Principal};
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{RegionId, ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
@@ -19,18 +20,21 @@ use tokio::sync::{Notify, watch};
 use crate::clock::now_ms;
 use crate::limits::REGIONS_PER_SESSION_MAX;
 use crate::pools::Pools;
-use crate::sharing::client_leases::{ClientLeases, LeaseFigures};
+use crate::sharing::client_leases::{ClientLeases, LeaseFigures, SessionNumber};
+use crate::sharing::pool_sessions::PoolSessions;
 use crate::sharing::tickets::{LocalPeer, Tickets, Token};
 use crate::tables::MutableShard;
 
-/// What a node shares. Without a socket nothing is ever attached, and what is dropped goes at
-/// once.
+pub use attach::Reader;
+
+/// What a node shares. What nobody has attached goes at once when it is dropped.
 #[derive(Debug)]
 pub struct Sharing {
     /// The abstract name of the node's socket.
     socket: Option<String>,
     pools: Arc<Pools>,
     tickets: Mutex<Tickets>,
+    pool_sessions: Mutex<PoolSessions>,
     regions: Mutex<Regions>,
     /// A region may be released, or began to drain.
     changed: Notify,
@@ -83,6 +87,7 @@ impl Sharing {
             socket,
             pools,
             tickets: Mutex::default(),
+            pool_sessions: Mutex::default(),
             regions: Mutex::default(),
             changed: Notify::new(),
             draining: watch::Sender::new(0),
@@ -120,16 +125,45 @@ impl Sharing {
         lock(&self.tickets).leave(peer, now_ms());
     }
 
+    /// Opens a session for a client on another host.
+    ///
+    /// # Errors
+    /// [`Refusal::Mode`] where no pool is shared with other hosts; [`Refusal::Limit`].
+    pub fn pool_access(&self, peer: &Principal) -> Result<NodeResponse, Refusal> {
+        if !self
+            .pools
+            .media()
+            .iter()
+            .any(|medium| medium.coherence.reaches_hosts(true))
+        {
+            return Err(Refusal::Mode {
+                mode: "reading a shared pool".into(),
+                why: "no pool of this node has coherence=sealed-only or multi-host".into(),
+            });
+        }
+        let session = lock(&self.pool_sessions)
+            .open(peer, rand::random(), now_ms())?
+            .0;
+        Ok(NodeResponse::PoolSession { session })
+    }
+
+    /// Goes on with such a session.
+    ///
+    /// # Errors
+    /// [`Refusal::Mode`] if it is forgotten, or another principal's.
+    pub fn pool_session(&self, peer: &Principal, session: u64) -> Result<SessionNumber, Refusal> {
+        lock(&self.pool_sessions).resume(peer, session, now_ms())
+    }
+
     /// Renews a session's lease (DESIGN 10). `own_ms` is what is left of the node's own.
     pub fn renew(
         &self,
-        peer: &LocalPeer,
+        session: SessionNumber,
         applied: u64,
         own_ms: u64,
         may_read: impl FnMut(TableId) -> bool,
     ) -> NodeResponse {
         let mut regions = lock(&self.regions);
-        let session = peer.session;
         let renewal = regions
             .leases
             .renew(session, applied, now_ms(), own_ms, may_read);
@@ -154,15 +188,15 @@ impl Sharing {
     ///
     /// # Errors
     /// [`Refusal::NotServed`] if the region is to be dropped; [`Refusal::Limit`].
-    fn attach_region(
+    pub(crate) fn attach_region(
         &self,
-        peer: &LocalPeer,
+        session: SessionNumber,
         table: TableId,
         shard: ShardIndex,
         header: impl Fn() -> RegionHeader,
     ) -> Result<(), Refusal> {
         let mut regions = lock(&self.regions);
-        let used = regions.leases.attached_by(peer.session);
+        let used = regions.leases.attached_by(session);
         if used >= REGIONS_PER_SESSION_MAX {
             return Err(Refusal::Limit {
                 what: "regions attached by one client".into(),
@@ -177,7 +211,7 @@ impl Sharing {
         if !matches!(header.state, RegionState::Sealed | RegionState::Mutable) {
             return Err(Refusal::NotServed { shard });
         }
-        regions.leases.attach(peer.session, table, header.region);
+        regions.leases.attach(session, table, header.region);
         Ok(())
     }
 
@@ -241,7 +275,8 @@ impl Sharing {
 
     /// Forgets the sessions of clients that are gone.
     pub fn forget_idle(&self) {
-        let ended = lock(&self.tickets).forget_idle(now_ms());
+        let mut ended = lock(&self.tickets).forget_idle(now_ms());
+        ended.extend(lock(&self.pool_sessions).forget_idle(now_ms()));
         let mut regions = lock(&self.regions);
         ended.into_iter().for_each(|s| regions.leases.forget(s));
     }

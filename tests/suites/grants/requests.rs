@@ -194,6 +194,14 @@ every!(node_requests(of: &Target) -> NodeRequest {
         generation: GENERATION,
     },
     NodeRequest::Persist { .. } => NodeRequest::Persist { table: of.id },
+    NodeRequest::PoolAccess => NodeRequest::PoolAccess,
+    NodeRequest::PoolRenew { .. } => NodeRequest::PoolRenew { session: 1, applied: 0 },
+    NodeRequest::PoolAttach { .. } => NodeRequest::PoolAttach {
+        session: 1,
+        table: of.id,
+        generation: GENERATION,
+        shards: vec![0.into()],
+    },
     NodeRequest::SealShards { .. } => NodeRequest::SealShards {
         table: of.id,
         generation: GENERATION,

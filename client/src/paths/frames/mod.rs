@@ -5,11 +5,13 @@
 //! * [`io_threads`]: who carries these links.
 //! * [`quic`]: frames over them, to any node.
 //! * [`socket`]: frames over the Unix socket of a node on this host, and the lease on its memory.
+//! * [`pool`]: the lease on a pool that a node on another host shares with this one.
 //! * [`control`]: requests that are no rows.
 
 pub(crate) mod control;
 pub(crate) mod io_threads;
 pub(crate) mod links;
+pub(crate) mod pool;
 mod quic;
 pub(crate) mod socket;
 
@@ -101,6 +103,8 @@ impl NodeLink {
     ) -> PathKind {
         match path {
             PathChoice::Quic => return PathKind::Quic,
+            // A shared pool carries no frames.
+            PathChoice::Local if self.local.pool.offer.get().is_some() => return PathKind::Quic,
             PathChoice::Local => return PathKind::Local,
             PathChoice::Auto if self.local.offer().is_none() => return PathKind::Quic,
             PathChoice::Auto => {}

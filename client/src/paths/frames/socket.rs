@@ -1,7 +1,6 @@
 //! The Unix socket of a node on this host. Its session carries frames, and the lease under which
 //! the node's memory is read in place.
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
@@ -16,13 +15,14 @@ use mneme_proto::map::{PathCost, PathKind};
 
 use super::control::{ControlFault, response};
 use super::links::NodeLink;
+use super::pool::PoolNode;
 use super::{Exchanged, Outgoing, quic, sort};
 use crate::clock::now_ns;
 use crate::error::NodeFault;
 use crate::limits::CONNECT_TIMEOUT;
 use crate::paths::choice::Chooser;
 use crate::paths::cost::Observed;
-use crate::paths::lease::Lease;
+use crate::paths::lease::Holder;
 use crate::router::NodeRoute;
 
 /// The local way to one life of a node.
@@ -37,6 +37,8 @@ pub(crate) struct LocalNode {
     pub(crate) frames: Observed,
     /// Pulls from mapped memory.
     pub(crate) rows: Observed,
+    /// Of a node on another host.
+    pub(crate) pool: PoolNode,
 }
 
 impl LocalNode {
@@ -54,6 +56,11 @@ impl LocalNode {
     /// What reading the node's mapped rows costs, if it is on this host.
     pub(crate) fn offer(&self) -> Option<&PathCost> {
         self.offer.get()
+    }
+
+    /// The same, also if it is on another host and shares a pool with this one.
+    pub(crate) fn load_cost(&self) -> Option<&PathCost> {
+        self.offer().or(self.pool.offer.get())
     }
 
     /// Chooses how frames go.
@@ -76,12 +83,7 @@ impl LocalNode {
 #[derive(Debug)]
 pub(crate) struct SocketSession {
     link: LocalLink,
-    pub(crate) lease: Lease,
-    /// The newest list of regions that the node wanted back.
-    pub(in crate::paths) drained: AtomicU64,
-    /// Held while the lease is renewed: the newest of these lists of which nothing is read any
-    /// more.
-    pub(in crate::paths) applied: tokio::sync::Mutex<u64>,
+    pub(crate) holder: Holder,
 }
 
 /// The open session with a node, or a new one. Many callers that find none open one; whoever has no
@@ -127,9 +129,7 @@ async fn start(to: Arc<NodeLink>) -> Result<(), NodeFault> {
         Ok(link) => {
             let session = SocketSession {
                 link,
-                lease: Lease::default(),
-                drained: AtomicU64::new(0),
-                applied: tokio::sync::Mutex::new(0),
+                holder: Holder::default(),
             };
             to.local.session.store(Some(Arc::new(session)));
             Ok(())
@@ -193,11 +193,6 @@ impl SocketSession {
             Ok((answer, files)) => Ok((response(sort(answer, send.want))?, files)),
             Err(error) => Err(ControlFault::Node(NodeFault::Lost(error.to_string()))),
         }
-    }
-
-    /// The newest list of regions that the node wanted back.
-    pub(crate) fn drained(&self) -> u64 {
-        self.drained.load(Ordering::SeqCst)
     }
 }
 

@@ -1,23 +1,24 @@
 //! How a table's shards come to be mapped here: lazily, once per node and table.
 
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use mneme_memory::attached::{AttachSpec, Attached};
-use mneme_memory::device::SharedDevice;
-use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_memory::attached::{AttachError, AttachSpec, Attached};
+use mneme_proto::control::{AttachedShard, NodeResponse, PoolEntry};
 use mneme_proto::ids::{RegionId, ShardId, ShardIndex};
 use mneme_proto::limits::LOCAL_FILES_MAX;
 use mneme_proto::map::{PathKind, TableState};
 
 use super::MappedTable;
 use super::mapped::MappedShards;
+use super::session::ReadSession;
 use crate::clock::now_ns;
 use crate::limits::CONNECT_TIMEOUT;
 use crate::options::PathChoice;
 use crate::paths::frames::control::ControlFault;
 use crate::paths::frames::links::{NodeLink, NodeLinks};
-use crate::paths::frames::socket::{SocketSession, open_session};
 use crate::router::Router;
 
 /// A shard that a node has just handed out.
@@ -31,26 +32,25 @@ struct Fresh {
 }
 
 impl MappedTable {
-    /// Asks the nodes of this host for the shards that are not mapped.
+    /// Asks the nodes of this host and of its shared pools for the shards that are not mapped.
     pub(crate) async fn attach(&self, links: &NodeLinks, router: &Arc<Router>, path: PathChoice) {
-        let by = Instant::now() + CONNECT_TIMEOUT;
         let mut nodes = Vec::new();
         let mut fresh = Vec::new();
         let mut is_partial = false;
         for (route, shards) in router.shards_by_node() {
             let node = links.to(&route);
             let rests = node.local.chooser().rests(PathKind::Local, now_ns());
-            if node.local.offer().is_none() {
+            if node.local.offer().is_none() && self.pools_here(&route).is_empty() {
                 continue;
             }
             if rests && path != PathChoice::Local {
                 is_partial = true;
                 continue;
             }
-            let session = match open_session(&node, by).await {
+            let session = match ReadSession::open(&node, Instant::now() + CONNECT_TIMEOUT).await {
                 Ok(session) => session,
                 Err(why) => {
-                    tracing::debug!(node = %route.name, %why, "its memory cannot be mapped");
+                    tracing::debug!(node = %route.name, ?why, "its memory cannot be mapped");
                     is_partial = true;
                     continue;
                 }
@@ -63,7 +63,7 @@ impl MappedTable {
             let wanted: Vec<ShardIndex> = shards.into_iter().filter(|s| !kept(s)).collect();
             let at = nodes.len() as u32;
             for shards in wanted.chunks(LOCAL_FILES_MAX) {
-                match ask(router, &node, &session, at, shards, by).await {
+                match self.ask(router, (&node, &session, at), shards).await {
                     Ok(found) => {
                         is_partial |=
                             found.len() < shards.len() && router.state != TableState::Sealed;
@@ -81,7 +81,7 @@ impl MappedTable {
         let brought = !fresh.is_empty();
         self.install(router, nodes, fresh, is_partial);
         // Shards that hold no memory yet are asked for again, ever more rarely.
-        match brought {
+        match brought || !is_partial {
             true => self.chooser().worked(PathKind::Local),
             false => self.chooser().failed(PathKind::Local, now_ns()),
         }
@@ -91,7 +91,7 @@ impl MappedTable {
     fn install(
         &self,
         router: &Arc<Router>,
-        nodes: Vec<(Arc<NodeLink>, Arc<SocketSession>)>,
+        nodes: Vec<(Arc<NodeLink>, ReadSession)>,
         fresh: Vec<Fresh>,
         is_partial: bool,
     ) {
@@ -115,41 +115,56 @@ impl MappedTable {
         // Whoever took regions out a moment ago did not find these: they are looked at again.
         for (node, region, drained) in come {
             let session = &sessions[node as usize].1;
-            if session.drained() > drained {
+            if session.holder().drained.load(Ordering::SeqCst) > drained {
                 self.detach(session, &[region]);
             }
         }
     }
-}
 
-/// The shards of one request that have memory.
-async fn ask(
-    router: &Router,
-    node: &Arc<NodeLink>,
-    session: &SocketSession,
-    at: u32,
-    shards: &[ShardIndex],
-    by: Instant,
-) -> Result<Vec<Fresh>, ControlFault> {
-    let request = NodeRequest::Attach {
-        table: router.table,
-        generation: router.generation,
-        shards: shards.to_vec(),
-    };
-    let (response, files) = session.control(node, &request, by).await?;
-    let NodeResponse::Attached { drained, shards } = response else {
-        return Ok(Vec::new());
-    };
-    let mut files = files.into_iter();
-    let mut fresh = Vec::new();
-    for found in shards {
-        let Some(file) = found.has_file.then(|| files.next()).flatten() else {
-            continue;
+    /// The shards of one request that can be mapped, of the table's `at`-th session.
+    async fn ask(
+        &self,
+        router: &Router,
+        (node, session, at): (&Arc<NodeLink>, &ReadSession, u32),
+        shards: &[ShardIndex],
+    ) -> Result<Vec<Fresh>, ControlFault> {
+        let by = Instant::now() + CONNECT_TIMEOUT;
+        let (response, files) = session.attach(node, router, shards.to_vec(), by).await?;
+        let NodeResponse::Attached { drained, shards } = response else {
+            return Ok(Vec::new());
         };
-        // I-3: rows of another epoch are not the map's.
-        if found.epoch.0 != router.epoch(found.shard.0) {
-            continue;
+        let mut files = files.into_iter();
+        let mut fresh = Vec::new();
+        for found in shards {
+            let file = found.has_file.then(|| files.next()).flatten();
+            // I-3: rows of another epoch are not the map's.
+            if found.epoch.0 != router.epoch(found.shard.0) {
+                continue;
+            }
+            match self.map(router, &found, file).await {
+                Some(Ok(memory)) => fresh.push(Fresh {
+                    shard: found.shard.0,
+                    node: at,
+                    region: found.region.region,
+                    memory,
+                    drained,
+                }),
+                Some(Err(why)) => {
+                    tracing::debug!(shard = %found.shard, %why, "a region cannot be mapped")
+                }
+                None => {}
+            }
         }
+        Ok(fresh)
+    }
+
+    /// Maps a region; none if it has no memory that this host reaches.
+    async fn map(
+        &self,
+        router: &Router,
+        found: &AttachedShard,
+        file: Option<OwnedFd>,
+    ) -> Option<Result<Attached, AttachError>> {
         let spec = AttachSpec {
             cluster: router.cluster,
             shard: ShardId {
@@ -160,25 +175,23 @@ async fn ask(
             generation: found.region.generation,
             row_bytes: router.spec.row_bytes(),
         };
-        let opened = match found.entry {
-            None => Attached::open(file, &spec),
-            Some(place) => {
-                let Ok(device) = SharedDevice::received(file) else {
-                    continue;
-                };
-                Attached::on_device(&device, place.entry, &spec, true)
-            }
+        let Some(PoolEntry { pool, entry }) = found.entry else {
+            return Some(Attached::open(file?, &spec));
         };
-        match opened {
-            Ok(memory) => fresh.push(Fresh {
-                shard: found.shard.0,
-                node: at,
-                region: spec.region,
-                memory,
-                drained,
-            }),
-            Err(why) => tracing::debug!(shard = %found.shard, %why, "a region cannot be mapped"),
+        if let Some(file) = file {
+            let device = self.all.devices.received(pool, file);
+            let device = device.map_err(|source| AttachError::System {
+                call: "opening",
+                source,
+            });
+            return Some(
+                device.and_then(|device| Attached::on_device(&device, entry, &spec, true)),
+            );
         }
+        let mut pools = self.pools_here(router.node(found.shard.0)?).into_iter();
+        let (offer, device) = pools.find(|(offer, _)| offer.pool == pool)?;
+        // Flushing gigabytes must not hold up the runtime's other calls.
+        let map = move || Attached::on_device(&device, entry, &spec, offer.coherent);
+        tokio::task::spawn_blocking(map).await.ok()
     }
-    Ok(fresh)
 }

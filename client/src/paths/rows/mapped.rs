@@ -9,10 +9,10 @@ use mneme_proto::frame::{Missing, Status};
 use mneme_proto::ids::RegionId;
 use mneme_proto::map::TableState;
 
+use super::session::ReadSession;
 use crate::limits::READ_KEYS;
 use crate::options::Out;
 use crate::paths::frames::links::NodeLink;
-use crate::paths::frames::socket::SocketSession;
 use crate::paths::lease::Rows;
 use crate::router::{OutOfRange, Router};
 
@@ -27,7 +27,7 @@ pub(crate) struct MappedShards {
     /// By shard: whose region it is, and which.
     pub(super) regions: Vec<Option<(u32, RegionId)>>,
     /// Whose memory it is.
-    pub(super) nodes: Vec<(Arc<NodeLink>, Arc<SocketSession>)>,
+    pub(super) nodes: Vec<(Arc<NodeLink>, ReadSession)>,
     /// Whether shards on this host are not mapped that may be one day.
     pub(crate) is_partial: bool,
     /// Whether its node wants any of these regions back: a lease that is renewed from then on does
@@ -101,7 +101,7 @@ impl MappedShards {
     #[inline]
     pub(crate) fn is_valid(&self, now_ns: u64) -> bool {
         let valid =
-            |(_, session): &(_, Arc<SocketSession>)| session.lease.is_valid(self.rows, now_ns);
+            |(_, session): &(_, ReadSession)| session.holder().lease.is_valid(self.rows, now_ns);
         let leased = !self.nodes.is_empty() && self.nodes.iter().all(valid);
         // After the leases: whoever renews one says so first.
         leased && !self.is_wanted_back.load(Ordering::Relaxed)
@@ -110,7 +110,8 @@ impl MappedShards {
     /// Whether a lease is to be renewed, or there is none.
     #[inline]
     pub(crate) fn is_due(&self, now_ns: u64) -> bool {
-        let due = |(_, session): &(_, Arc<SocketSession>)| session.lease.is_due(self.rows, now_ns);
+        let due =
+            |(_, session): &(_, ReadSession)| session.holder().lease.is_due(self.rows, now_ns);
         self.nodes.is_empty() || self.nodes.iter().any(due)
     }
 
@@ -130,7 +131,7 @@ impl MappedShards {
     pub(crate) fn observe(&self, keys: usize, row_bytes: usize, took_ns: u64) {
         let (rows, bytes) = (keys as u64, (keys * row_bytes) as u64);
         for (node, _) in &self.nodes {
-            if let Some(cost) = node.local.offer() {
+            if let Some(cost) = node.local.load_cost() {
                 node.local.rows.record(cost, rows, bytes, took_ns);
             }
         }
@@ -138,10 +139,7 @@ impl MappedShards {
 }
 
 impl MappedShards {
-    pub(super) fn empty(
-        router: Arc<Router>,
-        nodes: Vec<(Arc<NodeLink>, Arc<SocketSession>)>,
-    ) -> Self {
+    pub(super) fn empty(router: Arc<Router>, nodes: Vec<(Arc<NodeLink>, ReadSession)>) -> Self {
         let shards = router.shards() as usize;
         Self {
             rows: match router.state {
@@ -163,12 +161,12 @@ impl MappedShards {
     }
 
     /// Whether a shard stays mapped as it is under another map.
-    pub(super) fn keeps(&self, shard: u32, session: &Arc<SocketSession>, router: &Router) -> bool {
+    pub(super) fn keeps(&self, shard: u32, session: &ReadSession, router: &Router) -> bool {
         let (at, before) = (shard as usize, &*self.router);
         let same = (before.state, before.generation, before.epoch(shard))
             == (router.state, router.generation, router.epoch(shard));
-        let held = self.regions[at]
-            .is_some_and(|(node, _)| Arc::ptr_eq(&self.nodes[node as usize].1, session));
+        let held =
+            self.regions[at].is_some_and(|(node, _)| self.nodes[node as usize].1 == *session);
         same && held && self.shards[at].as_ref().is_some_and(Attached::is_live)
     }
 
@@ -189,16 +187,14 @@ impl MappedShards {
     fn is_one(
         &self,
         held: Option<(u32, RegionId)>,
-        session: &SocketSession,
+        session: &ReadSession,
         wanted: impl Fn(RegionId) -> bool,
     ) -> bool {
-        held.is_some_and(|(node, region)| {
-            std::ptr::eq(&*self.nodes[node as usize].1, session) && wanted(region)
-        })
+        held.is_some_and(|(node, region)| self.nodes[node as usize].1 == *session && wanted(region))
     }
 
     /// Whether any of them is mapped.
-    pub(super) fn lists(&self, session: &SocketSession, wanted: impl Fn(RegionId) -> bool) -> bool {
+    pub(super) fn lists(&self, session: &ReadSession, wanted: impl Fn(RegionId) -> bool) -> bool {
         let mut regions = self.regions.iter();
         regions.any(|held| self.is_one(*held, session, &wanted))
     }
@@ -206,7 +202,7 @@ impl MappedShards {
     /// The same without some regions of one session; `None` if there is none of them.
     pub(super) fn without(
         &self,
-        session: &SocketSession,
+        session: &ReadSession,
         wanted: impl Fn(RegionId) -> bool,
     ) -> Option<Self> {
         if !self.lists(session, &wanted) {

@@ -1,8 +1,8 @@
-//! Rows of nodes on this host, read in place from their memory.
+//! Rows of nodes on this host, or in a pool that this host shares, read in place.
 //!
 //! * [`mapped`]: the shards of a table that are mapped here, and how rows are read from them.
 //! * [`worth`]: whether mapping them is worth it to a pull.
-//! * [`attach`]: asks their nodes for them.
+//! * [`attach`]: asks their nodes for them, in a [`session`]; shared pools are on [`devices`].
 //! * [`renewal`]: renews the lease under which they are read, and gives back what a node wants
 //!   back.
 //!
@@ -11,38 +11,46 @@
 //! I-7); else it is repeated, and what cannot be read here is asked of its node.
 
 mod attach;
+mod devices;
 pub(crate) mod mapped;
 mod renewal;
+mod session;
 pub(crate) mod worth;
 
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use arc_swap::{ArcSwapOption, Guard};
+use mneme_memory::device::SharedDevice;
 use mneme_net::SingleFlight;
 use mneme_proto::ids::RegionId;
 
 use crate::paths::choice::Chooser;
-use crate::paths::frames::socket::SocketSession;
-use crate::router::Router;
+use crate::router::{NodeRoute, PoolOffer, Router};
+use devices::Devices;
 use mapped::MappedShards;
+use session::ReadSession;
 use worth::NodeHere;
 
 /// What a client has mapped of all its tables: a lease is on the regions of all of them.
 #[derive(Debug, Default)]
-pub(crate) struct MappedTables(Mutex<Vec<Weak<MappedTable>>>);
+pub(crate) struct MappedTables {
+    tables: Mutex<Vec<Weak<MappedTable>>>,
+    devices: Devices,
+}
 
 impl MappedTables {
     /// Those that are in use.
     fn tables(&self) -> MutexGuard<'_, Vec<Weak<MappedTable>>> {
-        let mut tables = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
         tables.retain(|table| table.strong_count() > 0);
         tables
     }
 
     /// Takes regions out of all tables that their node wants back. Returns whether nothing is read
     /// any more that was ever taken out.
-    fn detach(&self, session: &SocketSession, regions: &[RegionId]) -> bool {
+    fn detach(&self, session: &ReadSession, regions: &[RegionId]) -> bool {
         let tables: Vec<_> = self.tables().iter().filter_map(Weak::upgrade).collect();
         for table in &tables {
             table.detach(session, regions);
@@ -64,10 +72,12 @@ pub(crate) struct MappedTable {
     here: ArcSwapOption<NodeHere>,
     /// Those of the same client.
     all: Arc<MappedTables>,
+    /// Where shared pools are sought, if not on all devices.
+    device_paths: Option<Vec<PathBuf>>,
 }
 
 impl MappedTable {
-    pub(crate) fn new(all: &Arc<MappedTables>) -> Arc<Self> {
+    pub(crate) fn new(all: &Arc<MappedTables>, device_paths: Option<Vec<PathBuf>>) -> Arc<Self> {
         let made = Arc::new(Self {
             mapped: ArcSwapOption::empty(),
             replaced: Mutex::default(),
@@ -75,6 +85,7 @@ impl MappedTable {
             chooser: Mutex::default(),
             here: ArcSwapOption::empty(),
             all: all.clone(),
+            device_paths,
         });
         all.tables().push(Arc::downgrade(&made));
         made
@@ -103,11 +114,25 @@ impl MappedTable {
                 let mut made = MappedShards::empty(router.clone(), current.nodes.clone());
                 made.keep(current);
                 let count = |set: &MappedShards| set.shards.iter().flatten().count();
-                made.is_partial = current.is_partial || count(&made) < count(current);
+                // A restarted node names its regions, and with them its pools, in a later map.
+                let has_pools = router.nodes.iter().any(|node| !node.shared.is_empty());
+                let wanted = if has_pools {
+                    made.shards.len()
+                } else {
+                    count(current)
+                };
+                made.is_partial = current.is_partial || count(&made) < wanted;
                 Some(made)
             });
         }
         self.of(router)
+    }
+
+    /// A node's shared pools that this host has.
+    fn pools_here(&self, route: &NodeRoute) -> Vec<(PoolOffer, Arc<SharedDevice>)> {
+        let (devices, paths) = (&self.all.devices, self.device_paths.as_deref());
+        let find = |offer: &PoolOffer| Some((*offer, devices.find(offer.pool, paths)?));
+        route.shared.iter().filter_map(find).collect()
     }
 
     fn chooser(&self) -> MutexGuard<'_, Chooser> {
@@ -129,7 +154,7 @@ impl MappedTable {
     }
 
     /// Takes regions out that their node wants back.
-    fn detach(&self, session: &SocketSession, regions: &[RegionId]) {
+    fn detach(&self, session: &ReadSession, regions: &[RegionId]) {
         if !regions.is_empty() {
             let wanted = |region: RegionId| regions.contains(&region);
             self.replace(|current| current?.without(session, wanted));
@@ -157,9 +182,9 @@ mod tests {
     #[test]
     fn tables_that_are_closed_are_forgotten() {
         let all = Arc::default();
-        let kept = MappedTable::new(&all);
+        let kept = MappedTable::new(&all, None);
         for _ in 0..100 {
-            drop(MappedTable::new(&all));
+            drop(MappedTable::new(&all, None));
         }
         let known: Vec<_> = all.tables().iter().map(Weak::as_ptr).collect();
         assert_eq!(known, [Arc::as_ptr(&kept)]);

@@ -7,6 +7,7 @@ use mneme_proto::map::PathKind;
 
 use super::MappedTable;
 use crate::clock::now_ns;
+use crate::limits::FLUSH_WAITED_BYTES;
 use crate::options::PathChoice;
 use crate::paths::choice::PathEstimate;
 use crate::paths::cost::SOCKET_COST;
@@ -18,28 +19,66 @@ pub(crate) enum Worth {
     Nothing,
     /// That it begins.
     Beginning,
-    /// That it is waited for.
-    Waiting,
+    /// That it is waited for, until then.
+    Waiting(Instant),
 }
 
-/// The first node of a map whose memory can be read in place.
+/// What of a map can be read in place.
 #[derive(Debug)]
 pub(super) struct NodeHere {
     map: Arc<Router>,
+    /// Its first node on this host.
     node: Option<Arc<NodeLink>>,
+    /// What must be flushed of other hosts' pools; none if this host shares no pool.
+    flush_bytes: Option<u64>,
 }
 
-impl NodeHere {
-    fn of(map: &Arc<Router>, links: &NodeLinks) -> Self {
-        let mut nodes = map.nodes.iter().map(|route| links.to(route));
-        Self {
-            map: map.clone(),
-            node: nodes.find(|node| node.local.offer().is_some()),
-        }
-    }
+/// Half of a call's time: the rest is for frames, to this node or to others.
+pub(super) fn halfway(by: Instant) -> Instant {
+    by - by.saturating_duration_since(Instant::now()) / 2
 }
 
 impl MappedTable {
+    fn look_around(&self, map: &Arc<Router>, links: &NodeLinks) -> NodeHere {
+        let mut here = NodeHere {
+            map: map.clone(),
+            node: None,
+            flush_bytes: None,
+        };
+        for route in &map.nodes {
+            let node = links.to(route);
+            if node.local.offer().is_some() {
+                here.node.get_or_insert(node);
+                continue;
+            }
+            for (offer, _) in self.pools_here(route) {
+                node.local.pool.offer.get_or_init(|| offer.cost);
+                let sum = here.flush_bytes.get_or_insert(0);
+                *sum = sum.saturating_add(if offer.coherent { 0 } else { offer.bytes });
+            }
+        }
+        here
+    }
+
+    /// A shared pool is there to be read by load, so the first pull attaches it. Later attempts
+    /// mend what failed, perhaps at a silent node: no pull waits for them.
+    fn worth_of_pools(&self, router: &Arc<Router>, flush_bytes: u64, by: Instant) -> Worth {
+        let is_first = self
+            .of(router)
+            .is_none_or(|m| !m.is_open() || m.shards.iter().all(Option::is_none));
+        let chooser = self.chooser();
+        if chooser.rests(PathKind::Local, now_ns()) {
+            Worth::Nothing
+        } else if is_first
+            && !chooser.has_failed(PathKind::Local)
+            && flush_bytes <= FLUSH_WAITED_BYTES
+        {
+            Worth::Waiting(halfway(by))
+        } else {
+            Worth::Beginning
+        }
+    }
+
     /// What it is worth to a pull to ask for the shards that are not mapped.
     pub(crate) fn worth(
         &self,
@@ -51,9 +90,18 @@ impl MappedTable {
     ) -> Worth {
         let is_of = |here: &Arc<NodeHere>| Arc::ptr_eq(&here.map, router);
         if !self.here.load().as_ref().is_some_and(is_of) {
-            self.here.store(Some(Arc::new(NodeHere::of(router, links))));
+            self.here
+                .store(Some(Arc::new(self.look_around(router, links))));
         }
         let here = self.here.load();
+        if let Some(flush_bytes) = here.as_ref().and_then(|here| here.flush_bytes) {
+            let waited = if path == PathChoice::Local {
+                0
+            } else {
+                flush_bytes
+            };
+            return self.worth_of_pools(router, waited, by);
+        }
         let node = here.as_ref().and_then(|here| here.node.as_ref());
         let Some((node, cost)) = node.and_then(|node| Some((node, node.local.offer()?))) else {
             return Worth::Nothing;
@@ -61,7 +109,7 @@ impl MappedTable {
         if path == PathChoice::Local {
             let rests = self.chooser().rests(PathKind::Local, now_ns());
             return match !rests || self.of(router).is_none() {
-                true => Worth::Waiting,
+                true => Worth::Waiting(by),
                 false => Worth::Nothing,
             };
         }
@@ -97,7 +145,7 @@ impl MappedTable {
         let best = chooser.best(&ways, u64::MAX, now_ns());
         let chosen = chooser.choose(&ways, left.as_nanos() as u64, now_ns());
         match (chosen, best.map(|way| way.path)) {
-            (Some(PathKind::Local), _) => Worth::Waiting,
+            (Some(PathKind::Local), _) => Worth::Waiting(by),
             (_, Some(PathKind::Local)) => Worth::Beginning,
             _ => Worth::Nothing,
         }

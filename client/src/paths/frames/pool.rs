@@ -1,0 +1,76 @@
+//! The session with a node on another host whose pool this host maps. It carries no rows: only
+//! attachments and lease renewals, over QUIC.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use arc_swap::ArcSwapOption;
+use mneme_net::SingleFlight;
+use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::map::PathCost;
+use mneme_proto::refusal::Refusal;
+
+use super::control::{ControlFault, control};
+use super::links::NodeLink;
+use crate::error::NodeFault;
+use crate::options::PathChoice;
+use crate::paths::lease::Holder;
+
+/// The way to one life of a node through its shared pools.
+#[derive(Debug, Default)]
+pub(crate) struct PoolNode {
+    /// What reading its rows costs; empty until a pool of it is found here.
+    pub(crate) offer: OnceLock<PathCost>,
+    session: ArcSwapOption<PoolSession>,
+}
+
+/// What `PoolAccess` opened.
+#[derive(Debug, Default)]
+pub(crate) struct PoolSession {
+    pub(crate) number: u64,
+    pub(crate) holder: Holder,
+    pub(crate) renewing: SingleFlight<()>,
+    closed: AtomicBool,
+}
+
+impl PoolSession {
+    /// The open session with a node, or a new one. Tables that ask at the same time may each get
+    /// their own.
+    pub(crate) async fn open(to: &Arc<NodeLink>, by: Instant) -> Result<Arc<Self>, ControlFault> {
+        let current = &to.local.pool.session;
+        if let Some(session) = current.load_full().filter(|session| session.is_open()) {
+            return Ok(session);
+        }
+        let answer = control(to, PathChoice::Quic, &NodeRequest::PoolAccess, by).await?;
+        let NodeResponse::PoolSession { session: number } = answer else {
+            let why = "it answered something else than was asked".into();
+            return Err(ControlFault::Node(NodeFault::Malformed(why)));
+        };
+        let session = Arc::new(Self {
+            number,
+            ..Self::default()
+        });
+        current.store(Some(Arc::clone(&session)));
+        Ok(session)
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        !self.closed.load(Ordering::Relaxed)
+    }
+
+    /// Asks the node. Without an answer the session is closed, and so it is when the node has
+    /// forgotten it. Its lease runs to its end.
+    pub(crate) async fn control(
+        &self,
+        to: &Arc<NodeLink>,
+        request: &NodeRequest,
+        by: Instant,
+    ) -> Result<NodeResponse, ControlFault> {
+        let answer = control(to, PathChoice::Quic, request, by).await;
+        if let Err(ControlFault::Node(_) | ControlFault::Refused(Refusal::Mode { .. })) = answer {
+            self.closed.store(true, Ordering::Relaxed);
+        }
+        answer
+    }
+}

@@ -1,0 +1,80 @@
+//! The shared pools that this host has, by the id that is written in each. Devices are looked at
+//! only when a map names such a pool.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use mneme_memory::device::SharedDevice;
+use mneme_memory::sysfs::{DaxDevice, Sysfs};
+use mneme_proto::ids::PoolId;
+use rustc_hash::FxHashMap;
+
+use crate::limits::DEVICE_SEARCHES_APART;
+
+/// Each pool's device, or when it was not found.
+type Known = FxHashMap<PoolId, Result<Arc<SharedDevice>, Instant>>;
+
+/// A client's devices. Each is open once, whatever the number of shards on it.
+#[derive(Debug, Default)]
+pub(super) struct Devices(Mutex<Known>);
+
+impl Devices {
+    /// The one of `paths` that holds a pool; without paths, of this host's DAX devices.
+    pub(super) fn find(
+        &self,
+        pool: PoolId,
+        paths: Option<&[PathBuf]>,
+    ) -> Option<Arc<SharedDevice>> {
+        let mut known = self.known();
+        known.retain(|_, found| {
+            found
+                .as_ref()
+                .err()
+                .is_none_or(|at| at.elapsed() < DEVICE_SEARCHES_APART)
+        });
+        let found = known
+            .entry(pool)
+            .or_insert_with(|| search(pool, paths).ok_or_else(Instant::now));
+        found.clone().ok()
+    }
+
+    /// The device whose descriptor a node of this host has sent.
+    pub(super) fn received(&self, pool: PoolId, file: OwnedFd) -> io::Result<Arc<SharedDevice>> {
+        let mut known = self.known();
+        if let Some(Ok(device)) = known.get(&pool) {
+            return Ok(Arc::clone(device));
+        }
+        let device = SharedDevice::received(file)?;
+        known.insert(device.pool(), Ok(Arc::clone(&device)));
+        Ok(device)
+    }
+
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn search(pool: PoolId, paths: Option<&[PathBuf]>) -> Option<Arc<SharedDevice>> {
+    let all = || {
+        Sysfs::default()
+            .dax_devices()
+            .iter()
+            .map(DaxDevice::path)
+            .collect()
+    };
+    let open = |path: PathBuf| {
+        let device = path.display();
+        let opened = SharedDevice::open(&path).inspect_err(|why| match paths {
+            Some(_) => tracing::warn!(%device, %why, "a configured device is not used"),
+            None => tracing::debug!(%device, %why, "a device is not used"),
+        });
+        opened.ok().filter(|device| device.pool() == pool)
+    };
+    paths
+        .map_or_else(all, <[_]>::to_vec)
+        .into_iter()
+        .find_map(open)
+}

@@ -1,0 +1,106 @@
+//! The two ways to ask a node for its regions and for the lease on them.
+
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Instant;
+
+use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::ids::ShardIndex;
+
+use crate::paths::frames::control::ControlFault;
+use crate::paths::frames::links::NodeLink;
+use crate::paths::frames::pool::PoolSession;
+use crate::paths::frames::socket::{SocketSession, open_session};
+use crate::paths::lease::Holder;
+use crate::router::Router;
+
+/// The session under which a node's rows are read in place.
+#[derive(Debug, Clone)]
+pub(super) enum ReadSession {
+    /// The node is on this host, and sends files.
+    Socket(Arc<SocketSession>),
+    /// This host has the node's device.
+    Pool(Arc<PoolSession>),
+}
+
+impl PartialEq for ReadSession {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self.holder(), other.holder())
+    }
+}
+
+impl ReadSession {
+    /// The open one, or a new one.
+    pub(super) async fn open(to: &Arc<NodeLink>, by: Instant) -> Result<Self, ControlFault> {
+        match to.local.offer() {
+            Some(_) => open_session(to, by)
+                .await
+                .map(Self::Socket)
+                .map_err(ControlFault::Node),
+            None => PoolSession::open(to, by).await.map(Self::Pool),
+        }
+    }
+
+    #[inline]
+    pub(super) fn holder(&self) -> &Holder {
+        match self {
+            Self::Socket(socket) => &socket.holder,
+            Self::Pool(pool) => &pool.holder,
+        }
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        match self {
+            Self::Socket(socket) => socket.is_open(),
+            Self::Pool(pool) => pool.is_open(),
+        }
+    }
+
+    pub(super) async fn renew(
+        &self,
+        to: &Arc<NodeLink>,
+        applied: u64,
+        by: Instant,
+    ) -> Result<NodeResponse, ControlFault> {
+        match self {
+            Self::Socket(socket) => Ok(socket
+                .control(to, &NodeRequest::Renew { applied }, by)
+                .await?
+                .0),
+            Self::Pool(pool) => {
+                let session = pool.number;
+                pool.control(to, &NodeRequest::PoolRenew { session, applied }, by)
+                    .await
+            }
+        }
+    }
+
+    pub(super) async fn attach(
+        &self,
+        to: &Arc<NodeLink>,
+        router: &Router,
+        shards: Vec<ShardIndex>,
+        by: Instant,
+    ) -> Result<(NodeResponse, Vec<OwnedFd>), ControlFault> {
+        let (table, generation) = (router.table, router.generation);
+        match self {
+            Self::Socket(socket) => {
+                let request = NodeRequest::Attach {
+                    table,
+                    generation,
+                    shards,
+                };
+                socket.control(to, &request, by).await
+            }
+            Self::Pool(pool) => {
+                let request = NodeRequest::PoolAttach {
+                    session: pool.number,
+                    table,
+                    generation,
+                    shards,
+                };
+                Ok((pool.control(to, &request, by).await?, Vec::new()))
+            }
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Sessions of clients on other hosts that read a shared pool. They ask over QUIC, whose links are
+//! renewed underneath them, so a session belongs to a principal and lasts while it is used. No
+//! clock, no I/O and no randomness: the caller brings them.
+
+use std::collections::HashMap;
+
+use mneme_net::Principal;
+use mneme_proto::refusal::Refusal;
+
+use crate::limits::{LOCAL_SESSION_IDLE, POOL_SESSIONS_MAX};
+use crate::sharing::client_leases::SessionNumber;
+
+/// By principal, when each session was last used.
+#[derive(Debug, Default)]
+pub(super) struct PoolSessions(HashMap<Principal, HashMap<SessionNumber, u64>>);
+
+impl PoolSessions {
+    /// Opens a session. Its number is `drawn` at random, so that one of an earlier process is
+    /// unknown to this one (I-7). No principal holds more than are left for the others (I-13).
+    pub(super) fn open(
+        &mut self,
+        peer: &Principal,
+        drawn: u64,
+        now_ms: u64,
+    ) -> Result<SessionNumber, Refusal> {
+        let left = POOL_SESSIONS_MAX - self.0.values().map(HashMap::len).sum::<usize>();
+        let own = self.0.entry(peer.clone()).or_default();
+        if own.len() >= left {
+            return Err(Refusal::Limit {
+                what: "sessions of one principal on shared pools".into(),
+                asked: 1,
+                used: own.len() as u64,
+                limit: left as u64,
+            });
+        }
+        // Above the numbers that are counted.
+        let session = SessionNumber(drawn | 1 << 63);
+        own.insert(session, now_ms);
+        Ok(session)
+    }
+
+    /// Goes on with a session of this principal.
+    pub(super) fn resume(
+        &mut self,
+        peer: &Principal,
+        session: u64,
+        now_ms: u64,
+    ) -> Result<SessionNumber, Refusal> {
+        let session = SessionNumber(session);
+        let used_ms = self.0.get_mut(peer).and_then(|own| own.get_mut(&session));
+        *used_ms.ok_or_else(|| Refusal::Mode {
+            mode: "reading a shared pool".into(),
+            why: "the node does not know this session: open a new one".into(),
+        })? = now_ms;
+        Ok(session)
+    }
+
+    /// Forgets the sessions that were not used for a while: their leases are over.
+    pub(super) fn forget_idle(&mut self, now_ms: u64) -> Vec<SessionNumber> {
+        let before_ms = now_ms.saturating_sub(LOCAL_SESSION_IDLE.as_millis() as u64);
+        let mut ended = Vec::new();
+        self.0.retain(|_, own| {
+            ended.extend(
+                own.extract_if(|_, used_ms| *used_ms < before_ms)
+                    .map(|(session, _)| session),
+            );
+            !own.is_empty()
+        });
+        ended
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mneme_net::Role;
+
+    use super::*;
+
+    /// I-12, I-13.
+    #[test]
+    fn a_session_is_its_principals_and_lasts_while_it_is_used() {
+        let [red, blue] = ["red", "blue"].map(|name| Principal {
+            role: Role::Client,
+            name: name.into(),
+        });
+        let mut sessions = PoolSessions::default();
+        let opened: Vec<_> = (1..)
+            .map_while(|drawn| sessions.open(&red, drawn, 0).ok())
+            .collect();
+        assert_eq!(opened.len(), POOL_SESSIONS_MAX / 2);
+        let used = sessions.open(&blue, 0, 0).unwrap();
+        assert!(sessions.resume(&red, used.0, 0).is_err());
+        assert_eq!(sessions.resume(&blue, used.0, 20_000), Ok(used));
+        assert_eq!(sessions.forget_idle(40_000).len(), opened.len());
+        assert!(sessions.resume(&red, opened[0].0, 40_000).is_err());
+        assert_eq!(sessions.resume(&blue, used.0, 40_000), Ok(used));
+    }
+}

@@ -1,0 +1,241 @@
+//! What must hold of a `dax:` pool. The same steps run over a regular file on the host and over a
+//! device in a guest (B066). Every function panics if it does not hold.
+
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use mneme_client::blocking::Client;
+use mneme_client::{
+    LoadAt, LoadRows, Optimizer, PathChoice, PushMode, TableSpec, Tokens, Vocabulary,
+};
+use serde_json::{Value, json};
+
+use crate::files::{Tensor, f32_bytes, write_npy, write_safetensors};
+use crate::limits::SOON;
+use crate::rows::{Rows, dense, hashed};
+use crate::{Dev, Mneme, http, wait_until};
+
+/// Rows of the tables that [`import`] makes.
+pub const ROWS: u64 = 10_000;
+const DIM: usize = 8;
+
+/// The rows that tokens 5, 9 and 2 end in, of the table that [`import_engram`] makes.
+pub const ENGRAM_ROWS: [u64; 4] = [42, 147, 260, 374];
+
+/// Runs a command, whose words have no spaces, with `--json`.
+pub fn run(mneme: &Mneme, line: &str) -> Value {
+    mneme.json(&line.split_whitespace().collect::<Vec<_>>())
+}
+
+/// A metric of all nodes together, by its name behind `mneme_`.
+pub fn metric(dev: &mut Dev, name: &str) -> u64 {
+    let (text, name) = (dev.process().metrics(), format!("mneme_{name}"));
+    assert!(
+        text.lines().any(|line| line.starts_with(&name)),
+        "no metric {name}"
+    );
+    http::total(&text, &name) as u64
+}
+
+/// Rows that name their key and their version.
+fn values(keys: impl IntoIterator<Item = u64>, version: u32) -> Vec<f32> {
+    let row = |key| [[version as f32, key as f32]; DIM / 2];
+    keys.into_iter().flat_map(row).flatten().collect()
+}
+
+/// Imports a sealed version of the table `dense` or `hashed`; version 1 makes the table.
+pub fn import(dev: &Dev, table: &str, version: u32) {
+    let (rows, keys) = (dev.data().join("rows.npy"), dev.data().join("keys.npy"));
+    write_npy(
+        &rows,
+        "<f4",
+        &[ROWS as usize, DIM],
+        &f32_bytes(&values(0..ROWS, version)),
+    );
+    let named: Vec<u8> = (0..ROWS).flat_map(u64::to_le_bytes).collect();
+    write_npy(&keys, "<u8", &[ROWS as usize], &named);
+    let keys = if table == "hashed" {
+        "--keys keys.npy"
+    } else {
+        ""
+    };
+    let create = if version == 1 {
+        "--create --tier cxl --shards 2"
+    } else {
+        ""
+    };
+    run(
+        &dev.mneme().in_folder(dev.data()),
+        &format!("import {table} rows.npy --seal {keys} {create}"),
+    );
+}
+
+/// Pulls all rows of such a table and returns their version, which is one (I-5, I-8).
+pub fn version(rows: &Rows) -> u32 {
+    let keys: Vec<u64> = (0..ROWS).map(|at| at * 7919 % ROWS).collect();
+    let pulled = rows.pull(&keys);
+    assert!(
+        pulled == values(keys, pulled[0] as u32),
+        "rows of one version"
+    );
+    pulled[0] as u32
+}
+
+/// Imports the Engram table `engram`.
+pub fn import_engram(dev: &Dev) {
+    let rows = Tensor::f32("emb", &[420, DIM], values(0..420, 1));
+    write_safetensors(&dev.data().join("model.safetensors"), &[rows]);
+    let line = "engram import engram model.safetensors --create --tier cxl \
+                --vocab 1000 --heads 2 --sizes 100,100 --pad 2 --layers 1";
+    run(&dev.mneme().in_folder(dev.data()), line);
+}
+
+/// Looks tokens up in it, by the command and by a ticket.
+pub fn look_up_engram(mneme: &Mneme, client: &Client) {
+    let found = run(mneme, "engram lookup engram --tokens 5,9,2");
+    assert_eq!(
+        found["layers"][0]["values"][2],
+        json!(ENGRAM_ROWS.map(|row| values([row], 1)))
+    );
+    let engram = client
+        .table("engram")
+        .and_then(|table| table.engram(Vocabulary::Plain));
+    let ticket = engram.and_then(|engram| engram.prefetch(&[Tokens::last(&[5, 9, 2], 1)], None));
+    let mut out = [0; ENGRAM_ROWS.len() * DIM * 4];
+    ticket
+        .and_then(|ticket| ticket.wait_into(&mut out, None))
+        .expect("rows");
+    assert_eq!(out[..], f32_bytes(&values(ENGRAM_ROWS, 1)));
+}
+
+/// Imports, reads, and kills the node in an import, in a release and while a table grows. The
+/// device has at least 32 MiB.
+pub fn survives_kills(device: &Path) {
+    let memory = format!("dax:{},size=32MiB,trust=shared", device.display());
+    let mut dev = Dev::start_with(&["--memory", &memory]);
+    for table in ["dense", "hashed"] {
+        import(&dev, table, 1);
+    }
+    let sealed_bytes = metric(&mut dev, "pool_used_bytes");
+    assert_eq!(run(&dev.mneme(), "where dense 7")["tier"], "cxl");
+    // From here on the rows can come from the device alone.
+    assert_eq!(spoil_copies(&dev.data().join("nodes/node-1/tables")), 3);
+    for kill in [kill_in_an_import, kill_in_a_release, kill_while_growing] {
+        kill(&mut dev);
+        wait_until(SOON, "nothing is leaked", || {
+            metric(&mut dev, "pool_used_bytes") == sealed_bytes
+        });
+        loads_equal_frames(&mut dev);
+        assert_eq!(metric(&mut dev, "pool_damaged_regions"), 0);
+    }
+    // The extent table has all that the accounts say.
+    let rows = (metric(&mut dev, "pool_limit_bytes") - sealed_bytes) / 4096 - 1;
+    let rest =
+        dev.client()
+            .create_table_to_load(one_shard(dense("rest", rows, 1024, Optimizer::None)));
+    let loader = rest.and_then(|table| table.load(LoadRows::Dense, Some(SOON)));
+    assert!(loader.is_ok(), "{loader:?}");
+    assert_eq!(metric(&mut dev, "pool_resident_bytes"), 30 << 20);
+    loads_equal_frames(&mut dev);
+}
+
+fn one_shard(spec: TableSpec) -> TableSpec {
+    TableSpec { shards: 1, ..spec }
+}
+
+fn loads_equal_frames(dev: &mut Dev) {
+    for path in [PathChoice::Local, PathChoice::Quic] {
+        let client = dev.client_by(path);
+        let tables = ["dense", "hashed"].map(|name| Rows::open(&client, name));
+        // A lease that comes late on a busy machine leaves one pull to frames.
+        wait_until(SOON, "rows come by the path that is asked for", || {
+            let before = metric(dev, "pulls_total");
+            assert_eq!(tables.each_ref().map(version), [1, 1]);
+            (metric(dev, "pulls_total") == before) == (path == PathChoice::Local)
+        });
+    }
+}
+
+/// Damages the rows of all sealed files under `path`, and counts them.
+fn spoil_copies(path: &Path) -> usize {
+    if let Ok(entries) = path.read_dir() {
+        return entries
+            .flatten()
+            .map(|entry| spoil_copies(&entry.path()))
+            .sum();
+    }
+    if path.metadata().expect("a file").len() < 20_000 {
+        return 0;
+    }
+    let file = std::fs::File::options().write(true).open(path);
+    file.and_then(|file| file.write_all_at(b"spoilt", 10_000))
+        .expect("writable");
+    1
+}
+
+fn kill_in_an_import(dev: &mut Dev) {
+    let table = dev.client().table("dense").expect("it was imported");
+    let mut loader = table.load(LoadRows::Dense, None).expect("room");
+    loader
+        .put(LoadAt::Row(0), &f32_bytes(&values(0..ROWS / 2, 2)))
+        .expect("rows");
+    dev.process().kill();
+    dev.restart();
+}
+
+fn kill_in_a_release(dev: &mut Dev) {
+    let client = dev.client_by(PathChoice::Local);
+    wait_until(SOON, "a release waits for its reader", || {
+        let rows = Rows::create(&client, one_shard(dense("gone", 100, 1, Optimizer::None)));
+        rows.table.seal(None).expect("room");
+        assert_eq!(rows.lane(5), 0.0);
+        let used = metric(dev, "pool_used_bytes");
+        client.drop_table("gone").expect("it is there");
+        let mut drains = false;
+        wait_until(SOON, "the node hears of it", || {
+            drains = metric(dev, "draining_regions") > 0;
+            drains || metric(dev, "pool_used_bytes") < used
+        });
+        drains
+    });
+    dev.process().kill();
+    dev.restart();
+}
+
+/// I-1: what was acknowledged comes back from the log, into extents that held other rows.
+fn kill_while_growing(dev: &mut Dev) {
+    const BATCH: u64 = 32;
+    const WIDE: usize = 1024;
+    let wide = |keys: &[u64]| {
+        keys.iter()
+            .flat_map(|key| [*key as f32; WIDE])
+            .collect::<Vec<_>>()
+    };
+    let rows = Rows::create(
+        &dev.client(),
+        one_shard(hashed("grows", WIDE as u32, Optimizer::None)),
+    );
+    let acknowledged = AtomicU64::new(0);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for first in (0..).step_by(BATCH as usize) {
+                let keys: Vec<u64> = (first..first + BATCH).collect();
+                if rows.push(PushMode::Assign, &keys, &wide(&keys)).is_err() {
+                    return;
+                }
+                acknowledged.store(first + BATCH, Ordering::Relaxed);
+            }
+        });
+        wait_until(SOON, "a second extent", || {
+            acknowledged.load(Ordering::Relaxed) > 512
+        });
+        dev.process().kill();
+        dev.restart();
+    });
+    let (client, count) = (dev.client(), acknowledged.into_inner());
+    let (rows, keys) = (Rows::open(&client, "grows"), (0..count).collect::<Vec<_>>());
+    assert!(rows.pull(&keys) == wide(&keys));
+    assert!(rows.count() <= count + BATCH);
+    client.drop_table("grows").expect("it is there");
+}

@@ -1,0 +1,103 @@
+//! A node and its device: restarts, misuse, and whose it is.
+
+use std::os::unix::fs::FileExt;
+
+use mneme_client::PathChoice;
+use mneme_tests::cxl::{import, metric, survives_kills, version};
+use mneme_tests::limits::SOON;
+use mneme_tests::rows::Rows;
+use mneme_tests::{Dev, Mneme};
+
+use crate::{device, pool};
+
+/// The line with which a new cluster refuses a pool.
+fn refused(memory: &str, words: &[&str]) -> String {
+    let data = tempfile::tempdir().unwrap();
+    let arguments = Dev::arguments(data.path(), &["--memory".into(), memory.into()]);
+    Mneme::new().refused(1, &arguments, words).stderr
+}
+
+/// I-1, I-6, I-8.
+#[test]
+fn kills_leave_nothing_wrong_and_leak_nothing() {
+    survives_kills(device(32 << 20).path());
+}
+
+/// B066.
+#[test]
+fn misuse_is_named_with_its_remedy() {
+    let (odd, folder) = (device(9 << 20), tempfile::tempdir().unwrap());
+    refused(&pool(&odd, ""), &["2 MiB", "needs 10485760", "size=8MiB"]);
+    refused(&pool(&odd, ",size=5MiB"), &["needs 6291456"]);
+    refused(&pool(&odd, ",size=1GiB"), &["the device has 9437184"]);
+    refused(&pool(&device(0), ""), &["needs 4194304"]);
+    for path in [folder.path(), &folder.path().join("dax9.9")] {
+        refused(
+            &format!("dax:{}", path.display()),
+            &["daxctl reconfigure-device"],
+        );
+    }
+    refused("numa:999,size=1GiB", &["no NUMA node 999", "--no-movable"]);
+    refused("numa:0,size=900TiB", &["NUMA node 0 has"]);
+}
+
+#[test]
+fn nothing_is_formatted_over_without_the_operators_word() {
+    let device = device(16 << 20);
+    let bytes = || std::fs::read(device.path()).unwrap();
+    device.as_file().write_all_at(b"a model", 0).unwrap();
+    refused(&pool(&device, ""), &["no pool", "erase=foreign"]);
+    let memory = pool(&device, ",erase=foreign");
+    let mut first = Dev::start_with(&["--memory", &memory]);
+    import(&first, "dense", 1);
+    refused(&memory, &["another node uses"]);
+    first.stop();
+    let before = bytes();
+    let line = refused(&memory, &["node-1", "another cluster"]);
+    refused(&pool(&device, ",erase=1"), &["another cluster"]);
+    assert!(bytes() == before, "a refusal writes nothing");
+    first.restart();
+    assert_eq!(version(&Rows::open(&first.client(), "dense")), 1);
+    first.stop();
+
+    let word = line
+        .split(' ')
+        .find(|word| word.starts_with(",erase="))
+        .unwrap();
+    let mut second = Dev::start_with(&["--memory", &pool(&device, word)]);
+    assert_eq!(metric(&mut second, "pool_used_bytes"), 0);
+    // Another host takes the device: no lock keeps that away.
+    device.as_file().write_all_at(&[7; 8], 8192).unwrap();
+    assert_eq!(second.process().wait(SOON).code(), Some(1));
+    assert!(second.process().stderr().contains("has taken the device"));
+}
+
+/// I-13.
+#[test]
+fn clients_get_no_device_that_is_not_one_trust_domain() {
+    let device = device(16 << 20);
+    let mut dev = Dev::start_with(&["--memory", &pool(&device, "")]);
+    import(&dev, "hashed", 1);
+    let rows = Rows::open(&dev.client_by(PathChoice::Local), "hashed");
+    assert_eq!(version(&rows), 1);
+    assert_eq!(metric(&mut dev, "pulled_rows_total"), 10_000);
+    assert_eq!(metric(&mut dev, "attached_regions"), 0);
+}
+
+#[test]
+fn damaged_entries_are_reported_and_loaded_from_disk() {
+    let device = device(16 << 20);
+    let mut dev = Dev::start_with(&["--memory", &pool(&device, "")]);
+    import(&dev, "hashed", 1);
+    dev.process().kill();
+    // The first superblock, and both records of the first entry.
+    for page in [0, 4, 5] {
+        device
+            .as_file()
+            .write_all_at(b"damage", page * 4096 + 30)
+            .unwrap();
+    }
+    dev.restart();
+    assert_eq!(version(&Rows::open(&dev.client(), "hashed")), 1);
+    assert_eq!(metric(&mut dev, "pool_damaged_regions"), 1);
+}

@@ -1,0 +1,128 @@
+//! Pools on the kernel's DAX devices and NUMA nodes. Emulated CXL memory is slow and gets a few MB;
+//! `suites/cxl` has all that a regular file can show.
+
+use std::path::Path;
+
+use mneme_client::ClientConfig;
+use mneme_client::blocking::Client;
+use mneme_tests::cxl::{
+    ENGRAM_ROWS, import, import_engram, look_up_engram, metric, run, survives_kills, version,
+};
+use mneme_tests::files::write_npy;
+use mneme_tests::guest::{DAX_DEVICE, Dax, Guest, python, shell};
+use mneme_tests::limits::SOON;
+use mneme_tests::rows::Rows;
+use mneme_tests::{Dev, Mneme, wait_until};
+
+const TICKET: &str = "import mneme, mneme.engram
+rows = mneme.engram.Engram(mneme.connect().table('engram')).prefetch([5, 9, 2]).wait()
+print(rows.reshape(-1, 8)[-4:, 1].astype(int).tolist())";
+
+fn refused(memory: &str, words: &[&str]) {
+    let data = tempfile::tempdir().expect("a folder");
+    let arguments = Dev::arguments(data.path(), &["--memory".into(), memory.into()]);
+    Mneme::new().refused(1, &arguments, words);
+}
+
+/// I-1, I-6, I-8.
+#[test]
+fn a_device_survives_kills() {
+    Guest::new().cxl(256).run(|| {
+        survives_kills(Path::new(DAX_DEVICE));
+        refused("dax:/dev/dax0.0", &["another cluster", "erase="]);
+        refused("dax:/dev/dax0.0,size=1GiB", &["the device has 268435456"]);
+    });
+}
+
+/// I-5, I-8. The reader's configuration names neither a path nor a device.
+#[test]
+fn another_host_reads_a_shared_device_by_load() {
+    Guest::new().cxl(256).run_pair(
+        |peer| {
+            let memory = "dax:/dev/dax0.0,trust=shared,coherence=sealed-only";
+            let mut dev = Dev::start_with(&["--listen", "10.78.0.1:0", "--memory", memory]);
+            import(&dev, "hashed", 1);
+            import_engram(&dev);
+            peer.send_cluster(&dev);
+            peer.wait("read");
+            assert_eq!(metric(&mut dev, "pulls_total"), 0);
+            (2..=4).for_each(|next| import(&dev, "hashed", next));
+            peer.wait("done");
+        },
+        |peer| {
+            let config = peer.receive_cluster();
+            let client = Client::connect(ClientConfig::load(&config).unwrap()).unwrap();
+            look_up_engram(&Mneme::on(&config), &client);
+            let rows = Rows::open(&client, "hashed");
+            assert_eq!(version(&rows), 1);
+            assert_eq!(python(&config, TICKET).trim(), format!("{ENGRAM_ROWS:?}"));
+            peer.mark("read");
+            wait_until(SOON, "the last version", || version(&rows) == 4);
+            peer.mark("done");
+        },
+    );
+}
+
+/// B065, B066.
+#[test]
+fn pages_of_a_numa_pool_are_on_its_node() {
+    Guest::new().cxl(256).dax(Dax::SystemRam).run(|| {
+        refused(
+            "dax:/dev/dax0.0",
+            &["numa:1,size=", "daxctl reconfigure-device"],
+        );
+        refused("numa:1,size=1GiB", &["NUMA node 1 has"]);
+        let mut dev = Dev::start_with(&["--memory", "numa:1,size=64MiB"]);
+        import(&dev, "hashed", 1);
+        run(
+            &dev.mneme(),
+            "table create t --kind dense --rows 5000 --dtype f32 --dim 8 --optimizer adam",
+        );
+        assert_eq!(version(&Rows::open(&dev.client(), "hashed")), 1);
+        assert_eq!(run(&dev.mneme(), "where t 7")["tier"], "cxl");
+        let maps = shell(&format!(
+            "grep bind:1 /proc/{}/numa_maps",
+            dev.process().pid()
+        ));
+        let pages = maps
+            .split_whitespace()
+            .filter_map(|word| word.strip_prefix("N1=")?.parse::<u64>().ok());
+        assert_eq!(
+            pages.sum::<u64>() * 4096,
+            metric(&mut dev, "pool_used_bytes"),
+            "{maps}"
+        );
+        assert!(!maps.contains(" N0="), "{maps}");
+    });
+}
+
+#[test]
+fn bulk_rows_come_back_from_a_device() {
+    const ROWS: usize = 32_768;
+    const ROW_BYTES: usize = 4096;
+    Guest::new().nvdimm(256).run(|| {
+        let mut dev = Dev::start_with(&["--memory", "dax:/dev/dax0.0,trust=shared"]);
+        let keys: Vec<u64> = (0..ROWS as u64).collect();
+        let rows: Vec<_> = keys
+            .iter()
+            .map(|key| key.to_le_bytes().repeat(ROW_BYTES / 8))
+            .collect();
+        write_npy(
+            &dev.data().join("rows.npy"),
+            "|u1",
+            &[ROWS, ROW_BYTES],
+            &rows.concat(),
+        );
+        run(
+            &dev.mneme().in_folder(dev.data()),
+            "import t rows.npy --create --seal --deadline 60s",
+        );
+        dev.process().kill();
+        dev.restart();
+        let table = Rows::open(&dev.client(), "t");
+        for (keys, rows) in keys.chunks(512).zip(rows.chunks(512)) {
+            assert!(table.stored(keys) == rows.concat());
+        }
+        assert_eq!(metric(&mut dev, "pool_damaged_regions"), 0);
+    });
+}
