@@ -47,14 +47,14 @@ pub const RENEWAL_WITHIN: Duration = Duration::from_millis(200);
 
 /// Longest renewal of a lease on a shared pool. It crosses the network, as the frames would that
 /// replace it; an answer that takes longer leaves little of the lease.
-pub const POOL_RENEWAL_WITHIN: Duration = Duration::from_secs(1);
+pub(crate) const POOL_RENEWAL_WITHIN: Duration = Duration::from_secs(1);
 
 /// Bytes of a pool without coherence whose flush a pull waits for: milliseconds. Larger tables are
 /// flushed beside pulls, which use frames until then.
-pub const FLUSH_WAITED_BYTES: u64 = 64 << 20;
+pub(crate) const FLUSH_WAITED_BYTES: u64 = 64 << 20;
 
 /// Least time between two searches for a shared pool that this host does not have.
-pub const DEVICE_SEARCHES_APART: Duration = Duration::from_secs(10);
+pub(crate) const DEVICE_SEARCHES_APART: Duration = Duration::from_secs(10);
 
 /// Keys that are read from mapped memory at once: their statuses stand on the stack, and the
 /// prefetching starts anew only every so many rows.

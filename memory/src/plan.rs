@@ -70,6 +70,18 @@ pub const fn slab_bytes(slots: u64, stride: u64) -> u64 {
 /// Bytes that one mutable shard of `rows` rows takes, of a hashed or a dense table.
 #[must_use]
 pub const fn mutable_bytes(rows: u64, row_bytes: u32, state_bytes: u32, hashed: bool) -> u64 {
+    mutable_bytes_on(1, rows, row_bytes, state_bytes, hashed)
+}
+
+/// The same in a pool whose pages have `page` bytes.
+#[must_use]
+pub const fn mutable_bytes_on(
+    page: u64,
+    rows: u64,
+    row_bytes: u32,
+    state_bytes: u32,
+    hashed: bool,
+) -> u64 {
     if rows == 0 {
         return 0;
     }
@@ -79,17 +91,25 @@ pub const fn mutable_bytes(rows: u64, row_bytes: u32, state_bytes: u32, hashed: 
         0
     };
     let index = if hashed { index_bytes(rows) } else { 0 };
-    slab_bytes(rows, mutable_stride(row_bytes)) + state + index
+    let slab = slab_bytes(rows, mutable_stride(row_bytes));
+    slab.next_multiple_of(page) + state.next_multiple_of(page) + index.next_multiple_of(page)
 }
 
 /// Bytes that one sealed shard of `rows` rows takes.
 #[must_use]
 pub const fn sealed_bytes(rows: u64, row_bytes: u32, keyed: bool) -> u64 {
+    sealed_bytes_on(1, rows, row_bytes, keyed)
+}
+
+/// The same in a pool whose pages have `page` bytes.
+#[must_use]
+pub const fn sealed_bytes_on(page: u64, rows: u64, row_bytes: u32, keyed: bool) -> u64 {
     if rows == 0 {
         return 0;
     }
     let index = if keyed { sealed_index_bytes(rows) } else { 0 };
-    slab_bytes(rows, sealed_stride(row_bytes, keyed)) + index
+    slab_bytes(rows, sealed_stride(row_bytes, keyed)).next_multiple_of(page)
+        + index.next_multiple_of(page)
 }
 
 #[cfg(test)]

@@ -240,8 +240,8 @@ impl Slab {
                 Some(Some(entry)) => entry.publish(header),
                 Some(None) => {
                     let page = self.address(0).wrapping_sub(HEADER_PAGE_BYTES as usize);
-                    // SAFETY: the page is mapped and populated, since the slab has slots; the header's
-                    // lock makes this its only writer.
+                    // SAFETY: the page is mapped and populated, since the slab has slots; the
+                    // header's lock makes this its only writer.
                     unsafe { copy_in(page, header.encode().as_slice()) };
                 }
             }

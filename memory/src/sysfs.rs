@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::limits::EXTENT_BYTES;
 
-/// A mounted sysfs; by default `/sys`.
+/// A host's `/sys`, and the zones of its `/proc`.
 #[derive(Debug, Clone)]
 pub struct Sysfs(PathBuf);
 
@@ -44,18 +44,19 @@ pub struct NumaNode {
     pub bytes: u64,
     /// CXL memory is a node without processors.
     pub has_cpus: bool,
-    /// Whether memory of it is in the movable zone: pages leave that when they are pinned.
-    pub movable: bool,
+    /// The part of its memory that is in the movable zone, which pages leave when they are pinned;
+    /// none if no zone has a page.
+    pub movable_percent: Option<u64>,
 }
 
 impl Default for Sysfs {
     fn default() -> Self {
-        Self::at("/sys")
+        Self::at("/")
     }
 }
 
 impl Sysfs {
-    /// The one at `root`.
+    /// Those under `root`.
     pub fn at(root: impl Into<PathBuf>) -> Self {
         Self(root.into())
     }
@@ -63,15 +64,15 @@ impl Sysfs {
     /// All DAX devices, by name.
     #[must_use]
     pub fn dax_devices(&self) -> Vec<DaxDevice> {
-        let folders = children(&self.0.join("bus/dax/devices"));
+        let folders = children(&self.0.join("sys/bus/dax/devices"));
         folders.iter().filter_map(|at| dax_device(at)).collect()
     }
 
     /// The DAX device with this number of a character device, whatever its file is called.
     pub(crate) fn dax_device(&self, number: u64) -> Option<DaxDevice> {
         let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
-        let name = link_name(&self.0.join(format!("dev/char/{major}:{minor}")))?;
-        dax_device(&self.0.join("bus/dax/devices").join(name))
+        let name = link_name(&self.0.join(format!("sys/dev/char/{major}:{minor}")))?;
+        dax_device(&self.0.join("sys/bus/dax/devices").join(name))
     }
 
     /// All NUMA nodes, by number.
@@ -81,7 +82,7 @@ impl Sysfs {
             let number = folder.file_name()?.to_str()?.strip_prefix("node")?;
             self.numa_node(number.parse().ok()?)
         };
-        let folders = children(&self.0.join("devices/system/node"));
+        let folders = children(&self.0.join("sys/devices/system/node"));
         let mut nodes: Vec<_> = folders.iter().filter_map(node).collect();
         nodes.sort_by_key(|found| found.node);
         nodes
@@ -90,18 +91,14 @@ impl Sysfs {
     /// One of them.
     #[must_use]
     pub fn numa_node(&self, node: u32) -> Option<NumaNode> {
-        let folder = self.0.join(format!("devices/system/node/node{node}"));
+        let folder = self.0.join(format!("sys/devices/system/node/node{node}"));
         let info = text(&folder, "meminfo")?;
         let kib = info.split_once("MemTotal:")?.1.split_whitespace().next()?;
-        let is_movable = |block: &PathBuf| {
-            text(block, "valid_zones").as_deref() == Some("Movable")
-                && text(block, "state").as_deref() == Some("online")
-        };
         Some(NumaNode {
             node,
             bytes: kib.parse::<u64>().ok()? << 10,
             has_cpus: text(&folder, "cpulist").is_some_and(|list| !list.is_empty()),
-            movable: children(&folder).iter().any(is_movable),
+            movable_percent: text(&self.0, "proc/zoneinfo").and_then(|z| movable_percent(&z, node)),
         })
     }
 }
@@ -128,8 +125,8 @@ impl DaxDevice {
             DaxMode::Disabled => Err(format!("{name} is not in mode devdax: {remedy}")),
             DaxMode::Devdax if EXTENT_BYTES.is_multiple_of(self.align_bytes) => Ok(()),
             DaxMode::Devdax => Err(format!(
-                "{name} is aligned to {} bytes, a pool maps extents of 2 MiB: disable it and run \
-                 `daxctl reconfigure-device --align=2M {name}`",
+                "{name} is aligned to {} bytes, a pool maps extents of 2 MiB: disable it, write \
+                 {EXTENT_BYTES} to /sys/bus/dax/devices/{name}/align, and {remedy}",
                 self.align_bytes
             )),
         }
@@ -145,12 +142,32 @@ fn dax_device(folder: &Path) -> Option<DaxDevice> {
             Some("kmem") => DaxMode::SystemRam,
             _ => DaxMode::Disabled,
         },
-        bytes: number("size")?,
+        // Every region also has an empty device, from which new ones are made.
+        bytes: number("size").filter(|bytes| *bytes > 0)?,
         // Linux before 5.10 does not say; this is its default.
         align_bytes: number("align").unwrap_or(EXTENT_BYTES),
         // -1 is unknown.
         numa: number("target_node").map(|node| node as u32),
     })
+}
+
+/// Each zone starts with a line `Node 1, zone Movable` and has a line `managed PAGES`.
+fn movable_percent(zoneinfo: &str, node: u32) -> Option<u64> {
+    let (mut all, mut movable, head) = (0, 0, format!("{node}, zone"));
+    for zone in zoneinfo
+        .split("Node ")
+        .filter_map(|z| z.strip_prefix(&head))
+    {
+        let mut words = zone.split_whitespace();
+        let name = words.next();
+        let pages = words.skip_while(|word| *word != "managed").nth(1);
+        let pages: u64 = pages.and_then(|pages| pages.parse().ok()).unwrap_or(0);
+        all += pages;
+        if name == Some("Movable") {
+            movable += pages;
+        }
+    }
+    (all > 0).then(|| (100 * movable).div_ceil(all))
 }
 
 fn text(folder: &Path, name: &str) -> Option<String> {
@@ -186,7 +203,7 @@ mod tests {
             ("dax1.0", "kmem", "2097152", "2"),
             ("dax2.0", "device_dax", "1073741824", "3"),
         ] {
-            let folder = root.path().join("bus/dax/devices").join(name);
+            let folder = root.path().join("sys/bus/dax/devices").join(name);
             fs::create_dir_all(&folder).unwrap();
             std::os::unix::fs::symlink(format!("../{driver}"), folder.join("driver")).unwrap();
             for (file, text) in [
@@ -202,7 +219,7 @@ mod tests {
             (found[0].bytes, found[0].numa, found[0].check()),
             (1 << 30, None, Ok(()))
         );
-        for (device, words) in found[1..].iter().zip(["numa:2,size=", "--align=2M dax2.0"]) {
+        for (device, words) in found[1..].iter().zip(["numa:2,size=", "dax2.0/align"]) {
             let why = device.check().unwrap_err();
             assert!(
                 why.contains(words) && why.contains("daxctl reconfigure-device"),

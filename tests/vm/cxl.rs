@@ -20,7 +20,10 @@ print(rows.reshape(-1, 8)[-4:, 1].astype(int).tolist())";
 
 fn refused(memory: &str, words: &[&str]) {
     let data = tempfile::tempdir().expect("a folder");
-    let arguments = Dev::arguments(data.path(), &["--memory".into(), memory.into()]);
+    let arguments = Dev::arguments(
+        &data.path().join("dev"),
+        &["--memory".into(), memory.into()],
+    );
     Mneme::new().refused(1, &arguments, words);
 }
 

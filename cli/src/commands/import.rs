@@ -368,12 +368,12 @@ pub fn has_room(
     sealed: bool,
     reused: u64,
 ) -> anyhow::Result<()> {
-    // One shard is the least that any number of shards takes.
+    // One shard is the least that any number of shards takes, on any pages.
     spec.shards = 1;
     if sealed && spec.kind != TableKind::Hashed {
         spec.kind = TableKind::Dense { rows };
     }
-    let wanted = table_bytes(&spec, rows, sealed).saturating_sub(reused);
+    let wanted = table_bytes(&spec, rows, sealed, 1).saturating_sub(reused);
     let until = Instant::now() + MEMORY_FREED_WITHIN;
     let cluster = client.status()?;
     check_tier(&cluster, spec.tier).map_err(Refusal::from)?;

@@ -216,7 +216,8 @@ proptest! {
     ) {
         let (mut table, mut model) = (empty(GEOMETRY), Model::new());
         for (turn, (what, torn)) in (1..).zip(steps) {
-            let (image, written) = (table.directory().image.clone(), table.directory().writes.len());
+            let image = table.directory().image.clone();
+            let written = table.directory().writes.len();
             let before = sealed(&model);
             step(&mut table, &mut model, what, turn);
             check(&table, &model);
@@ -247,7 +248,9 @@ proptest! {
             assert_eq!(Contents::read(&directory), Contents::Pool(superblock(2)));
             for left in crashes(image, &directory.writes, torn) {
                 match Contents::read(&left) {
-                    Contents::Pool(new) if new == superblock(2) => assert!(restart(left).1.is_empty()),
+                    Contents::Pool(new) if new == superblock(2) => {
+                        assert!(restart(left).1.is_empty());
+                    }
                     found => assert!(found == before || found == Contents::Nothing),
                 }
             }

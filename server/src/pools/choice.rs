@@ -37,14 +37,14 @@ impl<'a> PoolChoice<'a> {
         self.pools.len()
     }
 
-    /// The most that one of them has free.
+    /// Whether one of them has twice the room that `bytes` in so many shards take, about.
     #[must_use]
-    pub fn room(&self) -> u64 {
-        self.pools
-            .iter()
-            .map(|(pool, _)| pool.free_bytes())
-            .max()
-            .unwrap_or(0)
+    pub fn has_ample_room(&self, bytes: u64, shards: usize) -> bool {
+        self.pools.iter().any(|(pool, _)| {
+            // A slab, and an index or state, are rounded up.
+            let rounding = 2 * shards as u64 * pool.rounded(1);
+            pool.free_bytes() / 2 >= bytes.saturating_add(rounding)
+        })
     }
 
     /// For a shard whose slabs and index have these sizes: DRAM where it fits, and the pool with

@@ -13,7 +13,10 @@ use crate::{device, pool};
 /// The line with which a new cluster refuses a pool.
 fn refused(memory: &str, words: &[&str]) -> String {
     let data = tempfile::tempdir().unwrap();
-    let arguments = Dev::arguments(data.path(), &["--memory".into(), memory.into()]);
+    let arguments = Dev::arguments(
+        &data.path().join("dev"),
+        &["--memory".into(), memory.into()],
+    );
     Mneme::new().refused(1, &arguments, words).stderr
 }
 

@@ -35,6 +35,9 @@ fn placement_keeps_to_the_tier_over_a_restart() {
     for tier in ["cxl", "dram", "auto"] {
         assert_eq!(fleet.ok(&create(tier))["tier"], tier);
     }
+    let dense = "table create d --tier cxl --kind dense --rows 9 --dtype f32 --dim 1";
+    let planned = fleet.ok(&format!("{dense} --dry-run"));
+    assert_eq!(planned["mutable_bytes"], fleet.ok(dense)["bytes"]);
     fleet.ok("push cxl --mode assign --keys 7 --values [[5]]");
     fleet.restart_meta();
     fleet.restart(1).line("ready");

@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 use std::{fs, io};
 
+use mneme_memory::sysfs::Sysfs;
 use rustix::fs::{Access, access};
 
 /// A host's files. What is missing or malformed is `None`.
@@ -51,10 +52,9 @@ impl Host {
         names
     }
 
-    /// The last name of a symbolic link's target.
-    pub(super) fn link(&self, path: &str) -> Option<String> {
-        let target = fs::read_link(self.path(path)).ok()?;
-        Some(target.file_name()?.to_str()?.to_owned())
+    /// Its DAX devices and NUMA nodes, as pools see them.
+    pub(super) fn sysfs(&self) -> Sysfs {
+        Sysfs::at(&self.root)
     }
 
     /// Whether this user may read and write a device. It is not opened.

@@ -6,12 +6,13 @@ use std::thread;
 use std::time::Instant;
 
 use mneme_client::blocking::{Client, Table};
-use mneme_memory::plan::{index_bytes, mutable_bytes, sealed_bytes};
+use mneme_memory::plan::{index_bytes, mutable_bytes_on, sealed_bytes_on};
 use mneme_meta::placement::free_bytes;
 use mneme_proto::ids::NodeId;
 use mneme_proto::refusal::Refusal;
 
 use super::Told;
+use crate::commands::table::plan::page_bytes;
 use crate::commands::table::within::missing;
 use crate::limits::{MEMORY_ASKED_EVERY, MEMORY_FREED_WITHIN};
 use crate::output::bytes;
@@ -38,12 +39,14 @@ pub fn for_keys(client: &Client, table: &Table, keys: &[u64]) -> anyhow::Result<
     if spec.dense_layout().is_some() {
         return Ok(());
     }
+    let nodes = table.map().nodes;
     let wanted = |keys: &[u64]| {
         let new = table.rows_per_shard(keys)?;
         let mut wanted = Bytes::new();
         for shard in &report.shards {
             let rows = shard.region.rows + new[shard.shard.0 as usize];
-            let bytes = mutable_bytes(rows, spec.row_bytes(), spec.state_bytes(), true);
+            let page = page_bytes(nodes.iter().filter(|n| n.node == shard.node), spec.tier);
+            let bytes = mutable_bytes_on(page, rows, spec.row_bytes(), spec.state_bytes(), true);
             *wanted.entry(shard.node).or_default() += bytes.saturating_sub(shard.region.bytes);
             // An index that grows stands beside its successor for a while.
             if bytes > shard.region.bytes && index_bytes(rows) > index_bytes(shard.region.rows) {
@@ -81,7 +84,8 @@ pub fn for_version<'k>(
     let mut wanted = Bytes::new();
     for (shard, rows) in map.shards.iter().zip(rows) {
         for replica in shard.replicas.iter().take(1) {
-            let bytes = sealed_bytes(rows, map.spec.row_bytes(), dense.is_none());
+            let page = page_bytes([&map.nodes[replica.node as usize]], map.spec.tier);
+            let bytes = sealed_bytes_on(page, rows, map.spec.row_bytes(), dense.is_none());
             *wanted
                 .entry(map.nodes[replica.node as usize].node)
                 .or_default() += bytes;

@@ -1,8 +1,9 @@
 //! What a table would take: `mneme table create --dry-run`.
 
-use mneme_memory::plan::{mutable_bytes, sealed_bytes};
+use mneme_memory::plan::{mutable_bytes_on, sealed_bytes_on};
 use mneme_meta::placement::{self, Target, place};
 use mneme_proto::control::ClusterStatus;
+use mneme_proto::map::NodeEntry;
 use mneme_proto::schema::{SchemaError, TableKind, TableSpec, TierChoice};
 use serde::Serialize;
 
@@ -53,6 +54,11 @@ impl Plan {
             TableKind::Dense { rows } => rows,
             TableKind::Hashed => rows.or(expected_rows).unwrap_or(0),
         };
+        let entries = cluster.nodes.iter().map(|node| &node.entry);
+        let page = page_bytes(
+            entries.filter(|entry| nodes.contains(&entry.node)),
+            spec.tier,
+        );
         Self {
             kind: kind_word(&spec.kind),
             rows,
@@ -60,8 +66,8 @@ impl Plan {
             state_bytes: spec.state_bytes(),
             shards: spec.shards,
             nodes: nodes.len(),
-            mutable_bytes: table_bytes(&spec, rows, false),
-            sealed_bytes: table_bytes(&spec, rows, true),
+            mutable_bytes: table_bytes(&spec, rows, false, page),
+            sealed_bytes: table_bytes(&spec, rows, true, page),
             free_bytes: free_bytes(cluster, spec.tier),
             name: spec.name,
         }
@@ -88,7 +94,7 @@ impl Plan {
 /// Bytes of all shards of a table (`shards` effective) that holds `rows` rows. Hashed keys
 /// spread evenly.
 #[must_use]
-pub fn table_bytes(spec: &TableSpec, rows: u64, sealed: bool) -> u64 {
+pub fn table_bytes(spec: &TableSpec, rows: u64, sealed: bool, page_bytes: u64) -> u64 {
     let hashed = spec.kind == TableKind::Hashed;
     let layout = spec.dense_layout();
     (0..spec.shards)
@@ -100,10 +106,25 @@ pub fn table_bytes(spec: &TableSpec, rows: u64, sealed: bool) -> u64 {
             }
         })
         .map(|shard_rows| match sealed {
-            true => sealed_bytes(shard_rows, spec.row_bytes(), hashed),
-            false => mutable_bytes(shard_rows, spec.row_bytes(), spec.state_bytes(), hashed),
+            true => sealed_bytes_on(page_bytes, shard_rows, spec.row_bytes(), hashed),
+            false => mutable_bytes_on(
+                page_bytes,
+                shard_rows,
+                spec.row_bytes(),
+                spec.state_bytes(),
+                hashed,
+            ),
         })
         .fold(0, u64::saturating_add)
+}
+
+/// The smallest page of these nodes' pools of a tier: a device gives whole extents.
+pub fn page_bytes<'a>(nodes: impl IntoIterator<Item = &'a NodeEntry>, tier: TierChoice) -> u64 {
+    let media = nodes.into_iter().flat_map(|node| &node.media);
+    let pages = media
+        .filter(|medium| tier.admits(medium.tier))
+        .map(|medium| medium.page_bytes);
+    pages.min().unwrap_or(0).max(1).into()
 }
 
 /// Refuses a tier that no node has which is alive.
@@ -144,11 +165,11 @@ mod tests {
         let rows = 10_000_000;
         let dense = spec(TableKind::Dense { rows });
         let bare = rows * 264;
-        let sealed = table_bytes(&dense, rows, true);
+        let sealed = table_bytes(&dense, rows, true, 4096);
         assert!(sealed >= bare && sealed < bare + bare / 10, "{sealed}");
         let hashed = spec(TableKind::Hashed);
-        let mutable = table_bytes(&hashed, rows, false);
+        let mutable = table_bytes(&hashed, rows, false, 4096);
         assert!(mutable >= bare && mutable < bare + rows * 50, "{mutable}");
-        assert_eq!(table_bytes(&hashed, 0, false), 0);
+        assert_eq!(table_bytes(&hashed, 0, false, 4096), 0);
     }
 }

@@ -46,8 +46,7 @@ impl Holdings {
             held.revision = map.revision;
             return Ok(Arc::new(table));
         }
-        self.make_room(table.spec.tier, bytes_needed(&table, &held))
-            .await;
+        self.make_room(&table, bytes_needed(&table, &held)).await;
         let numbers = self
             .catalogue
             .numbers(numbers_needed(&table, &held))

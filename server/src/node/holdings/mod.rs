@@ -18,7 +18,6 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mneme_proto::ids::TableId;
-use mneme_proto::map::TierChoice;
 use rustc_hash::FxHashMap;
 use tokio::sync::watch;
 
@@ -28,6 +27,7 @@ use crate::engine::Engine;
 use crate::log::Log;
 use crate::pools::Pools;
 use crate::sharing::Sharing;
+use crate::tables::Table;
 use recovery::Recovery;
 use refresh::Lookups;
 use verify_sealed::Unverified;
@@ -109,8 +109,14 @@ impl Holdings {
 
     /// Waits for the memory of dropped regions that clients may still be reading, if there is not
     /// much more room than `bytes` without it.
-    pub(crate) async fn make_room(&self, tier: TierChoice, bytes: u64) {
-        if self.pools.choice(tier).room() / 2 < bytes {
+    pub(crate) async fn make_room(&self, table: &Table, bytes: u64) {
+        let shards = table.places.iter().filter(|place| place.mine).count();
+        if bytes > 0
+            && !self
+                .pools
+                .choice(table.spec.tier)
+                .has_ample_room(bytes, shards)
+        {
             self.sharing.settled().await;
         }
     }

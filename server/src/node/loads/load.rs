@@ -54,7 +54,7 @@ impl Holdings {
         let rows: u64 = shards.iter().map(|(_, rows)| *rows).sum();
         check_load(&table, rows)?;
         let bytes = rows.saturating_mul(table.rules.row_bytes as u64);
-        self.make_room(table.spec.tier, bytes).await;
+        self.make_room(&table, bytes).await;
         let mut numbers = self.catalogue.numbers(shards.len() as u64).await?;
         let spec = |(shard, rows)| (shard, maker.sealed_spec(shard, rows, &mut numbers));
         let specs = shards.into_iter().map(spec);

@@ -38,7 +38,7 @@ impl Holdings {
             return Err(table.lost());
         }
         self.check_resources(table.shards().count())?;
-        self.make_room(table.spec.tier, table.bytes()).await;
+        self.make_room(&table, table.bytes()).await;
         let mut numbers = self.catalogue.numbers(table.places.len() as u64).await?;
         let copying = self.loads.copying((table.id, generation));
         set_sealed(
