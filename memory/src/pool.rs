@@ -23,6 +23,7 @@ use crate::sysfs::Sysfs;
 pub struct Pool {
     spec: PoolSpec,
     limit_bytes: u64,
+    can_be_pinned: bool,
     used_bytes: AtomicU64,
     /// Its regions, for `resident`; dead ones are dropped when the next comes.
     regions: Mutex<Vec<Weak<Region>>>,
@@ -147,7 +148,13 @@ impl Pool {
         if device.is_none() && folder.as_ref().is_none_or(Folder::in_memory) {
             check_machine(&spec).map_err(unfit)?;
         }
+        // A node with processors has other zones to move them to.
+        let node = spec.numa.and_then(|node| Sysfs::default().numa_node(node));
+        let would_move = node.is_some_and(|node| !node.has_cpus && node.movable_percent > Some(0));
         Ok(Arc::new(Self {
+            can_be_pinned: !would_move
+                && folder.as_ref().is_none_or(Folder::in_memory)
+                && device.as_ref().is_none_or(Device::in_memory),
             limit_bytes: device.as_ref().map_or(spec.limit_bytes, Device::data_bytes),
             device: device.map(|device| (device, OnceLock::new())),
             spec,
@@ -201,6 +208,13 @@ impl Pool {
     #[must_use]
     pub fn numa(&self) -> Option<u32> {
         self.spec.numa.or_else(|| self.device.as_ref()?.0.numa())
+    }
+
+    /// Whether its pages may be pinned for long, as RDMA does. Those of a file on a disk must not
+    /// be, and those of a movable zone would leave their NUMA node for good.
+    #[must_use]
+    pub const fn can_be_pinned(&self) -> bool {
+        self.can_be_pinned
     }
 
     /// Bytes that its regions have taken.

@@ -158,6 +158,15 @@ def test_modes_and_deadlines_are_checked(cluster: mneme.Embedded, name: str) -> 
             table.pull([1], deadline=deadline)
 
 
+def test_tables_name_their_tier(tmp_path: pathlib.Path) -> None:
+    """A file stands in for a CXL device, and is the cluster's only memory."""
+    (tmp_path / "pool").write_bytes(bytes(8 << 20))
+    with mneme.dev(nodes=1, memory=f"dax:{tmp_path}/pool") as client:
+        assert client.create_table("far", dim=1, tier="cxl").describe()["tier"] == "cxl"
+        with pytest.raises(mneme.InvalidError, match="tier dram"):
+            client.create_table("near", dim=1, tier="dram")
+
+
 def test_a_directory_keeps_its_tables(tmp_path: pathlib.Path) -> None:
     """An embedded cluster started again over the same data has all but rows in memory."""
     with mneme.dev(memory="dram:256MiB", data=tmp_path) as client:

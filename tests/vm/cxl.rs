@@ -5,6 +5,7 @@ use std::path::Path;
 
 use mneme_client::ClientConfig;
 use mneme_client::blocking::Client;
+use mneme_memory::Pool;
 use mneme_tests::cxl::{
     ENGRAM_ROWS, import, import_engram, look_up_engram, metric, run, survives_kills, version,
 };
@@ -17,6 +18,11 @@ use mneme_tests::{Dev, Mneme, wait_until};
 const TICKET: &str = "import mneme, mneme.engram
 rows = mneme.engram.Engram(mneme.connect().table('engram')).prefetch([5, 9, 2]).wait()
 print(rows.reshape(-1, 8)[-4:, 1].astype(int).tolist())";
+
+fn can_be_pinned(memory: &str) -> bool {
+    let pool = Pool::open(memory.parse().expect("a pool's description"));
+    pool.expect("the guest has it").can_be_pinned()
+}
 
 fn refused(memory: &str, words: &[&str]) {
     let data = tempfile::tempdir().expect("a folder");
@@ -31,6 +37,7 @@ fn refused(memory: &str, words: &[&str]) {
 #[test]
 fn a_device_survives_kills() {
     Guest::new().cxl(256).run(|| {
+        assert!(can_be_pinned("dax:/dev/dax0.0"));
         survives_kills(Path::new(DAX_DEVICE));
         refused("dax:/dev/dax0.0", &["another cluster", "erase="]);
         refused("dax:/dev/dax0.0,size=1GiB", &["the device has 268435456"]);
@@ -54,7 +61,13 @@ fn another_host_reads_a_shared_device_by_load() {
         },
         |peer| {
             let config = peer.receive_cluster();
-            let client = Client::connect(ClientConfig::load(&config).unwrap()).unwrap();
+            // A first pull waits for the pool for a part of its deadline, and guests are slow.
+            let patient = ClientConfig {
+                deadline: SOON,
+                ..ClientConfig::load(&config).unwrap()
+            };
+            std::fs::write(&config, patient.to_toml().unwrap()).unwrap();
+            let client = Client::connect(patient).unwrap();
             look_up_engram(&Mneme::on(&config), &client);
             let rows = Rows::open(&client, "hashed");
             assert_eq!(version(&rows), 1);
@@ -70,6 +83,7 @@ fn another_host_reads_a_shared_device_by_load() {
 #[test]
 fn pages_of_a_numa_pool_are_on_its_node() {
     Guest::new().cxl(256).dax(Dax::SystemRam).run(|| {
+        assert!(can_be_pinned("numa:1,size=64MiB"));
         refused(
             "dax:/dev/dax0.0",
             &["numa:1,size=", "daxctl reconfigure-device"],
@@ -79,7 +93,7 @@ fn pages_of_a_numa_pool_are_on_its_node() {
         import(&dev, "hashed", 1);
         run(
             &dev.mneme(),
-            "table create t --kind dense --rows 5000 --dtype f32 --dim 8 --optimizer adam",
+            "table create t --kind dense --rows 2100 --dtype f32 --dim 256 --optimizer adagrad",
         );
         assert_eq!(version(&Rows::open(&dev.client(), "hashed")), 1);
         assert_eq!(run(&dev.mneme(), "where t 7")["tier"], "cxl");
@@ -97,6 +111,12 @@ fn pages_of_a_numa_pool_are_on_its_node() {
         );
         assert!(!maps.contains(" N0="), "{maps}");
     });
+}
+
+#[test]
+fn a_movable_zone_is_not_to_be_pinned() {
+    let guest = Guest::new().cxl(256).dax(Dax::Movable);
+    guest.run(|| assert!(!can_be_pinned("numa:1,size=64MiB")));
 }
 
 #[test]

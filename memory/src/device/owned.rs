@@ -79,6 +79,12 @@ impl Device {
         bytes_of(self.geometry.data().len() as u32)
     }
 
+    /// Whether it is memory, with no disk behind it.
+    pub(crate) fn in_memory(&self) -> bool {
+        let system = rustix::fs::fstatfs(&self.file.file);
+        self.file.dax.is_some() || system.is_ok_and(|system| system.f_type == libc::TMPFS_MAGIC)
+    }
+
     pub(crate) fn numa(&self) -> Option<u32> {
         self.file.dax.as_ref()?.numa
     }

@@ -65,7 +65,7 @@ impl MappedTable {
     fn worth_of_pools(&self, router: &Arc<Router>, flush_bytes: u64, by: Instant) -> Worth {
         let is_first = self
             .of(router)
-            .is_none_or(|m| !m.is_open() || m.shards.iter().all(Option::is_none));
+            .is_none_or(|m| m.shards.iter().all(Option::is_none));
         let chooser = self.chooser();
         if chooser.rests(PathKind::Local, now_ns()) {
             Worth::Nothing
