@@ -33,6 +33,12 @@ impl Background {
         }
     }
 
+    /// Their runtime.
+    #[must_use]
+    pub const fn runtime(&self) -> &Handle {
+        &self.runtime
+    }
+
     /// Has this done.
     pub fn spawn<T: Send + 'static>(
         &self,

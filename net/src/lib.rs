@@ -8,6 +8,7 @@
 //!   threads may share the port, each with a socket of its own.
 //! * [`link`]: one request and one answer per stream, with a deadline.
 //! * [`local`]: the same frames over a Unix socket, between processes of one host, with files.
+//! * [`rdma`]: the same frames over queue pairs, and one-sided READs.
 //! * [`catalogue`]: the way to the catalogue's leader, for nodes and clients alike.
 //! * `http` (cargo feature `http`): probes and metrics of whoever serves.
 //! * [`date`]: times as messages show them.
@@ -50,6 +51,7 @@ pub mod local;
 pub mod options;
 pub mod places;
 pub mod private;
+pub mod rdma;
 pub mod request;
 mod resumption;
 mod revoked;

@@ -254,3 +254,79 @@ pub const HTTP_HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Pause after an HTTP connection that the system could not give.
 pub const HTTP_ACCEPT_PAUSE: Duration = Duration::from_millis(200);
+
+/// READs in the send queue of one pair: large calls fill half of it at most.
+pub const RDMA_DEPTH: u32 = 256;
+
+/// Work requests under one doorbell and one completion. The device works on one chain while the
+/// next is built.
+pub const RDMA_CHAIN_MAX: usize = 32;
+
+/// READs that all larger calls of a reader together have posted. They cover the round trip of a
+/// fast card, and are all that a small call waits behind.
+pub const RDMA_BULK_READS: usize = 128;
+
+/// Chains of one call that are posted or wait for room: one for each node of a large cluster.
+pub(crate) const RDMA_CALL_CHAINS: usize = 64;
+
+/// Chains on one pair, however short: a node that is silent holds few of the staging blocks.
+pub(crate) const RDMA_PAIR_CHAINS: u32 = 16;
+
+/// Number and bytes of the staging blocks that hold a whole chain of Engram rows.
+pub(crate) const RDMA_SMALL_BLOCKS: (usize, usize) = (64, 12 << 10);
+
+/// The same of those that hold the largest slot. With the small ones and a receive queue they stay
+/// below half of the 8 MiB that Linux lets a process lock by default.
+pub(crate) const RDMA_LARGE_BLOCKS: (usize, usize) = (8, 68 << 10);
+
+/// How long a call that gives up waits for READs into its own buffer, before it destroys the pair:
+/// about what that takes.
+pub(crate) const RDMA_LATE_READ_WAIT: Duration = Duration::from_millis(1);
+
+/// Refusals of a send queue from which no completion is to come, before its pair is given up.
+pub(crate) const RDMA_POST_TRIES: u32 = 16;
+
+/// How long a client polls with nothing under way: its next call then needs no interrupt.
+pub(crate) const RDMA_IDLE_POLL: Duration = Duration::from_micros(50);
+
+/// Bytes of one segment of a frame: the 48 rows of an Engram step fit one.
+pub const RDMA_SLOT_BYTES: usize = 16 << 10;
+
+/// Segments that one end may have under way: 128 KiB are 10 µs at 100 Gbit/s.
+pub const RDMA_CREDITS: usize = 8;
+
+/// Slots of a shared receive queue. When more peers send at once than it has room for, their
+/// devices try again.
+pub const RDMA_RECEIVE_SLOTS: usize = 128;
+
+/// Pairs for frames on one thread. Their completions fill a queue of 8192 entries.
+pub const RDMA_PORT_PAIRS: usize = 1000;
+
+/// Requests without an answer on one pair: as many as a push session's window.
+pub const RDMA_PAIR_CALLS: usize = 64;
+
+/// From stopping a pair for frames to destroying it. A device flushes a pair in microseconds.
+pub(crate) const RDMA_DRAIN: Duration = Duration::from_millis(200);
+
+/// A packet is sent again after 4.096 µs times two to this power: 268 ms. A pair whose peer is
+/// silent fails after about two seconds.
+pub const RDMA_ACK_TIMEOUT: u8 = 16;
+
+/// The code of the pause after a SEND that found no slot: 0.16 ms.
+pub const RDMA_RNR_TIMER: u8 = 8;
+
+/// Remote addresses keep their offset within the largest page, so that a device can map huge pages.
+pub(crate) const RDMA_ADDRESS_ALIGN_BYTES: u64 = 1 << 30;
+
+/// What drivers pin for an entry of a completion queue, for messages about the limit.
+pub(crate) const RDMA_COMPLETION_BYTES: u64 = 64;
+
+/// The same of a send queue.
+pub(crate) const RDMA_WORK_BYTES: u64 = 256;
+
+const _: () = assert!(RDMA_CHAIN_MAX <= RDMA_BULK_READS && RDMA_BULK_READS < RDMA_DEPTH as usize);
+const _: () = assert!(RDMA_CREDITS + 2 < RDMA_RECEIVE_SLOTS);
+const _: () = assert!(
+    mneme_proto::limits::ROW_BYTES_MAX + mneme_proto::layout::SLOT_HEADER_BYTES
+        <= RDMA_LARGE_BLOCKS.1 as u32
+);

@@ -30,6 +30,7 @@ pub mod mix64;
 pub mod numeric;
 pub mod optimizer;
 pub mod packed;
+pub mod rdma;
 pub mod readable;
 pub mod records;
 pub mod refusal;

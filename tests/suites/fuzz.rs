@@ -140,6 +140,7 @@ fn frames_and_control_messages() {
     for (target, parse) in mneme_proto::fuzz::TARGETS {
         run(target, *parse);
     }
+    run("segments", mneme_net::rdma::fuzz_segments);
 }
 
 /// I-12: the directory of a device, too.

@@ -1,0 +1,107 @@
+//! What an operator says of the RDMA device: `DEVICE[,port=N][,gid=N][,tclass=N][,sl=N][,depth=N]`.
+
+use std::fmt;
+use std::str::FromStr;
+
+use crate::limits::RDMA_DEPTH;
+
+/// Which device is used, and how. What is left out is chosen.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeviceChoice {
+    /// As `ibv_devices` prints it; `auto` in text where there is none.
+    pub name: Option<String>,
+    /// The port, from 1.
+    pub port: Option<u16>,
+    /// The index in the port's GID table.
+    pub gid: Option<u16>,
+    /// The traffic class of RoCE packets: four times their DSCP.
+    pub traffic_class: Option<u16>,
+    /// The service level.
+    pub service_level: Option<u16>,
+    /// READs in the send queue of one pair.
+    pub depth: Option<u16>,
+}
+
+impl FromStr for DeviceChoice {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let wrong = || {
+            format!(
+                "'{text}' is no RDMA device: write auto or its name, then any of \
+                 ,port=N,gid=N,tclass=N,sl=N,depth=N"
+            )
+        };
+        let mut parts = text.split(',');
+        let is_name = |name: &&str| !name.is_empty() && !name.contains(['=', ':', '/', ' ']);
+        let name = parts.next().filter(is_name).ok_or_else(wrong)?;
+        let mut choice = Self {
+            name: (name != "auto").then(|| name.into()),
+            ..Self::default()
+        };
+        for part in parts {
+            let (key, value) = part.split_once('=').ok_or_else(wrong)?;
+            let (field, least, most) = match key {
+                "port" => (&mut choice.port, 1, 255),
+                "gid" => (&mut choice.gid, 0, 255),
+                "tclass" => (&mut choice.traffic_class, 0, 255),
+                "sl" => (&mut choice.service_level, 0, 15),
+                "depth" => (&mut choice.depth, 2, RDMA_DEPTH as u16),
+                _ => return Err(wrong()),
+            };
+            let number = value.parse().ok().filter(|n| (least..=most).contains(n));
+            let number = number.ok_or_else(|| format!("'{part}': give {least} to {most}"))?;
+            if field.replace(number).is_some() {
+                return Err(format!("'{text}' gives {key} twice"));
+            }
+        }
+        Ok(choice)
+    }
+}
+
+impl fmt::Display for DeviceChoice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name.as_deref().unwrap_or("auto"))?;
+        for (key, value) in [
+            ("port", self.port),
+            ("gid", self.gid),
+            ("tclass", self.traffic_class),
+            ("sl", self.service_level),
+            ("depth", self.depth),
+        ] {
+            if let Some(value) = value {
+                write!(f, ",{key}={value}")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_choice_reads_back_or_is_refused() {
+        for text in [
+            "auto",
+            "auto,depth=16",
+            "mlx5_0,port=2,gid=3,tclass=106,sl=3",
+        ] {
+            assert_eq!(text.parse::<DeviceChoice>().unwrap().to_string(), text);
+        }
+        for text in [
+            "",
+            "gid=3",
+            "mlx5_0:1",
+            "a,",
+            "a,port=0",
+            "a,sl=16",
+            "a,x=1",
+            "a,sl=1,sl=1",
+        ] {
+            assert!(text.parse::<DeviceChoice>().is_err(), "{text}");
+        }
+    }
+}

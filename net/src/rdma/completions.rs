@@ -1,0 +1,132 @@
+//! A completion queue, and the task that empties it: it polls while completions are expected soon,
+//! and else sleeps until the device's interrupt.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::task::{AbortHandle, yield_now};
+
+use super::device::{Device, Object};
+use super::error::RdmaError;
+use super::nic::Completion;
+use crate::limits::{RDMA_COMPLETION_BYTES, RDMA_IDLE_POLL};
+
+/// A completion queue.
+#[derive(Debug)]
+pub(super) struct Completions {
+    pub(super) object: Object,
+    /// Whether work was posted since the task last looked.
+    posted: AtomicBool,
+    wake: Notify,
+}
+
+impl Completions {
+    /// A queue, and the file of its interrupts.
+    pub(super) fn new(device: &Device, entries: usize) -> Result<(Arc<Self>, OwnedFd), RdmaError> {
+        let bytes = entries as u64 * RDMA_COMPLETION_BYTES;
+        let made = device.nic().create_completions(entries as u32);
+        let (handle, file) =
+            made.map_err(|error| device.refused("make a completion queue", bytes, error))?;
+        let queue = Self {
+            object: device.own(handle, ()),
+            posted: AtomicBool::new(false),
+            wake: Notify::new(),
+        };
+        Ok((Arc::new(queue), file))
+    }
+
+    pub(super) fn poll(&self, into: &mut Vec<Completion>) {
+        // SAFETY: the handle lives as long as its object.
+        unsafe { self.object.nic().poll(self.object.handle, into) }
+    }
+
+    /// Has the task poll: an interrupt takes longer than a READ.
+    pub(super) fn expect(&self) {
+        if !self.posted.swap(true, Ordering::Relaxed) {
+            self.wake.notify_one();
+        }
+    }
+}
+
+/// What one look at a queue came to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Polled {
+    Completions,
+    /// None, but some are expected.
+    Waiting,
+    Idle,
+}
+
+/// The task of a queue. It ends when this is dropped.
+#[derive(Debug)]
+pub(super) struct Poller(AbortHandle);
+
+impl Poller {
+    /// Calls `look` whenever `queue` may have completions, and polls for up to `busy_poll`.
+    pub(super) fn spawn(
+        runtime: &Handle,
+        (queue, file): (Arc<Completions>, OwnedFd),
+        busy_poll: Duration,
+        look: impl FnMut() -> Polled + Send + 'static,
+    ) -> Self {
+        let task = runtime.spawn(async move {
+            if let Err(error) = run(&queue, file, busy_poll, look).await {
+                // Its pairs stall, and their calls go by QUIC.
+                tracing::debug!(%error, "a completion queue cannot be waited for");
+            }
+        });
+        Self(task.abort_handle())
+    }
+}
+
+impl Drop for Poller {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+async fn run(
+    queue: &Completions,
+    file: OwnedFd,
+    busy_poll: Duration,
+    mut look: impl FnMut() -> Polled,
+) -> io::Result<()> {
+    // SAFETY: it owns the descriptor, which stays the same and open for as long as it lives.
+    let interrupts = unsafe { AsyncFd::register_with_interest(file, Interest::READABLE) }?;
+    let (mut active, mut is_armed) = (Instant::now(), false);
+    loop {
+        let (posted, polled) = (queue.posted.swap(false, Ordering::Relaxed), look());
+        let patience = match polled {
+            Polled::Idle => busy_poll.min(RDMA_IDLE_POLL),
+            Polled::Waiting | Polled::Completions => busy_poll,
+        };
+        if posted || polled == Polled::Completions {
+            active = Instant::now();
+            yield_now().await;
+        } else if active.elapsed() < patience {
+            std::thread::yield_now();
+            yield_now().await;
+        } else if !is_armed {
+            // SAFETY: the handle lives as long as its object.
+            unsafe { queue.object.nic().arm(queue.object.handle) }?;
+            // What came before this makes no interrupt: the queue is looked at once more.
+            is_armed = true;
+        } else {
+            tokio::select! {
+                biased;
+                ready = interrupts.readable() => {
+                    ready?.clear_ready();
+                    is_armed = false;
+                }
+                () = queue.wake.notified() => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! The verbs of a fake card.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, Read};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+
+use mneme_proto::rdma::PairAddress;
+
+use super::wire::{CompletionQueue, QueuePair, Region, Wire};
+use crate::rdma::error::RdmaError;
+use crate::rdma::nic::{
+    Access, Buffer, Completion, DeviceLimits, Handle, Kind, Nic, PairSpec, Work,
+};
+
+/// What all cards of a fabric share with its thread.
+#[derive(Debug, Default)]
+pub(super) struct Hardware {
+    wire: Mutex<Wire>,
+    changed: Condvar,
+}
+
+impl Hardware {
+    pub(super) fn wire(&self) -> MutexGuard<'_, Wire> {
+        self.wire.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Does what may let work go on.
+    pub(super) fn change<T>(&self, change: impl FnOnce(&mut Wire) -> T) -> T {
+        let result = change(&mut self.wire());
+        self.changed.notify_one();
+        result
+    }
+
+    pub(super) fn run(&self) {
+        loop {
+            let mut wire = self.wire();
+            if wire.is_over {
+                return;
+            }
+            if !wire.step() {
+                drop(self.changed.wait(wire));
+            }
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Card {
+    pub(super) hardware: Arc<Hardware>,
+    pub(super) limits: DeviceLimits,
+}
+
+/// Gives it the lowest number that is free.
+fn insert<T>(kind: Kind, all: &mut BTreeMap<usize, T>, new: T) -> Handle {
+    let number = 1 + all
+        .keys()
+        .zip(1..)
+        .take_while(|(taken, n)| *taken == n)
+        .count();
+    all.insert(number, new);
+    Handle(kind, number)
+}
+
+/// Whether some page of a region is unmapped, or a hole that peers may read.
+fn has_holes(region: &Region) -> bool {
+    // SAFETY: it only asks.
+    let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
+    let first = region.base / page * page;
+    let bytes = region.base + region.bytes - first;
+    let mut resident = vec![0; bytes.div_ceil(page)];
+    // SAFETY: the vector has a byte for each page; the range itself is not touched.
+    let code = unsafe { libc::mincore(first as *mut _, bytes, resident.as_mut_ptr()) };
+    code != 0 || region.access != Access::Local && resident.iter().any(|page| page & 1 == 0)
+}
+
+impl Nic for Card {
+    fn limits(&self) -> DeviceLimits {
+        self.limits
+    }
+
+    fn address(&self) -> Result<PairAddress, RdmaError> {
+        match self.hardware.wire().faults.down {
+            true => Err(RdmaError::Port("device fake is down".into())),
+            false => Ok(PairAddress::default()),
+        }
+    }
+
+    fn create_domain(&self) -> io::Result<Handle> {
+        Ok(insert(Kind::Domain, &mut self.hardware.wire().domains, ()))
+    }
+
+    fn create_completions(&self, entries: u32) -> io::Result<(Handle, OwnedFd)> {
+        let interrupts = UnixStream::pair()?;
+        interrupts.1.set_nonblocking(true)?;
+        let file = interrupts.1.try_clone()?.into();
+        let queue = CompletionQueue {
+            entries: entries as usize,
+            done: VecDeque::new(),
+            is_armed: false,
+            interrupts,
+        };
+        Ok((
+            insert(
+                Kind::Completions,
+                &mut self.hardware.wire().completions,
+                queue,
+            ),
+            file,
+        ))
+    }
+
+    unsafe fn create_receive_queue(&self, _: Handle, _: u32) -> io::Result<Handle> {
+        Ok(insert(
+            Kind::ReceiveQueue,
+            &mut self.hardware.wire().receives,
+            VecDeque::new(),
+        ))
+    }
+
+    unsafe fn create_pair(&self, spec: &PairSpec) -> io::Result<(Handle, u32)> {
+        if spec.depth > self.limits.depth_max {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+        let pair = QueuePair {
+            spec: *spec,
+            addresses: None,
+            has_failed: false,
+            id: 0,
+            work: VecDeque::new(),
+            taken: 0,
+        };
+        let handle = insert(Kind::Pair, &mut self.hardware.wire().pairs, pair);
+        Ok((handle, handle.1 as u32))
+    }
+
+    unsafe fn connect(
+        &self,
+        pair: Handle,
+        own: &PairAddress,
+        peer: &PairAddress,
+    ) -> io::Result<()> {
+        let mut wire = self.hardware.wire();
+        wire.forbid(
+            own.reads_max > self.limits.reads_max.min(peer.reads_max),
+            "over max_rd_atomic",
+        );
+        wire.pair(pair.1).addresses = Some((*own, *peer));
+        Ok(())
+    }
+
+    unsafe fn register(
+        &self,
+        domain: Handle,
+        memory: *mut [u8],
+        access: Access,
+    ) -> io::Result<(Handle, u32)> {
+        let mut wire = self.hardware.wire();
+        if wire.faults.refuse_registration && access != Access::Local {
+            return Err(io::ErrorKind::OutOfMemory.into());
+        }
+        let region = Region {
+            domain: domain.1,
+            base: memory.cast::<u8>().expose_provenance(),
+            bytes: memory.len(),
+            access,
+        };
+        wire.forbid(has_holes(&region), "a hole was registered");
+        wire.forbid(
+            region.bytes as u64 > self.limits.region_bytes_max,
+            "over max_mr_size",
+        );
+        let handle = insert(Kind::Region, &mut wire.regions, region);
+        Ok((handle, handle.1 as u32))
+    }
+
+    unsafe fn post(&self, pair: Handle, id: u64, chain: &[Work]) -> io::Result<usize> {
+        self.hardware.change(|wire| {
+            let posted = if wire.happens(wire.faults.cut) {
+                wire.below(chain.len())
+            } else {
+                chain.len()
+            };
+            wire.busy.insert(pair.1);
+            let pair = wire.pair(pair.1);
+            let overruns = pair.taken + chain.len() > pair.spec.depth as usize;
+            (pair.id, pair.taken) = (id, pair.taken + posted);
+            pair.work.extend(&chain[..posted]);
+            wire.forbid(overruns, "more work than the send queue has room for");
+            Ok(posted)
+        })
+    }
+
+    unsafe fn post_receive(&self, queue: Handle, id: u64, buffer: Buffer) -> io::Result<()> {
+        self.hardware.change(|wire| {
+            wire.receives
+                .get_mut(&queue.1)
+                .ok_or(io::ErrorKind::NotFound)?
+                .push_back((id, buffer));
+            Ok(())
+        })
+    }
+
+    unsafe fn poll(&self, queue: Handle, into: &mut Vec<Completion>) {
+        let Wire {
+            completions, pairs, ..
+        } = &mut *self.hardware.wire();
+        let queue = completions
+            .get_mut(&queue.1)
+            .expect("the queue is not destroyed");
+        for (completion, frees) in queue.done.drain(..) {
+            if let Some(pair) = pairs.get_mut(&(completion.pair as usize))
+                && pair.id == completion.id
+            {
+                pair.taken -= frees;
+            }
+            into.push(completion);
+        }
+    }
+
+    unsafe fn arm(&self, queue: Handle) -> io::Result<()> {
+        let mut wire = self.hardware.wire();
+        let queue = wire
+            .completions
+            .get_mut(&queue.1)
+            .ok_or(io::ErrorKind::NotFound)?;
+        while let Ok(1) = queue.interrupts.1.read(&mut [0]) {}
+        queue.is_armed = true;
+        Ok(())
+    }
+
+    unsafe fn stop(&self, pair: Handle) -> io::Result<()> {
+        self.hardware
+            .change(|wire| wire.pair(pair.1).has_failed = true);
+        Ok(())
+    }
+
+    unsafe fn destroy(&self, handle: Handle) -> io::Result<()> {
+        let (mut wire, Handle(kind, number)) = (self.hardware.wire(), handle);
+        let uses = |spec: PairSpec| {
+            [Some(spec.domain), Some(spec.completions), spec.receives].contains(&Some(handle))
+        };
+        let is_used = wire.pairs.values().any(|pair| uses(pair.spec))
+            || kind == Kind::Domain && wire.regions.values().any(|region| region.domain == number);
+        wire.forbid(is_used, "something was destroyed while it was in use");
+        let existed = match kind {
+            Kind::Domain => wire.domains.remove(&number).is_some(),
+            Kind::Completions => wire.completions.remove(&number).is_some(),
+            Kind::ReceiveQueue => wire.receives.remove(&number).is_some(),
+            Kind::Pair => wire.pairs.remove(&number).is_some(),
+            Kind::Region => {
+                let region = wire.regions[&number];
+                wire.forbid(has_holes(&region), "registered memory was given back");
+                if wire.faults.refuse_deregistration && region.access != Access::Local {
+                    return Err(io::ErrorKind::ResourceBusy.into());
+                }
+                wire.regions.remove(&number).is_some()
+            }
+        };
+        wire.forbid(!existed, "something was destroyed twice");
+        Ok(())
+    }
+}

@@ -1,0 +1,89 @@
+//! Network cards in memory, for tests of what a real one cannot be made to do.
+//!
+//! A thread stands for the hardware. It does all that verbs allow: it takes pairs in any order,
+//! lands the READs of a chain in any order, and gives a key or number away again as soon as it is
+//! free. [`Faults`] adds the rest. Misuse that a real card would not report fails the test when the
+//! [`Fabric`] is dropped.
+
+mod card;
+mod wire;
+
+use std::sync::Arc;
+use std::thread::JoinHandle;
+
+use super::device::Device;
+use super::nic::DeviceLimits;
+use card::{Card, Hardware};
+pub use wire::{Faults, Usage};
+
+/// What a card can do unless a test says otherwise.
+pub const LIMITS: DeviceLimits = DeviceLimits {
+    region_bytes_max: u64::MAX,
+    regions_max: u32::MAX,
+    pairs_max: u32::MAX,
+    depth_max: 1 << 14,
+    reads_max: 16,
+    fork_safe: true,
+};
+
+/// Cards and the network between them.
+#[derive(Debug)]
+pub struct Fabric {
+    seed: u64,
+    hardware: Arc<Hardware>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Fabric {
+    /// `seed` draws its faults, and is printed if the test fails.
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
+        let hardware = Arc::new(Hardware::default());
+        hardware.wire().random = seed;
+        Self {
+            seed,
+            hardware: hardware.clone(),
+            thread: Some(std::thread::spawn(move || hardware.run())),
+        }
+    }
+
+    /// A new card.
+    #[must_use]
+    pub fn device(&self, limits: DeviceLimits) -> Device {
+        Device::new(
+            "fake".into(),
+            Card {
+                hardware: self.hardware.clone(),
+                limits,
+            },
+            None,
+        )
+    }
+
+    /// What goes wrong from here on.
+    pub fn set(&self, faults: Faults) {
+        self.hardware.change(|wire| wire.faults = faults);
+    }
+
+    /// What all cards hold at this moment.
+    #[must_use]
+    pub fn usage(&self) -> Usage {
+        self.hardware.wire().usage()
+    }
+}
+
+impl Drop for Fabric {
+    fn drop(&mut self) {
+        self.hardware.change(|wire| wire.is_over = true);
+        let ended = self
+            .thread
+            .take()
+            .is_some_and(|thread| thread.join().is_ok());
+        let (seed, misuse) = (self.seed, self.hardware.wire().misuse.clone());
+        if std::thread::panicking() {
+            eprintln!("the fabric's seed is {seed}; misuse: {misuse:?}");
+        } else {
+            assert!(ended && misuse.is_empty(), "seed {seed}: {misuse:?}");
+        }
+    }
+}

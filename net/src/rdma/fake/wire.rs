@@ -1,0 +1,320 @@
+//! What the fake cards hold, and how they do their work.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::io::Write;
+use std::os::unix::net::UnixStream;
+use std::ptr::{with_exposed_provenance, with_exposed_provenance_mut};
+
+use mneme_proto::mix64::mix64;
+use mneme_proto::rdma::PairAddress;
+
+use crate::rdma::nic::{Access, Buffer, Completion, PairSpec, Work};
+
+/// What goes wrong. Numbers are chances, from 0 to 1.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Faults {
+    /// A READ of bytes that have changed brings, up to any byte or from it on, the earlier ones.
+    pub tear: f64,
+    /// A post ends with ENOMEM anywhere in its chain.
+    pub cut: f64,
+    /// A pair fails at a chain, before or after that took effect.
+    pub die: f64,
+    /// READs wait.
+    pub hold_reads: bool,
+    /// SENDs wait.
+    pub hold_sends: bool,
+    /// Ports are down: all work fails, and no pair is made.
+    pub down: bool,
+    /// No memory is registered for peers.
+    pub refuse_registration: bool,
+    /// No memory of peers is deregistered.
+    pub refuse_deregistration: bool,
+}
+
+/// What cards hold.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// Queue pairs.
+    pub pairs: usize,
+    /// Memory regions.
+    pub regions: usize,
+    /// Those of them that peers may read.
+    pub windows: usize,
+    /// Work requests that were posted and not done.
+    pub waiting: usize,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Wire {
+    pub(super) faults: Faults,
+    pub(super) random: u64,
+    pub(super) is_over: bool,
+    pub(super) misuse: BTreeSet<&'static str>,
+    pub(super) domains: BTreeMap<usize, ()>,
+    pub(super) regions: BTreeMap<usize, Region>,
+    pub(super) completions: BTreeMap<usize, CompletionQueue>,
+    pub(super) receives: BTreeMap<usize, VecDeque<(u64, Buffer)>>,
+    pub(super) pairs: BTreeMap<usize, QueuePair>,
+    /// The pairs that have work.
+    pub(super) busy: BTreeSet<usize>,
+    /// What READs last found at each address.
+    seen: HashMap<u64, Vec<u8>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Region {
+    pub(super) domain: usize,
+    pub(super) base: usize,
+    pub(super) bytes: usize,
+    pub(super) access: Access,
+}
+
+#[derive(Debug)]
+pub(super) struct CompletionQueue {
+    pub(super) entries: usize,
+    /// Each with the places that it frees in its send queue.
+    pub(super) done: VecDeque<(Completion, usize)>,
+    pub(super) is_armed: bool,
+    /// The ends to write and to read.
+    pub(super) interrupts: (UnixStream, UnixStream),
+}
+
+#[derive(Debug)]
+pub(super) struct QueuePair {
+    pub(super) spec: PairSpec,
+    /// Its own and its peer's.
+    pub(super) addresses: Option<(PairAddress, PairAddress)>,
+    pub(super) has_failed: bool,
+    pub(super) id: u64,
+    pub(super) work: VecDeque<Work>,
+    /// Places in its send queue: they are free when a later completion has been polled.
+    pub(super) taken: usize,
+}
+
+const NO_ANSWER: &str = "transport retry counter exceeded";
+
+impl Wire {
+    pub(super) fn usage(&self) -> Usage {
+        Usage {
+            pairs: self.pairs.len(),
+            regions: self.regions.len(),
+            windows: self
+                .regions
+                .values()
+                .filter(|r| r.access != Access::Local)
+                .count(),
+            waiting: self.pairs.values().map(|pair| pair.work.len()).sum(),
+        }
+    }
+
+    pub(super) fn below(&mut self, bound: usize) -> usize {
+        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        mix64(self.random) as usize % bound
+    }
+
+    pub(super) fn happens(&mut self, chance: f64) -> bool {
+        (self.below(1 << 20) as f64) < chance * f64::from(1 << 20)
+    }
+
+    pub(super) fn forbid(&mut self, happened: bool, what: &'static str) {
+        self.misuse.extend(happened.then_some(what));
+    }
+
+    pub(super) fn pair(&mut self, number: usize) -> &mut QueuePair {
+        self.pairs
+            .get_mut(&number)
+            .expect("the pair is not destroyed")
+    }
+
+    /// Does one chain of any pair; false if none can go on.
+    pub(super) fn step(&mut self) -> bool {
+        self.busy.retain(|number| {
+            self.pairs
+                .get(number)
+                .is_some_and(|pair| !pair.work.is_empty())
+        });
+        let mut busy = Vec::from_iter(self.busy.iter().copied());
+        let first = self.below(busy.len().max(1));
+        busy.rotate_left(first);
+        busy.into_iter().any(|number| self.step_pair(number))
+    }
+
+    fn step_pair(&mut self, number: usize) -> bool {
+        let (pair, peer) = (&self.pairs[&number], self.peer_of(number));
+        let (spec, id) = (pair.spec, pair.id);
+        let Some(last) = pair.work.iter().position(|work| work.signalled) else {
+            return false;
+        };
+        let receives = peer.and_then(|peer| self.pairs[&peer].spec.receives);
+        let waits = match pair.work[0].remote {
+            Some(_) => self.faults.hold_reads,
+            None => {
+                self.faults.hold_sends
+                    || receives.is_some_and(|queue| self.receives[&queue.1].is_empty())
+            }
+        };
+        if waits && !pair.has_failed {
+            return false;
+        }
+        self.forbid(
+            last >= spec.depth as usize / 2,
+            "more than half a queue without a signal",
+        );
+        let mut chain: Vec<_> = self.pair(number).work.drain(..=last).collect();
+        let dies_at = self.happens(self.faults.die).then(|| self.below(last + 2));
+        let mut result = peer.ok_or(NO_ANSWER);
+        while let Ok(peer) = result
+            && chain.len() > dies_at.unwrap_or(0)
+        {
+            let work = chain.swap_remove(self.below(chain.len()));
+            result = self.execute(spec.domain.1, peer, work).map(|()| peer);
+        }
+        let result = result.and(dies_at.map_or(Ok(0), |_| Err(NO_ANSWER)));
+        self.pair(number).has_failed = result.is_err();
+        self.complete(number, id, result, last + 1);
+        true
+    }
+
+    /// The pair that answers this one's packets.
+    fn peer_of(&self, number: usize) -> Option<usize> {
+        let live = |number| {
+            self.pairs
+                .get(&number)
+                .filter(|pair| !pair.has_failed)?
+                .addresses
+        };
+        let (own, wanted) = live(number).filter(|_| !self.faults.down)?;
+        let (found, its_peer) = live(wanted.number as usize)?;
+        let end = |address: PairAddress| (address.number, address.first_packet);
+        (end(found) == end(wanted) && end(its_peer) == end(own)).then_some(wanted.number as usize)
+    }
+
+    fn execute(&mut self, domain: usize, peer: usize, work: Work) -> Result<(), &'static str> {
+        let (theirs, [first, second]) = (self.pairs[&peer].spec, work.local);
+        let Some((address, key)) = work.remote else {
+            let bytes = self.load(domain, first, false)?;
+            let queue = theirs
+                .receives
+                .and_then(|queue| self.receives.get_mut(&queue.1));
+            let (id, slot) = queue
+                .and_then(VecDeque::pop_front)
+                .ok_or("receiver not ready")?;
+            self.store(theirs.domain.1, slot, &bytes)?;
+            self.complete(peer, id, Ok(first.bytes), 0);
+            return Ok(());
+        };
+        if !theirs.is_target {
+            return Err("remote invalid request error");
+        }
+        let remote = Buffer {
+            address,
+            bytes: first.bytes + second.bytes,
+            key,
+        };
+        let bytes = self.load(theirs.domain.1, remote, true)?;
+        let bytes = self.torn(address, bytes);
+        let (head, rest) = bytes.split_at(first.bytes as usize);
+        self.store(domain, first, head)?;
+        self.store(domain, second, rest)
+    }
+
+    fn torn(&mut self, address: u64, new: Vec<u8>) -> Vec<u8> {
+        if self.faults.tear > 0.0
+            && let Some(old) = self.seen.insert(address, new.clone())
+            && old.len() == new.len()
+            && self.happens(self.faults.tear)
+        {
+            let at = self.below(new.len() + 1);
+            let (front, back) = if self.happens(0.5) {
+                (&old, &new)
+            } else {
+                (&new, &old)
+            };
+            let mixed = [&front[..at], &back[at..]].concat();
+            // No card brings whole what was overwritten before it was asked.
+            if mixed != old {
+                return mixed;
+            }
+        }
+        new
+    }
+
+    /// Where a buffer is in this process, if its key opens it.
+    fn resolve(
+        &mut self,
+        domain: usize,
+        buffer: Buffer,
+        is_remote: bool,
+    ) -> Result<usize, &'static str> {
+        let region = self
+            .regions
+            .get(&(buffer.key as usize))
+            .filter(|r| r.domain == domain);
+        let found = region.and_then(|region| {
+            let first = match (region.access, is_remote) {
+                (Access::Local, false) => region.base as u64,
+                (Access::RemoteRead(address), true) => address,
+                _ => return None,
+            };
+            let offset = buffer.address.checked_sub(first)? as usize;
+            (offset + buffer.bytes as usize <= region.bytes).then(|| region.base + offset)
+        });
+        let found = found.or((buffer.bytes == 0).then_some(1));
+        self.forbid(
+            found.is_none() && !is_remote,
+            "work on memory that is not registered",
+        );
+        found.ok_or("remote access error")
+    }
+
+    fn load(
+        &mut self,
+        domain: usize,
+        buffer: Buffer,
+        is_remote: bool,
+    ) -> Result<Vec<u8>, &'static str> {
+        let from = with_exposed_provenance::<u8>(self.resolve(domain, buffer, is_remote)?);
+        // SAFETY: registered memory is mapped. Its owner may write it meanwhile, as under a card.
+        let byte = |at| unsafe { from.add(at).read_volatile() };
+        Ok((0..buffer.bytes as usize).map(byte).collect())
+    }
+
+    fn store(&mut self, domain: usize, buffer: Buffer, bytes: &[u8]) -> Result<(), &'static str> {
+        let to = with_exposed_provenance_mut::<u8>(self.resolve(domain, buffer, false)?);
+        assert!(bytes.len() <= buffer.bytes as usize);
+        // SAFETY: registered memory is mapped, and the buffers of posted work are the card's.
+        unsafe { to.copy_from(bytes.as_ptr(), bytes.len()) };
+        Ok(())
+    }
+
+    fn complete(
+        &mut self,
+        number: usize,
+        id: u64,
+        result: Result<u32, &'static str>,
+        frees: usize,
+    ) {
+        let queue = self.pairs[&number].spec.completions.1;
+        let queue = self
+            .completions
+            .get_mut(&queue)
+            .expect("a pair holds its queue");
+        queue.done.push_back((
+            Completion {
+                id,
+                pair: number as u32,
+                result,
+            },
+            frees,
+        ));
+        if std::mem::take(&mut queue.is_armed) {
+            queue
+                .interrupts
+                .0
+                .write_all(&[1])
+                .expect("arming empties the socket");
+        }
+        let overflows = queue.done.len() > queue.entries;
+        self.forbid(overflows, "a completion queue overflowed");
+    }
+}

@@ -1,0 +1,484 @@
+//! Frames by SEND and RECV. The pairs of a port share one receive queue and one completion queue.
+//! Each sends from a ring of its own, so that a peer that has gone holds nothing of the others'.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use mneme_proto::codec;
+use mneme_proto::frame::FrameKind;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::version::WIRE_VERSION;
+use rustc_hash::FxHashMap;
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::{sleep, timeout_at};
+
+use super::channel::{Channel, Frame};
+use super::completions::{Completions, Polled, Poller};
+use super::device::{Domain, Object};
+use super::error::RdmaError;
+use super::memory::Registration;
+use super::nic::{Buffer, Completion, PairSpec, Work};
+use super::pair::{Health, Pair, QueuePair, Unconnected};
+use crate::frames::frame_parts;
+use crate::limits::{
+    RDMA_CREDITS, RDMA_DRAIN, RDMA_PAIR_CALLS, RDMA_PORT_PAIRS, RDMA_RECEIVE_SLOTS, RDMA_SLOT_BYTES,
+};
+use crate::link::Answer;
+
+/// Marks the id of a receive, beside the number of its slot.
+const RECEIVE: u64 = 1 << 63;
+
+/// One thread's pairs for frames.
+#[derive(Debug)]
+pub struct FramePort {
+    port: Arc<Port>,
+    _poller: Poller,
+}
+
+#[derive(Debug)]
+struct Port {
+    domain: Domain,
+    runtime: Handle,
+    completions: Arc<Completions>,
+    receives: Arc<Object>,
+    slots: Arc<Registration>,
+    /// Pairs that the completion queue has room for.
+    places: Arc<Semaphore>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// By the number of their pair.
+    ends: FxHashMap<u32, End>,
+    polled: Vec<Completion>,
+}
+
+/// One end of a pair.
+#[derive(Debug)]
+struct End {
+    queue: QueuePair,
+    channel: Channel,
+    ring: Arc<Registration>,
+    /// Segments so far.
+    posted: usize,
+    completed: usize,
+    /// Told of the next completion.
+    probe: Option<oneshot::Sender<()>>,
+    role: Role,
+}
+
+enum Role {
+    /// Calls without an answer, by request. One that gave up keeps its place until then.
+    Client(FxHashMap<u64, (oneshot::Sender<Frame>, OwnedSemaphorePermit)>),
+    Node {
+        serve: Box<dyn Fn(IncomingFrame) + Send>,
+        working: usize,
+    },
+}
+
+impl fmt::Debug for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Client(calls) => write!(f, "Client({})", calls.len()),
+            Self::Node { working, .. } => write!(f, "Node({working})"),
+        }
+    }
+}
+
+impl FramePort {
+    /// Its segments are taken by a task of `runtime`, which polls for up to `busy_poll`.
+    ///
+    /// # Errors
+    /// The device's.
+    pub fn new(domain: &Domain, runtime: &Handle, busy_poll: Duration) -> Result<Self, RdmaError> {
+        let device = domain.device();
+        let slots = Registration::allocate(domain, RDMA_RECEIVE_SLOTS * RDMA_SLOT_BYTES)?;
+        let queue = Completions::new(device, RDMA_RECEIVE_SLOTS + RDMA_PORT_PAIRS * RDMA_CREDITS)?;
+        // SAFETY: the queue's object holds the domain.
+        let made = unsafe {
+            device
+                .nic()
+                .create_receive_queue(domain.0.handle, RDMA_RECEIVE_SLOTS as u32)
+        };
+        let receives = made.map_err(RdmaError::of("make a shared receive queue"))?;
+        let port = Arc::new(Port {
+            domain: domain.clone(),
+            runtime: runtime.clone(),
+            completions: queue.0.clone(),
+            receives: Arc::new(device.own(receives, (domain.clone(), slots.clone()))),
+            slots,
+            places: Arc::new(Semaphore::new(RDMA_PORT_PAIRS)),
+            state: Mutex::default(),
+        });
+        (0..RDMA_RECEIVE_SLOTS).try_for_each(|slot| port.post_receive(slot))?;
+        Ok(Self {
+            port: port.clone(),
+            _poller: Poller::spawn(runtime, queue, busy_poll, move || port.look()),
+        })
+    }
+
+    /// A new pair that makes calls.
+    ///
+    /// # Errors
+    /// The device's; the port has all the pairs that it may.
+    pub fn pair(&self) -> Result<Unconnected<FramePair>, RdmaError> {
+        self.make(Role::Client(FxHashMap::default()))
+    }
+
+    /// A new pair whose requests go to `serve`, which only passes them on: the port is locked.
+    ///
+    /// # Errors
+    /// As [`FramePort::pair`].
+    pub fn serving_pair(
+        &self,
+        serve: impl Fn(IncomingFrame) + Send + 'static,
+    ) -> Result<Unconnected<FramePair>, RdmaError> {
+        self.make(Role::Node {
+            serve: Box::new(serve),
+            working: 0,
+        })
+    }
+
+    fn make(&self, role: Role) -> Result<Unconnected<FramePair>, RdmaError> {
+        let (port, limit) = (self.port.clone(), RDMA_PORT_PAIRS as u64);
+        let full = RdmaError::Limit {
+            what: "queue pairs for frames on one thread",
+            asked: limit + 1,
+            limit,
+        };
+        let place = port.places.clone().try_acquire_owned().or(Err(full))?;
+        let ring = Registration::allocate(&port.domain, RDMA_CREDITS * RDMA_SLOT_BYTES)?;
+        let spec = PairSpec {
+            domain: port.domain.0.handle,
+            completions: port.completions.object.handle,
+            receives: Some(port.receives.handle),
+            depth: RDMA_CREDITS as u32,
+            is_target: false,
+        };
+        let needs = (
+            port.completions.clone(),
+            port.receives.clone(),
+            ring.clone(),
+            place,
+        );
+        // SAFETY: the pair holds both queues, which are of the domain's device.
+        let queue = unsafe { QueuePair::new(&port.domain, &spec, needs) }?;
+        Ok(queue.then(move |queue| {
+            let (id, health) = (queue.id, queue.health.clone());
+            let end = End {
+                queue,
+                channel: Channel::default(),
+                ring,
+                posted: 0,
+                completed: 0,
+                probe: None,
+                role,
+            };
+            port.state().ends.insert(id as u32, end);
+            FramePair {
+                port,
+                id,
+                health,
+                calls: Arc::new(Semaphore::new(RDMA_PAIR_CALLS)),
+            }
+        }))
+    }
+}
+
+impl State {
+    fn end(&mut self, id: u64) -> Option<&mut End> {
+        self.ends
+            .get_mut(&(id as u32))
+            .filter(|end| end.queue.id == id)
+    }
+}
+
+impl Port {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn post_receive(&self, slot: usize) -> Result<(), RdmaError> {
+        let (queue, buffer) = (
+            &self.receives,
+            self.slots.buffer(slot * RDMA_SLOT_BYTES, RDMA_SLOT_BYTES),
+        );
+        // SAFETY: the queue holds the slots. One is read only between its completion and this call.
+        unsafe {
+            queue
+                .nic()
+                .post_receive(queue.handle, RECEIVE | slot as u64, buffer)
+        }
+        .map_err(RdmaError::of("post a receive"))
+    }
+
+    /// Takes in what has completed.
+    fn look(self: &Arc<Self>) -> Polled {
+        let mut state = self.state();
+        self.completions.poll(&mut state.polled);
+        if state.polled.is_empty() {
+            return if state.ends.values().any(End::is_waiting) {
+                Polled::Waiting
+            } else {
+                Polled::Idle
+            };
+        }
+        for at in 0..state.polled.len() {
+            let Completion { id, pair, result } = state.polled[at];
+            if id & RECEIVE == 0 {
+                self.change(&mut state, id, |end| end.sent(result));
+                continue;
+            }
+            let slot = (id & !RECEIVE) as usize;
+            if let Some(id) = state.ends.get(&pair).map(|end| end.queue.id) {
+                self.change(&mut state, id, |end| {
+                    let segment = self.slots.part(slot * RDMA_SLOT_BYTES, result? as usize);
+                    // SAFETY: the device is done with the slot until it is posted again.
+                    end.received(self, unsafe { &*segment })
+                });
+            }
+            if let Err(error) = self.post_receive(slot) {
+                tracing::warn!(%error, "the receive queue has lost a slot");
+            }
+        }
+        state.polled.clear();
+        Polled::Completions
+    }
+
+    /// Changes an end, if it is still there, and sends what it then can. An error ends it.
+    fn change(
+        self: &Arc<Self>,
+        state: &mut State,
+        id: u64,
+        change: impl FnOnce(&mut End) -> Result<(), String>,
+    ) {
+        let changed = state
+            .end(id)
+            .map(|end| change(end).and_then(|()| end.send()));
+        if let Some(Err(why)) = changed
+            && let Some(end) = state.ends.remove(&(id as u32))
+        {
+            end.queue.health.set_broken(&why);
+            self.runtime.spawn(self.clone().drain(end.queue));
+        }
+    }
+
+    /// A pair that is destroyed takes along the slots of the shared queue that it holds. One that
+    /// is stopped completes them first.
+    async fn drain(self: Arc<Self>, queue: QueuePair) {
+        let stopped = self.runtime.spawn_blocking(|| {
+            queue.stop();
+            queue
+        });
+        let stopped = stopped.await;
+        sleep(RDMA_DRAIN).await;
+        self.look();
+        self.runtime.spawn_blocking(|| drop(stopped));
+    }
+
+    /// [`Port::change`] for callers, who then expect something.
+    fn submit(self: &Arc<Self>, id: u64, change: impl FnOnce(&mut End)) {
+        self.change(&mut self.state(), id, |end| {
+            change(end);
+            Ok(())
+        });
+        self.completions.expect();
+    }
+}
+
+impl End {
+    /// A node always expects the next request.
+    fn is_waiting(&self) -> bool {
+        !matches!(&self.role, Role::Client(calls) if calls.is_empty())
+    }
+
+    /// Posts segments while the ring has room.
+    fn send(&mut self) -> Result<(), String> {
+        while self.posted - self.completed < RDMA_CREDITS {
+            let offset = self.posted % RDMA_CREDITS * RDMA_SLOT_BYTES;
+            // SAFETY: the ring is this end's alone, and the slot's last segment has completed.
+            let slot = unsafe { &mut *self.ring.part(offset, RDMA_SLOT_BYTES) };
+            let Some(bytes) = self.channel.poll_segment(slot) else {
+                break;
+            };
+            self.posted += 1;
+            let local = [self.ring.buffer(offset, bytes), Buffer::default()];
+            // SAFETY: the pair holds the ring, and the slot is not written until its completion.
+            unsafe {
+                self.queue.post([Work {
+                    local,
+                    remote: None,
+                    signalled: true,
+                }])
+            }?;
+        }
+        Ok(())
+    }
+
+    fn sent(&mut self, result: Result<u32, &str>) -> Result<(), String> {
+        result?;
+        self.completed += 1;
+        if let Some(probe) = self.probe.take() {
+            let _ = probe.send(()); // it may have given up
+        }
+        self.queue.completed()
+    }
+
+    fn received(&mut self, port: &Arc<Port>, segment: &[u8]) -> Result<(), String> {
+        self.queue.health.set_stalled(false);
+        let Some(frame) = self
+            .channel
+            .handle_segment(segment)
+            .map_err(|e| e.to_string())?
+        else {
+            return Ok(());
+        };
+        let request = frame.header.request.get();
+        match &mut self.role {
+            Role::Client(calls) => {
+                let (call, _place) = calls.remove(&request).ok_or("an answer to no request")?;
+                let _ = call.send(frame); // it may have given up
+            }
+            Role::Node { working, .. } if *working + self.channel.queued() >= RDMA_PAIR_CALLS => {
+                return Err("more requests at once than a pair may have".into());
+            }
+            Role::Node { serve, working } => {
+                *working += 1;
+                serve(IncomingFrame {
+                    kind: frame.kind,
+                    body: frame.body.into(),
+                    request,
+                    port: port.clone(),
+                    id: self.queue.id,
+                });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// One end of a pair for frames.
+#[derive(Debug)]
+pub struct FramePair {
+    port: Arc<Port>,
+    id: u64,
+    health: Arc<Health>,
+    calls: Arc<Semaphore>,
+}
+
+impl FramePair {
+    /// Sends a request, whose number the pair has not had, and waits for its answer. A call that is
+    /// dropped disturbs no other; its request may still arrive.
+    ///
+    /// # Errors
+    /// [`RdmaError::Limit`] before anything is sent; [`RdmaError::Broken`],
+    /// [`RdmaError::Deadline`].
+    pub async fn call(
+        &self,
+        kind: FrameKind,
+        request: u64,
+        body: Vec<Bytes>,
+        deadline: Instant,
+    ) -> Result<Answer, RdmaError> {
+        let parts = framed(kind, request, body)?;
+        let calling = async {
+            let place = self.calls.clone().acquire_owned().await.ok()?;
+            let (call, answered) = oneshot::channel();
+            self.port.submit(self.id, |end| {
+                if let Role::Client(calls) = &mut end.role {
+                    calls.insert(request, (call, place));
+                    end.channel.queue(parts);
+                }
+            });
+            answered.await.ok()
+        };
+        match timeout_at(deadline.into(), calling).await {
+            Ok(Some(Frame { header, kind, body })) => Ok(Answer {
+                header,
+                kind,
+                body: Bytes::from(body).into(),
+            }),
+            Ok(None) => Err(self.health.error()),
+            Err(_) => {
+                // Only while an answer is to come that takes it back.
+                self.port
+                    .submit(self.id, |end| self.health.set_stalled(end.is_waiting()));
+                Err(RdmaError::Deadline)
+            }
+        }
+    }
+}
+
+impl Pair for FramePair {
+    fn health(&self) -> &Health {
+        &self.health
+    }
+
+    async fn probe(&self) -> Result<(), RdmaError> {
+        let (probe, acknowledged) = oneshot::channel();
+        self.port.submit(self.id, |end| {
+            end.probe = Some(probe);
+            end.channel.probe();
+        });
+        acknowledged.await.map_err(|_| self.health.error())
+    }
+
+    fn close(&self) {
+        self.port.change(&mut self.port.state(), self.id, |_| {
+            Err("it was closed".into())
+        });
+    }
+}
+
+impl Drop for FramePair {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+/// A request that has arrived whole.
+#[derive(Debug)]
+pub struct IncomingFrame {
+    /// What it is.
+    pub kind: FrameKind,
+    /// Its body.
+    pub body: Bytes,
+    request: u64,
+    port: Arc<Port>,
+    id: u64,
+}
+
+impl IncomingFrame {
+    /// Answers it, unless its pair has ended.
+    pub fn answer(self, kind: FrameKind, body: Vec<Bytes>) {
+        let parts = framed(kind, self.request, body).or_else(|error| {
+            let refusal = codec::encode_bytes(&Refusal::Internal {
+                why: error.to_string(),
+            });
+            framed(FrameKind::Refused, self.request, vec![refusal])
+        });
+        let parts = parts.expect("a refusal of one line fits a frame");
+        self.port.submit(self.id, |end| {
+            if let Role::Node { working, .. } = &mut end.role {
+                *working -= 1;
+                end.channel.queue(parts);
+            }
+        });
+    }
+}
+
+fn framed(kind: FrameKind, request: u64, body: Vec<Bytes>) -> Result<Vec<Bytes>, RdmaError> {
+    let (asked, limit) = (
+        body.iter().map(|part| part.len() as u64).sum(),
+        kind.body_bytes_max().into(),
+    );
+    frame_parts(WIRE_VERSION, kind, request, body).or(Err(RdmaError::Limit {
+        what: "bytes in one frame",
+        asked,
+        limit,
+    }))
+}

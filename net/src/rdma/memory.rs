@@ -1,0 +1,262 @@
+//! Memory that a device may touch. A registration owns its memory, and so is dropped before it.
+
+use std::ops::{Deref, DerefMut};
+use std::ptr::{null_mut, slice_from_raw_parts_mut};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::{fmt, io};
+
+use mneme_proto::rdma::ExposedByte;
+use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
+use zerocopy::{FromBytes, IntoBytes};
+
+use super::device::{Domain, Object};
+use super::error::RdmaError;
+use super::nic::{Access, Buffer};
+
+/// An address and a length, which give no access by themselves.
+#[derive(Debug)]
+struct Extent<T>(*mut [T]);
+
+// SAFETY: whoever reads or writes there has reasons of their own.
+unsafe impl<T: Send> Send for Extent<T> {}
+// SAFETY: as above.
+unsafe impl<T: Sync> Sync for Extent<T> {}
+
+/// Memory that stays where it is for as long as this lives.
+pub struct Memory {
+    extent: Extent<u8>,
+    _owner: Arc<dyn Send + Sync>,
+}
+
+impl fmt::Debug for Memory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.extent.fmt(f)
+    }
+}
+
+impl Memory {
+    /// Memory of another language's.
+    ///
+    /// # Safety
+    /// `bytes` stays mapped to the same pages, and writable, until `owner` is dropped.
+    pub unsafe fn foreign(bytes: *mut [u8], owner: impl Send + Sync + 'static) -> Self {
+        Self {
+            extent: Extent(bytes),
+            _owner: Arc::new(owner),
+        }
+    }
+
+    /// Pages of its own. A child does not get them, so that no kernel copies them away from under
+    /// the device at a `fork` (B103).
+    fn pages(bytes: usize) -> io::Result<Self> {
+        let access = ProtFlags::READ | ProtFlags::WRITE;
+        // SAFETY: the system chooses addresses that are free.
+        let base = unsafe { mmap_anonymous(null_mut(), bytes, access, MapFlags::PRIVATE) }?;
+        let all = slice_from_raw_parts_mut(base.cast(), bytes);
+        let pages = Pages(Extent(all));
+        // SAFETY: the mapping is new, and `pages` keeps it.
+        unsafe {
+            madvise(base, bytes, Advice::LinuxDontFork)?;
+            madvise(base, bytes, Advice::LinuxDontDump)?;
+            Ok(Self::foreign(all, pages))
+        }
+    }
+}
+
+struct Pages(Extent<u8>);
+
+impl Drop for Pages {
+    fn drop(&mut self) {
+        // SAFETY: the mapping is its own. A failure leaves addresses reserved, no more.
+        let _ = unsafe { munmap(self.0.0.cast(), self.0.0.len()) };
+    }
+}
+
+/// A caller's buffer whose allocation a [`Memory`] shares.
+#[derive(Debug)]
+pub struct Shared<T>(Arc<Allocation<T>>);
+
+#[derive(Debug)]
+struct Allocation<T>(Extent<T>);
+
+impl<T: FromBytes + IntoBytes + Send + Sync + 'static> Shared<T> {
+    /// The buffer, and its memory to be registered.
+    #[must_use]
+    pub fn new(buffer: Vec<T>) -> (Self, Memory) {
+        let bytes = size_of_val(buffer.as_slice());
+        let elements = Box::into_raw(buffer.into_boxed_slice());
+        let allocation = Arc::new(Allocation(Extent(elements)));
+        let extent = Extent(slice_from_raw_parts_mut(elements.cast(), bytes));
+        (
+            Self(allocation.clone()),
+            Memory {
+                extent,
+                _owner: allocation,
+            },
+        )
+    }
+}
+
+impl<T> Deref for Shared<T> {
+    type Target = [T];
+
+    fn deref(&self) -> &[T] {
+        // SAFETY: this is the only way to the elements. A device writes them only for a call that
+        // has borrowed them mutably from here.
+        unsafe { &*self.0.0.0 }
+    }
+}
+
+impl<T> DerefMut for Shared<T> {
+    fn deref_mut(&mut self) -> &mut [T] {
+        // SAFETY: as in `deref`.
+        unsafe { &mut *self.0.0.0 }
+    }
+}
+
+impl<T> Drop for Allocation<T> {
+    fn drop(&mut self) {
+        // SAFETY: it came from a box, and this is its last owner.
+        drop(unsafe { Box::from_raw(self.0.0) });
+    }
+}
+
+/// A memory region.
+#[derive(Debug)]
+pub(super) struct Registration {
+    object: Object,
+    extent: Extent<u8>,
+    key: u32,
+}
+
+impl Registration {
+    fn new(domain: &Domain, memory: Memory, access: Access) -> Result<Self, RdmaError> {
+        let (device, all) = (domain.device(), memory.extent.0);
+        let (asked, limit) = (all.len() as u64, device.limits().region_bytes_max);
+        if asked > limit {
+            let what = "bytes in one memory region (max_mr_size)";
+            return Err(RdmaError::Limit { what, asked, limit });
+        }
+        // SAFETY: the region's object holds the domain and the memory.
+        let made = unsafe { device.nic().register(domain.0.handle, all, access) };
+        let (handle, key) =
+            made.map_err(|error| device.refused("register memory", asked, error))?;
+        device.pinned().fetch_add(asked, Ordering::Relaxed);
+        Ok(Self {
+            object: device.own(handle, (domain.clone(), memory)),
+            extent: Extent(all),
+            key,
+        })
+    }
+
+    /// New memory for this host's work requests.
+    pub(super) fn allocate(domain: &Domain, bytes: usize) -> Result<Arc<Self>, RdmaError> {
+        let memory = Memory::pages(bytes).map_err(RdmaError::of("get memory"))?;
+        Self::new(domain, memory, Access::Local).map(Arc::new)
+    }
+
+    /// A part of it.
+    #[inline]
+    pub(super) fn part(&self, offset: usize, bytes: usize) -> *mut [u8] {
+        assert!(
+            offset + bytes <= self.extent.0.len(),
+            "a part lies within its region"
+        );
+        slice_from_raw_parts_mut(self.extent.0.cast::<u8>().wrapping_add(offset), bytes)
+    }
+
+    /// A part of it, for a work request.
+    #[inline]
+    pub(super) fn buffer(&self, offset: usize, bytes: usize) -> Buffer {
+        let address = self.part(offset, bytes).cast::<u8>().expose_provenance() as u64;
+        Buffer {
+            address,
+            bytes: bytes as u32,
+            key: self.key,
+        }
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        let bytes = self.extent.0.len() as u64;
+        self.object
+            .device
+            .pinned()
+            .fetch_sub(bytes, Ordering::Relaxed);
+    }
+}
+
+/// Memory of a caller's that READs land in without a copy.
+#[derive(Debug)]
+pub struct Landing(pub(super) Registration);
+
+impl Landing {
+    /// Registers it for the readers of `domain`.
+    ///
+    /// # Errors
+    /// The device's; or the kernel would give the pages to the child of a `fork`.
+    pub fn new(domain: &Domain, memory: Memory) -> Result<Self, RdmaError> {
+        if !domain.device().limits().fork_safe {
+            let why = "before Linux 5.13 a fork would take the pages from it".into();
+            return Err(RdmaError::Verb {
+                what: "write a caller's memory",
+                why,
+            });
+        }
+        Registration::new(domain, memory, Access::Local).map(Self)
+    }
+
+    /// Where `bytes` begins in it, if it holds all of them.
+    #[must_use]
+    pub fn offset_of(&self, bytes: &[u8]) -> Option<usize> {
+        let all = self.0.extent.0;
+        let offset = bytes.as_ptr().addr().checked_sub(all.addr())?;
+        (offset + bytes.len() <= all.len()).then_some(offset)
+    }
+}
+
+/// Memory that peers may READ. Once this is dropped, every READ of it fails.
+#[derive(Debug)]
+pub struct RemoteMemory {
+    registration: Registration,
+    address: u64,
+}
+
+impl RemoteMemory {
+    /// Registers the bytes of `owner` for the peers of `domain`'s pairs.
+    ///
+    /// # Errors
+    /// The device's.
+    pub fn new<T>(domain: &Domain, owner: Arc<T>) -> Result<Self, RdmaError>
+    where
+        T: AsRef<[ExposedByte]> + Send + Sync + 'static,
+    {
+        // The borrow holds while the owner does: nobody moves or mutably borrows what is shared.
+        let bytes = T::as_ref(&owner);
+        let all = slice_from_raw_parts_mut(bytes.as_ptr().cast_mut().cast(), bytes.len());
+        let address = domain.device().fresh_address(all);
+        let memory = Memory {
+            extent: Extent(all),
+            _owner: owner,
+        };
+        let registration = Registration::new(domain, memory, Access::RemoteRead(address))?;
+        Ok(Self {
+            registration,
+            address,
+        })
+    }
+
+    /// What READs call its first byte.
+    #[must_use]
+    pub const fn address(&self) -> u64 {
+        self.address
+    }
+
+    /// Its remote key.
+    #[must_use]
+    pub const fn rkey(&self) -> u32 {
+        self.registration.key
+    }
+}

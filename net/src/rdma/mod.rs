@@ -1,0 +1,51 @@
+//! RDMA: rows by one-sided READ, and frames by SEND and RECV, on reliably connected queue pairs.
+//!
+//! From the bottom up:
+//!
+//! * `nic`: the verbs that mneme uses, as a trait. `verbs` implements it with libibverbs (cargo
+//!   feature `rdma`), `fake` in memory and with faults (feature `fake-nic`).
+//! * `choice`, `survey`: which device, port and GID are used.
+//! * `device`, `memory`, `completions`, `pair`: owners of what a device makes. Each holds what it
+//!   depends on, so that nothing is destroyed, deregistered or unmapped while it is in use.
+//! * `reader`, `staging`: chains of READs, and where they land.
+//! * `channel`, `frames`: frames in segments under credits, without I/O and with it.
+//!
+//! Nothing here is encrypted or authenticated. The ends of a pair learn of each other over QUIC.
+//! Calls that make or destroy something may block for milliseconds.
+
+#![allow(unsafe_code)]
+
+mod channel;
+mod choice;
+mod completions;
+mod device;
+mod error;
+#[cfg(feature = "fake-nic")]
+pub mod fake;
+mod frames;
+mod memory;
+#[cfg_attr(
+    not(all(feature = "rdma", feature = "fake-nic")),
+    allow(dead_code, reason = "its implementations read the fields")
+)]
+mod nic;
+mod open;
+mod pair;
+mod reader;
+mod staging;
+mod survey;
+#[cfg(feature = "rdma")]
+mod verbs;
+
+#[doc(hidden)]
+pub use channel::fuzz_segments;
+pub use choice::DeviceChoice;
+pub use device::{Device, Domain};
+pub use error::RdmaError;
+pub use frames::{FramePair, FramePort, IncomingFrame};
+pub use memory::{Landing, Memory, RemoteMemory, Shared};
+pub use nic::DeviceLimits;
+pub use open::{Rdma, survey};
+pub use pair::{Health, Pair, ReadTarget, ReadTargets, Unconnected};
+pub use reader::{Destination, Read, ReadPair, Reader};
+pub use survey::{Gid, GidKind, PortFacts};

@@ -1,0 +1,87 @@
+//! From a configuration to a device.
+
+use std::fmt;
+use std::str::FromStr;
+
+use super::choice::DeviceChoice;
+use super::device::Device;
+use super::error::RdmaError;
+use super::survey::PortFacts;
+#[cfg(feature = "rdma")]
+use super::verbs;
+
+/// Whether a process uses RDMA, and on which device. In text `off`, or a [`DeviceChoice`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Rdma {
+    /// It does not.
+    Off,
+    /// On a device of its host, if there is one.
+    On(DeviceChoice),
+    /// On a device that is open already.
+    Open(Device),
+}
+
+impl Default for Rdma {
+    fn default() -> Self {
+        Self::On(DeviceChoice::default())
+    }
+}
+
+impl Rdma {
+    /// Opens the device. Its port may be down.
+    ///
+    /// # Errors
+    /// Why there is none.
+    pub fn open(&self) -> Result<Device, RdmaError> {
+        match self {
+            Self::Off => Err(RdmaError::Off),
+            Self::On(choice) => verbs::open(choice),
+            Self::Open(device) => Ok(device.clone()),
+        }
+    }
+}
+
+impl FromStr for Rdma {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "off" => Ok(Self::Off),
+            choice => choice.parse().map(Self::On),
+        }
+    }
+}
+
+impl fmt::Display for Rdma {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Off => f.write_str("off"),
+            Self::On(choice) => choice.fmt(f),
+            Self::Open(device) => f.write_str(device.name()),
+        }
+    }
+}
+
+/// All InfiniBand and RoCE ports of this host; at least one.
+///
+/// # Errors
+/// Why there is none.
+pub fn survey() -> Result<Vec<PortFacts>, RdmaError> {
+    verbs::survey()
+}
+
+#[cfg(not(feature = "rdma"))]
+mod verbs {
+    use super::{Device, DeviceChoice, PortFacts, RdmaError};
+
+    const WHY: &str = "this build has no support for it: build with `--features rdma`";
+
+    pub(super) fn open(_: &DeviceChoice) -> Result<Device, RdmaError> {
+        Err(RdmaError::NoDevice(WHY.into()))
+    }
+
+    pub(super) fn survey() -> Result<Vec<PortFacts>, RdmaError> {
+        Err(RdmaError::NoDevice(WHY.into()))
+    }
+}

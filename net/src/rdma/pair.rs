@@ -1,0 +1,263 @@
+//! Queue pairs: how they are made and connected, and their send queues.
+
+use std::collections::VecDeque;
+use std::fmt::{self, Debug};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use mneme_proto::rdma::PairAddress;
+use ring::rand::{SystemRandom, generate};
+
+use super::completions::Completions;
+use super::device::{Domain, Object};
+use super::error::RdmaError;
+use super::nic::{PairSpec, Work};
+use crate::limits::{RDMA_CHAIN_MAX, RDMA_POST_TRIES, RDMA_WORK_BYTES};
+
+/// A client's end of a connected pair.
+pub trait Pair: Debug + Send + Sync + 'static {
+    /// How it does.
+    fn health(&self) -> &Health;
+
+    /// Has the peer's device acknowledge a packet. Connecting sends none, and so proves nothing
+    /// about the network between the two.
+    fn probe(&self) -> impl Future<Output = Result<(), RdmaError>> + Send;
+
+    /// Ends it, as its drop does; calls under way fail at once.
+    fn close(&self);
+}
+
+/// Whether a pair is worth a call.
+#[derive(Debug, Default)]
+pub struct Health {
+    stalled: AtomicBool,
+    broken: OnceLock<String>,
+}
+
+impl Health {
+    /// Whether a call ran out of time on it, and nothing has arrived since.
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        self.stalled.load(Ordering::Relaxed)
+    }
+
+    /// Why it has ended, if it has.
+    #[must_use]
+    pub fn broken(&self) -> Option<&str> {
+        self.broken.get().map(String::as_str)
+    }
+
+    pub(super) fn set_stalled(&self, stalled: bool) {
+        self.stalled.store(stalled, Ordering::Relaxed);
+    }
+
+    pub(super) fn set_broken(&self, why: &str) {
+        self.broken.get_or_init(|| why.into());
+    }
+
+    pub(super) fn error(&self) -> RdmaError {
+        RdmaError::Broken(self.broken().unwrap_or("it was closed").into())
+    }
+}
+
+/// A pair whose peer is not known yet.
+pub struct Unconnected<P> {
+    queue: QueuePair,
+    finish: Box<dyn FnOnce(QueuePair) -> P + Send>,
+}
+
+impl<P> Debug for Unconnected<P> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.queue.address.fmt(f)
+    }
+}
+
+impl<P> Unconnected<P> {
+    /// What the peer is told.
+    #[must_use]
+    pub const fn address(&self) -> PairAddress {
+        self.queue.address
+    }
+
+    /// Connects it, with the MTU and the number of READs that both ends can do.
+    ///
+    /// # Errors
+    /// The device's: on RoCE also that there is no route to the peer.
+    pub fn connect(self, peer: &PairAddress) -> Result<P, RdmaError> {
+        let (object, mut own) = (&self.queue.object, self.queue.address);
+        own.mtu_bytes = own.mtu_bytes.min(peer.mtu_bytes);
+        own.reads_max = own.reads_max.min(peer.reads_max);
+        // SAFETY: the handle lives as long as its object.
+        unsafe { object.nic().connect(object.handle, &own, peer) }
+            .map_err(RdmaError::of("reach its peer"))?;
+        Ok((self.finish)(self.queue))
+    }
+}
+
+/// A reliably connected queue pair.
+#[derive(Debug)]
+pub(super) struct QueuePair {
+    object: Object,
+    address: PairAddress,
+    /// The id of all its work. Its low half is its number, which a later pair may have too; its top
+    /// bit is 0.
+    pub(super) id: u64,
+    pub(super) health: Arc<Health>,
+    /// Work that the device had no room for.
+    backlog: VecDeque<Work>,
+    /// Completions to come.
+    signalled: usize,
+}
+
+impl QueuePair {
+    /// A pair that holds `needs` until it is destroyed.
+    ///
+    /// # Safety
+    /// The handles of `spec` are of `domain`'s device, and `needs` owns those other than its own.
+    pub(super) unsafe fn new(
+        domain: &Domain,
+        spec: &PairSpec,
+        needs: impl Debug + Send + Sync + 'static,
+    ) -> Result<Self, RdmaError> {
+        let device = domain.device();
+        let port = device.nic().address()?;
+        let random = generate(&SystemRandom::new())
+            .map_err(|_| RdmaError::Broken("the system gives no random number".into()))?;
+        let random = u64::from_le_bytes(random.expose());
+        let bytes = u64::from(spec.depth) * RDMA_WORK_BYTES;
+        // SAFETY: the caller's contract.
+        let made = unsafe { device.nic().create_pair(spec) };
+        let (handle, number) =
+            made.map_err(|error| device.refused("make a queue pair", bytes, error))?;
+        Ok(Self {
+            object: device.own(handle, (domain.clone(), needs)),
+            address: PairAddress {
+                number,
+                // Late packets of an earlier pair of this number do not fit.
+                first_packet: random as u32 & 0xff_ffff,
+                reads_max: device.limits().reads_max,
+                ..port
+            },
+            id: (random >> 33 << 32) | u64::from(number),
+            health: Arc::default(),
+            backlog: VecDeque::new(),
+            signalled: 0,
+        })
+    }
+
+    /// `finish` is given the pair when it is connected.
+    pub(super) fn then<P>(self, finish: impl FnOnce(Self) -> P + Send + 'static) -> Unconnected<P> {
+        Unconnected {
+            queue: self,
+            finish: Box::new(finish),
+        }
+    }
+
+    /// Posts a chain whose last request is signalled. After an error the pair is to be destroyed.
+    ///
+    /// # Safety
+    /// Its buffers stay registered and untouched until it has completed or the pair is destroyed.
+    pub(super) unsafe fn post(
+        &mut self,
+        chain: impl IntoIterator<Item = Work>,
+    ) -> Result<(), String> {
+        self.backlog.extend(chain);
+        self.flush()
+    }
+
+    /// The oldest signalled request has completed.
+    pub(super) fn completed(&mut self) -> Result<(), String> {
+        self.signalled -= 1;
+        self.flush()
+    }
+
+    /// Callers post no more than the queue's depth. A device may refuse all the same (ENOMEM): the
+    /// rest of the chain then follows the next completion (B049).
+    fn flush(&mut self) -> Result<(), String> {
+        let mut refusals = 0;
+        while !self.backlog.is_empty() {
+            let backlog = self.backlog.make_contiguous();
+            let chain = &backlog[..backlog.len().min(RDMA_CHAIN_MAX)];
+            // SAFETY: the handle lives as long as its object; the buffers as `post` was promised.
+            let posted = unsafe { self.object.nic().post(self.object.handle, self.id, chain) };
+            let posted = posted.map_err(|error| error.to_string())?;
+            let is_cut = posted < chain.len();
+            self.signalled += self
+                .backlog
+                .drain(..posted)
+                .filter(|work| work.signalled)
+                .count();
+            if is_cut && self.signalled > 0 {
+                break;
+            }
+            refusals += u32::from(posted == 0);
+            if refusals == RDMA_POST_TRIES {
+                return Err("its send queue stays full".into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails all its work.
+    pub(super) fn stop(&self) {
+        // SAFETY: the handle lives as long as its object. If this fails, its destruction stops it.
+        let _ = unsafe { self.object.nic().stop(self.object.handle) };
+    }
+
+    /// Whether the device has let go of the buffers of its work.
+    pub(super) fn destroy(self) -> bool {
+        self.stop();
+        self.object.destroy()
+    }
+}
+
+/// A node's end of a pair for READs. The device answers them; no thread has anything to do.
+#[derive(Debug)]
+pub struct ReadTarget {
+    _queue: QueuePair,
+}
+
+/// Makes the targets of one protection domain.
+#[derive(Debug, Clone)]
+pub struct ReadTargets {
+    domain: Domain,
+    /// Every pair needs one, though these post nothing.
+    completions: Arc<Completions>,
+}
+
+impl ReadTargets {
+    /// Their peers can READ all remote memory of `domain`.
+    ///
+    /// # Errors
+    /// The device's.
+    pub fn new(domain: Domain) -> Result<Self, RdmaError> {
+        let (completions, _) = Completions::new(domain.device(), 1)?;
+        Ok(Self {
+            domain,
+            completions,
+        })
+    }
+
+    /// Their domain.
+    #[must_use]
+    pub const fn domain(&self) -> &Domain {
+        &self.domain
+    }
+
+    /// A new target.
+    ///
+    /// # Errors
+    /// The device's.
+    pub fn pair(&self) -> Result<Unconnected<ReadTarget>, RdmaError> {
+        let spec = PairSpec {
+            domain: self.domain.0.handle,
+            completions: self.completions.object.handle,
+            receives: None,
+            depth: 1,
+            is_target: true,
+        };
+        // SAFETY: the pair holds the completion queue, which is of the domain's device.
+        let queue = unsafe { QueuePair::new(&self.domain, &spec, self.completions.clone()) }?;
+        Ok(queue.then(|_queue| ReadTarget { _queue }))
+    }
+}

@@ -1,0 +1,428 @@
+//! One-sided READs: chained under one doorbell, the last of a chain signalled.
+//!
+//! A READ outlives a call that gives up. Its chain therefore owns the memory that it lands in until
+//! it has completed. Where that is the caller's own buffer, the call does not end before the chain
+//! has, or else its pair: a late row would overwrite one of the next call's (I-5).
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use rustc_hash::FxHashMap;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::timeout_at;
+
+use super::completions::{Completions, Polled, Poller};
+use super::device::Domain;
+use super::error::RdmaError;
+use super::memory::Landing;
+use super::nic::{Buffer, Completion, PairSpec, Work};
+use super::pair::{Health, Pair, QueuePair, Unconnected};
+use super::staging::{Block, Blocks};
+use crate::limits::{
+    RDMA_BULK_READS, RDMA_CALL_CHAINS, RDMA_CHAIN_MAX, RDMA_LARGE_BLOCKS, RDMA_LATE_READ_WAIT,
+    RDMA_PAIR_CHAINS, RDMA_SMALL_BLOCKS,
+};
+
+/// One slot to be read: a head, which may be empty, and a row.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Read {
+    /// Of its first byte at the peer.
+    pub address: u64,
+    /// The remote key.
+    pub rkey: u32,
+    /// Which row of the destination it fills. No two READs of a call have the same.
+    pub position: u32,
+}
+
+/// Where the rows of a call go.
+#[derive(Debug)]
+pub struct Destination<'a> {
+    /// `row_bytes` for each position.
+    pub rows: &'a mut [u8],
+    /// Bytes of a slot before its row.
+    pub head_bytes: usize,
+    /// Bytes of a row.
+    pub row_bytes: usize,
+    /// If it holds `rows`, the device writes them there without a copy.
+    pub landing: Option<&'a Arc<Landing>>,
+}
+
+/// What all chains of a call have in common.
+#[derive(Clone, Copy, Default)]
+struct Shape<'a> {
+    /// Bytes of a slot that land in the staging block.
+    staged_bytes: usize,
+    row_bytes: usize,
+    /// Where the rows land otherwise, and the offset of position 0 in it.
+    direct: Option<(&'a Arc<Landing>, usize)>,
+    /// Whether the call is so large that it must leave room for small ones.
+    is_bulk: bool,
+}
+
+/// Makes pairs that READ. They share one completion queue and the staging memory.
+#[derive(Debug)]
+pub struct Reader {
+    port: Arc<Port>,
+    _poller: Poller,
+}
+
+#[derive(Debug)]
+struct Port {
+    domain: Domain,
+    completions: Arc<Completions>,
+    small: Arc<Blocks>,
+    large: Arc<Blocks>,
+    /// READs of large calls that are posted.
+    bulk: Semaphore,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    pairs: FxHashMap<u64, Posted>,
+    /// Of all pairs.
+    chains: usize,
+    polled: Vec<Completion>,
+}
+
+/// A pair and its chains, the oldest first.
+#[derive(Debug)]
+struct Posted {
+    queue: QueuePair,
+    chains: VecDeque<Chain>,
+}
+
+#[derive(Debug)]
+struct Chain {
+    block: Block,
+    landing: Option<Arc<Landing>>,
+    _room: OwnedSemaphorePermit,
+    /// Used or dropped only when the device is done with the chain.
+    done: oneshot::Sender<Block>,
+}
+
+impl Reader {
+    /// Its completions are taken by a task of `runtime`, which polls for up to `busy_poll`.
+    ///
+    /// # Errors
+    /// The device's.
+    pub fn new(domain: &Domain, runtime: &Handle, busy_poll: Duration) -> Result<Self, RdmaError> {
+        let (small, large) = (
+            Blocks::new(domain, RDMA_SMALL_BLOCKS)?,
+            Blocks::new(domain, RDMA_LARGE_BLOCKS)?,
+        );
+        // A pair that fails completes every request, and those may stay behind when it has gone.
+        let entries = 2 * (RDMA_SMALL_BLOCKS.0 + RDMA_LARGE_BLOCKS.0) * RDMA_CHAIN_MAX;
+        let queue = Completions::new(domain.device(), entries)?;
+        let port = Arc::new(Port {
+            domain: domain.clone(),
+            completions: queue.0.clone(),
+            small,
+            large,
+            bulk: Semaphore::new(RDMA_BULK_READS),
+            state: Mutex::default(),
+        });
+        Ok(Self {
+            port: port.clone(),
+            _poller: Poller::spawn(runtime, queue, busy_poll, move || port.look()),
+        })
+    }
+
+    /// A new pair.
+    ///
+    /// # Errors
+    /// The device's.
+    pub fn pair(&self) -> Result<Unconnected<ReadPair>, RdmaError> {
+        let port = self.port.clone();
+        let spec = PairSpec {
+            domain: port.domain.0.handle,
+            completions: port.completions.object.handle,
+            receives: None,
+            depth: port.domain.device().depth(),
+            is_target: false,
+        };
+        // SAFETY: the pair holds the completion queue, which is of the domain's device.
+        let queue = unsafe { QueuePair::new(&port.domain, &spec, port.completions.clone()) }?;
+        Ok(queue.then(move |queue| {
+            let (id, health, chains) = (queue.id, queue.health.clone(), VecDeque::new());
+            port.state().pairs.insert(id, Posted { queue, chains });
+            let room = Arc::new(Semaphore::new(spec.depth as usize));
+            ReadPair {
+                port,
+                id,
+                health,
+                room,
+            }
+        }))
+    }
+
+    /// Makes the READs of each source, all sources side by side, until `deadline`. `landed` is told
+    /// position, head and row of each that arrived; the row then stands in the destination. Rows at
+    /// the other positions of READs hold nothing of meaning.
+    ///
+    /// # Panics
+    /// If a position is outside the destination, or a slot larger than any table's.
+    pub async fn read(
+        sources: &[(&ReadPair, &[Read])],
+        to: Destination<'_>,
+        deadline: Instant,
+        mut landed: impl FnMut(u32, &[u8], &[u8]),
+    ) {
+        let Destination {
+            rows,
+            head_bytes,
+            row_bytes,
+            landing,
+        } = to;
+        let all = || sources.iter().flat_map(|(_, reads)| *reads);
+        let end = all().map(|read| read.position as usize + 1).max();
+        assert!(
+            end.unwrap_or(0) * row_bytes <= rows.len(),
+            "a row lies in the destination"
+        );
+        let direct = landing.and_then(|landing| Some((landing, landing.offset_of(rows)?)));
+        let shape = Shape {
+            staged_bytes: head_bytes + if direct.is_some() { 0 } else { row_bytes },
+            row_bytes,
+            direct,
+            is_bulk: all().count() > RDMA_BULK_READS,
+        };
+        let reading = async {
+            let (mut turns, mut chains) =
+                (VecDeque::from(sources.to_vec()), FuturesUnordered::new());
+            loop {
+                while chains.len() < RDMA_CALL_CHAINS
+                    && let Some((pair, reads)) = turns.pop_front()
+                {
+                    if !reads.is_empty() && pair.health.broken().is_none() {
+                        let (reads, later) = reads.split_at(reads.len().min(pair.chain_max(shape)));
+                        chains.push(async move { (reads, pair.chain(reads, shape).await) });
+                        turns.push_back((pair, later));
+                    }
+                }
+                let (reads, block) = match chains.next().await {
+                    Some((reads, Some(block))) => (reads, block),
+                    Some((_, None)) => continue,
+                    None => return,
+                };
+                for (at, read) in reads.iter().enumerate() {
+                    let staged = &block.bytes()[at * shape.staged_bytes..][..shape.staged_bytes];
+                    let row = &mut rows[read.position as usize * row_bytes..][..row_bytes];
+                    if direct.is_none() {
+                        row.copy_from_slice(&staged[head_bytes..]);
+                    }
+                    landed(read.position, &staged[..head_bytes], row);
+                }
+            }
+        };
+        if timeout_at(deadline.into(), reading).await.is_err() {
+            sources.iter().for_each(|(pair, _)| pair.timed_out());
+        }
+    }
+}
+
+impl Port {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Hands completed chains to their calls.
+    fn look(&self) -> Polled {
+        let mut state = self.state();
+        let State {
+            pairs,
+            chains,
+            polled,
+        } = &mut *state;
+        self.completions.poll(polled);
+        if polled.is_empty() {
+            return if *chains > 0 {
+                Polled::Waiting
+            } else {
+                Polled::Idle
+            };
+        }
+        let mut failed = Vec::new();
+        for Completion { id, result, .. } in polled.drain(..) {
+            let Some(pair) = pairs.get_mut(&id) else {
+                continue;
+            };
+            if let Err(why) = result
+                .map_err(String::from)
+                .and_then(|_| pair.queue.completed())
+            {
+                failed.push((id, why));
+            }
+            if result.is_ok()
+                && let Some(chain) = pair.chains.pop_front()
+            {
+                *chains -= 1;
+                pair.queue.health.set_stalled(false);
+                // First: whoever gives a registered buffer up after the call is its last owner.
+                drop(chain.landing);
+                // A call that gave up wants no rows.
+                let _ = chain.done.send(chain.block);
+            }
+        }
+        drop(state);
+        failed.iter().for_each(|(id, why)| self.end(*id, why));
+        Polled::Completions
+    }
+
+    /// Destroys a pair, and only then lets go of what its chains land in.
+    fn end(&self, id: u64, why: &str) {
+        let mut state = self.state();
+        let Some(Posted { queue, chains }) = state.pairs.remove(&id) else {
+            return;
+        };
+        state.chains -= chains.len();
+        queue.health.set_broken(why);
+        drop(state);
+        if !queue.destroy() {
+            chains
+                .into_iter()
+                .for_each(|chain| std::mem::forget((chain.block, chain.landing)));
+        }
+    }
+}
+
+/// A client's end of a pair for READs.
+#[derive(Debug)]
+pub struct ReadPair {
+    port: Arc<Port>,
+    id: u64,
+    health: Arc<Health>,
+    /// In its send queue.
+    room: Arc<Semaphore>,
+}
+
+impl ReadPair {
+    /// The longest chain: two fit the send queue, and one a block.
+    fn chain_max(&self, shape: Shape<'_>) -> usize {
+        let in_queue = self.port.domain.device().depth() as usize / 2;
+        let in_block = self.port.large.block_bytes / shape.staged_bytes.max(1);
+        in_queue.min(in_block).clamp(1, RDMA_CHAIN_MAX)
+    }
+
+    /// Waits for room, posts one chain, and waits for its end. `None` if the pair has failed.
+    async fn chain(&self, reads: &[Read], shape: Shape<'_>) -> Option<Block> {
+        let (port, count) = (&*self.port, reads.len() as u32);
+        let _bulk = match shape.is_bulk {
+            true => port.bulk.acquire_many(count).await.ok(),
+            false => None,
+        };
+        let room = count.max(port.domain.device().depth() / RDMA_PAIR_CHAINS);
+        let room = self.room.clone().acquire_many_owned(room).await.ok()?;
+        let block = match reads.len() * shape.staged_bytes <= port.small.block_bytes {
+            true => port.small.take().await,
+            false => port.large.take().await,
+        };
+        let (done, ended) = oneshot::channel();
+        let landing = shape.direct.map(|(landing, _)| landing.clone());
+        let mut flight = Flight {
+            ended,
+            fence: landing.is_some().then_some(self),
+        };
+        match self.post(
+            reads,
+            shape,
+            Chain {
+                block,
+                landing,
+                _room: room,
+                done,
+            },
+        ) {
+            Ok(()) => port.completions.expect(),
+            Err(why) => port.end(self.id, &why),
+        }
+        (&mut flight.ended).await.ok()
+    }
+
+    fn post(&self, reads: &[Read], shape: Shape<'_>, chain: Chain) -> Result<(), String> {
+        let work = |(at, read): (usize, &Read)| {
+            let staged = chain
+                .block
+                .buffer(at * shape.staged_bytes, shape.staged_bytes);
+            let row = shape
+                .direct
+                .map_or_else(Buffer::default, |(landing, first)| {
+                    landing.0.buffer(
+                        first + read.position as usize * shape.row_bytes,
+                        shape.row_bytes,
+                    )
+                });
+            Work {
+                local: [staged, row],
+                remote: Some((read.address, read.rkey)),
+                signalled: at + 1 == reads.len(),
+            }
+        };
+        let mut state = self.port.state();
+        let pair = state.pairs.get_mut(&self.id).ok_or("it has ended")?;
+        // SAFETY: the pair keeps the chain, and with it block and landing, until it has completed
+        // or the pair is destroyed. The caller's rows are borrowed until then: see `Flight`.
+        let posted = unsafe { pair.queue.post(reads.iter().enumerate().map(work)) };
+        pair.chains.push_back(chain);
+        state.chains += 1;
+        posted
+    }
+
+    fn timed_out(&self) {
+        // Under the lock, and only while a completion is to come that takes it back.
+        if let Some(pair) = self.port.state().pairs.get(&self.id) {
+            self.health.set_stalled(!pair.chains.is_empty());
+        }
+    }
+}
+
+impl Pair for ReadPair {
+    fn health(&self) -> &Health {
+        &self.health
+    }
+
+    async fn probe(&self) -> Result<(), RdmaError> {
+        // A READ of no bytes needs no key.
+        let read = self.chain(&[Read::default()], Shape::default()).await;
+        read.map(drop).ok_or_else(|| self.health.error())
+    }
+
+    fn close(&self) {
+        self.port.end(self.id, "it was closed");
+    }
+}
+
+impl Drop for ReadPair {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+/// A call's wait for one chain.
+struct Flight<'a> {
+    ended: oneshot::Receiver<Block>,
+    /// The pair, if the chain writes the caller's buffer: the drop then waits until it cannot.
+    fence: Option<&'a ReadPair>,
+}
+
+impl Drop for Flight<'_> {
+    fn drop(&mut self) {
+        let Some(pair) = self.fence else {
+            return;
+        };
+        let mut since = None;
+        while matches!(self.ended.try_recv(), Err(TryRecvError::Empty)) {
+            if since.get_or_insert_with(Instant::now).elapsed() > RDMA_LATE_READ_WAIT {
+                pair.port
+                    .end(pair.id, "READs into a caller's buffer were late");
+            }
+            pair.port.look();
+            std::thread::yield_now();
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Registered blocks that READs land in. A block has one owner at a time: a chain until it has
+//! completed, however long after its call that is, and then the call.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use tokio::sync::Semaphore;
+
+use super::device::Domain;
+use super::error::RdmaError;
+use super::memory::Registration;
+use super::nic::Buffer;
+
+/// Blocks of one size. Callers get them in the order in which they asked.
+#[derive(Debug)]
+pub(super) struct Blocks {
+    memory: Arc<Registration>,
+    pub(super) block_bytes: usize,
+    /// Offsets. The last one used is the next: it is still in the caches.
+    free: Mutex<Vec<usize>>,
+    count: Semaphore,
+}
+
+impl Blocks {
+    pub(super) fn new(
+        domain: &Domain,
+        (blocks, block_bytes): (usize, usize),
+    ) -> Result<Arc<Self>, RdmaError> {
+        Ok(Arc::new(Self {
+            memory: Registration::allocate(domain, blocks * block_bytes)?,
+            block_bytes,
+            free: Mutex::new((0..blocks).map(|block| block * block_bytes).collect()),
+            count: Semaphore::new(blocks),
+        }))
+    }
+
+    pub(super) async fn take(self: &Arc<Self>) -> Block {
+        self.count
+            .acquire()
+            .await
+            .expect("nobody closes it")
+            .forget();
+        let offset = self
+            .free
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .pop();
+        Block {
+            offset: offset.expect("there is a block for each permit"),
+            home: self.clone(),
+        }
+    }
+}
+
+/// One block; dropped, it is free.
+#[derive(Debug)]
+pub(super) struct Block {
+    home: Arc<Blocks>,
+    offset: usize,
+}
+
+impl Block {
+    /// A part of it, for a work request.
+    #[inline]
+    pub(super) fn buffer(&self, offset: usize, bytes: usize) -> Buffer {
+        assert!(
+            offset + bytes <= self.home.block_bytes,
+            "a chain fits its block"
+        );
+        self.home.memory.buffer(self.offset + offset, bytes)
+    }
+
+    pub(super) fn bytes(&self) -> &[u8] {
+        // SAFETY: the range is this block's alone, and whoever posts work on it has promised not to
+        // look before that has completed.
+        unsafe { &*self.home.memory.part(self.offset, self.home.block_bytes) }
+    }
+}
+
+impl Drop for Block {
+    fn drop(&mut self) {
+        self.home
+            .free
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(self.offset);
+        self.home.count.add_permits(1);
+    }
+}

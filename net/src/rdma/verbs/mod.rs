@@ -1,0 +1,406 @@
+//! The verbs of a real device. No on-demand paging and no relaxed ordering is asked for.
+
+mod context;
+mod library;
+
+use std::ffi::c_int;
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::ptr::{null_mut, with_exposed_provenance_mut};
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use ibverbs_sys::{ibv_access_flags as access, ibv_qp_attr_mask as mask, *};
+use mneme_proto::rdma::PairAddress;
+
+use super::choice::DeviceChoice;
+use super::device::Device;
+use super::error::RdmaError;
+use super::nic::{Access, Buffer, Completion, DeviceLimits, Handle, Kind, Nic, PairSpec, Work};
+use super::survey::{Gid, GidKind, PortFacts};
+use crate::limits::{RDMA_ACK_TIMEOUT, RDMA_CHAIN_MAX, RDMA_RNR_TIMER};
+use context::{Context, check, made};
+
+/// Completions taken at a time.
+const POLLED_MAX: usize = 32;
+
+pub(super) fn survey() -> Result<Vec<PortFacts>, RdmaError> {
+    ports_of(&Context::all()?)
+}
+
+pub(super) fn open(choice: &DeviceChoice) -> Result<Device, RdmaError> {
+    let contexts = Context::all()?;
+    let ports = ports_of(&contexts)?;
+    let PortFacts { device, port, .. } = choice.port_among(&ports)?;
+    let context = contexts.into_iter().find(|context| context.name == *device);
+    let nic = Verbs {
+        context: context.expect("the port is of one of them"),
+        port: *port,
+        choice: choice.clone(),
+        next_vector: AtomicU32::new(0),
+    };
+    Ok(Device::new(
+        format!("{device},port={port}"),
+        nic,
+        choice.depth,
+    ))
+}
+
+fn ports_of(contexts: &[Context]) -> Result<Vec<PortFacts>, RdmaError> {
+    let ports: Result<Vec<_>, _> = contexts.iter().map(Context::ports).collect();
+    Ok(ports?.concat())
+}
+
+#[derive(Debug)]
+struct Verbs {
+    context: Context,
+    port: u8,
+    choice: DeviceChoice,
+    /// Completion queues take the device's interrupts in turn.
+    next_vector: AtomicU32,
+}
+
+fn handle<T>(kind: Kind, pointer: *mut T) -> Handle {
+    Handle(kind, pointer.expose_provenance())
+}
+
+fn raw<T>(handle: Handle) -> *mut T {
+    with_exposed_provenance_mut(handle.1)
+}
+
+fn element(buffer: Buffer) -> ibv_sge {
+    ibv_sge {
+        addr: buffer.address,
+        length: buffer.bytes,
+        lkey: buffer.key,
+    }
+}
+
+impl Verbs {
+    /// Looked up for each pair: a link that comes up again may have other GIDs.
+    fn port(&self) -> Result<(Gid, PortFacts), RdmaError> {
+        let port = self
+            .context
+            .ports()?
+            .swap_remove(usize::from(self.port) - 1);
+        Ok((self.choice.gid_of(&port)?, port))
+    }
+
+    /// The driver's data path.
+    fn driver(&self) -> &ibv_context_ops {
+        // SAFETY: the context is open, and its functions are set once.
+        unsafe { &(*self.context.raw).ops }
+    }
+
+    /// # Safety
+    /// `pair` is a live pair of this device.
+    unsafe fn modify(&self, pair: Handle, mut to: ibv_qp_attr, fields: mask) -> io::Result<()> {
+        let fields = (fields | mask::IBV_QP_STATE).0 as c_int;
+        // SAFETY: the caller's contract.
+        check(unsafe { (self.context.library.ibv_modify_qp)(raw(pair), &raw mut to, fields) })
+    }
+
+    fn route_to(&self, peer: &PairAddress) -> io::Result<ibv_ah_attr> {
+        let (gid, _) = self.port().map_err(io::Error::other)?;
+        let same_subnet =
+            gid.kind == GidKind::InfiniBand && gid.address.octets()[..8] == peer.gid[..8];
+        Ok(ibv_ah_attr {
+            grh: ibv_global_route {
+                dgid: ibv_gid { raw: peer.gid },
+                flow_label: 0,
+                sgid_index: gid.index,
+                hop_limit: u8::MAX,
+                traffic_class: self.choice.traffic_class.unwrap_or(0) as u8,
+            },
+            dlid: peer.lid,
+            sl: self.choice.service_level.unwrap_or(0) as u8,
+            is_global: u8::from(!same_subnet),
+            port_num: self.port,
+            ..ibv_ah_attr::default()
+        })
+    }
+}
+
+const DRIVER: &str = "libibverbs sets every function of a context";
+
+impl Nic for Verbs {
+    fn limits(&self) -> DeviceLimits {
+        self.context.limits
+    }
+
+    fn address(&self) -> Result<PairAddress, RdmaError> {
+        let (gid, port) = self.port()?;
+        Ok(PairAddress {
+            gid: gid.address.octets(),
+            lid: port.lid,
+            mtu_bytes: port.mtu_bytes,
+            ..PairAddress::default()
+        })
+    }
+
+    fn create_domain(&self) -> io::Result<Handle> {
+        // SAFETY: the context is open.
+        let domain = made(unsafe { (self.context.library.ibv_alloc_pd)(self.context.raw) })?;
+        Ok(handle(Kind::Domain, domain))
+    }
+
+    fn create_completions(&self, entries: u32) -> io::Result<(Handle, OwnedFd)> {
+        let (library, context) = (self.context.library, self.context.raw);
+        let turn = self.next_vector.fetch_add(1, Ordering::Relaxed);
+        // SAFETY: the context is open. The channel goes with its queue, or here without one.
+        unsafe {
+            let vector = (turn % (*context).num_comp_vectors.max(1) as u32) as c_int;
+            let channel = made((library.ibv_create_comp_channel)(context))?;
+            let file = BorrowedFd::borrow_raw((*channel).fd).try_clone_to_owned();
+            let queue = file.and_then(|file| {
+                rustix::io::ioctl_fionbio(&file, true)?;
+                let queue =
+                    (library.ibv_create_cq)(context, entries as c_int, null_mut(), channel, vector);
+                Ok((handle(Kind::Completions, made(queue)?), file))
+            });
+            if queue.is_err() {
+                (library.ibv_destroy_comp_channel)(channel);
+            }
+            queue
+        }
+    }
+
+    unsafe fn create_receive_queue(&self, domain: Handle, entries: u32) -> io::Result<Handle> {
+        let mut wanted = ibv_srq_init_attr::default();
+        (wanted.attr.max_wr, wanted.attr.max_sge) = (entries, 1);
+        // SAFETY: the trait's contract.
+        let queue = unsafe { (self.context.library.ibv_create_srq)(raw(domain), &raw mut wanted) };
+        Ok(handle(Kind::ReceiveQueue, made(queue)?))
+    }
+
+    unsafe fn create_pair(&self, spec: &PairSpec) -> io::Result<(Handle, u32)> {
+        let receives = u32::from(spec.receives.is_none());
+        let mut wanted = ibv_qp_init_attr {
+            send_cq: raw(spec.completions),
+            recv_cq: raw(spec.completions),
+            srq: spec.receives.map_or(null_mut(), raw),
+            cap: ibv_qp_cap {
+                max_send_wr: spec.depth,
+                max_send_sge: 2,
+                max_recv_wr: receives,
+                max_recv_sge: receives,
+                max_inline_data: 0,
+            },
+            qp_type: ibv_qp_type::IBV_QPT_RC,
+            ..ibv_qp_init_attr::default()
+        };
+        let initial = ibv_qp_attr {
+            qp_state: ibv_qp_state::IBV_QPS_INIT,
+            port_num: self.port,
+            qp_access_flags: if spec.is_target {
+                access::IBV_ACCESS_REMOTE_READ.0
+            } else {
+                0
+            },
+            ..ibv_qp_attr::default()
+        };
+        let fields = mask::IBV_QP_PKEY_INDEX | mask::IBV_QP_PORT | mask::IBV_QP_ACCESS_FLAGS;
+        // SAFETY: the trait's contract; the pair is new.
+        unsafe {
+            let made = made((self.context.library.ibv_create_qp)(
+                raw(spec.domain),
+                &raw mut wanted,
+            ))?;
+            let pair = handle(Kind::Pair, made);
+            self.modify(pair, initial, fields)
+                .inspect_err(|_| drop(self.destroy(pair)))?;
+            Ok((pair, (*made).qp_num))
+        }
+    }
+
+    unsafe fn connect(
+        &self,
+        pair: Handle,
+        own: &PairAddress,
+        peer: &PairAddress,
+    ) -> io::Result<()> {
+        let receiving = ibv_qp_attr {
+            qp_state: ibv_qp_state::IBV_QPS_RTR,
+            ah_attr: self.route_to(peer)?,
+            path_mtu: (own.mtu_bytes / 128).max(2).ilog2(),
+            dest_qp_num: peer.number,
+            rq_psn: peer.first_packet,
+            max_dest_rd_atomic: own.reads_max,
+            min_rnr_timer: RDMA_RNR_TIMER,
+            ..ibv_qp_attr::default()
+        };
+        let fields = mask::IBV_QP_AV
+            | mask::IBV_QP_PATH_MTU
+            | mask::IBV_QP_DEST_QPN
+            | mask::IBV_QP_RQ_PSN
+            | mask::IBV_QP_MAX_DEST_RD_ATOMIC
+            | mask::IBV_QP_MIN_RNR_TIMER;
+        // SAFETY: the trait's contract.
+        unsafe { self.modify(pair, receiving, fields) }?;
+        let sending = ibv_qp_attr {
+            qp_state: ibv_qp_state::IBV_QPS_RTS,
+            sq_psn: own.first_packet,
+            max_rd_atomic: own.reads_max,
+            timeout: RDMA_ACK_TIMEOUT,
+            // Soft-RoCE takes 7 for "without end".
+            retry_cnt: 6,
+            // Without end: a shared receive queue is empty for as long as its thread is busy.
+            rnr_retry: 7,
+            ..ibv_qp_attr::default()
+        };
+        let fields = mask::IBV_QP_SQ_PSN
+            | mask::IBV_QP_MAX_QP_RD_ATOMIC
+            | mask::IBV_QP_TIMEOUT
+            | mask::IBV_QP_RETRY_CNT
+            | mask::IBV_QP_RNR_RETRY;
+        // SAFETY: the trait's contract.
+        unsafe { self.modify(pair, sending, fields) }
+    }
+
+    unsafe fn register(
+        &self,
+        domain: Handle,
+        memory: *mut [u8],
+        to: Access,
+    ) -> io::Result<(Handle, u32)> {
+        let (address, rights) = match to {
+            Access::Local => (memory.addr() as u64, access::IBV_ACCESS_LOCAL_WRITE),
+            Access::RemoteRead(address) => (address, access::IBV_ACCESS_REMOTE_READ),
+        };
+        let register = self.context.library.ibv_reg_mr_iova2;
+        // SAFETY: the trait's contract; the region is new.
+        unsafe {
+            let region = made(register(
+                raw(domain),
+                memory.cast(),
+                memory.len(),
+                address,
+                rights.0,
+            ))?;
+            let key = if to == Access::Local {
+                (*region).lkey
+            } else {
+                (*region).rkey
+            };
+            Ok((handle(Kind::Region, region), key))
+        }
+    }
+
+    unsafe fn post(&self, pair: Handle, id: u64, chain: &[Work]) -> io::Result<usize> {
+        assert!((1..=RDMA_CHAIN_MAX).contains(&chain.len()));
+        let mut requests = MaybeUninit::<[ibv_send_wr; RDMA_CHAIN_MAX]>::uninit();
+        let mut elements = MaybeUninit::<[ibv_sge; 2 * RDMA_CHAIN_MAX]>::uninit();
+        let first = requests.as_mut_ptr().cast::<ibv_send_wr>();
+        let mut next_element = elements.as_mut_ptr().cast::<ibv_sge>();
+        for (at, work) in chain.iter().enumerate() {
+            let mut request = ibv_send_wr {
+                wr_id: id,
+                sg_list: next_element,
+                opcode: ibv_wr_opcode::IBV_WR_SEND,
+                ..ibv_send_wr::default()
+            };
+            if at + 1 < chain.len() {
+                request.next = first.wrapping_add(at + 1);
+            }
+            if work.signalled {
+                request.send_flags = ibv_send_flags::IBV_SEND_SIGNALED.0;
+            }
+            if let Some((address, rkey)) = work.remote {
+                request.opcode = ibv_wr_opcode::IBV_WR_RDMA_READ;
+                request.wr.rdma.remote_addr = address;
+                request.wr.rdma.rkey = rkey;
+            }
+            for buffer in work.local.into_iter().filter(|buffer| buffer.bytes > 0) {
+                // SAFETY: there are two elements for each request.
+                unsafe { next_element.write(element(buffer)) };
+                next_element = next_element.wrapping_add(1);
+                request.num_sge += 1;
+            }
+            // SAFETY: the chain is no longer than the array.
+            unsafe { first.add(at).write(request) };
+        }
+        let mut refused = null_mut();
+        // SAFETY: the trait's contract. The driver copies the requests, all of which were written.
+        let code =
+            unsafe { self.driver().post_send.expect(DRIVER)(raw(pair), first, &raw mut refused) };
+        match check(code) {
+            Ok(()) => Ok(chain.len()),
+            Err(error) if error.kind() == io::ErrorKind::OutOfMemory && !refused.is_null() => {
+                Ok((refused.addr() - first.addr()) / size_of::<ibv_send_wr>())
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    unsafe fn post_receive(&self, queue: Handle, id: u64, buffer: Buffer) -> io::Result<()> {
+        let (mut element, mut refused) = (element(buffer), null_mut());
+        let mut request = ibv_recv_wr {
+            wr_id: id,
+            next: null_mut(),
+            sg_list: &raw mut element,
+            num_sge: 1,
+        };
+        let post = self.driver().post_srq_recv.expect(DRIVER);
+        // SAFETY: the trait's contract. The driver copies the request.
+        check(unsafe { post(raw(queue), &raw mut request, &raw mut refused) })
+    }
+
+    unsafe fn poll(&self, queue: Handle, into: &mut Vec<Completion>) {
+        let mut polled = [ibv_wc::default(); POLLED_MAX];
+        let poll = self.driver().poll_cq.expect(DRIVER);
+        // SAFETY: the trait's contract; the array is as long as is said.
+        let count = unsafe { poll(raw(queue), POLLED_MAX as c_int, polled.as_mut_ptr()) };
+        // A queue that has failed gives nothing: its pairs stall, and are given up for that.
+        into.extend(
+            polled[..count.max(0) as usize]
+                .iter()
+                .map(|done| Completion {
+                    id: done.wr_id(),
+                    pair: done.qp_num,
+                    result: match done.error() {
+                        None => Ok(done.len() as u32),
+                        Some((status, _)) => Err(self.context.library.status(status)),
+                    },
+                }),
+        );
+    }
+
+    unsafe fn arm(&self, queue: Handle) -> io::Result<()> {
+        let (library, queue) = (self.context.library, raw::<ibv_cq>(queue));
+        let (mut of, mut context) = (null_mut(), null_mut());
+        // SAFETY: the trait's contract. The channel is this queue's alone, and does not block.
+        unsafe {
+            while (library.ibv_get_cq_event)((*queue).channel, &raw mut of, &raw mut context) == 0 {
+                (library.ibv_ack_cq_events)(queue, 1);
+            }
+            check(self.driver().req_notify_cq.expect(DRIVER)(queue, 0))
+        }
+    }
+
+    unsafe fn stop(&self, pair: Handle) -> io::Result<()> {
+        let failed = ibv_qp_attr {
+            qp_state: ibv_qp_state::IBV_QPS_ERR,
+            ..ibv_qp_attr::default()
+        };
+        // SAFETY: the trait's contract.
+        unsafe { self.modify(pair, failed, mask(0)) }
+    }
+
+    unsafe fn destroy(&self, handle: Handle) -> io::Result<()> {
+        let library = self.context.library;
+        // SAFETY: the trait's contract.
+        check(unsafe {
+            match handle.0 {
+                Kind::Domain => (library.ibv_dealloc_pd)(raw(handle)),
+                Kind::Region => (library.ibv_dereg_mr)(raw(handle)),
+                Kind::ReceiveQueue => (library.ibv_destroy_srq)(raw(handle)),
+                Kind::Pair => (library.ibv_destroy_qp)(raw(handle)),
+                Kind::Completions => {
+                    let channel = (*raw::<ibv_cq>(handle)).channel;
+                    check((library.ibv_destroy_cq)(raw(handle)))?;
+                    (library.ibv_destroy_comp_channel)(channel)
+                }
+            }
+        })
+    }
+}
