@@ -58,7 +58,7 @@ enum Command {
     /// Show the cluster: members, nodes, tables.
     Status,
     /// Check this host's limits, kernel settings and devices; needs no cluster.
-    Doctor,
+    Doctor(serve::RdmaArgs),
     Table(table::TableArgs),
     Grant(grant::GrantArgs),
     Push(push::PushArgs),
@@ -153,7 +153,7 @@ fn dispatch(command: Command, session: &Session) -> anyhow::Result<()> {
         Command::Cert(args) => cert::run(&args, session),
         Command::Node(args) => node::run(&args, session),
         Command::Status => status::run(session),
-        Command::Doctor => doctor::run(session),
+        Command::Doctor(rdma) => doctor::run(&rdma.into(), session),
         Command::Table(args) => table::run(&args, session),
         Command::Grant(args) => grant::run(&args, session),
         Command::Push(args) => push::run(&args, session),

@@ -15,11 +15,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, bail};
-use mneme_client::{Client, ClientConfig};
+use mneme_client::{Client, ClientConfig, Rdma, RdmaError};
 use mneme_memory::PoolSpec;
 use mneme_net::cert::{CA_FILE, CERT_FILE};
 use mneme_net::limits::CERT_WARNINGS;
-use mneme_net::{CertError, Identity, LinkOptions, Role, cert, private};
+use mneme_net::{CertError, HostPort, Identity, LinkOptions, Role, cert, private};
 use mneme_proto::map::{TableMap, TableState};
 use mneme_server::limits::BUSY_POLL_US_DEFAULT;
 use mneme_server::{Node, NodeHandle, NodeOptions};
@@ -46,12 +46,39 @@ pub struct ClusterOptions {
     pub memory: PoolSpec,
     /// Whether clients on this host may read its nodes' memory in place.
     pub local: bool,
+    /// Whether clients may use RDMA, and on which device.
+    pub rdma: Rdma,
     /// Where the catalogue serves HTTP; nodes take free ports of the same address.
     pub http: Option<SocketAddr>,
     /// Whether `/metrics` names tables and tenants.
     pub metrics_names: bool,
     /// Bytes of log between two checkpoints of a shard, if not the default.
     pub checkpoint_after: Option<u64>,
+}
+
+impl ClusterOptions {
+    /// `share` is its part of the cores.
+    fn of_node(&self, identity: Identity, catalogue: Vec<HostPort>, share: usize) -> NodeOptions {
+        let name = identity.principal().name.clone();
+        let free_port = |addr: SocketAddr| SocketAddr::new(addr.ip(), 0);
+        NodeOptions {
+            listen: free_port(self.listen),
+            advertise: None,
+            catalogue,
+            pools: vec![self.memory.for_node(&name)],
+            data: self.dir.join("nodes").join(&name),
+            identity,
+            domain: name,
+            http: self.http.map(free_port),
+            metrics_names: self.metrics_names,
+            threads: self.threads.unwrap_or(share),
+            checkpoint_after: self.checkpoint_after,
+            busy_poll: Duration::from_micros(BUSY_POLL_US_DEFAULT),
+            local: self.local,
+            rdma: self.rdma.clone(),
+            links: LinkOptions::default(),
+        }
+    }
 }
 
 /// A running cluster.
@@ -91,26 +118,20 @@ impl Cluster {
         let config = dir.join("client.toml");
         let client = ClientConfig::new(addresses.clone(), "certs/client");
         write_whole(&config, &client.to_toml()?)?;
+        // Said once when all have started, not by every node.
+        let absent = options
+            .rdma
+            .open()
+            .err()
+            .filter(|why| matches!(why, RdmaError::NoDevice(_)));
+        if absent.is_some() {
+            options.rdma = Rdma::Off;
+        }
         let share = NodeOptions::threads_among(names.len());
         let mut starting = JoinSet::new();
         for name in names {
-            let free_port = |addr: SocketAddr| SocketAddr::new(addr.ip(), 0);
-            let node = NodeOptions {
-                listen: free_port(options.listen),
-                advertise: None,
-                catalogue: addresses.clone(),
-                pools: vec![options.memory.for_node(&name)],
-                data: dir.join("nodes").join(&name),
-                identity: certs.identity(Role::Node, &name)?,
-                domain: name.clone(),
-                http: options.http.map(free_port),
-                metrics_names: options.metrics_names,
-                threads: options.threads.unwrap_or(share),
-                checkpoint_after: options.checkpoint_after,
-                busy_poll: Duration::from_micros(BUSY_POLL_US_DEFAULT),
-                local: options.local,
-                links: LinkOptions::default(),
-            };
+            let node =
+                options.of_node(certs.identity(Role::Node, &name)?, addresses.clone(), share);
             starting.spawn_blocking(move || Node::start(node).map(|node| (name, node)));
         }
         let (mut nodes, mut refused) = (Vec::new(), None);
@@ -125,6 +146,9 @@ impl Cluster {
             drop(nodes);
             catalogue.shutdown().await;
             return Err(error.into());
+        }
+        if let Some(why) = absent {
+            tracing::warn!("clients on other hosts use QUIC: {why}");
         }
         nodes.sort_by(|a, b| a.0.cmp(&b.0));
         Ok(Self {

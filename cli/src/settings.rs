@@ -13,7 +13,7 @@ use clap::{Arg, ArgAction, Command};
 use mneme_client::ClientConfig;
 
 /// Keys of the file that configure clients rather than stand for an option.
-const CLIENT_KEYS: [&str; 11] = [
+const CLIENT_KEYS: [&str; 13] = [
     "catalogue",
     "identity",
     "tenant",
@@ -23,6 +23,8 @@ const CLIENT_KEYS: [&str; 11] = [
     "busy_poll_us",
     "io_threads",
     "path",
+    "rdma",
+    "rdma_hints",
     "segmentation_offload",
     "devices",
 ];

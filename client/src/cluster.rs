@@ -15,6 +15,7 @@ use crate::error::ClientError;
 use crate::limits::LAST_WORD;
 use crate::paths::frames::io_threads::Port;
 use crate::paths::frames::links::NodeLinks;
+use crate::paths::frames::rdma_way::halfway;
 use crate::retry::Budget;
 
 /// The links of one client.
@@ -45,7 +46,7 @@ impl ClusterLinks {
         let ports = Port::all(&config, &endpoint, &options)?;
         Ok(Self {
             catalogue: CatalogueLink::new(endpoint.clone(), config.catalogue.clone()),
-            nodes: NodeLinks::new(ports, endpoint.background().clone(), config.connect_timeout),
+            nodes: NodeLinks::new(ports, endpoint.background().clone(), &config),
             budget: Budget::new(Instant::now()),
             runtime: Handle::current(),
             endpoint,
@@ -55,6 +56,7 @@ impl ClusterLinks {
 
     /// Closes all links, and waits until the peers were told or `deadline`.
     pub(crate) async fn close(&self, deadline: Instant) {
+        self.nodes.close_rdma(halfway(deadline)).await;
         let all = self.nodes.of_io_threads().chain([&self.endpoint]);
         join_all(all.map(|endpoint| endpoint.close("the client closed", deadline))).await;
     }

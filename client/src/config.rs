@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use mneme_net::HostPort;
 use mneme_net::addr::AddrError;
+use mneme_net::rdma::Rdma;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::interrupt::{Interrupt, SharedInterrupt};
 use crate::limits::{
     BUSY_POLL_US_DEFAULT, COALESCE_US_DEFAULT, CONFIG_BYTES_MAX, CONNECT_TIMEOUT, DEADLINE_DEFAULT,
-    IO_THREADS_MAX,
+    IO_THREADS_MAX, RDMA_HINTS_DEFAULT,
 };
 use crate::options::PathChoice;
 
@@ -35,7 +36,9 @@ pub const TENANT_DEFAULT: &str = "default";
 /// coalesce_us = 20                 # 0 turns the coalescer off
 /// busy_poll_us = 1000              # 0: a blocking call sleeps while it waits
 /// io_threads = 0                   # threads that carry QUIC links; 0: the callers do
-/// path = "auto"                    # or "local", "quic": of calls that name none
+/// path = "auto"                    # or "local", "rdma", "quic": of calls that name none
+/// rdma = "auto"                    # or "off", or a device: "mlx5_0,port=1,gid=3"
+/// rdma_hints = 1500000             # slot hints of each hashed table; 0: it is not READ
 /// segmentation_offload = true      # false for network cards that lose such packets
 /// # devices = ["/dev/dax0.0"]      # where shared pools are sought; by default on all DAX devices
 /// ```
@@ -67,11 +70,17 @@ pub struct ClientConfig {
     /// to a node. With 0 the callers' runtime does that over one link: the lowest latency, and at
     /// most what one core moves.
     // Left out of files where it is 0: older clients refuse keys that they do not know.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub io_threads: usize,
     /// The path of calls whose options name none.
     #[serde(default)]
     pub path: PathChoice,
+    /// Whether RDMA may be used, and on which device.
+    #[serde(default, with = "rdma", skip_serializing_if = "is_default")]
+    pub rdma: Rdma,
+    /// Keys of each hashed table whose slots are remembered, so that their rows can be READ.
+    #[serde(default = "hints_default", skip_serializing_if = "is_hints_default")]
+    pub rdma_hints: usize,
     /// Send several packets with one system call (GSO).
     #[serde(default = "yes")]
     pub segmentation_offload: bool,
@@ -133,6 +142,8 @@ impl ClientConfig {
             busy_poll_us: BUSY_POLL_US_DEFAULT,
             io_threads: 0,
             path: PathChoice::Auto,
+            rdma: Rdma::default(),
+            rdma_hints: RDMA_HINTS_DEFAULT,
             segmentation_offload: true,
             devices: None,
             interrupt: None,
@@ -242,8 +253,16 @@ fn busy_poll_default() -> u64 {
     BUSY_POLL_US_DEFAULT
 }
 
-fn is_zero(number: &usize) -> bool {
-    *number == 0
+fn hints_default() -> usize {
+    RDMA_HINTS_DEFAULT
+}
+
+fn is_hints_default(hints: &usize) -> bool {
+    *hints == RDMA_HINTS_DEFAULT
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 fn yes() -> bool {
@@ -268,6 +287,20 @@ mod addresses {
         parsed
             .collect::<Result<_, AddrError>>()
             .map_err(D::Error::custom)
+    }
+}
+
+/// The device in words.
+mod rdma {
+    use super::{Deserialize, Deserializer, Rdma, Serializer};
+    use serde::de::Error;
+
+    pub(super) fn serialize<S: Serializer>(rdma: &Rdma, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_str(rdma)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Rdma, D::Error> {
+        String::deserialize(from)?.parse().map_err(D::Error::custom)
     }
 }
 
@@ -357,7 +390,8 @@ mod tests {
             ("deadline = '0s'", "deadline"),
             ("io_threads = 65", "io_threads: it must be 0 to 64"),
             ("tenant = ''", "tenant"),
-            ("path = 'rdma'", "expected one of `auto`, `local`, `quic`"),
+            ("path = 'tcp'", "expected one of `auto`, `local`, `quic`"),
+            ("rdma = 'auto,sl=16'", "give 0 to 15"),
         ] {
             let error = load(&format!("{base}{line}\n"))
                 .expect_err(line)

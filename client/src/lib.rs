@@ -41,8 +41,8 @@
 //! * `maps`: the cached map of each table, and how it follows the catalogue. `router`: a map made
 //!   ready, from key to shard to node.
 //! * `retry`: whether a failed call is tried again.
-//! * `paths`: which path a call takes, and the paths: frames by QUIC or a Unix socket, rows read in
-//!   place.
+//! * `paths`: which path a call takes, and the paths: frames by QUIC, RDMA or a Unix socket, rows
+//!   read in place or by RDMA READ.
 //! * `cluster`: links to the catalogue and to nodes.
 //!
 //! Each imports only what stands below it. The state machines do no I/O: `pull::plan`,
@@ -69,6 +69,7 @@ mod options;
 mod paths;
 mod pull;
 mod push;
+mod registered;
 mod retry;
 mod router;
 mod table;
@@ -85,6 +86,7 @@ pub use error::{
     ClientError, Fate, NodeFault, PartFate, PushFailure, Unavailable, UnavailableKeys,
 };
 pub use interrupt::{Interrupt, SharedInterrupt};
+pub use mneme_net::rdma::{DeviceChoice, Rdma, RdmaError};
 pub use mneme_net::{CatalogueError, CertError, HostPort, NetError};
 pub use mneme_proto::control::{
     ClusterStatus, NodeStatus, PoolReport, SealedReplica, SealedVersion, TableSummary,
@@ -105,8 +107,10 @@ pub use mneme_proto::table_limits::TableLimits;
 pub use options::{
     PartialPull, PathChoice, PathReport, PullOptions, PushOptions, PushReport, Values, WhereReport,
 };
+pub use paths::adapter::RdmaStats;
 #[doc(hidden)] // the simulation counts leases with it
 pub use paths::lease;
+pub use registered::Registered;
 pub use router::MapError;
 pub use table::Table;
 pub use table::describe::{ShardReport, TableReport};

@@ -210,3 +210,31 @@ const _: () = assert!(ROW_BYTES_MAX as usize * 17 + REFUSALS_BYTES < FRAME_BODY_
 const _: () = assert!(FRAME_ROWS_BYTES + REFUSALS_BYTES < FRAME_BODY_BYTES_MAX as usize);
 const _: () = assert!(COALESCE_KEYS_MAX <= COALESCED_FRAME_KEYS);
 const _: () = assert!(COALESCED_FRAME_KEYS <= FRAME_KEYS_MAX as usize);
+
+/// How often an RDMA session is renewed: two renewals can be late before its lease of 2 s is over.
+pub(crate) const RDMA_RENEWED_EVERY: Duration = Duration::from_millis(500);
+
+/// A session that has stalled or was not renewed for so long is closed. Its device should have
+/// given up before.
+pub(crate) const RDMA_GIVEN_UP_AFTER: Duration = Duration::from_secs(5);
+
+/// A session whose failure has kept a call waiting so long is not replaced at once. A stale key
+/// fails within microseconds, a lost packet after hundreds of milliseconds.
+pub(crate) const RDMA_SLOW_FAILURE: Duration = Duration::from_millis(200);
+
+/// RDMA that was found dearer than QUIC is measured again after so long.
+pub(crate) const RDMA_RETRIED_AFTER: Duration = Duration::from_secs(5);
+
+/// A session that is not used for so long gives its pairs back: longer than a training step.
+pub(crate) const RDMA_UNUSED_MAX: Duration = Duration::from_secs(300);
+
+/// How long a node may take to register shards: pinning a terabyte takes tens of seconds.
+pub(crate) const RDMA_ATTACH_WITHIN: Duration = Duration::from_secs(60);
+
+/// A node is asked for the windows of a table that grows no more often than this.
+pub(crate) const RDMA_ATTACHES_APART: Duration = Duration::from_secs(1);
+
+/// Slot hints of one table where the configuration names no number: 34 MiB when all are used.
+pub(crate) const RDMA_HINTS_DEFAULT: usize = 1_500_000;
+
+const _: () = assert!(IO_THREADS_MAX <= mneme_proto::limits::RDMA_SESSION_PAIRS_MAX);

@@ -25,6 +25,9 @@ pub enum PathChoice {
     Local,
     /// Only `quic`.
     Quic,
+    /// `rdma`, whatever it costs. Calls fail where it cannot be set up. Once it has worked to a
+    /// node, they go by `quic` while it does not.
+    Rdma,
 }
 
 impl fmt::Display for PathChoice {
@@ -33,6 +36,7 @@ impl fmt::Display for PathChoice {
             Self::Auto => "auto",
             Self::Local => "local",
             Self::Quic => "quic",
+            Self::Rdma => "rdma",
         })
     }
 }
@@ -41,7 +45,11 @@ impl FromStr for PathChoice {
     type Err = SchemaError;
 
     fn from_str(word: &str) -> Result<Self, SchemaError> {
-        mneme_proto::words::parse("path", word, &[Self::Auto, Self::Local, Self::Quic])
+        mneme_proto::words::parse(
+            "path",
+            word,
+            &[Self::Auto, Self::Local, Self::Quic, Self::Rdma],
+        )
     }
 }
 

@@ -43,6 +43,8 @@ pub(crate) struct NodeRoute {
     pub(crate) cost: PathCost,
     /// The `local` path, where its regions have one.
     pub(crate) local: Option<LocalOffer>,
+    /// Cost of READs, where it offers RDMA.
+    pub(crate) rdma: Option<PathCost>,
     /// Its pools in which other hosts may map regions of this table.
     pub(crate) shared: Vec<PoolOffer>,
 }
@@ -109,6 +111,8 @@ pub(crate) struct Router {
     /// The inverse of `by_rank`.
     rank: Vec<u32>,
     pub(crate) nodes: Vec<Arc<NodeRoute>>,
+    /// Whether any of them offers RDMA.
+    pub(crate) offers_rdma: bool,
 }
 
 impl Router {
@@ -160,6 +164,7 @@ impl Router {
             shards,
             by_rank,
             rank,
+            offers_rdma: nodes.iter().any(|node| node.rdma.is_some()),
             nodes,
             archive: archive.into(),
         }
@@ -394,6 +399,7 @@ fn nodes_of(map: &TableMap) -> Vec<Arc<NodeRoute>> {
             dead: node.dead,
             shared,
             cost: path(PathKind::Quic).map_or(COST_UNKNOWN, |path| path.cost),
+            rdma: path(PathKind::Rdma).map(|path| path.cost),
             local: path(PathKind::Local).map(|path| LocalOffer {
                 host: path.locator.as_str().into(),
                 cost: path.cost,

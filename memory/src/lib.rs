@@ -60,6 +60,8 @@ mod cache;
 #[cfg(not(loom))]
 pub mod device;
 #[cfg(not(loom))]
+pub mod exposed;
+#[cfg(not(loom))]
 mod folder;
 #[cfg(not(loom))]
 mod growth;

@@ -247,6 +247,10 @@ impl SealedShard {
         }
     }
 
+    pub(crate) fn slab(&self) -> &Slab {
+        &self.inner.slab
+    }
+
     /// Digests of its contents, as computed when it was sealed.
     #[must_use]
     pub fn digests(&self) -> &Digests {

@@ -4,6 +4,7 @@
 //! process the slab is mapped in segments, each of which doubles it, so that growth moves nothing
 //! and an access takes no lock. Addresses are cheap; memory is taken in pieces as slots are needed.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicPtr, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
@@ -180,6 +181,24 @@ impl Slab {
             let populated = segment.populated_to - segment.span.offset();
             segment.gathered.next(&segment.span, populated, most)
         })
+    }
+
+    /// The end of the slots from `slot` on that have memory and stand together in this process.
+    pub(crate) fn contiguous_end(&self, slot: u64) -> u64 {
+        let mut ends = (1..).map(|segments| self.segment_end(segments));
+        ends.find(|end| *end > slot).unwrap_or(0).min(self.slots())
+    }
+
+    /// Checks by a sample that slots which stand together are on their pool's NUMA node.
+    pub(crate) fn check_placement(&self, slots: &Range<u64>) -> Result<(), PoolError> {
+        let segment = (0..)
+            .take_while(|at| self.segment_end(at + 1) <= slots.start)
+            .count();
+        let span = Arc::clone(&self.grown().segments[segment].span);
+        let [from, to] = [slots.start, slots.end]
+            .map(|slot| HEADER_PAGE_BYTES + slot * self.stride - span.offset());
+        let page = span.page_bytes();
+        span.check_placement(from - from % page, to.next_multiple_of(page))
     }
 
     /// The first slot after `segments` segments.

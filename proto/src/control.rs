@@ -15,6 +15,7 @@ use crate::ids::{
     ShardIndex, TableGeneration, TableId,
 };
 use crate::map::{Descriptor, Medium};
+use crate::rdma::{RdmaRequest, RdmaResponse};
 use crate::records::{NodeRecords, RebuildPlan};
 use crate::refusal::Refusal;
 use crate::revocation::{Revocation, Revocations};
@@ -505,6 +506,8 @@ pub enum NodeRequest {
         generation: TableGeneration,
         shards: Vec<ShardIndex>,
     },
+    /// About queue pairs and registered memory.
+    Rdma(RdmaRequest),
 }
 
 /// Answered by a node.
@@ -550,4 +553,6 @@ pub enum NodeResponse {
     },
     /// To `PoolAccess`.
     PoolSession { session: u64 },
+    /// To `Rdma`.
+    Rdma(RdmaResponse),
 }

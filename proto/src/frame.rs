@@ -7,7 +7,7 @@
 //! frame    = FrameHeader (24 B), body (body_bytes)
 //! pull     = PullHeader, PullGroup x groups, key u64 x keys
 //! pulled   = PulledHeader, GroupOutcome x groups, status u8 x keys, pad to 8,
-//!            row x keys (row_bytes each), refusals (rkyv, refusals_bytes)
+//!            row x keys (row_bytes each), refusals (rkyv, refusals_bytes), slot hints
 //! push     = PushHeader, PushPart x parts, key u64 x keys, payload, string ids
 //! pushed   = PushedHeader, PartOutcome x parts, refusals (rkyv, refusals_bytes)
 //! load     = LoadHeader, key u64 x keys, row x keys, string ids
@@ -332,6 +332,13 @@ pub enum Assigned {
 /// rows that are not found, zeros).
 pub const PULL_WITH_STATE: u8 = 1;
 
+/// Set in [`PullHeader::flags`]: the answer ends with slot hints, all u64. Each group has the
+/// generation of its region, then the slot of each of its keys or [`NO_SLOT`].
+pub const PULL_WITH_SLOTS: u8 = 2;
+
+/// The hint of a key without a row, of a dense row, and in a refused group.
+pub const NO_SLOT: u64 = u64::MAX;
+
 /// Start of a `Pull` body.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
@@ -346,7 +353,7 @@ pub struct PullHeader {
     pub keys: U32,
     /// A [`Missing`].
     pub missing: u8,
-    /// [`PULL_WITH_STATE`] or 0.
+    /// Any of [`PULL_WITH_STATE`] and [`PULL_WITH_SLOTS`].
     pub flags: u8,
     /// Reserved, 0.
     pub reserved: [u8; 6],

@@ -9,6 +9,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use crate::control::NodeRequest;
 use crate::frame::Missing;
 use crate::ids::TableId;
+use crate::rdma::RdmaRequest;
 
 /// What a grant allows. Each level includes those below it.
 #[derive(
@@ -105,6 +106,17 @@ impl NodeRequest {
             | Self::FinishLoad { table, .. }
             | Self::AbandonLoad { table, .. } => (table, Level::Write),
             Self::SealShards { table, .. } | Self::Persist { table } => (table, Level::Admin),
+            Self::Rdma(
+                RdmaRequest::Connect {
+                    reads: Some(table), ..
+                }
+                | RdmaRequest::Attach { table, .. },
+            ) => (table, Level::Read),
+            Self::Rdma(
+                RdmaRequest::Connect { reads: None, .. }
+                | RdmaRequest::Renew { .. }
+                | RdmaRequest::Close { .. },
+            ) => return None,
             Self::LocalAccess | Self::LocalHello { .. } | Self::Renew { .. } => return None,
             Self::PoolAccess | Self::PoolRenew { .. } => return None,
         };

@@ -47,6 +47,12 @@ pub const SESSION_WINDOW: u64 = 64;
 /// Files in one answer over a local socket: Linux passes 253 at a time.
 pub const LOCAL_FILES_MAX: usize = 250;
 
+/// Queue pairs of one RDMA session: one for each I/O thread of its client.
+pub const RDMA_SESSION_PAIRS_MAX: usize = 64;
+
+/// Shards whose windows one request asks for: hundreds of windows each fit the answer.
+pub const RDMA_ATTACH_SHARDS_MAX: usize = 256;
+
 /// What a hashed row counts beyond itself and its state towards `--max-bytes`: its header and its
 /// place in the index take no more (DESIGN 6).
 pub const HASHED_ROW_OVERHEAD_BYTES: u64 = 48;

@@ -136,7 +136,7 @@ impl Coherence {
 pub enum PathKind {
     /// Load/store on mapped memory.
     Local,
-    /// One-sided RDMA READ.
+    /// RDMA: one-sided READs, and frames.
     Rdma,
     /// Frames over QUIC.
     Quic,
@@ -229,7 +229,7 @@ pub struct PathEntry {
     /// Which path.
     pub kind: PathKind,
     /// Where: `host:port` (quic), the boot id of the node's host or `pool:ID` of a pool that other
-    /// hosts map (local), device and key (rdma).
+    /// hosts map (local), the device (rdma).
     pub locator: String,
     /// Predicted cost.
     pub cost: PathCost,

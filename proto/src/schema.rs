@@ -253,6 +253,13 @@ pub struct TableSpec {
     /// The memory that its rows may lie in.
     #[serde(default)]
     pub tier: TierChoice,
+    /// Whether clients may fetch rows by one-sided RDMA READ, which no grant is checked for.
+    #[serde(default = "allowed")]
+    pub rdma_reads: bool,
+}
+
+const fn allowed() -> bool {
+    true
 }
 
 /// Checks a name: 1 to 128 of letters, digits, `_`, `-`, `.`, starting with a letter or digit.
@@ -294,6 +301,7 @@ impl TableSpec {
             master: false,
             key_type: KeyType::U64,
             tier: TierChoice::Auto,
+            rdma_reads: true,
             engram: None,
             limits: TableLimits::default(),
             durability: Durability::default(),

@@ -201,7 +201,10 @@ impl<'a> PulledView<'a> {
         let (rows, rest) = take_bytes("pulled rows", rest, bytes)?;
         let (refusals, rest) =
             take_bytes("pulled refusals", rest, header.refusals_bytes.get().into())?;
-        nothing_left("pulled", rest)?;
+        let hints_bytes = 8 * (header.groups.get() as usize + statuses.len());
+        if rest.len() != hints_bytes {
+            nothing_left("pulled", rest)?;
+        }
         Ok(Self {
             header,
             outcomes,

@@ -22,6 +22,9 @@ fn who(request: &NodeRequest) -> String {
         NodeRequest::Renew { .. } => "a session of the local socket",
         NodeRequest::PoolAccess => "`client`, `admin`",
         NodeRequest::PoolRenew { .. } => "the principal that opened the session",
+        NodeRequest::Rdma(_) => {
+            "`client`, `admin`, about their own sessions; grant `read` on a table that it names"
+        }
         other => panic!("say who may send {other:?}"),
     };
     who.to_owned()

@@ -12,10 +12,11 @@ use std::os::raw::c_int;
 use std::slice;
 
 use mneme_client::Status;
+use mneme_net::rdma::Memory;
 use numpy::npyffi::{NPY_TYPES, PY_ARRAY_API, npy_intp};
 use numpy::{PyArrayDescr, PyArrayDescrMethods, PyUntypedArray, PyUntypedArrayMethods};
 use pyo3::prelude::*;
-use pyo3::types::{PyInt, PyList};
+use pyo3::types::{PyInt, PyList, PyWeakrefReference};
 use pyo3::{PyTypeInfo, ffi};
 use zerocopy::FromBytes;
 
@@ -118,6 +119,19 @@ impl<'py> Plain<'py> {
             return (std::ptr::NonNull::<u64>::dangling().as_ptr().cast(), 0);
         }
         (data, bytes)
+    }
+
+    /// Its elements, to be registered. The caller has made sure that it is writeable.
+    ///
+    /// # Errors
+    /// `MemoryError`.
+    pub fn into_memory(self) -> PyResult<Memory> {
+        let (data, bytes) = self.extent();
+        // numpy resizes no array that has a weak reference, even without `refcheck`.
+        let weak = PyWeakrefReference::new(&self.0)?.unbind();
+        let owner = (weak, self.0.unbind());
+        // SAFETY: the array keeps its elements, or the export of the buffer that it was made over.
+        Ok(unsafe { Memory::foreign(std::ptr::slice_from_raw_parts_mut(data, bytes), owner) })
     }
 
     /// Its elements as bytes.

@@ -25,6 +25,7 @@ mod limits;
 mod link;
 mod normalize;
 mod own;
+mod registered;
 mod scan;
 mod spec;
 mod table;
@@ -52,6 +53,8 @@ mod _mneme {
     use crate::normalize::normalize;
     #[pymodule_export]
     use crate::own::reseed;
+    #[pymodule_export]
+    use crate::registered::Registration;
     #[pymodule_export]
     use crate::scan::Scan;
     #[pymodule_export]

@@ -9,12 +9,14 @@ use mneme_cli::limits::LONG_STEP_DEADLINE;
 use mneme_cli::reports::{Description, Status, TableLine};
 use mneme_client::{CONFIG_VARIABLE, ClientConfig, ClientError, Level, TENANT_DEFAULT, blocking};
 use mneme_proto::ids::TableGeneration;
+use numpy::PyUntypedArray;
 use pyo3::prelude::*;
 use serde::Serialize;
 
 use crate::errors::{self, SIGNALS};
 use crate::jobs::Background;
 use crate::own::Own;
+use crate::registered::Registration;
 use crate::spec::Wanted;
 use crate::table::deadline_of;
 
@@ -262,6 +264,15 @@ impl Link {
         self.call(py, Some(name), |client| {
             client.grant(name, principal, level)
         })
+    }
+
+    fn register(&self, array: &Bound<'_, PyUntypedArray>) -> PyResult<Registration> {
+        let client = self.call(array.py(), None, |client| Ok(client.clone()))?;
+        Registration::new(&client, array)
+    }
+
+    fn rdma_stats(&self, py: Python<'_>) -> PyResult<String> {
+        self.call(py, None, |client| json(&client.rdma_stats()))
     }
 
     /// As `mneme table list --json`: the list alone.

@@ -29,6 +29,7 @@ pub struct Wanted {
     master: bool,
     durability: String,
     tier: String,
+    rdma_reads: bool,
     max_rows: Option<u64>,
     max_bytes: Option<u64>,
     engram: Option<EngramSpec>,
@@ -77,6 +78,7 @@ impl Wanted {
         spec.init = self.init.parse::<Initializer>()?;
         spec.seed = self.seed;
         spec.key_type = self.key_type;
+        spec.rdma_reads = self.rdma_reads;
         spec.default_value = self.default;
         spec.padding_key = self.padding_key;
         spec.rounding = self.rounding;

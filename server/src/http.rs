@@ -58,6 +58,7 @@ impl Shown {
             endpoint: self.endpoint.stats(),
             lease_live: engine.moment().lease_live,
             sharing: self.node.sharing().figures(),
+            rdma: self.node.sharing().rdma().figures(),
             log: self.node.log().figures(),
             disk: engine.disk(),
         }

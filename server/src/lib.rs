@@ -8,7 +8,7 @@
 //! * [`tables`] is what a request finds: immutable views of tables, with their grants and limits.
 //! * [`engine`] turns a frame into its answer.
 //! * [`sharing`] hands regions to clients on the node's host, under leases, and keeps dropped ones
-//!   until nobody can be reading them.
+//!   until nobody can be reading them. For other hosts it keeps queue pairs and registered memory.
 //! * [`node`] is one process in its cluster: its connection to the catalogue, the shards that it
 //!   makes and drops, loads, seals and the data directory. It works in the background.
 //! * `service` has the serving threads: they read frames, ask [`tables::access`] who may do what,

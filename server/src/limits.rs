@@ -280,3 +280,26 @@ const _: () = assert!(NODE_LEASE_HELD.as_millis() * 10 <= NODE_LEASE.as_millis()
 const _: () = assert!(HEARTBEAT_INTERVAL.as_millis() * 4 < NODE_LEASE_HELD.as_millis());
 // A session that is forgotten has no lease any more.
 const _: () = assert!(LOCAL_SESSION_IDLE.as_millis() > CLIENT_LEASE.as_millis());
+
+/// Queue pairs of all clients. Beyond a few thousand a card's cache of them thrashes; further
+/// clients use QUIC.
+pub const RDMA_PAIRS_MAX: usize = 8192;
+
+/// An RDMA session that is not renewed for so long has lost its client.
+pub const RDMA_SESSION_IDLE: Duration = Duration::from_secs(10);
+
+/// How often such sessions, and those that have lost a grant, are ended.
+pub const RDMA_TENDED_EVERY: Duration = Duration::from_millis(500);
+
+/// Threads that make pairs or register memory at once. Drivers serialise most of that.
+pub const RDMA_CALLS_AT_ONCE: usize = 16;
+
+/// Failures of the device that follow each other within this time are one warning: clients try
+/// again at least twice a minute.
+pub const RDMA_WARNINGS_APART: Duration = Duration::from_secs(300);
+
+/// A slab gets another window when it has grown by one part in so many: a hundred up to 32 GiB.
+pub const RDMA_GROWTH_SHARE: u64 = 8;
+
+/// Windows of a slab up to which less growth gets one too, when it pauses.
+pub const RDMA_SMALL_WINDOWS_MAX: usize = 64;

@@ -18,6 +18,7 @@ use crate::contention::{Striped, take_waits};
 use crate::limits::METRIC_TABLES_MAX;
 use crate::log::LogFigures;
 use crate::sharing::client_leases::LeaseFigures;
+use crate::sharing::rdma::RdmaFigures;
 
 /// Label of a refusal counter.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -89,6 +90,8 @@ pub struct Figures {
     pub lease_live: bool,
     /// Clients that read regions in place.
     pub sharing: LeaseFigures,
+    /// Queue pairs and registered memory.
+    pub rdma: RdmaFigures,
     /// Of the write-ahead log.
     pub log: LogFigures,
     /// What the catalogue is told of the disk.
@@ -209,6 +212,8 @@ pub struct Metrics {
     pub by_quic: SharedCounter,
     /// Requests answered over the local socket.
     pub by_local: SharedCounter,
+    /// Requests answered over RDMA.
+    pub by_rdma: SharedCounter,
     /// Links open.
     pub links: Gauge,
     /// Connections to the local socket.
@@ -232,6 +237,40 @@ pub struct Metrics {
     attached_regions: Gauge,
     draining_regions: Gauge,
     disk: DiskMetrics,
+    rdma: RdmaMetrics,
+}
+
+/// Those of RDMA. A node does not see READs: their clients count them.
+#[derive(Debug)]
+struct RdmaMetrics {
+    transport: Family<[(&'static str, &'static str); 1], Gauge>,
+    pairs: Gauge,
+    windows: Gauge,
+    registered_bytes: Gauge,
+    failures: Counter,
+}
+
+impl RdmaMetrics {
+    fn new(r: &mut Registry) -> Self {
+        Self {
+            transport: family(r, "transport", "The best path for other hosts", None),
+            pairs: gauge(r, "rdma_queue_pairs", "Queue pairs of clients"),
+            windows: gauge(r, "rdma_memory_regions", "Memory regions that hold rows"),
+            registered_bytes: gauge(r, "rdma_registered_bytes", "Memory pinned for the device"),
+            failures: counter(r, "rdma_failures", "Sessions and registrations that failed"),
+        }
+    }
+
+    fn set(&self, rdma: &RdmaFigures) {
+        let best = if rdma.is_offered { "rdma" } else { "quic" };
+        self.transport.get_or_create(&[("transport", best)]).set(1);
+        self.pairs.set(rdma.pairs as i64);
+        self.windows.set(rdma.windows as i64);
+        self.registered_bytes.set(rdma.registered_bytes as i64);
+        self.failures
+            .inner()
+            .store(rdma.failures, Ordering::Relaxed);
+    }
 }
 
 /// Those of the write-ahead log and its disk.
@@ -309,6 +348,7 @@ impl Metrics {
             ),
             by_quic: by(PathKind::Quic),
             by_local: by(PathKind::Local),
+            by_rdma: by(PathKind::Rdma),
             links: gauge(r, "links", "Links open"),
             local_connections: gauge(r, "local_connections", "Connections to the local socket"),
             requests: Box::default(),
@@ -343,6 +383,7 @@ impl Metrics {
                 "Dropped regions that clients may still be reading",
             ),
             disk: DiskMetrics::new(r),
+            rdma: RdmaMetrics::new(r),
             registry,
         }
     }
@@ -415,6 +456,7 @@ impl Metrics {
         self.attached_regions.set(figures.sharing.attached as i64);
         self.draining_regions.set(figures.sharing.draining as i64);
         self.disk.set(figures);
+        self.rdma.set(&figures.rdma);
         let mut text = String::new();
         encode(&mut text, &self.registry).expect("writing to a string cannot fail");
         text
@@ -514,7 +556,7 @@ mod tests {
         );
         assert!(text.contains("table=\"(others)\"} 500\n"));
         // Rows, memory and sessions of each table.
-        assert!(text.lines().count() < 3 * METRIC_TABLES_MAX + 150);
+        assert!(text.lines().count() < 3 * METRIC_TABLES_MAX + 170);
         let text = metrics.text(&Figures::default());
         assert!(!text.contains("table=\""));
     }

@@ -12,6 +12,7 @@ use mneme_net::advertise::advertised;
 use mneme_net::catalogue::CatalogueLink;
 use mneme_net::http::HttpServer;
 use mneme_net::local::boot_id;
+use mneme_net::rdma::Rdma;
 use mneme_net::{Endpoint, HostPort, Identity, LinkOptions, Principal};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::{ShardIndex, TableId};
@@ -27,6 +28,7 @@ use crate::limits::{BACKGROUND_THREADS, CLOSE_WAIT, SERVING_THREADS_MAX};
 use crate::node::directory::DataDir;
 use crate::node::{Node, NodeError, Process};
 use crate::service::{Background, Bound, Listen, Resources, Threads};
+use crate::sharing::rdma::RdmaSharing;
 use crate::tables::Table;
 
 /// What a node is started with. Its name is its certificate's.
@@ -59,6 +61,8 @@ pub struct NodeOptions {
     pub busy_poll: Duration,
     /// Whether clients on its host may use a socket of their own and read regions in place.
     pub local: bool,
+    /// Whether clients may use RDMA, and on which device.
+    pub rdma: Rdma,
     /// Of its links, to clients and to the catalogue.
     pub links: LinkOptions,
 }
@@ -194,6 +198,7 @@ async fn enter(
         domain: options.domain,
         host: boot_id().filter(|_| bound.socket.is_some()),
         socket: bound.socket.clone(),
+        rdma: RdmaSharing::open(&options.rdma),
         pools,
         directory,
         checkpoint_after: options.checkpoint_after,
@@ -201,6 +206,8 @@ async fn enter(
         guards,
     })
     .await?;
+    // Not before: a start that fails says one line.
+    node.sharing().rdma().announce();
     let shown = Shown {
         node: Arc::clone(&node),
         endpoint: endpoint.clone(),

@@ -7,6 +7,7 @@ use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::{Missing, PushMode, Status};
 use mneme_proto::grant::{Grant, Level};
 use mneme_proto::ids::{SessionId, ShardIndex, TableGeneration};
+use mneme_proto::rdma::RdmaRequest;
 use mneme_proto::refusal::Refusal;
 use support::{Client, TABLE, World, bytes, sgd, spec, until};
 
@@ -82,6 +83,10 @@ fn frames(client: &Client, session: SessionId) -> Vec<(Level, &'static str, Resu
             generation: TableGeneration(0),
             shards: vec![SHARD],
         }),
+        control(NodeRequest::Rdma(RdmaRequest::Connect {
+            pairs: vec![],
+            reads: Some(table),
+        })),
         control(NodeRequest::SealShards {
             table,
             generation: TableGeneration(2),
@@ -108,6 +113,7 @@ const fn name_of(request: &NodeRequest) -> &'static str {
         NodeRequest::LocalHello { .. } => "present a ticket",
         NodeRequest::Renew { .. } => "renew a lease",
         NodeRequest::Attach { .. } => "attach",
+        NodeRequest::Rdma(_) => "use RDMA",
     }
 }
 

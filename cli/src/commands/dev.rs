@@ -8,7 +8,7 @@ use mneme_memory::{PoolSpec, parse_size};
 use mneme_net::HostPort;
 use serde::Serialize;
 
-use super::serve::{optional_addr, serving_threads, socket_addr, terminated};
+use super::serve::{RdmaArgs, optional_addr, serving_threads, socket_addr, terminated};
 use super::{Session, runtime};
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::limits::{DEV_NODES_MAX, SHUTDOWN_WAIT};
@@ -50,9 +50,11 @@ pub struct DevArgs {
     /// Hide the names of tables and tenants in /metrics: tables are labelled by id.
     #[arg(long)]
     no_metrics_names: bool,
-    /// Turn off local sockets and reads in place: all clients use QUIC.
+    /// Turn off local sockets and reads in place: all clients use the network.
     #[arg(long)]
     no_local: bool,
+    #[command(flatten)]
+    rdma: RdmaArgs,
     /// Write-ahead log between two checkpoints of a shard, such as 4GiB. Less shortens restarts
     /// and costs disk bandwidth [default: the size of a node's tables on disk, at least 256MiB].
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
@@ -98,6 +100,7 @@ pub fn run(args: DevArgs, session: &Session) -> anyhow::Result<()> {
             listen: socket_addr(&args.listen).await?,
             memory: args.memory,
             local: !args.no_local,
+            rdma: args.rdma.into(),
             http: optional_addr(args.http.as_ref()).await?,
             metrics_names: !args.no_metrics_names,
             checkpoint_after: args.checkpoint_after,

@@ -8,6 +8,7 @@ use anyhow::{Context, bail};
 use clap::Args;
 use mneme_memory::{PoolSpec, parse_size};
 use mneme_meta::{Catalogue, CatalogueOptions, Clock};
+use mneme_net::rdma::Rdma;
 use mneme_net::{HostPort, Identity, LinkOptions};
 use mneme_server::limits::{BUSY_POLL_US_DEFAULT, SERVING_THREADS_MAX};
 use mneme_server::{Node, NodeError, NodeHandle, NodeOptions};
@@ -115,9 +116,11 @@ pub struct ServerArgs {
     /// Microseconds of polling for the next request before a thread sleeps; 0 turns polling off.
     #[arg(long, value_name = "US", default_value_t = BUSY_POLL_US_DEFAULT)]
     busy_poll_us: u64,
-    /// Turn off the local socket and reads in place: clients on this host use QUIC too.
+    /// Turn off the local socket and reads in place: clients on this host use the network too.
     #[arg(long)]
     no_local: bool,
+    #[command(flatten)]
+    rdma: RdmaArgs,
     /// Write-ahead log between two checkpoints of a shard, such as 4GiB. Less shortens restarts
     /// and costs disk bandwidth [default: the size of a node's tables on disk, at least 256MiB].
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
@@ -125,6 +128,24 @@ pub struct ServerArgs {
     /// Turn off segmentation offload, for network cards that lose batched packets.
     #[arg(long)]
     no_gso: bool,
+}
+
+// What a node is told of RDMA. A doc comment would be the help of the commands that take it.
+#[derive(Debug, Args)]
+pub struct RdmaArgs {
+    /// The RDMA device: `auto` or its name, then any of `,port=N,gid=N,tclass=N,sl=N`. `mneme
+    /// doctor` shows what auto chooses.
+    #[arg(long, value_name = "DEVICE", default_value_t)]
+    rdma: Rdma,
+    /// Turn off RDMA, which is not encrypted.
+    #[arg(long)]
+    no_rdma: bool,
+}
+
+impl From<RdmaArgs> for Rdma {
+    fn from(args: RdmaArgs) -> Self {
+        if args.no_rdma { Self::Off } else { args.rdma }
+    }
 }
 
 /// The value of `--threads`.
@@ -261,6 +282,7 @@ pub fn server(mut args: ServerArgs, session: &Session) -> anyhow::Result<()> {
             checkpoint_after: args.checkpoint_after,
             busy_poll: Duration::from_micros(args.busy_poll_us),
             local: !args.no_local,
+            rdma: args.rdma.into(),
             links: links(args.no_gso),
         };
         let terminated = terminated()?;

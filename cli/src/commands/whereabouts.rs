@@ -49,8 +49,14 @@ impl Whereabouts {
     ///
     /// # Errors
     /// One line.
-    pub fn of(table: &blocking::Table, key: u64) -> anyhow::Result<Self> {
-        for path in [PathChoice::Quic, PathChoice::Local] {
+    pub fn of(table: &blocking::Table, key: u64, configured: PathChoice) -> anyhow::Result<Self> {
+        // RDMA is not encrypted, and is not tried where the configuration names another path.
+        let is_allowed = matches!(configured, PathChoice::Auto | PathChoice::Rdma);
+        let rdma = is_allowed.then_some(PathChoice::Rdma);
+        for path in [PathChoice::Quic, PathChoice::Local]
+            .into_iter()
+            .chain(rdma)
+        {
             let options = PullOptions {
                 path: Some(path),
                 ..PullOptions::default()
@@ -64,6 +70,15 @@ impl Whereabouts {
             }
         }
         Ok(table.where_key(key)?.into())
+    }
+
+    /// The path that a pull takes.
+    #[must_use]
+    pub fn chosen(&self) -> &'static str {
+        self.paths
+            .iter()
+            .find(|path| path.chosen)
+            .map_or("none", |path| path.name)
     }
 
     /// The report for people.
@@ -127,11 +142,12 @@ impl From<WhereReport> for Whereabouts {
 /// One line.
 pub fn run(args: &WhereArgs, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(&args.name)?;
+    let path = client.config().path;
     let found = match table.spec().key_type {
-        KeyType::U64 => Whereabouts::of(&table, parse_key(&args.key).map_err(Usage)?)?,
+        KeyType::U64 => Whereabouts::of(&table, parse_key(&args.key).map_err(Usage)?, path)?,
         KeyType::String => Whereabouts {
             key: args.key.clone(),
-            ..Whereabouts::of(&table, string_key(&args.key))?
+            ..Whereabouts::of(&table, string_key(&args.key), path)?
         },
     };
     client.close();

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use mneme_net::rdma::{Landing, Memory, RdmaError};
 use mneme_proto::control::{ClusterStatus, SealedReplica, TableSummary, TableVersions};
 use mneme_proto::frame::{PushMode, Status};
 use mneme_proto::grant::{Grant, Level};
@@ -25,13 +26,15 @@ use mneme_proto::ids::{TableGeneration, TableId};
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::schema::TableSpec;
 use tokio::runtime::{Builder, Runtime};
-use zerocopy::IntoBytes;
+use zerocopy::{FromBytes, IntoBytes};
 
 use crate::config::{ClientConfig, ConfigError};
 use crate::error::ClientError;
 use crate::interrupt::{Interrupts, interruptible};
 use crate::options::{PartialPull, PullOptions, PushOptions, PushReport, Values, WhereReport};
+use crate::paths::adapter::RdmaStats;
 use crate::pull::in_place::Now;
+use crate::registered::Registered;
 use crate::table::describe::TableReport;
 use crate::versions::load::{LoadAt, LoadRows};
 
@@ -88,6 +91,26 @@ impl Client {
     #[must_use]
     pub fn config(&self) -> &ClientConfig {
         self.inner.config()
+    }
+
+    /// See [`crate::Client::register`].
+    #[must_use]
+    pub fn register<T>(&self, buffer: Vec<T>) -> Registered<T>
+    where
+        T: FromBytes + IntoBytes + Send + Sync + 'static,
+    {
+        self.inner.register(buffer)
+    }
+
+    #[doc(hidden)]
+    pub fn register_memory(&self, memory: Memory) -> Result<Arc<Landing>, RdmaError> {
+        self.inner.register_memory(memory)
+    }
+
+    /// See [`crate::Client::rdma_stats`].
+    #[must_use]
+    pub fn rdma_stats(&self) -> RdmaStats {
+        self.inner.rdma_stats()
     }
 
     /// See [`crate::Client::table`].

@@ -14,6 +14,15 @@ pub(crate) const SOCKET_COST: PathCost = PathCost {
     origin: CostOrigin::Configured,
 };
 
+/// The same of frames over RDMA on a card of 100 Gbit/s; a descriptor says what READs cost.
+pub(crate) const RDMA_FRAME_COST: PathCost = PathCost {
+    fixed_ns: 12_000,
+    row_ns: 60,
+    kib_ns: 300,
+    setup_us: 5_000,
+    origin: CostOrigin::Configured,
+};
+
 /// Weight of a new call in the moving average.
 const WEIGHT: f64 = 0.125;
 
@@ -38,6 +47,11 @@ impl Observed {
         };
         // Of two calls that end at once one may be lost: it is an average.
         self.ratio.store(after.to_bits(), Ordering::Relaxed);
+    }
+
+    /// The prediction counts again.
+    pub(crate) fn forget(&self) {
+        self.ratio.store(0, Ordering::Relaxed);
     }
 
     /// What a call of this size would take by what was seen; `None` before the first call.

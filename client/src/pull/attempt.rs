@@ -19,6 +19,7 @@ use crate::error::NodeFault;
 use crate::in_flight::Backlog;
 use crate::options::Out;
 use crate::paths::frames::{Exchanged, Outgoing, exchange};
+use crate::paths::remote::hints::SlotHints;
 use crate::router::Router;
 
 /// One try of a pull: everything but its keys.
@@ -30,6 +31,8 @@ pub(super) struct Try<'a> {
     pub(super) lanes: Option<&'a Lanes>,
     pub(super) router: &'a Arc<Router>,
     pub(super) ask: Ask,
+    /// Where the slots of its keys go, if later pulls will READ them.
+    pub(super) hints: Option<&'a Arc<SlotHints>>,
     /// When it began.
     pub(super) now: Instant,
     /// Until when it may take.
@@ -100,8 +103,8 @@ impl Try<'_> {
     /// Has a joint frame carried that this pull opened.
     fn carry(self, carrier: Carrier) {
         let (cluster, plans) = (self.cluster.clone(), self.plans.clone());
-        let (router, ask) = (self.router.clone(), self.ask);
-        let fetch = move |keys| fetch_joint(cluster, plans, router, ask, keys);
+        let (router, ask, hints) = (self.router.clone(), self.ask, self.hints.cloned());
+        let fetch = move |keys| fetch_joint(cluster, plans, router, ask, hints, keys);
         self.cluster.runtime.spawn(carrier.run(fetch));
     }
 
@@ -111,7 +114,7 @@ impl Try<'_> {
         let request = |cut| self.request(plan, cut);
         if let [only] = plan.cuts.as_slice() {
             let reply = request(only).await;
-            receive(self.router, plan, only, reply, out, &mut failed);
+            receive(self, plan, only, reply, out, &mut failed);
             return failed;
         }
         let mut waiting = FuturesUnordered::new();
@@ -120,7 +123,7 @@ impl Try<'_> {
         let mut backlog = Backlog::start(cuts, |cut| waiting.push(tagged(cut)));
         while let Some((cut, reply)) = waiting.next().await {
             waiting.extend(backlog.after(cut.node).map(tagged));
-            receive(self.router, plan, cut, reply, out, &mut failed);
+            receive(self, plan, cut, reply, out, &mut failed);
         }
         failed
     }
@@ -146,7 +149,7 @@ impl Try<'_> {
         let send = Outgoing {
             kind: FrameKind::Pull,
             want: FrameKind::Pulled,
-            body: vec![plan.body(self.router, cut, self.ask)],
+            body: vec![plan.body(self.router, cut, self.ask, self.hints.is_some())],
             rows,
             bytes: rows * self.ask.row_bytes(self.router) as u64,
         };
@@ -161,6 +164,7 @@ async fn fetch_joint(
     plans: Arc<PlanPool>,
     router: Arc<Router>,
     ask: Ask,
+    hints: Option<Arc<SlotHints>>,
     wanted: JointKeys,
 ) -> Option<JointRows> {
     let row_bytes = ask.row_bytes(&router);
@@ -181,6 +185,7 @@ async fn fetch_joint(
         lanes: None,
         router: &router,
         ask,
+        hints: hints.as_ref(),
         now: Instant::now(),
         by: wanted.until,
     };
@@ -201,7 +206,7 @@ enum Reply {
 
 /// Takes in what came for one cut.
 fn receive(
-    router: &Router,
+    Try { router, hints, .. }: Try<'_>,
     plan: &Plan,
     cut: &Cut,
     reply: Reply,
@@ -217,18 +222,20 @@ fn receive(
         });
     };
     match reply {
-        Reply::Frame(Exchanged::Answered(body)) => match scatter(plan, cut, body, out) {
-            Ok(refused) => {
-                for group in refused {
-                    fail(group.keys, NodeFault::Refused(group.refusal));
+        Reply::Frame(Exchanged::Answered(body)) => {
+            match scatter(plan, cut, body, hints.map(Arc::as_ref), out) {
+                Ok(refused) => {
+                    for group in refused {
+                        fail(group.keys, NodeFault::Refused(group.refusal));
+                    }
+                }
+                Err(error) => {
+                    let node = &router.nodes[cut.node as usize].name;
+                    tracing::warn!(%node, %error, "a pull was answered with something else");
+                    fail(cut.keys.clone(), NodeFault::Malformed(error.to_string()));
                 }
             }
-            Err(error) => {
-                let node = &router.nodes[cut.node as usize].name;
-                tracing::warn!(%node, %error, "a pull was answered with something else");
-                fail(cut.keys.clone(), NodeFault::Malformed(error.to_string()));
-            }
-        },
+        }
         Reply::Frame(Exchanged::Refused(refusal)) => {
             fail(cut.keys.clone(), NodeFault::Refused(refusal));
         }

@@ -33,7 +33,9 @@ pub(crate) enum Now {
 /// node makes rows.
 #[inline]
 pub(crate) fn can_read(ask: Ask) -> bool {
-    ask.path != PathChoice::Quic && !ask.with_state && ask.missing != Missing::Init
+    matches!(ask.path, PathChoice::Auto | PathChoice::Local)
+        && !ask.with_state
+        && ask.missing != Missing::Init
 }
 
 impl Puller {

@@ -2,6 +2,7 @@
 //! for it), scatter what comes, and try again for what did not.
 //!
 //! * [`in_place`]: rows of nodes on this host, read without asking.
+//! * [`one_sided`]: rows of other hosts, by RDMA READ.
 //! * [`plan`]: the other keys without duplicates, by shard and node, cut into frames.
 //! * [`attempt`]: sends the frames of one try.
 //! * [`coalesce`]: lets small pulls share a frame.
@@ -15,6 +16,7 @@
 mod attempt;
 mod coalesce;
 pub(crate) mod in_place;
+mod one_sided;
 pub(crate) mod plan;
 mod scatter;
 pub(crate) mod widen;
@@ -32,6 +34,7 @@ use crate::error::{ClientError, NodeFault, UnavailableKeys};
 use crate::limits::COALESCE_KEYS_MAX;
 use crate::maps::CachedMap;
 use crate::options::Out;
+use crate::paths::remote::RemoteTable;
 use crate::paths::rows::{MappedTable, MappedTables};
 use crate::retry::Tries;
 use crate::router::Router;
@@ -48,6 +51,8 @@ pub(crate) struct Puller {
     map: Arc<CachedMap>,
     /// Its shards that are mapped here.
     pub(crate) mapped: Arc<MappedTable>,
+    /// Those that are READ.
+    remote: RemoteTable,
     /// Small pulls on their way.
     lanes: Lanes,
     plans: Arc<PlanPool>,
@@ -67,6 +72,7 @@ impl Puller {
             cluster: map.cluster.clone(),
             map: map.clone(),
             mapped: MappedTable::new(all, map.cluster.config.devices.clone()),
+            remote: RemoteTable::default(),
             lanes: Lanes::new(map.router()),
             plans: plans.clone(),
         }
@@ -98,9 +104,14 @@ impl Puller {
             let by = tries.begin(now);
             if pending.is_none() && can_read(ask) {
                 pending = Box::pin(self.read(&router, keys, ask, out, by)).await?;
-                if pending.as_ref().is_some_and(Vec::is_empty) {
-                    return Ok(Vec::new());
-                }
+            }
+            let mut hints = None;
+            if let Some(shards) = self.remote_shards(&router, ask) {
+                let reading = self.read_remote(&shards, (keys, &mut pending), ask.path, out, by);
+                hints = Box::pin(reading).await?;
+            }
+            if pending.as_ref().is_some_and(Vec::is_empty) {
+                return Ok(Vec::new());
             }
             let call = Try {
                 cluster: &self.cluster,
@@ -108,6 +119,7 @@ impl Puller {
                 lanes: coalesce.then_some(&self.lanes),
                 router: &router,
                 ask,
+                hints: hints.as_ref(),
                 now,
                 by,
             };
@@ -128,12 +140,7 @@ impl Puller {
             let fresh = Box::pin(self.map.after_faults(&router, faults, by)).await?;
             tokio::time::sleep(pause).await;
             let whole = fresh.generation != router.generation || failed.iter().any(is_gone);
-            pending = (!whole).then(|| {
-                let mut positions: Vec<u32> =
-                    failed.into_iter().flat_map(|f| f.positions).collect();
-                positions.sort_unstable();
-                positions
-            });
+            pending = (!whole).then(|| positions_of(failed));
             (router, now) = (fresh, Instant::now());
         }
     }
@@ -148,6 +155,12 @@ fn check_shape(router: &Router, ask: Ask, out: &Out<'_>) -> Result<(), ClientErr
     let found = format!("rows of {} B", out.row_bytes);
     let wanted = format!("rows of {row_bytes} B: it is {} now", router.state.word());
     Err(ClientError::shape("the buffer", found, wanted))
+}
+
+fn positions_of(failed: Vec<Failed>) -> Vec<u32> {
+    let mut positions: Vec<u32> = failed.into_iter().flat_map(|f| f.positions).collect();
+    positions.sort_unstable();
+    positions
 }
 
 fn is_gone(failed: &Failed) -> bool {

@@ -7,7 +7,8 @@ use std::ops::{Deref, DerefMut, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use mneme_proto::frame::{Missing, PULL_WITH_STATE, PullGroup, PullHeader};
+use mneme_net::rdma::Read;
+use mneme_proto::frame::{Missing, PULL_WITH_SLOTS, PULL_WITH_STATE, PullGroup, PullHeader};
 use mneme_proto::map::TableState;
 use mneme_proto::mix64::mix64;
 use zerocopy::IntoBytes;
@@ -67,6 +68,8 @@ pub(crate) struct Plan {
     pub(crate) duplicates: Vec<(u32, u32)>,
     pub(crate) groups: Vec<Group>,
     pub(crate) cuts: Vec<Cut>,
+    /// Room for the READs that are made of it.
+    pub(crate) reads: Vec<Read>,
     /// Open addressing over keys: position + 1 of a key's first occurrence, 0 is free.
     firsts: Vec<u32>,
     /// Rank of the shard, per wanted key; [`DUPLICATE`] for those that are not sent.
@@ -229,7 +232,7 @@ impl Plan {
     }
 
     /// The body of a frame.
-    pub(crate) fn body(&self, router: &Router, cut: &Cut, ask: Ask) -> Bytes {
+    pub(crate) fn body(&self, router: &Router, cut: &Cut, ask: Ask, with_slots: bool) -> Bytes {
         let (groups, keys) = (cut.groups.len(), cut.keys.len());
         let bytes = size_of::<PullHeader>() + groups * size_of::<PullGroup>() + keys * 8;
         let mut body = Vec::with_capacity(bytes);
@@ -239,7 +242,8 @@ impl Plan {
             groups: (groups as u32).into(),
             keys: (keys as u32).into(),
             missing: ask.missing as u8,
-            flags: if ask.with_state { PULL_WITH_STATE } else { 0 },
+            flags: u8::from(ask.with_state) * PULL_WITH_STATE
+                + u8::from(with_slots) * PULL_WITH_SLOTS,
             reserved: [0; 6],
         };
         body.extend_from_slice(header.as_bytes());

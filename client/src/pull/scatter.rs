@@ -6,6 +6,7 @@ use bytes::Buf;
 use mneme_net::Body;
 use mneme_proto::codec;
 use mneme_proto::frame::{GroupOutcome, PulledHeader, Status};
+use mneme_proto::ids::Generation;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::views::pad_to_8;
 use zerocopy::FromBytes;
@@ -13,6 +14,7 @@ use zerocopy::FromBytes;
 use super::plan::{Cut, Plan};
 use crate::error::NodeFault;
 use crate::options::Out;
+use crate::paths::remote::hints::SlotHints;
 
 /// Why an answer is not one to the frame that was sent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -36,7 +38,7 @@ pub(crate) struct RefusedGroup {
 }
 
 /// Checks an answer against its frame and copies what it brings. Rows of refused groups are
-/// left as they are.
+/// left as they are. With `hints` the frame has asked for slots, which go there.
 ///
 /// # Errors
 /// [`Malformed`]; some rows may have been written.
@@ -44,10 +46,17 @@ pub(crate) fn scatter(
     plan: &Plan,
     cut: &Cut,
     mut body: Body,
+    hints: Option<&SlotHints>,
     out: &mut Out<'_>,
 ) -> Result<Vec<RefusedGroup>, Malformed> {
     let (groups, keys) = (cut.groups.len(), cut.keys.len());
-    let refusals_bytes = check_header(&mut body, groups, keys, out.row_bytes)?;
+    let hints_bytes = hints.map_or(0, |_| 8 * (groups + keys));
+    let refusals_bytes = check_header(&mut body, groups, keys, out.row_bytes, hints_bytes)?;
+    if let Some(hints) = hints {
+        let mut tail = body.clone();
+        tail.advance(body.len() - hints_bytes);
+        take_hints(plan, cut, tail, hints);
+    }
     let mut head = vec![0; groups * size_of::<GroupOutcome>() + keys + pad_to_8(keys)];
     body.copy_to_slice(&mut head);
     let (outcomes, rest) = <[GroupOutcome]>::ref_from_prefix_with_elems(&head, groups)
@@ -90,12 +99,22 @@ pub(crate) fn scatter(
     Ok(refused)
 }
 
-/// Takes the fixed start off `body`; returns the bytes of refusals at its end.
+fn take_hints(plan: &Plan, cut: &Cut, mut section: Body, hints: &SlotHints) {
+    for group in plan.groups_of(cut) {
+        let generation = Generation(section.get_u64_le());
+        for key in &plan.keys[group.keys] {
+            hints.set(key.get(), generation, section.get_u64_le());
+        }
+    }
+}
+
+/// Takes the fixed start off `body`; returns the bytes of its refusals.
 fn check_header(
     body: &mut Body,
     groups: usize,
     keys: usize,
     row_bytes: usize,
+    hints_bytes: usize,
 ) -> Result<usize, Malformed> {
     let mut bytes = [0; size_of::<PulledHeader>()];
     if body.try_copy_to_slice(&mut bytes).is_err() {
@@ -114,7 +133,8 @@ fn check_header(
         return Err(Malformed(why));
     }
     let refusals_bytes = header.refusals_bytes.get() as usize;
-    let sections = groups * size_of::<GroupOutcome>() + keys + pad_to_8(keys) + keys * row_bytes;
+    let sections =
+        groups * size_of::<GroupOutcome>() + keys + pad_to_8(keys) + keys * row_bytes + hints_bytes;
     if body.len() != sections + refusals_bytes {
         let why = format!(
             "its sections take {} B, it has {}",

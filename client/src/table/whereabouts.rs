@@ -13,6 +13,8 @@ use crate::error::ClientError;
 use crate::options::{PathChoice, PathReport, WhereReport};
 use crate::paths::choice::PathEstimate;
 use crate::paths::frames::links::NodeLink;
+use crate::paths::frames::rdma_way::RdmaNode;
+use crate::paths::remote::RemoteTable;
 use crate::router::Router;
 
 impl Table {
@@ -71,34 +73,26 @@ impl Table {
         let reads = mapped.is_some_and(|mapped| mapped.has(shard) && mapped.is_open());
         let [socket, quic] = node.estimate_frames(1, bytes);
         let forced = self.cluster().config.path;
+        let is_readable = RemoteTable::is_readable(router, &self.cluster().config);
+        let rdma = by_rdma(node, forced, is_readable, bytes);
+        let rdma_or_quic = rdma.map_or((PathKind::Quic, "connected already"), |why| {
+            (PathKind::Rdma, why)
+        });
         let (chosen, why) = match (forced, node.local.offer()) {
             (PathChoice::Quic, _) => (PathKind::Quic, "the configuration says so"),
             (PathChoice::Local, _) => (PathKind::Local, "the configuration says so"),
             (PathChoice::Auto, None) if reads => (PathKind::Local, "its pool is mapped here"),
+            (PathChoice::Rdma, _) => rdma_or_quic,
+            (PathChoice::Auto, _) if !reads && node.may_take_rdma(forced) => rdma_or_quic,
             (PathChoice::Auto, None) => (PathKind::Quic, "the only one from here"),
             (PathChoice::Auto, Some(_)) if reads => (PathKind::Local, "its memory is mapped here"),
             (PathChoice::Auto, Some(_)) => by_frames(node, &[socket, quic]),
         };
         let us = |ns: u64| ns as f64 / 1000.0;
-        let mut paths = Vec::new();
-        // A node's pools differ: each was probed.
-        let of_pool = |kind| Some(&medium?.path(kind)?.cost);
         let shares = router
             .node(shard)
             .is_some_and(|route| !route.shared.is_empty());
-        if let Some(cost) = node
-            .local
-            .load_cost()
-            .filter(|_| shares || node.local.offer().is_some())
-        {
-            let seen = node.local.rows.estimate_ns(cost, 1, bytes);
-            let cost = of_pool(PathKind::Local).unwrap_or(cost);
-            paths.push((PathKind::Local, cost.predict_ns(1, bytes), seen));
-        }
-        let cost = &node.route.cost;
-        let seen = node.observed.estimate_ns(cost, 1, bytes);
-        let cost = of_pool(PathKind::Quic).unwrap_or(cost);
-        paths.push((PathKind::Quic, cost.predict_ns(1, bytes), seen));
+        let paths = costs(node, medium, shares, is_readable, bytes);
         let report = |(path, predicted_ns, seen_ns): (PathKind, u64, Option<u64>)| PathReport {
             path,
             predicted_us: us(predicted_ns),
@@ -107,10 +101,71 @@ impl Table {
             why: match path == chosen {
                 true => why,
                 false if path == PathKind::Local => "not worth its set-up yet",
+                false if path == PathKind::Rdma => rdma.err().unwrap_or("dearer"),
                 false => "dearer",
             },
         };
         paths.into_iter().map(report).collect()
+    }
+}
+
+/// The paths to a node, with the predicted and observed nanoseconds of a pull of one row.
+fn costs(
+    node: &NodeLink,
+    medium: Option<&Medium>,
+    shares: bool,
+    is_readable: bool,
+    bytes: u64,
+) -> Vec<(PathKind, u64, Option<u64>)> {
+    let mut paths = Vec::new();
+    // A node's pools differ: each was probed.
+    let of_pool = |kind| Some(&medium?.path(kind)?.cost);
+    if let Some(cost) = node
+        .local
+        .load_cost()
+        .filter(|_| shares || node.local.offer().is_some())
+    {
+        let seen = node.local.rows.estimate_ns(cost, 1, bytes);
+        let cost = of_pool(PathKind::Local).unwrap_or(cost);
+        paths.push((PathKind::Local, cost.predict_ns(1, bytes), seen));
+    }
+    if node.route.rdma.is_some() {
+        let RdmaNode { reads, frames, .. } = &node.rdma;
+        let (cost, observed) = match is_readable {
+            true => (&reads.cost, &reads.observed),
+            false => (&frames.cost, &frames.observed),
+        };
+        paths.push((
+            PathKind::Rdma,
+            cost.predict_ns(1, bytes),
+            observed.estimate_ns(cost, 1, bytes),
+        ));
+    }
+    let cost = &node.route.cost;
+    let seen = node.observed.estimate_ns(cost, 1, bytes);
+    let cost = of_pool(PathKind::Quic).unwrap_or(cost);
+    paths.push((PathKind::Quic, cost.predict_ns(1, bytes), seen));
+    paths
+}
+
+/// How a row would come over RDMA, or why it would not.
+fn by_rdma(
+    node: &NodeLink,
+    path: PathChoice,
+    is_readable: bool,
+    bytes: u64,
+) -> Result<&'static str, &'static str> {
+    let (RdmaNode { reads, frames, .. }, insists) = (&node.rdma, path == PathChoice::Rdma);
+    let by_frame = frames.verdict(node, insists, bytes).map(|()| "by frame");
+    match path {
+        PathChoice::Local | PathChoice::Quic => Err("the configuration forbids it"),
+        _ if node.adapter().is_absent() => Err("this client has no device"),
+        _ if !node.may_take_rdma(path) => Err("dearer"),
+        _ if !is_readable => by_frame,
+        _ => reads
+            .verdict(node, insists, bytes)
+            .map(|()| "by READ")
+            .or_else(|why| by_frame.or(Err(why))),
     }
 }
 

@@ -501,6 +501,7 @@ impl State {
             | NodeRequest::PoolAccess
             | NodeRequest::PoolRenew { .. }
             | NodeRequest::PoolAttach { .. }
+            | NodeRequest::Rdma(_)
             | NodeRequest::Persist { .. } => NodeResponse::Done,
             NodeRequest::FinishLoad { table, generation } => {
                 lock(&self.held).insert(generation.0);

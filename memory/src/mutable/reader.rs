@@ -13,6 +13,7 @@ use crate::header::RegionHeader;
 use crate::index::Table;
 use crate::keys::KeySource;
 use crate::limits::{PREFETCH_ROWS, READ_SPINS_MAX};
+use crate::slab::Slab;
 use crate::slot::SlotRead;
 use crate::words;
 
@@ -68,6 +69,10 @@ pub struct BatchOutcome {
 impl MutableReader {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
         Self { shared }
+    }
+
+    pub(crate) fn slab(&self) -> &Slab {
+        &self.shared.rows
     }
 
     /// Rows in the shard.

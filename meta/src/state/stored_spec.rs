@@ -37,6 +37,12 @@ struct StoredSpec {
     key_type: KeyType,
     #[serde(deserialize_with = "mneme_proto::since::version::<3, _, _>")]
     tier: TierChoice,
+    #[serde(deserialize_with = "rdma_reads")]
+    rdma_reads: bool,
+}
+
+fn rdma_reads<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
+    since::version_or::<3, _, _>(from, true)
 }
 
 /// Tables of earlier versions are in memory, whatever the default of new ones is.

@@ -207,6 +207,11 @@ impl State {
                 spec.durability = value.parse()?;
                 continue;
             }
+            if name == "rdma_reads" {
+                spec.rdma_reads =
+                    mneme_proto::words::parse("rdma_reads", &value.to_lowercase(), &[true, false])?;
+                continue;
+            }
             if spec.limits.set(name, value)? {
                 continue;
             }

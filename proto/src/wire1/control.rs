@@ -214,7 +214,7 @@ frozen! {
         Renew { applied: u64 },
         Attach { table: TableId, generation: TableGeneration, shards: Vec<ShardIndex> },
     } else {
-        Today::Persist { .. } => None,
+        Today::Persist { .. } | Today::Rdma(_) => None,
         Today::PoolAccess | Today::PoolRenew { .. } | Today::PoolAttach { .. } => None,
     }
 
@@ -231,6 +231,7 @@ frozen! {
         Attached { drained: u64, shards: Vec<AttachedShard> },
     } else {
         Today::PoolSession { .. } => None,
+        Today::Rdma(_) => None,
     }
     struct AttachedShard = control::AttachedShard {
         shard: ShardIndex,

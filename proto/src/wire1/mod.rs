@@ -143,11 +143,12 @@ pub fn request(server: Server, kind: FrameKind, body: Vec<Bytes>) -> Result<Vec<
 }
 
 /// A catalogue of this version would make a table of integer keys for one of string ids, and one
-/// in DRAM for one in CXL memory.
+/// in DRAM for one in CXL memory. It would forget that READs are forbidden.
 fn frozen_catalogue_request(archive: &[u8]) -> Result<Option<Bytes>, CodecError> {
     match codec::decode(archive)? {
         CatalogueRequest::CreateTable { spec, .. } if spec.key_type != KeyType::U64 => Ok(None),
         CatalogueRequest::CreateTable { spec, .. } if spec.tier == TierChoice::Cxl => Ok(None),
+        CatalogueRequest::CreateTable { spec, .. } if !spec.rdma_reads => Ok(None),
         _ => frozen::<control::CatalogueRequest>(archive),
     }
 }

@@ -25,6 +25,7 @@ frozen! {
         limits: TableLimits;
         tier: schema::TierChoice::Auto,
         key_type: schema::KeyType::U64,
+        rdma_reads: true,
         durability: schema::Durability::Memory,
     }
 

@@ -2,6 +2,7 @@
 
 use mneme_proto::control::{AttachedShard, NodeRequest, NodeResponse};
 use mneme_proto::ids::{RegionId, SessionId};
+use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse};
 use mneme_proto::refusal::Refusal;
 
 use super::{EPOCH, GENERATION, SHARD, TABLE, descriptor, sealed, text};
@@ -64,6 +65,10 @@ pub fn node_requests() -> Vec<NodeRequest> {
             generation: GENERATION,
             shards: vec![SHARD],
         },
+        NodeRequest::Rdma(RdmaRequest::Connect {
+            pairs: vec![pair()],
+            reads: None,
+        }),
     ]
 }
 
@@ -103,5 +108,20 @@ pub fn node_responses() -> Vec<NodeResponse> {
             }],
         },
         NodeResponse::PoolSession { session: 54 },
+        NodeResponse::Rdma(RdmaResponse::Connected {
+            session: 51,
+            pairs: vec![pair()],
+        }),
     ]
+}
+
+fn pair() -> PairAddress {
+    PairAddress {
+        gid: [52; 16],
+        lid: 53,
+        mtu_bytes: 1024,
+        number: 54,
+        first_packet: 55,
+        reads_max: 16,
+    }
 }

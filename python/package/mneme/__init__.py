@@ -11,7 +11,7 @@ class tells shapes and errors. Rows of Engram tables by the tokens of a text: `m
 """
 
 from mneme import engram
-from mneme._mneme import Pushed, string_key
+from mneme._mneme import Pushed, Registration, string_key
 from mneme._mneme import __version__ as __version__
 from mneme.calls import Call
 from mneme.client import Client, connect
@@ -56,6 +56,7 @@ __all__ = [
     "OutOfRangeError",
     "PushError",
     "Pushed",
+    "Registration",
     "Status",
     "Table",
     "TableExistsError",

@@ -12,6 +12,8 @@ from types import TracebackType
 from typing import Any, Literal, Optional, TypeVar, Union
 from weakref import WeakSet
 
+import numpy.typing as npt
+
 from mneme import _mneme, words
 from mneme.calls import Call, Pushes, drain
 from mneme.files import Imported, import_file
@@ -34,9 +36,10 @@ def connect(config: Union[str, os.PathLike[str], None] = None, **options: Any) -
     `config` is a `client.toml`, as `mneme dev` writes it. Without one it is the file that
     `MNEME_CONFIG` names, else that of the last `mneme dev`. `options` are keys of that file and
     come before it. With `catalogue=["host:7400"]` and `identity="certs/me"` no file is needed at
-    all; others are `tenant`, `deadline` and `connect_timeout` (in seconds), `path` ("auto", "local"
-    or "quic"), `coalesce_us`, `busy_poll_us`, `segmentation_offload`, and `io_threads`: threads
-    that carry the connections to nodes, where one core is too slow for all rows of a process.
+    all; others are `tenant`, `deadline` and `connect_timeout` (in seconds), `path` ("auto",
+    "local", "rdma" or "quic"), `rdma` ("auto", "off" or a device), `rdma_hints`, `coalesce_us`,
+    `busy_poll_us`, `segmentation_offload`, and `io_threads`: threads that carry the connections to
+    nodes, where one core is too slow for all rows of a process.
     `devices` lists where shared CXL pools are sought, if not on all DAX devices.
 
     Raises `ConfigError` for what cannot be used, by name; `UnavailableError` if no member of the
@@ -119,6 +122,24 @@ class Client:
         self._pushes.add(table, call)
         _watch_worker()
 
+    def register(self, array: npt.NDArray[Any]) -> _mneme.Registration:
+        """Pins an array for the RDMA device, for as long as the result is kept and not closed.
+
+        Rows that `pull(keys, out=...)` fetches by READ then land in the array, or in a slice of it,
+        without a copy. The array cannot be resized meanwhile. Without a device pulls fill it as any
+        other, and the result's `fault` says why.
+
+        Raises `InvalidError` for an array that is not C-contiguous and writeable.
+        """
+        return self._link.register(array)
+
+    def rdma_stats(self) -> dict[str, int]:
+        """Counts `rows_read`, `rows_rejected`, `frames` and `fallbacks` of this process's calls.
+
+        Background calls, such as `pull_async`, are not counted.
+        """
+        return dict(json.loads(self._link.rdma_stats()))
+
     def table(self, name: str) -> Table:
         """Opens a table. Raises `NoTableError`."""
         return Table(self, name)
@@ -147,6 +168,7 @@ class Client:
         max_bytes: Optional[int] = None,
         durability: Literal["memory", "disk"] = "disk",
         tier: Literal["auto", "dram", "cxl"] = "auto",
+        rdma_reads: bool = True,
     ) -> Table:
         """Makes a table and opens it.
 
@@ -166,7 +188,7 @@ class Client:
         more than `max_bytes` of memory are refused. `engram` is for `mneme.engram.create_table`.
         With `durability="memory"` pushes wait for no disk, and rows end with their node's process.
         `tier` is the memory that the rows lie in.
-        `describe` tells all that is effective.
+        `rdma_reads=False` forbids one-sided RDMA READs. `describe` tells all that is effective.
 
         Raises `InvalidError` naming what is wrong, `TableExistsError`, `LimitError`.
         """
@@ -192,6 +214,7 @@ class Client:
             "master": master,
             "durability": durability,
             "tier": tier,
+            "rdma_reads": rdma_reads,
             "engram": engram,
             "max_rows": max_rows,
             "max_bytes": max_bytes,

@@ -206,6 +206,7 @@ class Table(_mneme.Table):
 
         `max_rows` and `max_bytes` (of memory) refuse pushes that would add more; `None` lifts them.
         `durability` is "memory" or "disk"; with "disk" the call returns when all rows are on disk.
+        `rdma_reads=False` forbids one-sided RDMA READs.
         """
         limits = {"max_rows": "max-rows", "max_bytes": "max-bytes"}
         wanted = [

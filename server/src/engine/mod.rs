@@ -6,6 +6,7 @@
 pub mod pull;
 pub mod push;
 pub mod replies;
+mod slots;
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mneme_memory::Slot;
 use mneme_proto::control::DiskReport;
-use mneme_proto::frame::{LoadHeader, Missing, PullView, PushView};
+use mneme_proto::frame::{LoadHeader, Missing, PULL_WITH_SLOTS, PullView, PushView};
 use mneme_proto::ids::{Epoch, SessionId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
@@ -200,6 +201,9 @@ impl Engine {
         let mut body = vec![Bytes::from_owner(reply)];
         if !refusals.is_empty() {
             body.push(refusals);
+        }
+        if view.header.flags & PULL_WITH_SLOTS != 0 {
+            body.push(slots::hints(table, view));
         }
         body
     }

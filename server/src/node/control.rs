@@ -47,6 +47,7 @@ impl Holdings {
             | NodeRequest::PoolAccess
             | NodeRequest::PoolRenew { .. }
             | NodeRequest::PoolAttach { .. }
+            | NodeRequest::Rdma(_)
             | NodeRequest::LocalAccess
             | NodeRequest::LocalHello { .. }
             | NodeRequest::Renew { .. }

@@ -37,6 +37,7 @@ use crate::engine::Engine;
 use crate::log::{Log, LogThreads};
 use crate::pools::Pools;
 use crate::sharing::Sharing;
+use crate::sharing::rdma::RdmaSharing;
 use catalogue::{CatalogueConnection, Newcomer, Registration, Revoked};
 use directory::{DataDir, DataError};
 use holdings::{HeldTable, Holdings};
@@ -66,6 +67,7 @@ pub(crate) struct Process {
     pub(crate) host: Option<String>,
     /// Its socket for them.
     pub(crate) socket: Option<String>,
+    pub(crate) rdma: RdmaSharing,
     pub(crate) pools: Vec<Arc<Pool>>,
     pub(crate) directory: DataDir,
     /// Bytes of log between two checkpoints of a shard, if an operator says so.
@@ -96,6 +98,7 @@ impl Node {
             address: process.address,
             domain: process.domain,
             host: process.host,
+            rdma: process.rdma.offer(),
             pools: &process.pools,
             directory: &directory,
             has_tables: !tables.is_empty(),
@@ -103,7 +106,11 @@ impl Node {
         };
         let mut registered = newcomer.register(&process.catalogue).await?;
         let (rebuilt, pending) = (registered.rebuilt, registered.pending.take());
-        let sharing = Arc::new(Sharing::new(process.socket, Arc::clone(&registered.pools)));
+        let sharing = Arc::new(Sharing::new(
+            process.socket,
+            Arc::clone(&registered.pools),
+            process.rdma,
+        ));
         let engine = Arc::new(Engine::under(lease, Arc::clone(&log)));
         let directory = Arc::new(directory);
         let link = process.catalogue;
@@ -148,6 +155,11 @@ impl Node {
         );
         tasks.spawn_on(Arc::clone(&self.catalogue).tend_sessions(), background);
         tasks.spawn_on(Arc::clone(self).watch_devices(), background);
+        let (sharing, engine) = (Arc::clone(self.sharing()), Arc::clone(self.engine()));
+        tasks.spawn_on(
+            async move { sharing.rdma().tend(&engine.tables).await },
+            background,
+        );
         let sharing = Arc::clone(self.sharing());
         tasks.spawn_on(async move { sharing.release().await }, background);
         tasks

@@ -22,6 +22,15 @@ const QUIC_COST: PathCost = PathCost {
     origin: CostOrigin::Configured,
 };
 
+/// What READs are taken to cost on a card of 100 Gbit/s, until a client has observed them.
+const RDMA_COST: PathCost = PathCost {
+    fixed_ns: 5_000,
+    row_ns: 100,
+    kib_ns: 100,
+    setup_us: 5_000,
+    origin: CostOrigin::Configured,
+};
+
 /// What all regions of a pool share, on a node that answers at `address`; `host` is what names its
 /// host to clients there, if they may read its regions in place. What that costs is measured.
 pub(super) fn medium(
@@ -66,6 +75,31 @@ pub(super) fn medium(
 }
 
 impl Pools {
+    /// Names the node's RDMA device among the paths, if it has one. No map holds a key.
+    #[must_use]
+    pub fn with_rdma(mut self, device: Option<&str>) -> Self {
+        let rdma = device.map(|device| PathEntry {
+            kind: PathKind::Rdma,
+            locator: device.to_owned(),
+            cost: RDMA_COST,
+        });
+        for pool in self
+            .iter()
+            .filter(|pool| device.is_some() && !pool.can_be_pinned())
+        {
+            tracing::warn!(
+                pool = %pool.spec(),
+                "its rows go by frame, not by RDMA READ: pages on a disk cannot be pinned, nor \
+                 those of a NUMA node that was not brought online with `daxctl ... --no-movable`"
+            );
+        }
+        for medium in &mut self.media {
+            medium.paths.extend(rdma.clone());
+            medium.paths.sort_by_key(|path| path.kind == PathKind::Quic);
+        }
+        self
+    }
+
     /// The descriptor of a mutable shard, as of now.
     #[must_use]
     pub fn describe_mutable(&self, writer: &MutableWriter) -> Descriptor {

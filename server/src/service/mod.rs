@@ -1,11 +1,12 @@
-//! Answers: what a request gets, whichever door it came through. The doors are [`quic`] and
-//! [`local`]; both bring a caller that is known and a whole frame, and send back what
+//! Answers: what a request gets, whichever door it came through. The doors are [`quic`], [`rdma`]
+//! and [`local`]; each brings a caller that is known and a whole frame, and sends back what
 //! [`Service::answer`] returns. What takes long goes to the background runtime, so that no pull
 //! waits behind it.
 
 mod background;
 mod local;
 mod quic;
+mod rdma;
 mod threads;
 
 use std::cell::RefCell;
@@ -21,7 +22,8 @@ use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::{FrameKind, PullView, PushView};
 use mneme_proto::grant::Level;
-use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
+use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration, TableId};
+use mneme_proto::rdma::RdmaRequest;
 use mneme_proto::refusal::Refusal;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -120,7 +122,7 @@ struct Answer {
 /// An answer, or the refusal of the whole request.
 type Answered = Result<Answer, Refusal>;
 
-/// Serves both doors until the endpoint is closed. Runs within a `LocalSet`.
+/// Serves all doors until the endpoint is closed. Runs within a `LocalSet`.
 async fn serve<B: Background>(doors: Doors, resources: Resources<B>) {
     let busy = BusyPoll::new(doors.busy_poll);
     tokio::task::spawn_local(Arc::clone(&busy).run());
@@ -136,6 +138,7 @@ async fn serve<B: Background>(doors: Doors, resources: Resources<B>) {
     });
     tokio::select! {
         () = quic::serve(&service, &doors.endpoint, doors.thread) => {}
+        () = rdma::serve(&service, doors.busy_poll) => {}
         () = local::serve(&service, doors.arrivals) => {}
     }
 }
@@ -222,7 +225,7 @@ impl<B: Background> Service<B> {
     async fn control(&self, caller: Caller<'_>, body: &[u8]) -> Answered {
         let request: NodeRequest = codec::decode(body).map_err(malformed)?;
         let Some((id, needs)) = request.needs() else {
-            return self.about_no_table(caller, &request);
+            return self.about_no_table(caller, request).await;
         };
         let known = self
             .engine
@@ -260,6 +263,9 @@ impl<B: Background> Service<B> {
                 let reader = Reader::Pool(self.sharing.pool_session(caller.principal(), session)?);
                 return self.attach(reader, table, generation, shards).await;
             }
+            NodeRequest::Rdma(request) => {
+                NodeResponse::Rdma(self.about_rdma(caller, request, Some(table)).await?)
+            }
             other => {
                 let (background, peer) = (Arc::clone(&self.background), caller.principal().clone());
                 self.in_background(async move { background.control(&peer, other).await })
@@ -270,7 +276,7 @@ impl<B: Background> Service<B> {
     }
 
     /// Requests of a client about its own standing with the node.
-    fn about_no_table(&self, caller: Caller<'_>, request: &NodeRequest) -> Answered {
+    async fn about_no_table(&self, caller: Caller<'_>, request: NodeRequest) -> Answered {
         let sharing = &self.sharing;
         let renew = |session, applied| {
             let may_read = |table| {
@@ -280,13 +286,15 @@ impl<B: Background> Service<B> {
             sharing.renew(session, applied, self.engine.lease_left_ms(), may_read)
         };
         let answer = match request {
+            NodeRequest::Rdma(request) => {
+                NodeResponse::Rdma(self.about_rdma(caller, request, None).await?)
+            }
             NodeRequest::LocalAccess => sharing.access(caller.certificate)?,
-            NodeRequest::Renew { applied } => renew(caller.local()?.session, *applied),
+            NodeRequest::Renew { applied } => renew(caller.local()?.session, applied),
             NodeRequest::PoolAccess => sharing.pool_access(caller.principal())?,
-            NodeRequest::PoolRenew { session, applied } => renew(
-                sharing.pool_session(caller.principal(), *session)?,
-                *applied,
-            ),
+            NodeRequest::PoolRenew { session, applied } => {
+                renew(sharing.pool_session(caller.principal(), session)?, applied)
+            }
             _ => {
                 return Err(Refusal::Malformed {
                     why: "a hello belongs at the start of a local connection".into(),
@@ -380,6 +388,12 @@ fn knows_map(table: &Table, request: &NodeRequest) -> bool {
             .all(|(shard, epoch)| table.knows_epoch(shard.0, epoch.0)),
         NodeRequest::Attach { generation, .. } | NodeRequest::PoolAttach { generation, .. } => {
             table.knows_generation(*generation)
+        }
+        NodeRequest::Rdma(RdmaRequest::Attach {
+            generation, shards, ..
+        }) => {
+            let knows = |(shard, epoch): &(ShardIndex, Epoch)| table.knows_epoch(shard.0, epoch.0);
+            table.knows_generation(*generation) && (table.is_sealed() || shards.iter().all(knows))
         }
         _ => true,
     }

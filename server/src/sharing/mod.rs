@@ -1,10 +1,11 @@
 //! What the node shares with processes of its host, and of hosts on its shared pools: sessions,
 //! regions that clients read in place, and the memory of dropped ones until nobody can be reading
-//! it (I-6). A thin shell around [`Tickets`] and [`ClientLeases`].
+//! it (I-6). A thin shell around [`Tickets`] and [`ClientLeases`]. [`rdma`] has the queue pairs.
 
 mod attach;
 pub mod client_leases;
 mod pool_sessions;
+pub mod rdma;
 pub mod tickets;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,6 +23,7 @@ use crate::limits::REGIONS_PER_SESSION_MAX;
 use crate::pools::Pools;
 use crate::sharing::client_leases::{ClientLeases, LeaseFigures, SessionNumber};
 use crate::sharing::pool_sessions::PoolSessions;
+use crate::sharing::rdma::RdmaSharing;
 use crate::sharing::tickets::{LocalPeer, Tickets, Token};
 use crate::tables::MutableShard;
 
@@ -33,6 +35,7 @@ pub struct Sharing {
     /// The abstract name of the node's socket.
     socket: Option<String>,
     pools: Arc<Pools>,
+    rdma: RdmaSharing,
     tickets: Mutex<Tickets>,
     pool_sessions: Mutex<PoolSessions>,
     regions: Mutex<Regions>,
@@ -82,16 +85,23 @@ fn token() -> Token {
 impl Sharing {
     /// Shares regions in `pools` over the socket of this name, or not at all.
     #[must_use]
-    pub fn new(socket: Option<String>, pools: Arc<Pools>) -> Self {
+    pub fn new(socket: Option<String>, pools: Arc<Pools>, rdma: RdmaSharing) -> Self {
         Self {
             socket,
             pools,
+            rdma,
             tickets: Mutex::default(),
             pool_sessions: Mutex::default(),
             regions: Mutex::default(),
             changed: Notify::new(),
             draining: watch::Sender::new(0),
         }
+    }
+
+    /// What it shares over RDMA.
+    #[must_use]
+    pub const fn rdma(&self) -> &RdmaSharing {
+        &self.rdma
     }
 
     /// The socket's name and a ticket to it.
@@ -219,6 +229,7 @@ impl Sharing {
     /// they have said that they are done.
     pub fn retire(&self, table: TableId, dropped: Dropped) {
         let header = dropped.close();
+        self.rdma.deregister(table, header.region);
         let mut regions = lock(&self.regions);
         if !regions.leases.drain(table, header.region, now_ms()) {
             regions.dropped.insert(header.region, dropped);
@@ -270,6 +281,7 @@ impl Sharing {
 
     /// Ends the sessions whose certificates are `over`, and their connections.
     pub fn end(&self, over: impl Fn(&Certificate) -> bool) {
+        self.rdma.end(&over);
         lock(&self.tickets).end(over);
     }
 

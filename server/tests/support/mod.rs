@@ -99,6 +99,7 @@ impl World {
     pub fn start_with(&self, local: bool) -> NodeHandle {
         let ca = self.dir.path().join("ca");
         let node = Node::start(NodeOptions {
+            rdma: mneme_net::rdma::Rdma::Off,
             links: LinkOptions::default(),
             listen: "127.0.0.1:0".parse().unwrap(),
             advertise: None,

@@ -20,6 +20,7 @@ use mneme_proto::ids::{
     TableGeneration, TableId,
 };
 use mneme_proto::map::NodeEntry;
+use mneme_proto::rdma::RdmaRequest;
 use mneme_proto::records::NodeRecords;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::revocation::Revocation;
@@ -202,6 +203,12 @@ every!(node_requests(of: &Target) -> NodeRequest {
         generation: GENERATION,
         shards: vec![0.into()],
     },
+    NodeRequest::Rdma(_) => NodeRequest::Rdma(RdmaRequest::Attach {
+        session: 1,
+        table: of.id,
+        generation: GENERATION,
+        shards: vec![],
+    }),
     NodeRequest::SealShards { .. } => NodeRequest::SealShards {
         table: of.id,
         generation: GENERATION,

@@ -33,9 +33,9 @@ fn a_bench_takes_the_path_that_is_asked_for() {
             assert!(figures["rows_per_s"].as_f64() > Some(0.0), "{figures:#}");
         }
     }
-    let args = ["bench", "pull", "t", "--path", "rdma"];
+    let args = ["bench", "pull", "t", "--path", "tcp"];
     dev.mneme()
-        .refused(2, &args, &["rdma", "auto, local, quic"]);
+        .refused(2, &args, &["tcp", "auto, local, rdma, quic"]);
 }
 
 /// Set-up is paid once per client and node, not per table.

@@ -70,11 +70,13 @@ struct Load {
 
 /// A path on the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum PathWord {
+pub(super) enum PathWord {
     /// The cheapest that there is.
     Auto,
     /// Memory of nodes on this host, read in place.
     Local,
+    /// RDMA: rows by READ, all else by frames.
+    Rdma,
     /// QUIC.
     Quic,
 }
@@ -84,6 +86,7 @@ impl From<PathWord> for PathChoice {
         match word {
             PathWord::Auto => Self::Auto,
             PathWord::Local => Self::Local,
+            PathWord::Rdma => Self::Rdma,
             PathWord::Quic => Self::Quic,
         }
     }

@@ -13,10 +13,11 @@ use anyhow::Context;
 use clap::Args;
 use hdrhistogram::Histogram;
 use mneme_client::blocking::Client;
+use mneme_client::{ClientConfig, PathChoice, Rdma};
 use mneme_memory::PoolSpec;
 use serde::Serialize;
 
-use super::bench::{Figures, record};
+use super::bench::{Figures, PathWord, record};
 use super::whereabouts::Whereabouts;
 use super::{Session, runtime};
 use crate::cluster::{Cluster, ClusterOptions};
@@ -42,6 +43,9 @@ pub struct DemoArgs {
     /// Its tensor.
     #[arg(long, value_name = "NAME")]
     tensor: String,
+    /// The path to take [default: the cheapest].
+    #[arg(long, value_name = "PATH")]
+    path: Option<PathWord>,
 }
 
 /// A line of the table at the end.
@@ -117,6 +121,12 @@ struct Report {
 /// # Errors
 /// One line, also when a row differs or training does not learn.
 pub fn run(args: &DemoArgs, session: &Session) -> anyhow::Result<()> {
+    let path = args.path.map_or(PathChoice::Auto, PathChoice::from);
+    // On one host it is never the cheapest.
+    let rdma = match path {
+        PathChoice::Rdma => Rdma::Open(Rdma::default().open()?),
+        _ => Rdma::Off,
+    };
     let dir = Temporary::new()?;
     let runtime = runtime()?;
     let cluster = runtime.block_on(async {
@@ -127,7 +137,8 @@ pub fn run(args: &DemoArgs, session: &Session) -> anyhow::Result<()> {
             threads: None,
             listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
             memory: PoolSpec::dram(NODE_BYTES),
-            local: true,
+            local: matches!(path, PathChoice::Auto | PathChoice::Local),
+            rdma,
             http: None,
             metrics_names: true,
             checkpoint_after: None,
@@ -141,7 +152,7 @@ pub fn run(args: &DemoArgs, session: &Session) -> anyhow::Result<()> {
         format!("a cluster of {NODES} nodes in {}", dir.0.display()),
     );
     let config = cluster.config().to_owned();
-    let shown = tour(args, session, &config);
+    let shown = tour(args, session, &config, path);
     runtime.block_on(cluster.shutdown());
     let report = shown?;
     session.output.print(&report, || {
@@ -162,20 +173,33 @@ pub fn run(args: &DemoArgs, session: &Session) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn tour(args: &DemoArgs, session: &Session, config: &std::path::Path) -> anyhow::Result<Report> {
+fn tour(
+    args: &DemoArgs,
+    session: &Session,
+    config: &std::path::Path,
+    path: PathChoice,
+) -> anyhow::Result<Report> {
     let file = ConfigFile::load(config)?;
-    let client = Client::connect(file.client()?)?;
     let mut lines = Vec::new();
     let inside = Session {
         output: session.output,
         file: Some(file),
         deadline: session.deadline,
     };
+    let client = Client::connect(ClientConfig {
+        path,
+        ..inside.client_config()?
+    })?;
     lines.extend(embeddings::show(args, &inside, &client)?);
     lines.extend(engram::show(&inside, &client)?);
     let trained = training::show(&inside, &client)?;
     lines.push(trained.line);
-    let found = Whereabouts::of(&client.table(embeddings::TABLE)?, 1)?;
+    let found = Whereabouts::of(&client.table(embeddings::TABLE)?, 1, path)?;
+    if args.path.is_some() {
+        lines
+            .iter_mut()
+            .for_each(|line| line.figures.path = found.chosen().into());
+    }
     client.close();
     Ok(Report {
         loss_first: trained.loss_first,

@@ -8,9 +8,11 @@ mod huge_pages;
 mod kernel;
 mod numa;
 mod process;
+mod rdma;
 #[cfg(test)]
 mod tests;
 
+use mneme_net::rdma::Rdma;
 use serde::Serialize;
 
 use self::finding::Finding;
@@ -18,7 +20,7 @@ use self::host::Host;
 use super::Session;
 use crate::output::{fields, of};
 
-/// Every check, in the order of the output.
+/// Every check of /proc and /sys, in the order of the output.
 const CHECKS: &[fn(&Host) -> Vec<Finding>] = &[
     process::check,
     kernel::check,
@@ -34,8 +36,12 @@ struct Report {
 }
 
 impl Report {
-    fn of(host: &Host) -> Self {
-        let findings: Vec<Finding> = CHECKS.iter().flat_map(|check| check(host)).collect();
+    fn of(host: &Host, rdma: &Rdma) -> Self {
+        let findings: Vec<Finding> = CHECKS
+            .iter()
+            .flat_map(|check| check(host))
+            .chain(rdma::check(host, rdma))
+            .collect();
         let warnings = findings.iter().filter(|f| f.remedy.is_some()).count() as u64;
         Self { warnings, findings }
     }
@@ -50,8 +56,8 @@ impl Report {
 ///
 /// # Errors
 /// Stdout's.
-pub fn run(session: &Session) -> anyhow::Result<()> {
-    let report = Report::of(&Host::at("/"));
+pub fn run(rdma: &Rdma, session: &Session) -> anyhow::Result<()> {
+    let report = Report::of(&Host::at("/"), rdma);
     session.output.print(&report, || report.text())?;
     Ok(())
 }

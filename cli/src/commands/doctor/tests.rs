@@ -64,7 +64,9 @@ fn warnings(changes: Files) -> Vec<String> {
             text => fs::write(path, format!("{text}\n")).unwrap(),
         }
     }
-    let findings = Report::of(&Host::at(root.path())).findings.into_iter();
+    let findings = Report::of(&Host::at(root.path()), &mneme_net::rdma::Rdma::Off)
+        .findings
+        .into_iter();
     findings
         .filter_map(|f| Some(format!("{}: {}", f.check, f.remedy?)))
         .collect()
@@ -138,7 +140,7 @@ fn memory_only_nodes_must_be_online_and_not_movable() {
 #[test]
 fn what_cannot_be_read_is_not_called_ok() {
     let root = TempDir::new().unwrap();
-    let text = Report::of(&Host::at(root.path())).text();
+    let text = Report::of(&Host::at(root.path()), &mneme_net::rdma::Rdma::Off).text();
     let start = "warning  memlock: unknown\n           /proc/self/limits cannot be read\n";
     assert!(text.starts_with(start), "{text}");
     warns(&[("proc/sys/vm/max_map_count", "many")], "mappings: run");

@@ -50,6 +50,10 @@ pub struct CreateArgs {
     /// faster, and rows are lost with their node's process.
     #[arg(long, value_name = "memory|disk", default_value_t)]
     durability: Durability,
+    /// Whether clients may fetch rows by one-sided RDMA READ. With false the node checks the grant
+    /// of every pull.
+    #[arg(long, value_name = "true|false", action = clap::ArgAction::Set, default_value_t = true)]
+    rdma_reads: bool,
     /// The optimizer that applies gradients: sgd, adagrad, rowwise_adagrad, adam, adamw or ftrl.
     /// Without one, gradients are refused.
     #[arg(long, value_name = "NAME")]
@@ -190,6 +194,7 @@ impl CreateArgs {
             master: self.master.is_some(),
             key_type: self.key_type,
             tier: self.tier,
+            rdma_reads: self.rdma_reads,
             engram: None,
             durability: self.durability,
             limits: TableLimits {

@@ -24,6 +24,7 @@ pub struct Description {
     id: u64,
     kind: &'static str,
     key_type: &'static str,
+    rdma_reads: bool,
     state: &'static str,
     rows: u64,
     bytes: u64,
@@ -119,6 +120,7 @@ impl Description {
             id: report.table.0,
             kind: kind_word(&spec.kind),
             key_type: spec.key_type.word(),
+            rdma_reads: spec.rdma_reads,
             state: report.state.word(),
             rows: rows_of(&spec.kind, report.rows),
             bytes: report.bytes,
@@ -187,6 +189,7 @@ impl Description {
             ("state", state),
             ("durability", self.durability.to_string()),
             ("tier", self.tier.to_string()),
+            ("rdma reads", self.rdma_reads.to_string()),
             ("rows", rows),
             ("memory", memory),
             ("planes", planes.join(" ")),
@@ -221,6 +224,10 @@ impl Description {
         if self.placement.is_empty() {
             return head;
         }
+        format!("{head}\n\n{}", self.by_node())
+    }
+
+    fn by_node(&self) -> String {
         let mut nodes: BTreeMap<&str, (u64, u64, u64)> = BTreeMap::new();
         for shard in &self.placement {
             let sums = nodes.entry(&shard.node).or_default();
@@ -229,10 +236,7 @@ impl Description {
         let rows = nodes.into_iter().map(|(node, (shards, rows, held))| {
             [node.into(), shards.to_string(), count(rows), bytes(held)]
         });
-        format!(
-            "{head}\n\n{}",
-            columns(&["node", "shards", "rows", "memory"], rows)
-        )
+        columns(&["node", "shards", "rows", "memory"], rows)
     }
 }
 

@@ -57,7 +57,7 @@ struct Named {
     name: String,
 }
 
-/// Change a table's learning rate, limits or durability while pushes run.
+/// Change a table's learning rate, limits, durability or RDMA READs while pushes run.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("change").required(true).multiple(true))]
 struct SetArgs {
@@ -76,6 +76,10 @@ struct SetArgs {
     /// What an acknowledged push survives. With disk, the command ends when all rows are on disk.
     #[arg(long, value_name = "memory|disk", group = "change")]
     durability: Option<Durability>,
+    /// Whether clients may fetch rows by one-sided RDMA READ. With false the node checks the grant
+    /// of every pull.
+    #[arg(long, value_name = "true|false", group = "change")]
+    rdma_reads: Option<bool>,
 }
 
 /// A new limit, or that there shall be none.
@@ -110,7 +114,12 @@ impl SetArgs {
         let limits = limits
             .into_iter()
             .filter_map(|(rows, limit)| Some(TableLimits::option(rows, limit?.0)));
-        let others = limits.chain(self.durability.map(Durability::option));
+        let reads = self
+            .rdma_reads
+            .map(|reads| ("rdma_reads".into(), reads.to_string()));
+        let others = limits
+            .chain(self.durability.map(Durability::option))
+            .chain(reads);
         Ok(self.opt.iter().cloned().chain(others).collect())
     }
 }

@@ -8,16 +8,20 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use dashmap::DashMap;
+use futures::future::{join, join_all};
 use mneme_net::error::unanswered;
 use mneme_net::limits::CONNECT_SILENCE;
 use mneme_net::local::boot_id;
 use mneme_net::{Background, Endpoint, HostPort, Link, NetError, Principal, Role, SingleFlight};
 use mneme_proto::ids::{Incarnation, NodeId};
 
+use crate::config::ClientConfig;
 use crate::error::NodeFault;
 use crate::limits::PAUSE_MAX;
+use crate::paths::adapter::Adapter;
 use crate::paths::cost::Observed;
 use crate::paths::frames::io_threads::Port;
+use crate::paths::frames::rdma_way::RdmaNode;
 use crate::paths::frames::socket::LocalNode;
 use crate::retry::jittered;
 use crate::router::NodeRoute;
@@ -34,6 +38,7 @@ pub(crate) struct NodeLinks {
 /// How nodes are dialed.
 #[derive(Debug)]
 struct Dialer {
+    adapter: Arc<Adapter>,
     ports: Vec<Port>,
     /// Of the callers' runtime.
     background: Background,
@@ -53,6 +58,7 @@ pub(crate) struct NodeLink {
     pub(crate) observed: Observed,
     /// The way over this host's memory.
     pub(crate) local: LocalNode,
+    pub(crate) rdma: RdmaNode,
 }
 
 #[derive(Default)]
@@ -82,17 +88,36 @@ impl fmt::Debug for NodeLink {
 }
 
 impl NodeLinks {
-    pub(crate) fn new(ports: Vec<Port>, background: Background, connect_timeout: Duration) -> Self {
+    pub(crate) fn new(ports: Vec<Port>, background: Background, config: &ClientConfig) -> Self {
+        let runtime = |port: &Port| port.endpoint.background().runtime().clone();
         let dialer = Dialer {
+            adapter: Arc::new(Adapter::new(config, ports.iter().map(runtime).collect())),
             ports,
             background,
-            connect_timeout,
+            connect_timeout: config.connect_timeout,
         };
         Self {
             dialer: Arc::new(dialer),
             host: boot_id(),
             by_node: DashMap::new(),
         }
+    }
+
+    pub(crate) fn adapter(&self) -> &Adapter {
+        &self.dialer.adapter
+    }
+
+    /// Ends all RDMA sessions, so that nodes have their pairs back at once.
+    pub(crate) async fn close_rdma(&self, deadline: Instant) {
+        let nodes: Vec<Arc<NodeLink>> = self.by_node.iter().map(|node| node.clone()).collect();
+        let close = |to: Arc<NodeLink>| async move {
+            join(
+                to.rdma.reads.close(&to, deadline),
+                to.rdma.frames.close(&to, deadline),
+            )
+            .await
+        };
+        join_all(nodes.into_iter().map(close)).await;
     }
 
     /// The sockets of the client's own threads.
@@ -116,6 +141,10 @@ impl NodeLinks {
             found.local.offered(route, self.host.as_deref());
             return found.clone();
         }
+        let earlier = self
+            .by_node
+            .iter()
+            .find_map(|link| (link.route.id == route.id).then(|| link.clone()));
         // Earlier lives of the node are over; their links close with their last call.
         self.by_node
             .retain(|(node, incarnation), _| *node != route.id || *incarnation > route.incarnation);
@@ -132,6 +161,7 @@ impl NodeLinks {
             requests: AtomicU64::new(1),
             observed: Observed::default(),
             local: LocalNode::default(),
+            rdma: RdmaNode::new(route, earlier.as_ref().map(|link| &link.rdma)),
         });
         made.local.offered(route, self.host.as_deref());
         self.by_node.insert(key, made.clone());
@@ -140,6 +170,10 @@ impl NodeLinks {
 }
 
 impl NodeLink {
+    pub(crate) fn adapter(&self) -> &Arc<Adapter> {
+        &self.dialer.adapter
+    }
+
     pub(super) fn port(&self, port: usize) -> &Port {
         &self.dialer.ports[port]
     }

@@ -6,6 +6,8 @@
 //! * [`quic`]: frames over them, to any node.
 //! * [`socket`]: frames over the Unix socket of a node on this host, and the lease on its memory.
 //! * [`pool`]: the lease on a pool that a node on another host shares with this one.
+//! * [`rdma`]: frames over queue pairs. [`rdma_session`] has the pairs, also those for READs, and
+//!   [`rdma_way`] decides when they are made and used.
 //! * [`control`]: requests that are no rows.
 
 pub(crate) mod control;
@@ -13,6 +15,9 @@ pub(crate) mod io_threads;
 pub(crate) mod links;
 pub(crate) mod pool;
 mod quic;
+mod rdma;
+pub(crate) mod rdma_session;
+pub(crate) mod rdma_way;
 pub(crate) mod socket;
 
 use std::sync::Arc;
@@ -94,7 +99,7 @@ impl Exchanged {
 }
 
 impl NodeLink {
-    /// The path that carries a frame.
+    /// The path that carries a frame which RDMA does not.
     fn path_of_frames(
         self: &Arc<Self>,
         path: PathChoice,
@@ -102,7 +107,7 @@ impl NodeLink {
         deadline: Instant,
     ) -> PathKind {
         match path {
-            PathChoice::Quic => return PathKind::Quic,
+            PathChoice::Quic | PathChoice::Rdma => return PathKind::Quic,
             // A shared pool carries no frames.
             PathChoice::Local if self.local.pool.offer.get().is_some() => return PathKind::Quic,
             PathChoice::Local => return PathKind::Local,
@@ -157,6 +162,13 @@ pub(crate) async fn exchange(
     send: Outgoing,
     deadline: Instant,
 ) -> Exchanged {
+    // RDMA is not encrypted, and carries nothing but rows.
+    if send.kind != FrameKind::Control
+        && to.may_take_rdma(path)
+        && let Some(exchanged) = Box::pin(rdma::exchange(to, path, &send, deadline)).await
+    {
+        return exchanged;
+    }
     if to.path_of_frames(path, &send, deadline) == PathKind::Local {
         let spare = (path == PathChoice::Auto).then(|| send.clone());
         let watch = Watch::of(&send, to.local.is_connected());

@@ -99,8 +99,9 @@ fn round(
         row_bytes,
     };
     for cut in &plan.cuts {
-        let answered = answer(&plan.body(router, cut, ASK), row_bytes, refuse);
-        for group in scatter(&plan, cut, Body::from(answered), &mut out).expect("well formed") {
+        let answered = answer(&plan.body(router, cut, ASK, false), row_bytes, refuse);
+        for group in scatter(&plan, cut, Body::from(answered), None, &mut out).expect("well formed")
+        {
             refused.extend(&plan.positions[group.keys]);
         }
     }
@@ -166,7 +167,7 @@ proptest! {
         };
         let mut seen = BTreeMap::new();
         for cut in &plan.cuts {
-            let body = plan.body(&router, cut, ASK);
+            let body = plan.body(&router, cut, ASK, false);
             let view = PullView::parse(&body).expect("a good frame");
             prop_assert!(view.keys.len() <= pull_frame_keys(row_bytes));
             let shards: HashSet<u32> = view.groups.iter().map(|g| g.shard.get()).collect();
@@ -245,7 +246,7 @@ fn answers_that_are_none_are_refused() {
     let mut plan = Plan::default();
     plan.group(&router, &keys, None, 8).expect("hashed");
     let cut = plan.cuts[0].clone();
-    let good = answer(&plan.body(&router, &cut, ASK), 8, &[]);
+    let good = answer(&plan.body(&router, &cut, ASK, false), 8, &[]);
     let try_with = |bytes: Vec<u8>| {
         let (mut rows, mut statuses) = (vec![0; 24], vec![Status::Missing; 3]);
         let mut out = Out {
@@ -253,7 +254,7 @@ fn answers_that_are_none_are_refused() {
             statuses: &mut statuses,
             row_bytes: 8,
         };
-        scatter(&plan, &cut, Body::from(Bytes::from(bytes)), &mut out)
+        scatter(&plan, &cut, Body::from(Bytes::from(bytes)), None, &mut out)
     };
     assert_eq!(try_with(good.to_vec()), Ok(vec![]));
     for length in 0..good.len() {

@@ -106,6 +106,8 @@ pub(crate) struct Newcomer<'a> {
     pub(crate) domain: String,
     /// What names its host to clients that may read its memory in place.
     pub(crate) host: Option<String>,
+    /// Its RDMA device, if it offers one.
+    pub(crate) rdma: Option<&'a str>,
     pub(crate) pools: &'a [Arc<Pool>],
     pub(crate) directory: &'a DataDir,
     /// Whether there are tables in its directory.
@@ -200,12 +202,10 @@ impl Newcomer<'_> {
                 directory: self.directory.id()?,
             })?;
         }
-        Ok(Pools::new(
-            self.pools,
-            cluster,
-            &self.address,
-            self.host.as_deref(),
-        )?)
+        Ok(
+            Pools::new(self.pools, cluster, &self.address, self.host.as_deref())?
+                .with_rdma(self.rdma),
+        )
     }
 
     /// Looks for the catalogue of the last life. A node without tables may go over to another

@@ -1,0 +1,112 @@
+//! RDMA devices as libibverbs shows them, and the port and GID that mneme would use.
+
+use mneme_net::rdma::{DeviceChoice, PortFacts, Rdma, RdmaError, survey};
+
+use super::finding::Finding;
+use super::host::Host;
+use crate::output::{bytes, count};
+
+const CHECK: &str = "rdma";
+
+/// Below this a large shard takes hundreds of memory regions.
+const REGION_BYTES_WANTED: u64 = 1 << 30;
+
+pub(super) fn check(host: &Host, rdma: &Rdma) -> Vec<Finding> {
+    let Rdma::On(choice) = rdma else {
+        return vec![Finding::ok(CHECK, "turned off")];
+    };
+    let is_expected = choice.name.is_some() || !host.names("/sys/class/infiniband").is_empty();
+    match survey() {
+        Ok(ports) => judge(&ports, choice),
+        Err(error) if is_expected => {
+            let remedy = match error {
+                RdmaError::NoDevice(remedy) => remedy,
+                other => other.to_string(),
+            };
+            vec![
+                Finding::ok(CHECK, "no RDMA device can be used")
+                    .warn("other hosts are reached by QUIC", remedy),
+            ]
+        }
+        Err(_) => vec![Finding::ok(
+            CHECK,
+            "no RDMA device: other hosts are reached by QUIC",
+        )],
+    }
+}
+
+fn judge(ports: &[PortFacts], choice: &DeviceChoice) -> Vec<Finding> {
+    let chosen = choice.port_among(ports).ok();
+    let unknown = Finding::ok(CHECK, format!("there is no device '{choice}'")).warn(
+        "other hosts are reached by QUIC",
+        "give --rdma one of the devices below",
+    );
+    let of_port = |port| match chosen == Some(port) {
+        true => judge_chosen(port, choice),
+        false => describe(port, "not used", None),
+    };
+    chosen
+        .is_none()
+        .then_some(unknown)
+        .into_iter()
+        .chain(ports.iter().map(of_port))
+        .collect()
+}
+
+/// `gid` is the index of the chosen one, and why it is.
+fn describe(port: &PortFacts, role: &str, gid: Option<(u8, &str)>) -> Finding {
+    let (limits, state) = (port.limits, if port.is_active { "active" } else { "down" });
+    let size = match limits.region_bytes_max {
+        u64::MAX => "any size".into(),
+        most => format!("up to {}", bytes(most)),
+    };
+    let summary = format!(
+        "{port}, {state}, MTU {} of {}: {role}",
+        port.mtu_bytes, port.mtu_bytes_max
+    );
+    let finding = Finding::ok(CHECK, summary).detail(format!(
+        "{} memory regions of {size}, {} queue pairs, {} READs at once on each",
+        count(limits.regions_max.into()),
+        count(limits.pairs_max.into()),
+        limits.reads_max
+    ));
+    port.gids.iter().fold(finding, |finding, entry| match gid {
+        Some((index, why)) if index == entry.index => {
+            finding.detail(format!("{entry}: chosen, {why}"))
+        }
+        _ => finding.detail(entry.to_string()),
+    })
+}
+
+fn judge_chosen(port: &PortFacts, choice: &DeviceChoice) -> Finding {
+    let gid = choice.gid_of(port).ok();
+    let why = choice.gid.map_or(
+        "the first of those that reach furthest",
+        |_| "as configured",
+    );
+    let finding = describe(port, "chosen", gid.map(|gid| (gid.index, why)));
+    let (why, remedy) = match gid {
+        None if !port.is_active => (
+            "calls use QUIC while the port is down",
+            "bring up the interface that `rdma link` names, or start the subnet manager",
+        ),
+        None => (
+            "the port has no such GID",
+            "leave gid= out of --rdma, or give one of these",
+        ),
+        Some(gid) if !gid.is_routable() => (
+            "hosts behind a router are reached by QUIC",
+            "give the interface that `rdma link` names an IP address, and use its RoCE v2 GID",
+        ),
+        Some(_) if port.limits.region_bytes_max < REGION_BYTES_WANTED => (
+            "large shards may use up the memory regions",
+            "raise max_mr_size in the driver's settings",
+        ),
+        Some(_) if port.mtu_bytes < port.mtu_bytes_max => (
+            "large rows and frames take more packets than they must",
+            "set an MTU of 4200 or more on the interfaces and switches of the fabric",
+        ),
+        Some(_) => return finding,
+    };
+    finding.warn(why, remedy)
+}

@@ -1,0 +1,73 @@
+//! Frames over RDMA, and over QUIC where that fails within the call.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use mneme_proto::frame::{FrameKind, PushedView};
+
+use super::links::NodeLink;
+use super::rdma_way::{Call, halfway};
+use super::{Exchanged, Outgoing, Watch, by_quic, sort};
+use crate::clock::now_ns;
+use crate::error::NodeFault;
+use crate::options::PathChoice;
+
+/// Sends one frame and waits for its answer, until `by`. `None` where it is to take another path.
+pub(super) async fn exchange(
+    to: &Arc<NodeLink>,
+    path: PathChoice,
+    send: &Outgoing,
+    by: Instant,
+) -> Option<Exchanged> {
+    let way = &to.rdma.frames;
+    let call = Call {
+        insists: path == PathChoice::Rdma,
+        reads: None,
+        rows: send.rows,
+        bytes: send.bytes,
+        by,
+    };
+    let session = match way.session(to, call).await {
+        Ok(session) => session?,
+        Err(why) => return Some(Exchanged::NotSent(why)),
+    };
+    let (watch, pair, begun_ns) = (Watch::of(send, true), session.pair(), now_ns());
+    match pair
+        .call(send.kind, to.next_request(), send.body.clone(), halfway(by))
+        .await
+    {
+        Ok(answer) => {
+            to.adapter().counts.frames.fetch_add(1, Ordering::Relaxed);
+            let exchanged = sort(answer, send.want);
+            watch.end(&exchanged, &way.cost, &way.observed);
+            Some(exchanged)
+        }
+        Err(error) => {
+            tracing::debug!(node = %to.route.name, %error, "a frame goes on by quic");
+            to.adapter().fell_back();
+            way.fell_short(&session, begun_ns);
+            let repeated = Box::pin(by_quic(to, send.clone(), by)).await;
+            Some(match send.kind {
+                FrameKind::Push => of_repeated_push(repeated, NodeFault::Lost(error.to_string())),
+                _ => repeated,
+            })
+        }
+    }
+}
+
+/// A push may be repeated: its sequences take effect once (I-2). But that a repeat was refused or
+/// not sent says nothing of the first frame, which was `lost`.
+fn of_repeated_push(repeated: Exchanged, lost: NodeFault) -> Exchanged {
+    match repeated {
+        Exchanged::Answered(body) => {
+            let body = body.into_contiguous();
+            match PushedView::parse(&body).is_ok_and(|view| view.refusals.is_empty()) {
+                true => Exchanged::Answered(body.into()),
+                false => Exchanged::InDoubt(lost),
+            }
+        }
+        Exchanged::Refused(_) => Exchanged::InDoubt(lost),
+        Exchanged::NotSent(why) | Exchanged::InDoubt(why) => Exchanged::InDoubt(why),
+    }
+}

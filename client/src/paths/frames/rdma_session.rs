@@ -1,0 +1,180 @@
+//! An RDMA session: queue pairs to one life of a node, all for frames or all for READs. It is
+//! opened, renewed and closed over QUIC, and ends with the first of its pairs.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use futures::future::try_join_all;
+use mneme_net::rdma::{Pair, RdmaError, Unconnected};
+use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::ids::TableId;
+use mneme_proto::map::PathKind;
+use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::control::{ControlFault, response};
+use super::links::NodeLink;
+use super::{Outgoing, quic};
+use crate::clock::now_ns;
+use crate::error::NodeFault;
+use crate::limits::CONNECT_TIMEOUT;
+use crate::paths::adapter::Adapter;
+use crate::paths::lease::Lease;
+
+/// How the client's ends are made.
+pub(super) type MakePairs<P> = fn(&Adapter) -> Result<Vec<Unconnected<P>>, RdmaError>;
+
+#[derive(Debug)]
+pub(crate) struct RdmaSession<P> {
+    pub(crate) id: u64,
+    /// One for each I/O thread.
+    pairs: Vec<P>,
+    turn: AtomicUsize,
+    /// Under which its READs count.
+    pub(crate) lease: Lease,
+    pub(super) used_ns: AtomicU64,
+    /// Whether a call has waited for it in vain.
+    pub(super) has_cost_time: AtomicBool,
+}
+
+/// Why there is no RDMA to a node.
+pub(crate) fn no_path(why: impl ToString) -> NodeFault {
+    NodeFault::NoPath {
+        path: PathKind::Rdma.word(),
+        why: why.to_string(),
+    }
+}
+
+/// Sends a request about RDMA.
+pub(crate) async fn ask(
+    to: &Arc<NodeLink>,
+    request: RdmaRequest,
+    deadline: Instant,
+) -> Result<RdmaResponse, NodeFault> {
+    let send = Outgoing::control(&NodeRequest::Rdma(request));
+    match response(quic::exchange(to, send, deadline).await) {
+        Ok(NodeResponse::Rdma(response)) => Ok(response),
+        Ok(_) => Err(unexpected()),
+        Err(ControlFault::Refused(refusal)) => Err(NodeFault::Refused(refusal)),
+        Err(ControlFault::Node(fault)) => Err(fault),
+    }
+}
+
+fn unexpected() -> NodeFault {
+    NodeFault::Malformed("the node answered something else than was asked".into())
+}
+
+/// Runs what blocks in the device beside the runtime.
+async fn in_device<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, RdmaError> + Send + 'static,
+) -> Result<T, NodeFault> {
+    spawn_blocking(work)
+        .await
+        .map_err(no_path)?
+        .map_err(no_path)
+}
+
+/// Connects pairs, and sees that they reach their peers.
+async fn connect<P: Pair>(
+    own: Vec<Unconnected<P>>,
+    peers: Vec<PairAddress>,
+) -> Result<Vec<P>, NodeFault> {
+    let connect = move || {
+        own.into_iter()
+            .zip(peers)
+            .map(|(pair, peer)| pair.connect(&peer))
+            .collect()
+    };
+    let pairs: Vec<P> = in_device(connect).await?;
+    let probed = timeout(CONNECT_TIMEOUT, try_join_all(pairs.iter().map(P::probe))).await;
+    probed
+        .unwrap_or(Err(RdmaError::Deadline))
+        .map_err(|error| {
+            no_path(format!(
+                "{error}: compare the GIDs that `mneme doctor` chooses on both hosts"
+            ))
+        })?;
+    Ok(pairs)
+}
+
+impl<P: Pair> RdmaSession<P> {
+    /// Opens one; with a table for READs of that table's tenant.
+    pub(super) async fn open(
+        to: &Arc<NodeLink>,
+        make: MakePairs<P>,
+        reads: Option<TableId>,
+    ) -> Result<Self, NodeFault> {
+        let (adapter, soon) = (to.adapter().clone(), || Instant::now() + CONNECT_TIMEOUT);
+        let own = in_device(move || make(&adapter)).await?;
+        let pairs = own.iter().map(Unconnected::address).collect();
+        let (id, peers) = match ask(to, RdmaRequest::Connect { pairs, reads }, soon()).await? {
+            RdmaResponse::Connected { session, pairs } if pairs.len() == own.len() => {
+                (session, pairs)
+            }
+            RdmaResponse::Unavailable { why } => {
+                return Err(no_path(format!("at the node: {why}")));
+            }
+            _ => return Err(unexpected()),
+        };
+        let pairs = connect(own, peers).await;
+        if pairs.is_err() {
+            // Unanswered, it ends when it is not renewed.
+            let _ = ask(to, RdmaRequest::Close { session: id }, soon()).await;
+        }
+        Ok(Self {
+            id,
+            pairs: pairs?,
+            turn: AtomicUsize::new(0),
+            lease: Lease::default(),
+            used_ns: AtomicU64::new(now_ns()),
+            has_cost_time: AtomicBool::new(false),
+        })
+    }
+
+    /// The pair for the next call.
+    pub(crate) fn pair(&self) -> &P {
+        &self.pairs[self.turn.fetch_add(1, Ordering::Relaxed) % self.pairs.len()]
+    }
+
+    /// Why it has ended, if it has.
+    pub(super) fn broken(&self) -> Option<&str> {
+        self.pairs.iter().find_map(|pair| pair.health().broken())
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        self.pairs.iter().any(|pair| pair.health().is_stalled())
+    }
+
+    /// Keeps it at the node and renews its lease; false if that was not done.
+    pub(crate) async fn renew(self: &Arc<Self>, to: &Arc<NodeLink>, deadline: Instant) -> bool {
+        let (sent_ns, time) = (now_ns(), |ms: u32| Duration::from_millis(ms.into()));
+        match ask(to, RdmaRequest::Renew { session: self.id }, deadline).await {
+            Ok(RdmaResponse::Lease {
+                sealed_ms,
+                mutable_ms,
+            }) => {
+                self.lease
+                    .renewed(sent_ns, time(sealed_ms), time(mutable_ms));
+                return true;
+            }
+            Ok(_) => self.close_pairs().await,
+            Err(_) => {}
+        }
+        false
+    }
+
+    /// Ends it here, and tells the node.
+    pub(super) async fn close(self: &Arc<Self>, to: &Arc<NodeLink>, deadline: Instant) {
+        self.close_pairs().await;
+        // Unanswered, it ends when it is not renewed.
+        let _ = ask(to, RdmaRequest::Close { session: self.id }, deadline).await;
+    }
+
+    async fn close_pairs(self: &Arc<Self>) {
+        let session = self.clone();
+        // Not run, they end with their drop.
+        let _ = spawn_blocking(move || session.pairs.iter().for_each(P::close)).await;
+    }
+}

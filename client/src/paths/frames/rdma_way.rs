@@ -1,0 +1,269 @@
+//! Whether a call takes RDMA to a node, and the life of the session that it then uses.
+//!
+//! Under `auto` no call waits for a set-up: a session is opened beside the calls once it would have
+//! paid for itself, and is used while it is cheaper than QUIC. Under `rdma` calls wait for it, and
+//! fail if RDMA has never worked to this node. What fails later falls back to QUIC under both.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwapOption;
+use mneme_net::SingleFlight;
+use mneme_net::rdma::{FramePair, Pair, ReadPair};
+use mneme_proto::ids::TableId;
+use mneme_proto::map::{PathCost, PathKind};
+
+use super::links::NodeLink;
+use super::rdma_session::{MakePairs, RdmaSession};
+use crate::clock::now_ns;
+use crate::error::NodeFault;
+use crate::limits::{
+    CONNECT_TIMEOUT, PATH_REST_MAX, RDMA_GIVEN_UP_AFTER, RDMA_RENEWED_EVERY, RDMA_RETRIED_AFTER,
+    RDMA_SLOW_FAILURE, RDMA_UNUSED_MAX,
+};
+use crate::options::PathChoice;
+use crate::paths::adapter::Adapter;
+use crate::paths::choice::{Chooser, PathEstimate};
+use crate::paths::cost::{Observed, RDMA_FRAME_COST};
+use crate::router::NodeRoute;
+
+/// RDMA to one life of a node. READs and frames have pairs of their own: a stale key ends the pair
+/// that it was used on.
+#[derive(Debug)]
+pub(crate) struct RdmaNode {
+    pub(crate) reads: Arc<Way<ReadPair>>,
+    pub(crate) frames: Arc<Way<FramePair>>,
+    has_worked: AtomicBool,
+}
+
+impl RdmaNode {
+    /// `earlier` is that of the node's life before.
+    pub(super) fn new(route: &NodeRoute, earlier: Option<&Self>) -> Self {
+        Self {
+            reads: Way::new(Adapter::read_pairs, route.rdma.unwrap_or(RDMA_FRAME_COST)),
+            frames: Way::new(Adapter::frame_pairs, RDMA_FRAME_COST),
+            has_worked: earlier
+                .is_some_and(|node| node.has_worked.load(Ordering::Relaxed))
+                .into(),
+        }
+    }
+}
+
+impl NodeLink {
+    /// Whether calls that name this path look at RDMA at all.
+    pub(crate) fn may_take_rdma(&self, path: PathChoice) -> bool {
+        let is_local =
+            || self.local.offer().is_some() && !self.local.chooser().has_failed(PathKind::Local);
+        match path {
+            PathChoice::Auto => {
+                self.route.rdma.is_some() && !self.adapter().is_absent() && !is_local()
+            }
+            PathChoice::Rdma => true,
+            PathChoice::Local | PathChoice::Quic => false,
+        }
+    }
+}
+
+/// A call that could take RDMA.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Call {
+    /// Whether it names the path.
+    pub(crate) insists: bool,
+    /// The table that it would READ.
+    pub(crate) reads: Option<TableId>,
+    pub(crate) rows: u64,
+    pub(crate) bytes: u64,
+    pub(crate) by: Instant,
+}
+
+/// Until when RDMA may take of the time up to `deadline`: the rest is for the next path.
+pub(crate) fn halfway(deadline: Instant) -> Instant {
+    let now = Instant::now();
+    now + deadline.saturating_duration_since(now) / 2
+}
+
+/// READs, or frames.
+#[derive(Debug)]
+pub(crate) struct Way<P> {
+    make: MakePairs<P>,
+    session: ArcSwapOption<RdmaSession<P>>,
+    opening: SingleFlight<Result<(), NodeFault>>,
+    chooser: Mutex<Chooser>,
+    /// The circuit breaker for sessions that open, and then keep calls waiting: on a fabric that
+    /// drops large packets, for one.
+    flapping: Mutex<Chooser>,
+    pub(crate) cost: PathCost,
+    pub(crate) observed: Observed,
+}
+
+impl<P: Pair> Way<P> {
+    fn new(make: MakePairs<P>, cost: PathCost) -> Arc<Self> {
+        Arc::new(Self {
+            make,
+            session: ArcSwapOption::empty(),
+            opening: SingleFlight::default(),
+            chooser: Mutex::default(),
+            flapping: Mutex::default(),
+            cost,
+            observed: Observed::default(),
+        })
+    }
+
+    fn chooser(&self) -> MutexGuard<'_, Chooser> {
+        self.chooser.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn flapping(&self) -> MutexGuard<'_, Chooser> {
+        self.flapping.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A call that began at `begun_ns` has not got all that it asked of a session.
+    pub(crate) fn fell_short(&self, session: &RdmaSession<P>, begun_ns: u64) {
+        let is_to_blame = session.broken().is_some() || session.is_stalled();
+        let was_slow = now_ns() - begun_ns > RDMA_SLOW_FAILURE.as_nanos() as u64;
+        if is_to_blame && was_slow && !session.has_cost_time.swap(true, Ordering::Relaxed) {
+            self.flapping().failed(PathKind::Rdma, now_ns());
+        }
+    }
+
+    fn live(&self) -> Option<Arc<RdmaSession<P>>> {
+        self.session
+            .load_full()
+            .filter(|session| session.broken().is_none())
+    }
+
+    fn estimate(&self, to: &NodeLink, rows: u64, bytes: u64, is_open: bool) -> [PathEstimate; 2] {
+        [
+            PathEstimate {
+                path: PathKind::Rdma,
+                call_ns: self.observed.expect_ns(&self.cost, rows, bytes),
+                setup_ns: if is_open {
+                    0
+                } else {
+                    u64::from(self.cost.setup_us) * 1000
+                },
+            },
+            // Its link is needed either way.
+            PathEstimate {
+                path: PathKind::Quic,
+                call_ns: to.observed.expect_ns(&to.route.cost, rows, bytes),
+                setup_ns: 0,
+            },
+        ]
+    }
+
+    /// Whether a pull of one row would take it at this moment, or why not.
+    pub(crate) fn verdict(
+        &self,
+        to: &NodeLink,
+        insists: bool,
+        bytes: u64,
+    ) -> Result<(), &'static str> {
+        let chooser = self.chooser();
+        let best = chooser.best(&self.estimate(to, 1, bytes, true), u64::MAX, now_ns());
+        match self.live() {
+            None if chooser.has_failed(PathKind::Rdma) => Err("its set-up failed"),
+            None => Err("not worth its set-up yet"),
+            Some(session) if session.is_stalled() => Err("it does not answer"),
+            Some(_) if insists || best.is_some_and(|way| way.path == PathKind::Rdma) => Ok(()),
+            Some(_) => Err("dearer"),
+        }
+    }
+
+    /// The session for a call; `None` where it is to take another path.
+    ///
+    /// # Errors
+    /// The call insists, and RDMA has never worked to this node.
+    pub(crate) async fn session(
+        self: &Arc<Self>,
+        to: &Arc<NodeLink>,
+        call: Call,
+    ) -> Result<Option<Arc<RdmaSession<P>>>, NodeFault> {
+        let (live, now_ns) = (self.live(), now_ns());
+        if !call.insists {
+            let ways = self.estimate(to, call.rows, call.bytes, live.is_some());
+            if self.chooser().choose(&ways, u64::MAX, now_ns) != Some(PathKind::Rdma) {
+                return Ok(None);
+            }
+        }
+        if let Some(session) = live {
+            session.used_ns.store(now_ns, Ordering::Relaxed);
+            return Ok((!session.is_stalled()).then_some(session));
+        }
+        if self.flapping().rests(PathKind::Rdma, now_ns) {
+            return Ok(None);
+        }
+        let (background, open) = (to.background(), || {
+            Box::pin(self.clone().open(to.clone(), call))
+        });
+        if call.insists && !to.rdma.has_worked.load(Ordering::Relaxed) {
+            let opened = self.opening.join(background, call.by, open).await;
+            opened.unwrap_or(Err(NodeFault::Deadline("an RDMA session")))?;
+        } else if call.insists && !self.chooser().has_failed(PathKind::Rdma) {
+            self.opening.join(background, halfway(call.by), open).await;
+        } else if !call.insists || !self.chooser().rests(PathKind::Rdma, now_ns) {
+            drop(self.opening.begin(background, open));
+        }
+        Ok(self.live())
+    }
+
+    async fn open(self: Arc<Self>, to: Arc<NodeLink>, call: Call) -> Result<(), NodeFault> {
+        if self.live().is_some() {
+            return Ok(()); // since the call looked
+        }
+        let opened = RdmaSession::open(&to, self.make, call.reads).await;
+        let session = Arc::new(opened.inspect_err(|why| {
+            self.chooser().failed(PathKind::Rdma, now_ns());
+            let is_told = call.insists && !to.rdma.has_worked.load(Ordering::Relaxed);
+            if why.is_final() && !is_told {
+                to.adapter().cannot(&to.route.name, why);
+            }
+        })?);
+        self.chooser().worked(PathKind::Rdma);
+        self.observed.forget();
+        self.session.store(Some(session.clone()));
+        to.rdma.has_worked.store(true, Ordering::Relaxed);
+        tokio::spawn(self.keep(Arc::downgrade(&to), session));
+        Ok(())
+    }
+
+    /// Renews a session beside the calls, so that none waits for its lease, and closes it when it
+    /// has failed or is not used.
+    async fn keep(self: Arc<Self>, node: Weak<NodeLink>, session: Arc<RdmaSession<P>>) {
+        let (opened, soon) = (Instant::now(), || Instant::now() + CONNECT_TIMEOUT);
+        let mut worked = opened;
+        while let Some(to) = node.upgrade() {
+            if session.broken().is_none()
+                && session.renew(&to, soon()).await
+                && !session.is_stalled()
+            {
+                worked = Instant::now();
+                if opened.elapsed() > PATH_REST_MAX {
+                    self.flapping().worked(PathKind::Rdma);
+                }
+            }
+            let unused = Duration::from_nanos(
+                now_ns().saturating_sub(session.used_ns.load(Ordering::Relaxed)),
+            );
+            let silent = (worked.elapsed() > RDMA_GIVEN_UP_AFTER).then_some("it does not answer");
+            let idle = (unused > RDMA_UNUSED_MAX).then_some("it is not used");
+            if let Some(why) = session.broken().or(silent).or(idle) {
+                tracing::debug!(node = %to.route.name, why, "an RDMA session ends");
+                return session.close(&to, soon()).await;
+            }
+            if unused > RDMA_RETRIED_AFTER {
+                self.observed.forget();
+            }
+            drop(to);
+            tokio::time::sleep(RDMA_RENEWED_EVERY).await;
+        }
+    }
+
+    /// Ends the session, if there is one.
+    pub(super) async fn close(&self, to: &Arc<NodeLink>, deadline: Instant) {
+        if let Some(session) = self.live() {
+            session.close(to, deadline).await;
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Rows of other hosts, read by one-sided RDMA: what a client must know of a table for that.
+//!
+//! * [`windows`]: the keys and addresses of its shards, as each node has told them.
+//! * [`hints`]: the slots of its keys, if it is hashed.
+
+pub(crate) mod hints;
+pub(crate) mod windows;
+
+use std::sync::{Arc, OnceLock};
+
+use arc_swap::ArcSwapOption;
+use mneme_proto::layout::{HEADER_PAGE_BYTES, Layout};
+use mneme_proto::map::TableState;
+
+use crate::config::ClientConfig;
+use crate::paths::frames::links::NodeLinks;
+use crate::paths::lease::Rows;
+use crate::router::Router;
+use hints::SlotHints;
+use windows::NodeWindows;
+
+/// What all pulls of one table share.
+#[derive(Debug, Default)]
+pub(crate) struct RemoteTable {
+    shards: ArcSwapOption<RemoteShards>,
+    hints: OnceLock<Arc<SlotHints>>,
+}
+
+/// A table's shards as one of its maps lists them: those of a sealed one are of one generation
+/// (I-8).
+#[derive(Debug)]
+pub(crate) struct RemoteShards {
+    pub(crate) router: Arc<Router>,
+    /// In the order of the router's.
+    pub(crate) nodes: Vec<Arc<NodeWindows>>,
+    pub(crate) rows: Rows,
+    /// From one slot to the next.
+    pub(crate) stride_bytes: u64,
+    /// Of a slot before its row.
+    pub(crate) head_bytes: usize,
+    /// Of a hashed table.
+    pub(crate) hints: Option<Arc<SlotHints>>,
+}
+
+impl RemoteTable {
+    /// Whether this client READs the table at all. Its pairs reach the memory of one tenant.
+    pub(crate) fn is_readable(router: &Router, config: &ClientConfig) -> bool {
+        router.offers_rdma
+            && router.spec.rdma_reads
+            && router.spec.tenant == config.tenant
+            && (router.dense().is_some() || config.rdma_hints > 0)
+    }
+
+    /// The shards by this map; `None` if a newer one was seen.
+    pub(crate) fn follow(
+        &self,
+        router: &Arc<Router>,
+        links: &NodeLinks,
+        config: &ClientConfig,
+    ) -> Option<Arc<RemoteShards>> {
+        match self.shards.load_full() {
+            Some(shards) if Arc::ptr_eq(&shards.router, router) => return Some(shards),
+            Some(shards) if shards.router.revision > router.revision => return None,
+            _ => {}
+        }
+        let is_sealed = router.state == TableState::Sealed;
+        let layout = Layout::of(&router.spec, is_sealed);
+        let node = |(at, route)| NodeWindows::new(router.clone(), at, links.to(route));
+        let hints = || {
+            self.hints
+                .get_or_init(|| Arc::new(SlotHints::new(config.rdma_hints)))
+        };
+        let made = Arc::new(RemoteShards {
+            router: router.clone(),
+            nodes: (0..).zip(&router.nodes).map(node).collect(),
+            rows: if is_sealed {
+                Rows::Sealed
+            } else {
+                Rows::Mutable
+            },
+            stride_bytes: layout.stride.into(),
+            head_bytes: (layout.planes.first()?.offset - HEADER_PAGE_BYTES) as usize,
+            hints: router.dense().is_none().then(hints).cloned(),
+        });
+        self.shards.store(Some(made.clone()));
+        Some(made)
+    }
+}

@@ -1,0 +1,284 @@
+//! Rows of other hosts by RDMA READ: one for each row, at the address that arithmetic or a slot
+//! hint gives. What has no address, does not arrive or fails its check is left to frames.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use futures::future::join_all;
+use mneme_memory::exposed::is_row_of;
+use mneme_net::rdma::{Destination, Read, Reader};
+use mneme_proto::frame::{Missing, Status};
+use mneme_proto::layout::HEADER_PAGE_BYTES;
+
+use super::plan::{Ask, Group, Plan};
+use super::scatter::{Failed, fill_duplicates};
+use super::{Puller, named};
+use crate::clock::now_ns;
+use crate::error::{ClientError, Unavailable};
+use crate::options::{Out, PathChoice};
+use crate::paths::frames::rdma_session::no_path;
+use crate::paths::frames::rdma_way::{Call, halfway};
+use crate::paths::remote::hints::SlotHints;
+use crate::paths::remote::windows::{Attached, NodeWindows};
+use crate::paths::remote::{RemoteShards, RemoteTable};
+use crate::router::Router;
+
+/// A node whose rows a pull can READ.
+struct Source<'a> {
+    node: &'a Arc<NodeWindows>,
+    attached: Arc<Attached>,
+    /// Its keys in the plan.
+    groups: &'a [Group],
+    /// Which of the pull's READs are its own.
+    reads: Range<usize>,
+}
+
+impl Puller {
+    /// The table's shards, if this pull may READ any. State is private to its node, and only a node
+    /// knows who may make rows.
+    pub(super) fn remote_shards(
+        &self,
+        router: &Arc<Router>,
+        ask: Ask,
+    ) -> Option<Arc<RemoteShards>> {
+        let (links, config) = (&self.cluster.nodes, &self.cluster.config);
+        if !RemoteTable::is_readable(router, config)
+            || ask.with_state
+            || ask.missing == Missing::Init
+        {
+            return None;
+        }
+        let shards = self.remote.follow(router, links, config)?;
+        shards
+            .nodes
+            .iter()
+            .any(|node| node.link.may_take_rdma(ask.path))
+            .then_some(shards)
+    }
+
+    /// READs what it can of `keys`, or of those at `pending`, and leaves the others there. Returns
+    /// where the frames for these are to put slot hints.
+    ///
+    /// # Errors
+    /// A row out of range; the call insists on RDMA, and a node cannot register its rows.
+    pub(super) async fn read_remote(
+        &self,
+        shards: &RemoteShards,
+        (keys, pending): (&[u64], &mut Option<Vec<u32>>),
+        path: PathChoice,
+        out: &mut Out<'_>,
+        by: Instant,
+    ) -> Result<Option<Arc<SlotHints>>, ClientError> {
+        let (router, mut plan) = (&shards.router, self.plans.take());
+        plan.group(router, keys, pending.as_deref(), out.row_bytes)
+            .map_err(|error| ClientError::Refused(error.into()))?;
+        let mut reads = std::mem::take(&mut plan.reads);
+        let mut sources = sources(shards, &plan, path, by).await?;
+        let hints = shards.hints.clone().filter(|_| !sources.is_empty());
+        reads.clear();
+        sources
+            .iter_mut()
+            .for_each(|source| source.locate(shards, &plan, &mut reads));
+        sources.retain(|source| !source.reads.is_empty());
+        if !reads.is_empty() {
+            mark_unread(router, &plan, out);
+            if self.fetch(shards, &sources, &reads, keys, out, by).await {
+                fill_duplicates(&plan.duplicates, out);
+                let all = plan
+                    .positions
+                    .iter()
+                    .chain(plan.duplicates.iter().map(|(at, _)| at));
+                *pending = Some(
+                    all.copied()
+                        .filter(|at| out.statuses[*at as usize] != Status::Found)
+                        .collect(),
+                );
+            }
+        }
+        plan.reads = reads;
+        Ok(hints)
+    }
+
+    /// Makes the READs, and marks the rows that pass their check as found. False if none counts.
+    async fn fetch(
+        &self,
+        shards: &RemoteShards,
+        sources: &[Source<'_>],
+        reads: &[Read],
+        keys: &[u64],
+        out: &mut Out<'_>,
+        by: Instant,
+    ) -> bool {
+        let (adapter, row_bytes) = (self.cluster.nodes.adapter(), out.row_bytes);
+        let mut chains = Vec::with_capacity(sources.len());
+        for source in sources {
+            chains.push((source.attached.session.pair(), &reads[source.reads.clone()]));
+        }
+        let landing = adapter.landing_of(out.rows);
+        let to = Destination {
+            rows: out.rows,
+            head_bytes: shards.head_bytes,
+            row_bytes,
+            landing: landing.as_ref(),
+        };
+        let (mut found, mut rejected, begun_ns) = (0, 0, now_ns());
+        let landed = |position: u32, head: &[u8], row: &[u8]| {
+            let key = keys[position as usize];
+            // A dense shard knows its rows by their place in it.
+            let local = shards.router.dense().and_then(|layout| layout.locate(key));
+            if is_row_of(local.map_or(key, |(_, local)| local), head, row) {
+                out.statuses[position as usize] = Status::Found;
+                found += 1;
+            } else {
+                rejected += 1;
+            }
+        };
+        Reader::read(&chains, to, halfway(by), landed).await;
+        // I-7: what was read counts only if all this holds now.
+        let (ended_ns, rows) = (now_ns(), reads.len() as u64);
+        let is_leased = |source: &Source<'_>| {
+            source
+                .attached
+                .session
+                .lease
+                .is_valid(shards.rows, ended_ns)
+        };
+        let counts = sources.iter().all(is_leased) && self.map.is_current(&shards.router);
+        if counts {
+            adapter.counts.rows_read.fetch_add(found, Ordering::Relaxed);
+            adapter
+                .counts
+                .rows_rejected
+                .fetch_add(rejected, Ordering::Relaxed);
+        }
+        if counts && found + rejected == rows {
+            for way in sources.iter().map(|source| &source.node.link.rdma.reads) {
+                way.observed.record(
+                    &way.cost,
+                    rows,
+                    rows * row_bytes as u64,
+                    ended_ns - begun_ns,
+                );
+            }
+        } else {
+            adapter.fell_back();
+            for Source { node, attached, .. } in sources {
+                node.link.rdma.reads.fell_short(&attached.session, begun_ns);
+            }
+        }
+        counts
+    }
+}
+
+/// The nodes of a plan that are ready for READs.
+async fn sources<'a>(
+    shards: &'a RemoteShards,
+    plan: &'a Plan,
+    path: PathChoice,
+    by: Instant,
+) -> Result<Vec<Source<'a>>, ClientError> {
+    let (router, insists) = (&*shards.router, path == PathChoice::Rdma);
+    let mut asked = Vec::new();
+    for groups in plan.groups.chunk_by(|a, b| a.node == b.node) {
+        let (at, keys) = (
+            groups[0].node as usize,
+            groups[0].keys.start..groups[groups.len() - 1].keys.end,
+        );
+        if let Some(node) = shards.nodes.get(at)
+            && node.link.may_take_rdma(path)
+            && !router.is_dead(&router.nodes[at])
+        {
+            let (rows, bytes) = (
+                keys.len() as u64,
+                (keys.len() * router.default_row.len()) as u64,
+            );
+            let call = Call {
+                insists,
+                reads: Some(router.table),
+                rows,
+                bytes,
+                by,
+            };
+            asked.push(
+                async move { Some((node, groups, keys, node.ready(shards.rows, call).await?)) },
+            );
+        }
+    }
+    let mut sources = Vec::with_capacity(asked.len());
+    for (node, groups, keys, attached) in join_all(asked).await.into_iter().flatten() {
+        if let Some(why) = &attached.fault {
+            node.refresh(&attached.session);
+            if insists {
+                let failed = Failed {
+                    node: groups[0].node,
+                    positions: plan.positions[keys].to_vec(),
+                    why: no_path(why),
+                };
+                let (table, faults) = (router.spec.name.clone(), vec![named(router, failed)]);
+                return Err(ClientError::Unavailable(Unavailable { table, faults }));
+            }
+        } else if !attached.shards.is_empty() {
+            sources.push(Source {
+                node,
+                attached,
+                groups,
+                reads: 0..0,
+            });
+        }
+    }
+    Ok(sources)
+}
+
+impl Source<'_> {
+    /// Adds a READ for each of its keys that has an address.
+    fn locate(&mut self, shards: &RemoteShards, plan: &Plan, reads: &mut Vec<Read>) {
+        let (router, stride) = (&*shards.router, shards.stride_bytes);
+        let (first, mut has_grown) = (reads.len(), false);
+        for group in self.groups {
+            let Some(shard) = self.attached.shards.get(&group.shard) else {
+                continue;
+            };
+            for at in group.keys.clone() {
+                let (key, position) = (plan.keys[at].get(), plan.positions[at]);
+                let slot = match &shards.hints {
+                    _ if Some(key) == router.spec.padding_key => None,
+                    Some(hints) => hints.get(key, shard.generation),
+                    None => router
+                        .dense()
+                        .and_then(|layout| Some(layout.locate(key)?.1)),
+                };
+                let Some(offset) =
+                    slot.and_then(|slot| slot.checked_mul(stride)?.checked_add(HEADER_PAGE_BYTES))
+                else {
+                    continue;
+                };
+                match shard.locate(offset, stride) {
+                    Some((address, rkey)) => reads.push(Read {
+                        address,
+                        rkey,
+                        position,
+                    }),
+                    None => has_grown = true,
+                }
+            }
+        }
+        self.reads = first..reads.len();
+        if has_grown {
+            self.node.refresh(&self.attached.session);
+        }
+    }
+}
+
+/// Marks the keys of a plan as not found yet. The padding key reads as zeros and is found (B037).
+fn mark_unread(router: &Router, plan: &Plan, out: &mut Out<'_>) {
+    for (key, &position) in plan.keys.iter().zip(&plan.positions) {
+        out.statuses[position as usize] = if Some(key.get()) == router.spec.padding_key {
+            out.rows[position as usize * out.row_bytes..][..out.row_bytes].fill(0);
+            Status::Found
+        } else {
+            Status::Missing
+        };
+    }
+}

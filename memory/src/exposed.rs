@@ -1,0 +1,183 @@
+//! Slots as a network card reads them: which memory may be pinned for it, and how a slot that it
+//! has brought is checked.
+//!
+//! Pinning fills a hole, and after a hole is punched the card still reads the old pages. So only
+//! populated slots are given out, never an index or optimizer state, and they hold their shard.
+
+use std::ops::Range;
+
+use mneme_proto::rdma::ExposedByte;
+
+use crate::header::{RegionHeader, RegionState};
+use crate::limits::HEADER_PAGE_BYTES;
+use crate::mutable::MutableReader;
+use crate::pool::PoolError;
+use crate::sealed::SealedShard;
+use crate::slab::Slab;
+use crate::slot::{LIVE, slot_crc};
+
+/// The slab of a shard's rows. It keeps the shard's memory (I-6).
+#[derive(Debug, Clone)]
+pub enum ExposedSlab {
+    /// Of a sealed shard.
+    Sealed(SealedShard),
+    /// Of a mutable one.
+    Mutable(MutableReader),
+}
+
+impl ExposedSlab {
+    fn slab(&self) -> &Slab {
+        match self {
+            Self::Sealed(shard) => shard.slab(),
+            Self::Mutable(reader) => reader.slab(),
+        }
+    }
+
+    /// Its region's header.
+    #[must_use]
+    pub fn header(&self) -> RegionHeader {
+        match self {
+            Self::Sealed(shard) => shard.header(),
+            Self::Mutable(reader) => reader.header(),
+        }
+    }
+
+    /// Whether its node still serves it.
+    #[must_use]
+    pub fn is_served(&self) -> bool {
+        matches!(
+            self.header().state,
+            RegionState::Sealed | RegionState::Mutable
+        )
+    }
+
+    /// See [`crate::Pool::can_be_pinned`].
+    #[must_use]
+    pub fn can_be_pinned(&self) -> bool {
+        self.slab()
+            .region()
+            .is_none_or(|region| region.pool().can_be_pinned())
+    }
+
+    /// Slots that have memory.
+    #[must_use]
+    pub fn slots(&self) -> u64 {
+        self.slab().slots()
+    }
+
+    /// The slots from `first` on that stand together in this process: as many as fit `bytes_max`,
+    /// and one at least. Gathers huge pages first, which pinned pages cannot become.
+    #[must_use]
+    pub fn run(&self, first: u64, bytes_max: u64) -> Option<SlotRun> {
+        let (slab, stride) = (self.slab(), self.header().stride_bytes);
+        let fit = first.saturating_add((bytes_max / stride).max(1));
+        let slots = first..fit.min(slab.contiguous_end(first));
+        while matches!(self, Self::Mutable(_))
+            && let Some(pages) = slab.small_pages(u64::MAX)
+        {
+            pages.gather();
+        }
+        (!slots.is_empty() && self.can_be_pinned()).then(|| SlotRun {
+            of: self.clone(),
+            slots,
+            stride,
+        })
+    }
+}
+
+/// Populated slots, one after the other.
+#[derive(Debug)]
+pub struct SlotRun {
+    of: ExposedSlab,
+    slots: Range<u64>,
+    stride: u64,
+}
+
+impl SlotRun {
+    /// Checks by a sample that it is on its pool's NUMA node, if that has one.
+    ///
+    /// # Errors
+    /// It is not: pinning moves pages out of a movable zone.
+    pub fn check_placement(&self) -> Result<(), PoolError> {
+        self.of.slab().check_placement(&self.slots)
+    }
+
+    /// The first slot after it.
+    #[must_use]
+    pub const fn end(&self) -> u64 {
+        self.slots.end
+    }
+
+    /// Where it begins in its region.
+    #[must_use]
+    pub const fn offset(&self) -> u64 {
+        HEADER_PAGE_BYTES + self.slots.start * self.stride
+    }
+
+    /// Its length.
+    #[must_use]
+    pub const fn bytes(&self) -> u64 {
+        (self.slots.end - self.slots.start) * self.stride
+    }
+}
+
+impl AsRef<[ExposedByte]> for SlotRun {
+    fn as_ref(&self) -> &[ExposedByte] {
+        let first = self.of.slab().address(self.slots.start);
+        // SAFETY: the slots are of one segment and have memory for as long as `of` lives. Nobody
+        // can read or write through this slice, and its type allows that others write.
+        unsafe { std::slice::from_raw_parts(first.cast(), self.bytes() as usize) }
+    }
+}
+
+/// Whether a copy of a slot holds `key`'s row, whole (I-5). `head` is what stands before the row:
+/// nothing of a sealed dense row, the key of a sealed hashed one, the header of a mutable one. A
+/// card copies bytes in any order, so of a mutable slot only the checksum proves anything.
+#[inline]
+#[must_use]
+pub fn is_row_of(key: u64, head: &[u8], row: &[u8]) -> bool {
+    match head.as_chunks() {
+        ([], []) => true,
+        ([found], []) => u64::from_le_bytes(*found) == key,
+        ([found, seq, check], []) => {
+            let [found, seq, check] = [*found, *seq, *check].map(u64::from_le_bytes);
+            let whole = || u64::from(slot_crc(key, seq, LIVE, row)) | u64::from(LIVE) << 32;
+            found == key && seq & 1 == 0 && check == whole()
+        }
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::slot::{FREE, SLOT_HEADER_BYTES};
+
+    fn slot(key: u64, seq: u64, flags: u32, fill: u8) -> Vec<u8> {
+        let row = [fill; 100];
+        let check = u64::from(slot_crc(key, seq, flags, &row)) | u64::from(flags) << 32;
+        [[key, seq, check].map(u64::to_le_bytes).as_flattened(), &row].concat()
+    }
+
+    fn passes(key: u64, slot: &[u8]) -> bool {
+        let (head, row) = slot.split_at(SLOT_HEADER_BYTES);
+        is_row_of(key, head, row)
+    }
+
+    /// I-5.
+    #[test]
+    fn a_slot_that_is_torn_at_any_byte_or_not_the_keys_is_rejected() {
+        let (old, new) = (slot(7, 2, LIVE, 1), slot(7, 4, LIVE, 2));
+        for at in 0..=old.len() {
+            for (front, back) in [(&old, &new), (&new, &old)] {
+                let mixed = [&front[..at], &back[at..]].concat();
+                assert_eq!(passes(7, &mixed), mixed == old || mixed == new, "at {at}");
+            }
+        }
+        assert!(!passes(8, &new));
+        assert!(!passes(7, &slot(7, 3, LIVE, 1)));
+        assert!(!passes(7, &slot(7, 4, FREE, 1)));
+        assert!(!passes(0, &[0; 124]));
+        assert!(!is_row_of(8, &7u64.to_le_bytes(), &[1]));
+    }
+}

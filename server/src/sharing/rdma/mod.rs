@@ -1,0 +1,374 @@
+//! What the node shares over RDMA: sessions with their queue pairs, and the windows of shards.
+//!
+//! A device looks at no header. Two fences keep a READ from returning rows that are not served. A
+//! running node deregisters a shard before it gives it up, and no later window has the same address
+//! (I-6). A node that is stopped or cut off cannot, so READs count only under the client's lease,
+//! which for mutable rows ends before the node's own (I-3, I-7).
+
+mod ports;
+mod sessions;
+mod windows;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use mneme_memory::exposed::ExposedSlab;
+use mneme_net::rdma::{Device, FramePort, Rdma, RdmaError, Unconnected};
+use mneme_net::{Certificate, Party, Places, Principal};
+use mneme_proto::grant::Level;
+use mneme_proto::ids::{Epoch, RegionId, ShardIndex, TableGeneration, TableId};
+use mneme_proto::limits::{RDMA_ATTACH_SHARDS_MAX, RDMA_SESSION_PAIRS_MAX};
+use mneme_proto::rdma::{PairAddress, RdmaResponse, ShardWindows};
+use mneme_proto::refusal::Refusal;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::task::{block_in_place, spawn_blocking};
+
+use crate::clock::{Lease, now_ms};
+use crate::limits::{
+    CLIENT_LEASE, RDMA_CALLS_AT_ONCE, RDMA_PAIRS_MAX, RDMA_TENDED_EVERY, RDMA_WARNINGS_APART,
+};
+use crate::tables::{Source, Table, Tables, access};
+pub use ports::FrameThread;
+use ports::Ports;
+use sessions::{Pairs, RdmaSession, Sessions};
+use windows::Windows;
+
+/// A node's side of RDMA.
+#[derive(Debug)]
+pub struct RdmaSharing {
+    /// Or why the node does without.
+    device: Result<Device, RdmaError>,
+    sessions: Mutex<Sessions>,
+    /// Of queue pairs, shared between principals.
+    places: Places,
+    ports: Ports,
+    windows: Windows,
+    turns: Semaphore,
+    failures: AtomicU64,
+    /// Until then another failure is only counted.
+    quiet_ms: AtomicU64,
+}
+
+/// Figures for `/metrics`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RdmaFigures {
+    /// Whether the node offers RDMA.
+    pub is_offered: bool,
+    /// Queue pairs of clients.
+    pub pairs: u64,
+    /// Memory regions that hold rows.
+    pub windows: u64,
+    /// All memory that is pinned.
+    pub registered_bytes: u64,
+    /// Sessions and registrations that failed.
+    pub failures: u64,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Whether a table is there, and not for this principal to READ.
+fn is_forbidden(tables: &Tables, peer: &Principal, table: TableId) -> bool {
+    tables
+        .get(table)
+        .is_some_and(|table| !table.spec.rdma_reads || !access::may(peer, &table, Level::Read))
+}
+
+fn check_count(what: &str, asked: usize, limit: usize) -> Result<(), Refusal> {
+    if (1..=limit).contains(&asked) {
+        return Ok(());
+    }
+    Err(Refusal::Malformed {
+        why: format!("{asked} {what} in one request: it takes 1 to {limit}"),
+    })
+}
+
+/// A connected pair for each of the client's, whose addresses become those of the node's ends.
+fn connect_all<P>(
+    addresses: &mut [PairAddress],
+    make: impl Fn() -> Result<Unconnected<P>, RdmaError>,
+) -> Result<Vec<P>, RdmaError> {
+    let connect = |address: &mut PairAddress| {
+        let pair = make()?;
+        let peer = std::mem::replace(address, pair.address());
+        pair.connect(&peer)
+    };
+    addresses.iter_mut().map(connect).collect()
+}
+
+impl RdmaSharing {
+    /// Opens the device, and sees that a thread's buffers can be locked. Within a runtime.
+    #[must_use]
+    pub fn open(rdma: &Rdma) -> Self {
+        let device = rdma.open().and_then(|device| {
+            FramePort::new(&device.domain()?, &Handle::current(), Duration::ZERO)?;
+            Ok(device)
+        });
+        Self {
+            device,
+            sessions: Mutex::default(),
+            places: Places::new(RDMA_PAIRS_MAX, 0),
+            ports: Ports::default(),
+            windows: Windows::default(),
+            turns: Semaphore::new(RDMA_CALLS_AT_ONCE),
+            failures: AtomicU64::new(0),
+            quiet_ms: AtomicU64::new(0),
+        }
+    }
+
+    /// Logs whether the node offers RDMA, or why not.
+    pub fn announce(&self) {
+        match self
+            .device
+            .as_ref()
+            .map(|device| (device.name(), device.check_port()))
+        {
+            Ok((device, Ok(()))) => tracing::info!(device, "serving over RDMA too, not encrypted"),
+            Ok((_, Err(why))) => tracing::warn!("clients use QUIC until this is mended: {why}"),
+            Err(RdmaError::Off) => {}
+            Err(why) => tracing::warn!("clients on other hosts use QUIC: {why}"),
+        }
+    }
+
+    /// The name of its device, if the node offers RDMA.
+    #[must_use]
+    pub fn offer(&self) -> Option<&str> {
+        self.device.as_ref().ok().map(Device::name)
+    }
+
+    /// Lets a thread serve frames.
+    pub fn add_thread(&self, thread: FrameThread) {
+        self.ports.add_thread(thread);
+    }
+
+    /// Waits until one more thread may block in the device.
+    pub async fn turn(&self) -> SemaphorePermit<'_> {
+        self.turns.acquire().await.expect("nobody closes it")
+    }
+
+    /// Opens a session: for READs if there is a table, which the peer may read. Blocks.
+    ///
+    /// # Errors
+    /// [`Refusal::Malformed`].
+    pub fn connect(
+        &self,
+        certificate: Arc<Certificate>,
+        mut pairs: Vec<PairAddress>,
+        reads: Option<&Table>,
+    ) -> Result<RdmaResponse, Refusal> {
+        check_count("queue pairs", pairs.len(), RDMA_SESSION_PAIRS_MAX)?;
+        let made = self
+            .device
+            .as_ref()
+            .map_err(RdmaError::to_string)
+            .and_then(|device| {
+                self.make_session(device, certificate, &mut pairs, reads)
+                    .map_err(|error| self.failed(&error))
+            });
+        Ok(match made {
+            Ok(made) => {
+                let session = rand::random();
+                lock(&self.sessions).open(session, made);
+                RdmaResponse::Connected { session, pairs }
+            }
+            Err(why) => RdmaResponse::Unavailable { why },
+        })
+    }
+
+    fn make_session(
+        &self,
+        device: &Device,
+        certificate: Arc<Certificate>,
+        addresses: &mut [PairAddress],
+        reads: Option<&Table>,
+    ) -> Result<RdmaSession, RdmaError> {
+        let place = |_| {
+            self.places
+                .try_take(vec![Party::Principal(certificate.principal.clone())])
+        };
+        let places: Option<Vec<_>> = addresses.iter().map(place).collect();
+        let places = places.ok_or_else(|| RdmaError::Limit {
+            what: "queue pairs on a node, and a share of them from one principal",
+            asked: (self.places.taken() + addresses.len()) as u64,
+            limit: RDMA_PAIRS_MAX as u64,
+        })?;
+        let pairs = match reads.map(|table| table.spec.tenant.clone()) {
+            Some(tenant) => {
+                let targets = self.ports.of_tenant(device, &tenant)?;
+                Pairs::Reads {
+                    tenant,
+                    _targets: connect_all(addresses, || targets.pair())?,
+                }
+            }
+            None => Pairs::Frames(connect_all(addresses, || {
+                self.ports.frame_pair(device, Arc::clone(&certificate))
+            })?),
+        };
+        let tables = reads.iter().map(|table| table.id).collect();
+        Ok(RdmaSession {
+            certificate,
+            pairs,
+            tables,
+            renewed_ms: now_ms(),
+            _places: places,
+        })
+    }
+
+    /// The windows of shards of a table that `peer` may read. Blocks while they are registered.
+    ///
+    /// # Errors
+    /// As a pull of these shards; [`Refusal::Mode`] for a table that is not for this session.
+    pub fn attach(
+        &self,
+        (peer, session): (&Principal, u64),
+        table: &Table,
+        generation: TableGeneration,
+        wanted: &[(ShardIndex, Epoch)],
+    ) -> Result<RdmaResponse, Refusal> {
+        check_count("shards", wanted.len(), RDMA_ATTACH_SHARDS_MAX)?;
+        let mut sessions = lock(&self.sessions);
+        let (Ok(device), Some(session)) = (&self.device, sessions.of(peer, session)) else {
+            return Ok(RdmaResponse::Closed);
+        };
+        let is_of_tenant =
+            matches!(&session.pairs, Pairs::Reads { tenant, .. } if *tenant == table.spec.tenant);
+        if !is_of_tenant || !table.spec.rdma_reads {
+            let why = "the table forbids them, or the session is not for READs of its tenant";
+            return Err(Refusal::Mode {
+                mode: "RDMA READs".into(),
+                why: why.into(),
+            });
+        }
+        session.tables.insert(table.id);
+        drop(sessions);
+        let targets = self.ports.of_tenant(device, &table.spec.tenant);
+        let targets = targets.expect("the session's pairs were made by it");
+        let (mut shards, mut fault) = (Vec::new(), None);
+        for &(shard, epoch) in wanted {
+            let slab = match table.source(generation, shard.0, epoch)? {
+                Source::Mutable(mutable) => ExposedSlab::Mutable(mutable.reader.clone()),
+                Source::Sealed(sealed) => ExposedSlab::Sealed(sealed.clone()),
+            };
+            if slab.can_be_pinned() {
+                let generation = slab.header().generation;
+                let (windows, registered) = self.windows.register(targets.domain(), slab);
+                shards.push(ShardWindows {
+                    shard,
+                    generation,
+                    windows,
+                });
+                fault = fault.or(registered.err());
+            }
+        }
+        let fault = fault.map(|error| self.failed(&error));
+        Ok(RdmaResponse::Attached { shards, fault })
+    }
+
+    /// Keeps a session and renews its lease, under the node's `own`.
+    pub fn renew(
+        &self,
+        (peer, session): (&Principal, u64),
+        tables: &Tables,
+        own: &Lease,
+    ) -> RdmaResponse {
+        // First: shards that were reassigned are closed before the node's lease is renewed.
+        let now_ms = now_ms();
+        let own_ms = own.left_ms(now_ms);
+        let forbidden = |peer: &Principal, table| is_forbidden(tables, peer, table);
+        let mut sessions = lock(&self.sessions);
+        let Some(session) = sessions
+            .of(peer, session)
+            .filter(|s| !s.is_over(now_ms, forbidden))
+        else {
+            return RdmaResponse::Closed;
+        };
+        session.renewed_ms = now_ms;
+        let lease_ms = CLIENT_LEASE.as_millis() as u64;
+        let is_stale = session
+            .tables
+            .iter()
+            .any(|table| self.windows.has_stale_rows(*table));
+        RdmaResponse::Lease {
+            sealed_ms: lease_ms as u32,
+            mutable_ms: if is_stale {
+                0
+            } else {
+                lease_ms.min(own_ms) as u32
+            },
+        }
+    }
+
+    /// Ends a session. Blocks.
+    pub fn close(&self, (peer, session): (&Principal, u64)) -> RdmaResponse {
+        let _destroyed_without_the_lock = lock(&self.sessions).close(peer, session);
+        RdmaResponse::Closed
+    }
+
+    /// Ends the sessions whose certificates are `over`. Within a runtime.
+    pub fn end(&self, over: impl Fn(&Certificate) -> bool) {
+        let ended = self.close_where(|session| over(&session.certificate));
+        if !ended.is_empty() {
+            spawn_blocking(|| drop(ended));
+        }
+    }
+
+    fn close_where(&self, over: impl Fn(&RdmaSession) -> bool) -> Vec<RdmaSession> {
+        lock(&self.sessions).close_where(over)
+    }
+
+    /// Back when no READ of a region that was closed can succeed. Blocks.
+    pub fn deregister(&self, table: TableId, region: RegionId) {
+        let fence = || drop(self.close_where(|session| session.tables.contains(&table)));
+        self.windows.deregister(table, region, fence);
+    }
+
+    /// Ends the sessions that are over, and deregisters what nobody may READ, until the node stops.
+    pub async fn tend(&self, tables: &Tables) {
+        while self.device.is_ok() {
+            tokio::time::sleep(RDMA_TENDED_EVERY).await;
+            let (now_ms, forbidden) = (now_ms(), |peer: &Principal, table| {
+                is_forbidden(tables, peer, table)
+            });
+            let ended = self.close_where(|session| session.is_over(now_ms, forbidden));
+            let readable = |table| tables.get(table).is_some_and(|table| table.spec.rdma_reads);
+            let unwanted = self.windows.unwanted(readable);
+            if !ended.is_empty() || !unwanted.is_empty() {
+                block_in_place(|| {
+                    drop(ended);
+                    unwanted
+                        .into_iter()
+                        .for_each(|(table, region)| self.deregister(table, region));
+                });
+            }
+        }
+    }
+
+    /// Counts a failure, logs the first of a series, and returns what the client is told.
+    fn failed(&self, error: &RdmaError) -> String {
+        self.failures.fetch_add(1, Ordering::Relaxed);
+        let now_ms = now_ms();
+        if self.quiet_ms.swap(
+            now_ms + RDMA_WARNINGS_APART.as_millis() as u64,
+            Ordering::Relaxed,
+        ) < now_ms
+        {
+            tracing::warn!("clients fall back to another path: {error}");
+        }
+        error.to_string()
+    }
+
+    /// Figures for `/metrics`.
+    #[must_use]
+    pub fn figures(&self) -> RdmaFigures {
+        RdmaFigures {
+            is_offered: self.device.is_ok(),
+            pairs: self.places.taken() as u64,
+            windows: self.windows.count(),
+            registered_bytes: self.device.as_ref().map_or(0, Device::registered_bytes),
+            failures: self.failures.load(Ordering::Relaxed),
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! RDMA sessions: whose queue pairs there are, and when they end. No clock and no I/O: what has
+//! ended is handed to the caller, who destroys it.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use mneme_net::rdma::{FramePair, Pair, ReadTarget};
+use mneme_net::{Certificate, Place, Principal};
+use mneme_proto::ids::TableId;
+
+use crate::limits::RDMA_SESSION_IDLE;
+
+/// A session's queue pairs.
+#[derive(Debug)]
+pub(super) enum Pairs {
+    Frames(Vec<FramePair>),
+    Reads {
+        tenant: String,
+        _targets: Vec<ReadTarget>,
+    },
+}
+
+#[derive(Debug)]
+pub(super) struct RdmaSession {
+    pub(super) certificate: Arc<Certificate>,
+    pub(super) pairs: Pairs,
+    /// The tables that it READs.
+    pub(super) tables: BTreeSet<TableId>,
+    pub(super) renewed_ms: u64,
+    /// One for each pair.
+    pub(super) _places: Vec<Place>,
+}
+
+impl RdmaSession {
+    /// Whether its client is gone, a pair has failed, or it has keys to rows that are `forbidden`
+    /// to it (I-13).
+    pub(super) fn is_over(
+        &self,
+        now_ms: u64,
+        forbidden: impl Fn(&Principal, TableId) -> bool,
+    ) -> bool {
+        let has_failed = |pair: &FramePair| pair.health().broken().is_some();
+        now_ms > self.renewed_ms + RDMA_SESSION_IDLE.as_millis() as u64
+            || matches!(&self.pairs, Pairs::Frames(pairs) if pairs.iter().any(has_failed))
+            || self
+                .tables
+                .iter()
+                .any(|table| forbidden(&self.certificate.principal, *table))
+    }
+}
+
+/// All sessions of a node.
+#[derive(Debug, Default)]
+pub(super) struct Sessions(HashMap<u64, RdmaSession>);
+
+impl Sessions {
+    pub(super) fn open(&mut self, id: u64, session: RdmaSession) {
+        self.0.insert(id, session);
+    }
+
+    /// A session, if it is `peer`'s.
+    pub(super) fn of(&mut self, peer: &Principal, id: u64) -> Option<&mut RdmaSession> {
+        self.0
+            .get_mut(&id)
+            .filter(|session| session.certificate.principal == *peer)
+    }
+
+    pub(super) fn close(&mut self, peer: &Principal, id: u64) -> Option<RdmaSession> {
+        self.of(peer, id)?;
+        self.0.remove(&id)
+    }
+
+    pub(super) fn close_where(&mut self, over: impl Fn(&RdmaSession) -> bool) -> Vec<RdmaSession> {
+        self.0
+            .extract_if(|_, session| over(session))
+            .map(|(_, session)| session)
+            .collect()
+    }
+}

@@ -1,0 +1,46 @@
+//! The binary that can do RDMA, where it cannot.
+
+use std::process::Command;
+
+use mneme_client::Optimizer;
+use mneme_tests::process::binary;
+use mneme_tests::rows::{Rows, dense};
+use mneme_tests::{Dev, http};
+
+#[test]
+fn nothing_is_linked_to_libibverbs() {
+    for file in [binary(), binary().with_file_name("libmneme_python.so")] {
+        let listed = Command::new("readelf")
+            .args(["--dynamic", "--dyn-syms", "--wide"])
+            .arg(&file)
+            .output()
+            .unwrap();
+        let listed = String::from_utf8_lossy(&listed.stdout);
+        assert!(listed.contains("libc.so"), "{file:?}");
+        assert!(
+            !listed.contains("ibverbs") && !listed.contains("ibv_"),
+            "{listed}"
+        );
+    }
+}
+
+#[test]
+fn a_node_without_a_device_says_so_once_and_serves() {
+    let mut dev = Dev::start_with(&["--no-local", "--rdma", "absent0"]);
+    let table = Rows::create(&dev.client(), dense("t", 10, 1, Optimizer::None));
+    assert_eq!(table.pull(&[1]), [0.0]);
+    let said = dev.process().stderr();
+    assert_eq!(said.matches("RDMA device").count(), 1, "{said}");
+    let metrics = dev
+        .http_ports()
+        .into_iter()
+        .filter_map(|port| http::get(port, "/metrics"));
+    let metrics: String = metrics.map(|page| page.body).collect();
+    assert_eq!(
+        http::series(&metrics, "mneme_transport{transport=\"quic\"}"),
+        Some(1.0)
+    );
+    let bench = ["bench", "pull", "t", "--seconds", "1", "--path", "rdma"];
+    dev.mneme()
+        .refused(1, &bench, &["no `rdma` path", "RDMA device"]);
+}

@@ -1,0 +1,252 @@
+//! A card looks at no header and no grant: what keeps its READs from rows that are not theirs.
+
+use mneme_client::blocking::Client;
+use mneme_client::{
+    ClientConfig, ClientError, Level, Missing, Optimizer, PathChoice, PullOptions, Refusal,
+    ShardIndex, TableSpec,
+};
+use mneme_net::rdma::fake::Faults;
+use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse, Window};
+use mneme_tests::rows::{Rows, dense};
+use mneme_tests::wait_until;
+
+use crate::rig::{PATIENCE, Rig, values};
+
+fn small(name: &str) -> TableSpec {
+    TableSpec {
+        shards: 1,
+        ..dense(name, 100, 4, Optimizer::None)
+    }
+}
+
+/// What a pull of key 1 comes to, whose READ is held back while `meanwhile` runs.
+fn pull_across(
+    rig: &mut Rig,
+    table: &Rows,
+    meanwhile: impl FnOnce(&mut Rig),
+) -> Result<Vec<f32>, ClientError> {
+    assert_eq!(rig.read(table, &[1]), values(&[1], 4));
+    rig.fabric.set(Faults {
+        hold_reads: true,
+        ..Faults::default()
+    });
+    std::thread::scope(|scope| {
+        let pull = scope.spawn(|| table.pull_with(&[1], Missing::Default));
+        wait_until(PATIENCE, "the READ is posted", || {
+            rig.fabric.usage().waiting > 0
+        });
+        meanwhile(rig);
+        rig.fabric.set(Faults::default());
+        Ok(pull.join().expect("no panic")?.0)
+    })
+}
+
+fn session(rig: &Rig, name: &str, of: &Rows) -> u64 {
+    let connect = RdmaRequest::Connect {
+        pairs: vec![PairAddress::default()],
+        reads: Some(of.table.id()),
+    };
+    match rig.ask(name, connect) {
+        Ok(RdmaResponse::Connected { session, .. }) => session,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn attach(session: u64, of: &Rows) -> RdmaRequest {
+    let map = of.table.map();
+    let (generation, epoch) = (map.generation, map.shards[0].epoch);
+    RdmaRequest::Attach {
+        session,
+        table: map.table,
+        generation,
+        shards: vec![(ShardIndex(0), epoch)],
+    }
+}
+
+/// Has a table registered, without a READ.
+fn window(rig: &Rig, of: &Rows) -> Window {
+    match rig.ask("admin", attach(session(rig, "admin", of), of)) {
+        Ok(RdmaResponse::Attached { shards, .. }) => shards[0].windows[0],
+        other => panic!("{other:?}"),
+    }
+}
+
+/// A sealed table of the same shape as [`small`], with other rows.
+fn impostor(admin: &Client) -> Rows {
+    let other = Rows::create(admin, small("other"));
+    other.table.seal(None).expect("a seal");
+    other
+}
+
+/// I-6: sealed dense rows carry no key, so only the address can tell them apart.
+#[test]
+fn a_read_that_is_delayed_past_deregistration_finds_no_other_rows() {
+    let mut rig = Rig::new(1);
+    let admin = rig.client(PathChoice::Quic);
+    let (before, other) = (
+        window(&rig, &rig.fill(small("t"), 100, true)),
+        impostor(&admin),
+    );
+    let table = Rows::open(&rig.client(PathChoice::Rdma), "t");
+    let pulled = pull_across(&mut rig, &table, |rig| {
+        admin.drop_table("t").unwrap();
+        wait_until(PATIENCE, "it is deregistered", || {
+            rig.fabric.usage().windows == 0
+        });
+        let after = window(rig, &other);
+        assert!(after.rkey == before.rkey && after.address >= before.address + before.bytes);
+    });
+    assert!(
+        matches!(
+            pulled,
+            Err(ClientError::Refused(Refusal::UnknownTable { .. }))
+        ),
+        "{pulled:?}"
+    );
+}
+
+/// I-6.
+#[test]
+fn a_key_of_an_earlier_life_opens_nothing() {
+    let mut rig = Rig::new(1);
+    let before = window(&rig, &rig.fill(small("t"), 100, true));
+    let other = impostor(&rig.client(PathChoice::Quic));
+    let table = Rows::open(&rig.client(PathChoice::Rdma), "t");
+    let pulled = pull_across(&mut rig, &table, |rig| {
+        rig.nodes.clear();
+        rig.start_node();
+        assert_eq!(window(rig, &other).rkey, before.rkey);
+    });
+    assert_eq!(pulled.unwrap(), values(&[1], 4));
+    assert_eq!(rig.read(&table, &[2]), values(&[2], 4));
+}
+
+/// I-3, I-7, I-9: the node may have a successor by then; sealed rows cannot.
+#[test]
+fn mutable_rows_that_arrive_after_the_lease_do_not_count() {
+    let mut rig = Rig::new(1);
+    rig.fill(small("t"), 100, false);
+    rig.fill(small("sealed"), 100, true);
+    let client = rig.client(PathChoice::Rdma);
+    let [table, sealed] = ["t", "sealed"].map(|name| Rows::open(&client, name));
+    let pulled = pull_across(&mut rig, &table, |rig| {
+        rig.stop_catalogue();
+        wait_until(PATIENCE, "the node's lease ends", || !rig.nodes[0].ready());
+    });
+    assert!(pulled.unwrap_err().to_string().contains("lease"));
+    assert_eq!(rig.read(&sealed, &[2]), values(&[2], 4));
+}
+
+/// I-4, I-6.
+#[test]
+fn memory_is_given_back_only_when_it_is_deregistered() {
+    let rig = Rig::new(1);
+    let admin = rig.client(PathChoice::Quic);
+    let used = || {
+        rig.nodes[0]
+            .node()
+            .pools()
+            .iter()
+            .map(|pool| pool.used_bytes())
+            .sum::<u64>()
+    };
+    for refuse_deregistration in [false, true] {
+        rig.fill(small("t"), 100, false);
+        let (table, one) = (Rows::open(&rig.client(PathChoice::Rdma), "t"), used());
+        rig.read(&table, &[1]);
+        rig.fabric.set(Faults {
+            refuse_deregistration,
+            ..Faults::default()
+        });
+        admin.reset_table("t").unwrap();
+        rig.fabric.set(Faults::default());
+        assert_eq!(table.pull(&[1]), [0.0; 4]);
+        admin.drop_table("t").unwrap();
+        let kept = if refuse_deregistration {
+            (1, one)
+        } else {
+            (0, 0)
+        };
+        wait_until(PATIENCE, "all else is given back", || {
+            (rig.fabric.usage().windows, used()) == kept
+        });
+    }
+}
+
+/// I-13.
+#[test]
+fn a_lost_grant_and_a_tables_ban_end_reads() {
+    let rig = Rig::new(1);
+    rig.fill(small("t"), 100, true);
+    let admin = rig.client(PathChoice::Rdma);
+    admin.grant("t", "ann", Some(Level::Read)).unwrap();
+    let ann = Rows::open(
+        &Client::connect(rig.config("ann", PathChoice::Rdma)).unwrap(),
+        "t",
+    );
+    rig.read(&ann, &[1]);
+    admin.grant("t", "ann", None).unwrap();
+    wait_until(PATIENCE, "her pair is destroyed", || {
+        rig.fabric.usage().pairs == 0
+    });
+    let refused = ann.pull_with(&[1], Missing::Default).unwrap_err();
+    assert!(
+        matches!(refused, ClientError::Refused(Refusal::NotPermitted { .. })),
+        "{refused}"
+    );
+
+    let table = Rows::open(&admin, "t");
+    rig.read(&table, &[1]);
+    admin
+        .set_table("t", &[("rdma_reads".into(), "false".into())])
+        .unwrap();
+    wait_until(PATIENCE, "it is deregistered", || {
+        rig.fabric.usage().windows == 0
+    });
+    assert_eq!(
+        (table.pull(&[1]), admin.rdma_stats().frames),
+        (values(&[1], 4), 1)
+    );
+    let other = impostor(&admin);
+    assert!(
+        rig.ask("admin", attach(session(&rig, "admin", &other), &table))
+            .is_err()
+    );
+}
+
+/// I-13.
+#[test]
+fn a_session_is_of_one_principal_and_one_tenant() {
+    let rig = Rig::new(1);
+    let own = rig.fill(small("t"), 100, true);
+    let of_b = Client::connect(ClientConfig {
+        tenant: "b".into(),
+        ..rig.config("admin", PathChoice::Quic)
+    })
+    .unwrap();
+    let (foreign, session) = (impostor(&of_b), session(&rig, "admin", &own));
+    assert!(matches!(
+        rig.ask("admin", attach(session, &foreign)),
+        Err(Refusal::Mode { .. })
+    ));
+    for request in [
+        RdmaRequest::Renew { session },
+        RdmaRequest::Close { session },
+    ] {
+        assert_eq!(rig.ask("ann", request), Ok(RdmaResponse::Closed));
+    }
+    assert!(matches!(
+        rig.ask("admin", RdmaRequest::Renew { session }),
+        Ok(RdmaResponse::Lease { .. })
+    ));
+
+    let client = rig.client(PathChoice::Rdma);
+    let table = client.table_by_id(foreign.table.id()).unwrap();
+    table
+        .pull(&[1], &mut [0; 16], &PullOptions::default())
+        .unwrap();
+    assert_eq!(
+        (client.rdma_stats().frames, rig.fabric.usage().windows),
+        (1, 0)
+    );
+}
