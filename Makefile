@@ -33,7 +33,7 @@ build: ## Build the `mneme` binary: release, all features.
 	@echo "built $(BUILT)/mneme"
 
 wheel: ## Build the manylinux wheel into target/wheels (needs pip).
-	MATURIN_PEP517_ARGS="--compatibility pypi --profile $(PROFILE)" python3 -m pip wheel --no-deps --wheel-dir $(TARGET)/wheels ./python
+	MATURIN_PEP517_ARGS="--compatibility pypi --features rdma --profile $(PROFILE)" python3 -m pip wheel --no-deps --wheel-dir $(TARGET)/wheels ./python
 
 test: test-loom test-address test-miri test-doc test-simulation test-workspace test-python vm ## Run all tests (25 minutes at most on two cores).
 
@@ -76,10 +76,12 @@ test-miri:
 
 bench: ## Measure against redis, memcached, bare loops and transfers (installs the peers with apt if missing).
 	for peer in redis-server memcached; do command -v $$peer >/dev/null || { echo "installing $$peer with apt"; apt-get install -y $$peer; }; done
-	$(CARGO) build --locked --profile dist --workspace --bins
+	$(CARGO) build --locked --profile dist --workspace --all-features --bins
 	$(TARGET)/dist/peers --only engine,pull,push,import
 	benches/scaling.py --mneme $(TARGET)/dist/mneme $$([ $$EUID = 0 ] || echo --share 0)
 	$(TARGET)/dist/durability
+	@why=$$(tests/vm/guest/fetch --check) || { echo "SKIP rdma: $$why"; exit 0; }; set -x; \
+	tests/vm/guest/boot --rdma --folder . --folder $(TARGET)/dist -- benches/rdma.py --mneme $(TARGET)/dist/mneme
 
 lint: ## Format, clippy, rustdoc, the house rules, ruff and mypy, all without warnings.
 	scripts/lint_python $(TARGET)
@@ -107,6 +109,7 @@ soak: ## Long runs, not in CI: property tests with many cases, deeper loom, proc
 	$(CARGO) build --locked --workspace --all-features --bins --examples
 	for round in {1..20}; do $(CARGO) test --locked -p mneme-tests || exit 1; done
 	MNEME_LOG_SEEDS=200 $(CARGO) test --locked --release -p mneme-server --lib log::
+	MNEME_RDMA_CLIENTS=10000 $(CARGO) test --locked -p mneme-tests --test rdma
 	MNEME_KILLS=100 $(CARGO) test --locked -p mneme-tests --test durability
 	MNEME_KILLS=20 $(CARGO) test --locked -p mneme-tests --test members --test retries --test storm
 

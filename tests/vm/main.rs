@@ -3,3 +3,4 @@
 mod cxl;
 mod doctor;
 mod hosts;
+mod rdma;

@@ -1,0 +1,339 @@
+//! RDMA through the kernel's verbs, on soft-RoCE. `suites/rdma` has the faults that a guest cannot
+//! provoke.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use mneme_client::blocking::Client;
+use mneme_client::{ClientConfig, Optimizer, PathChoice, TableSpec};
+use mneme_tests::files::{Tensor, write_safetensors};
+use mneme_tests::guest::{Guest, python, shell};
+use mneme_tests::limits::SOON;
+use mneme_tests::process::{binary, program};
+use mneme_tests::rows::{Rows, adagrad, bits, dense, hashed, in_memory, sgd};
+use mneme_tests::{Dev, Mneme, Process, http, wait_until};
+
+const NODE: [&str; 5] = ["--no-local", "--memory", "dram:512MiB", "--threads", "1"];
+
+/// A client with time for an emulated processor.
+fn client(config: &Path, path: PathChoice, rdma: &str) -> Client {
+    let config = ClientConfig {
+        path,
+        rdma: rdma.parse().expect("a device"),
+        deadline: Duration::from_secs(300),
+        connect_timeout: SOON,
+        ..ClientConfig::load(config).expect("a client.toml")
+    };
+    Client::connect(config).expect("the cluster is ready")
+}
+
+fn changed_config(dev: &Dev, from: &str, to: &str) -> PathBuf {
+    let text = std::fs::read_to_string(dev.config()).expect("a client.toml");
+    let copy = dev.config().with_file_name("changed.toml");
+    std::fs::write(&copy, text.replace(from, to)).expect("a copy");
+    copy
+}
+
+fn metric(process: &Process, series: &str) -> f64 {
+    let pages = process
+        .tcp_ports()
+        .into_iter()
+        .filter_map(|port| http::get(port, "/metrics"));
+    pages
+        .into_iter()
+        .find_map(|page| http::series(&page.body, series))
+        .expect(series)
+}
+
+#[test]
+fn rows_are_served_and_trained_over_rdma() {
+    Guest::new().rdma().run(|| {
+        let said = shell("mneme doctor");
+        assert!(
+            said.contains("10.77.0.1 (RoCE v2, routable IPv4): chosen"),
+            "{said}"
+        );
+        let mut dev = Dev::start_with(&NODE);
+        sealed_rows_come_by_read(&mut dev);
+        training_goes_by_frames(&mut dev);
+        torn_rows_are_rejected(&dev);
+        assert_eq!(python(dev.config(), include_str!("rdma_forks.py")), "ok\n");
+    });
+}
+
+/// B049: also through a send queue of 16.
+fn sealed_rows_come_by_read(dev: &mut Dev) {
+    const ROWS: u64 = 100_000;
+    let file = dev.data().join("words.safetensors");
+    write_safetensors(
+        &file,
+        &[Tensor::f32(
+            "w",
+            &[ROWS as usize, 16],
+            (0..ROWS * 16).map(|at| at as f32),
+        )],
+    );
+    let config = changed_config(dev, "path = \"auto\"", "path = \"rdma\"");
+    let file = file.to_str().expect("UTF-8");
+    Mneme::on(&config).ok(&[
+        "import",
+        "words",
+        file,
+        "--create",
+        "--seal",
+        "--deadline",
+        "60s",
+    ]);
+    assert!(metric(dev.process(), "mneme_answered_total{path=\"rdma\"}") > 0.0);
+
+    let keys = Vec::from_iter((0..ROWS).map(|at| at * 7919 % ROWS));
+    let by_quic = Rows::open(&client(&config, PathChoice::Quic, "off"), "words").pull(&keys);
+    let frames = metric(dev.process(), "mneme_pulls_total");
+    let client = client(&config, PathChoice::Rdma, "rxe0,depth=16");
+    assert!(Rows::open(&client, "words").pull(&keys) == by_quic);
+    assert_eq!(client.rdma_stats().rows_read, ROWS);
+    assert_eq!(metric(dev.process(), "mneme_pulls_total"), frames);
+    let paths = Mneme::on(&config).json(&["where", "words", "1"])["paths"].clone();
+    assert!(
+        paths[0]["name"] == "rdma" && paths[0]["why"] == "by READ",
+        "{paths}"
+    );
+}
+
+fn training_goes_by_frames(dev: &mut Dev) {
+    let train = |path: PathChoice| {
+        let client = client(dev.config(), path, "auto");
+        let table = Rows::create(
+            &client,
+            hashed(&path.to_string(), 64, adagrad(0.5, 1e-8, 0.0)),
+        );
+        let keys = Vec::from_iter(0..1000);
+        for _ in 0..10 {
+            let errors = table
+                .pull(&keys)
+                .into_iter()
+                .zip(0u16..)
+                .map(|(row, at)| row - f32::from(at % 3));
+            table.gradient(&keys, &Vec::from_iter(errors));
+        }
+        (bits(&table.pull(&keys)), client.rdma_stats())
+    };
+    let ((by_rdma, stats), (by_quic, _)) = (train(PathChoice::Rdma), train(PathChoice::Quic));
+    assert!(by_rdma == by_quic && by_rdma[1] != 0);
+    assert!(stats.frames >= 10, "{stats:?}");
+}
+
+/// I-4, I-5: rows of 4 KiB whose elements are all the same, and only ever grow.
+fn torn_rows_are_rejected(dev: &Dev) {
+    let [writer, reader] = [(); 2].map(|()| client(dev.config(), PathChoice::Rdma, "auto"));
+    let spec = in_memory(TableSpec {
+        shards: 1,
+        ..hashed("hot", 1024, sgd(1.0))
+    });
+    let (written, keys) = (Rows::create(&writer, spec), Vec::from_iter(0..4));
+    let (read, done) = (Rows::open(&reader, "hot"), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !done.load(Ordering::Relaxed) {
+                written.gradient(&keys, &[-1.0; 4 * 1024]);
+            }
+        });
+        let reading = scope.spawn(|| {
+            let mut seen = [0.0; 4];
+            wait_until(SOON, "a READ is rejected", || {
+                for _ in 0..200 {
+                    for (row, seen) in read.pull(&keys).chunks(1024).zip(&mut seen) {
+                        assert!(
+                            row[0] >= *seen && row[1..] == row[..1023],
+                            "{row:?} after {seen}"
+                        );
+                        *seen = row[0];
+                    }
+                }
+                reader.rdma_stats().rows_rejected > 0
+            });
+        });
+        let ended = reading.join();
+        done.store(true, Ordering::Relaxed);
+        ended.expect("no row was wrong");
+    });
+    println!("beside a writer: {:?}", reader.rdma_stats());
+}
+
+/// I-2: every push counts once, whichever path has carried it.
+#[test]
+fn a_link_that_goes_down_fails_no_call() {
+    Guest::new().rdma().run_pair(
+        |peer| {
+            let dev = Dev::start_with(&[&NODE[..], &["--listen", "10.78.0.1:0"]].concat());
+            peer.send_cluster(&dev);
+            for state in ["down", "up"] {
+                peer.wait(state);
+                shell(&format!("ip link set eth0 {state}"));
+            }
+            peer.wait("done");
+        },
+        |peer| {
+            let config = peer.receive_cluster();
+            let clients =
+                [PathChoice::Rdma, PathChoice::Auto].map(|path| client(&config, path, "auto"));
+            let _ = Rows::create(&clients[0], in_memory(dense("t", 10, 4, sgd(1.0))));
+            let (tables, mut steps) = (
+                clients.each_ref().map(|client| Rows::open(client, "t")),
+                0.0,
+            );
+            // Until each client has made a step wholly over RDMA, or wholly without.
+            let mut train_until = |over_rdma: bool| {
+                for (client, table) in clients.iter().zip(&tables) {
+                    wait_until(SOON, &format!("over RDMA: {over_rdma}"), || {
+                        (0..20).any(|_| {
+                            let before = client.rdma_stats();
+                            table.gradient(&[1], &[-1.0; 4]);
+                            steps += 1.0;
+                            assert_eq!(table.pull(&[1]), [steps; 4]);
+                            let after = client.rdma_stats();
+                            [
+                                after.frames > before.frames,
+                                after.rows_read > before.rows_read,
+                            ] == [over_rdma; 2]
+                        })
+                    });
+                }
+            };
+            train_until(true);
+            // The node's port, of which the client's device hears nothing; then its own.
+            for (state, over_rdma) in [("down", false), ("up", true)] {
+                peer.mark(state);
+                train_until(over_rdma);
+            }
+            for (state, over_rdma) in [("down", false), ("up", true)] {
+                shell(&format!("ip link set eth0 {state}"));
+                train_until(over_rdma);
+            }
+            println!(
+                "{steps} steps: {:?}",
+                clients.each_ref().map(Client::rdma_stats)
+            );
+            peer.mark("done");
+        },
+    );
+}
+
+/// B099, B101.
+#[test]
+fn killed_clients_and_a_small_memlock_do_no_harm() {
+    Guest::new().rdma().run(|| {
+        let mut dev = Dev::start_with(&NODE);
+        let owner = client(dev.config(), PathChoice::Quic, "off");
+        let table = Rows::create(&owner, in_memory(hashed("t", 4, Optimizer::None)));
+        table.assign(&[0], &[7.0; 4]);
+        table.table.seal(Some(SOON)).unwrap();
+        killed_clients_leave_nothing(&mut dev);
+        a_small_memlock_ends_in_quic(&dev);
+    });
+}
+
+fn killed_clients_leave_nothing(dev: &mut Dev) {
+    // The windows and the thread's receive queue are made once.
+    let first = client(dev.config(), PathChoice::Rdma, "auto");
+    assert_eq!(Rows::open(&first, "t").lane(0), 7.0);
+    first.close();
+    let config = changed_config(dev, "busy_poll_us = 1000", "busy_poll_us = 0");
+    let config = config.to_str().expect("UTF-8");
+    let node = &*dev.process();
+    // Each is listed with the name of the thread that has made it.
+    let count = |kind| {
+        shell(&format!("rdma resource show {kind}"))
+            .matches("comm mneme-")
+            .count()
+    };
+    wait_until(SOON, "its pairs are gone", || count("qp") == 0);
+    let held = || (count("qp"), count("mr"), node.descriptors());
+    let baseline = held();
+    for _ in 0..10 {
+        let start = |()| {
+            Process::of(
+                &program("reader"),
+                "reader",
+                [config, "t", "rdma", "1", "7"],
+            )
+        };
+        let mut readers = [(); 5].map(start);
+        readers
+            .iter_mut()
+            .for_each(|reader| drop(reader.line("reading")));
+        assert!(count("qp") >= 10, "{}", shell("rdma resource show qp"));
+    }
+    let killed = Instant::now();
+    wait_until(SOON, "the baseline", || held() == baseline);
+    println!("back at {baseline:?} after {:?}", killed.elapsed());
+    assert!(killed.elapsed() < Duration::from_secs(15));
+}
+
+fn a_small_memlock_ends_in_quic(dev: &Dev) {
+    let limited = |words: String| {
+        let line = format!(
+            "--bounding-set -ipc_lock prlimit --memlock=65536 {} {words}",
+            binary().display()
+        );
+        Process::of(
+            Path::new("setpriv"),
+            "mneme with 64 KiB of memlock",
+            line.split(' '),
+        )
+    };
+    let says_it_once = |said: String| {
+        let line = "B of locked memory, the limit is 65536 B: raise it with `ulimit -l unlimited`";
+        assert_eq!(said.matches(line).count(), 1, "{said}");
+    };
+    for (path, code) in [("auto", 0), ("rdma", 1)] {
+        let config = dev.config().display();
+        let mut bench = limited(format!(
+            "bench pull t --config {config} --batch 1 --seconds 1 --path {path}"
+        ));
+        assert_eq!(bench.wait(SOON).code(), Some(code));
+        says_it_once(bench.stderr());
+    }
+    let data = tempfile::tempdir().expect("a directory");
+    let mut node = limited(Dev::arguments(data.path(), &NODE.map(String::from)).join(" "));
+    let config = node.line("ready config=");
+    says_it_once(node.stderr());
+    assert_eq!(metric(&node, "mneme_transport{transport=\"quic\"}"), 1.0);
+    let [auto, rdma] =
+        [PathChoice::Auto, PathChoice::Rdma].map(|path| client(Path::new(&config), path, "auto"));
+    assert_eq!(
+        Rows::create(&auto, in_memory(dense("t", 1, 1, Optimizer::None))).lane(0),
+        0.0
+    );
+    let refused = Rows::open(&rdma, "t").pull_with(&[0], Default::default());
+    says_it_once(refused.expect_err("it insists").to_string());
+}
+
+/// B066: the same memory as a device, in a movable zone, and in a zone that can be pinned.
+#[test]
+fn cxl_memory_is_read_where_it_stays_in_place() {
+    Guest::new().rdma().cxl(256).run(|| {
+        let read = |pool: &str| {
+            let mut dev = Dev::start_with(&["--no-local", "--memory", pool]);
+            let client = client(dev.config(), PathChoice::Rdma, "auto");
+            // More than one extent.
+            let spec = TableSpec {
+                shards: 1,
+                ..dense("t", 600, 1024, Optimizer::None)
+            };
+            let table = Rows::create(&client, in_memory(spec));
+            table.assign(&[0, 599], &[7.0; 2048]);
+            assert_eq!(table.pull(&[0, 599]), [7.0; 2048]);
+            table.table.seal(Some(SOON)).unwrap();
+            assert_eq!(table.pull(&[0, 599]), [7.0; 2048]);
+            let has_warned = dev.process().stderr().contains("--no-movable");
+            (client.rdma_stats().rows_read, has_warned)
+        };
+        assert_eq!(read("dax:/dev/dax0.0"), (4, false));
+        shell("daxctl reconfigure-device --mode=system-ram dax0.0");
+        assert_eq!(read("numa:1,size=64MiB"), (0, true));
+        shell("daxctl offline-memory dax0.0; daxctl online-memory --no-movable dax0.0");
+        assert_eq!(read("numa:1,size=64MiB"), (4, false));
+    });
+}
