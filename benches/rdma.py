@@ -64,6 +64,12 @@ class Cluster:
         fields = Path(f"/proc/{self.node}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
+    def idle(self) -> float:
+        """The share of a core that the node takes without a client."""
+        before_s = self.processor_s()
+        time.sleep(self.options.seconds)
+        return (self.processor_s() - before_s) / self.options.seconds
+
     def pull(self, path: str, batch: int) -> tuple[float, float]:
         """Rows a second, and the node's microseconds for each."""
         seconds, before_s = self.options.seconds, self.processor_s()
@@ -102,6 +108,7 @@ def main() -> None:
     parser.add_argument("--batch", type=int, nargs="+", default=[1024, 48])
     options = parser.parse_args()
     bare: list[float] = []
+    idle: list[float] = []
     pulled: dict[tuple[str, int], list[tuple[float, float]]] = {
         (path, batch): [] for batch in options.batch for path in ("rdma", "quic")
     }
@@ -109,6 +116,7 @@ def main() -> None:
         cluster = Cluster(options, stack)
         for _ in range(options.rounds):
             bare.append(perftest(options))
+            idle.append(cluster.idle())
             for (path, batch), rounds in pulled.items():
                 rounds.append(cluster.pull(path, batch))
 
@@ -121,6 +129,7 @@ def main() -> None:
     for (path, batch), rounds in pulled.items():
         node_us = median(us for _, us in rounds)
         line(f"{path}, {batch} rows", [rate for rate, _ in rounds], f"{node_us:.2f}")
+    print(f"Included: the {median(idle):.1%} of a core that the node takes without a client.")
 
 
 if __name__ == "__main__":

@@ -1,9 +1,8 @@
 """Registered arrays, whether or not the host has an RDMA device."""
 
+import mneme
 import numpy as np
 import pytest
-
-import mneme
 
 
 def test_a_registered_array_is_filled_like_any_other(cluster):

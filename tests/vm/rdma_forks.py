@@ -4,9 +4,8 @@ import os
 import subprocess
 from pathlib import Path
 
-import numpy as np
-
 import mneme
+import numpy as np
 
 client = mneme.connect(path="rdma", deadline=60, connect_timeout=30)
 words = client.table("words")
