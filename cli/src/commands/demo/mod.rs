@@ -195,7 +195,7 @@ fn tour(
     let trained = training::show(&inside, &client)?;
     lines.push(trained.line);
     let found = Whereabouts::of(&client.table(embeddings::TABLE)?, 1, path)?;
-    if args.path.is_some() {
+    if path != PathChoice::Auto {
         lines
             .iter_mut()
             .for_each(|line| line.figures.path = found.chosen().into());
