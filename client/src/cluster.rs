@@ -10,12 +10,12 @@ use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use tokio::runtime::Handle;
 use tokio::time::timeout_at;
 
+use crate::clock::halfway;
 use crate::config::ClientConfig;
 use crate::error::ClientError;
 use crate::limits::LAST_WORD;
 use crate::paths::frames::io_threads::Port;
 use crate::paths::frames::links::NodeLinks;
-use crate::paths::frames::rdma_way::halfway;
 use crate::retry::Budget;
 
 /// The links of one client.

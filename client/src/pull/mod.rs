@@ -52,7 +52,7 @@ pub(crate) struct Puller {
     /// Its shards that are mapped here.
     pub(crate) mapped: Arc<MappedTable>,
     /// Those that are READ.
-    remote: RemoteTable,
+    pub(crate) remote: RemoteTable,
     /// Small pulls on their way.
     lanes: Lanes,
     plans: Arc<PlanPool>,

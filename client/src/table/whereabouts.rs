@@ -14,8 +14,9 @@ use crate::options::{PathChoice, PathReport, WhereReport};
 use crate::paths::choice::PathEstimate;
 use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::rdma_way::RdmaNode;
-use crate::paths::remote::RemoteTable;
 use crate::router::Router;
+
+const UNREGISTERED: &str = "the node cannot register the rows: see its log";
 
 impl Table {
     /// The node that serves a key's row, by the map that is held: nobody is asked.
@@ -73,8 +74,20 @@ impl Table {
         let reads = mapped.is_some_and(|mapped| mapped.has(shard) && mapped.is_open());
         let [socket, quic] = node.estimate_frames(1, bytes);
         let forced = self.cluster().config.path;
-        let is_readable = RemoteTable::is_readable(router, &self.cluster().config);
-        let rdma = by_rdma(node, forced, is_readable, bytes);
+        let attached = self.0.puller.remote.attached(router, shard);
+        let windows = attached
+            .as_ref()
+            .and_then(|attached| attached.shards.get(&shard));
+        let is_readable = windows.is_some_and(|shard| !shard.windows.is_empty());
+        let is_refused = attached.is_some_and(|attached| attached.fault.is_some());
+        let rdma = match by_rdma(node, forced, is_readable, bytes) {
+            _ if is_refused && forced == PathChoice::Rdma => Err(UNREGISTERED),
+            Ok(_) if is_refused => Ok("by frame: the node cannot register the rows"),
+            Err(_) if is_refused => Err(UNREGISTERED),
+            rdma => rdma,
+        };
+        // A pull then takes no path at all.
+        let fails = forced == PathChoice::Rdma && (is_refused || !node.rdma.has_worked());
         let rdma_or_quic = rdma.map_or((PathKind::Quic, "connected already"), |why| {
             (PathKind::Rdma, why)
         });
@@ -97,11 +110,12 @@ impl Table {
             path,
             predicted_us: us(predicted_ns),
             observed_us: seen_ns.map(us),
-            chosen: path == chosen,
-            why: match path == chosen {
+            chosen: path == chosen && !fails,
+            why: match path == chosen && !fails {
                 true => why,
-                false if path == PathKind::Local => "not worth its set-up yet",
                 false if path == PathKind::Rdma => rdma.err().unwrap_or("dearer"),
+                false if forced == PathChoice::Rdma => "the configuration asks for rdma",
+                false if path == PathKind::Local => "not worth its set-up yet",
                 false => "dearer",
             },
         };

@@ -204,7 +204,9 @@ impl<'a, P: Places + ?Sized> Batch<'a, P> {
     #[inline(always)]
     fn region(&mut self, shard: u32) -> Option<&'a Inner> {
         let shard = self.shards.get(shard as usize)?.as_ref()?;
-        self.coherent &= shard.inner.coherent;
+        if !shard.inner.coherent {
+            self.coherent = false;
+        }
         (shard.inner.shape == self.shape).then_some(&*shard.inner)
     }
 

@@ -211,6 +211,15 @@ fn rows_that_cannot_be_registered_come_by_frame() {
         .unwrap_err()
         .to_string();
     assert!(said.contains("no `rdma` path: at the node"), "{said}");
+    for (table, chosen) in [(&table, 1), (&insisting, 0)] {
+        wait_until(PATIENCE, "`where` says so too", || {
+            table.table.where_key(1).unwrap().paths[0]
+                .why
+                .contains("cannot register")
+        });
+        let paths = table.table.where_key(1).unwrap().paths;
+        assert_eq!(paths.iter().filter(|path| path.chosen).count(), chosen);
+    }
     rig.fabric.set(Faults::default());
     assert_eq!(rig.read(&table, &[1]), values(&[1], 4));
 }

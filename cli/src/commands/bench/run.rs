@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientConfig, ClientError, PullOptions, PushOptions, Values};
+use mneme_client::{ClientConfig, ClientError, PathKind, PullOptions, PushOptions, Values};
 use mneme_proto::frame::{PushMode, Status};
 use mneme_proto::schema::{Optimizer, TableSpec};
 use rand::SeedableRng;
@@ -121,7 +121,7 @@ impl Job {
                     // All wait here, also those that failed: nobody waits for them for ever.
                     start.wait();
                     let (client, table) = opened?;
-                    let measured = self.measure(&table, &keys);
+                    let measured = self.measure(&client, &table, &keys);
                     if shared.is_none() {
                         client.close();
                     }
@@ -146,7 +146,7 @@ impl Job {
         Ok(all)
     }
 
-    fn measure(&self, table: &Table, keys: &[u64]) -> Measured {
+    fn measure(&self, client: &Client, table: &Table, keys: &[u64]) -> Measured {
         let mut call = Call::new(self.work, table, self.batch);
         let mut batches = keys.chunks_exact(self.batch).cycle();
         let mut next = || batches.next().expect("at least one batch was drawn");
@@ -156,9 +156,13 @@ impl Job {
             let _ = call.run(table, next());
         }
         let mut measured = Measured::new();
-        let begin = Instant::now();
+        let (begin, mut over_rdma) = (Instant::now(), 0);
+        let rdma_work = || {
+            let stats = client.rdma_stats();
+            stats.rows_read + stats.frames
+        };
         while begin.elapsed() < self.time {
-            let sent = Instant::now();
+            let (before, sent) = (rdma_work(), Instant::now());
             match call.run(table, next()) {
                 Ok(()) => record(&mut measured.times, sent.elapsed()),
                 Err(error) => {
@@ -166,11 +170,18 @@ impl Job {
                     measured.error.get_or_insert(error);
                 }
             }
+            over_rdma += u64::from(rdma_work() > before);
         }
         if let Ok(place) = table.where_key(keys[0])
             && let Some(path) = place.paths.iter().find(|path| path.chosen)
         {
-            measured.path = path.path.word();
+            // Between RDMA and QUIC the choice depends on the size of a call: most calls decide.
+            let path = match path.path {
+                _ if 2 * over_rdma > measured.times.len() => PathKind::Rdma,
+                PathKind::Rdma => PathKind::Quic,
+                other => other,
+            };
+            measured.path = path.word();
         }
         measured
     }

@@ -7,9 +7,9 @@ use std::time::Instant;
 use mneme_proto::frame::{FrameKind, PushedView};
 
 use super::links::NodeLink;
-use super::rdma_way::{Call, halfway};
+use super::rdma_way::Call;
 use super::{Exchanged, Outgoing, Watch, by_quic, sort};
-use crate::clock::now_ns;
+use crate::clock::{halfway, now_ns};
 use crate::error::NodeFault;
 use crate::options::PathChoice;
 

@@ -16,7 +16,7 @@ use mneme_proto::map::{PathCost, PathKind};
 
 use super::links::NodeLink;
 use super::rdma_session::{MakePairs, RdmaSession};
-use crate::clock::now_ns;
+use crate::clock::{halfway, now_ns};
 use crate::error::NodeFault;
 use crate::limits::{
     CONNECT_TIMEOUT, PATH_REST_MAX, RDMA_GIVEN_UP_AFTER, RDMA_RENEWED_EVERY, RDMA_RETRIED_AFTER,
@@ -43,10 +43,13 @@ impl RdmaNode {
         Self {
             reads: Way::new(Adapter::read_pairs, route.rdma.unwrap_or(RDMA_FRAME_COST)),
             frames: Way::new(Adapter::frame_pairs, RDMA_FRAME_COST),
-            has_worked: earlier
-                .is_some_and(|node| node.has_worked.load(Ordering::Relaxed))
-                .into(),
+            has_worked: earlier.is_some_and(Self::has_worked).into(),
         }
+    }
+
+    /// Until it has, calls that insist on RDMA fail without it.
+    pub(crate) fn has_worked(&self) -> bool {
+        self.has_worked.load(Ordering::Relaxed)
     }
 }
 
@@ -75,12 +78,6 @@ pub(crate) struct Call {
     pub(crate) rows: u64,
     pub(crate) bytes: u64,
     pub(crate) by: Instant,
-}
-
-/// Until when RDMA may take of the time up to `deadline`: the rest is for the next path.
-pub(crate) fn halfway(deadline: Instant) -> Instant {
-    let now = Instant::now();
-    now + deadline.saturating_duration_since(now) / 2
 }
 
 /// READs, or frames.
@@ -197,7 +194,7 @@ impl<P: Pair> Way<P> {
         let (background, open) = (to.background(), || {
             Box::pin(self.clone().open(to.clone(), call))
         });
-        if call.insists && !to.rdma.has_worked.load(Ordering::Relaxed) {
+        if call.insists && !to.rdma.has_worked() {
             let opened = self.opening.join(background, call.by, open).await;
             opened.unwrap_or(Err(NodeFault::Deadline("an RDMA session")))?;
         } else if call.insists && !self.chooser().has_failed(PathKind::Rdma) {
@@ -215,7 +212,7 @@ impl<P: Pair> Way<P> {
         let opened = RdmaSession::open(&to, self.make, call.reads).await;
         let session = Arc::new(opened.inspect_err(|why| {
             self.chooser().failed(PathKind::Rdma, now_ns());
-            let is_told = call.insists && !to.rdma.has_worked.load(Ordering::Relaxed);
+            let is_told = call.insists && !to.rdma.has_worked();
             if why.is_final() && !is_told {
                 to.adapter().cannot(&to.route.name, why);
             }

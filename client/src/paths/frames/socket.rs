@@ -96,7 +96,10 @@ pub(crate) async fn open_session(
         return Ok(session);
     }
     if to.local.offer().is_none() {
-        return Err(no_path("the node is on another host, or does not offer it"));
+        return Err(no_path(
+            "the node is on another host, or does not offer it; a shared pool must be among \
+             `devices`, and of a coherence that allows this table",
+        ));
     }
     match to
         .local

@@ -17,7 +17,7 @@ use crate::paths::frames::links::NodeLinks;
 use crate::paths::lease::Rows;
 use crate::router::Router;
 use hints::SlotHints;
-use windows::NodeWindows;
+use windows::{Attached, NodeWindows};
 
 /// What all pulls of one table share.
 #[derive(Debug, Default)]
@@ -49,6 +49,15 @@ impl RemoteTable {
             && router.spec.rdma_reads
             && router.spec.tenant == config.tenant
             && (router.dense().is_some() || config.rdma_hints > 0)
+    }
+
+    /// What the node of a shard has answered by this very map.
+    pub(crate) fn attached(&self, router: &Arc<Router>, shard: u32) -> Option<Arc<Attached>> {
+        let shards = self
+            .shards
+            .load_full()
+            .filter(|shards| Arc::ptr_eq(&shards.router, router))?;
+        shards.nodes.get(router.node_of(shard) as usize)?.attached()
     }
 
     /// The shards by this map; `None` if a newer one was seen.

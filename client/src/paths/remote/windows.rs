@@ -13,15 +13,15 @@ use mneme_proto::limits::RDMA_ATTACH_SHARDS_MAX;
 use mneme_proto::rdma::{RdmaRequest, RdmaResponse, ShardWindows};
 use rustc_hash::FxHashMap;
 
-use crate::clock::now_ns;
+use crate::clock::{halfway, now_ns};
 use crate::limits::{RDMA_ATTACH_WITHIN, RDMA_ATTACHES_APART};
 use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::rdma_session::{RdmaSession, ask};
-use crate::paths::frames::rdma_way::{Call, halfway};
+use crate::paths::frames::rdma_way::Call;
 use crate::paths::lease::Rows;
 use crate::router::Router;
 
-type ReadSession = Arc<RdmaSession<ReadPair>>;
+type RdmaReadSession = Arc<RdmaSession<ReadPair>>;
 
 /// One node of one map.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub(crate) struct NodeWindows {
 /// What a node has answered.
 #[derive(Debug)]
 pub(crate) struct Attached {
-    pub(crate) session: ReadSession,
+    pub(crate) session: RdmaReadSession,
     pub(crate) shards: FxHashMap<u32, ShardWindows>,
     /// Why it could register none of its rows.
     pub(crate) fault: Option<String>,
@@ -84,8 +84,13 @@ impl NodeWindows {
         attached().filter(|_| is_leased())
     }
 
+    /// What the node has answered last.
+    pub(super) fn attached(&self) -> Option<Arc<Attached>> {
+        self.attached.load_full()
+    }
+
     /// Asks the node beside the calls, unless it was a moment ago: its shards may have grown.
-    pub(crate) fn refresh(self: &Arc<Self>, session: &ReadSession) {
+    pub(crate) fn refresh(self: &Arc<Self>, session: &RdmaReadSession) {
         if now_ns() >= self.next_ns.load(Ordering::Relaxed) {
             let attach = || self.clone().attach(session.clone(), false);
             drop(self.attaching.begin(self.link.background(), attach));
@@ -93,7 +98,7 @@ impl NodeWindows {
     }
 
     /// `insists`: a call waits for it, and reports that nothing was registered.
-    async fn attach(self: Arc<Self>, session: ReadSession, insists: bool) {
+    async fn attach(self: Arc<Self>, session: RdmaReadSession, insists: bool) {
         if let Some(mut attached) = self.ask(session).await {
             let has_windows = attached
                 .shards
@@ -113,7 +118,7 @@ impl NodeWindows {
         );
     }
 
-    async fn ask(&self, session: ReadSession) -> Option<Attached> {
+    async fn ask(&self, session: RdmaReadSession) -> Option<Attached> {
         let router = &*self.router;
         let own = (0..router.shards()).filter(|shard| router.node_of(*shard) == self.node);
         let own: Vec<_> = own

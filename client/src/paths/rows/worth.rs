@@ -6,7 +6,7 @@ use std::time::Instant;
 use mneme_proto::map::PathKind;
 
 use super::MappedTable;
-use crate::clock::now_ns;
+use crate::clock::{halfway, now_ns};
 use crate::limits::FLUSH_WAITED_BYTES;
 use crate::options::PathChoice;
 use crate::paths::choice::PathEstimate;
@@ -31,11 +31,6 @@ pub(super) struct NodeHere {
     node: Option<Arc<NodeLink>>,
     /// What must be flushed of other hosts' pools; none if this host shares no pool.
     flush_bytes: Option<u64>,
-}
-
-/// Half of a call's time: the rest is for frames, to this node or to others.
-pub(super) fn halfway(by: Instant) -> Instant {
-    by - by.saturating_duration_since(Instant::now()) / 2
 }
 
 impl MappedTable {
