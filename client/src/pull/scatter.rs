@@ -203,14 +203,17 @@ pub(crate) fn fill_duplicates_but(
     for failed in failed.iter_mut() {
         failed.positions.sort_unstable();
     }
+    // Kept apart until the end: the searches need sorted positions.
+    let mut repeats = Vec::new();
     for duplicate in duplicates {
         let (position, first) = *duplicate;
-        let missed = failed
-            .iter_mut()
-            .find(|f| f.positions.binary_search(&first).is_ok());
-        match missed {
-            Some(failed) => failed.positions.push(position),
+        let has_first = |failed: &Failed| failed.positions.binary_search(&first).is_ok();
+        match failed.iter().position(has_first) {
+            Some(at) => repeats.push((at, position)),
             None => fill_duplicates(std::slice::from_ref(duplicate), out),
         }
+    }
+    for (at, position) in repeats {
+        failed[at].positions.push(position);
     }
 }

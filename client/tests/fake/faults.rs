@@ -48,6 +48,24 @@ async fn a_wrong_epoch_is_cured_by_one_refresh() {
     );
 }
 
+/// I-5: a retry fetches every position of a repeated key.
+#[tokio::test]
+async fn a_retried_pull_fills_all_repeats() {
+    let cluster = Cluster::start(1).await;
+    cluster.table(TableKind::Hashed, 1, 1);
+    let table = cluster.client().await.table("t").await.expect("there");
+    let options = PushOptions::default();
+    let push = table.push(PushMode::Assign, &[1, 2], &[1.0, 2.0], &options);
+    push.await.expect("pushed");
+    cluster.nodes[0].fail([Fault::CutAfter]);
+    let (keys, mut out) = ([1, 1, 1, 1, 2, 2], [-1.0; 6]);
+    table
+        .pull_f32(&keys, &mut out, &within(30_000))
+        .await
+        .expect("retried");
+    assert_eq!(out, keys.map(|key| key as f32));
+}
+
 /// The watch brings new maps without any pull meeting a refusal.
 #[tokio::test]
 async fn the_watch_refreshes_maps() {

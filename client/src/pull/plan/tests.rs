@@ -14,8 +14,9 @@ use mneme_proto::views::pad_to_8;
 use proptest::prelude::*;
 
 use super::*;
+use crate::error::NodeFault;
 use crate::options::Out;
-use crate::pull::scatter::{Malformed, fill_duplicates, scatter};
+use crate::pull::scatter::{Failed, Malformed, fill_duplicates_but, scatter};
 use crate::testing::router;
 
 const ASK: Ask = Ask {
@@ -92,7 +93,7 @@ fn round(
     plan.group(router, keys, None, row_bytes).expect("in range");
     let mut rows = vec![0xEE; keys.len() * row_bytes];
     let mut statuses = vec![Status::Missing; keys.len()];
-    let mut refused = HashSet::new();
+    let mut failed = Vec::new();
     let mut out = Out {
         rows: &mut rows,
         statuses: &mut statuses,
@@ -102,16 +103,16 @@ fn round(
         let answered = answer(&plan.body(router, cut, ASK, false), row_bytes, refuse);
         for group in scatter(&plan, cut, Body::from(answered), None, &mut out).expect("well formed")
         {
-            refused.extend(&plan.positions[group.keys]);
+            failed.push(Failed {
+                node: cut.node,
+                positions: plan.positions[group.keys].to_vec(),
+                why: NodeFault::Refused(group.refusal),
+            });
         }
     }
-    fill_duplicates(&plan.duplicates, &mut out);
-    for &(position, first) in &plan.duplicates {
-        if refused.contains(&first) {
-            refused.insert(position);
-        }
-    }
-    (rows, statuses, refused)
+    fill_duplicates_but(&plan.duplicates, &mut failed, &mut out);
+    let refused = failed.into_iter().flat_map(|failed| failed.positions);
+    (rows, statuses, refused.collect())
 }
 
 proptest! {
@@ -132,10 +133,10 @@ proptest! {
         prop_assert!(statuses.iter().all(|s| *s == Status::Found));
     }
 
-    /// A refused shard takes nothing from the others.
+    /// A refused shard takes nothing from the others, and all repeats of its keys are retried.
     #[test]
     fn refused_shards_leave_the_rest(
-        keys in prop::collection::vec(0u64..500, 1..200),
+        keys in prop::collection::vec(prop_oneof![0u64..10, 0u64..500], 1..200),
         refuse in prop::collection::vec(0u32..8, 0..8),
     ) {
         let router = router(TableKind::Hashed, 3, 8, 2);
