@@ -26,7 +26,7 @@ const MISSING: u8 = Status::Missing as u8;
 fn device(mib: usize) -> NamedTempFile {
     let file = NamedTempFile::new().unwrap();
     file.as_file()
-        .write_all_at(&vec![0xA5; (mib << 20) - 8192], 8192)
+        .write_all_at(&vec![0xA5; mib << 20], 0)
         .unwrap();
     file
 }
@@ -46,7 +46,7 @@ fn open_as(device: &NamedTempFile, options: &str, directory: u64) -> Result<Arc<
 }
 
 fn open(device: &NamedTempFile) -> Arc<Pool> {
-    open_as(device, ",trust=shared", 1).unwrap()
+    open_as(device, ",trust=shared,erase=foreign", 1).unwrap()
 }
 
 fn sealed(pool: &Arc<Pool>, number: u64, rows: u64) -> SealedShard {

@@ -144,6 +144,21 @@ impl RawSuperblock {
 }
 
 impl Contents {
+    /// As [`Contents::read`], for who would format an empty device: it takes a whole extent of
+    /// zeros. btrfs begins with more than two pages of them, and so may a matrix with padding.
+    pub(super) fn read_to_claim(directory: &impl Directory) -> Self {
+        let is_blank = || {
+            let mut extent = vec![0; EXTENT_BYTES as usize];
+            directory.read(0, &mut extent);
+            let behind_claim = &extent[CLAIM_OFFSET as usize + 8..];
+            extent.starts_with(&FORMATTING) || behind_claim.iter().all(|byte| *byte == 0)
+        };
+        match Self::read(directory) {
+            Self::Nothing if !is_blank() => Self::Foreign,
+            contents => contents,
+        }
+    }
+
     pub(super) fn read(directory: &impl Directory) -> Self {
         let mut pages = [0; 2 * PAGE];
         directory.read(0, &mut pages);
@@ -298,7 +313,10 @@ impl Record {
         let crc = record_crc(&bytes).expect("the table keeps to RUNS_MAX");
         bytes[..4].copy_from_slice(&crc.to_le_bytes());
         bytes.resize(bytes.len().next_multiple_of(8), 0);
-        directory.write(record_offset(entry, self.sequence), &bytes);
+        // The checksum last. Else the next write, if it is torn too, could complete a torn one.
+        let offset = record_offset(entry, self.sequence);
+        directory.write(offset + 8, &bytes[8..]);
+        directory.write(offset, &bytes[..8]);
     }
 
     /// The newer valid copy. A crash tears one at most: two that are not valid are damage.

@@ -109,7 +109,7 @@ impl Device {
         }
         let mapped = MappedDirectory::new(file, 0..bytes_of(whole.data().start), Access::Write);
         let mut directory = mapped.map_err(refused)?;
-        let contents = Contents::read(&directory);
+        let contents = Contents::read_to_claim(&directory);
         let own = self.own_pool(&contents, owner)?;
         let claim = random().to_le_bytes();
         directory.write(CLAIM_OFFSET, &claim);
@@ -168,7 +168,8 @@ impl Device {
             }) => {
                 let (name, cluster) = (&found.name, found.cluster);
                 if cluster != owner.cluster {
-                    format!("the pool of node '{name}' of another cluster ({cluster}): {stop}")
+                    let id = cluster.0;
+                    format!("the pool of node '{name}' of another cluster ({id:016x}): {stop}")
                 } else if found.directory != owner.directory {
                     format!("the pool of node '{name}', which has another data directory: {stop}")
                 } else if *geometry != self.geometry {

@@ -48,8 +48,11 @@ fn misuse_is_named_with_its_remedy() {
 fn nothing_is_formatted_over_without_the_operators_word() {
     let device = device(16 << 20);
     let bytes = || std::fs::read(device.path()).unwrap();
-    device.as_file().write_all_at(b"a model", 0).unwrap();
-    refused(&pool(&device, ""), &["no pool", "erase=foreign"]);
+    // Some file systems begin with zeros, and so does a matrix whose first row is padding.
+    for offset in [65_536, 0] {
+        device.as_file().write_all_at(b"a model", offset).unwrap();
+        refused(&pool(&device, ""), &["no pool", "erase=foreign"]);
+    }
     let memory = pool(&device, ",erase=foreign");
     let mut first = Dev::start_with(&["--memory", &memory]);
     import(&first, "dense", 1);
