@@ -370,8 +370,12 @@ impl IndexWriter {
 
     /// Enters a key that is not in the index, and goes on with growth. Room was asked for.
     pub(crate) fn insert(&mut self, key: u64, slot: u64, keys: &impl SlotKeys) {
-        let inserts_per_step = match self.growth {
+        let inserts_per_step = match &self.growth {
             Growth::Resting => GROWTH_INSERTS_PER_EXTENT,
+            // Huge pages and devices populate an extent at a time.
+            Growth::Populating(piece) if piece.span().page_bytes() == EXTENT_BYTES => {
+                GROWTH_INSERTS_PER_EXTENT
+            }
             Growth::Populating(_) => GROWTH_INSERTS_PER_PIECE,
             Growth::Moving { .. } | Growth::Respilling { .. } => GROWTH_INSERTS_PER_BUCKET,
         };

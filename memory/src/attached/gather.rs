@@ -76,7 +76,6 @@ pub fn gather<P: Places + ?Sized>(
         places,
         out,
         status,
-        coherent: true,
         shape: Shape {
             kind: LayoutKind::State,
             row_bytes: row_bytes as u32,
@@ -95,16 +94,19 @@ pub fn gather<P: Places + ?Sized>(
             0
         }
     };
-    if !batch.coherent {
+    // One pass over the regions in the common case, and no work for each row.
+    let is_live = batch.all(|shard| shard.inner.coherent && shard.seems_live()) || {
         batch.refetch_headers();
-    }
-    if found == count && batch.all_live() {
+        batch.all(Attached::seems_live)
+    };
+    if !is_live {
+        batch.withdraw_dead();
+    } else if found == count {
         return Gathered {
             found,
             ..Gathered::default()
         };
     }
-    batch.withdraw_dead();
     let of = |wanted: u8| status.iter().filter(|status| **status == wanted).count();
     Gathered {
         found: of(Status::Found as u8),
@@ -195,18 +197,13 @@ struct Batch<'a, P: ?Sized> {
     out: &'a mut [u8],
     status: &'a mut [u8],
     shape: Shape,
-    /// Whether all regions that were read are.
-    coherent: bool,
 }
 
 impl<'a, P: Places + ?Sized> Batch<'a, P> {
     /// The region of a shard, if it is attached and laid out like the others.
     #[inline(always)]
-    fn region(&mut self, shard: u32) -> Option<&'a Inner> {
+    fn region(&self, shard: u32) -> Option<&'a Inner> {
         let shard = self.shards.get(shard as usize)?.as_ref()?;
-        if !shard.inner.coherent {
-            self.coherent = false;
-        }
         (shard.inner.shape == self.shape).then_some(&*shard.inner)
     }
 
@@ -271,13 +268,13 @@ impl<'a, P: Places + ?Sized> Batch<'a, P> {
         found
     }
 
-    /// Whether all regions that rows came from are live.
+    /// Whether `holds` of all regions that rows may have come from.
     #[inline(always)]
-    fn all_live(&self) -> bool {
-        if self.places.count() < self.shards.len() {
-            return (0..self.places.count()).all(|index| self.is_live(index));
+    fn all(&self, holds: impl Fn(&Attached) -> bool) -> bool {
+        match self.places.count() {
+            few if few < self.shards.len() => (0..few).filter_map(|at| self.shard(at)).all(holds),
+            _ => self.shards.iter().flatten().all(holds),
         }
-        self.shards.iter().flatten().all(Attached::seems_live)
     }
 
     /// All at once, so that a batch waits for the device once and not for each shard.
@@ -296,17 +293,10 @@ impl<'a, P: Places + ?Sized> Batch<'a, P> {
             .as_ref()
     }
 
-    fn is_live(&self, index: usize) -> bool {
-        self.shard(index).is_some_and(Attached::seems_live)
-    }
-
     /// Takes back what came from regions that are not live.
     fn withdraw_dead(&mut self) {
-        if self.all_live() {
-            return;
-        }
         for index in 0..self.places.count() {
-            if !self.is_live(index) {
+            if !self.shard(index).is_some_and(Attached::seems_live) {
                 self.status[index] = UNSETTLED;
             }
         }
