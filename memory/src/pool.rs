@@ -487,7 +487,9 @@ fn check_machine(spec: &PoolSpec) -> Result<(), String> {
         }
     }
     if let Some(total) = machine_bytes().filter(|total| asked > *total) {
-        return Err(format!("{asked} bytes are asked, the machine has {total}"));
+        return Err(format!(
+            "{asked} bytes are asked, the machine has {total}: give a smaller --memory"
+        ));
     }
     if spec.huge
         && let free = free_huge_bytes(spec.numa)

@@ -200,6 +200,9 @@ impl Refusal {
                 needs,
                 has,
             },
+            Self::UnknownTable { table } if table.starts_with('#') => Self::UnknownTable {
+                table: name.to_owned(),
+            },
             other => other,
         }
     }
@@ -249,11 +252,17 @@ fn missing_keys_line(keys: &[u64], total: u64) -> String {
     format!("{total} {have} no row: {}{more}", named.join(", "))
 }
 
+/// `what` of the [`Refusal::Limit`] of a full pool.
+pub const POOL_BYTES: &str = "bytes of the node's pool";
+
 fn limit_line(what: &str, asked: u64, used: u64, limit: u64) -> String {
     let free = limit.saturating_sub(used);
     let mut line = format!("{what}: {asked} asked, {free} of {limit} free");
     if what == "memory" || what.starts_with("bytes") {
         line += &in_units(asked, used, limit);
+    }
+    if what == POOL_BYTES {
+        line += ": free rows, or raise --memory; `mneme status` shows each node's use";
     }
     line
 }
@@ -313,7 +322,8 @@ mod tests {
         let exact = "2097152 asked, 1048576 of 1073741824 free";
         assert_eq!(line("rows"), format!("rows: {exact}"));
         let both = format!("{exact} (2.0 MiB asked, 1.0 MiB of 1.0 GiB free)");
-        assert!(line("bytes of the node's pool").ends_with(&both));
+        assert!(line("memory").ends_with(&both));
+        assert!(line(POOL_BYTES).contains(&format!("{both}: free rows")));
 
         let line = |option| table_limit_line("t", option, 1024, 2048, 2560, 5120);
         let both = "may hold 2560 (1.0 KiB asked, 512 B of 2.5 KiB free): delete";

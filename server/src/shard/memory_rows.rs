@@ -2,7 +2,7 @@
 
 use mneme_memory::{MutableWriter, PoolError, RegionState, Slot, SmallPages, StringIds};
 use mneme_proto::ids::Epoch;
-use mneme_proto::refusal::Refusal;
+use mneme_proto::refusal::{POOL_BYTES, Refusal};
 
 use super::Shard;
 use super::rows::{Rows, TakeRow};
@@ -111,7 +111,7 @@ impl Rows for MutableWriter {
 pub fn refusal_of(error: &PoolError) -> Refusal {
     match error {
         PoolError::Full { asked, used, limit } => Refusal::Limit {
-            what: "bytes of the node's pool".into(),
+            what: POOL_BYTES.into(),
             asked: *asked,
             used: *used,
             limit: *limit,
