@@ -29,6 +29,9 @@ use tokio::task::JoinSet;
 use crate::limits::{CLOSE_WAIT, LOCK_WAIT, READY_POLL};
 use crate::members::{self, Members};
 
+/// The admin's certificate, from the cluster's directory.
+const CLIENT_IDENTITY: &str = "certs/client";
+
 /// What a cluster in one process is made of.
 #[derive(Debug, Clone)]
 pub struct ClusterOptions {
@@ -42,8 +45,8 @@ pub struct ClusterOptions {
     pub threads: Option<usize>,
     /// Where the catalogue answers; further members and nodes take free ports of the same address.
     pub listen: SocketAddr,
-    /// Memory of each node.
-    pub memory: PoolSpec,
+    /// The pools of each node.
+    pub memory: Vec<PoolSpec>,
     /// Whether clients on this host may read its nodes' memory in place.
     pub local: bool,
     /// Whether clients may use RDMA, and on which device.
@@ -65,7 +68,7 @@ impl ClusterOptions {
             listen: free_port(self.listen),
             advertise: None,
             catalogue,
-            pools: vec![self.memory.for_node(&name)],
+            pools: self.memory.iter().map(|p| p.for_node(&name)).collect(),
             data: self.dir.join("nodes").join(&name),
             identity,
             domain: name,
@@ -101,13 +104,11 @@ impl Cluster {
         private::directory(dir, is_own).with_context(|| dir.display().to_string())?;
         let lock = lock_soon(dir).await?;
         let names = node_names(dir, options.nodes)?;
-        if options.memory.device.is_some() && names.len() > 1 {
-            bail!(
-                "pool '{}': a device has one owner: give --nodes 1",
-                options.memory
-            );
+        let device = options.memory.iter().find(|pool| pool.device.is_some());
+        if let Some(pool) = device.filter(|_| names.len() > 1) {
+            bail!("pool '{pool}': a device has one owner: give --nodes 1");
         }
-        crate::cgroup::fit(std::slice::from_mut(&mut options.memory), names.len());
+        crate::cgroup::fit(&mut options.memory, names.len());
         let certs = Certificates::new(dir)?;
         let identity = |name: &str| certs.identity(Role::Catalogue, name);
         let (members, listen) = (options.members, options.listen);
@@ -116,8 +117,7 @@ impl Cluster {
         // Before the nodes: they may wait for `mneme catalogue rebuild`, which needs it.
         certs.identity(Role::Admin, "client")?;
         let config = dir.join("client.toml");
-        let client = ClientConfig::new(addresses.clone(), "certs/client");
-        write_whole(&config, &client.to_toml()?)?;
+        write_client_config(&config, addresses.clone())?;
         // Said once when all have started, not by every node.
         let absent = options
             .rdma
@@ -180,7 +180,10 @@ impl Cluster {
         while !self.nodes.iter().all(|(_, node)| node.ready()) {
             tokio::time::sleep(READY_POLL).await;
         }
-        let client = Client::connect(ClientConfig::load(&self.config)?).await?;
+        // Not by the file, which holds the user's settings.
+        let identity = self.config.with_file_name(CLIENT_IDENTITY);
+        let client =
+            Client::connect(ClientConfig::new(self.catalogue.addresses(), identity)).await?;
         while !all_served(&client, self.nodes.len()).await? {
             tokio::time::sleep(READY_POLL).await;
         }
@@ -342,6 +345,27 @@ fn is_own(name: &str) -> bool {
     files.contains(&name) || members::number(name).is_some()
 }
 
+/// Points the clients' file at this cluster. Its other keys are the user's: `rdma = "off"` must
+/// outlast a restart.
+fn write_client_config(path: &Path, catalogue: Vec<HostPort>) -> anyhow::Result<()> {
+    let fresh = ClientConfig::new(catalogue, CLIENT_IDENTITY).to_toml()?;
+    let old = fs::read_to_string(path).unwrap_or_default();
+    let Some(old) = old
+        .parse::<toml::Table>()
+        .ok()
+        .filter(|old| !old.is_empty())
+    else {
+        return write_whole(path, &fresh);
+    };
+    let own = |(key, _): &(String, _)| matches!(key.as_str(), "catalogue" | "identity");
+    let mut new = old.clone();
+    new.extend(fresh.parse::<toml::Table>()?.into_iter().filter(own));
+    match new == old {
+        true => Ok(()),
+        false => write_whole(path, &new.to_string()),
+    }
+}
+
 /// Writes a small file whole: a reader sees the old one or the new one.
 fn write_whole(path: &Path, text: &str) -> anyhow::Result<()> {
     let temporary = path.with_extension("toml.tmp");
@@ -382,6 +406,26 @@ mod tests {
             .expect_err("fewer")
             .to_string();
         assert!(error.contains("holds 2 nodes"), "{error}");
+    }
+
+    #[test]
+    fn the_clients_file_keeps_the_users_settings() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let path = dir.path().join("client.toml");
+        let start = |address: &str| {
+            let catalogue = vec![address.parse().expect("an address")];
+            write_client_config(&path, catalogue.clone()).expect("written");
+            let config = ClientConfig::load(&path).expect("valid");
+            assert_eq!(config.catalogue, catalogue);
+            (config.rdma, fs::read_to_string(&path).expect("there"))
+        };
+        let fresh = start("127.0.0.1:1");
+        let edited = format!("{}rdma = 'off' # not encrypted\n", fresh.1);
+        fs::write(&path, &edited).expect("edited");
+        assert_eq!(start("127.0.0.1:1"), (Rdma::Off, edited));
+        assert_eq!(start("127.0.0.1:2").0, Rdma::Off);
+        fs::write(&path, "no TOML").expect("spoilt");
+        assert_eq!(start("127.0.0.1:1"), fresh);
     }
 
     #[test]

@@ -18,7 +18,8 @@ use crate::settings::{data_dir, remember_dev};
 ///
 /// Prints `ready config=DIR/client.toml` when every shard serves; commands without --config use
 /// that file from then on. After a restart over the same DIR, tables and their rows are back;
-/// mutable tables of `--durability memory` are shown as lost.
+/// mutable tables of `--durability memory` are shown as lost. Settings in client.toml stay, except
+/// `catalogue` and `identity`.
 #[derive(Debug, Args)]
 pub struct DevArgs {
     /// Directory of certificates, catalogue and nodes [default: mneme/dev in the user's data
@@ -38,11 +39,12 @@ pub struct DevArgs {
     /// The catalogue's address. Further members and nodes take free ports.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7400")]
     listen: HostPort,
-    /// Memory of each node: `dram:SIZE[,huge=2M][,numa=N]`, or `file:PATH,size=SIZE`, whose sealed
-    /// rows are served at once after a restart. Each node has its own folder in PATH. Memory is
-    /// allocated as rows arrive. CXL memory: `numa:N,size=SIZE`, or `dax:DEVICE` for one node.
-    #[arg(long, value_name = "POOL", default_value = "dram:2GiB")]
-    memory: PoolSpec,
+    /// A memory pool of each node; may be repeated. DRAM: `dram:SIZE[,huge=2M][,numa=N]`, or
+    /// `file:PATH,size=SIZE`, whose sealed rows are served at once after a restart. Each node has
+    /// its own folder in PATH. Memory is allocated as rows arrive. CXL memory: `numa:N,size=SIZE`,
+    /// or `dax:DEVICE` for one node.
+    #[arg(long, value_name = "POOL", num_args = 1.., default_value = "dram:2GiB")]
+    memory: Vec<PoolSpec>,
     /// The address where the catalogue serves /readyz and /metrics. Nodes take free ports. All
     /// addresses are printed before `ready`.
     #[arg(long, value_name = "HOST:PORT")]

@@ -136,7 +136,7 @@ pub fn run(args: &DemoArgs, session: &Session) -> anyhow::Result<()> {
             members: None,
             threads: None,
             listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
-            memory: PoolSpec::dram(NODE_BYTES),
+            memory: vec![PoolSpec::dram(NODE_BYTES)],
             local: matches!(path, PathChoice::Auto | PathChoice::Local),
             rdma,
             http: None,
