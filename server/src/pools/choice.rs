@@ -1,4 +1,4 @@
-//! Which pool a shard goes to. It stays there for the life of the process.
+//! Which pool a new shard goes to. It stays there, by `record` also over a restart.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -37,6 +37,17 @@ impl<'a> PoolChoice<'a> {
         self.pools.len()
     }
 
+    /// The pools to choose from.
+    pub fn iter(&self) -> impl Iterator<Item = &'a Arc<Pool>> {
+        self.pools.iter().map(|(pool, _)| *pool)
+    }
+
+    /// Whether a shard of these parts may go to `pool`, and fits there.
+    #[must_use]
+    pub fn admits(&self, pool: &Arc<Pool>, parts: &[u64]) -> bool {
+        self.iter().any(|own| Arc::ptr_eq(own, pool)) && has_room(pool, parts)
+    }
+
     /// Whether one of them has twice the room that `bytes` in so many shards take, about.
     #[must_use]
     pub fn has_ample_room(&self, bytes: u64, shards: usize) -> bool {
@@ -54,14 +65,14 @@ impl<'a> PoolChoice<'a> {
     /// [`PoolError::Unfit`] without a pool.
     pub fn for_parts(&self, parts: &[u64]) -> Result<&'a Arc<Pool>, PoolError> {
         let rank = |pool: &&Arc<Pool>| {
-            let free = pool.free_bytes();
-            let take =
-                |left: u64, part: &u64| left.checked_sub(pool.rounded(*part.min(&(left + 1))));
-            let fits = parts.iter().try_fold(free, take).is_some();
-            (fits, fits && pool.spec().tier == Tier::Dram, free)
+            let fits = has_room(pool, parts);
+            (
+                fits,
+                fits && pool.spec().tier == Tier::Dram,
+                pool.free_bytes(),
+            )
         };
-        let pools = self.pools.iter().map(|(pool, _)| *pool);
-        pools.max_by_key(rank).ok_or_else(|| self.none())
+        self.iter().max_by_key(rank).ok_or_else(|| self.none())
     }
 
     /// For a shard of unknown size. Such shards are dealt in proportion to the pools' room, so that
@@ -84,6 +95,11 @@ impl<'a> PoolChoice<'a> {
             why: "the table needs this tier: start the node with such a --memory".into(),
         }
     }
+}
+
+fn has_room(pool: &Pool, parts: &[u64]) -> bool {
+    let take = |left: u64, part: &u64| left.checked_sub(pool.rounded(*part.min(&(left + 1))));
+    parts.iter().try_fold(pool.free_bytes(), take).is_some()
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mneme_memory::{MutableWriter, Pool, RegionHeader, SealedShard};
+use mneme_memory::{MutableWriter, Pool, PoolError, RegionHeader, SealedShard};
 use mneme_proto::ids::ClusterId;
 use mneme_proto::map::{
     CostOrigin, Descriptor, Medium, PathCost, PathEntry, PathKind, RegionState, Tier,
@@ -38,8 +38,8 @@ pub(super) fn medium(
     cluster: ClusterId,
     address: &str,
     host: Option<&str>,
-) -> Medium {
-    let (spec, load) = (pool.spec(), probe(pool, cluster));
+) -> Result<Medium, PoolError> {
+    let (spec, load) = (pool.spec(), probe(pool, cluster)?);
     // A frame's rows come from the same memory.
     let cost = match spec.tier {
         Tier::Dram => QUIC_COST,
@@ -61,7 +61,7 @@ pub(super) fn medium(
     });
     let shared = pool.id().filter(|_| spec.coherence().reaches_hosts(true));
     let shared = shared.map(|id| PathEntry::of_pool(id, load));
-    Medium {
+    Ok(Medium {
         tier: spec.tier,
         coherence: spec.coherence(),
         page_bytes: pool.page_bytes() as u32,
@@ -71,7 +71,7 @@ pub(super) fn medium(
             .unwrap_or(-1),
         // The cheapest first.
         paths: local.into_iter().chain(shared).chain([quic]).collect(),
-    }
+    })
 }
 
 impl Pools {
@@ -124,12 +124,11 @@ impl Pools {
     }
 
     fn region(&self, header: &RegionHeader, pool: &Arc<Pool>) -> Descriptor {
-        let pool = self.pools.iter().position(|own| Arc::ptr_eq(own, pool));
         Descriptor {
             region: header.region,
             generation: header.generation,
             state: RegionState::Loading,
-            medium: pool.unwrap_or(0) as u16,
+            medium: self.index_of(pool),
             rows: 0,
             bytes: 0,
             digest: 0,

@@ -4,6 +4,7 @@
 mod choice;
 mod descriptors;
 mod probe;
+mod record;
 
 use std::sync::Arc;
 
@@ -13,6 +14,7 @@ use mneme_proto::ids::ClusterId;
 use mneme_proto::map::{Medium, TierChoice};
 
 pub use choice::PoolChoice;
+pub use record::{PoolRecord, ShardPools};
 
 /// The pools of a node, at least one.
 #[derive(Debug)]
@@ -28,7 +30,7 @@ impl Pools {
     /// what of it is damaged is logged.
     ///
     /// # Errors
-    /// [`PoolError`]: a pool has regions of another cluster.
+    /// [`PoolError`]: a pool has regions of another cluster, or cannot be bound to its NUMA node.
     pub fn new(
         pools: &[Arc<Pool>],
         cluster: ClusterId,
@@ -45,13 +47,19 @@ impl Pools {
         let medium = |pool| descriptors::medium(pool, cluster, address, host);
         Ok(Self {
             pools: pools.to_vec(),
-            media: pools.iter().map(medium).collect(),
+            media: pools.iter().map(medium).collect::<Result<_, _>>()?,
         })
     }
 
     /// All of them.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Pool>> {
         self.pools.iter()
+    }
+
+    fn index_of(&self, pool: &Arc<Pool>) -> u16 {
+        self.iter()
+            .position(|own| Arc::ptr_eq(own, pool))
+            .unwrap_or(0) as u16
     }
 
     /// What all regions of each pool share.

@@ -29,11 +29,21 @@ const SMALL_BYTES: u32 = 8;
 const LARGE_BYTES: u32 = 4096;
 
 /// Probes a pool: single rows, each of which says where the next one is, then batches of small and
-/// of large rows.
-pub(crate) fn probe(pool: &Arc<Pool>, cluster: ClusterId) -> PathCost {
-    measure(pool, cluster).unwrap_or_else(|error| {
-        tracing::debug!(pool = %pool.spec(), %error, "no room to probe the pool");
-        ASSUMED
+/// of large rows. One that gets no memory of its NUMA node is refused: it would fail every push.
+pub(crate) fn probe(pool: &Arc<Pool>, cluster: ClusterId) -> Result<PathCost, PoolError> {
+    measure(pool, cluster).or_else(|error| match (&error, pool.spec().numa) {
+        (PoolError::Unfit { .. }, Some(_)) => Err(error),
+        (PoolError::System { .. }, Some(node)) => Err(PoolError::Unfit {
+            spec: pool.spec().to_string(),
+            why: format!(
+                "{error}: the process needs node {node} in its cpuset.mems, and in a container \
+                 CAP_SYS_NICE"
+            ),
+        }),
+        _ => {
+            tracing::debug!(pool = %pool.spec(), %error, "no room to probe the pool");
+            Ok(ASSUMED)
+        }
     })
 }
 
@@ -161,11 +171,11 @@ mod tests {
     #[test]
     fn a_pool_is_probed_and_left_as_it_was() {
         let pool = Pool::open("dram:64MiB".parse().unwrap()).unwrap();
-        let cost = probe(&pool, ClusterId(1));
+        let cost = probe(&pool, ClusterId(1)).unwrap();
         assert_eq!(cost.origin, CostOrigin::Probed);
         assert!(cost.fixed_ns > 0 && cost.row_ns > 0, "{cost:?}");
         assert_eq!(pool.usage().used_bytes, 0);
         let tiny = Pool::open(mneme_memory::PoolSpec::dram(PROBE_BYTES)).unwrap();
-        assert_eq!(probe(&tiny, ClusterId(1)), ASSUMED);
+        assert_eq!(probe(&tiny, ClusterId(1)).unwrap(), ASSUMED);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use mneme_tests::Dev;
 use mneme_tests::fleet::{Fleet, NodeSetup};
 
 use crate::{device, pool};
@@ -47,6 +48,75 @@ fn placement_keeps_to_the_tier_over_a_restart() {
     fleet.ok("table seal cxl");
     assert_eq!(places(&fleet, "cxl"), ["n1 cxl"]);
     assert_eq!(fleet.ok("pull cxl --keys 7")["rows"][0]["values"][0], 5.0);
+}
+
+/// The older table is loaded first, and would take the DRAM that the other one needs.
+#[test]
+fn a_restart_puts_shards_back_into_their_pools() {
+    let mut fleet = Fleet::start(&[]);
+    let pools = vec!["numa:0,size=64MiB".into()];
+    fleet
+        .add(NodeSetup {
+            mib: 32,
+            pools,
+            ..NodeSetup::default()
+        })
+        .line("ready");
+    let create = |name: &str, tier: &str, rows: u32| {
+        fleet.ok(&format!(
+            "table create {name} --tier {tier} --kind dense --rows {rows} --dtype f32 --dim 1000 \
+             --shards 1"
+        ))
+    };
+    create("filler", "dram", 7000);
+    create("sealed", "auto", 2000);
+    create("mutable", "auto", 2000);
+    fleet.ok("table seal sealed");
+    fleet.ok("table drop filler");
+    create("fixed", "dram", 7000);
+    for _ in 0..2 {
+        fleet.restart(0).line("ready");
+        for (table, place) in [
+            ("sealed", "n0 cxl"),
+            ("mutable", "n0 cxl"),
+            ("fixed", "n0 dram"),
+        ] {
+            fleet.ok(&format!("pull {table} --keys 7"));
+            assert_eq!(places(&fleet, table), [place], "{table}");
+        }
+    }
+}
+
+/// I-13.
+#[test]
+fn a_table_of_tier_dram_leaves_a_device_that_becomes_shared() {
+    let (mut dev, device) = (
+        Dev::start_with(&["--memory", "dram:32MiB"]),
+        device(32 << 20),
+    );
+    let create = "table create t --tier dram --kind dense --rows 9 --dtype f32 --dim 1";
+    dev.mneme().ok(&Vec::from_iter(create.split(' ')));
+    dev.mneme().ok(&["table", "seal", "t"]);
+    let mut tier_with = |options: &[&str]| {
+        dev.stop();
+        dev.restart_with(options);
+        dev.mneme().json(&["where", "t", "1"])["tier"].clone()
+    };
+    assert_eq!(tier_with(&["--memory", &pool(&device, "")]), "cxl");
+    let shared = pool(&device, ",trust=shared");
+    assert_eq!(tier_with(&["--memory", "dram:32MiB", &shared]), "dram");
+}
+
+#[test]
+fn dev_takes_a_pool_of_each_tier() {
+    let device = device(32 << 20);
+    let dev = Dev::start_with(&["--memory", "dram:32MiB", "--memory", &pool(&device, "")]);
+    for tier in ["dram", "cxl"] {
+        let create =
+            format!("table create {tier} --tier {tier} --kind dense --rows 9 --dtype f32 --dim 1");
+        dev.mneme().ok(&Vec::from_iter(create.split(' ')));
+        assert_eq!(dev.mneme().json(&["where", tier, "1"])["tier"], tier);
+    }
 }
 
 /// B065.

@@ -8,6 +8,7 @@
 //! DIR/revoked                               the certificates that the catalogue revoked
 //! DIR/tables/ID/table                       the table as the catalogue's map last told it
 //! DIR/tables/ID/mutable                     mutable shards held: pushed to or not, and journals
+//! DIR/tables/ID/pools                       each shard's pool, where the node has several
 //! DIR/tables/ID/sealed/GENERATION/SHARD.DIGEST   a sealed shard's rows
 //! DIR/wal/                                  the write-ahead log and checkpoints: see `log`
 //! DIR/aside/ID                              a table that a rebuilt catalogue does not know
@@ -31,6 +32,7 @@ use mneme_proto::ids::{ClusterId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::records::TableRecord;
 use mneme_proto::revocation::Revocations;
 
+use crate::pools::PoolRecord;
 use files::{entries, make_dir, remove_dir, sync_dir};
 use records::{mutable_records, read_record, read_record_as, table_record, write_record};
 
@@ -65,6 +67,8 @@ pub struct FoundTable {
     pub record: TableRecord,
     /// Its mutable shards.
     pub mutable: MutableRecords,
+    /// The pools that its shards were in.
+    pub(crate) pools: PoolRecord,
     /// Files of its sealed shards.
     pub sealed: BTreeMap<TableGeneration, BTreeMap<ShardIndex, SealedFile>>,
 }
@@ -230,6 +234,11 @@ impl DataDir {
                 table: TableId(id),
                 record,
                 mutable: mutable.unwrap_or_default().into_iter().collect(),
+                // A hint: no damage to it keeps rows from being served.
+                pools: read_record(&path.join("pools"))
+                    .ok()
+                    .flatten()
+                    .unwrap_or_default(),
                 sealed,
             });
         }
@@ -256,6 +265,11 @@ impl DataDir {
             .map(|(shard, record)| (*shard, *record))
             .collect();
         write_record(&self.table_dir(table).join("mutable"), &records)
+    }
+
+    /// Records the pools of a table's shards.
+    pub(crate) fn put_pools(&self, table: TableId, record: &PoolRecord) -> Result<(), DataError> {
+        write_record(&self.table_dir(table).join("pools"), record)
     }
 
     /// Where a sealed shard's rows belong; its directory is made.

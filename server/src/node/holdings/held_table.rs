@@ -11,6 +11,7 @@ use mneme_proto::records::{RememberedTable, TableRecord};
 
 use crate::log::{JournalRecord, Log};
 use crate::node::directory::{FoundTable, MutableRecords, SealedFile};
+use crate::pools::PoolRecord;
 use crate::tables::{MutableShard, Outage, SealedSet};
 
 /// One table on this node.
@@ -24,6 +25,8 @@ pub(crate) struct HeldTable {
     pub(crate) records: MutableRecords,
     /// The same as the data directory has them.
     pub(crate) recorded: MutableRecords,
+    /// The pools of its shards, as the data directory has them.
+    pub(crate) pools: PoolRecord,
     /// Its shards that are on disk and not in memory.
     pub(crate) outages: BTreeMap<ShardIndex, Outage>,
     /// Its mutable shards.
@@ -50,6 +53,7 @@ impl HeldTable {
             record: Some(found.record.clone()),
             records,
             recorded: found.mutable.clone(),
+            pools: found.pools.clone(),
             outages,
             files: found.sealed.clone(),
             ..Self::default()

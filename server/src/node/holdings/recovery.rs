@@ -120,11 +120,11 @@ impl Holdings {
             let record = held.records.get(index)?;
             Some((*index, record.began, record.journal?.id))
         });
-        let wanted: Vec<_> = wanted.collect();
+        let (wanted, pools) = (Vec::from_iter(wanted), held.pools.clone());
         drop(held);
         let mut numbers = self.catalogue.numbers(2 * wanted.len() as u64).await?;
         let rules = Arc::new(TableRules::new(table, &spec));
-        let maker = self.shard_maker(&spec, &rules);
+        let maker = self.shard_maker(&spec, &rules).by_record(&pools);
         let shards = wanted.into_iter().map(|shard| (shard, numbers.split(2)));
         block_in_place(|| {
             side_by_side(shards, |((index, began, journal), mut numbers)| {

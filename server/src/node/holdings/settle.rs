@@ -39,7 +39,38 @@ impl Holdings {
         }
         self.settle_journals(table, held)?;
         self.load_sealed(table, held, &mut numbers, &mut failures);
+        self.record_pools(table.id, held);
         Ok(failures)
+    }
+
+    /// Keeps each shard's pool for the next start. Without the record shards choose anew, so a
+    /// failure stops nothing.
+    pub(crate) fn record_pools(&self, table: TableId, held: &mut HeldTable) {
+        let mutable = held.mutable.iter().map(|(index, shard)| {
+            (
+                (TableGeneration(0), *index),
+                Arc::clone(shard.core().rows().pool()),
+            )
+        });
+        let mutable: Vec<_> = mutable.collect();
+        let mut shards = self.pools.recorded(&held.pools);
+        // Those that are still to be recovered.
+        shards
+            .retain(|(generation, shard), _| generation.0 == 0 && held.outages.contains_key(shard));
+        shards.extend(mutable.iter().map(|(shard, pool)| (*shard, pool)));
+        for (generation, set) in &held.sealed {
+            shards.extend(
+                set.iter()
+                    .map(|(index, shard)| ((*generation, *index), shard.pool())),
+            );
+        }
+        let record = self.pools.record(&shards);
+        if record != held.pools {
+            match self.directory.put_pools(table, &record) {
+                Ok(()) => held.pools = record,
+                Err(error) => tracing::warn!(%table, %error, "its shards' pools were not recorded"),
+            }
+        }
     }
 
     fn make_mutable(
@@ -50,7 +81,7 @@ impl Holdings {
         failures: &mut Failures,
     ) {
         let (spec, rules) = (Arc::clone(&table.spec), Arc::clone(&table.rules));
-        let maker = self.shard_maker(&spec, &rules);
+        let maker = self.shard_maker(&spec, &rules).by_record(&held.pools);
         self.drop_unlogged(table.id, held);
         let no_log = self
             .log
@@ -120,7 +151,9 @@ impl Holdings {
         numbers: &mut NumberBlock,
         failures: &mut Failures,
     ) {
-        let maker = self.shard_maker(&table.spec, &table.rules);
+        let maker = self
+            .shard_maker(&table.spec, &table.rules)
+            .by_record(&held.pools);
         let staged: Vec<_> = held.staged.iter().copied().collect();
         let mut unread = Vec::new();
         for generation in [table.generation, table.previous].into_iter().chain(staged) {
@@ -142,7 +175,11 @@ impl Holdings {
             }
         }
         let Ok(read) = side_by_side(unread, |(generation, shard, file, mut number)| {
-            Ok::<_, Infallible>((generation, shard, maker.load(shard, &file, &mut number)))
+            Ok::<_, Infallible>((
+                generation,
+                shard,
+                maker.load((generation, shard), &file, &mut number),
+            ))
         });
         for (generation, shard, loaded) in read {
             match loaded {

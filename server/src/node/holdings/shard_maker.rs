@@ -7,7 +7,7 @@ use mneme_memory::{
     LoadAs, MutableKind, MutableSpec, PlaneLayout, Pool, PoolError, SealedBuilder, SealedFileError,
     SealedShard, SealedSpec, plan,
 };
-use mneme_proto::ids::{ClusterId, Epoch, ShardIndex};
+use mneme_proto::ids::{ClusterId, Epoch, ShardIndex, TableGeneration};
 use mneme_proto::layout::HEADER_PAGE_BYTES;
 use mneme_proto::limits::DENSE_ROWS_MAX;
 use mneme_proto::refusal::Refusal;
@@ -16,7 +16,7 @@ use mneme_proto::schema::TableSpec;
 use super::Holdings;
 use crate::node::catalogue::NumberBlock;
 use crate::node::directory::SealedFile;
-use crate::pools::{PoolChoice, Pools};
+use crate::pools::{PoolChoice, PoolRecord, Pools, ShardPools};
 use crate::shard::Shard;
 use crate::shard::rules::TableRules;
 use crate::tables::MutableShard;
@@ -26,6 +26,7 @@ pub(crate) struct ShardMaker<'a> {
     cluster: ClusterId,
     pools: &'a Pools,
     pub(crate) choice: PoolChoice<'a>,
+    recorded: ShardPools<'a>,
     spec: &'a TableSpec,
     rules: &'a Arc<TableRules>,
 }
@@ -40,6 +41,7 @@ impl Holdings {
             cluster: self.registration.cluster,
             pools: &self.pools,
             choice: self.pools.choice(spec.tier),
+            recorded: ShardPools::new(),
             spec,
             rules,
         }
@@ -47,6 +49,12 @@ impl Holdings {
 }
 
 impl ShardMaker<'_> {
+    /// Has shards that were here before go back to their pools.
+    pub(crate) fn by_record(mut self, record: &PoolRecord) -> Self {
+        self.recorded = self.pools.recorded(record);
+        self
+    }
+
     /// An empty mutable shard at an epoch, as what began in another; a dense one's rows are the
     /// initializer's.
     pub(crate) fn mutable(
@@ -126,24 +134,29 @@ impl ShardMaker<'_> {
                 None
             }
         };
-        self.pools.iter().find_map(adopt).map(Arc::new)
+        // Not from a pool that the table was in for want of its tier: it may be shared now (I-13).
+        self.choice.iter().find_map(adopt).map(Arc::new)
     }
 
     /// A sealed shard from its file, whose bytes are checked.
     pub(crate) fn load(
         &self,
-        shard: ShardIndex,
+        (generation, shard): (TableGeneration, ShardIndex),
         file: &SealedFile,
         numbers: &mut NumberBlock,
     ) -> Result<Arc<SealedShard>, SealedFileError> {
         let load = self.load_as(shard, numbers);
-        let rows = SealedShard::rows_of(&file.path, &load)?;
-        let (mut pool, mut tries) = (self.sealed_pool(rows)?, self.choice.count());
+        let parts = self.sealed_parts(SealedShard::rows_of(&file.path, &load)?);
+        let choose = || {
+            let recorded = self.recorded_pool((generation, shard), &parts);
+            recorded.map_or_else(|| self.choice.for_parts(&parts), Ok)
+        };
+        let (mut pool, mut tries) = (choose()?, self.choice.count());
         loop {
             let loaded = SealedShard::load(&file.path, pool, &load);
             tries -= 1;
             // Shards that are loaded beside this one may have filled the pool.
-            let next = self.sealed_pool(rows)?;
+            let next = choose()?;
             if loaded.is_ok() || tries == 0 || Arc::ptr_eq(pool, next) {
                 return loaded.map(Arc::new);
             }
@@ -153,28 +166,39 @@ impl ShardMaker<'_> {
 
     /// Takes the memory of a sealed shard.
     pub(crate) fn builder(&self, spec: &SealedSpec) -> Result<SealedBuilder, PoolError> {
-        SealedBuilder::new(self.sealed_pool(spec.rows)?, spec)
+        SealedBuilder::new(self.choice.for_parts(&self.sealed_parts(spec.rows))?, spec)
     }
 
-    fn sealed_pool(&self, rows: u64) -> Result<&Arc<Pool>, PoolError> {
+    fn recorded_pool(
+        &self,
+        shard: (TableGeneration, ShardIndex),
+        parts: &[u64],
+    ) -> Option<&Arc<Pool>> {
+        let pool = self.recorded.get(&shard).copied();
+        pool.filter(|pool| self.choice.admits(pool, parts))
+    }
+
+    /// Bytes of slab and index.
+    fn sealed_parts(&self, rows: u64) -> [u64; 2] {
         let keyed = self.rules.dense.is_none();
         let stride = plan::sealed_stride(self.rules.row_bytes as u32, keyed);
         // More rows are refused when their memory is asked for.
         let index = keyed.then(|| plan::sealed_index_bytes(rows.min(DENSE_ROWS_MAX)));
-        self.choice
-            .for_parts(&[slab_bytes(rows, stride), index.unwrap_or(0)])
+        [slab_bytes(rows, stride), index.unwrap_or(0)]
     }
 
     fn mutable_pool(&self, spec: &MutableSpec) -> Result<&Arc<Pool>, PoolError> {
+        let recorded =
+            |parts: &[u64]| self.recorded_pool((TableGeneration(0), spec.shard.shard), parts);
         let MutableKind::Dense { rows } = spec.kind else {
-            return self.choice.for_growth();
+            return recorded(&[]).map_or_else(|| self.choice.for_growth(), Ok);
         };
         let strides = [
             plan::mutable_stride(spec.row_bytes),
             u64::from(spec.state_bytes).next_multiple_of(8),
         ];
-        self.choice
-            .for_parts(&strides.map(|stride| slab_bytes(rows, stride)))
+        let parts = strides.map(|stride| slab_bytes(rows, stride));
+        recorded(&parts).map_or_else(|| self.choice.for_parts(&parts), Ok)
     }
 
     fn load_as(&self, shard: ShardIndex, numbers: &mut NumberBlock) -> LoadAs {

@@ -49,6 +49,7 @@ impl Holdings {
         }
         held.staged.insert(generation);
         held.sealed.insert(generation, sealed);
+        block_in_place(|| self.record_pools(table.id, &mut held));
         let replicas = self.replicas(&held.sealed[&generation]);
         let report = |replica: &SealedReplica| ShardReport {
             shard: table.rules.shard_id(replica.shard.0),
