@@ -46,6 +46,7 @@ impl Client {
     ///
     /// Nothing writes the buffer after a pull has ended or its future was dropped. A pull that ends
     /// before its READs do waits for them for a millisecond, and then destroys their queue pair.
+    /// Do not leak a pull's future, as `mem::forget` does: its rows would land under later readers.
     #[must_use]
     pub fn register<T>(&self, buffer: Vec<T>) -> Registered<T>
     where

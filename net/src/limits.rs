@@ -279,6 +279,9 @@ pub(crate) const RDMA_SMALL_BLOCKS: (usize, usize) = (64, 12 << 10);
 /// below half of the 8 MiB that Linux lets a process lock by default.
 pub(crate) const RDMA_LARGE_BLOCKS: (usize, usize) = (8, 68 << 10);
 
+/// Large blocks that one pair may hold: a silent node keeps its share for seconds.
+pub const RDMA_PAIR_LARGE_BLOCKS: usize = RDMA_LARGE_BLOCKS.0 / 2;
+
 /// How long a call that gives up waits for READs into its own buffer, before it destroys the pair:
 /// about what that takes.
 pub(crate) const RDMA_LATE_READ_WAIT: Duration = Duration::from_millis(1);

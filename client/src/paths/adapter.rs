@@ -82,7 +82,7 @@ impl Adapter {
         if let Some(domain) = &parts.domain {
             return Ok((domain.clone(), parts));
         }
-        let device = self.rdma.open();
+        let device = self.rdma.open_for_client();
         let is_absent = matches!(device, Err(RdmaError::Off | RdmaError::NoDevice(_)));
         self.is_absent.store(is_absent, Ordering::Relaxed);
         Ok((parts.domain.insert(device?.domain()?).clone(), parts))

@@ -84,7 +84,10 @@ impl Puller {
         sources.retain(|source| !source.reads.is_empty());
         if !reads.is_empty() {
             mark_unread(router, &plan, out);
-            if self.fetch(shards, &sources, &reads, keys, out, by).await {
+            if self
+                .fetch(shards, &sources, &reads, keys, out, halfway(by))
+                .await
+            {
                 fill_duplicates(&plan.duplicates, out);
                 let all = plan
                     .positions
@@ -135,7 +138,7 @@ impl Puller {
                 rejected += 1;
             }
         };
-        Reader::read(&chains, to, halfway(by), landed).await;
+        Reader::read(&chains, to, by, landed).await;
         // I-7: what was read counts only if all this holds now.
         let (ended_ns, rows) = (now_ns(), reads.len() as u64);
         let is_leased = |source: &Source<'_>| {
@@ -165,7 +168,8 @@ impl Puller {
         } else {
             adapter.fell_back();
             for Source { node, attached, .. } in sources {
-                node.link.rdma.reads.fell_short(&attached.session, begun_ns);
+                let way = &node.link.rdma.reads;
+                way.fell_short(&attached.session, begun_ns, by);
             }
         }
         counts

@@ -7,7 +7,9 @@ use std::io;
 #[non_exhaustive]
 pub enum RdmaError {
     /// The configuration forbids RDMA.
-    #[error("RDMA is off: it needs a device, and neither `--no-rdma` nor `rdma = \"off\"`")]
+    #[error(
+        "RDMA is turned off by `--no-rdma`, `rdma = \"off\"`, or a `mneme dev` without a device"
+    )]
     Off,
     /// The host, or this build, has nothing that RDMA could run on.
     #[error("no RDMA device: {0}")]
@@ -17,8 +19,8 @@ pub enum RdmaError {
     Port(String),
     /// The process may not lock so much memory.
     #[error(
-        "RDMA needs {needed_bytes} B of locked memory, the limit is {limit_bytes} B: raise it with \
-         `ulimit -l unlimited`, LimitMEMLOCK=infinity in systemd, or CAP_IPC_LOCK"
+        "RDMA needs at least {needed_bytes} B of locked memory, the limit is {limit_bytes} B: \
+         raise it with `ulimit -l unlimited`, LimitMEMLOCK=infinity in systemd, or CAP_IPC_LOCK"
     )]
     Memlock {
         /// What is registered already, and what was to be.

@@ -404,12 +404,16 @@ impl FramePair {
             }),
             Ok(None) => Err(self.health.error()),
             Err(_) => {
-                // Only while an answer is to come that takes it back.
-                self.port
-                    .submit(self.id, |end| self.health.set_stalled(end.is_waiting()));
+                self.timed_out();
                 Err(RdmaError::Deadline)
             }
         }
+    }
+
+    /// Marks the pair as stalled, if an answer is to come that takes that back.
+    pub fn timed_out(&self) {
+        self.port
+            .submit(self.id, |end| self.health.set_stalled(end.is_waiting()));
     }
 }
 

@@ -40,6 +40,19 @@ impl Rdma {
             Self::Open(device) => Ok(device.clone()),
         }
     }
+
+    /// Opens the device in a client, whose process may fork (B103).
+    ///
+    /// # Errors
+    /// Also while its port is down: another one may come up first, and is then the one to take.
+    pub fn open_for_client(&self) -> Result<Device, RdmaError> {
+        if matches!(self, Self::On(_)) {
+            verbs::allow_fork();
+        }
+        let device = self.open()?;
+        device.check_port()?;
+        Ok(device)
+    }
 }
 
 impl FromStr for Rdma {
@@ -80,6 +93,8 @@ mod verbs {
     pub(super) fn open(_: &DeviceChoice) -> Result<Device, RdmaError> {
         Err(RdmaError::NoDevice(WHY.into()))
     }
+
+    pub(super) const fn allow_fork() {}
 
     pub(super) fn survey() -> Result<Vec<PortFacts>, RdmaError> {
         Err(RdmaError::NoDevice(WHY.into()))

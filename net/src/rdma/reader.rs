@@ -25,7 +25,7 @@ use super::pair::{Health, Pair, QueuePair, Unconnected};
 use super::staging::{Block, Blocks};
 use crate::limits::{
     RDMA_BULK_READS, RDMA_CALL_CHAINS, RDMA_CHAIN_MAX, RDMA_LARGE_BLOCKS, RDMA_LATE_READ_WAIT,
-    RDMA_PAIR_CHAINS, RDMA_SMALL_BLOCKS,
+    RDMA_PAIR_CHAINS, RDMA_PAIR_LARGE_BLOCKS, RDMA_SMALL_BLOCKS,
 };
 
 /// One slot to be read: a head, which may be empty, and a row.
@@ -102,6 +102,7 @@ struct Chain {
     block: Block,
     landing: Option<Arc<Landing>>,
     _room: OwnedSemaphorePermit,
+    _large: Option<OwnedSemaphorePermit>,
     /// Used or dropped only when the device is done with the chain.
     done: oneshot::Sender<Block>,
 }
@@ -157,6 +158,7 @@ impl Reader {
                 id,
                 health,
                 room,
+                large: Arc::new(Semaphore::new(RDMA_PAIR_LARGE_BLOCKS)),
             }
         }))
     }
@@ -299,6 +301,8 @@ pub struct ReadPair {
     health: Arc<Health>,
     /// In its send queue.
     room: Arc<Semaphore>,
+    /// Its share of the large blocks.
+    large: Arc<Semaphore>,
 }
 
 impl ReadPair {
@@ -312,16 +316,17 @@ impl ReadPair {
     /// Waits for room, posts one chain, and waits for its end. `None` if the pair has failed.
     async fn chain(&self, reads: &[Read], shape: Shape<'_>) -> Option<Block> {
         let (port, count) = (&*self.port, reads.len() as u32);
+        let (blocks, large) = match reads.len() * shape.staged_bytes <= port.small.block_bytes {
+            true => (&port.small, None),
+            false => (&port.large, self.large.clone().acquire_owned().await.ok()),
+        };
         let _bulk = match shape.is_bulk {
             true => port.bulk.acquire_many(count).await.ok(),
             false => None,
         };
         let room = count.max(port.domain.device().depth() / RDMA_PAIR_CHAINS);
         let room = self.room.clone().acquire_many_owned(room).await.ok()?;
-        let block = match reads.len() * shape.staged_bytes <= port.small.block_bytes {
-            true => port.small.take().await,
-            false => port.large.take().await,
-        };
+        let block = blocks.take().await;
         let (done, ended) = oneshot::channel();
         let landing = shape.direct.map(|(landing, _)| landing.clone());
         let mut flight = Flight {
@@ -335,6 +340,7 @@ impl ReadPair {
                 block,
                 landing,
                 _room: room,
+                _large: large,
                 done,
             },
         ) {

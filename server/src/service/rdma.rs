@@ -16,7 +16,7 @@ use tokio::sync::mpsc::unbounded_channel;
 use tokio::task::block_in_place;
 
 use super::{Background, Caller, Service};
-use crate::sharing::rdma::{FrameThread, RdmaSharing};
+use crate::sharing::rdma::{DeviceWork, FrameThread, RdmaSharing};
 use crate::tables::Table;
 
 /// Has the calling thread dealt pairs from here on; the future serves their requests.
@@ -74,8 +74,10 @@ impl<B: Background> Service<B> {
                 Ok(rdma.renew((&peer.principal, session), &engine.tables, &engine.lease))
             }
             RdmaRequest::Connect { pairs, .. } => {
-                self.in_device(move |rdma| rdma.connect(peer, pairs, table.as_deref()))
-                    .await
+                self.in_device(DeviceWork::Pairs, move |rdma| {
+                    rdma.connect(peer, pairs, table.as_deref())
+                })
+                .await
             }
             RdmaRequest::Attach {
                 session,
@@ -84,14 +86,16 @@ impl<B: Background> Service<B> {
                 ..
             } => {
                 let table = table.expect("it names a table");
-                self.in_device(move |rdma| {
+                self.in_device(DeviceWork::Pinning, move |rdma| {
                     rdma.attach((&peer.principal, session), &table, generation, &shards)
                 })
                 .await
             }
             RdmaRequest::Close { session } => {
-                self.in_device(move |rdma| Ok(rdma.close((&peer.principal, session))))
-                    .await
+                self.in_device(DeviceWork::Pairs, move |rdma| {
+                    Ok(rdma.close((&peer.principal, session)))
+                })
+                .await
             }
         }
     }
@@ -99,11 +103,12 @@ impl<B: Background> Service<B> {
     /// Runs what blocks in the device in the background.
     async fn in_device(
         &self,
+        kind: DeviceWork,
         work: impl FnOnce(&RdmaSharing) -> Result<RdmaResponse, Refusal> + Send + 'static,
     ) -> Result<RdmaResponse, Refusal> {
         let sharing = Arc::clone(&self.sharing);
         self.in_background(async move {
-            let _turn = sharing.rdma().turn().await;
+            let _turn = sharing.rdma().turn(kind).await;
             block_in_place(|| work(sharing.rdma()))
         })
         .await

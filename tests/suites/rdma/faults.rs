@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mneme_client::{Optimizer, PathChoice, PullOptions, PushMode, PushOptions};
-use mneme_net::limits::RDMA_BULK_READS;
+use mneme_client::{Optimizer, PathChoice, PullOptions, PushMode, PushOptions, TableSpec};
+use mneme_net::limits::{RDMA_BULK_READS, RDMA_PAIR_LARGE_BLOCKS};
 use mneme_net::rdma::fake::Faults;
 use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse};
 use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd};
@@ -50,6 +50,38 @@ fn large_pulls_leave_room_for_a_small_one() {
             scope.spawn(move || assert!(table.pull(&keys) == values(&keys, 2)));
             wait_until(PATIENCE, "READs are posted", || {
                 rig.fabric.usage().waiting == posted
+            });
+        }
+        rig.fabric.set(Faults::default());
+    });
+}
+
+#[test]
+fn a_silent_node_leaves_staging_memory_for_the_others() {
+    // Each row takes a large block.
+    const DIM: u32 = 10_000;
+    let rig = Rig::new(2);
+    rig.fill(
+        TableSpec {
+            shards: 2,
+            ..hashed("t", DIM, Optimizer::None)
+        },
+        100,
+        true,
+    );
+    let table = &Rows::open(&rig.client(PathChoice::Rdma), "t");
+    rig.read(table, &Vec::from_iter(0..100));
+    let node = |key: u64| table.table.where_key(key).unwrap().node;
+    let (first, second): (Vec<_>, _) = (0..100).partition(|key| node(*key) == node(0));
+    rig.fabric.set(Faults {
+        hold_reads: true,
+        ..Faults::default()
+    });
+    std::thread::scope(|scope| {
+        for (keys, nodes) in [(&first, 1), (&second, 2)] {
+            scope.spawn(move || assert!(table.pull(keys) == values(keys, DIM)));
+            wait_until(PATIENCE, "each node has its share", || {
+                rig.fabric.usage().waiting == nodes * RDMA_PAIR_LARGE_BLOCKS
             });
         }
         rig.fabric.set(Faults::default());

@@ -1,10 +1,15 @@
 //! Frames over RDMA, and over QUIC where that fails within the call.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use futures::FutureExt;
+use futures::future::{Either, select};
+use mneme_net::rdma::RdmaError;
 use mneme_proto::frame::{FrameKind, PushedView};
+use tokio::time::timeout_at;
 
 use super::links::NodeLink;
 use super::rdma_way::Call;
@@ -33,31 +38,42 @@ pub(super) async fn exchange(
         Err(why) => return Some(Exchanged::NotSent(why)),
     };
     let (watch, pair, begun_ns) = (Watch::of(send, true), session.pair(), now_ns());
-    match pair
-        .call(send.kind, to.next_request(), send.body.clone(), halfway(by))
-        .await
-    {
-        Ok(answer) => {
+    let mut first = pin!(
+        pair.call(send.kind, to.next_request(), send.body.clone(), by)
+            .fuse()
+    );
+    let hedged_at = halfway(by);
+    let error = match timeout_at(hedged_at.into(), &mut first).await {
+        Ok(Ok(answer)) => {
             to.adapter().counts.frames.fetch_add(1, Ordering::Relaxed);
             let exchanged = sort(answer, send.want);
             watch.end(&exchanged, &way.cost, &way.observed);
-            Some(exchanged)
+            return Some(exchanged);
         }
-        Err(error) => {
-            tracing::debug!(node = %to.route.name, %error, "a frame goes on by quic");
-            to.adapter().fell_back();
-            way.fell_short(&session, begun_ns);
-            let repeated = Box::pin(by_quic(to, send.clone(), by)).await;
-            Some(match send.kind {
-                FrameKind::Push => of_repeated_push(repeated, NodeFault::Lost(error.to_string())),
-                _ => repeated,
-            })
+        Ok(Err(error)) => error,
+        Err(_) => {
+            pair.timed_out();
+            RdmaError::Deadline
         }
-    }
+    };
+    tracing::debug!(node = %to.route.name, %error, "a frame goes on by quic");
+    to.adapter().fell_back();
+    way.fell_short(&session, begun_ns, hedged_at);
+    // A hedged request: where the node is slow and not the fabric, the first frame wins.
+    let repeat = Box::pin(by_quic(to, send.clone(), by));
+    let either = match select(first, repeat).await {
+        Either::Left((Ok(answer), _)) => sort(answer, send.want),
+        Either::Left((Err(_), repeat)) => repeat.await,
+        Either::Right((repeated, _)) => repeated,
+    };
+    Some(match send.kind {
+        FrameKind::Push => of_repeated_push(either, NodeFault::Lost(error.to_string())),
+        _ => either,
+    })
 }
 
-/// A push may be repeated: its sequences take effect once (I-2). But that a repeat was refused or
-/// not sent says nothing of the first frame, which was `lost`.
+/// A push may be repeated: its sequences take effect once (I-2). But that one frame was refused or
+/// not sent says nothing of the other, which is `lost`.
 fn of_repeated_push(repeated: Exchanged, lost: NodeFault) -> Exchanged {
     match repeated {
         Exchanged::Answered(body) => {

@@ -115,10 +115,11 @@ impl<P: Pair> Way<P> {
         self.flapping.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A call that began at `begun_ns` has not got all that it asked of a session.
-    pub(crate) fn fell_short(&self, session: &RdmaSession<P>, begun_ns: u64) {
+    /// A call that began at `begun_ns` has not got all that it asked of a session, `by` then.
+    pub(crate) fn fell_short(&self, session: &RdmaSession<P>, begun_ns: u64, by: Instant) {
         let is_to_blame = session.broken().is_some() || session.is_stalled();
-        let was_slow = now_ns() - begun_ns > RDMA_SLOW_FAILURE.as_nanos() as u64;
+        let was_slow =
+            now_ns() - begun_ns > RDMA_SLOW_FAILURE.as_nanos() as u64 || Instant::now() >= by;
         if is_to_blame && was_slow && !session.has_cost_time.swap(true, Ordering::Relaxed) {
             self.flapping().failed(PathKind::Rdma, now_ns());
         }
@@ -247,6 +248,8 @@ impl<P: Pair> Way<P> {
             let idle = (unused > RDMA_UNUSED_MAX).then_some("it is not used");
             if let Some(why) = session.broken().or(silent).or(idle) {
                 tracing::debug!(node = %to.route.name, why, "an RDMA session ends");
+                // Else its last, slow calls would keep `auto` from ever opening another.
+                self.observed.forget();
                 return session.close(&to, soon()).await;
             }
             if unused > RDMA_RETRIED_AFTER {

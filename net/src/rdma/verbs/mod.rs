@@ -8,6 +8,7 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::ptr::{null_mut, with_exposed_provenance_mut};
+use std::sync::Once;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use ibverbs_sys::{ibv_access_flags as access, ibv_qp_attr_mask as mask, *};
@@ -17,9 +18,10 @@ use super::choice::DeviceChoice;
 use super::device::Device;
 use super::error::RdmaError;
 use super::nic::{Access, Buffer, Completion, DeviceLimits, Handle, Kind, Nic, PairSpec, Work};
-use super::survey::{Gid, GidKind, PortFacts};
+use super::survey::{Gid, PortFacts};
 use crate::limits::{RDMA_ACK_TIMEOUT, RDMA_CHAIN_MAX, RDMA_RNR_TIMER};
 use context::{Context, check, made};
+use library::Library;
 
 /// Completions taken at a time.
 const POLLED_MAX: usize = 32;
@@ -44,6 +46,21 @@ pub(super) fn open(choice: &DeviceChoice) -> Result<Device, RdmaError> {
         nic,
         choice.depth,
     ))
+}
+
+/// Before Linux 5.13 a fork takes the pages of a driver's queues from the device, unless the
+/// library keeps them from the child.
+pub(super) fn allow_fork() {
+    static ONCE: Once = Once::new();
+    if let Ok(library) = Library::get() {
+        // SAFETY: they run once. The second fails, and changes nothing, if another user of the
+        // library has registered memory.
+        ONCE.call_once(|| unsafe {
+            if (library.ibv_is_fork_initialized)() == IBV_FORK_DISABLED {
+                (library.ibv_fork_init)();
+            }
+        });
+    }
 }
 
 fn ports_of(contexts: &[Context]) -> Result<Vec<PortFacts>, RdmaError> {
@@ -102,8 +119,6 @@ impl Verbs {
 
     fn route_to(&self, peer: &PairAddress) -> io::Result<ibv_ah_attr> {
         let (gid, _) = self.port().map_err(io::Error::other)?;
-        let same_subnet =
-            gid.kind == GidKind::InfiniBand && gid.address.octets()[..8] == peer.gid[..8];
         Ok(ibv_ah_attr {
             grh: ibv_global_route {
                 dgid: ibv_gid { raw: peer.gid },
@@ -114,7 +129,8 @@ impl Verbs {
             },
             dlid: peer.lid,
             sl: self.choice.service_level.unwrap_or(0) as u8,
-            is_global: u8::from(!same_subnet),
+            // Also within an InfiniBand subnet: virtual functions share a LID, and require a GRH.
+            is_global: 1,
             port_num: self.port,
             ..ibv_ah_attr::default()
         })

@@ -45,10 +45,20 @@ pub struct RdmaSharing {
     places: Places,
     ports: Ports,
     windows: Windows,
-    turns: Semaphore,
+    /// By [`DeviceWork`].
+    turns: [Semaphore; 2],
     failures: AtomicU64,
     /// Until then another failure is only counted.
     quiet_ms: AtomicU64,
+}
+
+/// What blocks in the device. Neither kind waits for the other's turns.
+#[derive(Debug, Clone, Copy)]
+pub enum DeviceWork {
+    /// Making and destroying queue pairs: milliseconds.
+    Pairs,
+    /// Registering rows: tens of seconds for a terabyte.
+    Pinning,
 }
 
 /// Figures for `/metrics`.
@@ -113,7 +123,7 @@ impl RdmaSharing {
             places: Places::new(RDMA_PAIRS_MAX, 0),
             ports: Ports::default(),
             windows: Windows::default(),
-            turns: Semaphore::new(RDMA_CALLS_AT_ONCE),
+            turns: [RDMA_CALLS_AT_ONCE; 2].map(Semaphore::new),
             failures: AtomicU64::new(0),
             quiet_ms: AtomicU64::new(0),
         }
@@ -145,8 +155,11 @@ impl RdmaSharing {
     }
 
     /// Waits until one more thread may block in the device.
-    pub async fn turn(&self) -> SemaphorePermit<'_> {
-        self.turns.acquire().await.expect("nobody closes it")
+    pub async fn turn(&self, work: DeviceWork) -> SemaphorePermit<'_> {
+        self.turns[work as usize]
+            .acquire()
+            .await
+            .expect("nobody closes it")
     }
 
     /// Opens a session: for READs if there is a table, which the peer may read. Blocks.
