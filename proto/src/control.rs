@@ -467,6 +467,7 @@ pub enum NodeRequest {
         generation: TableGeneration,
     },
     /// Rows of one shard from `cursor` on, for export: key, row (and state) in slot order.
+    /// `cursor` is 0, or `next` of the last answer.
     Scan {
         table: TableId,
         shard: ShardIndex,

@@ -123,6 +123,10 @@ pub const LOCAL_ARRIVALS_MAX: usize = 16;
 /// Rows of one scan answer, in bytes: half a control frame leaves room for keys and archive.
 pub const SCAN_BYTES_MAX: usize = CONTROL_BODY_BYTES_MAX as usize / 2;
 
+/// Bits of a scan's cursor that hold the slot of a mutable hashed row. The others mark its region.
+/// By the region layout a slab has at most 2^43 bytes, and a slot more than 16.
+pub const CURSOR_SLOT_BITS: u32 = 39;
+
 /// A load that gets no rows for this long is forgotten, so that a client that died does not hold
 /// memory, nor keep a table from taking pushes.
 pub const LOAD_IDLE: Duration = Duration::from_secs(120);
@@ -291,7 +295,7 @@ pub const RDMA_SESSION_IDLE: Duration = Duration::from_secs(10);
 /// How often such sessions, and those that have lost a grant, are ended.
 pub const RDMA_TENDED_EVERY: Duration = Duration::from_millis(500);
 
-/// Threads that make pairs or register memory at once. Drivers serialise most of that.
+/// Threads that make pairs at once, and as many that register memory. Drivers serialise most of it.
 pub const RDMA_CALLS_AT_ONCE: usize = 16;
 
 /// Failures of the device that follow each other within this time are one warning: clients try

@@ -8,11 +8,12 @@ mod partial;
 
 use std::path::{Path, PathBuf};
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use clap::Args;
 use mneme_client::blocking::Table;
 use mneme_client::{KeyType, Plane, PullOptions, Status, TableState};
 use mneme_proto::frame::Missing;
+use mneme_proto::map::TableMap;
 use mneme_proto::schema::{TableKind, TableSpec};
 use serde::Serialize;
 
@@ -105,7 +106,9 @@ pub fn export(
     with_state: bool,
     session: &Session,
 ) -> anyhow::Result<Exported> {
-    let spec = table.spec();
+    // Before the keys are read: they must be of the rows' version.
+    let begun = table.map();
+    let spec = &begun.spec;
     // An unknown format is told before the table is read through.
     Format::of(file)?;
     let is_sealed = table.state() == TableState::Sealed;
@@ -125,7 +128,7 @@ pub fn export(
     };
     Ok(Exported {
         state_left_out: !with_state && !is_sealed && spec.state_bytes() > 0,
-        ..write(table, keys.as_ref(), file, options, session)?
+        ..write(table, &begun, keys.as_ref(), file, options, session)?
     })
 }
 
@@ -160,16 +163,26 @@ fn sorted_once<T: Ord>(mut keys: Vec<T>) -> Vec<T> {
     keys
 }
 
+/// I-8: a file holds one version.
+fn check_version(table: &Table, begun: &TableMap) -> anyhow::Result<()> {
+    ensure!(
+        table.map().generation == begun.generation,
+        "table '{}' got another version while it was read: try again",
+        begun.spec.name
+    );
+    Ok(())
+}
+
 /// Pulls the rows of `keys` into a file; without keys all rows of a dense table.
 pub(super) fn write(
     table: &Table,
+    begun: &TableMap,
     keys: Option<&RowKeys>,
     file: &Path,
     mut options: PullOptions,
     session: &Session,
 ) -> anyhow::Result<Exported> {
     options.deadline = session.step_deadline();
-    let begun = table.map();
     let spec = &begun.spec;
     let mut columns = columns_of(spec);
     if options.with_state {
@@ -196,12 +209,7 @@ pub(super) fn write(
         progress.set_position(end);
     }
     progress.finish_and_clear();
-    if table.map().generation != begun.generation {
-        bail!(
-            "table '{}' got another version while it was read: try again",
-            spec.name
-        );
-    }
+    check_version(table, begun)?;
     Ok(Exported {
         table: spec.name.clone(),
         rows,

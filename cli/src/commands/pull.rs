@@ -97,7 +97,7 @@ pub fn run(args: &PullArgs, session: &Session) -> anyhow::Result<()> {
         None => RowKeys::of_argument(args.keys.as_deref().unwrap_or_default(), spec.key_type)?,
     };
     if let Some(file) = &args.out {
-        let written = export::write(&table, Some(&keys), file, options, session)?;
+        let written = export::write(&table, &table.map(), Some(&keys), file, options, session)?;
         client.close();
         return Ok(session.output.print(&written, || written.text())?);
     }

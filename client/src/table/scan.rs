@@ -92,7 +92,8 @@ impl Scan {
     /// The next rows; `None` when all were seen. At most `rows_max` of them.
     ///
     /// # Errors
-    /// [`Refusal::GenerationGone`] if the generation was replaced: scan again;
+    /// [`Refusal::GenerationGone`] if the generation was replaced, [`Refusal::Conflict`] if a
+    /// mutable shard was reloaded: scan again;
     /// [`ClientError::Unavailable`]. The same step may be tried again after an error.
     pub async fn next(&mut self, rows_max: u32) -> Result<Option<ScanRows>, ClientError> {
         while self.shard < self.end {

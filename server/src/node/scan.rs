@@ -3,11 +3,12 @@
 use mneme_memory::SealedShard;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
+use mneme_proto::mix64::mix64;
 use mneme_proto::refusal::Refusal;
 use tokio::task::block_in_place;
 
 use super::holdings::Holdings;
-use crate::limits::SCAN_BYTES_MAX;
+use crate::limits::{CURSOR_SLOT_BITS, SCAN_BYTES_MAX};
 use crate::shard::rules::TableRules;
 use crate::tables::{MutableShard, Source};
 
@@ -67,7 +68,7 @@ impl Holdings {
         let mut page = match table.source(generation, shard.0, epoch)? {
             Source::Mutable(mutable) => {
                 self.engine.moment().check_lease()?;
-                block_in_place(|| scan_mutable(rules, shard, mutable, cursor, rows_max))
+                block_in_place(|| scan_mutable(rules, shard, mutable, cursor, rows_max))?
             }
             Source::Sealed(sealed) => scan_sealed(rules, shard, sealed, cursor, rows_max),
         };
@@ -102,16 +103,28 @@ fn scan_mutable(
     mutable: &MutableShard,
     cursor: u64,
     rows_max: usize,
-) -> Page {
+) -> Result<Page, Refusal> {
+    // Hashed rows come back from the disk in other slots, so a cursor names its region too.
+    let mark = match rules.dense {
+        Some(_) => 0,
+        None => mix64(mutable.generation.0) << CURSOR_SLOT_BITS,
+    };
+    let slot = if cursor == 0 { 0 } else { cursor ^ mark };
+    if rules.dense.is_none() && slot >> CURSOR_SLOT_BITS != 0 {
+        return Err(Refusal::Conflict {
+            what: format!("shard {shard}"),
+            why: "it was reset, or its node restarted, during the scan: begin again".into(),
+        });
+    }
     let core = mutable.core();
-    let mut found = core.rows().iter_from(cursor);
+    let mut found = core.rows().iter_from(slot);
     let next = std::iter::from_fn(|| {
         let (place, row, _) = found.next()?;
-        Some((found.next_slot(), key_of(rules, shard, place), row))
+        Some((mark | found.next_slot(), key_of(rules, shard, place), row))
     });
     let mut page = Page::fill(next, rows_max);
     core.rows().ids.list(&page.keys, &mut page.ids);
-    page
+    Ok(page)
 }
 
 fn scan_sealed(

@@ -1,6 +1,9 @@
 //! What the commands on tables mean after a restart.
 
+use mneme_client::ClientConfig;
+use mneme_client::blocking::Client;
 use mneme_proto::frame::{Missing, PushMode};
+use mneme_tests::fleet::Fleet;
 use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd};
 use mneme_tests::{Dev, Trio, limits, wait_until};
 
@@ -76,4 +79,21 @@ fn rows_are_back_after_a_start_over_the_wrong_directory() {
     wrong.kill();
     trio.servers[0] = trio.server(0);
     assert_eq!(Rows::open(&trio.client(), "t").pull(&keys), [3.0; 256]);
+}
+
+/// Rows come back in other slots than they had, and an old cursor would skip some.
+#[test]
+fn a_scan_does_not_go_on_over_a_restart() {
+    let mut fleet = Fleet::start(&[32]);
+    fleet.ok("table create t --kind hashed --dtype f32 --dim 1 --shards 1");
+    let config = ClientConfig::load(&fleet.path("client.toml")).expect("a configuration");
+    let rows = Rows::open(&Client::connect(config).expect("a client"), "t");
+    rows.assign(&[1, 2, 3], &[0.0; 3]);
+    let mut scan = rows.table.scan(None).expect("a scan");
+    assert_eq!(scan.next(1).expect("a page").expect("a row").keys, [1]);
+    fleet.restart(0).line("ready");
+    wait_until(limits::SOON, "the node answers", || {
+        let error = scan.next(1).expect_err("the cursor is of the last process");
+        error.to_string().contains("begin again")
+    });
 }

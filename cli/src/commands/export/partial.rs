@@ -8,7 +8,7 @@ use mneme_client::blocking::Table;
 use mneme_client::{KeyType, ScanRows};
 use mneme_proto::map::{NodeEntry, ReplicaEntry};
 
-use super::{Exported, columns_of};
+use super::{Exported, check_version, columns_of};
 use crate::commands::Session;
 use crate::files::{Format, KeyColumn, RowKeys, RowWriter, listed};
 
@@ -60,6 +60,7 @@ impl MissingShards {
             );
         }
         Format::of(file)?;
+        let begun = table.map();
         let scan = |shard| table.scan_shard(shard, session.step_deadline());
         // A file begins with the number of its rows, so keys are read first.
         let (mut shards, mut id_bytes) = (Vec::new(), 1);
@@ -89,6 +90,7 @@ impl MissingShards {
                 "rows of shard {shard} were deleted meanwhile: export again"
             );
         }
+        check_version(table, &begun)?;
         Ok(Exported {
             table: spec.name.clone(),
             rows,
