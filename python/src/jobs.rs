@@ -13,8 +13,9 @@ use std::time::{Duration, Instant};
 
 use mneme_client::{
     Client, ClientConfig, ClientError, PullOptions, PushMode, PushOptions, PushReport, Status,
-    Table, Values,
+    Table, Values, blocking,
 };
+use mneme_proto::ids::{Revision, TableGeneration, TableId};
 use mneme_proto::schema::Dtype;
 use pyo3::prelude::*;
 use tokio::runtime::{Builder, Runtime};
@@ -49,7 +50,7 @@ impl Drop for Thread {
     }
 }
 
-/// A table of the background's client.
+/// A table of the background's client. All of Python's handles of the table share it.
 #[derive(Debug, Default)]
 pub struct BackgroundTable {
     /// Opened by its first call.
@@ -65,6 +66,34 @@ impl BackgroundTable {
     pub fn has_pushes(&self) -> bool {
         self.pushes.load(Ordering::Acquire) > 0
     }
+
+    /// The table, with no older version than the caller's own client serves (I-4).
+    async fn open(&self, client: &Client, seen: &Seen) -> Result<&Table, ClientError> {
+        // By id: the name may be another table's by now.
+        let fetch = || async {
+            client
+                .table_by_id(seen.id)
+                .await
+                .map_err(|error| match error {
+                    ClientError::Refused(refusal) => refusal.of_table(&seen.name).into(),
+                    other => other,
+                })
+        };
+        let table = self.opened.get_or_try_init(fetch).await?;
+        let (revision, generation) = table.cached_version();
+        if revision < seen.version.0 && generation != seen.version.1 {
+            // Handles of a client share the map that this brings.
+            fetch().await?;
+        }
+        Ok(table)
+    }
+}
+
+/// A table as the caller's own client knew it when a call began.
+struct Seen {
+    id: TableId,
+    name: String,
+    version: (Revision, TableGeneration),
 }
 
 type Place = Pin<Box<dyn Future<Output = OwnedMutexGuard<()>> + Send>>;
@@ -221,8 +250,14 @@ impl Background {
         runtime.expect("it is taken when this is dropped")
     }
 
-    /// Begins a call on the table of this name.
-    pub fn begin(&self, name: &str, table: &Arc<BackgroundTable>, call: Call) -> Job {
+    /// Begins a call on the table that the caller's own client has as `own`.
+    pub fn begin(
+        &self,
+        name: &str,
+        own: &blocking::Table,
+        table: &Arc<BackgroundTable>,
+        call: Call,
+    ) -> Job {
         let ending = Ending(Arc::default());
         let state = ending.0.clone();
         let (client, config) = (self.client.clone(), self.config.clone());
@@ -230,7 +265,12 @@ impl Background {
             Call::Push { .. } => Some(Turn::take(table, &self.runtime)),
             Call::Pull { .. } => None,
         };
-        let (table, named) = (Arc::clone(table), name.to_owned());
+        let table = Arc::clone(table);
+        let seen = Seen {
+            id: own.id(),
+            name: name.to_owned(),
+            version: own.cached_version(),
+        };
         let task = async move {
             let mut turn = turn;
             let made = async {
@@ -239,11 +279,7 @@ impl Background {
                     None => None,
                 };
                 let client = client.get_or_try_init(|| Client::connect(config)).await?;
-                let opened = table
-                    .opened
-                    .get_or_try_init(|| client.table(&named))
-                    .await?;
-                call.make(opened, begun).await
+                call.make(table.open(client, &seen).await?, begun).await
             };
             let outcome = made.await;
             drop(turn);

@@ -1,20 +1,21 @@
 //! One client of a cluster: its configuration, and the links that this process has made with it.
 
+use std::collections::HashMap;
 use std::ffi::OsString;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use mneme_cli::limits::LONG_STEP_DEADLINE;
 use mneme_cli::reports::{Description, Status, TableLine};
 use mneme_client::{CONFIG_VARIABLE, ClientConfig, ClientError, Level, TENANT_DEFAULT, blocking};
-use mneme_proto::ids::TableGeneration;
+use mneme_proto::ids::{TableGeneration, TableId};
 use numpy::PyUntypedArray;
 use pyo3::prelude::*;
 use serde::Serialize;
 
 use crate::errors::{self, SIGNALS};
-use crate::jobs::Background;
+use crate::jobs::{Background, BackgroundTable};
 use crate::own::Own;
 use crate::registered::Registration;
 use crate::spec::Wanted;
@@ -48,6 +49,8 @@ pub struct Links {
     pub client: blocking::Client,
     config: ClientConfig,
     background: OnceLock<Background>,
+    /// Those that have a handle, or a call under way.
+    background_tables: Mutex<HashMap<TableId, Weak<BackgroundTable>>>,
 }
 
 impl Links {
@@ -61,6 +64,20 @@ impl Links {
         }
         let made = Background::new(self.config.clone())?;
         Ok(self.background.get_or_init(|| made))
+    }
+
+    /// The same for all handles of a table, so that pushes keep their order between them.
+    pub fn background_table(&self, id: TableId) -> Arc<BackgroundTable> {
+        let mut all = self
+            .background_tables
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        all.get(&id).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let table = Arc::default();
+            all.retain(|_, table| table.strong_count() > 0);
+            all.insert(id, Arc::downgrade(&table));
+            table
+        })
     }
 }
 
@@ -143,6 +160,7 @@ fn connect(py: Python<'_>, config: &ClientConfig) -> PyResult<Arc<Live>> {
         client,
         config: config.clone(),
         background: OnceLock::new(),
+        background_tables: Mutex::default(),
     }))))
 }
 

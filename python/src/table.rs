@@ -96,9 +96,10 @@ impl Opened {
         let found = py.detach(|| links.client.table(name));
         let table = found.map_err(|error| errors::of_client(py, Some(name), &error))?;
         let rows = RowType::new(py, &table.spec())?;
+        let background = links.background_table(table.id());
         Ok(Arc::new(Self {
             key_type: table.spec().key_type,
-            own: Own::new((table, Arc::default())),
+            own: Own::new((table, background)),
             live,
             rows,
         }))
@@ -274,8 +275,10 @@ impl Table {
     /// Begins a background call.
     fn begin(&self, py: Python<'_>, opened: &Opened, call: Call) -> PyResult<Job> {
         let links = of_this_process(py, opened.live.links())?;
-        let (_, table) = of_this_process(py, opened.own.get())?;
-        Ok(self.background(py, links)?.begin(&self.name, table, call))
+        let (own, table) = of_this_process(py, opened.own.get())?;
+        Ok(self
+            .background(py, links)?
+            .begin(&self.name, own, table, call))
     }
 }
 

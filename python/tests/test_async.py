@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import pathlib
+import signal
 
 import mneme
 import numpy as np
@@ -87,6 +89,51 @@ def test_pushes_of_one_key_keep_their_order(table: mneme.Table) -> None:
         table.push([3001], [[float(first + 9), 0.0]], mode="assign")
         assert table.pull([3001])[0, 0] == first + 9
         assert all(call.result(10).rows == 1 for call in calls)
+
+
+def test_pushes_keep_their_order_between_handles(own_cluster: mneme.Embedded) -> None:
+    first, second = own_cluster.create_table("t", dim=1), own_cluster.table("t")
+    second.push([1], [[0.0]], mode="assign")
+    for n in range(20):
+        first.push_async([1], [[-1.0]], mode="assign")
+        second.push([1], [[float(n)]], mode="assign")
+        first.flush()
+        assert second.pull([1]).tolist() == [[n]]
+
+
+def test_a_flush_that_times_out_forgets_no_push(own_cluster: mneme.Embedded) -> None:
+    table = own_cluster.create_table("t", dim=1)
+    own_cluster._process.send_signal(signal.SIGSTOP)
+    try:
+        table.push_async([1], [[5.0]], mode="assign")
+        for _ in range(2):
+            with pytest.raises(mneme.DeadlineError):
+                table.flush(timeout=0.01)
+    finally:
+        own_cluster._process.send_signal(signal.SIGCONT)
+    table.flush()
+    assert table.pull([1]).tolist() == [[5]]
+
+
+def test_a_dropped_table_is_not_its_namesake(cluster: mneme.Embedded, name: str) -> None:
+    old = cluster.create_table(name, dim=1)
+    cluster.drop(name)
+    new = cluster.create_table(name, dim=1)
+    with pytest.raises(mneme.MnemeError, match=name):
+        old.push_async([1], [[5.0]], mode="assign").result()
+    assert 1 not in new
+
+
+def test_a_client_reads_the_version_that_it_has_published(
+    cluster: mneme.Embedded, name: str, tmp_path: pathlib.Path
+) -> None:
+    table = cluster.create_table(name, dim=1)
+    for version in (0, 1):
+        np.savez(tmp_path / "rows.npz", rows=np.array([[version]], "f4"), keys=[3])
+        cluster.import_file(name, tmp_path / "rows.npz", seal=True)
+    for turn in range(50):
+        table.rollback()
+        assert table.pull_async([3]).result().tolist() == [[turn % 2]]
 
 
 def test_flush_tells_what_nobody_heard(table: mneme.Table) -> None:

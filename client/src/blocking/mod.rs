@@ -22,7 +22,7 @@ use mneme_net::rdma::{Landing, Memory, RdmaError};
 use mneme_proto::control::{ClusterStatus, SealedReplica, TableSummary, TableVersions};
 use mneme_proto::frame::{PushMode, Status};
 use mneme_proto::grant::{Grant, Level};
-use mneme_proto::ids::{TableGeneration, TableId};
+use mneme_proto::ids::{Revision, TableGeneration, TableId};
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::schema::TableSpec;
 use tokio::runtime::{Builder, Runtime};
@@ -269,6 +269,13 @@ impl Table {
     #[must_use]
     pub fn id(&self) -> TableId {
         self.inner.id()
+    }
+
+    /// See [`crate::Table::cached_version`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cached_version(&self) -> (Revision, TableGeneration) {
+        self.inner.cached_version()
     }
 
     /// See [`crate::Table::state`].

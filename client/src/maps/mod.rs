@@ -77,6 +77,13 @@ impl CachedMap {
             return Ok(current);
         }
         let _held = held.map_err(|_| self.cluster.silent_catalogue("another call's map"))?;
+        self.fetch(deadline).await
+    }
+
+    /// A router that knows all that the catalogue had done when this was called. An answer to
+    /// another caller may be older.
+    pub(crate) async fn fetch(&self, deadline: Instant) -> Result<Arc<Router>, ClientError> {
+        let seen = self.router();
         let table = TableRef::Id(seen.table);
         let map = self
             .cluster

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use mneme_proto::frame::{Assigned, PushMode, Status};
-use mneme_proto::ids::TableId;
+use mneme_proto::ids::{Revision, TableGeneration, TableId};
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
@@ -76,6 +76,15 @@ impl Table {
     #[must_use]
     pub fn map(&self) -> TableMap {
         self.0.map.router().map()
+    }
+
+    /// Revision and generation of [`Table::map`], without its copy. For bindings that keep two
+    /// clients in step.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cached_version(&self) -> (Revision, TableGeneration) {
+        let router = self.0.map.router();
+        (router.revision, router.generation)
     }
 
     /// Bytes of one row in a pull with these options.

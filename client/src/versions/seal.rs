@@ -124,8 +124,7 @@ impl Table {
             return Err(unexpected(&answer));
         };
         // So that this client reads what it published; others hear of it by their watch.
-        let seen = cached.router();
-        if let Err(error) = cached.refresh(&seen, until).await {
+        if let Err(error) = cached.fetch(until).await {
             tracing::debug!(%error, "published, and no newer map yet");
         }
         Ok(())

@@ -130,17 +130,22 @@ class Pushes:
         """Waits for all (of a table), then raises the first error that nobody was told."""
         until = None if timeout is None else time.monotonic() + timeout
         mine = [call for name, call in self._calls if table in (None, name)]
-        self._calls = [c for c in self._calls if table not in (None, c[0])]
-        first: Optional[Exception] = None
+        # They stay on the list: after a timeout or Ctrl-C the next flush must wait for them too.
         for call in mine:
-            told = call._asked
-            left = None if until is None else max(0.0, until - time.monotonic())
-            try:
-                call.result(left)
-            except MnemeError as error:
-                first = first or (None if told else error)
-        if first is not None:
-            raise first
+            call._job.wait(None if until is None else max(0.0, until - time.monotonic()))
+        errors = []
+        running = sum(not call.done() for call in mine)
+        for call in mine:
+            if call.done() and not self._is_over(call):
+                try:
+                    call.result()
+                except MnemeError as error:
+                    errors.append(error)
+        self.is_empty()
+        if errors:
+            raise errors[0]
+        if running:
+            raise DeadlineError(f"{running} of the pushes have not ended within {timeout} s")
 
     def forget(self) -> None:
         """They belong to the process that this one was forked from."""
