@@ -209,6 +209,9 @@ pub const BACKGROUND_THREADS: usize = 2;
 /// How long a stopping node waits for its peers to hear of it.
 pub const CLOSE_WAIT: Duration = Duration::from_millis(500);
 
+/// Sets of `--memory` for which a node remembers its shards' pools: an operator's few tries.
+pub const POOL_SETS_RECORDED: usize = 4;
+
 /// How often a node looks whether its devices are still its own: one cache line each.
 pub const CLAIM_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -10,51 +10,64 @@ use mneme_proto::map::Tier;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Pools;
+use crate::limits::POOL_SETS_RECORDED;
 
 /// Pools by version and shard. Mutable shards are of generation 0.
 pub type ShardPools<'a> = BTreeMap<(TableGeneration, ShardIndex), &'a Arc<Pool>>;
 
-/// [`ShardPools`] as the data directory keeps them. Empty on a node with one pool.
+/// [`ShardPools`] as the data directory keeps them: for each of the last sets of pools, the newest
+/// first. A start without a device must not erase where shards fit with it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct PoolRecord {
+pub struct PoolRecord(Vec<Assignment>);
+
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+struct Assignment {
     /// Tier and bytes of the node's pools, in the order of `--memory`.
     pools: Vec<(Tier, u64)>,
     /// With an index into `pools`.
     shards: Vec<(TableGeneration, ShardIndex, u16)>,
 }
 
+impl Assignment {
+    /// Whether none of its pools has gone or shrunk.
+    fn fits(&self, pools: &[(Tier, u64)]) -> bool {
+        let mut pairs = self.pools.iter().zip(pools);
+        self.pools.len() <= pools.len() && pairs.all(|(was, is)| was.0 == is.0 && was.1 <= is.1)
+    }
+}
+
 impl Pools {
-    /// What [`Pools::recorded`] reads back in a later process.
+    /// The record that follows `before`. A node with one pool has no choice to record.
     #[must_use]
-    pub fn record(&self, shards: &ShardPools<'_>) -> PoolRecord {
-        if self.pools.len() == 1 {
-            return PoolRecord::default();
-        }
-        let shards = shards
-            .iter()
-            .map(|(&(g, s), pool)| (g, s, self.index_of(pool)));
-        PoolRecord {
-            pools: self
+    pub fn record(&self, before: &PoolRecord, shards: &ShardPools<'_>) -> PoolRecord {
+        let (pools, mut all) = (self.sizes(), before.0.clone());
+        if pools.len() > 1 {
+            let shards = shards
                 .iter()
-                .map(|p| (p.spec().tier, p.limit_bytes()))
-                .collect(),
-            shards: shards.collect(),
+                .map(|(&(g, s), pool)| (g, s, self.index_of(pool)))
+                .collect();
+            all.retain(|other| other.pools != pools);
+            all.insert(0, Assignment { pools, shards });
+            all.truncate(POOL_SETS_RECORDED);
         }
+        PoolRecord(all)
     }
 
-    /// Where shards were; empty if a pool has gone or shrunk since, for they may not fit there.
+    /// Where shards were with these pools, or else last with fewer or smaller ones.
     #[must_use]
     pub fn recorded(&self, record: &PoolRecord) -> ShardPools<'_> {
-        let is_there = |(at, &(tier, bytes)): (usize, &(Tier, u64))| {
-            let pool = self.pools.get(at);
-            pool.is_some_and(|pool| pool.spec().tier == tier && pool.limit_bytes() >= bytes)
-        };
-        if !record.pools.iter().enumerate().all(is_there) {
-            return ShardPools::new();
-        }
-        let shards = record.shards.iter();
-        shards
+        let pools = self.sizes();
+        let fitting = record.0.iter().filter(|old| old.fits(&pools));
+        let best = fitting.min_by_key(|old| old.pools != pools);
+        best.into_iter()
+            .flat_map(|old| &old.shards)
             .filter_map(|&(g, s, at)| Some(((g, s), self.pools.get(usize::from(at))?)))
+            .collect()
+    }
+
+    fn sizes(&self) -> Vec<(Tier, u64)> {
+        self.iter()
+            .map(|p| (p.spec().tier, p.limit_bytes()))
             .collect()
     }
 }
@@ -80,12 +93,22 @@ mod tests {
     #[test]
     fn a_record_holds_while_no_pool_has_gone_or_shrunk() {
         let (before, shard) = (pools(&[2, 4]), (TableGeneration(3), ShardIndex(1)));
-        let record = before.record(&[(shard, &before.pools[1])].into());
+        let record = before.record(&PoolRecord::default(), &[(shard, &before.pools[1])].into());
         let found = |mib: &[u64]| {
             let now = pools(mib);
             now.recorded(&record).get(&shard).map(|p| now.index_of(p))
         };
         assert_eq!([found(&[2, 4]), found(&[4, 6, 2])], [Some(1); 2]);
         assert_eq!([found(&[4, 2]), found(&[6])], [None; 2]);
+    }
+
+    #[test]
+    fn a_start_with_fewer_pools_erases_nothing() {
+        let (all, shard) = (pools(&[2, 2, 4]), (TableGeneration(0), ShardIndex(1)));
+        let mut record = all.record(&PoolRecord::default(), &[(shard, &all.pools[2])].into());
+        for fewer in [pools(&[2, 2]), pools(&[2])] {
+            record = fewer.record(&record, &[(shard, &fewer.pools[0])].into());
+            assert_eq!(all.index_of(all.recorded(&record)[&shard]), 2);
+        }
     }
 }

@@ -64,7 +64,7 @@ impl Holdings {
                     .map(|(index, shard)| ((*generation, *index), shard.pool())),
             );
         }
-        let record = self.pools.record(&shards);
+        let record = self.pools.record(&held.pools, &shards);
         if record != held.pools {
             match self.directory.put_pools(table, &record) {
                 Ok(()) => held.pools = record,
