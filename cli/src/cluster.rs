@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use mneme_client::{Client, ClientConfig, Rdma, RdmaError};
 use mneme_memory::PoolSpec;
 use mneme_net::cert::{CA_FILE, CERT_FILE};
@@ -109,6 +109,8 @@ impl Cluster {
             bail!("pool '{pool}': a device has one owner: give --nodes 1");
         }
         crate::cgroup::fit(&mut options.memory, names.len());
+        let config = dir.join("client.toml");
+        let settings = read_client_config(&config)?;
         let certs = Certificates::new(dir)?;
         let identity = |name: &str| certs.identity(Role::Catalogue, name);
         let (members, listen) = (options.members, options.listen);
@@ -116,8 +118,7 @@ impl Cluster {
         let addresses = catalogue.addresses();
         // Before the nodes: they may wait for `mneme catalogue rebuild`, which needs it.
         certs.identity(Role::Admin, "client")?;
-        let config = dir.join("client.toml");
-        write_client_config(&config, addresses.clone())?;
+        write_client_config(&config, &settings, addresses.clone())?;
         // Said once when all have started, not by every node.
         let absent = options
             .rdma
@@ -345,22 +346,32 @@ fn is_own(name: &str) -> bool {
     files.contains(&name) || members::number(name).is_some()
 }
 
+/// The keys of the clients' file; none before the first start.
+fn read_client_config(path: &Path) -> anyhow::Result<toml::Table> {
+    let text = fs::read_to_string(path).unwrap_or_default();
+    text.parse().map_err(|error: toml::de::Error| {
+        let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+        let line = 1 + before.filter(|byte| *byte == b'\n').count();
+        let (path, why) = (path.display(), error.message());
+        anyhow!("'{path}', line {line}: {why}: mend the file, or remove it")
+    })
+}
+
 /// Points the clients' file at this cluster. Its other keys are the user's: `rdma = "off"` must
 /// outlast a restart.
-fn write_client_config(path: &Path, catalogue: Vec<HostPort>) -> anyhow::Result<()> {
+fn write_client_config(
+    path: &Path,
+    old: &toml::Table,
+    catalogue: Vec<HostPort>,
+) -> anyhow::Result<()> {
     let fresh = ClientConfig::new(catalogue, CLIENT_IDENTITY).to_toml()?;
-    let old = fs::read_to_string(path).unwrap_or_default();
-    let Some(old) = old
-        .parse::<toml::Table>()
-        .ok()
-        .filter(|old| !old.is_empty())
-    else {
+    if old.is_empty() {
         return write_whole(path, &fresh);
-    };
+    }
     let own = |(key, _): &(String, _)| matches!(key.as_str(), "catalogue" | "identity");
     let mut new = old.clone();
     new.extend(fresh.parse::<toml::Table>()?.into_iter().filter(own));
-    match new == old {
+    match new == *old {
         true => Ok(()),
         false => write_whole(path, &new.to_string()),
     }
@@ -414,7 +425,8 @@ mod tests {
         let path = dir.path().join("client.toml");
         let start = |address: &str| {
             let catalogue = vec![address.parse().expect("an address")];
-            write_client_config(&path, catalogue.clone()).expect("written");
+            let old = read_client_config(&path).expect("TOML");
+            write_client_config(&path, &old, catalogue.clone()).expect("written");
             let config = ClientConfig::load(&path).expect("valid");
             assert_eq!(config.catalogue, catalogue);
             (config.rdma, fs::read_to_string(&path).expect("there"))
@@ -424,8 +436,9 @@ mod tests {
         fs::write(&path, &edited).expect("edited");
         assert_eq!(start("127.0.0.1:1"), (Rdma::Off, edited));
         assert_eq!(start("127.0.0.1:2").0, Rdma::Off);
-        fs::write(&path, "no TOML").expect("spoilt");
-        assert_eq!(start("127.0.0.1:1"), fresh);
+        fs::write(&path, "\nrdma = off").expect("spoilt");
+        let error = read_client_config(&path).expect_err("no TOML").to_string();
+        assert!(error.contains("line 2"), "{error}");
     }
 
     #[test]

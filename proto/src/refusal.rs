@@ -262,7 +262,7 @@ fn limit_line(what: &str, asked: u64, used: u64, limit: u64) -> String {
         line += &in_units(asked, used, limit);
     }
     if what == POOL_BYTES {
-        line += ": free rows, or raise --memory; `mneme status` shows each node's use";
+        line += ": free rows, or raise --memory";
     }
     line
 }

@@ -16,10 +16,10 @@ use crate::settings::{data_dir, remember_dev};
 
 /// Run a whole cluster in this process, until SIGINT or SIGTERM.
 ///
-/// Prints `ready config=DIR/client.toml` when every shard serves; commands without --config use
-/// that file from then on. After a restart over the same DIR, tables and their rows are back;
-/// mutable tables of `--durability memory` are shown as lost. Settings in client.toml stay, except
-/// `catalogue` and `identity`.
+/// Prints `ready config=DIR/client.toml` when every shard serves that can; commands without
+/// --config use that file from then on. After a restart over the same DIR, tables and their rows
+/// are back; mutable tables of `--durability memory` are shown as lost. Settings in client.toml
+/// stay, except `catalogue` and `identity`.
 #[derive(Debug, Args)]
 pub struct DevArgs {
     /// Directory of certificates, catalogue and nodes [default: mneme/dev in the user's data

@@ -383,9 +383,13 @@ pub fn has_room(
         free = free_bytes(&client.status()?, spec.tier);
     }
     if wanted > free {
+        let tier = match spec.tier {
+            TierChoice::Auto => String::new(),
+            tier => format!(" of tier {tier}"),
+        };
         let line = format!(
             "{what}: the memory that {} would take is {wanted} B, the cluster has {free} B free \
-             ({} asked, {} free): add a node or larger pools",
+             ({} asked, {} free): add a node or larger pools{tier}",
             of(rows, "row"),
             bytes(wanted),
             bytes(free)

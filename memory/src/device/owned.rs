@@ -63,7 +63,7 @@ impl Device {
         let geometry = geometry(if bytes == 0 { file.bytes } else { bytes }, file.bytes)?;
         file.file.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => {
-                "another node uses the device: stop that, or give each node its own".into()
+                "another node uses the device, or it is given twice: each pool needs its own".into()
             }
             TryLockError::Error(error) => format!("cannot lock it: {error}"),
         })?;
