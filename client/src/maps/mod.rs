@@ -77,12 +77,19 @@ impl CachedMap {
             return Ok(current);
         }
         let _held = held.map_err(|_| self.cluster.silent_catalogue("another call's map"))?;
-        self.fetch(deadline).await
+        self.fetch_locked(deadline).await
     }
 
     /// A router that knows all that the catalogue had done when this was called. An answer to
     /// another caller may be older.
     pub(crate) async fn fetch(&self, deadline: Instant) -> Result<Arc<Router>, ClientError> {
+        // In turn: a second copy of this map that came later would void the READs under way.
+        let held = timeout_at(deadline.into(), self.refreshing.lock()).await;
+        let _held = held.map_err(|_| self.cluster.silent_catalogue("another call's map"))?;
+        self.fetch_locked(deadline).await
+    }
+
+    async fn fetch_locked(&self, deadline: Instant) -> Result<Arc<Router>, ClientError> {
         let seen = self.router();
         let table = TableRef::Id(seen.table);
         let map = self
