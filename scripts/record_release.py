@@ -3,10 +3,12 @@
 usage: python3 scripts/record_release.py MNEME FOLDER
 
 MNEME is the released binary. It makes a small cluster of three catalogue members and two nodes with
-every kind of table, ends, and starts again over the same files. FOLDER then holds
+every kind of table, is killed with signal 9, and starts again over the same files. So does a
+cluster of one node whose rows lie on a device. FOLDER then holds
 
-  cluster.tar.gz  the cluster's files as they were when it had ended, without certificates
+  cluster.tar.gz  the files of both as they were after the kill, without certificates
   answers.json    what the commands in READ and then CHANGE answered after it had started again
+  on_device.json  what the commands in READ_ON_DEVICE answered
   names.json      all options, metrics with their labels, and HTTP routes
 """
 
@@ -15,7 +17,6 @@ import math
 import pathlib
 import re
 import shlex
-import signal
 import struct
 import subprocess
 import sys
@@ -35,7 +36,11 @@ ftrl --kind dense --rows 9 --dtype f32 --dim 2 --optimizer ftrl --init normal:0:
 bytes --kind hashed --dtype i8 --dim 2 --default 3 --padding-key 0
 planes --kind hashed --plane codes:u8:4 --plane scale:f32:1 --max-rows 100 --max-bytes 1MiB
 trained --kind hashed --dtype f32 --dim 2 --optimizer adagrad --opt lr=0.5
+named --kind hashed --dtype f32 --dim 2 --key-type string --optimizer adagrad --init normal:0:1
+volatile --kind hashed --dtype f32 --dim 2 --durability memory --tier dram
 """.strip().splitlines()
+
+ROUTES = ["/healthz", "/livez", "/readyz", "/metrics"]
 
 ENGRAM = "--vocab 50 --pad 0 --heads 2 --sizes 20 --layers 1"
 
@@ -54,6 +59,27 @@ MAKE = [
     "grant words ann read",
     "grant words bob write",
     "grant keyed ann admin",
+    "cert revoke cleo",
+    # A change to `disk` writes a checkpoint. The pushes after it are in the log alone.
+    "table set named --durability memory",
+    "push named --mode gradient --keys ann,bob,cleo --values [[1,2],[3,4],[5,6]]",
+    "table set named --durability disk",
+    "push named --mode gradient --keys ann,dan --values [[7,8],[9,10]]",
+    "push named --mode delete --keys bob",
+    "push rowwise --mode gradient --keys 0,8 --values [[1,2],[3,4]]",
+    "push volatile --mode assign --keys 1 --values [[1,2]]",
+]
+
+MAKE_ON_DEVICE = [
+    "import words words-1.npy --create --seal",
+    "table create trained --kind hashed --dtype f32 --dim 2 --optimizer adagrad --shards 1",
+    "push trained --mode gradient --keys 1,2 --values [[1,2],[3,4]]",
+]
+
+READ_ON_DEVICE = [
+    "table describe words",
+    "pull words --keys 0,1,2,3,4,5,6,7,8 --bits",
+    "pull trained --keys 1,2,3 --state --bits",
 ]
 
 READ = [
@@ -71,6 +97,12 @@ READ = [
     "pull words --keys 0,1,2,3,4,5,6,7,8 --bits",
     "pull keyed --keys 7,18446744073709551615,8 --bits --missing error",
     "pull keyed --keys 7,18446744073709551615,8",
+    "pull named --keys ann,bob,cleo,dan --state --bits",
+    "pull named --keys eve --missing init --bits",
+    "pull rowwise --keys 0,1,8 --state --bits",
+    "pull volatile --keys 1",
+    "cert revoked",
+    "table scan named",
     "table scan keyed",
     "engram lookup grams --tokens 1,2,3",
     "where words 5",
@@ -141,12 +173,12 @@ def write_files(folder: pathlib.Path) -> None:
 class Cluster:
     """`mneme dev` over a folder."""
 
-    def __init__(self, mneme: str, folder: pathlib.Path) -> None:
+    def __init__(self, mneme: str, folder: pathlib.Path, name: str, size: list) -> None:
         self.mneme = mneme
         self.folder = folder
+        self.data = folder / name
         listen = ["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"]
-        size = ["--members", "3", "--nodes", "2", "--memory", "dram:256MiB"]
-        command = [mneme, "dev", "--data", str(folder / "cluster"), *listen, *size]
+        command = [mneme, "dev", "--data", str(self.data), *listen, *size]
         self.process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         self.http = {}
         for line in self.process.stdout:
@@ -158,7 +190,7 @@ class Cluster:
 
     def run(self, command: str) -> dict:
         """A command's exit code and what it printed as JSON."""
-        config = ["--config", str(self.folder / "cluster" / "client.toml"), "--json"]
+        config = ["--config", str(self.data / "client.toml"), "--json"]
         arguments = [self.mneme, *shlex.split(command), *config]
         done = subprocess.run(arguments, cwd=self.folder / "files", capture_output=True, text=True)
         printed = json.loads(done.stdout) if done.stdout.strip() else None
@@ -180,8 +212,8 @@ class Cluster:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.process.send_signal(signal.SIGTERM)
-        assert self.process.wait(10) == 0
+        self.process.kill()
+        self.process.wait()
 
 
 def options(mneme: str, command: tuple = ()) -> dict:
@@ -195,26 +227,38 @@ def options(mneme: str, command: tuple = ()) -> dict:
     return found
 
 
+def record(path: pathlib.Path, cluster: Cluster, commands: list) -> None:
+    """Writes what the commands answer, one a line."""
+    lines = [json.dumps(cluster.run(command), separators=(",", ":")) for command in commands]
+    path.write_text("[\n" + ",\n".join(lines) + "\n]\n")
+
+
 def main() -> None:
     mneme, target = str(pathlib.Path(sys.argv[1]).resolve()), pathlib.Path(sys.argv[2])
     target.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as folder:
         folder = pathlib.Path(folder)
         write_files(folder / "files")
-        with Cluster(mneme, folder) as cluster:
-            failed = [command for command in MAKE if cluster.run(command)["code"] != 0]
-        assert not failed, failed
-        for left in ("certs", "client.toml", "lock"):
-            subprocess.run(["rm", "-r", folder / "cluster" / left], check=True)
+        device = folder / "device" / "dax"
+        device.parent.mkdir()
+        device.write_bytes(bytes(32 << 20))
+        in_dram = ("cluster", ["--members", "3", "--nodes", "2", "--memory", "dram:256MiB"])
+        on_device = ("on_device", ["--memory", f"dax:{device}"])
+        for kind, commands in ((in_dram, MAKE), (on_device, MAKE_ON_DEVICE)):
+            with Cluster(mneme, folder, *kind) as cluster:
+                failed = [command for command in commands if cluster.run(command)["code"] != 0]
+            assert not failed, failed
+            for left in ("certs", "client.toml", "lock"):
+                subprocess.run(["rm", "-r", cluster.data / left], check=True)
         with tarfile.open(target / "cluster.tar.gz", "w:gz", compresslevel=9) as archive:
-            archive.add(folder / "cluster", "cluster")
-            archive.add(folder / "files", "files")
-        with Cluster(mneme, folder) as cluster:
-            answers = [cluster.run(command) for command in READ + CHANGE]
+            for name in ("cluster", "on_device", "device", "files"):
+                archive.add(folder / name, name)
+        with Cluster(mneme, folder, *in_dram) as cluster:
+            record(target / "answers.json", cluster, READ + CHANGE)
             metrics = {part: cluster.metrics(part) for part in ("catalogue", "node-1")}
-    lines = ",\n".join(json.dumps(answer, separators=(",", ":")) for answer in answers)
-    (target / "answers.json").write_text(f"[\n{lines}\n]\n")
-    names = {"options": options(mneme), "metrics": metrics, "routes": ["/healthz", "/metrics"]}
+        with Cluster(mneme, folder, *on_device) as cluster:
+            record(target / "on_device.json", cluster, READ_ON_DEVICE)
+    names = {"options": options(mneme), "metrics": metrics, "routes": ROUTES}
     (target / "names.json").write_text(json.dumps(names, indent=1) + "\n")
 
 

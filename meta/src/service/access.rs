@@ -272,7 +272,7 @@ pub(super) fn check_made(
 
 /// One request of every kind.
 #[cfg(test)]
-#[path = "../../../proto/tests/samples/mod.rs"]
+#[path = "../../../proto/tests/api/samples/mod.rs"]
 mod samples;
 
 #[cfg(test)]

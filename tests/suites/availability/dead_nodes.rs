@@ -7,7 +7,7 @@ use mneme_tests::fleet::Fleet;
 use mneme_tests::limits::SOON;
 use serde_json::json;
 
-use crate::{HASHED, assert_rows, write_rows};
+use super::{HASHED, assert_rows, write_rows};
 
 /// Two nodes with tables on both, whose rows are 1.
 fn fleet(mutable: &[&str], sealed: &[&str]) -> Fleet {

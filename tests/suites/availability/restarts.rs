@@ -8,7 +8,7 @@ use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
 use mneme_tests::{Process, http, wait_until};
 
-use crate::{HASHED, assert_rows, probe, write_rows};
+use super::{HASHED, assert_rows, probe, write_rows};
 
 #[test]
 fn members_find_each_other_at_new_addresses() {

@@ -6,7 +6,7 @@ use mneme_tests::limits::SOON;
 use mneme_tests::wait_until;
 use serde_json::json;
 
-use crate::{HASHED, probe, write_rows};
+use super::{HASHED, probe, write_rows};
 
 const WIDE: &str = "--dtype f32 --dim 256";
 

@@ -8,7 +8,7 @@ use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
 use mneme_tests::{Dev, Mneme};
 
-use crate::{device, pool};
+use super::{device, pool};
 
 /// The line with which a new cluster refuses a pool.
 fn refused(memory: &str, words: &[&str]) -> String {

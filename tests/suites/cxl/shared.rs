@@ -13,7 +13,7 @@ use mneme_tests::trio::free_port;
 use mneme_tests::{Dev, Mneme, wait_until};
 use tempfile::NamedTempFile;
 
-use crate::{device, pool};
+use super::{device, pool};
 
 struct Shared {
     dev: Dev,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use mneme_tests::Dev;
 use mneme_tests::fleet::{Fleet, NodeSetup};
 
-use crate::{device, pool};
+use super::{device, pool};
 
 /// Node and tier of a table's shards.
 fn places(fleet: &Fleet, table: &str) -> Vec<String> {

@@ -98,7 +98,7 @@ fn a_shard_that_cannot_be_recovered_says_why() {
     assert_eq!(Rows::open(&dev.client(), "t").lane(4999), 1.0);
     dev.stop();
 
-    let path = &crate::files(&dev.data().join("nodes/node-1"), "checkpoint")[0];
+    let path = &super::files(&dev.data().join("nodes/node-1"), "checkpoint")[0];
     let mut bytes = fs::read(path).expect("a checkpoint");
     bytes[1 << 20] ^= 1;
     fs::write(path, bytes).expect("it is ours");

@@ -135,7 +135,7 @@ fn every_acknowledged_push_is_there_once() {
     println!(
         "{acknowledged} acknowledged; of those that failed, not applied and applied: {failed:?}"
     );
-    assert!(!crate::files(&dev.data().join("nodes/node-1"), "checkpoint").is_empty());
+    assert!(!super::files(&dev.data().join("nodes/node-1"), "checkpoint").is_empty());
 }
 
 /// I-2: sessions are recovered too. A push that the kill has left without an answer is repeated at

@@ -61,7 +61,7 @@ fn tables_come_back_as_they_were_left() {
         mneme.ok(&["table", "drop", name]);
     }
     wait_until(limits::SOON, "no checkpoint is left", || {
-        crate::files(&dev.data().join("nodes/node-1"), "checkpoint").is_empty()
+        super::files(&dev.data().join("nodes/node-1"), "checkpoint").is_empty()
     });
 }
 

@@ -5,7 +5,7 @@ use mneme_tests::Dev;
 use mneme_tests::files::{read_safetensors, write_npy};
 use serde_json::{Value, json};
 
-use crate::files::{bytes, golden, halves, parameters, write};
+use super::files::{bytes, golden, halves, parameters, write};
 
 /// The command's words, with more behind them.
 fn words<'a>(start: &[&'a str], rest: &[&'a str]) -> Vec<&'a str> {

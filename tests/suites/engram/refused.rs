@@ -3,7 +3,7 @@
 use mneme_tests::{Dev, Mneme};
 use serde_json::{Value, json};
 
-use crate::files::{golden, halves, parameters, write};
+use super::files::{golden, halves, parameters, write};
 
 fn no_tables(mneme: &Mneme) {
     assert_eq!(mneme.json(&["table", "list"])["tables"], json!([]));

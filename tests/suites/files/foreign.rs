@@ -3,7 +3,7 @@
 use mneme_tests::files::{f32_bytes, write_npy};
 use serde_json::json;
 
-use crate::{Site, kept};
+use super::{Site, kept};
 
 /// Row 1 of arange(12).reshape(3, 4), which all kept files hold, with the keys 7, 2^64 - 1 and 0.
 const ROW: [f64; 4] = [4.0, 5.0, 6.0, 7.0];

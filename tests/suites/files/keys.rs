@@ -3,7 +3,7 @@
 use mneme_tests::files::{Tensor, write_safetensors};
 use serde_json::json;
 
-use crate::{Site, kept};
+use super::{Site, kept};
 
 /// A column of integers, one for each row.
 fn integers(name: &str, values: &[i32]) -> Tensor {

@@ -4,7 +4,7 @@
 use mneme_tests::files::{Tensor, f32_bytes, write_npy, write_safetensors};
 use serde_json::json;
 
-use crate::{Site, kept};
+use super::{Site, kept};
 
 /// A byte of a kept file's rows is flipped, or its end is missing.
 #[test]

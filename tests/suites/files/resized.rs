@@ -6,7 +6,7 @@ use mneme_client::{ClientError, PathChoice, PullOptions, Refusal, blocking::Tabl
 use mneme_tests::files::{f32_bytes, write_npy};
 use serde_json::json;
 
-use crate::Site;
+use super::Site;
 
 /// 16 KiB a row: blocks of 128 rows, so that a few hundred span several shards.
 const DIM: usize = 4096;

@@ -3,7 +3,7 @@
 use mneme_tests::files::{Tensor, read_safetensors, write_safetensors};
 use serde_json::json;
 
-use crate::Site;
+use super::Site;
 
 /// dtypes with their safetensors word and bytes.
 const DTYPES: [(&str, &str, usize); 7] = [

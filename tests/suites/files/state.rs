@@ -1,6 +1,6 @@
 //! Optimizer state through files: training goes on as if the rows had never left.
 
-use crate::Site;
+use super::Site;
 
 #[test]
 fn the_step_after_an_import_and_a_restart_is_the_same() {

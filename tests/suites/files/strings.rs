@@ -3,7 +3,7 @@
 use mneme_client::{Missing, PullOptions, PushMode, PushOptions, string_key};
 use serde_json::json;
 
-use crate::Site;
+use super::Site;
 
 /// Two ids of one hash: XXH3 multiplies the two halves of a block, and these swap the factors.
 const TWINS: [&str; 2] = [

@@ -9,7 +9,7 @@ use mneme_tests::process::{Process, program};
 use mneme_tests::rows::{Rows, dense, sgd};
 use mneme_tests::{Dev, Trio, limits, wait_until};
 
-use crate::PATHS;
+use super::PATHS;
 
 /// 1 KiB of f32.
 const DIM: u32 = 256;

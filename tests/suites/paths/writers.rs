@@ -6,7 +6,7 @@ use mneme_proto::schema::Optimizer;
 use mneme_tests::Dev;
 use mneme_tests::rows::{Rows, dense, hashed, sgd};
 
-use crate::PATHS;
+use super::PATHS;
 
 /// B053: a client reads its own acknowledged pushes (I-4), wherever it reads them.
 #[test]

@@ -9,7 +9,7 @@ use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse};
 use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd};
 use mneme_tests::wait_until;
 
-use crate::rig::{PATIENCE, Rig, scattered, values};
+use super::rig::{PATIENCE, Rig, scattered, values};
 
 /// B049: the fabric fails the test if more is posted than the queue holds.
 #[test]

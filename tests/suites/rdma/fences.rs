@@ -10,7 +10,7 @@ use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse, Window};
 use mneme_tests::rows::{Rows, dense};
 use mneme_tests::wait_until;
 
-use crate::rig::{PATIENCE, Rig, values};
+use super::rig::{PATIENCE, Rig, values};
 
 fn small(name: &str) -> TableSpec {
     TableSpec {

@@ -7,7 +7,7 @@ use mneme_client::{
 };
 use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd};
 
-use crate::rig::{Rig, scattered, values};
+use super::rig::{Rig, scattered, values};
 
 /// I-5.
 #[test]

@@ -1,0 +1,367 @@
+//! Pools whose regions are files: what a later process finds, takes over, reports and removes.
+
+use std::any::Any;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+
+use mneme_memory::attached::{AttachSpec, Attached};
+use mneme_memory::{
+    LoadAs, MutableKind, Pool, PoolError, PoolSpec, RegionHeader, SealedBuilder, SealedShard,
+    SealedSpec, mutable,
+};
+use mneme_proto::ids::{ClusterId, Generation, RegionId};
+use mneme_proto::mix64::mix64;
+
+use crate::support::{row_of, shard, spec};
+
+const ROWS: u64 = 60_000;
+
+/// A file system of each kind: of a disk, or what stands for one here, and of memory.
+fn folders() -> Vec<tempfile::TempDir> {
+    let on_disk = tempfile::tempdir().unwrap();
+    let in_memory = tempfile::tempdir_in("/dev/shm").unwrap();
+    vec![on_disk, in_memory]
+}
+
+fn open(folder: &Path) -> Arc<Pool> {
+    try_open(folder, 64 << 20).unwrap()
+}
+
+fn try_open(folder: &Path, bytes: u64) -> Result<Arc<Pool>, PoolError> {
+    let spec = format!("file:{},size={bytes}", folder.display());
+    Pool::open(spec.parse::<PoolSpec>().unwrap())
+}
+
+fn key_of(row: u64, keyed: bool) -> u64 {
+    if keyed { mix64(row) } else { row }
+}
+
+fn sealed(pool: &Arc<Pool>, keyed: bool) -> SealedShard {
+    let spec = SealedSpec {
+        cluster: ClusterId(1),
+        shard: shard(),
+        region: RegionId(if keyed { 20 } else { 21 }),
+        generation: Generation(22),
+        row_bytes: 40,
+        rows: ROWS,
+        keyed,
+        seed: 77,
+        planes: Vec::new(),
+    };
+    let mut builder = SealedBuilder::new(pool, &spec).unwrap();
+    for row in 0..ROWS {
+        let key = [key_of(row, keyed)];
+        let named: &[u64] = if keyed { &key } else { &[] };
+        builder.put(row, named, &row_of(key[0], 40)).unwrap();
+    }
+    builder.finish().unwrap()
+}
+
+const fn later(cluster: u64) -> LoadAs {
+    LoadAs {
+        cluster: ClusterId(cluster),
+        shard: mneme_proto::ids::ShardId {
+            table: mneme_proto::ids::TableId(9),
+            shard: mneme_proto::ids::ShardIndex(2),
+        },
+        region: RegionId(30),
+        generation: Generation(31),
+        seed: 78,
+    }
+}
+
+fn check_rows(shard: &SealedShard) {
+    let keys: Vec<u64> = (0..ROWS).map(|row| key_of(row, shard.keyed())).collect();
+    let (mut out, mut status) = (vec![0; keys.len() * 40], vec![0; keys.len()]);
+    let seen = shard.read_batch(&keys, &mut out, &mut status).unwrap();
+    assert_eq!(seen.found as u64, ROWS);
+    for (key, row) in keys.iter().zip(out.chunks(40)) {
+        assert_eq!(row, row_of(*key, 40));
+    }
+}
+
+/// Names of the regions in a folder.
+fn regions(folder: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(folder)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    entries
+        .filter(|path| path.extension().is_some_and(|e| e == "mneme-region"))
+        .collect()
+}
+
+/// Ends a pool's use as `kill -9` would: nothing is dropped, and the lock goes.
+fn kill(folder: &Path, held: impl Send + 'static) {
+    // Kept where the leak checker finds it.
+    static KILLED: Mutex<Vec<Box<dyn Any + Send>>> = Mutex::new(Vec::new());
+    KILLED.lock().unwrap().push(Box::new(held));
+    fs::remove_file(folder.join("lock")).unwrap();
+}
+
+/// What stays is taken over in place, bit for bit, as another region (I-6), whether the process was
+/// killed or ended; and what nobody wants is removed.
+#[test]
+fn sealed_regions_are_taken_over() {
+    for folder in folders() {
+        for (keyed, killed) in [(false, false), (true, false), (false, true), (true, true)] {
+            let copies = tempfile::tempdir().unwrap();
+            let copy = copies.path().join("shard");
+            let pool = open(folder.path());
+            let before = sealed(&pool, keyed);
+            before.save(&copy).unwrap();
+            let header = before.header();
+            let wanted = AttachSpec {
+                cluster: header.cluster,
+                shard: header.shard,
+                region: header.region,
+                generation: header.generation,
+                row_bytes: 40,
+            };
+            let reader = Attached::open(before.share().unwrap(), &wanted).unwrap();
+            let (bytes, used) = (before.bytes(), pool.used_bytes());
+            assert_eq!(bytes, used);
+            if killed {
+                kill(folder.path(), (before, pool));
+            } else {
+                pool.leave();
+                drop((before, pool));
+            }
+            assert!(
+                reader.is_live(),
+                "sealed rows do not change with the process"
+            );
+
+            let pool = open(folder.path());
+            assert_eq!(pool.used_bytes(), used, "what is kept is counted");
+            assert_eq!(pool.damaged(), []);
+            let error = pool.check_cluster(ClusterId(2)).unwrap_err().to_string();
+            assert!(error.contains("rows of cluster 1"), "{error}");
+            pool.check_cluster(ClusterId(1)).unwrap();
+            assert!(
+                SealedShard::adopt(&copy, &pool, &later(2)).is_err(),
+                "another cluster's"
+            );
+            let after = SealedShard::adopt(&copy, &pool, &later(1))
+                .unwrap()
+                .unwrap();
+            assert!(!reader.is_live(), "I-6: it is another region now");
+            assert_eq!((after.bytes(), pool.used_bytes()), (bytes, used));
+            assert_eq!(after.header().generation, Generation(31));
+            check_rows(&after);
+            assert!(after.verify());
+            assert!(
+                SealedShard::adopt(&copy, &pool, &later(1))
+                    .unwrap()
+                    .is_none(),
+                "once"
+            );
+            pool.discard_kept();
+            check_rows(&after);
+            drop(after);
+            assert_eq!((pool.used_bytes(), regions(folder.path()).len()), (0, 0));
+        }
+    }
+}
+
+#[test]
+fn what_is_no_complete_sealed_region_is_removed() {
+    let folder = tempfile::tempdir().unwrap();
+    let strange = folder.path().join("notes.txt");
+    fs::write(&strange, "of somebody else").unwrap();
+    let pool = open(folder.path());
+    assert!(
+        try_open(folder.path(), 64 << 20)
+            .unwrap_err()
+            .to_string()
+            .contains("another node")
+    );
+    // Mutable rows with optimizer state: both are files here.
+    let (mut writer, reader) = mutable::create(&pool, &spec(MutableKind::Hashed, 16, 8)).unwrap();
+    writer.insert(1, &[1; 16], &[2; 8]).unwrap();
+    assert_eq!(regions(folder.path()).len(), 2);
+    let loading = SealedSpec {
+        cluster: ClusterId(1),
+        shard: shard(),
+        region: RegionId(40),
+        generation: Generation(40),
+        row_bytes: 8,
+        rows: 10,
+        keyed: false,
+        seed: 0,
+        planes: Vec::new(),
+    };
+    let builder = SealedBuilder::new(&pool, &loading).unwrap();
+    // Without a generation nobody would ever claim it.
+    let trial = SealedSpec {
+        region: RegionId(0),
+        generation: Generation(0),
+        ..loading.clone()
+    };
+    let mut trial = SealedBuilder::new(&pool, &trial).unwrap();
+    trial.put::<[u64]>(0, &[], &[1; 80]).unwrap();
+    let trial = trial.finish().unwrap();
+    let unwanted = sealed(&pool, false);
+    assert_eq!(regions(folder.path()).len(), 5);
+    kill(
+        folder.path(),
+        (writer, reader, builder, trial, unwanted, pool),
+    );
+
+    let pool = open(folder.path());
+    assert_eq!(regions(folder.path()).len(), 1, "the sealed one");
+    assert_eq!(pool.damaged(), [], "none of it was damaged");
+    assert!(pool.used_bytes() > 0);
+    pool.discard_kept();
+    assert_eq!((pool.used_bytes(), regions(folder.path()).len()), (0, 0));
+    assert_eq!(fs::read(strange).unwrap(), b"of somebody else");
+}
+
+/// Damage of the header is found at once, of rows and index by the check that follows.
+#[test]
+fn damage_is_found() {
+    let folder = tempfile::tempdir_in("/dev/shm").unwrap();
+    let copies = tempfile::tempdir().unwrap();
+    let copy = copies.path().join("shard");
+    for part in ["header", "length", "row", "index"] {
+        let pool = open(folder.path());
+        let before = sealed(&pool, true);
+        before.save(&copy).unwrap();
+        pool.leave();
+        drop((before, pool));
+        let path = regions(folder.path()).remove(0);
+        let file = File::options().read(true).write(true).open(&path).unwrap();
+        let mut page = [0; 4096];
+        file.read_exact_at(&mut page, 0).unwrap();
+        let header = RegionHeader::decode(&page).unwrap();
+        match part {
+            "header" => file.write_all_at(&[7], 100).unwrap(),
+            "length" => file.set_len(100_000).unwrap(),
+            "row" => file.write_all_at(&[7], 4096 + 5000).unwrap(),
+            // Entries that lead nowhere.
+            _ => file
+                .write_all_at(&[0xFF; 4096], header.index_offset + 64)
+                .unwrap(),
+        }
+        let pool = open(folder.path());
+        let damaged = pool.damaged();
+        let after = SealedShard::adopt(&copy, &pool, &later(1)).unwrap();
+        if matches!(part, "header" | "length") {
+            assert_eq!((damaged.len(), &damaged[0].path), (1, &path), "{part}");
+            assert_eq!(pool.damaged_regions(), 1);
+            assert!(after.is_none());
+            assert_eq!((pool.used_bytes(), regions(folder.path()).len()), (0, 0));
+            continue;
+        }
+        let after = after.unwrap();
+        assert!(!after.verify(), "{part}");
+        assert_eq!((damaged.len(), pool.damaged_regions()), (0, 0));
+        // Whatever an index says, nothing beyond the rows is touched.
+        let keys: Vec<u64> = (0..ROWS).map(mix64).collect();
+        let (mut out, mut status) = (vec![0; keys.len() * 40], vec![0; keys.len()]);
+        after.read_batch(&keys, &mut out, &mut status).unwrap();
+        after.condemn();
+        assert!(after.read_one(mix64(1), &mut [0; 40]).is_err());
+        assert_eq!(pool.damaged_regions(), 1);
+        drop(after);
+        assert_eq!(pool.used_bytes(), 0);
+    }
+}
+
+/// Memory that the pool's limit allows and its file system does not have is refused by name, never
+/// a SIGBUS; rows stay, and when there is room again the pool goes on. On a small file system of
+/// its own, in a namespace where the test may mount one.
+#[test]
+fn a_full_file_system_is_an_error() {
+    const SMALL: &str = "MNEME_SMALL_FOLDER";
+    if let Some(folder) = std::env::var_os(SMALL) {
+        return fill(Path::new(&folder));
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let this = std::env::current_exe().unwrap();
+    let mount = "mount -t tmpfs -o size=24m mneme \"$0\" || exit 77; exec \"$@\"";
+    let run = Command::new("unshare")
+        .args(["--user", "--map-root-user", "--mount", "sh", "-c", mount])
+        .args([folder.path(), &this])
+        .args([
+            "--exact",
+            "folder::a_full_file_system_is_an_error",
+            "--nocapture",
+        ])
+        .env(SMALL, folder.path())
+        .output();
+    match run {
+        Ok(run) if run.status.success() => {}
+        Ok(run) if run.status.code() == Some(101) => {
+            panic!("{}", String::from_utf8_lossy(&run.stderr))
+        }
+        other => eprintln!("left out: no file system can be mounted here: {other:?}"),
+    }
+}
+
+fn fill(folder: &Path) {
+    let pool = try_open(folder, 20 << 20).unwrap();
+    let (mut writer, reader) = mutable::create(&pool, &spec(MutableKind::Hashed, 256, 64)).unwrap();
+    writer.insert(0, &row_of(0, 256), &[0; 64]).unwrap();
+    let other = File::create(folder.join("other")).unwrap();
+    rustix::fs::fallocate(&other, rustix::fs::FallocateFlags::empty(), 0, 16 << 20).unwrap();
+    let mut rows = 1;
+    let error = loop {
+        match writer.insert(rows, &row_of(rows, 256), &[0; 64]) {
+            Ok(_) => rows += 1,
+            Err(error) => break error,
+        }
+    };
+    assert!(matches!(error, PoolError::NoRoom { .. }), "{error}");
+    assert!(error.to_string().contains("free some"), "{error}");
+    assert!(rows > 1000, "{rows} rows");
+    let used = pool.used_bytes();
+    let load = SealedSpec {
+        cluster: ClusterId(1),
+        shard: shard(),
+        region: RegionId(50),
+        generation: Generation(50),
+        row_bytes: 1024,
+        rows: 10_000,
+        keyed: false,
+        seed: 0,
+        planes: Vec::new(),
+    };
+    let error = SealedBuilder::new(&pool, &load).unwrap_err();
+    assert!(matches!(error, PoolError::NoRoom { .. }), "{error}");
+    assert_eq!(pool.used_bytes(), used, "what was refused is not counted");
+    let mut out = vec![0; 256];
+    for key in 0..rows {
+        assert!(reader.read_one(key, &mut out).unwrap());
+        assert_eq!(out, row_of(key, 256));
+    }
+    other.set_len(0).unwrap();
+    writer.insert(rows, &row_of(rows, 256), &[0; 64]).unwrap();
+    SealedBuilder::new(&pool, &load).unwrap();
+}
+
+/// What cannot be a pool is refused in one line, which names the folder and the remedy.
+#[test]
+fn folders_that_cannot_be_pools_are_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("file");
+    fs::write(&file, "").unwrap();
+    for (path, bytes, part) in [
+        (file.as_path(), 8 << 20, "cannot use"),
+        (Path::new("/proc/mneme"), 8 << 20, "cannot use /proc/mneme"),
+        (folder.path(), 1 << 60, "its file system has"),
+    ] {
+        let error = try_open(path, bytes).unwrap_err().to_string();
+        assert!(error.contains(part) && !error.contains('\n'), "{error}");
+        assert!(error.contains(&*path.to_string_lossy()), "{error}");
+    }
+    // Less than it holds.
+    let pool = open(folder.path());
+    let before = sealed(&pool, false);
+    pool.leave();
+    drop((before, pool));
+    let error = try_open(folder.path(), 2 << 20).unwrap_err().to_string();
+    assert!(error.contains("bytes of sealed rows"), "{error}");
+}

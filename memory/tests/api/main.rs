@@ -1,0 +1,11 @@
+//! Tests of `mneme-memory` through its public interface. They are one program, which is compiled and
+//! linked once.
+
+#![allow(clippy::unwrap_used, reason = "a panic is a failed test")]
+
+mod attached;
+mod device;
+mod folder;
+mod mutable;
+mod sealed;
+mod support;

@@ -1,0 +1,362 @@
+//! Bytes on disk are fixed: what format N wrote opens for ever. `golden/log-N.bin` has log entries
+//! of every kind that format 1 had, `golden/state-N.bin` the state of a small cluster.
+//! `golden/added-log-3.bin` and `golden/added-state-3.bin` have what format 3 added to both.
+
+use mneme_meta::log_store::format;
+use mneme_meta::raft::{DiskId, MemberNode, TypeConfig};
+use mneme_meta::state::State;
+use mneme_meta::state::command::{Candidate, Command};
+use mneme_meta::state::rebuild::Rebuilt;
+use mneme_meta::state::replica_set::{SetChange, SetStep};
+use mneme_proto::control::{Held, HeldShard, ShardReport, ShardStatus, TableRef};
+use mneme_proto::engram::{EngramLayer, EngramSpec};
+use mneme_proto::grant::Level;
+use mneme_proto::ids::{
+    ClusterId, CopyId, Epoch, Incarnation, NodeId, ShardId, ShardIndex, TableGeneration, TableId,
+};
+use mneme_proto::revocation::Revocation;
+use mneme_proto::schema::{
+    Durability, Initializer, KeyType, Optimizer, TableKind, TableSpec, TierChoice,
+};
+use mneme_proto::version::CATALOGUE_VERSION;
+use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership};
+
+use crate::fixture;
+use crate::fixture::{Cluster, registration};
+
+const STATES: [&[u8]; 3] = [
+    include_bytes!("../../golden/state-1.bin"),
+    include_bytes!("../../golden/state-2.bin"),
+    include_bytes!("../../golden/state-3.bin"),
+];
+const LOGS: [&[u8]; 3] = [
+    include_bytes!("../../golden/log-1.bin"),
+    include_bytes!("../../golden/log-2.bin"),
+    include_bytes!("../../golden/log-3.bin"),
+];
+
+/// A table as all versions can have it: those before 3 kept rows in memory alone.
+fn spec(name: &str) -> TableSpec {
+    TableSpec {
+        durability: Durability::Memory,
+        ..fixture::spec(name)
+    }
+}
+
+/// A spec that uses every field.
+fn full_spec(name: &str) -> TableSpec {
+    let mut full = spec(name);
+    full.optimizer = Optimizer::from_options("adagrad", &[]).unwrap();
+    full.init = Initializer::Uniform {
+        low: -0.5,
+        high: 0.5,
+    };
+    full.padding_key = Some(u64::MAX);
+    full.limits.max_rows = Some(1 << 40);
+    full
+}
+
+fn engram() -> EngramSpec {
+    EngramSpec {
+        vocab: 1000,
+        orders: vec![2],
+        heads: 1,
+        pad: 0,
+        seed: 7,
+        vocabulary: None,
+        layers: vec![EngramLayer {
+            layer: 15,
+            multipliers: vec![3, 5],
+            primes: vec![vec![30_517]],
+            offsets: vec![0],
+            rows: 30_517,
+        }],
+    }
+}
+
+/// Two nodes; a mutable table with an optimizer, a sealed one with a version to go back to.
+fn small_cluster() -> State {
+    let mut cluster = Cluster::new();
+    let mut nodes = [
+        cluster.register("n1", vec![]),
+        cluster.register("n2", vec![]),
+    ];
+    cluster.served_table(full_spec("trained"), &mut nodes);
+    let mut words = spec("words");
+    words.engram = Some(Box::new(engram()));
+    words.kind = TableKind::Dense { rows: 30_517 };
+    let words = cluster.served_table(words, &mut nodes);
+    cluster.import(words, &mut nodes);
+    cluster.import(words, &mut nodes);
+    cluster.begin_load(words);
+    cluster.state.apply(once(Command::Grant {
+        table: TableRef::Id(words),
+        principal: "ann".into(),
+        level: Some(Level::Write),
+    }));
+    cluster.state
+}
+
+fn once(command: Command) -> Command {
+    Command::Once {
+        caller: "client 'ann'".into(),
+        number: 7,
+        command: Box::new(command),
+    }
+}
+
+/// One of each kind.
+fn commands() -> Vec<Command> {
+    let state = small_cluster();
+    let (node, incarnation) = (NodeId(2), Incarnation(3));
+    let (id, generation) = (TableId(4), TableGeneration(5));
+    let table = || TableRef::Name {
+        tenant: "default".into(),
+        name: "words".into(),
+    };
+    let shard = ShardId {
+        table: id,
+        shard: ShardIndex(6),
+    };
+    let report = |status| ShardReport {
+        shard,
+        epoch: Epoch(7),
+        generation,
+        status,
+    };
+    let region = fixture::region(8.into(), 9);
+    let held = Held::Sealed {
+        generation,
+        digest: 10,
+    };
+    let mut cluster = Cluster::new();
+    let mut nodes = [cluster.register("n1", vec![])];
+    let served = cluster.served_table(spec("t"), &mut nodes);
+    vec![
+        Command::Found {
+            cluster: ClusterId(11),
+        },
+        Command::Register(registration("n1", vec![HeldShard { shard, held }])),
+        Command::TakeGenerations {
+            node,
+            incarnation,
+            count: 12,
+        },
+        Command::Report {
+            node,
+            incarnation,
+            shards: vec![
+                report(ShardStatus::Serving(region)),
+                report(ShardStatus::Failed("no room".into())),
+            ],
+        },
+        Command::CreateTable {
+            creator: Some("ann".into()),
+            request: 13,
+            spec: full_spec("trained"),
+            loading: true,
+            candidates: vec![Candidate {
+                node,
+                free_bytes: 14,
+            }],
+            placed: vec![],
+        },
+        Command::AbandonTable { table: id },
+        Command::DropTable { table: table() },
+        Command::ResetTable { table: table() },
+        Command::BeginLoad {
+            table: table(),
+            stand_ins: vec![],
+        },
+        Command::Publish {
+            table: id,
+            generation,
+            replicas: cluster.sealed(served, &mut nodes),
+        },
+        Command::SetTable {
+            table: table(),
+            options: vec![("lr".into(), "0.5".into())],
+        },
+        Command::Grant {
+            table: table(),
+            principal: "ann".into(),
+            level: Some(Level::Admin),
+        },
+        Command::NodeDied { node, incarnation },
+        Command::NodeReturned { node, incarnation },
+        Command::Rebuild(Rebuilt {
+            cluster: ClusterId(11),
+            term: 15,
+            nodes: state.nodes().cloned().collect(),
+            tables: state.tables().cloned().collect(),
+            revocations: Vec::new(),
+        }),
+        once(Command::DropTable { table: table() }),
+    ]
+}
+
+/// All commands, and what Raft itself puts into its log.
+fn entries() -> Vec<Entry<TypeConfig>> {
+    let node = MemberNode {
+        address: "h:7400".into(),
+        disk: DiskId(16),
+    };
+    let membership = Membership::new(
+        vec![[1].into()],
+        std::collections::BTreeMap::from([(1, node)]),
+    );
+    let raft = [EntryPayload::Blank, EntryPayload::Membership(membership)];
+    let commands = commands().into_iter().map(EntryPayload::Normal);
+    let entry = |(index, payload)| Entry {
+        log_id: LogId::new(CommittedLeaderId::new(17, 1), index),
+        payload,
+    };
+    (18..).zip(commands.chain(raft)).map(entry).collect()
+}
+
+/// Records of one file, each after its length (u32).
+fn records(mut file: &[u8]) -> Vec<&[u8]> {
+    let mut records = Vec::new();
+    while let Some((length, rest)) = file.split_first_chunk() {
+        let (record, rest) = rest.split_at(u32::from_le_bytes(*length) as usize);
+        records.push(record);
+        file = rest;
+    }
+    records
+}
+
+/// Writes what this release would, where `MNEME_WRITE_GOLDEN` names a folder.
+fn offer(name: &str, bytes: &[u8]) {
+    if let Some(folder) = std::env::var_os("MNEME_WRITE_GOLDEN") {
+        let name = format!("{name}-{CATALOGUE_VERSION}.bin");
+        std::fs::write(std::path::Path::new(&folder).join(name), bytes).unwrap();
+    }
+}
+
+#[test]
+fn states_of_all_versions_open() {
+    let state = small_cluster();
+    let written = format::encode("the state", &state).unwrap();
+    offer("state", &written);
+    for golden in STATES {
+        let golden: State = format::decode("the state", golden).unwrap();
+        assert_eq!(golden, state);
+    }
+}
+
+#[test]
+fn log_entries_of_all_versions_open() {
+    let entries = entries();
+    let encode = |entry| format::encode("an entry", entry).unwrap();
+    let written: Vec<_> = entries.iter().map(encode).collect();
+    let listed = written
+        .iter()
+        .flat_map(|r| [&(r.len() as u32).to_le_bytes()[..], r].concat());
+    offer("log", &listed.collect::<Vec<u8>>());
+    for golden in LOGS.map(records) {
+        assert_eq!(golden.len(), entries.len());
+        for (record, entry) in golden.into_iter().zip(&entries) {
+            let found: Entry<TypeConfig> = format::decode("an entry", record).unwrap();
+            assert_eq!(&found, entry);
+        }
+    }
+}
+
+/// A spec with other values than the defaults in the fields that format 3 added.
+fn spec_of_3() -> TableSpec {
+    TableSpec {
+        durability: Durability::Disk,
+        key_type: KeyType::String,
+        tier: TierChoice::Dram,
+        rdma_reads: false,
+        ..full_spec("named")
+    }
+}
+
+/// The commands, and the fields of older commands, that format 3 added.
+fn commands_of_3() -> Vec<Command> {
+    let (node, incarnation, id) = (NodeId(2), Incarnation(3), TableId(4));
+    let moves = vec![(ShardIndex(5), node)];
+    let change = |step| {
+        Command::ChangeSet(SetChange {
+            shard: ShardId {
+                table: id,
+                shard: ShardIndex(6),
+            },
+            epoch: Epoch(7),
+            primary: Incarnation(8),
+            step,
+        })
+    };
+    vec![
+        Command::CreateTable {
+            creator: None,
+            request: 9,
+            spec: spec_of_3(),
+            loading: false,
+            candidates: vec![],
+            placed: vec![node, NodeId(1)],
+        },
+        Command::BeginLoad {
+            table: TableRef::Id(id),
+            stand_ins: moves.clone(),
+        },
+        revoke(),
+        Command::Unrevoke { name: "bob".into() },
+        change(SetStep::Add {
+            node,
+            incarnation,
+            copy: CopyId(10),
+        }),
+        change(SetStep::Remove { node }),
+        change(SetStep::Promote { node, incarnation }),
+        Command::MoveShards { table: id, moves },
+        Command::ReleasePrevious {
+            table: TableRef::Id(id),
+        },
+        Command::RemoveNode { name: "n2".into() },
+    ]
+}
+
+fn revoke() -> Command {
+    Command::Revoke {
+        revocation: Revocation {
+            name: "bob".into(),
+            role: Some("client".into()),
+            issued_until_ms: 11,
+        },
+        now_ms: 12,
+    }
+}
+
+/// A cluster with a table of [`spec_of_3`], a revoked certificate and a removed node.
+fn cluster_of_3() -> State {
+    let mut cluster = Cluster::new();
+    let mut nodes = [
+        cluster.register("n1", vec![]),
+        cluster.register("n2", vec![]),
+    ];
+    cluster.served_table(spec_of_3(), &mut nodes);
+    let entry = &cluster.state.nodes().last().unwrap().entry;
+    let (node, incarnation) = (entry.node, entry.incarnation);
+    let remove = Command::RemoveNode { name: "n2".into() };
+    for command in [revoke(), Command::NodeDied { node, incarnation }, remove] {
+        cluster.state.apply(command);
+    }
+    assert!(cluster.state.nodes().any(|node| node.removed));
+    cluster.state
+}
+
+#[test]
+fn what_format_3_added_opens() {
+    let (commands, state) = (commands_of_3(), cluster_of_3());
+    offer("added-log", &format::encode("commands", &commands).unwrap());
+    offer("added-state", &format::encode("the state", &state).unwrap());
+    let golden = include_bytes!("../../golden/added-log-3.bin");
+    assert_eq!(
+        format::decode::<Vec<Command>>("commands", golden).unwrap(),
+        commands
+    );
+    let golden = include_bytes!("../../golden/added-state-3.bin");
+    assert_eq!(format::decode::<State>("the state", golden).unwrap(), state);
+}

@@ -1,0 +1,20 @@
+//! Tests of `mneme-meta` through its public interface. They are one program, which is compiled and
+//! linked once.
+
+#![allow(clippy::unwrap_used, reason = "a panic is a failed test")]
+
+mod conformance;
+mod fixture;
+mod golden;
+mod grants;
+mod kill;
+mod members;
+mod properties;
+mod publish;
+mod rebuild;
+mod repeats;
+mod service;
+mod sets;
+mod site;
+mod snapshots;
+mod state;

@@ -1,0 +1,156 @@
+//! Repeats of requests. A caller chooses its requests' numbers, so a number alone is no licence: a
+//! repeat is told what became of the first time, and everything else is checked (I-13).
+
+use std::sync::Arc;
+
+use mneme_meta::{Catalogue, Member};
+use mneme_net::{Principal, Role};
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
+use mneme_proto::grant::Level;
+use mneme_proto::refusal::Refusal;
+
+use crate::fixture::spec;
+use crate::site::{Site, TestNode, named};
+
+/// One principal that numbers its requests as it likes.
+struct Peer {
+    member: Arc<Member>,
+    principal: Principal,
+}
+
+impl Peer {
+    fn new(catalogue: &Catalogue, name: &str) -> Self {
+        let (role, name) = (Role::Client, name.into());
+        Self {
+            member: Arc::clone(catalogue.member()),
+            principal: Principal { role, name },
+        }
+    }
+
+    async fn ask(&self, number: u64, request: CatalogueRequest) -> CatalogueResponse {
+        self.member.answer(&self.principal, number, request).await
+    }
+
+    async fn create(&self, name: &str) {
+        let made = self.ask(1, create(name)).await;
+        assert!(matches!(made, CatalogueResponse::Map(_)), "{made:?}");
+    }
+
+    async fn done(&self, number: u64, request: CatalogueRequest) {
+        let answer = self.ask(number, request).await;
+        assert!(
+            matches!(answer, CatalogueResponse::Done { .. }),
+            "{answer:?}"
+        );
+    }
+
+    async fn denied(&self, number: u64, request: CatalogueRequest) {
+        let answer = self.ask(number, request.clone()).await;
+        let denied = matches!(
+            answer,
+            CatalogueResponse::Refused(
+                Refusal::NotPermitted { .. } | Refusal::PermissionDenied { .. }
+            )
+        );
+        assert!(denied, "{request:?}: {answer:?}");
+    }
+}
+
+fn create(name: &str) -> CatalogueRequest {
+    CatalogueRequest::CreateTable {
+        request: 1,
+        spec: spec(name),
+        loading: false,
+        expected_rows: None,
+    }
+}
+
+fn give(table: &str, principal: &str, level: Option<Level>) -> CatalogueRequest {
+    CatalogueRequest::Grant {
+        table: named(table),
+        principal: principal.into(),
+        level,
+    }
+}
+
+/// Ann has an outcome stored under a number, and asks other things under the same one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_number_is_no_licence() {
+    let site = Site::new();
+    let catalogue = site.open(true).await;
+    tokio::spawn(TestNode::enter(&site, &catalogue, "n1").await.run(false));
+    let (ann, bob) = (Peer::new(&catalogue, "ann"), Peer::new(&catalogue, "bob"));
+    ann.create("hers").await;
+    bob.create("his").await;
+    ann.done(7, give("hers", "eve", Some(Level::Read))).await;
+    let table = || named("his");
+    for request in [
+        CatalogueRequest::GetMap { table: table() },
+        CatalogueRequest::Versions { table: table() },
+        CatalogueRequest::Grants { table: table() },
+        CatalogueRequest::DropTable { table: table() },
+        CatalogueRequest::BeginLoad {
+            table: table(),
+            stand_ins: false,
+        },
+        give("his", "ann", Some(Level::Admin)),
+        CatalogueRequest::Members,
+        CatalogueRequest::RemoveMember { member: 1 },
+        CatalogueRequest::Rebuild {
+            dry_run: true,
+            sure: false,
+        },
+    ] {
+        ann.denied(7, request).await;
+    }
+    // What she may do is done, and not taken for what was done before.
+    ann.done(7, give("hers", "eve", None)).await;
+    let grants = ann.ask(
+        7,
+        CatalogueRequest::Grants {
+            table: named("hers"),
+        },
+    );
+    let CatalogueResponse::Grants(grants) = grants.await else {
+        panic!("no grants");
+    };
+    assert!(grants.iter().all(|grant| grant.principal == "ann"));
+}
+
+/// The first time took the grant or the table along: the repeat is told that it was done. What
+/// would show the table as it is now is refused.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repeat_shows_nothing_new() {
+    let site = Site::new();
+    let catalogue = site.open(true).await;
+    tokio::spawn(TestNode::enter(&site, &catalogue, "n1").await.run(false));
+    let ann = Peer::new(&catalogue, "ann");
+    ann.create("t").await;
+    let reset = CatalogueRequest::ResetTable { table: named("t") };
+    let answer = ann.ask(2, reset.clone()).await;
+    assert!(matches!(answer, CatalogueResponse::Map(_)), "{answer:?}");
+    let begin = CatalogueRequest::BeginLoad {
+        table: named("t"),
+        stand_ins: false,
+    };
+    let first = ann.ask(3, begin.clone()).await;
+    assert!(matches!(first, CatalogueResponse::Load { .. }), "{first:?}");
+    assert_eq!(ann.ask(3, begin.clone()).await, first);
+    let resign = give("t", "ann", None);
+    ann.done(4, resign.clone()).await;
+    ann.done(4, resign).await;
+    for (number, request) in [(2, reset), (3, begin), (1, create("t"))] {
+        ann.denied(number, request).await;
+    }
+
+    let bob = Peer::new(&catalogue, "bob");
+    bob.create("u").await;
+    let other = bob.ask(1, create("v")).await;
+    assert!(
+        matches!(&other, CatalogueResponse::Refused(Refusal::Conflict { .. })),
+        "{other:?}"
+    );
+    let gone = CatalogueRequest::DropTable { table: named("u") };
+    bob.done(5, gone.clone()).await;
+    bob.done(5, gone).await;
+}

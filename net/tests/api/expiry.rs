@@ -1,0 +1,165 @@
+//! Links end with their certificates (B095), and calls go on where these are renewed in time.
+
+use std::fs;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
+
+use mneme_net::cert::issue_between;
+use mneme_net::{Endpoint, HandshakeFault, Identity, Link, LinkOptions, NetError, Role, issue};
+
+use crate::support::{Authority, check, echo, loopback, soon, until};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// An identity whose certificate is over at `end`.
+fn short_lived(authority: &Authority, role: Role, name: &str, end: SystemTime) -> Identity {
+    let dir = authority.dir_of(role, name);
+    issue_between(&authority.path(), role, name, &dir, end - HOUR, end).expect("a certificate");
+    Identity::load(&dir).expect("an identity")
+}
+
+/// Whole seconds, as certificates have them.
+fn in_seconds(seconds: u64) -> SystemTime {
+    let since = SystemTime::UNIX_EPOCH
+        .elapsed()
+        .expect("it is later")
+        .as_secs();
+    SystemTime::UNIX_EPOCH + Duration::from_secs(since + seconds)
+}
+
+/// Makes calls on `link` without a pause until it is told to stop; returns how many.
+fn caller(link: &Link) -> impl AsyncFnOnce() -> u64 {
+    let (over, calls) = (
+        Arc::new(AtomicBool::new(false)),
+        Arc::new(AtomicU64::new(0)),
+    );
+    let (link, told, counted) = (link.clone(), over.clone(), calls.clone());
+    let calling = tokio::spawn(async move {
+        while !told.load(Ordering::Relaxed) {
+            check(&link).await;
+            counted.fetch_add(1, Ordering::Relaxed);
+        }
+    });
+    async move || {
+        over.store(true, Ordering::Relaxed);
+        calling.await.expect("every call is answered");
+        calls.load(Ordering::Relaxed)
+    }
+}
+
+#[tokio::test]
+async fn a_link_ends_with_its_dialers_certificate() {
+    let authority = Authority::new();
+    let node = authority.node();
+    echo(&node);
+    let end = in_seconds(3);
+    let identity = short_lived(&authority, Role::Client, "c1", end);
+    let dialer = Endpoint::dialer(identity, LinkOptions::default()).unwrap();
+    let link = dialer.connect(node.local_addr(), Role::Node, soon());
+    let link = link.await.expect("a link");
+    check(&link).await;
+    let why = link.closed_for().await;
+    assert!(SystemTime::now() >= end, "not before its time");
+    assert!(
+        why.contains("the certificate of client 'c1' expired on 20"),
+        "{why}"
+    );
+    let again = dialer.connect(node.local_addr(), Role::Node, soon()).await;
+    let Err(NetError::Handshake { why, .. }) = again else {
+        panic!("{again:?}");
+    };
+    assert!(matches!(why, HandshakeFault::Expired { .. }), "{why}");
+}
+
+#[tokio::test]
+async fn a_link_ends_with_its_nodes_certificate() {
+    let authority = Authority::new();
+    let identity = short_lived(&authority, Role::Node, "n1", in_seconds(3));
+    let node = Endpoint::bind(loopback(), identity, LinkOptions::default()).unwrap();
+    echo(&node);
+    let dialer = authority.dialer();
+    let link = dialer.connect(node.local_addr(), Role::Node, soon());
+    let link = link.await.expect("a link");
+    check(&link).await;
+    assert_eq!(link.closed_for().await, "this end closed it");
+}
+
+/// No call fails while both ends get new certificates and the old ones end.
+#[tokio::test]
+async fn calls_go_on_with_renewed_certificates() {
+    let authority = Authority::new();
+    let options = LinkOptions {
+        reload_interval: Duration::from_millis(50),
+        ..LinkOptions::default()
+    };
+    let end = in_seconds(8);
+    let identity = short_lived(&authority, Role::Node, "n1", end);
+    let node = Endpoint::bind(loopback(), identity, options.clone()).unwrap();
+    echo(&node);
+    let identity = short_lived(&authority, Role::Client, "c1", end);
+    let dialer = Endpoint::dialer(identity, options).unwrap();
+    let link = dialer.connect(node.local_addr(), Role::Node, soon());
+    let link = link.await.expect("a link");
+    let stop = caller(&link);
+    // The dialer first: it finds the node's new certificate by itself.
+    for (role, name) in [(Role::Client, "c1"), (Role::Node, "n1")] {
+        let dir = authority.dir_of(role, name);
+        issue(&authority.path(), role, name, &dir).unwrap();
+    }
+    until("the old certificates are over", || {
+        SystemTime::now() > end + Duration::from_secs(2)
+    })
+    .await;
+    assert!(stop().await > 0);
+    assert!(link.certificate().not_after > end + HOUR);
+}
+
+/// One authority takes another's place: first both stand in every `ca.pem`, then certificates of
+/// the new one are issued, then the old one goes. No call fails, on old links or on new ones.
+#[tokio::test]
+async fn an_authority_is_replaced_under_calls() {
+    let (old, new) = (Authority::new(), Authority::new());
+    let (node, dialer) = (old.node(), old.dialer());
+    echo(&node);
+    let connect = async || {
+        let link = dialer.connect(node.local_addr(), Role::Node, soon());
+        let link = link.await.expect("a link");
+        check(&link).await;
+        link
+    };
+    let link = connect().await;
+    let stop = caller(&link);
+    let of_old = Endpoint::dialer(old.identity(Role::Client, "c2"), LinkOptions::default());
+    let of_old = of_old.unwrap();
+
+    let dirs = [(&node, Role::Node, "n1"), (&dialer, Role::Client, "c1")];
+    let [old_ca, new_ca] =
+        [&old, &new].map(|a| fs::read_to_string(a.path().join("ca.pem")).unwrap());
+    let both = old_ca + &new_ca;
+    for (endpoint, role, name) in dirs {
+        fs::write(old.dir_of(role, name).join("ca.pem"), &both).unwrap();
+        assert!(endpoint.reload().unwrap());
+        connect().await;
+    }
+    // What the new authority issues from now on brings both along.
+    fs::write(new.path().join("ca.pem"), &both).unwrap();
+    for (endpoint, role, name) in dirs {
+        issue(&new.path(), role, name, &old.dir_of(role, name)).unwrap();
+        assert!(endpoint.reload().unwrap());
+        connect().await;
+    }
+    let issued = Identity::load(&old.dir_of(Role::Node, "n1")).unwrap();
+    until("the link shows the new certificates", || {
+        *link.certificate() == *issued.certificate()
+    })
+    .await;
+    for (endpoint, role, name) in dirs {
+        fs::write(old.dir_of(role, name).join("ca.pem"), &new_ca).unwrap();
+        assert!(endpoint.reload().unwrap());
+        connect().await;
+    }
+    assert!(stop().await > 0);
+    let refused = of_old.connect(node.local_addr(), Role::Node, soon()).await;
+    assert!(refused.is_err(), "the old authority is gone");
+}

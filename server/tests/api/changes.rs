@@ -1,0 +1,125 @@
+//! What a node keeps and what it lets go when the catalogue's word on a table changes.
+
+use std::thread;
+
+use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::frame::{Missing, PushMode, Status};
+use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration};
+use mneme_proto::limits::FRAME_KEYS_MAX;
+use mneme_proto::refusal::Refusal;
+use mneme_server::NodeHandle;
+
+use crate::support::{Client, TABLE, World, bytes, metric, sgd, spec, until};
+
+const FOUND: u8 = Status::Found as u8;
+/// Rows of a load whose index takes a while to be built.
+const ROWS: u32 = 1 << 19;
+
+fn used(node: &NodeHandle) -> u64 {
+    metric(node, "mneme_pool_used_bytes")
+}
+
+/// Sends all rows of a generation.
+fn load(client: &Client, generation: u64) {
+    let begin = NodeRequest::BeginLoad {
+        table: TABLE,
+        generation: TableGeneration(generation),
+        shards: vec![(ShardIndex(0), ROWS.into())],
+    };
+    client.control(begin).unwrap();
+    let rows = vec![1.0; FRAME_KEYS_MAX as usize];
+    for first in (0..u64::from(ROWS)).step_by(rows.len()) {
+        let keys: Vec<u64> = (first..).take(rows.len()).collect();
+        let sent = client.load(generation, first, Some(&keys), &rows, FRAME_KEYS_MAX);
+        sent.unwrap();
+    }
+}
+
+fn finish(generation: u64) -> NodeRequest {
+    NodeRequest::FinishLoad {
+        table: TABLE,
+        generation: TableGeneration(generation),
+    }
+}
+
+/// An import that runs into its deadline gives its load up while the node is still sealing it.
+#[test]
+fn a_load_given_up_while_it_is_sealed_leaves_nothing() {
+    let world = World::new();
+    let node = world.start();
+    world.create(spec(1, sgd(1.0)));
+    let client = world.client(&node);
+    until("the table", || client.open(1).is_ok());
+    let before = used(&node);
+    let mut generation = 0;
+    until("one that is given up in the middle", || {
+        generation += 1;
+        load(&client, generation);
+        assert!(used(&node) > before);
+        let other = world.client(&node);
+        let sealing = thread::spawn(move || other.control(finish(generation)));
+        let abandon = NodeRequest::AbandonLoad {
+            table: TABLE,
+            generation: TableGeneration(generation),
+        };
+        assert_eq!(client.control(abandon).unwrap(), NodeResponse::Done);
+        let sealed = sealing.join().unwrap();
+        // Whichever came first.
+        until("its bytes to go", || used(&node) == before);
+        sealed.is_err_and(|refusal| refusal.to_string().contains("while it was being sealed"))
+    });
+}
+
+/// Nobody told the node, but the catalogue's map no longer names the load.
+#[test]
+fn a_load_that_the_catalogue_gave_up_is_dropped() {
+    let world = World::new();
+    let node = world.start();
+    world.create(spec(1, sgd(1.0)));
+    let client = world.client(&node);
+    until("the table", || client.open(1).is_ok());
+    let before = used(&node);
+    for generation in [1, 2] {
+        load(&client, generation);
+    }
+    client.control(finish(1)).unwrap();
+    let (both, one) = (used(&node), (used(&node) - before) / 2);
+    world.change(|map| {
+        map.allocated = TableGeneration(2);
+        map.loads = vec![TableGeneration(2)];
+    });
+    until("one of them to go", || used(&node) <= both - one);
+    // The other may still be finished.
+    client.control(finish(2)).unwrap();
+    world.change(|map| map.loads.clear());
+    until("all to go", || used(&node) == before);
+}
+
+/// B079: rows, log and sessions go on at a later epoch; who names the old one is told (I-3).
+#[test]
+fn rows_live_on_in_a_later_epoch() {
+    let world = World::new();
+    let node = world.start();
+    world.create(spec(1, sgd(1.0)));
+    let client = world.client(&node);
+    until("the table", || client.open(1).is_ok());
+    let session = client.open(1).unwrap();
+    let add = |epoch, sequence| {
+        let one = bytes(&[1.0]);
+        client.push(epoch, session, sequence, PushMode::Add, &[7], &one)
+    };
+    add(1, 1).unwrap();
+    // Declared dead, and back: the lease counts once the node follows the new epoch.
+    world.change(|map| map.shards[0].epoch = Epoch(2));
+    until("the new epoch", || client.open(2).is_ok());
+    assert_eq!(
+        client.pull(2, 0, Missing::Error, &[7]).unwrap(),
+        [(FOUND, vec![1.0])]
+    );
+    assert!(matches!(add(1, 2), Err(Refusal::WrongEpoch { .. })));
+    // I-2: a repeat is known, a new push is applied.
+    add(2, 1).unwrap();
+    add(2, 2).unwrap();
+    let rows = client.pull(2, 0, Missing::Error, &[7]).unwrap();
+    assert_eq!(rows, [(FOUND, vec![2.0])]);
+}

@@ -1,0 +1,288 @@
+//! Clients on the node's host: the same answers through a socket of their own, regions read in
+//! place, and what becomes of these when the node drops them.
+
+use std::os::fd::OwnedFd;
+use std::time::{Duration, Instant};
+
+use mneme_memory::attached::{AttachSpec, Attached, gather};
+use mneme_net::{LocalLink, Role};
+use mneme_proto::control::{AttachedShard, NodeRequest, NodeResponse};
+use mneme_proto::frame::{Missing, PushMode, Status};
+use mneme_proto::ids::{Epoch, ShardId, ShardIndex, TableGeneration};
+use mneme_proto::map::{CostOrigin, PathKind, RegionState, TableState};
+use mneme_proto::refusal::Refusal;
+use mneme_server::limits::CLIENT_LEASE;
+
+use crate::support::{
+    CLUSTER, Client, TABLE, World, begin, bytes, floats, metric, sgd, spec, until,
+};
+
+const SHARD: ShardIndex = ShardIndex(0);
+
+/// Maps what the node handed out.
+fn open((shard, files): (AttachedShard, Vec<OwnedFd>)) -> Attached {
+    assert!(shard.has_file);
+    let [file] = <[OwnedFd; 1]>::try_from(files).expect("one file");
+    let wanted = AttachSpec {
+        cluster: CLUSTER,
+        shard: ShardId {
+            table: TABLE,
+            shard: SHARD,
+        },
+        region: shard.region.region,
+        generation: shard.region.generation,
+        row_bytes: 4,
+    };
+    Attached::open(file, &wanted).expect("the region asked for")
+}
+
+/// One value, read in place.
+fn read(attached: &Attached, key: u64) -> (u8, f32) {
+    let (mut row, mut status) = ([0; 4], [0]);
+    let shards = [Some(attached.clone())];
+    gather(&shards, [(0, key)].as_slice(), 4, &mut row, &mut status);
+    (status[0], floats(&row)[0])
+}
+
+/// A table with key 7 = 1.0, its owner at the local socket, and the session that pushed.
+fn filled(world: &World, client: &Client) -> (Client, mneme_proto::ids::SessionId) {
+    world.create(spec(1, sgd(1.0)));
+    let here = client.local();
+    let session = here.open(1).expect("a session");
+    let value = bytes(&[1.0]);
+    here.push(1, session, 1, PushMode::Assign, &[7], &value)
+        .expect("pushed");
+    (here, session)
+}
+
+#[test]
+fn both_doors_lead_to_the_same_rows() {
+    let world = World::new();
+    let node = world.start();
+    let client = world.client(&node);
+    let (here, session) = filled(&world, &client);
+    for door in [&client, &here] {
+        let rows = door.pull(1, 0, Missing::Default, &[7, 8]).unwrap();
+        let found = [Status::Found as u8, Status::Default as u8];
+        assert_eq!(rows, [(found[0], vec![1.0]), (found[1], vec![0.5])]);
+        let again = door.push(1, session, 1, PushMode::Assign, &[7], &bytes(&[9.0]));
+        assert!(again.is_ok(), "a repeat is answered and not applied (I-2)");
+        let refusal = door.pull(9, 0, Missing::Error, &[7]).unwrap_err();
+        assert!(matches!(refusal, Refusal::WrongEpoch { .. }), "{refusal}");
+    }
+    assert!(metric(&node, "mneme_answered_total") > 0);
+    assert_eq!(metric(&node, "mneme_local_connections"), 1);
+
+    // The node says where, and what it costs there.
+    let answer = client.control(NodeRequest::Describe { table: TABLE });
+    let Ok(NodeResponse::Shards(shards)) = answer else {
+        panic!("{answer:?}");
+    };
+    let path = &world.medium(&shards[0].1).paths[0];
+    let host = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
+    assert_eq!(
+        (path.kind, path.locator.as_str()),
+        (PathKind::Local, host.trim())
+    );
+    assert_eq!(path.cost.origin, CostOrigin::Probed);
+}
+
+#[test]
+fn rows_are_read_in_place_as_they_change() {
+    let world = World::new();
+    let node = world.start();
+    let client = world.client(&node);
+    let (here, session) = filled(&world, &client);
+    let ([mutable_ms, sealed_ms], _, detach) = here.renew(0);
+    assert_eq!((sealed_ms, detach.len()), (2000, 0));
+    assert!((1..=2000).contains(&mutable_ms));
+    let attached = open(here.attach(0).unwrap());
+    assert_eq!(read(&attached, 7), (Status::Found as u8, 1.0));
+    for turn in 2..50 {
+        let value = bytes(&[turn as f32]);
+        here.push(1, session, turn, PushMode::Assign, &[7], &value)
+            .unwrap();
+        assert_eq!(read(&attached, 7), (Status::Found as u8, turn as f32));
+    }
+    assert_eq!(read(&attached, 8).0, Status::Missing as u8);
+
+    // Only over the socket, and only what is there.
+    let refusal = client.attach(0).unwrap_err();
+    assert!(matches!(refusal, Refusal::Mode { .. }), "{refusal}");
+    let refusal = here.attach(4).unwrap_err();
+    assert!(
+        matches!(refusal, Refusal::GenerationGone { .. }),
+        "{refusal}"
+    );
+}
+
+/// I-3: when the successor of a shard answers, nobody can read the old one in place any more.
+#[test]
+fn a_reset_closes_the_region_before_its_successor_serves() {
+    let world = World::new();
+    let node = world.start();
+    let client = world.client(&node);
+    let (here, _) = filled(&world, &client);
+    here.renew(0);
+    let attached = open(here.attach(0).unwrap());
+    world.change(|map| begin(map, 2));
+    let successor = client.pull(2, 0, Missing::Error, &[7]).unwrap();
+    assert_eq!(successor[0].0, Status::Missing as u8);
+    assert!(!attached.is_live());
+    let (shard, files) = here.attach(0).unwrap();
+    assert_eq!(
+        (shard.epoch, shard.has_file, files.len()),
+        (Epoch(2), false, 0)
+    );
+}
+
+/// I-6: the memory of a dropped table stays its own until its readers are done, and is counted as
+/// long as it is used; then it is free.
+#[test]
+fn a_dropped_region_waits_for_its_reader() {
+    let world = World::new();
+    let node = world.start();
+    let client = world.client(&node);
+    for says_so in [true, false] {
+        let (here, _) = filled(&world, &client);
+        here.renew(0);
+        let (shard, files) = here.attach(0).unwrap();
+        let region = shard.region.region;
+        let attached = open((shard, files));
+        assert_eq!(metric(&node, "mneme_attached_regions"), 1);
+        let dropped = Instant::now();
+        world.drop_table();
+        until("the drop", || !attached.is_live());
+        if says_so {
+            // Its lease is renewed all the time: only the acknowledgement frees the region.
+            let told = || here.renew(0);
+            until("the client to be told", || told().2 == [region]);
+            here.renew(told().1);
+        }
+        until("the memory", || metric(&node, "mneme_pool_used_bytes") == 0);
+        // `client_leases` proves the bound to the millisecond; this is a busy machine's.
+        assert!(dropped.elapsed() < 3 * CLIENT_LEASE);
+        assert_eq!(metric(&node, "mneme_draining_regions"), 0);
+        assert_eq!(read(&attached, 7).0, 0, "asked of the node, by RPC");
+    }
+}
+
+/// I-8: a superseded generation is read in place until it is dropped and its readers are done; what
+/// it holds is never the new one's rows.
+#[test]
+fn a_superseded_generation_drains() {
+    let world = World::new();
+    let node = world.start();
+    let client = world.client(&node);
+    let (here, _) = filled(&world, &client);
+    here.renew(0);
+    let mutable = open(here.attach(0).unwrap());
+    let mut sealed = Vec::new();
+    for generation in 1..4 {
+        let (table, id) = (TABLE, TableGeneration(generation));
+        here.control(NodeRequest::BeginLoad {
+            table,
+            generation: id,
+            shards: vec![(SHARD, 1)],
+        })
+        .unwrap();
+        let value = 10.0 * generation as f32;
+        here.load(generation, 0, Some(&[7]), &[value], 1).unwrap();
+        here.control(NodeRequest::FinishLoad {
+            table,
+            generation: id,
+        })
+        .unwrap();
+        assert!(here.attach(generation).is_err(), "it is not published");
+        world.change(|map| {
+            map.state = TableState::Sealed;
+            map.previous = map.generation;
+            map.generation = id;
+        });
+        let rows = here.pull(1, generation, Missing::Error, &[7]).unwrap();
+        assert_eq!(rows[0].1, [value]);
+        assert!(!mutable.is_live());
+        let (shard, files) = here.attach(generation).unwrap();
+        assert_eq!(shard.region.state, RegionState::Sealed);
+        sealed.push((shard.region.region, open((shard, files)), value));
+    }
+    for (_, attached, value) in &sealed {
+        assert_eq!(read(attached, 7), (Status::Found as u8, *value));
+    }
+    // The first one is neither published nor kept for a rollback.
+    let (_, drained, mut detach) = here.renew(0);
+    let mutable = detach
+        .iter()
+        .position(|region| sealed.iter().all(|(r, ..)| r != region));
+    detach.remove(mutable.unwrap());
+    assert_eq!(detach, [sealed[0].0]);
+    assert!(here.attach(1).is_err());
+    here.renew(drained);
+    until("the first one's end", || !sealed[0].1.is_live());
+    assert_eq!(read(&sealed[0].1, 7).0, 0);
+    assert!(sealed[1].1.is_live() && sealed[2].1.is_live());
+}
+
+/// I-13: a grant that goes takes the regions along at the next renewal.
+#[test]
+fn without_a_grant_there_is_no_lease_on_its_regions() {
+    let world = World::new();
+    let node = world.start();
+    let client = world.client(&node);
+    let (here, _) = filled(&world, &client);
+    here.renew(0);
+    let (shard, _) = here.attach(0).unwrap();
+    let mut grants = Vec::new();
+    world.change(|map| grants = std::mem::take(&mut map.grants));
+    until("the node to hear", || {
+        here.renew(0).2 == [shard.region.region]
+    });
+    let refusal = here.attach(0).unwrap_err();
+    assert!(matches!(refusal, Refusal::NotPermitted { .. }), "{refusal}");
+    let (_, drained, _) = here.renew(0);
+    assert_eq!(here.renew(drained).2, []);
+    world.change(|map| map.grants = grants);
+    here.attach(0).unwrap();
+    assert_eq!(here.renew(drained).2, []);
+}
+
+#[test]
+fn only_holders_of_a_ticket_are_let_in() {
+    let world = World::new();
+    let node = world.start();
+    world.create(spec(1, sgd(1.0)));
+    let other = world.peer(&node, Role::Node, "n2");
+    let refusal = other.control(NodeRequest::LocalAccess).unwrap_err();
+    assert!(
+        matches!(refusal, Refusal::PermissionDenied { .. }),
+        "{refusal}"
+    );
+
+    let client = world.client(&node);
+    let access = client.control(NodeRequest::LocalAccess).unwrap();
+    let NodeResponse::LocalAccess { socket, ticket } = access else {
+        panic!("{access:?}");
+    };
+    let connect = |ticket| {
+        let deadline = Instant::now() + Duration::from_secs(20);
+        let link = LocalLink::connect(&socket, ticket, deadline);
+        client.handle.block_on(link)
+    };
+    let error = connect([7; 32]).unwrap_err().to_string();
+    assert!(error.contains("unknown or used ticket"), "{error}");
+    connect(ticket).unwrap();
+    assert!(connect(ticket).is_err(), "a ticket is good once");
+    drop(client);
+    node.shutdown();
+
+    let node = world.start_with(false);
+    let client = world.client(&node);
+    let refusal = client.control(NodeRequest::LocalAccess).unwrap_err();
+    assert!(refusal.to_string().contains("--no-local"), "{refusal}");
+    let answer = client.control(NodeRequest::Describe { table: TABLE });
+    let Ok(NodeResponse::Shards(shards)) = answer else {
+        panic!("{answer:?}");
+    };
+    let paths = world.medium(&shards[0].1).paths;
+    assert!(paths.iter().all(|path| path.kind == PathKind::Quic));
+}

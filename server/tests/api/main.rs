@@ -1,0 +1,11 @@
+//! Tests of `mneme-server` through its public interface. They are one program, which is compiled and
+//! linked once.
+
+#![allow(clippy::unwrap_used, reason = "a panic is a failed test")]
+
+mod changes;
+mod grants;
+mod local;
+mod node;
+mod sessions;
+mod support;

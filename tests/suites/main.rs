@@ -1,0 +1,34 @@
+//! Tests of several crates together, most of them with the real binary. They are one program, so
+//! that the client's generic code is compiled once. Each module is a suite:
+//! `cargo nextest run --test suites durability::` runs one.
+
+#![forbid(unsafe_code)]
+#![allow(clippy::unwrap_used, reason = "a panic is a failed test")]
+
+mod availability;
+mod certificates;
+mod cli;
+mod clients;
+mod cxl;
+mod disaster;
+mod durability;
+mod engram;
+mod faults;
+mod files;
+mod fuzz;
+mod grants;
+mod hostile;
+mod members;
+mod membership;
+mod networks;
+mod numerics;
+mod outages;
+mod paths;
+mod pools;
+mod programs;
+mod rdma;
+mod released;
+mod retries;
+mod storm;
+mod threads;
+mod versions;

@@ -1,0 +1,14 @@
+//! The paths to a row: the same answers by each, leases that end, and what the command line says.
+//!
+//! Everything runs on one host, so a client may read a node's memory in place (`local`) or ask for
+//! frames (`quic`). Where a test is about one of them it forces it.
+
+mod answers;
+mod commands;
+mod fences;
+mod writers;
+
+use mneme_client::PathChoice;
+
+/// All that can be asked for.
+const PATHS: [PathChoice; 3] = [PathChoice::Local, PathChoice::Quic, PathChoice::Auto];
