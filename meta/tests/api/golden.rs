@@ -269,6 +269,7 @@ fn spec_of_3() -> TableSpec {
         key_type: KeyType::String,
         tier: TierChoice::Dram,
         rdma_reads: false,
+        padding_key: None,
         ..full_spec("named")
     }
 }
