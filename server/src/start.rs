@@ -231,7 +231,7 @@ impl Background for Node {
     }
 
     async fn load_rows(&self, body: Bytes) -> Result<(), Refusal> {
-        self.holdings().load_rows(body).await
+        self.loads().load_rows(body).await
     }
 
     async fn control(
@@ -239,7 +239,7 @@ impl Background for Node {
         peer: &Principal,
         request: NodeRequest,
     ) -> Result<NodeResponse, Refusal> {
-        self.holdings().control(peer, request).await
+        self.answer_control(peer, request).await
     }
 
     async fn stopped(&self) {

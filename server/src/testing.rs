@@ -26,7 +26,7 @@ use zerocopy::little_endian::U64;
 use crate::engine::Engine;
 use crate::shard::Shard;
 use crate::shard::rules::TableRules;
-use crate::tables::{MutableShard, Place, SealedSet, Table};
+use crate::tables::{LocalShard, MutableShard, SealedSet, Table};
 
 /// A hashed f32 table of dim 1 and one shard, without an optimizer.
 pub fn spec(name: &str) -> TableSpec {
@@ -115,7 +115,7 @@ pub fn table(id: u64, spec: TableSpec) -> Table {
         let writer = store(&rules, shard, &pool);
         let core = Shard::new(Arc::clone(&rules), shard, EPOCH, writer);
         let mutable = Some(Arc::new(MutableShard::new(core, EPOCH, Generation(1))));
-        Place {
+        LocalShard {
             epoch: EPOCH,
             began: EPOCH,
             mine: true,

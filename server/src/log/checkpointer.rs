@@ -8,7 +8,7 @@ use std::time::Instant;
 use super::checkpoint::{self, Between};
 use super::disk::Result;
 use super::journal::Journal;
-use super::schedule::{Plan, Schedule, Standing};
+use super::schedule::{JournalUsage, Plan, Schedule};
 use super::segments::Cut;
 use super::{Log, LogError};
 use crate::clock::now_ms;
@@ -51,10 +51,10 @@ impl Checkpointer {
         // Read before the pins: a record that no pin shows stands behind it.
         let end = log.queue.state().end;
         let journals = log.journals();
-        let (mut standings, mut checkpoints, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let (mut usages, mut checkpoints, mut bytes) = (Vec::new(), Vec::new(), 0);
         for journal in &journals {
             let state = journal.state();
-            standings.push(Standing {
+            usages.push(JournalUsage {
                 pin: state.pin,
                 shard_bytes: state.shard_bytes,
                 is_live: state.shard.strong_count() > 0,
@@ -70,7 +70,7 @@ impl Checkpointer {
         counters.checkpoint_bytes.store(bytes, Ordering::Relaxed);
         counters.free_bytes.store(free, Ordering::Relaxed);
         let room = free.saturating_add(counters.log_bytes.load(Ordering::Relaxed));
-        let plan = self.schedule.plan(&standings, end, room, now_ms);
+        let plan = self.schedule.plan(&usages, end, room, now_ms);
         let cut = Cut {
             floor: plan.floor,
             checkpoints,

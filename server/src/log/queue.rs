@@ -45,15 +45,15 @@ pub(super) struct Queue {
     durable: AtomicU64,
     /// Tells tasks of a change in either.
     changed: Notify,
-    pub(super) writer: Bell,
-    pub(super) checkpointer: Bell,
+    pub(super) writer: Wakeup,
+    pub(super) checkpointer: Wakeup,
 }
 
 /// Wakes one thread; a ring before it sleeps is not lost.
 #[derive(Debug, Default)]
-pub(super) struct Bell(Mutex<bool>, Condvar);
+pub(super) struct Wakeup(Mutex<bool>, Condvar);
 
-impl Bell {
+impl Wakeup {
     pub(super) fn ring(&self) {
         if !std::mem::replace(&mut *lock(&self.0), true) {
             self.1.notify_one();
@@ -93,8 +93,8 @@ impl Queue {
             }),
             durable: end.into(),
             changed: Notify::new(),
-            writer: Bell::default(),
-            checkpointer: Bell::default(),
+            writer: Wakeup::default(),
+            checkpointer: Wakeup::default(),
         }
     }
 

@@ -50,7 +50,7 @@ impl Found {
         let Some(gap) = &self.gap else {
             return Ok(());
         };
-        let goes_on = records.last().is_some_and(|last| last.spot >= gap.end);
+        let goes_on = records.last().is_some_and(|last| last.location >= gap.end);
         let needed = records.iter().filter(|record| record.index.0 > last);
         match goes_on && needed.zip(last + 1..).all(|(r, next)| r.index.0 == next) {
             true => Ok(()),
@@ -135,7 +135,8 @@ impl Log {
             return unfit(format!("it needs entry {seen}, which the log lacks"));
         }
         primary.attach(&journal);
-        let position = |record: &Located| found.starts[record.spot.segment] + record.spot.offset;
+        let position =
+            |record: &Located| found.starts[record.location.segment] + record.location.offset;
         let mut state = journal.state();
         (state.pin, state.checkpointed) = (needed.first().map(position), checkpointed);
         state.shard = Arc::downgrade(shard);
@@ -151,13 +152,13 @@ impl Log {
         mut take: impl FnMut(&mut Work) -> std::result::Result<(), Unfit>,
     ) -> Result<()> {
         let (mut work, mut bytes) = (Work::default(), Vec::new());
-        for records in records.chunk_by(|a, b| a.spot.segment == b.spot.segment) {
-            let segment = found.segments[records[0].spot.segment];
+        for records in records.chunk_by(|a, b| a.location.segment == b.location.segment) {
+            let segment = found.segments[records[0].location.segment];
             let file = self.disk.expect(&segment.name())?;
             for record in records {
-                let damaged = |why| LogError::damaged(file.path(), record.spot.offset, why);
+                let damaged = |why| LogError::damaged(file.path(), record.location.offset, why);
                 bytes.resize(record.bytes as usize, 0);
-                file.read(record.spot.offset, &mut bytes)?;
+                file.read(record.location.offset, &mut bytes)?;
                 let decoded = work.entry.decode(&bytes);
                 decoded.map_err(|error| damaged(error.to_string()))?;
                 take(&mut work).map_err(|unfit| match unfit {

@@ -16,7 +16,7 @@ const NUMBERS_SKIPPED: u64 = 1 << 32;
 
 /// A byte of the log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Spot {
+pub(super) struct Location {
     /// Index into the manifest's segments.
     pub(super) segment: usize,
     pub(super) offset: u64,
@@ -27,7 +27,7 @@ pub(super) struct Spot {
 pub(super) struct Located {
     pub(super) index: LogIndex,
     pub(super) rows: u64,
-    pub(super) spot: Spot,
+    pub(super) location: Location,
     /// 0 for the record that begins a journal.
     pub(super) bytes: u64,
 }
@@ -36,7 +36,7 @@ pub(super) struct Located {
 #[derive(Debug, Clone)]
 pub(super) struct Gap {
     /// Where the log goes on behind them.
-    pub(super) end: Spot,
+    pub(super) end: Location,
     pub(super) error: LogError,
 }
 
@@ -50,10 +50,10 @@ pub(super) struct Scan {
     /// Whether that gap is at the log's end, so that no journal can be recovered.
     pub(super) lacks_end: bool,
     /// Where the next group goes, and its number.
-    pub(super) end: Spot,
+    pub(super) end: Location,
     pub(super) next_group: u64,
     /// Where the last group stands, and its span: it may be in the page cache only.
-    pub(super) tail: Option<(Spot, u64)>,
+    pub(super) tail: Option<(Location, u64)>,
     /// The number that each segment begins with.
     pub(super) first_groups: Vec<u64>,
 }
@@ -127,7 +127,7 @@ impl Scanner<'_> {
                 _ => format!("the file has {bytes} B of its {} B", listed.bytes),
             };
             let offset = bytes;
-            self.short = Some(self.damaged(Spot { segment, offset }, why));
+            self.short = Some(self.damaged(Location { segment, offset }, why));
         }
         Ok(())
     }
@@ -142,7 +142,7 @@ impl Scanner<'_> {
         let from = |offset: u64| bytes.get(offset as usize..).unwrap_or_default();
         let mut offset = 0;
         while !from(offset).is_empty() {
-            let here = Spot { segment, offset };
+            let here = Location { segment, offset };
             offset += PAGE_BYTES;
             let Some(header) = self.header(from(here.offset)) else {
                 continue;
@@ -162,11 +162,11 @@ impl Scanner<'_> {
     }
 
     /// The log goes at least as far as this header.
-    fn reach(&mut self, here: Spot, header: &Header) {
+    fn reach(&mut self, here: Location, header: &Header) {
         let (expected, short) = (self.scan.next_group, self.short.take());
         if header.number > expected {
             let lost = match self.marked && here.segment > self.scan.end.segment {
-                true => Spot { offset: 0, ..here },
+                true => Location { offset: 0, ..here },
                 false => self.scan.end,
             };
             let why = format!("group {expected} of the log is damaged or missing");
@@ -177,14 +177,14 @@ impl Scanner<'_> {
         self.marked = header.bytes == 0;
     }
 
-    fn take(&mut self, group: Spot, behind: u64, records: &[Record<'_>]) {
+    fn take(&mut self, group: Location, behind: u64, records: &[Record<'_>]) {
         for record in records {
             if let Some(located) = self.scan.records.get_mut(&record.journal) {
                 let offset = group.offset + record.offset;
                 located.push(Located {
                     index: record.index,
                     rows: record.rows,
-                    spot: Spot { offset, ..group },
+                    location: Location { offset, ..group },
                     bytes: record.entry.len() as u64,
                 });
             }
@@ -194,9 +194,9 @@ impl Scanner<'_> {
         self.scan.next_group += 1;
     }
 
-    fn damaged(&self, spot: Spot, why: String) -> LogError {
-        let name = self.manifest.segments[spot.segment].name();
-        LogError::damaged(&self.disk.path().join(name), spot.offset, why)
+    fn damaged(&self, location: Location, why: String) -> LogError {
+        let name = self.manifest.segments[location.segment].name();
+        LogError::damaged(&self.disk.path().join(name), location.offset, why)
     }
 }
 

@@ -15,7 +15,7 @@ use crate::limits::{
 
 /// What counts of one journal.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Standing {
+pub(super) struct JournalUsage {
     pub(super) pin: Option<Position>,
     pub(super) shard_bytes: u64,
     /// Whether its shard is in memory, so that a checkpoint can be made.
@@ -59,7 +59,7 @@ impl Schedule {
     /// `room_bytes` is what the log's files take and what is free beside them.
     pub(super) fn plan(
         &mut self,
-        journals: &[Standing],
+        journals: &[JournalUsage],
         end: Position,
         room_bytes: u64,
         now_ms: u64,
@@ -70,7 +70,7 @@ impl Schedule {
         let is_idle = now_ms - self.end.1 >= CHECKPOINT_IDLE_MS;
         let live = || journals.iter().filter(|journal| journal.is_live);
         // The fsyncs of a small checkpoint cost as much as a few pieces.
-        let cost = |journal: &Standing| match journal.pin {
+        let cost = |journal: &JournalUsage| match journal.pin {
             Some(_) => journal.shard_bytes.max(4 * CHECKPOINT_PIECE_BYTES),
             None => journal.shard_bytes,
         };
@@ -125,8 +125,8 @@ mod tests {
     const GB: u64 = 1 << 30;
     const ROOM: u64 = 1000 * GB;
 
-    fn shard(pin: u64) -> Standing {
-        Standing {
+    fn shard(pin: u64) -> JournalUsage {
+        JournalUsage {
             pin: Some(pin),
             shard_bytes: GB,
             is_live: true,

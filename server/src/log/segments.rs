@@ -13,7 +13,7 @@ use zerocopy::IntoBytes;
 use super::disk::{Disk, DiskFile, Result};
 use super::group::{HEADER_BYTES, Header, PAGE_BYTES, span};
 use super::manifest::{Manifest, SegmentFile};
-use super::scan::{Scan, Spot};
+use super::scan::{Location, Scan};
 use super::{JournalId, LogError, Position};
 use crate::limits::SEGMENT_BYTES_MIN;
 
@@ -21,9 +21,9 @@ static ZEROS: [u8; PAGE_BYTES as usize] = [0; _];
 
 /// Why the files were not changed.
 #[derive(Debug)]
-pub(super) enum Trouble {
+pub(super) enum WriteFailure {
     /// Nothing has happened, and it may be tried again.
-    Passing(LogError),
+    Transient(LogError),
     /// Nobody knows what is on the disk. After a failed fsync the kernel may call pages clean that
     /// it never wrote, so a second one would prove nothing.
     Fatal(LogError),
@@ -57,7 +57,7 @@ pub(super) struct Segments {
     /// The first segments of the manifest; the others are spare. The last one is being written.
     used: VecDeque<Used>,
     /// The last process's last group, until it is written anew.
-    tail: Option<(Spot, u64)>,
+    tail: Option<(Location, u64)>,
     file: Option<Box<dyn DiskFile>>,
     offset: u64,
     next_group: u64,
@@ -97,14 +97,14 @@ impl Segments {
 
     /// Makes what was found durable, and gets ready to write behind it (I-1).
     pub(super) fn resume(&mut self) -> Result<()> {
-        if let Some((spot, bytes)) = self.tail.take() {
+        if let Some((location, bytes)) = self.tail.take() {
             // Written anew, not only synced: its pages may be those that a failed fsync left clean.
             let file = self
                 .disk
-                .expect(&self.manifest.segments[spot.segment].name())?;
-            let mut tail = vec![0; bytes.min(file.bytes()? - spot.offset) as usize];
-            file.read(spot.offset, &mut tail)?;
-            file.write(spot.offset, &[&tail])?;
+                .expect(&self.manifest.segments[location.segment].name())?;
+            let mut tail = vec![0; bytes.min(file.bytes()? - location.offset) as usize];
+            file.read(location.offset, &mut tail)?;
+            file.write(location.offset, &[&tail])?;
             file.sync()?;
         }
         if let Some(current) = self.used.len().checked_sub(1) {
@@ -142,14 +142,14 @@ impl Segments {
     }
 
     /// Bytes of records that the next group may have.
-    pub(super) fn room(&self) -> u64 {
+    pub(super) fn free_bytes(&self) -> u64 {
         let current = self.used.len().checked_sub(1);
         let bytes = current.map_or(0, |at| self.manifest.segments[at].bytes);
         bytes.saturating_sub(self.offset + PAGE_BYTES + HEADER_BYTES as u64)
     }
 
-    /// Writes records that have [`Segments::room`] as one group, and syncs it. `end` is the
-    /// position behind them. A failure is [`Trouble::Fatal`].
+    /// Writes records that have [`Segments::free_bytes`] as one group, and syncs it. `end` is the
+    /// position behind them. A failure is [`WriteFailure::Fatal`].
     pub(super) fn write(&mut self, records: &[&[u8]], end: Position) -> Result<()> {
         let (Some(file), Some(used)) = (&self.file, self.used.back_mut()) else {
             unreachable!("a log without a segment has no room");
@@ -175,10 +175,14 @@ impl Segments {
     }
 
     /// Goes over to the next segment, with room for `record_bytes` at least.
-    pub(super) fn advance(&mut self, record_bytes: u64) -> std::result::Result<(), Trouble> {
+    pub(super) fn advance(&mut self, record_bytes: u64) -> std::result::Result<(), WriteFailure> {
         self.provide(record_bytes)?;
         let next = self.manifest.segments[self.used.len()];
-        self.file = Some(self.disk.expect(&next.name()).map_err(Trouble::Passing)?);
+        self.file = Some(
+            self.disk
+                .expect(&next.name())
+                .map_err(WriteFailure::Transient)?,
+        );
         self.offset = 0;
         self.used.push_back(Used {
             first_group: self.next_group,
@@ -188,7 +192,7 @@ impl Segments {
     }
 
     /// Sees to it that the next segment is there, with room for `record_bytes` at least.
-    pub(super) fn provide(&mut self, record_bytes: u64) -> std::result::Result<(), Trouble> {
+    pub(super) fn provide(&mut self, record_bytes: u64) -> std::result::Result<(), WriteFailure> {
         let needed = span(record_bytes) + PAGE_BYTES;
         let spare = self.manifest.segments.get(self.used.len());
         if spare.is_some_and(|spare| spare.bytes >= needed) {
@@ -202,9 +206,9 @@ impl Segments {
         };
         let mut manifest = self.manifest.clone();
         manifest.segments.insert(self.used.len(), segment);
-        let made = self.make(segment).map_err(Trouble::Passing);
+        let made = self.make(segment).map_err(WriteFailure::Transient);
         let listed = made.and_then(|()| self.replace(manifest));
-        if let Err(Trouble::Passing(_)) = listed {
+        if let Err(WriteFailure::Transient(_)) = listed {
             // What stays is removed at the next start.
             let _ = self.disk.remove(&segment.name());
         }
@@ -221,7 +225,7 @@ impl Segments {
     }
 
     /// Cuts segments off the front. Answers the names of files that are no part of the log then.
-    pub(super) fn cut(&mut self, cut: Cut) -> std::result::Result<Vec<String>, Trouble> {
+    pub(super) fn cut(&mut self, cut: Cut) -> std::result::Result<Vec<String>, WriteFailure> {
         self.segment_bytes = cut.segment_bytes;
         let closed = self.used.iter().take(self.used.len().saturating_sub(1));
         let count = closed.take_while(|used| used.end <= cut.floor).count();
@@ -247,9 +251,11 @@ impl Segments {
         Ok(unlisted)
     }
 
-    fn replace(&mut self, manifest: Manifest) -> std::result::Result<(), Trouble> {
-        manifest.prepare(&*self.disk).map_err(Trouble::Passing)?;
-        Manifest::install(&*self.disk).map_err(Trouble::Fatal)?;
+    fn replace(&mut self, manifest: Manifest) -> std::result::Result<(), WriteFailure> {
+        manifest
+            .prepare(&*self.disk)
+            .map_err(WriteFailure::Transient)?;
+        Manifest::install(&*self.disk).map_err(WriteFailure::Fatal)?;
         self.manifest = manifest;
         Ok(())
     }

@@ -12,7 +12,7 @@ use super::manifest::Manifest;
 use super::queue::Queued;
 use super::recovery::Found;
 use super::scan::scan;
-use super::segments::{Segments, Trouble};
+use super::segments::{Segments, WriteFailure};
 use crate::limits::LOG_TICK;
 
 #[derive(Debug)]
@@ -88,14 +88,14 @@ impl Writer {
             self.segments.resume()?;
             self.is_dormant = false;
         }
-        let written = passing(self.write_backlog())?;
+        let written = split_fatal(self.write_backlog())?;
         // A cut that finds no room comes again.
         if let Some(cut) = cut
-            && let Ok(unlisted) = passing(self.segments.cut(cut))?
+            && let Ok(unlisted) = split_fatal(self.segments.cut(cut))?
         {
             log.queue.state().garbage.extend(unlisted);
         }
-        let no_segment = written.and(passing(self.segments.provide(0))?).err();
+        let no_segment = written.and(split_fatal(self.segments.provide(0))?).err();
         let bytes = self.segments.bytes();
         log.counters.log_bytes.store(bytes, Ordering::Relaxed);
         let was_full = log.queue.state().no_segment.is_some();
@@ -109,9 +109,9 @@ impl Writer {
         Ok(())
     }
 
-    fn write_backlog(&mut self) -> std::result::Result<(), Trouble> {
+    fn write_backlog(&mut self) -> std::result::Result<(), WriteFailure> {
         while let Some(first) = self.backlog.front() {
-            let (room, mut bytes) = (self.segments.room(), 0);
+            let (room, mut bytes) = (self.segments.free_bytes(), 0);
             let records = self.backlog.iter().map(|record| &record.bytes[..]);
             let fits = |record: &&[u8]| {
                 bytes += record.len() as u64;
@@ -125,7 +125,9 @@ impl Writer {
                 continue;
             }
             let end = self.backlog[count - 1].end;
-            self.segments.write(&records, end).map_err(Trouble::Fatal)?;
+            self.segments
+                .write(&records, end)
+                .map_err(WriteFailure::Fatal)?;
             self.log.counters.syncs.fetch_add(1, Ordering::Relaxed);
             self.log.queue.set_durable(end);
             self.backlog.drain(..count);
@@ -134,11 +136,11 @@ impl Writer {
     }
 }
 
-/// Fatal trouble as the outer error, passing trouble as the inner one.
-fn passing<T>(done: std::result::Result<T, Trouble>) -> Result<Result<T>> {
+/// A fatal failure becomes the outer error, a transient one the inner error.
+fn split_fatal<T>(done: std::result::Result<T, WriteFailure>) -> Result<Result<T>> {
     match done {
         Ok(done) => Ok(Ok(done)),
-        Err(Trouble::Passing(error)) => Ok(Err(error)),
-        Err(Trouble::Fatal(error)) => Err(error),
+        Err(WriteFailure::Transient(error)) => Ok(Err(error)),
+        Err(WriteFailure::Fatal(error)) => Err(error),
     }
 }

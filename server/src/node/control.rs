@@ -6,14 +6,14 @@ use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 
-use super::holdings::Holdings;
+use super::Node;
 
-impl Holdings {
+impl Node {
     /// Works on a control request of `peer`, other than those about sessions.
     ///
     /// # Errors
     /// The request's refusal.
-    pub(crate) async fn control(
+    pub(crate) async fn answer_control(
         &self,
         peer: &Principal,
         request: NodeRequest,
@@ -23,15 +23,15 @@ impl Holdings {
                 table,
                 generation,
                 shards,
-            } => self.begin_load(peer, table, generation, shards).await,
+            } => self.loads.begin_load(peer, table, generation, shards).await,
             NodeRequest::FinishLoad { table, generation } => {
-                self.finish_load(table, generation).await
+                self.loads.finish_load(table, generation).await
             }
             NodeRequest::AbandonLoad { table, generation } => {
-                self.abandon_load(table, generation).await
+                self.loads.abandon_load(table, generation).await
             }
             NodeRequest::SealShards { table, generation } => {
-                self.seal_shards(table, generation).await
+                self.loads.seal_shards(table, generation).await
             }
             NodeRequest::Scan {
                 table,
@@ -41,7 +41,7 @@ impl Holdings {
                 rows_max,
             } => self.scan(table, shard, generation, cursor, rows_max).await,
             NodeRequest::Describe { table } => self.describe(table).await,
-            NodeRequest::Persist { table } => self.persist(table).await,
+            NodeRequest::Persist { table } => self.holdings.persist(table).await,
             NodeRequest::OpenSessions { .. }
             | NodeRequest::VoidSequence { .. }
             | NodeRequest::PoolAccess
@@ -58,9 +58,9 @@ impl Holdings {
     }
 
     async fn describe(&self, table: TableId) -> Result<NodeResponse, Refusal> {
-        let table = self.table(table).await?;
+        let table = self.holdings.table(table).await?;
         table.check_in_service()?;
-        let pools = &self.pools;
+        let pools = self.pools();
         let mutable = table
             .shards()
             .map(|(s, m)| (s, pools.describe_mutable(m.core().rows())));

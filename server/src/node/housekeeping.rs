@@ -1,4 +1,4 @@
-//! What the node does every little while, whoever asks for it or not.
+//! Periodic background work of a node.
 
 use std::sync::Arc;
 
@@ -23,19 +23,19 @@ impl Node {
         }
     }
 
-    /// Every little while: counts for the catalogue, loads that nobody goes on with.
-    pub(crate) async fn keep_house(self: Arc<Self>) {
+    /// At each tick: ends idle loads, counts rows for the catalogue, and maintains memory.
+    pub(crate) async fn housekeeping(self: Arc<Self>) {
         let mut tick = tokio::time::interval(TICK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tick.tick().await;
-            self.holdings.forget_idle_loads().await;
+            self.loads.forget_idle_loads().await;
             self.sharing().forget_idle();
             let tables = self.engine().tables.all();
             block_in_place(|| {
                 let counts = tables.iter().filter_map(|table| count(table)).collect();
                 *self.catalogue.counts() = Some(counts);
-                tables.iter().for_each(|table| settle_memory(table));
+                tables.iter().for_each(|table| maintain_memory(table));
             });
             for table in tables {
                 if let Err(refusal) = self.holdings.check_log(&table).await {
@@ -60,9 +60,9 @@ fn count(table: &Table) -> Option<TableCount> {
 
 /// Ends the growth of indexes whose last push is over: two of them would stand until the next. Then
 /// makes huge pages of some of what has grown.
-fn settle_memory(table: &Table) {
+fn maintain_memory(table: &Table) {
     for (shard, mutable) in table.shards() {
-        let settle = || {
+        let maintain = || {
             // What a request has left that was given up while it waited for the disk.
             mutable.core().commit(&mut Work::default());
             while mutable
@@ -79,7 +79,7 @@ fn settle_memory(table: &Table) {
             }
             Ok::<_, PoolError>(())
         };
-        if let Err(error) = settle() {
+        if let Err(error) = maintain() {
             let table = &table.spec.name;
             tracing::warn!(%table, %shard, %error, "an index could not end its growth");
         }

@@ -1,11 +1,12 @@
-//! A storage node: one process's memory, shards and life in a cluster.
+//! A storage node: the memory and the shards of one process, and its membership in a cluster.
 //!
-//! It has three parts: who it is in the cluster, its connection to the catalogue, and what it
-//! holds. All of them work in the background; the serving thread only finds their results in the
-//! engine, so that no pull waits for them.
+//! `storage` has the shards in memory and on disk, `holdings` keeps them as the catalogue's maps
+//! require, `loads` builds sealed versions, and `recovery` reads mutable shards after a start. All
+//! of them work in the background. Serving threads find the results in the engine, so that no pull
+//! waits for them.
 //!
 //! ```text
-//! directory <- catalogue <- holdings <- loads, watch, recover, rebuild, control, housekeeping
+//! directory <- catalogue <- storage <- holdings <- loads, recovery <- Node: watch, control, ...
 //! ```
 
 mod catalogue;
@@ -15,11 +16,14 @@ mod error;
 mod holdings;
 mod housekeeping;
 mod loads;
+mod parallel;
 mod rebuild;
-mod recover;
+mod recovery;
+mod retry;
 mod scan;
-mod side_by_side;
+mod storage;
 mod unregistered;
+mod verify_sealed;
 mod watch;
 
 use std::pin::Pin;
@@ -38,9 +42,13 @@ use crate::log::{Log, LogThreads};
 use crate::pools::Pools;
 use crate::sharing::Sharing;
 use crate::sharing::rdma::RdmaSharing;
-use catalogue::{CatalogueConnection, Newcomer, Registration, Revoked};
+use catalogue::{Applicant, CatalogueConnection, Revoked};
 use directory::{DataDir, DataError};
-use holdings::{HeldTable, Holdings};
+use holdings::Holdings;
+use loads::Loads;
+use recovery::Recovery;
+use storage::{HeldTable, Storage, Unverified};
+use verify_sealed::verify_adopted;
 
 pub use error::NodeError;
 
@@ -48,9 +56,11 @@ pub use error::NodeError;
 pub struct Node {
     /// First, so that they have ended when the data directory is unlocked.
     log_threads: LogThreads,
-    registration: Arc<Registration>,
     catalogue: Arc<CatalogueConnection>,
-    holdings: Holdings,
+    storage: Arc<Storage>,
+    holdings: Arc<Holdings>,
+    loads: Loads,
+    recovery: Arc<Recovery>,
     /// Of a process that starts unregistered.
     pending: Option<NodeRegistration>,
 }
@@ -93,7 +103,7 @@ impl Node {
             Log::start(directory.log_folder()?, &journals, process.checkpoint_after)?;
         let tables = found.iter().map(|t| (t.table, HeldTable::found(t, &log)));
         let tables: Vec<_> = tables.collect();
-        let newcomer = Newcomer {
+        let applicant = Applicant {
             name: process.name,
             address: process.address,
             domain: process.domain,
@@ -104,7 +114,7 @@ impl Node {
             has_tables: !tables.is_empty(),
             held: tables.iter().flat_map(|(id, t)| t.contents(*id)).collect(),
         };
-        let mut registered = newcomer.register(&process.catalogue).await?;
+        let mut registered = applicant.register(&process.catalogue).await?;
         let (rebuilt, pending) = (registered.rebuilt, registered.pending.take());
         let sharing = Arc::new(Sharing::new(
             process.socket,
@@ -117,12 +127,24 @@ impl Node {
         let catalogue =
             CatalogueConnection::new(registered, revoked, link, &engine, &sharing, &directory);
         let catalogue = Arc::new(catalogue);
+        let storage = Arc::new(Storage {
+            cluster: catalogue.registration.cluster,
+            pools: Arc::clone(&catalogue.pools),
+            directory,
+            log,
+            sharing,
+            unverified: Unverified::default(),
+        });
+        let holdings = Holdings::new(catalogue, engine, storage, tables, rebuilt);
+        let holdings = Arc::new(holdings);
         Ok(Arc::new(Self {
             log_threads,
-            registration: Arc::clone(&catalogue.registration),
-            catalogue: Arc::clone(&catalogue),
+            catalogue: Arc::clone(&holdings.catalogue),
+            storage: Arc::clone(&holdings.storage),
+            loads: Loads::new(&holdings),
+            recovery: Arc::new(Recovery::new(&holdings)),
+            holdings,
             pending,
-            holdings: Holdings::new(catalogue, engine, sharing, directory, log, tables, rebuilt),
         }))
     }
 
@@ -136,23 +158,19 @@ impl Node {
             Box::pin(Arc::clone(&self.catalogue).heartbeats()),
             Box::pin(Arc::clone(&self.catalogue).deliver_reports()),
             Box::pin(Arc::clone(self).watch()),
-            Box::pin(Arc::clone(self).recover()),
-            Box::pin(Arc::clone(self).keep_house()),
+            Box::pin(Arc::clone(&self.recovery).run()),
+            Box::pin(Arc::clone(self).housekeeping()),
             Box::pin(Arc::clone(self).watch_for_rebuild()),
         ];
         for task in of_registered {
-            let registration = Arc::clone(&self.registration);
+            let registration = Arc::clone(&self.catalogue.registration);
             let task = async move {
                 registration.registered().await;
                 task.await;
             };
             tasks.spawn_on(task, background);
         }
-        let node = Arc::clone(self);
-        tasks.spawn_on(
-            async move { node.holdings.verify_adopted().await },
-            background,
-        );
+        tasks.spawn_on(verify_adopted(Arc::clone(&self.holdings)), background);
         tasks.spawn_on(Arc::clone(&self.catalogue).tend_sessions(), background);
         tasks.spawn_on(Arc::clone(self).watch_devices(), background);
         let (sharing, engine) = (Arc::clone(self.sharing()), Arc::clone(self.engine()));
@@ -174,13 +192,13 @@ impl Node {
     /// What clients on this host are given.
     #[must_use]
     pub fn sharing(&self) -> &Arc<Sharing> {
-        &self.holdings.sharing
+        &self.storage.sharing
     }
 
     /// Its write-ahead log.
     #[must_use]
     pub fn log(&self) -> &Log {
-        &self.holdings.log
+        &self.storage.log
     }
 
     /// Ends all writing to the log, and any recovery.
@@ -191,25 +209,30 @@ impl Node {
     /// Its memory.
     #[must_use]
     pub fn pools(&self) -> &Pools {
-        &self.holdings.pools
+        &self.storage.pools
     }
 
     /// What clients and the catalogue are told.
     #[must_use]
     pub fn address(&self) -> &str {
-        &self.registration.address
+        &self.catalogue.registration.address
     }
 
-    /// What it holds, for requests that take long.
-    pub(crate) const fn holdings(&self) -> &Holdings {
+    /// Its tables, for requests that may wait for the catalogue or the disk.
+    pub(crate) fn holdings(&self) -> &Holdings {
         &self.holdings
+    }
+
+    /// Its loads of sealed versions.
+    pub(crate) const fn loads(&self) -> &Loads {
+        &self.loads
     }
 
     /// Whether all shards that belong here are made or recovered, and the lease is live.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         *self.holdings.followed.borrow()
-            && self.holdings.recovery.is_over()
+            && self.holdings.recovering.is_empty()
             && self.engine().moment().lease_live
     }
 

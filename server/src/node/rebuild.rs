@@ -1,4 +1,4 @@
-//! A catalogue that lost its disks (DESIGN 9): how a node recognises a new one in its place, and
+//! A catalogue that lost its disks: how a node recognises a new one in its place, and
 //! tells it what it remembers, until an operator has it rebuilt.
 //!
 //! Until then the node allocates nothing. It goes on serving sealed rows, which cannot change, and
@@ -40,7 +40,7 @@ impl Node {
             let Ok(found) = found else {
                 continue;
             };
-            if found.cluster == self.registration.cluster {
+            if found.cluster == self.catalogue.registration.cluster {
                 awaits_rebuild.store(false, Ordering::Relaxed);
                 continue;
             }
@@ -67,9 +67,16 @@ impl Node {
             let held = cell.lock().await;
             tables.extend(held.remembered());
         }
-        let (term, pools) = (self.catalogue.term(), &self.holdings.pools);
+        let (term, pools) = (self.catalogue.term(), self.pools());
         let revoked = self.catalogue.revoked.list().await;
         let roster = self.catalogue.roster.lock().await.clone();
-        RememberedTables::new(&self.registration, term, pools, tables, revoked, roster)
+        RememberedTables::new(
+            &self.catalogue.registration,
+            term,
+            pools,
+            tables,
+            revoked,
+            roster,
+        )
     }
 }

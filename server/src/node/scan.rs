@@ -7,7 +7,7 @@ use mneme_proto::mix64::mix64;
 use mneme_proto::refusal::Refusal;
 use tokio::task::block_in_place;
 
-use super::holdings::Holdings;
+use super::Node;
 use crate::limits::{CURSOR_SLOT_BITS, SCAN_BYTES_MAX};
 use crate::shard::rules::TableRules;
 use crate::tables::{MutableShard, Source};
@@ -39,7 +39,7 @@ impl Page {
     }
 }
 
-impl Holdings {
+impl Node {
     pub(super) async fn scan(
         &self,
         table: TableId,
@@ -49,13 +49,13 @@ impl Holdings {
         rows_max: u32,
     ) -> Result<NodeResponse, Refusal> {
         let known = self
-            .engine
+            .engine()
             .tables
             .get(table)
             .filter(|t| t.knows_generation(generation));
         let table = match known {
             Some(table) => table,
-            None => self.refresh(table).await?,
+            None => self.holdings.refresh(table).await?,
         };
         let rules = &*table.rules;
         let bytes = rules.row_bytes + size_of::<u64>() + rules.id_bytes_max();
@@ -67,12 +67,12 @@ impl Holdings {
             .unwrap_or_default();
         let mut page = match table.source(generation, shard.0, epoch)? {
             Source::Mutable(mutable) => {
-                self.engine.moment().check_lease()?;
+                self.engine().moment().check_lease()?;
                 block_in_place(|| scan_mutable(rules, shard, mutable, cursor, rows_max))?
             }
             Source::Sealed(sealed) => scan_sealed(rules, shard, sealed, cursor, rows_max),
         };
-        // As a pull reads it, whatever stands in its place (B037).
+        // The padding row reads as zeros, as it does in a pull.
         let mut rows = page
             .keys
             .iter()

@@ -1,5 +1,5 @@
 //! A process that started while its catalogue had no majority, or was lost. It serves the sealed
-//! rows of its last life, which cannot change (I-9), and registers when it can.
+//! rows of the last process, which cannot change (I-9), and registers when it can.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,7 +24,7 @@ impl Node {
         loading.spawn(async move { node.holdings.follow_records().await });
         loop {
             match self.try_to_register(&pending, &remembered).await {
-                Ok(()) if self.registration.is_registered() => return,
+                Ok(()) if self.catalogue.registration.is_registered() => return,
                 Ok(()) | Err(NodeError::Catalogue(CatalogueError::Unreachable { .. })) => {}
                 Err(error) => return self.catalogue.stop.request(error),
             }
@@ -41,7 +41,10 @@ impl Node {
         let Some(found) = find_majority(&link, CATALOGUE_DEADLINE).await? else {
             return Ok(());
         };
-        let (own, awaits_rebuild) = (self.registration.cluster, &self.catalogue.awaits_rebuild);
+        let (own, awaits_rebuild) = (
+            self.catalogue.registration.cluster,
+            &self.catalogue.awaits_rebuild,
+        );
         if found.cluster == own {
             if awaits_rebuild.load(Ordering::Relaxed) {
                 return Err(NodeError::Rebuilt);
@@ -50,7 +53,11 @@ impl Node {
             return self.catalogue.register_late(pending.clone(), before).await;
         }
         if !found.young {
-            return Err(holdings.directory.other_cluster(own, found.cluster).into());
+            return Err(self
+                .storage
+                .directory
+                .other_cluster(own, found.cluster)
+                .into());
         }
         if !awaits_rebuild.swap(true, Ordering::Relaxed) {
             say_that_it_waits();

@@ -14,33 +14,16 @@ use mneme_proto::map::TableMap;
 use mneme_proto::refusal::Refusal;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::{JoinSet, yield_now};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::Node;
 use super::catalogue::unexpected;
 use super::error::internal;
-use crate::limits::{CATALOGUE_DEADLINE, CHANGE_WAIT, RETRY_PAUSE, TABLES_AT_ONCE, WATCH_WAIT};
+use super::retry::until_done;
+use crate::limits::{CATALOGUE_DEADLINE, CHANGE_WAIT, TABLES_AT_ONCE, WATCH_WAIT};
 
 /// Archived maps of all tables with a replica here.
 type Maps = BTreeMap<TableId, Vec<u8>>;
-
-/// Repeats a step until it succeeds.
-pub(super) async fn until_done<T, F: Future<Output = Result<T, Refusal>>>(
-    what: &str,
-    step: impl Fn() -> F,
-) -> T {
-    let mut pause = RETRY_PAUSE[0];
-    loop {
-        match step().await {
-            Ok(done) => return done,
-            Err(refusal) => tracing::warn!(%refusal, "{what} is tried again"),
-        }
-        // A node that has stopped meanwhile has no timers: its tasks end here.
-        yield_now().await;
-        sleep(pause).await;
-        pause = (pause * 2).min(RETRY_PAUSE[1]);
-    }
-}
 
 impl Node {
     /// Follows all tables, then every change, until it is dropped.
@@ -61,7 +44,7 @@ impl Node {
 
     /// The maps, none older than the revision that comes with them.
     async fn all_maps(&self) -> Result<(Revision, Maps), Refusal> {
-        let (node, mut all, mut first) = (self.registration.node, Maps::new(), None);
+        let (node, mut all, mut first) = (self.catalogue.registration.node, Maps::new(), None);
         loop {
             let after = all.keys().next_back().copied().unwrap_or_default();
             let answer = self
@@ -102,18 +85,12 @@ impl Node {
                 let failed = follow.await.is_err();
                 drop(turn);
                 if failed {
-                    node.follow_table(table).await;
+                    node.holdings.follow_table(table).await;
                 }
             });
         }
         while tasks.join_next().await.is_some() {}
         self.holdings.all_followed();
-    }
-
-    /// Follows a table's newest map, however many tries that takes.
-    pub(super) async fn follow_table(&self, table: TableId) {
-        let what = format!("following table #{table}");
-        until_done(&what, || self.holdings.follow_change(table)).await;
     }
 
     /// The next changes after `from`; none if all tables must be followed anew.
@@ -147,7 +124,7 @@ impl Node {
             tasks.spawn(async move {
                 match dropped {
                     true => node.holdings.forget(table, Some(revision)).await,
-                    false => node.follow_table(table).await,
+                    false => node.holdings.follow_table(table).await,
                 }
                 drop(running);
             });

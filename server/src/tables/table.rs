@@ -16,9 +16,9 @@ use super::row_limit::Allowance;
 use crate::log::LogError;
 use crate::shard::rules::TableRules;
 
-/// A shard's place on this node.
+/// What this node knows and holds of one shard.
 #[derive(Debug, Clone, Default)]
-pub struct Place {
+pub struct LocalShard {
     /// The shard's epoch in the newest map that the node has seen.
     pub epoch: Epoch,
     /// The epoch in which its mutable rows began.
@@ -67,7 +67,7 @@ pub struct Table {
     /// The generation before, which is kept.
     pub previous: TableGeneration,
     /// One per shard.
-    pub places: Vec<Place>,
+    pub places: Vec<LocalShard>,
     /// Sealed generations that may be read: the published one and the one before.
     pub sealed: BTreeMap<TableGeneration, Arc<SealedSet>>,
 }
@@ -162,7 +162,7 @@ impl Table {
         mutable.ok_or_else(|| self.unavailable(shard, place))
     }
 
-    fn unavailable(&self, shard: u32, place: &Place) -> Refusal {
+    fn unavailable(&self, shard: u32, place: &LocalShard) -> Refusal {
         let name = &self.spec.name;
         let why = match &place.outage {
             Some(outage) => format!("shard {shard} of '{name}' is {outage}"),
@@ -231,7 +231,7 @@ impl Table {
         held.filter_map(|(i, p)| p.mutable.as_ref().map(|m| (ShardIndex(i as u32), m)))
     }
 
-    fn place(&self, shard: u32) -> Result<&Place, Refusal> {
+    fn place(&self, shard: u32) -> Result<&LocalShard, Refusal> {
         self.places
             .get(shard as usize)
             .filter(|place| place.mine)

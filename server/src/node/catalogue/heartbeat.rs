@@ -1,4 +1,4 @@
-//! Heartbeats: they tell the catalogue about the node's pools and renew its lease (DESIGN 10). What
+//! Heartbeats: they tell the catalogue about the node's pools and renew its lease. What
 //! has to happen before a renewal takes effect is in `lease_renewal`.
 
 use std::sync::atomic::Ordering;

@@ -1,5 +1,5 @@
 //! When a lease renewal takes effect: after the node has stopped serving every shard that was
-//! reassigned (I-3, DESIGN 10).
+//! reassigned (I-3).
 //!
 //! The renewal's answer says which shards the node keeps of the tables that changed for it. Nothing
 //! is fetched and no rows are made here, so a renewal takes effect as soon as it arrives.

@@ -34,7 +34,7 @@ use outbox::Outbox;
 
 pub(crate) use certificates::Revoked;
 pub(crate) use number_block::NumberBlock;
-pub(crate) use registration::{Newcomer, Registered, Registration, find_majority};
+pub(crate) use registration::{Applicant, Registered, Registration, find_majority};
 pub(crate) use remembered::{FoundCatalogue, RememberedTables, find_catalogue};
 
 /// The connection of a node that runs.

@@ -4,12 +4,12 @@ use mneme_proto::map::{ShardEntry, TableMap};
 use mneme_proto::refusal::Refusal;
 
 use super::Registration;
-use crate::tables::Place;
+use crate::tables::LocalShard;
 
 impl Registration {
     /// Where the map puts shards on this node, in this life of it. A map that speaks of another
     /// life says nothing about this one: nothing is made of it, and nothing dropped.
-    pub(crate) fn places_of(&self, map: &TableMap) -> Result<Vec<Place>, Refusal> {
+    pub(crate) fn places_of(&self, map: &TableMap) -> Result<Vec<LocalShard>, Refusal> {
         let ours = self.incarnation();
         let own = |node: u32| {
             map.nodes
@@ -23,7 +23,7 @@ impl Registration {
                 let why = format!("a map names incarnation {found} of this node, which is {ours}");
                 return Err(Refusal::Unavailable { why });
             }
-            Ok(Place {
+            Ok(LocalShard {
                 epoch: shard.epoch,
                 began: shard.began,
                 mine: replica.is_some(),

@@ -19,7 +19,7 @@ use crate::limits::{
     HEARTBEAT_INTERVAL, MAJORITY_WAIT, REGISTER_DEADLINE, REMEMBER_INTERVAL, REPLACE_WAIT,
     SILENCE_TOLD,
 };
-use crate::node::directory::{DataDir, Life};
+use crate::node::directory::{DataDir, IncarnationRecord};
 use crate::node::error::NodeError;
 use crate::pools::Pools;
 
@@ -63,8 +63,8 @@ impl Registration {
     }
 
     /// What the data directory keeps of it.
-    pub(super) fn life(&self, term: u64) -> Life {
-        Life {
+    pub(super) fn life(&self, term: u64) -> IncarnationRecord {
+        IncarnationRecord {
             cluster: self.cluster,
             term,
             node: self.node,
@@ -93,11 +93,11 @@ enum Own {
     /// Here; with the life that the process succeeds.
     Found(ClusterId, Option<Incarnation>),
     /// It has no majority, or a new one stands in its place.
-    Away(Life),
+    Away(IncarnationRecord),
 }
 
 /// A process that is to be a node.
-pub(crate) struct Newcomer<'a> {
+pub(crate) struct Applicant<'a> {
     /// As in its certificate.
     pub(crate) name: String,
     /// Where others reach it.
@@ -116,7 +116,7 @@ pub(crate) struct Newcomer<'a> {
     pub(crate) held: Vec<HeldShard>,
 }
 
-impl Newcomer<'_> {
+impl Applicant<'_> {
     /// Enters the cluster with a new incarnation, to which the directory then belongs; or finds
     /// that its catalogue is away.
     ///
@@ -160,7 +160,7 @@ impl Newcomer<'_> {
 
     fn registered(
         self,
-        life: Life,
+        life: IncarnationRecord,
         numbers: NumberBlock,
         pools: Pools,
         pending: Option<NodeRegistration>,
@@ -299,7 +299,7 @@ async fn wait_for_catalogue(catalogue: &CatalogueLink) -> Result<FoundCatalogue,
 async fn ask_to_register(
     catalogue: &CatalogueLink,
     registration: NodeRegistration,
-) -> Result<(Life, NumberBlock, Revision), NodeError> {
+) -> Result<(IncarnationRecord, NumberBlock, Revision), NodeError> {
     let mut waits_until = None;
     let registered = loop {
         let register = CatalogueRequest::Register(registration.clone());
@@ -328,7 +328,7 @@ async fn ask_to_register(
             term,
             revision,
         } => {
-            let life = Life {
+            let life = IncarnationRecord {
                 cluster,
                 term,
                 node,

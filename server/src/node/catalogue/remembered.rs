@@ -1,5 +1,5 @@
 //! What a node tells a new catalogue that stands in the place of its own, which was lost: the
-//! tables that it remembers (DESIGN 9).
+//! tables that it remembers.
 
 use std::time::Instant;
 

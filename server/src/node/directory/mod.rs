@@ -1,9 +1,9 @@
-//! The data directory: what a node knows across its lives.
+//! The data directory: what a node keeps between its processes.
 //!
 //! ```text
 //! DIR/lock                                  held by the running process
 //! DIR/id                                    what the node's devices know it by
-//! DIR/life                                  the last life of the node, and the cluster it was in
+//! DIR/life                                  the last incarnation of the node, and its cluster
 //! DIR/roster                                all nodes of the cluster
 //! DIR/revoked                               the certificates that the catalogue revoked
 //! DIR/tables/ID/table                       the table as the catalogue's map last told it
@@ -37,7 +37,7 @@ use files::{entries, make_dir, remove_dir, sync_dir};
 use records::{mutable_records, read_record, read_record_as, table_record, write_record};
 
 pub use error::DataError;
-pub use records::{Life, MutableRecord};
+pub use records::{IncarnationRecord, IncarnationRecord as Life, MutableRecord};
 
 /// What a data directory holds.
 const OWN_NAMES: [&str; 12] = [
@@ -167,7 +167,7 @@ impl DataDir {
     ///
     /// # Errors
     /// Those of records.
-    pub fn last_life(&self) -> Result<Option<Life>, DataError> {
+    pub fn last_life(&self) -> Result<Option<IncarnationRecord>, DataError> {
         read_record(&self.root.join("life"))
     }
 
@@ -175,7 +175,7 @@ impl DataDir {
     ///
     /// # Errors
     /// Those of records.
-    pub fn begin_life(&self, life: &Life) -> Result<(), DataError> {
+    pub fn begin_life(&self, life: &IncarnationRecord) -> Result<(), DataError> {
         write_record(&self.root.join("life"), life)
     }
 

@@ -3,9 +3,9 @@
 //!
 //! Archives are positional, so every record has a format. That of `table` grows with the messages
 //! that tables travel in: its format is the version of the wire, and `proto/src/wire1` reads what a
-//! node of version 1 kept. Where [`Life`] or [`MutableRecord`] is to grow, leave the type as it is
-//! for the formats that have it, and decode those to it. An older release refuses newer formats by
-//! name.
+//! node of version 1 kept. Where [`IncarnationRecord`] or [`MutableRecord`] is to grow,
+//! leave the type as it is for the formats that have it, and decode those to it. An older release
+//! refuses newer formats by name.
 
 use std::fs;
 use std::io::{self, Write};
@@ -30,16 +30,16 @@ const FORMAT: u32 = WIRE_VERSION as u32;
 const FORMAT_1: u32 = wire1::VERSION as u32;
 const HEADER_BYTES: usize = 12;
 
-/// One life of a node. Numbers of a later term are above all that were seen in it.
+/// One incarnation of a node: the ids that a process got when it registered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Life {
+pub struct IncarnationRecord {
     /// The cluster.
     pub cluster: ClusterId,
     /// How often its catalogue had been rebuilt.
     pub term: u64,
     /// The node.
     pub node: NodeId,
-    /// Which life.
+    /// The process.
     pub incarnation: Incarnation,
 }
 

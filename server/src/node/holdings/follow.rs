@@ -14,14 +14,14 @@ use mneme_proto::refusal::Refusal;
 use tokio::task::{block_in_place, yield_now};
 use tokio::time::sleep;
 
-use super::{HeldTable, Holdings};
+use super::Holdings;
 use crate::clock::now_ms;
 use crate::node::error::internal;
-use crate::resources::{check_disk, check_files};
+use crate::node::storage::HeldTable;
 use crate::shard::rules::{TableRules, check_spec};
 use crate::tables::access::Grants;
 use crate::tables::row_limit::share;
-use crate::tables::{Place, Table};
+use crate::tables::{LocalShard, Table};
 
 impl Holdings {
     /// Follows `map`, unless a newer one was followed already. Back when what it asks for is
@@ -46,7 +46,9 @@ impl Holdings {
             held.revision = map.revision;
             return Ok(Arc::new(table));
         }
-        self.make_room(&table, bytes_needed(&table, &held)).await;
+        self.storage
+            .wait_for_memory(&table, bytes_needed(&table, &held))
+            .await;
         let numbers = self
             .catalogue
             .numbers(numbers_needed(&table, &held))
@@ -65,7 +67,7 @@ impl Holdings {
             self.drop_unwanted_loads(&map, &mut held);
             let mine = table.places.iter().filter(|place| place.mine).count();
             held.find_staged(&map.loads, mine);
-            self.settle(&mut table, &mut held, numbers)
+            self.storage.reconcile(&mut table, &mut held, numbers)
         })?;
         if begins {
             // A node that has stopped meanwhile has no timers: its tasks end here.
@@ -82,7 +84,7 @@ impl Holdings {
     /// The table of a map, without rows yet.
     pub(super) fn table_of(&self, map: &TableMap) -> Result<Table, Refusal> {
         check_spec(&map.spec)?;
-        let places = self.registration.places_of(map)?;
+        let places = self.catalogue.registration.places_of(map)?;
         let before = self.engine.tables.get(map.table);
         let allowance = before.as_ref().map(|table| Arc::clone(&table.allowance));
         let rules = match before {
@@ -105,10 +107,10 @@ impl Holdings {
 
     /// Checks that a new table finds room on the disk, and the files that its rows will take.
     fn can_make(&self, table: &Table, held: &HeldTable) -> Result<(), String> {
-        check_disk(self.directory.root())?;
         let shards = table.places.iter().filter(|place| place.mine).count();
         let regions = 1 + u64::from(table.rules.state_bytes > 0);
-        check_files(shards.saturating_sub(held.mutable.len()) as u64 * regions)
+        let new_shards = shards.saturating_sub(held.mutable.len()) as u64;
+        self.storage.check_resources(new_shards * regions)
     }
 
     /// Keeps what the map says beside the rows, for a catalogue that loses its disks.
@@ -116,7 +118,10 @@ impl Holdings {
         let record = TableRecord::from(map);
         let known = held.record.as_ref();
         if !known.is_some_and(|known| known.says_the_same(&record)) {
-            self.directory.put_table(&record).map_err(internal)?;
+            self.storage
+                .directory
+                .put_table(&record)
+                .map_err(internal)?;
             held.record = Some(record);
         }
         Ok(())
@@ -132,7 +137,7 @@ impl Holdings {
                 || map.loads.contains(&generation)
         };
         held.staged.retain(|generation| wanted(*generation));
-        self.loads.keep(map.table, wanted);
+        self.open_loads.keep(map.table, wanted);
         for shard in held.mutable.values() {
             let mut core = shard.core();
             let mut unwanted = core.seals().to_vec();
@@ -147,7 +152,7 @@ impl Holdings {
 /// Whether mutable shards are to be made that the directory does not know: of a new table, or one
 /// that was reset.
 fn begins(table: &Table, held: &HeldTable) -> bool {
-    let known = |shard: u32, place: &Place| {
+    let known = |shard: u32, place: &LocalShard| {
         let record = held.records.get(&ShardIndex(shard));
         record.is_some_and(|record| record.began == place.began)
     };
@@ -161,7 +166,7 @@ fn bytes_needed(table: &Table, held: &HeldTable) -> u64 {
     let Some(layout) = table.rules.dense.as_ref().filter(|_| table.is_mutable()) else {
         return 0;
     };
-    let made = |shard: &u32, place: &Place| {
+    let made = |shard: &u32, place: &LocalShard| {
         let held = held.mutable.get(&ShardIndex(*shard));
         held.is_some_and(|mutable| mutable.began == place.began)
     };

@@ -1,94 +1,71 @@
-//! What a node holds: shards of tables, as the catalogue's maps want them. It makes, loads,
-//! verifies, reports and drops them, on the background only, one change of a table at a time.
+//! The tables of a node. [`Holdings`] follows the catalogue's maps: it has [`Storage`] create and
+//! drop shards, reports them to the catalogue and hands them to the engine. It works in the
+//! background, and makes one change of a table at a time.
 
 mod durability;
-mod first_push;
 mod follow;
-mod held_table;
 mod on_record;
 mod open_loads;
-mod recovery;
+mod recovering;
 mod refresh;
 mod report;
-mod settle;
-mod shard_maker;
-mod verify_sealed;
 
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use mneme_proto::ids::TableId;
+use mneme_proto::ids::{Revision, TableId};
 use rustc_hash::FxHashMap;
 use tokio::sync::watch;
+use tokio::task::block_in_place;
 
-use super::catalogue::{CatalogueConnection, Registration};
-use super::directory::DataDir;
+use super::catalogue::CatalogueConnection;
+use super::storage::{HeldTable, Storage};
 use crate::engine::Engine;
-use crate::log::Log;
-use crate::pools::Pools;
-use crate::sharing::Sharing;
-use crate::tables::Table;
-use recovery::Recovery;
 use refresh::Lookups;
-use verify_sealed::Unverified;
 
-pub(crate) use held_table::HeldTable;
 pub(crate) use open_loads::{LoadKey, OpenLoad, OpenLoads};
-pub(crate) use recovery::Recovered;
+pub(crate) use recovering::RecoveringTables;
 
 type TableCell = Arc<tokio::sync::Mutex<HeldTable>>;
 
-/// Everything on this node, and what it takes to change it.
+/// All tables of this node.
 pub(crate) struct Holdings {
-    pub(super) registration: Arc<Registration>,
     pub(super) catalogue: Arc<CatalogueConnection>,
     pub(super) engine: Arc<Engine>,
-    pub(super) sharing: Arc<Sharing>,
-    pub(super) pools: Arc<Pools>,
-    pub(super) directory: Arc<DataDir>,
-    pub(super) log: Arc<Log>,
-    pub(super) recovery: Recovery,
+    pub(super) storage: Arc<Storage>,
     tables: Mutex<FxHashMap<TableId, TableCell>>,
-    pub(super) loads: OpenLoads,
-    /// Sealed shards taken over from an earlier life.
-    unverified: Unverified,
+    pub(super) open_loads: Arc<OpenLoads>,
+    pub(super) recovering: RecoveringTables,
     lookups: Lookups,
-    /// Whether the catalogue was rebuilt since the node last followed it: what it does not know may
-    /// have been forgotten, not dropped.
-    pub(super) after_rebuild: AtomicBool,
     /// Whether all tables' maps were followed once.
     pub(super) followed: watch::Sender<bool>,
+    /// Whether the catalogue was rebuilt since the node last followed it. It may then have
+    /// forgotten a table that nobody dropped.
+    pub(super) after_rebuild: AtomicBool,
 }
 
 impl Holdings {
-    /// Of a process that found `tables` in its directory.
+    /// The holdings of a process that found `tables` in its data directory.
     pub(super) fn new(
         catalogue: Arc<CatalogueConnection>,
         engine: Arc<Engine>,
-        sharing: Arc<Sharing>,
-        directory: Arc<DataDir>,
-        log: Arc<Log>,
+        storage: Arc<Storage>,
         tables: Vec<(TableId, HeldTable)>,
         rebuilt: bool,
     ) -> Self {
-        let recovery = Recovery::of(&tables);
+        let recovering = RecoveringTables::of(&tables);
         let tables = tables.into_iter();
         let cells = tables.map(|(id, table)| (id, Arc::new(table.into())));
         Self {
-            registration: Arc::clone(&catalogue.registration),
-            pools: Arc::clone(&catalogue.pools),
             catalogue,
             engine,
-            sharing,
-            directory,
-            log,
-            recovery,
+            storage,
             tables: Mutex::new(cells.collect()),
-            loads: OpenLoads::default(),
-            unverified: Unverified::default(),
+            open_loads: Arc::default(),
+            recovering,
             lookups: Lookups::default(),
-            after_rebuild: rebuilt.into(),
             followed: watch::Sender::new(false),
+            after_rebuild: rebuilt.into(),
         }
     }
 
@@ -107,17 +84,33 @@ impl Holdings {
         tables.keys().copied().collect()
     }
 
-    /// Waits for the memory of dropped regions that clients may still be reading, if there is not
-    /// much more room than `bytes` without it.
-    pub(crate) async fn make_room(&self, table: &Table, bytes: u64) {
-        let shards = table.places.iter().filter(|place| place.mine).count();
-        if bytes > 0
-            && !self
-                .pools
-                .choice(table.spec.tier)
-                .has_ample_room(bytes, shards)
-        {
-            self.sharing.settled().await;
+    /// Notes that all maps were followed, and frees the regions in pools that no table took over.
+    pub(super) fn all_followed(&self) {
+        self.after_rebuild.store(false, Ordering::Relaxed);
+        if !self.followed.send_replace(true) {
+            let pools = &self.storage.pools;
+            block_in_place(|| pools.iter().for_each(|pool| pool.discard_kept()));
+            self.storage.unverified.begin();
         }
+    }
+
+    /// Drops a table that the catalogue did not list at the revision `missed`, unless a newer map
+    /// of it was followed. An older map does not bring it back.
+    pub(crate) async fn forget(&self, table: TableId, missed: Option<Revision>) {
+        let cell = self.table_cell(table);
+        let mut held = cell.lock().await;
+        let missed = missed.unwrap_or(held.revision);
+        if held.revision <= missed {
+            block_in_place(|| self.drop_held(table, &mut held));
+            held.revision = missed;
+        }
+    }
+
+    fn drop_held(&self, table: TableId, held: &mut HeldTable) {
+        self.engine.tables.remove(table);
+        self.open_loads.forget_table(table);
+        let keep_files = self.after_rebuild.load(Ordering::Relaxed);
+        self.storage
+            .drop_table(table, std::mem::take(held), keep_files);
     }
 }

@@ -7,8 +7,8 @@ use mneme_proto::ids::TableId;
 use tokio::task::{block_in_place, yield_now};
 
 use super::Holdings;
-use super::settle::Failures;
 use crate::node::catalogue::NumberBlock;
+use crate::node::storage::Failures;
 use crate::tables::Table;
 
 impl Holdings {
@@ -18,7 +18,7 @@ impl Holdings {
             self.follow_record(table).await;
             yield_now().await;
         }
-        self.unverified.begin();
+        self.storage.unverified.begin();
     }
 
     /// Loads one; none if it is not sealed, or the node has registered meanwhile.
@@ -29,18 +29,21 @@ impl Holdings {
             .record
             .as_ref()
             .filter(|record| record.generation.0 != 0);
-        let mut map = record?.map(self.registration.cluster);
-        if self.registration.is_registered() {
+        let mut map = record?.map(self.catalogue.registration.cluster);
+        if self.catalogue.registration.is_registered() {
             return None;
         }
-        // The last life may have ended before it followed this table.
+        // The last process may have ended before it followed this table.
         for replica in map.shards.iter_mut().flat_map(|shard| &mut shard.replicas) {
-            replica.incarnation = self.registration.incarnation();
+            replica.incarnation = self.catalogue.registration.incarnation();
         }
         let mut table = self.table_of(&map).ok()?;
         let (files, mut failures) = (held.files.clone(), Failures::new());
         let numbers = &mut NumberBlock::of_nobody();
-        block_in_place(|| self.load_sealed(&mut table, &mut held, numbers, &mut failures));
+        block_in_place(|| {
+            self.storage
+                .load_sealed(&mut table, &mut held, numbers, &mut failures)
+        });
         for ((_, shard), why) in failures {
             tracing::warn!(table = %table.spec.name, %shard, %why, "a shard could not be loaded");
         }

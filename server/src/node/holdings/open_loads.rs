@@ -14,7 +14,7 @@ use mneme_proto::refusal::Refusal;
 use crate::clock::now_ms;
 use crate::limits::{LOAD_IDLE, LOADS_MAX, SEAL_IDLE};
 
-/// A load that takes rows. Its shards are filled side by side.
+/// A load that takes rows. Its shards are filled in parallel.
 #[derive(Debug)]
 pub(crate) struct OpenLoad {
     row_bytes: u32,
@@ -101,11 +101,11 @@ impl Default for OpenLoads {
 }
 
 impl OpenLoads {
-    /// A place for a load of `loader`; one that begins anew keeps its place.
+    /// A permit for a load of `loader`. A load that begins anew keeps its permit.
     ///
     /// # Errors
     /// [`Refusal::Limit`] if the node takes as many at a time as it may.
-    pub(crate) fn place(&self, key: LoadKey, loader: &Principal) -> Result<Arc<Place>, Refusal> {
+    pub(crate) fn permit(&self, key: LoadKey, loader: &Principal) -> Result<Arc<Place>, Refusal> {
         if let Some(load) = lock(&self.open).get(&key) {
             return Ok(Arc::clone(&load.place));
         }
@@ -273,7 +273,7 @@ mod tests {
         let (ann, bob) = (client("ann"), client("bob"));
         let key = |table| (TableId(table), TableGeneration(1));
         let begin = |table, loader| {
-            let place = loads.place(key(table), loader)?;
+            let place = loads.permit(key(table), loader)?;
             loads.insert(key(table), OpenLoad::new(4, BTreeMap::new(), place));
             Ok::<_, Refusal>(())
         };

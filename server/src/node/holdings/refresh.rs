@@ -10,6 +10,7 @@ use rustc_hash::FxHashMap;
 
 use super::Holdings;
 use crate::limits::REFRESH_INTERVAL;
+use crate::node::retry::until_done;
 use crate::tables::Table;
 
 /// One look.
@@ -56,7 +57,7 @@ impl Lookups {
 impl Holdings {
     /// Fetches a table's map and follows it.
     async fn fetch(&self, table: TableId) -> Result<Arc<Table>, Refusal> {
-        if !self.registration.is_registered() {
+        if !self.catalogue.registration.is_registered() {
             if let Some(table) = self.follow_record(table).await {
                 return Ok(table);
             }
@@ -81,6 +82,12 @@ impl Holdings {
         }
     }
 
+    /// Follows a table's newest map, however many tries that takes.
+    pub(crate) async fn follow_table(&self, table: TableId) {
+        let what = format!("following table #{table}");
+        until_done(&what, || self.follow_change(table)).await;
+    }
+
     /// Forgets the last look at a table that has changed.
     pub(crate) fn forget_lookup(&self, table: TableId) {
         self.lookups.forget(table);
@@ -93,7 +100,7 @@ impl Holdings {
     /// # Errors
     /// [`Refusal::UnknownTable`], or the catalogue's silence.
     pub(crate) async fn refresh(&self, table: TableId) -> Result<Arc<Table>, Refusal> {
-        self.recovery.wait_for(table).await;
+        self.recovering.wait_for(table).await;
         let asked = Instant::now();
         let cell = self.lookups.at(table);
         let mut look = cell.lock().await;

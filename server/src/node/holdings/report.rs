@@ -5,8 +5,8 @@ use mneme_proto::ids::{ShardIndex, TableGeneration};
 use mneme_proto::map::Descriptor;
 use mneme_proto::refusal::Refusal;
 
-use super::settle::Failures;
-use super::{HeldTable, Holdings};
+use super::Holdings;
+use crate::node::storage::{Failures, HeldTable};
 use crate::tables::Table;
 
 impl Holdings {
@@ -58,7 +58,7 @@ impl Holdings {
     }
 
     fn reports(&self, table: &Table, held: &HeldTable) -> Vec<ShardReport> {
-        let pools = &self.pools;
+        let pools = &self.storage.pools;
         let report = |shard: ShardIndex, generation, region| ShardReport {
             shard: table.rules.shard_id(shard.0),
             epoch: table.places[shard.0 as usize].epoch,

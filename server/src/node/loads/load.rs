@@ -12,16 +12,15 @@ use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 use tokio::task::block_in_place;
 
-use super::seal_refused;
+use super::{Loads, seal_refused};
 use crate::engine::load_of;
-use crate::node::holdings::{Holdings, LoadKey, OpenLoad};
-use crate::node::side_by_side::side_by_side;
-use crate::resources::{check_disk, check_files};
+use crate::node::holdings::{LoadKey, OpenLoad};
+use crate::node::parallel::parallel_map;
 use crate::shard::refusal_of;
 use crate::tables::Table;
 use crate::tables::row_limit::check_load;
 
-impl Holdings {
+impl Loads {
     /// Takes the memory of a load, all of it or none.
     pub(crate) async fn begin_load(
         &self,
@@ -31,16 +30,16 @@ impl Holdings {
         shards: Vec<(ShardIndex, u64)>,
     ) -> Result<NodeResponse, Refusal> {
         self.catalogue.check_allocates()?;
-        let mut table = self.table(table).await?;
+        let mut table = self.holdings.table(table).await?;
         let is_here = |shard: &ShardIndex| table.knows_epoch(shard.0, 0);
         if !shards.iter().all(|(shard, _)| is_here(shard)) {
             // It may have become a stand-in a moment ago.
-            table = self.refresh(table.id).await?;
+            table = self.holdings.refresh(table.id).await?;
         }
         self.check_resources(shards.len())?;
         self.check_load(&table, generation)?;
-        let place = self.loads.place((table.id, generation), loader)?;
-        let maker = self.shard_maker(&table.spec, &table.rules);
+        let permit = self.open.permit((table.id, generation), loader)?;
+        let maker = self.storage.shard_maker(&table.spec, &table.rules);
         for (shard, rows) in &shards {
             if !table
                 .places
@@ -54,7 +53,7 @@ impl Holdings {
         let rows: u64 = shards.iter().map(|(_, rows)| *rows).sum();
         check_load(&table, rows)?;
         let bytes = rows.saturating_mul(table.rules.row_bytes as u64);
-        self.make_room(&table, bytes).await;
+        self.storage.wait_for_memory(&table, bytes).await;
         let mut numbers = self.catalogue.numbers(shards.len() as u64).await?;
         let spec = |(shard, rows)| (shard, maker.sealed_spec(shard, rows, &mut numbers));
         let specs = shards.into_iter().map(spec);
@@ -67,15 +66,15 @@ impl Holdings {
         // Clearing pages is the largest part of a load. Among several pools, each shard's choice
         // must see what the one before has taken.
         let shards = block_in_place(|| match maker.choice.count() {
-            1 => side_by_side(specs, build),
+            1 => parallel_map(specs, build),
             _ => specs.map(build).collect(),
         })?;
         let shards = shards.into_iter().collect();
-        let load = OpenLoad::new(table.rules.row_bytes as u32, shards, place);
-        self.loads.insert((table.id, generation), load);
-        if self.engine.tables.get(table.id).is_none() {
+        let load = OpenLoad::new(table.rules.row_bytes as u32, shards, permit);
+        self.open.insert((table.id, generation), load);
+        if self.holdings.engine.tables.get(table.id).is_none() {
             // Dropped while memory was taken: nobody will come for it.
-            self.loads.forget_table(table.id);
+            self.open.forget_table(table.id);
             return Err(Refusal::UnknownTable {
                 table: table.spec.name.clone(),
             });
@@ -85,9 +84,9 @@ impl Holdings {
 
     /// Checks that a generation of so many shards finds open files, and a disk that is not full.
     pub(super) fn check_resources(&self, shards: usize) -> Result<(), Refusal> {
-        let checked = check_disk(self.directory.root()).and_then(|()| check_files(shards as u64));
+        let checked = self.storage.check_resources(shards as u64);
         checked.map_err(|why| Refusal::Unavailable {
-            why: format!("node '{}': {why}", self.registration.name),
+            why: format!("node '{}': {why}", self.catalogue.registration.name),
         })
     }
 
@@ -114,10 +113,13 @@ impl Holdings {
         let malformed = |error: &FrameError| Refusal::Malformed {
             why: error.to_string(),
         };
-        let load = self.loads.get(load_of(&body)?)?;
+        let load = self.open.get(load_of(&body)?)?;
         let view = LoadView::parse(&body, load.row_bytes()).map_err(|e| malformed(&e))?;
         let shard = ShardIndex(view.header.shard.get());
-        let table = self.table(TableId(view.header.table.get())).await?;
+        let table = self
+            .holdings
+            .table(TableId(view.header.table.get()))
+            .await?;
         table.rules.check_ids(!view.ids.0.is_empty())?;
         block_in_place(|| {
             let mut builder = load.shard(shard)?;
@@ -136,19 +138,19 @@ impl Holdings {
         table: TableId,
         generation: TableGeneration,
     ) -> Result<NodeResponse, Refusal> {
-        let table = self.table(table).await?;
+        let table = self.holdings.table(table).await?;
         let key = (table.id, generation);
         if let Some(again) = self.finished_replicas(&table, generation).await {
             return Ok(NodeResponse::Sealed(again));
         }
-        let load = self.loads.get(key)?;
+        let load = self.open.get(key)?;
         for builder in load.shards() {
             // Asked first, so that a load that misses rows can go on.
             let complete = builder.check_complete();
             complete.map_err(|error| seal_refused(&error))?;
         }
         drop(load);
-        let (load, _finishing) = self.loads.finish(key)?;
+        let (load, _finishing) = self.open.finish(key)?;
         self.seal_load(&table, key, load).await
     }
 
@@ -166,7 +168,7 @@ impl Holdings {
             let sealed = builder.finish().map_err(|error| seal_refused(&error))?;
             Ok::<_, Refusal>((shard, Arc::new(sealed)))
         };
-        let sealed = block_in_place(|| side_by_side(load.into_shards(), finish))?;
+        let sealed = block_in_place(|| parallel_map(load.into_shards(), finish))?;
         let sealed = sealed.into_iter().collect();
         self.stage(table, generation, sealed).await
     }

@@ -5,8 +5,34 @@ mod load;
 mod seal;
 mod stage;
 
+use std::sync::Arc;
+
 use mneme_memory::SealError;
 use mneme_proto::refusal::Refusal;
+
+use super::catalogue::CatalogueConnection;
+use super::holdings::{Holdings, OpenLoads};
+use super::storage::Storage;
+
+/// Builds sealed versions and stages them until the catalogue publishes them.
+pub(crate) struct Loads {
+    holdings: Arc<Holdings>,
+    catalogue: Arc<CatalogueConnection>,
+    storage: Arc<Storage>,
+    /// Shared with [`Holdings`], which ends the loads that a newer map does not list.
+    open: Arc<OpenLoads>,
+}
+
+impl Loads {
+    pub(super) fn new(holdings: &Arc<Holdings>) -> Self {
+        Self {
+            holdings: Arc::clone(holdings),
+            catalogue: Arc::clone(&holdings.catalogue),
+            storage: Arc::clone(&holdings.storage),
+            open: Arc::clone(&holdings.open_loads),
+        }
+    }
+}
 
 fn seal_refused(error: &SealError) -> Refusal {
     match error {

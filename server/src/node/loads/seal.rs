@@ -9,15 +9,14 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::string_ids::IdList;
 use tokio::task::block_in_place;
 
-use super::seal_refused;
+use super::{Loads, seal_refused};
 use crate::clock::now_ms;
 use crate::limits::ROWS_PER_COPY;
-use crate::node::holdings::Holdings;
-use crate::node::side_by_side::side_by_side;
+use crate::node::parallel::parallel_map;
 use crate::shard::refusal_of;
 use crate::tables::{Commit, MutableShard};
 
-impl Holdings {
+impl Loads {
     /// Copies the mutable shards of this node into a sealed generation. Pushes are refused until
     /// it is published or given up.
     pub(crate) async fn seal_shards(
@@ -25,9 +24,9 @@ impl Holdings {
         table: TableId,
         generation: TableGeneration,
     ) -> Result<NodeResponse, Refusal> {
-        let table = self.table(table).await?;
+        let table = self.holdings.table(table).await?;
         if let Some(again) = self.finished_replicas(&table, generation).await {
-            self.loads.renew_seal((table.id, generation), now_ms());
+            self.open.renew_seal((table.id, generation), now_ms());
             return Ok(NodeResponse::Sealed(again));
         }
         self.catalogue.check_allocates()?;
@@ -38,16 +37,16 @@ impl Holdings {
             return Err(table.lost());
         }
         self.check_resources(table.shards().count())?;
-        self.make_room(&table, table.bytes()).await;
+        self.storage.wait_for_memory(&table, table.bytes()).await;
         let mut numbers = self.catalogue.numbers(table.places.len() as u64).await?;
-        let copying = self.loads.copying((table.id, generation));
+        let copying = self.open.copying((table.id, generation));
         set_sealed(
             table.shards().map(|(_, s)| &**s).collect(),
             generation,
             true,
         )
         .await?;
-        let maker = self.shard_maker(&table.spec, &table.rules);
+        let maker = self.storage.shard_maker(&table.spec, &table.rules);
         // Memory is asked for in turn, so that each shard sees the pools as the last one left them.
         let begin = |(index, shard)| {
             let shard: &Arc<MutableShard> = shard;
@@ -63,7 +62,7 @@ impl Holdings {
         };
         let sealed = block_in_place(|| {
             let begun: Vec<_> = table.shards().map(begin).collect::<Result<_, Refusal>>()?;
-            side_by_side(begun, copy)
+            parallel_map(begun, copy)
         });
         let staged = match sealed {
             Ok(sealed) => {

@@ -10,14 +10,14 @@ use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 use tokio::task::block_in_place;
 
+use super::Loads;
 use super::seal::set_sealed;
 use crate::clock::now_ms;
 use crate::node::error::internal;
-use crate::node::holdings::Holdings;
-use crate::node::side_by_side::side_by_side;
+use crate::node::parallel::parallel_map;
 use crate::tables::{SealedSet, Table};
 
-impl Holdings {
+impl Loads {
     /// Persists a finished generation, reports it and answers what `publish` needs.
     pub(super) async fn stage(
         &self,
@@ -25,31 +25,32 @@ impl Holdings {
         generation: TableGeneration,
         sealed: BTreeMap<ShardIndex, Arc<SealedShard>>,
     ) -> Result<NodeResponse, Refusal> {
-        let cell = self.table_cell(table.id);
+        let cell = self.holdings.table_cell(table.id);
         let mut held = cell.lock().await;
         // Who gives it up from now on waits for the lock, and finds it.
-        if self.loads.was_given_up((table.id, generation)) {
+        if self.open.was_given_up((table.id, generation)) {
             return Err(Refusal::Conflict {
                 what: format!("the load of generation {generation}"),
                 why: "it was given up while it was being sealed".into(),
             });
         }
         let saved = block_in_place(|| {
-            side_by_side(&sealed, |(shard, sealed)| {
+            parallel_map(&sealed, |(shard, sealed)| {
                 let digest = sealed.digests().combined;
                 let path = self
+                    .storage
                     .directory
                     .sealed_path(table.id, generation, *shard, digest);
                 sealed.save(&path.map_err(internal)?).map_err(internal)
             })
         });
         if let Err(refusal) = saved {
-            self.drop_sealed_files(table.id, generation);
+            self.storage.drop_sealed_files(table.id, generation);
             return Err(refusal);
         }
         held.staged.insert(generation);
         held.sealed.insert(generation, sealed);
-        block_in_place(|| self.record_pools(table.id, &mut held));
+        block_in_place(|| self.storage.record_pools(table.id, &mut held));
         let replicas = self.replicas(&held.sealed[&generation]);
         let report = |replica: &SealedReplica| ShardReport {
             shard: table.rules.shard_id(replica.shard.0),
@@ -57,7 +58,8 @@ impl Holdings {
             generation,
             status: ShardStatus::Serving(replica.region.clone()),
         };
-        self.send_reports(replicas.iter().map(report).collect())
+        self.holdings
+            .send_reports(replicas.iter().map(report).collect())
             .await?;
         Ok(NodeResponse::Sealed(replicas))
     }
@@ -68,17 +70,17 @@ impl Holdings {
         table: &Table,
         generation: TableGeneration,
     ) -> Option<Vec<SealedReplica>> {
-        let cell = self.table_cell(table.id);
+        let cell = self.holdings.table_cell(table.id);
         let held = cell.lock().await;
         held.sealed.get(&generation).map(|set| self.replicas(set))
     }
 
     fn replicas(&self, set: &SealedSet) -> Vec<SealedReplica> {
-        let pools = &self.pools;
+        let pools = &self.storage.pools;
         let replica = |(shard, sealed): (&ShardIndex, &Arc<SealedShard>)| SealedReplica {
             shard: *shard,
-            node: self.registration.node,
-            incarnation: self.registration.incarnation(),
+            node: self.catalogue.registration.node,
+            incarnation: self.catalogue.registration.incarnation(),
             region: pools.describe_sealed(sealed),
         };
         set.iter().map(replica).collect()
@@ -92,9 +94,9 @@ impl Holdings {
         generation: TableGeneration,
     ) -> Result<NodeResponse, Refusal> {
         let key = (table, generation);
-        self.loads.give_up(key);
-        let table = self.refresh(table).await?;
-        let cell = self.table_cell(table.id);
+        self.open.give_up(key);
+        let table = self.holdings.refresh(table).await?;
+        let cell = self.holdings.table_cell(table.id);
         let mut held = cell.lock().await;
         if table.sealed.contains_key(&generation) {
             return Ok(NodeResponse::Done);
@@ -108,15 +110,15 @@ impl Holdings {
                 generation,
                 status: ShardStatus::Failed("its load was given up".into()),
             };
-            self.send_reports(vec![report]).await?;
+            self.holdings.send_reports(vec![report]).await?;
         }
         if held.staged.remove(&generation) {
             if let Some(set) = held.sealed.remove(&generation) {
-                self.drop_set(table.id, set);
+                self.storage.drop_set(table.id, set);
             }
-            block_in_place(|| self.drop_sealed_files(table.id, generation));
+            block_in_place(|| self.storage.drop_sealed_files(table.id, generation));
         }
-        if self.loads.end_seal(key) {
+        if self.open.end_seal(key) {
             // Not under the table's lock: a full disk may keep the log waiting.
             drop(held);
             let shards = table.shards().map(|(_, shard)| &**shard).collect();
@@ -128,14 +130,15 @@ impl Holdings {
     /// Forgets what was left alone for too long. What was published meanwhile is only taken off
     /// the list.
     pub(crate) async fn forget_idle_loads(&self) {
-        for (table, generation) in self.loads.idle(now_ms()) {
+        for (table, generation) in self.open.idle(now_ms()) {
             let published = self
+                .holdings
                 .engine
                 .tables
                 .get(table)
                 .is_some_and(|t| t.sealed.contains_key(&generation));
             if published {
-                self.loads.end_seal((table, generation));
+                self.open.end_seal((table, generation));
                 continue;
             }
             tracing::warn!(%table, %generation, "an idle load is forgotten");

@@ -42,7 +42,7 @@ pub(crate) struct HeldTable {
 }
 
 impl HeldTable {
-    /// A table as an earlier life left it.
+    /// A table as an earlier process left it.
     pub(crate) fn found(found: &FoundTable, log: &Log) -> Self {
         let (mut records, mut outages) = (found.mutable.clone(), BTreeMap::new());
         for (shard, record) in &mut records {

@@ -13,7 +13,7 @@ use mneme_proto::limits::DENSE_ROWS_MAX;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
 
-use super::Holdings;
+use super::Storage;
 use crate::node::catalogue::NumberBlock;
 use crate::node::directory::SealedFile;
 use crate::pools::{PoolChoice, PoolRecord, Pools, ShardPools};
@@ -31,14 +31,14 @@ pub(crate) struct ShardMaker<'a> {
     rules: &'a Arc<TableRules>,
 }
 
-impl Holdings {
+impl Storage {
     pub(crate) fn shard_maker<'a>(
         &'a self,
         spec: &'a TableSpec,
         rules: &'a Arc<TableRules>,
     ) -> ShardMaker<'a> {
         ShardMaker {
-            cluster: self.registration.cluster,
+            cluster: self.cluster,
             pools: &self.pools,
             choice: self.pools.choice(spec.tier),
             recorded: ShardPools::new(),
@@ -118,7 +118,7 @@ impl ShardMaker<'_> {
         }
     }
 
-    /// A sealed shard that an earlier life left in a pool, by the file that it was saved as. Its
+    /// A sealed shard that an earlier process left in a pool, by the file that it was saved as. Its
     /// rows are not read: they must be verified.
     pub(crate) fn adopt(
         &self,

@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::thread;
 
-/// Does `work` on every item, on as many threads as the machine has cores; the answers come in
+/// Applies `work` to every item, on as many threads as the machine has cores. The results are in
 /// the order of the items.
 ///
 /// # Errors
 /// The first failure in the order of the items that were begun; no item is begun after one.
-pub(crate) fn side_by_side<I, A, E>(
+pub(crate) fn parallel_map<I, A, E>(
     items: impl IntoIterator<Item = I, IntoIter: Send>,
     work: impl Fn(I) -> Result<A, E> + Sync,
 ) -> Result<Vec<A>, E>
@@ -65,16 +65,16 @@ mod tests {
 
     #[test]
     fn answers_stand_in_order() {
-        let squares = side_by_side(0..1000_u64, |n| Ok::<_, ()>(n * n)).expect("no failure");
+        let squares = parallel_map(0..1000_u64, |n| Ok::<_, ()>(n * n)).expect("no failure");
         assert!(squares.iter().zip(0..).all(|(square, n)| *square == n * n));
-        assert_eq!(side_by_side([], |n: u8| Ok::<_, ()>(n)), Ok(vec![]));
+        assert_eq!(parallel_map([], |n: u8| Ok::<_, ()>(n)), Ok(vec![]));
     }
 
     /// Every item before the failure was begun, and few after it.
     #[test]
     fn a_failure_ends_it() {
         let begun = AtomicUsize::new(0);
-        let failed = side_by_side(0..1_000_000, |n| {
+        let failed = parallel_map(0..1_000_000, |n| {
             begun.fetch_add(1, Ordering::Relaxed);
             if n == 3 { Err(n) } else { Ok(()) }
         });
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn a_panic_is_passed_on() {
         let ran = std::panic::catch_unwind(|| {
-            side_by_side(0..8, |n| {
+            parallel_map(0..8, |n| {
                 assert_ne!(n, 5, "planted");
                 Ok::<_, ()>(n)
             })

@@ -1,0 +1,158 @@
+//! Recovery of the tables of durability `disk` after a start: the smallest table first, its shards
+//! in parallel. No table is locked meanwhile, so the node follows and serves all others.
+
+mod progress;
+
+use std::sync::Arc;
+
+use mneme_proto::ids::{ShardIndex, TableId};
+use mneme_proto::refusal::Refusal;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::task::{JoinSet, block_in_place};
+use tokio::time::sleep;
+
+use super::holdings::Holdings;
+use super::parallel::parallel_map;
+use super::retry::until_done;
+use super::storage::Storage;
+use crate::clock::now_ms;
+use crate::limits::TABLES_AT_ONCE;
+use crate::log::{JournalId, LogError};
+use crate::shard::refusal_of;
+use crate::shard::rules::TableRules;
+use crate::tables::{MutableShard, Outage};
+use progress::Progress;
+
+/// The result of recovery for each shard of a table.
+type Recovered = Vec<(ShardIndex, JournalId, Result<Arc<MutableShard>, LogError>)>;
+
+/// Reads mutable shards from their checkpoints and the log, and puts them into service.
+pub(crate) struct Recovery {
+    holdings: Arc<Holdings>,
+    storage: Arc<Storage>,
+    progress: Progress,
+}
+
+impl Recovery {
+    pub(super) fn new(holdings: &Arc<Holdings>) -> Self {
+        Self {
+            holdings: Arc::clone(holdings),
+            storage: Arc::clone(&holdings.storage),
+            progress: Progress::new(),
+        }
+    }
+
+    /// Recovers all tables. A table that waits for the catalogue does not delay the next one.
+    pub(super) async fn run(self: Arc<Self>) {
+        let (done, recovered) = unbounded_channel();
+        let (mut tasks, this) = (JoinSet::new(), Arc::clone(&self));
+        tasks.spawn(async move { this.progress.log(&this.holdings.recovering).await });
+        tasks.spawn(Arc::clone(&self).serve_recovered(recovered));
+        for table in self.tables_to_recover().await {
+            let shards = until_done("the recovery of a table", || self.recover(table)).await;
+            // The receiver ends only with the node.
+            let _ = done.send((table, shards));
+        }
+        drop(done);
+        while tasks.join_next().await.is_some() {}
+    }
+
+    async fn serve_recovered(self: Arc<Self>, mut tables: UnboundedReceiver<(TableId, Recovered)>) {
+        let mut serving = JoinSet::new();
+        while let Some((table, shards)) = tables.recv().await {
+            self.hold_recovered(table, shards).await;
+            if serving.len() == TABLES_AT_ONCE {
+                serving.join_next().await;
+            }
+            let holdings = Arc::clone(&self.holdings);
+            serving.spawn(async move {
+                holdings.follow_table(table).await;
+                holdings.recovering.remove(table);
+            });
+        }
+        while serving.join_next().await.is_some() {}
+    }
+
+    /// Waits until the log is read. Answers the tables to recover, the smallest first.
+    async fn tables_to_recover(&self) -> Vec<TableId> {
+        self.storage.log.scanned().await;
+        let (tables, mut sized) = (self.holdings.recovering.ids(), Vec::new());
+        for table in tables {
+            let journals = self.holdings.table_cell(table).lock().await.journals();
+            let bytes = journals
+                .iter()
+                .map(|(_, j)| self.storage.log.bytes_to_recover(j.id));
+            sized.push((bytes.sum::<u64>(), table));
+        }
+        let all = sized.iter().map(|(bytes, _)| bytes).sum();
+        self.progress.set_total(all);
+        sized.sort_unstable();
+        sized.into_iter().map(|(_, table)| table).collect()
+    }
+
+    /// Reads a table's shards into memory.
+    ///
+    /// # Errors
+    /// The catalogue gave no numbers for their regions; nothing was begun.
+    async fn recover(&self, table: TableId) -> Result<Recovered, Refusal> {
+        let cell = self.holdings.table_cell(table);
+        let held = cell.lock().await;
+        let Some(spec) = held.record.as_ref().map(|record| record.spec.clone()) else {
+            return Ok(Vec::new());
+        };
+        let wanted = held.outages.keys().filter_map(|index| {
+            let record = held.records.get(index)?;
+            Some((*index, record.began, record.journal?.id))
+        });
+        let (wanted, pools) = (Vec::from_iter(wanted), held.pools.clone());
+        drop(held);
+        let mut numbers = self
+            .holdings
+            .catalogue
+            .numbers(2 * wanted.len() as u64)
+            .await?;
+        let rules = Arc::new(TableRules::new(table, &spec));
+        let maker = self.storage.shard_maker(&spec, &rules).by_record(&pools);
+        let shards = wanted.into_iter().map(|shard| (shard, numbers.split(2)));
+        block_in_place(|| {
+            parallel_map(shards, |((index, began, journal), mut numbers)| {
+                let made = maker.mutable(index, (began, began), &mut numbers);
+                let made = made.map_err(|error| LogError::Memory(refusal_of(&error)));
+                let recovered = made.and_then(|shard| {
+                    let done = &self.progress.done_bytes;
+                    self.storage.log.recover(journal, shard.primary(), done)?;
+                    Ok(shard)
+                });
+                Ok((index, journal, recovered))
+            })
+        })
+    }
+
+    /// Holds the recovered shards that are still wanted; the next map that is followed serves them.
+    async fn hold_recovered(&self, table: TableId, recovered: Recovered) {
+        // Clients may read the last process's rows in place until then (I-3).
+        sleep(self.holdings.engine.lease.begins_in(now_ms())).await;
+        let cell = self.holdings.table_cell(table);
+        let mut held = cell.lock().await;
+        for (index, journal, shard) in recovered {
+            match shard {
+                _ if !self.storage.log.holds(journal) => {}
+                Err(LogError::Interrupted) => {}
+                Ok(shard) => {
+                    // The client of an interrupted seal got no answer, so the seal times out.
+                    for seal in shard.core().seals() {
+                        drop(self.holdings.open_loads.copying((table, *seal)));
+                    }
+                    held.outages.remove(&index);
+                    held.mutable.insert(index, shard);
+                }
+                Err(error) => {
+                    let outage = Outage::Failed(error.into());
+                    let name = held.record.as_ref().map_or("", |record| &record.spec.name);
+                    tracing::error!("shard {index} of '{name}' is {outage}");
+                    held.outages.insert(index, outage);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,25 @@
+//! Repeating background work until it succeeds.
+
+use mneme_proto::refusal::Refusal;
+use tokio::task::yield_now;
+use tokio::time::sleep;
+
+use crate::limits::RETRY_PAUSE;
+
+/// Repeats a step until it succeeds, with exponential back-off.
+pub(super) async fn until_done<T, F: Future<Output = Result<T, Refusal>>>(
+    what: &str,
+    step: impl Fn() -> F,
+) -> T {
+    let mut pause = RETRY_PAUSE[0];
+    loop {
+        match step().await {
+            Ok(done) => return done,
+            Err(refusal) => tracing::warn!(%refusal, "{what} is tried again"),
+        }
+        // A node that has stopped meanwhile has no timers: its tasks end here.
+        yield_now().await;
+        sleep(pause).await;
+        pause = (pause * 2).min(RETRY_PAUSE[1]);
+    }
+}

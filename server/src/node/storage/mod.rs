@@ -1,0 +1,136 @@
+//! The shards of a node in memory and on disk. [`Storage`] creates, loads and drops them as a
+//! table's map requires. It is synchronous and never asks the catalogue: `holdings` brings the maps
+//! and reports the results.
+
+mod held_table;
+mod mutable;
+mod sealed;
+mod shard_maker;
+mod unverified;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use mneme_proto::ids::{ClusterId, ShardIndex, TableGeneration, TableId};
+use mneme_proto::refusal::Refusal;
+
+use super::catalogue::NumberBlock;
+use super::directory::DataDir;
+use crate::log::Log;
+use crate::pools::Pools;
+use crate::resources::{check_disk, check_files};
+use crate::sharing::Sharing;
+use crate::tables::Table;
+
+pub(crate) use held_table::HeldTable;
+pub(crate) use unverified::{Unverified, UnverifiedShard};
+
+/// Shards that could not be created or loaded, each with the reason.
+pub(crate) type Failures = BTreeMap<(TableGeneration, ShardIndex), String>;
+
+/// The memory, the data directory and the log of a node.
+pub(crate) struct Storage {
+    pub(super) cluster: ClusterId,
+    pub(super) pools: Arc<Pools>,
+    pub(super) directory: Arc<DataDir>,
+    pub(super) log: Arc<Log>,
+    /// Keeps the memory of dropped shards until no client can be reading it.
+    pub(super) sharing: Arc<Sharing>,
+    pub(super) unverified: Unverified,
+}
+
+impl Storage {
+    /// Creates, loads and drops shards until `held` matches `table`, and puts them into `table`.
+    ///
+    /// # Errors
+    /// [`Refusal::Internal`] if the record of the mutable shards cannot be written.
+    pub(super) fn reconcile(
+        &self,
+        table: &mut Table,
+        held: &mut HeldTable,
+        mut numbers: NumberBlock,
+    ) -> Result<Failures, Refusal> {
+        let mut failures = Failures::new();
+        // Old versions go first, because the new shards may need their memory.
+        self.drop_superseded(table, held);
+        if table.is_mutable() {
+            self.make_mutable(table, held, &mut numbers, &mut failures);
+        } else {
+            self.drop_mutable(table, held);
+        }
+        self.reconcile_journals(table, held)?;
+        self.load_sealed(table, held, &mut numbers, &mut failures);
+        self.record_pools(table.id, held);
+        Ok(failures)
+    }
+
+    /// Waits until dropped regions have released their memory, unless the pools have much more
+    /// than `bytes` free already.
+    pub(super) async fn wait_for_memory(&self, table: &Table, bytes: u64) {
+        let shards = table.places.iter().filter(|place| place.mine).count();
+        let choice = self.pools.choice(table.spec.tier);
+        if bytes > 0 && !choice.has_ample_room(bytes, shards) {
+            self.sharing.settled().await;
+        }
+    }
+
+    /// Checks that the disk is not full and that the process may open `regions` more files.
+    pub(super) fn check_resources(&self, regions: u64) -> Result<(), String> {
+        check_disk(self.directory.root()).and_then(|()| check_files(regions))
+    }
+
+    /// Keeps each shard's pool for the next start. Without the record shards choose anew, so a
+    /// failure stops nothing.
+    pub(crate) fn record_pools(&self, table: TableId, held: &mut HeldTable) {
+        let mutable = held.mutable.iter().map(|(index, shard)| {
+            (
+                (TableGeneration(0), *index),
+                Arc::clone(shard.core().rows().pool()),
+            )
+        });
+        let mutable: Vec<_> = mutable.collect();
+        let mut shards = self.pools.recorded(&held.pools);
+        // Those that are still to be recovered.
+        shards
+            .retain(|(generation, shard), _| generation.0 == 0 && held.outages.contains_key(shard));
+        shards.extend(mutable.iter().map(|(shard, pool)| (*shard, pool)));
+        for (generation, set) in &held.sealed {
+            shards.extend(
+                set.iter()
+                    .map(|(index, shard)| ((*generation, *index), shard.pool())),
+            );
+        }
+        let record = self.pools.record(&held.pools, &shards);
+        if record != held.pools {
+            match self.directory.put_pools(table, &record) {
+                Ok(()) => held.pools = record,
+                Err(error) => tracing::warn!(%table, %error, "its shards' pools were not recorded"),
+            }
+        }
+    }
+
+    /// Drops all shards of a table and removes its files. With `keep_files` they are moved to the
+    /// folder `aside` instead.
+    pub(super) fn drop_table(&self, table: TableId, mut held: HeldTable, keep_files: bool) {
+        for mutable in std::mem::take(&mut held.mutable).into_values() {
+            self.drop_shard(table, mutable, None);
+        }
+        for (_, journal) in held.journals() {
+            self.log.discard(journal.id);
+        }
+        for set in std::mem::take(&mut held.sealed).into_values() {
+            self.drop_set(table, set);
+        }
+        if keep_files && held.record.is_some() {
+            match self.directory.set_aside(table) {
+                Ok(path) => tracing::warn!(
+                    %table, path = %path.display(),
+                    "the rebuilt catalogue does not know a table: its files are kept aside"
+                ),
+                Err(error) => tracing::warn!(%table, %error, "a table was not kept aside"),
+            }
+        } else if let Err(error) = self.directory.drop_table(table) {
+            tracing::warn!(%table, %error, "a dropped table's files could not be removed");
+        }
+    }
+}

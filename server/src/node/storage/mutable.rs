@@ -1,0 +1,169 @@
+//! Mutable shards: creating and dropping them, and keeping their journals and their record in the
+//! data directory in step with the table's durability.
+
+use std::sync::Arc;
+
+use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration, TableId};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::Durability;
+
+use super::{Failures, HeldTable, Storage};
+use crate::node::catalogue::NumberBlock;
+use crate::node::directory::MutableRecord;
+use crate::node::error::internal;
+use crate::sharing::Dropped;
+use crate::tables::{MutableShard, Outage, Table};
+
+impl Storage {
+    /// Keeps the shards that the map still lists, drops the others and creates the missing ones.
+    pub(super) fn make_mutable(
+        &self,
+        table: &mut Table,
+        held: &mut HeldTable,
+        numbers: &mut NumberBlock,
+        failures: &mut Failures,
+    ) {
+        let (spec, rules) = (Arc::clone(&table.spec), Arc::clone(&table.rules));
+        let maker = self.shard_maker(&spec, &rules).by_record(&held.pools);
+        self.drop_unlogged(table.id, held);
+        let no_log = self
+            .log
+            .failure()
+            .filter(|_| spec.durability == Durability::Disk);
+        for (index, place) in table.places.iter_mut().enumerate() {
+            let shard = ShardIndex(index as u32);
+            let kept = held
+                .mutable
+                .get(&shard)
+                .filter(|m| place.mine && m.began == place.began);
+            if let Some(kept) = kept {
+                kept.enter(place.epoch);
+                kept.core().unlogged().set_rules(Arc::clone(&rules));
+                place.mutable = Some(Arc::clone(kept));
+                continue;
+            }
+            // A reset, or a shard that moved away: whoever still holds the old one is told.
+            if let Some(old) = held.mutable.remove(&shard) {
+                self.drop_shard(table.id, old, Some(place.epoch));
+            }
+            let recorded = held.records.get(&shard);
+            if recorded.is_some_and(|record| !place.mine || record.began != place.began) {
+                self.drop_record(held, shard);
+            }
+            place.outage = held.outages.get(&shard).cloned();
+            if !place.mine || place.lost || place.outage.is_some() {
+                continue;
+            }
+            if let Some(error) = &no_log {
+                failures.insert((TableGeneration(0), shard), error.to_string());
+                continue;
+            }
+            match maker.mutable(shard, (place.epoch, place.began), numbers) {
+                Ok(made) => {
+                    let record = MutableRecord {
+                        began: place.began,
+                        touched: false,
+                        journal: None,
+                    };
+                    held.records.insert(shard, record);
+                    held.mutable.insert(shard, Arc::clone(&made));
+                    place.mutable = Some(made);
+                }
+                Err(error) => {
+                    failures.insert((TableGeneration(0), shard), error.to_string());
+                }
+            }
+        }
+    }
+
+    /// Drops all mutable shards of a table that is sealed or waits for its first version.
+    pub(super) fn drop_mutable(&self, table: &Table, held: &mut HeldTable) {
+        for (shard, old) in std::mem::take(&mut held.mutable) {
+            let current = table.places.get(shard.0 as usize).map(|place| place.epoch);
+            self.drop_shard(table.id, old, current);
+        }
+        while let Some((&shard, _)) = held.records.first_key_value() {
+            self.drop_record(held, shard);
+        }
+    }
+
+    /// Begins or ends journals as the table's durability requires, and writes the shards' record.
+    pub(super) fn reconcile_journals(
+        &self,
+        table: &Table,
+        held: &mut HeldTable,
+    ) -> Result<(), Refusal> {
+        let on_disk = table.spec.durability == Durability::Disk;
+        let mut ending = Vec::new();
+        for (index, shard) in &held.mutable {
+            let Some(record) = held.records.get_mut(index) else {
+                continue;
+            };
+            match record.journal {
+                None if on_disk && self.log.failure().is_none() => {
+                    record.journal = Some(self.log.begin(shard.primary()));
+                    record.touched = true;
+                }
+                Some(journal) if !on_disk => ending.push((*index, journal.id, shard)),
+                _ => {}
+            }
+        }
+        // Recorded first: no restart may find a journal that has missed a push.
+        let mut records = held.records.clone();
+        for (index, ..) in &ending {
+            records.entry(*index).and_modify(|r| r.journal = None);
+        }
+        if records != held.recorded {
+            let written = self.directory.put_mutable(table.id, &records);
+            written.map_err(internal)?;
+            held.recorded.clone_from(&records);
+        }
+        held.records = records;
+        for (_, journal, shard) in ending {
+            shard.core().detach();
+            self.log.discard(journal);
+        }
+        for (index, shard) in &held.mutable {
+            if held.records.get(index).is_some_and(|record| record.touched) {
+                shard.set_touched();
+            }
+        }
+        Ok(())
+    }
+
+    /// Forgets what is on disk of a shard whose copy the catalogue does not list any more.
+    fn drop_record(&self, held: &mut HeldTable, shard: ShardIndex) {
+        held.outages.remove(&shard);
+        if let Some(journal) = held.records.remove(&shard).and_then(|r| r.journal) {
+            self.log.discard(journal.id);
+        }
+    }
+
+    /// Takes the shards that a failed log holds out of service. Whether their last entries are on
+    /// disk is known only after a restart.
+    fn drop_unlogged(&self, table: TableId, held: &mut HeldTable) {
+        let Some(error) = self.log.failure() else {
+            return;
+        };
+        for (index, _) in held.journals() {
+            if let Some(shard) = held.mutable.remove(&index) {
+                self.drop_shard(table, shard, None);
+                held.outages
+                    .insert(index, Outage::Failed(error.clone().into()));
+            }
+        }
+    }
+
+    /// Drops a mutable shard. `current` is the shard's new epoch, or none if its table is gone.
+    /// Its memory is released when no client can be reading it in place.
+    pub(super) fn drop_shard(
+        &self,
+        table: TableId,
+        shard: Arc<MutableShard>,
+        current: Option<Epoch>,
+    ) {
+        let current = current.unwrap_or_else(|| shard.core().epoch());
+        shard.replace(current);
+        self.sharing.retire(table, Dropped::Mutable(shard));
+    }
+}
