@@ -71,7 +71,7 @@ async fn serve(identity: Identity, bound: mpsc::Sender<SocketAddr>) -> Outcome<(
                 let rows = rows.clone();
                 tokio::spawn(async move {
                     let (_, _, body) = request.read().await?;
-                    // A node writes the rows of each answer anew.
+                    // Copy the rows, as a node does for each answer.
                     let answer = rows[..body.len() / 8 * ROW_BYTES].to_vec();
                     request.answer(FrameKind::Pulled, vec![answer.into()]).await
                 });

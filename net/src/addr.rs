@@ -1,7 +1,7 @@
 //! Addresses as people write them: `host:port`, with IPv6 in brackets.
 //!
-//! Parsing is pure; only [`HostPort::resolve`] asks the system. A bare IPv6 address is refused:
-//! in `::1:7400` nobody can tell the port from the address.
+//! Parsing does no I/O; only [`HostPort::resolve`] calls the system's resolver. An IPv6 address
+//! without brackets is refused, because in `::1:7400` the port cannot be told from the address.
 
 use std::fmt;
 use std::io;
@@ -14,15 +14,15 @@ pub enum AddrError {
     /// More than one colon outside brackets.
     #[error("'{0}' is ambiguous: write an IPv6 address in brackets, as in [::1]:7400")]
     Ambiguous(String),
-    /// Nothing after the host.
+    /// The address has no port.
     #[error("'{0}' has no port: write HOST:PORT")]
     NoPort(String),
-    /// The port is no number from 0 to 65535.
+    /// The port is not a number from 0 to 65535.
     #[error("'{addr}': the port '{port}' is not a number from 0 to 65535")]
     Port {
         /// The whole string.
         addr: String,
-        /// What stands where the port should.
+        /// The text in the position of the port.
         port: String,
     },
     /// The host is empty, or not a name or address.
@@ -30,12 +30,12 @@ pub enum AddrError {
     Host {
         /// The whole string.
         addr: String,
-        /// What stands where the host should.
+        /// The text in the position of the host.
         host: String,
     },
 }
 
-/// A host and a port. Displays as it parses, brackets included.
+/// A host and a port. `Display` writes the form that `FromStr` parses, including brackets.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostPort {
     host: Host,
@@ -72,11 +72,11 @@ impl HostPort {
         self.port
     }
 
-    /// The socket addresses behind it, at least one, in the system's order of preference.
+    /// Resolves the host. Returns at least one socket address, in the system's order of preference.
     ///
     /// # Errors
-    /// The resolver's, or `NotFound` for a name without addresses and a zone that is no
-    /// interface here; the text names the host.
+    /// The resolver's error, or `NotFound` if the name has no addresses or the IPv6 zone is not an
+    /// interface of this host. The message contains the name or the zone.
     pub async fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
         match &self.host {
             Host::Name(name) => {

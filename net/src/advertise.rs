@@ -1,21 +1,23 @@
-//! The address that a server tells the world (B091).
+//! Chooses the address that a server advertises to its peers.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use crate::addr::HostPort;
 
-/// Documentation addresses (RFC 5737, RFC 3849): somewhere beyond the local network. Nothing is
-/// sent there: connecting a UDP socket only asks the routing table which address it would use.
+/// Documentation addresses (RFC 5737, RFC 3849), which stand for a destination outside the local
+/// network. No packet is sent to them: connecting a UDP socket only looks up the source address in
+/// the routing table.
 const BEYOND: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
-/// The address to tell others: as told; else the bound one; for an unspecified one that by which
-/// this host reaches others.
+/// Returns the address to advertise: `told` if it is given, otherwise `bound`. If `bound` is
+/// unspecified (`0.0.0.0` or `[::]`), its IP is replaced by the source address of this host's route
+/// to other networks.
 ///
 /// # Errors
-/// The line to show when the host has no such address.
+/// A message for the user if `bound` is unspecified and the host has no such route.
 pub fn advertised(bound: SocketAddr, told: Option<&HostPort>) -> Result<String, String> {
     if let Some(told) = told {
         return Ok(told.to_string());
@@ -53,7 +55,6 @@ fn route_from(beyond: IpAddr, v4_only: bool) -> Option<IpAddr> {
 mod tests {
     use super::*;
 
-    /// B090, B091.
     #[test]
     fn an_unspecified_address_is_never_advertised() {
         let bound = |text: &str| text.parse::<SocketAddr>().unwrap();

@@ -1,9 +1,9 @@
-//! Work that outlives the calls that need it, such as making a connection.
+//! Background tasks that outlive the calls that need them, such as opening a connection.
 //!
-//! Where calls have less time than a handshake takes, none of them would ever see it done. So a
-//! task of its own makes each connection, and callers wait for it no longer than they have time
-//! ([`SingleFlight`]). A runtime that runs only within calls can be driven until all is done
-//! ([`Background::idle`]).
+//! If a handshake ran inside a call, calls with a shorter deadline would never complete one. A
+//! separate task therefore opens each connection, and each caller waits for it until its own
+//! deadline ([`SingleFlight`]). A runtime that runs only during calls can be driven until these
+//! tasks have finished ([`Background::idle`]).
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
@@ -13,7 +13,8 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout_at;
 
-/// The tasks of one runtime that are to be finished, whoever waits. Clones share them.
+/// Tracks the tasks of one runtime that must finish even if no caller waits for them. Clones track
+/// the same tasks.
 #[derive(Debug, Clone)]
 pub struct Background {
     runtime: Handle,
@@ -21,10 +22,10 @@ pub struct Background {
 }
 
 impl Background {
-    /// Tasks of the current runtime.
+    /// Creates a tracker for tasks on the current runtime.
     ///
     /// # Panics
-    /// Outside of a runtime.
+    /// If called outside a tokio runtime.
     #[must_use]
     pub fn current() -> Self {
         Self {
@@ -33,13 +34,13 @@ impl Background {
         }
     }
 
-    /// Their runtime.
+    /// The runtime that the tasks run on.
     #[must_use]
     pub const fn runtime(&self) -> &Handle {
         &self.runtime
     }
 
-    /// Has this done.
+    /// Spawns `work` on the runtime and tracks it until it finishes.
     pub fn spawn<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -52,21 +53,21 @@ impl Background {
         })
     }
 
-    /// Whether nothing is under way.
+    /// Whether no tracked task is running.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         *self.unfinished.borrow() == 0
     }
 
-    /// Waits until nothing is under way.
+    /// Waits until no tracked task is running.
     pub async fn idle(&self) {
         let mut unfinished = self.unfinished.subscribe();
-        // The sender is here.
+        // This cannot fail, because `self` holds the sender.
         let _ = unfinished.wait_for(|unfinished| *unfinished == 0).await;
     }
 }
 
-/// One task less, also when its runtime ends.
+/// Decrements the count of unfinished tasks on drop, so also when the runtime cancels the task.
 struct Done(Arc<watch::Sender<usize>>);
 
 impl Drop for Done {
@@ -75,7 +76,7 @@ impl Drop for Done {
     }
 }
 
-/// Work that many callers need and one task does.
+/// Runs at most one task at a time and shares its result among all callers that wait for it.
 #[derive(Debug)]
 pub struct SingleFlight<T>(Mutex<Option<watch::Receiver<Option<T>>>>);
 
@@ -86,8 +87,8 @@ impl<T> Default for SingleFlight<T> {
 }
 
 impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
-    /// What the task under way comes to, at most until `deadline`: then `None`, and it goes on. If
-    /// none is under way one begins with `work`.
+    /// Waits for the result of the running task, and first starts `work` if none is running.
+    /// Returns `None` when `deadline` passes; the task keeps running.
     pub async fn join<F>(
         &self,
         background: &Background,
@@ -102,7 +103,8 @@ impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
         ended.ok()?.ok()?.clone()
     }
 
-    /// Begins the work, unless it is under way. Nobody has to wait for it.
+    /// Starts `work` unless a task is already running. Returns a receiver for the result, which the
+    /// caller may drop.
     pub fn begin<F>(
         &self,
         background: &Background,
@@ -160,7 +162,7 @@ mod tests {
         assert_eq!(flight.join(&background, late, work).await, Some(7));
         assert_eq!(begun.load(Ordering::SeqCst), 1);
         background.idle().await;
-        // What is done is no longer under way: the next one begins anew.
+        // The first task has finished, so the next call starts a new one.
         release.notify_one();
         assert_eq!(flight.join(&background, late, work).await, Some(7));
         assert_eq!(begun.load(Ordering::SeqCst), 2);

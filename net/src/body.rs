@@ -7,8 +7,8 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use crate::limits::CHUNK_BYTES_MIN;
 
-/// Received bytes, in order, read from the front through [`Buf`]: `try_copy_to_slice` scatters
-/// rows, `copy_to_bytes` lends what lies in one chunk without copying.
+/// Received bytes, in order, read from the front through [`Buf`]. `try_copy_to_slice` copies rows
+/// to their destination. `copy_to_bytes` does not copy if the bytes lie in one chunk.
 #[derive(Debug, Clone, Default)]
 pub struct Body {
     chunks: VecDeque<Bytes>,
@@ -16,31 +16,31 @@ pub struct Body {
 }
 
 impl Body {
-    /// Bytes left.
+    /// The number of unread bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.bytes
     }
 
-    /// Whether nothing is left.
+    /// Whether all bytes have been read.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.bytes == 0
     }
 
-    /// The chunks left, in order; none is empty.
+    /// The unread chunks, in order. No chunk is empty.
     pub fn chunks(&self) -> impl Iterator<Item = &Bytes> {
         self.chunks.iter()
     }
 
-    /// What is left as one piece: free if it is one already, else one copy.
+    /// Returns the unread bytes as one buffer. Copies them only if they span several chunks.
     #[must_use]
     pub fn into_contiguous(mut self) -> Bytes {
         self.copy_to_bytes(self.bytes)
     }
 
-    /// Adds what arrived. A chunk keeps its whole packet alive, so small ones are copied
-    /// together: memory stays a small multiple of the bytes (I-12).
+    /// Appends a received chunk. A chunk keeps its whole packet allocated, so small chunks are
+    /// copied into `small`. This bounds memory to a small multiple of the bytes received (I-12).
     pub(crate) fn push(&mut self, chunk: Bytes, small: &mut BytesMut) {
         if chunk.len() < CHUNK_BYTES_MIN {
             self.bytes += chunk.len();
@@ -52,7 +52,7 @@ impl Body {
         self.chunks.push_back(chunk);
     }
 
-    /// Takes over the small chunks gathered so far; `len` counts them already.
+    /// Appends the bytes gathered in `small` as one chunk. `len` already counts them.
     pub(crate) fn flush(&mut self, small: &mut BytesMut) {
         if !small.is_empty() {
             self.chunks.push_back(small.split().freeze());
@@ -169,7 +169,7 @@ mod tests {
 
         #[test]
         fn tiny_chunks_hold_no_packets(count in 1usize..5000) {
-            // I-12: 1-byte pieces of large packets become a few chunks of their own.
+            // I-12: 1-byte chunks are copied into one new chunk, so they do not retain packets.
             let chunks = vec![vec![7u8]; count];
             prop_assert_eq!(body_of(&chunks).chunks().count(), 1);
         }

@@ -1,9 +1,9 @@
-//! Busy polling: a thread that expects the next packet soon looks for it instead of sleeping.
+//! Busy polling: a thread that expects a packet soon polls for it instead of sleeping.
 //!
-//! Waking a sleeping thread takes tens of microseconds, most of all on virtual machines, as long
-//! as a small exchange itself. So a thread that will wait looks again and again, up to a bound,
-//! while its waits have lately been shorter than that bound; between two looks it lets other
-//! threads run. Where waits grow longer, also because the processors are taken, it sleeps at once.
+//! Waking a sleeping thread takes tens of microseconds, especially on virtual machines, which is as
+//! long as a small exchange itself. A waiting thread therefore polls for a bounded time, as long as
+//! its recent waits were shorter than that bound. It yields to other threads between polls. When
+//! waits grow longer, for example because all processors are busy, it sleeps at once.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-/// The busy polling of one runtime that runs on one thread.
+/// Busy polling for one single-threaded runtime.
 #[derive(Debug)]
 pub struct BusyPoll {
     waits: Waits,
@@ -19,20 +19,20 @@ pub struct BusyPoll {
     origin: Instant,
 }
 
-/// When to poll: waits, in nanoseconds of any clock.
+/// Decides when to poll, from the lengths of recent waits. Times are nanoseconds of any clock.
 #[derive(Debug, Default)]
 struct Waits {
     bound_ns: u64,
-    /// A moving average.
+    /// Moving average of the lengths of recent waits.
     usual_ns: AtomicU64,
-    /// When the wait began; [`NOT_WAITING`].
+    /// When the current wait began, or [`NOT_WAITING`].
     began_ns: AtomicU64,
 }
 
 const NOT_WAITING: u64 = u64::MAX;
 
 impl BusyPoll {
-    /// Polls for waits of up to `bound`; 0 never polls.
+    /// Creates a poller that polls for at most `bound` in each wait. Zero disables polling.
     #[must_use]
     pub fn new(bound: Duration) -> Arc<Self> {
         Arc::new(Self {
@@ -42,7 +42,7 @@ impl BusyPoll {
         })
     }
 
-    /// The thread's runtime has something to wait for.
+    /// Marks the start of a wait, and starts polling if recent waits were short.
     pub fn begin(&self) {
         self.waits.begin(self.now_ns());
         if self.waits.is_short() {
@@ -50,18 +50,18 @@ impl BusyPoll {
         }
     }
 
-    /// What it waited for came.
+    /// Marks the end of the wait: the expected event has arrived.
     pub fn end(&self) {
         self.waits.end(self.now_ns());
     }
 
-    /// Polls during waits; runs on the thread's runtime for as long as that lives.
+    /// The polling loop. Spawn it on the thread's runtime; it never returns.
     pub async fn run(self: Arc<Self>) {
         loop {
             self.begun.notified().await;
             while self.waits.is_short() && self.waits.is_polling(self.now_ns()) {
                 std::thread::yield_now();
-                // With nothing else to do the runtime asks the system for events, without sleep.
+                // If no other task is ready, the runtime polls for I/O events without sleeping.
                 tokio::task::yield_now().await;
             }
         }
@@ -90,14 +90,14 @@ impl Waits {
         if began == NOT_WAITING {
             return;
         }
-        // A long sleep says no more than that it was long: the average comes back soon.
+        // Cap the sample, so that the average recovers quickly after one long sleep.
         let waited = now_ns.saturating_sub(began).min(4 * self.bound_ns);
         let usual = self.usual_ns.load(Ordering::Relaxed);
         self.usual_ns
             .store(usual - usual / 8 + waited / 8, Ordering::Relaxed);
     }
 
-    /// Whether waits have lately been worth polling for.
+    /// Whether recent waits were short enough to poll for.
     fn is_short(&self) -> bool {
         self.usual_ns.load(Ordering::Relaxed) < self.bound_ns
     }
@@ -112,7 +112,7 @@ impl Waits {
 mod tests {
     use super::*;
 
-    /// Short waits are polled for, up to the bound; long ones turn it off, short ones on again.
+    /// Polling lasts at most the bound. Long waits turn it off, and short ones turn it on again.
     #[test]
     fn polls_while_waits_are_short() {
         let waits = Waits::new(1000);
@@ -145,7 +145,7 @@ mod tests {
         assert!(!waits.is_short());
     }
 
-    /// The task itself: it gives the thread back after the bound, and when the wait ends.
+    /// The polling task lets other tasks run, and stops polling when the wait ends.
     #[test]
     fn a_runtime_polls_and_ends() {
         let runtime = tokio::runtime::Builder::new_current_thread()

@@ -1,8 +1,8 @@
 //! The certificate authority of a cluster, and the principals that its certificates name.
 //!
-//! A certificate says who a peer is by one DNS name, `<name>.<role>.mneme`, never where it is:
-//! addresses change, principals do not. Nodes and catalogue members may serve and dial; the
-//! certificate of a client or an admin is for dialing only, so that it cannot pose as a server.
+//! A certificate identifies a peer by one DNS name, `<name>.<role>.mneme`, and not by its address,
+//! because addresses change. Nodes and catalogue members may both accept and dial connections. The
+//! certificate of a client or an admin is valid only for dialing, so it cannot pose as a server.
 
 mod read;
 
@@ -36,24 +36,24 @@ pub const KEY_FILE: &str = "key.pem";
 /// The domain under which principals are named.
 const DOMAIN: &str = "mneme";
 
-/// What a principal may be on a link.
+/// The role of a principal, which decides what it may do on a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
     /// A member of the catalogue.
     Catalogue,
     /// A storage node.
     Node,
-    /// Anything that only asks, and may what it is granted.
+    /// A client. It only sends requests, and may do what its grants allow.
     Client,
-    /// A client that may everything: whom the cluster belongs to.
+    /// A client with all permissions: the cluster's owner.
     Admin,
 }
 
 impl Role {
-    /// All of them.
+    /// All roles.
     pub const ALL: [Self; 4] = [Self::Catalogue, Self::Node, Self::Client, Self::Admin];
 
-    /// The word in certificates and messages.
+    /// The role's name in certificates and messages.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -64,7 +64,7 @@ impl Role {
         }
     }
 
-    /// Whether a certificate of this role may answer dialers.
+    /// Whether a certificate of this role may accept connections.
     #[must_use]
     pub const fn may_serve(self) -> bool {
         matches!(self, Self::Catalogue | Self::Node)
@@ -77,12 +77,12 @@ impl fmt::Display for Role {
     }
 }
 
-/// Who a peer is, as its certificate says. Displays as `role 'name'`.
+/// A peer's identity, taken from its certificate. Displays as `role 'name'`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Principal {
-    /// What it may be.
+    /// The principal's role.
     pub role: Role,
-    /// Its name within the role.
+    /// The principal's name within its role.
     pub name: String,
 }
 
@@ -112,7 +112,7 @@ impl fmt::Display for Principal {
     }
 }
 
-/// Why certificates could not be made or loaded. Each names the file and what to do.
+/// Why certificates could not be created or loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum CertError {
     /// Reading or writing a file failed.
@@ -120,16 +120,16 @@ pub enum CertError {
     File {
         /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// An authority is there already.
+    /// The directory already holds an authority.
     #[error("{} holds an authority already: what it issued would lose its issuer", .0.display())]
     AuthorityExists(PathBuf),
-    /// A name that cannot stand in a certificate.
+    /// The name is not valid in a certificate.
     #[error("'{0}' cannot name a principal: use letters, digits, '-', '_' and '.'")]
     Name(String),
-    /// A file holds something else than it should.
+    /// A file's content is not what was expected.
     #[error("{}: {why}", path.display())]
     Content {
         /// The file.
@@ -137,13 +137,13 @@ pub enum CertError {
         /// What is wrong with it.
         why: String,
     },
-    /// The key is not the certificate's: a pair half written, or of two issues.
+    /// The key does not match the certificate: the pair is half written, or was mixed up.
     #[error("{}: the key does not belong to the certificate beside it", .0.display())]
     Mismatch(PathBuf),
-    /// The certificate was not issued by the authority beside it.
+    /// The certificate was not issued by the authority in the same directory.
     #[error("{}: not issued by the authority in {CA_FILE} beside it", .0.display())]
     OtherAuthority(PathBuf),
-    /// The certificate's time is over.
+    /// The certificate has expired.
     #[error("{}: the certificate expired on {}: issue a new one", path.display(), utc(*not_after))]
     Expired {
         /// The certificate.
@@ -154,7 +154,7 @@ pub enum CertError {
     /// A client's certificate where a server's is needed.
     #[error("the certificate of {0} may not serve: issue one for a node or a catalogue member")]
     MayNotServe(Principal),
-    /// The cryptography library refused.
+    /// The cryptography library returned an error.
     #[error("making a certificate failed: {0}")]
     Make(String),
 }
@@ -190,7 +190,8 @@ pub fn is_authority(dir: &Path) -> bool {
 /// Makes a certificate authority in `dir`: `ca.pem` and `ca.key` (mode 0600).
 ///
 /// # Errors
-/// [`CertError::AuthorityExists`] if one is there; nothing is overwritten. [`CertError::File`].
+/// [`CertError::AuthorityExists`] if `dir` already holds an authority; nothing is overwritten.
+/// [`CertError::File`] if a file cannot be written.
 pub fn init_authority(dir: &Path) -> Result<(), CertError> {
     fs::create_dir_all(dir).map_err(|e| CertError::file(dir, e))?;
     let (ca_path, key_path) = (dir.join(CA_FILE), dir.join(CA_KEY_FILE));
@@ -207,13 +208,15 @@ pub fn init_authority(dir: &Path) -> Result<(), CertError> {
     write_file(&ca_path, &cert.pem(), 0o644)
 }
 
-/// Issues a certificate for the principal `role`, `name`: `ca.pem`, `cert.pem` and `key.pem`
-/// (mode 0600) in `out`, valid from an hour ago for 398 days. Files that are there are
-/// replaced one by one, each whole: a process that watches `out` never sees half a file, and
-/// keeps what it has while key and certificate are of two issues.
+/// Issues a certificate for the principal with `role` and `name`. Writes `ca.pem`, `cert.pem` and
+/// `key.pem` (mode 0600) to `out`. The certificate is valid from an hour ago for 398 days.
+///
+/// Existing files are replaced one by one, each atomically. A process that watches `out` never sees
+/// a partial file, and keeps its old identity while key and certificate do not match.
 ///
 /// # Errors
-/// [`CertError`]; an unusable name or authority changes nothing in `out`.
+/// [`CertError`] if `name` is invalid or the authority cannot be read, in which case `out` is
+/// unchanged, or if a file cannot be written.
 pub fn issue(authority: &Path, role: Role, name: &str, out: &Path) -> Result<(), CertError> {
     let now = SystemTime::now();
     let until = now + CERT_VALIDITY;
@@ -270,8 +273,9 @@ pub fn issue_between(
     write_file(&out.join(CERT_FILE), &cert.pem(), 0o644)
 }
 
-/// The authority's certificate but for its dates. Its name holds the start of its public key,
-/// so that two authorities never share a name and the key alone gives the name back.
+/// The parameters of the authority's certificate, without the dates. The subject name contains the
+/// first bytes of the public key, so two authorities never share a name and the name can be derived
+/// from the key alone.
 fn authority_params(key: &KeyPair) -> CertificateParams {
     let point = key.public_key_raw();
     let id: String = point
@@ -284,7 +288,7 @@ fn authority_params(key: &KeyPair) -> CertificateParams {
     params.distinguished_name = common_name(&format!("mneme authority {id}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    // Its key is good for principals of mneme, and for no other host or site.
+    // Restrict the authority to mneme principals, so that it cannot vouch for other hosts.
     params.name_constraints = Some(NameConstraints {
         permitted_subtrees: vec![GeneralSubtree::DnsName(DOMAIN.into())],
         excluded_subtrees: Vec::new(),
@@ -312,12 +316,12 @@ pub(crate) fn read_text(path: &Path) -> Result<String, CertError> {
     fs::read_to_string(path).map_err(|e| CertError::file(path, e))
 }
 
-/// Writes a file whole: a temporary name, fsync, rename, fsync of the directory.
+/// Writes a file atomically: temporary file, fsync, rename, fsync of the directory.
 fn write_file(path: &Path, text: &str, mode: u32) -> Result<(), CertError> {
     use std::os::unix::fs::OpenOptionsExt;
     let temporary = path.with_extension(format!("tmp-{}", std::process::id()));
     let write = || -> io::Result<()> {
-        // A leftover of a crash would keep its own mode.
+        // Remove a temporary file left by a crash, which would keep its old permissions.
         match fs::remove_file(&temporary) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}
@@ -333,14 +337,13 @@ fn write_file(path: &Path, text: &str, mode: u32) -> Result<(), CertError> {
         fs::File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
     };
     write().map_err(|e| {
-        // What could not become the file is not left beside it; the first error is the one
-        // that counts.
+        // Remove the temporary file. A failure here is ignored in favour of the first error.
         let _ = fs::remove_file(&temporary);
         CertError::file(path, e)
     })
 }
 
-/// How long after `now` a certificate is valid; zero once it is over.
+/// How long after `now` a certificate remains valid; zero once it has expired.
 #[must_use]
 pub fn left(not_after: SystemTime, now: SystemTime) -> Duration {
     not_after.duration_since(now).unwrap_or(Duration::ZERO)

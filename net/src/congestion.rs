@@ -1,8 +1,8 @@
 //! Congestion control: CUBIC, whose window never falls below [`WINDOW_PACKETS_MIN`] packets.
 //!
-//! On a network that loses packets whatever is sent (a bad cable, a full switch) CUBIC ends at two
-//! packets in flight. The receiver then holds each acknowledgement back for
-//! [`crate::limits::ACK_DELAY`], and a pull of some megabytes takes longer than its deadline.
+//! On a network that loses packets regardless of load (a bad cable, a full switch), plain CUBIC
+//! shrinks to two packets in flight. The receiver then delays each acknowledgement by
+//! [`crate::limits::ACK_DELAY`], and a pull of a few megabytes misses its deadline.
 
 use std::any::Any;
 use std::sync::Arc;

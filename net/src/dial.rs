@@ -1,4 +1,4 @@
-//! Dialing by `host:port`: every address that the name resolves to, one after the other.
+//! Dialing by `host:port`: tries each address that the name resolves to, in order.
 
 use std::time::Instant;
 
@@ -11,11 +11,11 @@ use crate::link::Link;
 use crate::tls::Expected;
 
 impl Endpoint {
-    /// Dials `target`, trying each of its addresses until one answers. The time that is left
-    /// is shared out, so that an address that is silent leaves some for those after it.
+    /// Dials `target`, trying each of its addresses until one answers. The remaining time is
+    /// divided among the remaining addresses, so that a silent one does not use it all.
     ///
     /// # Errors
-    /// [`NetError::Resolve`], or what the last address said (see [`Endpoint::connect`]).
+    /// [`NetError::Resolve`], or the error of the last address (see [`Endpoint::connect`]).
     pub async fn connect_host(
         &self,
         target: &HostPort,

@@ -1,4 +1,4 @@
-//! An endpoint: a UDP port that dials peers and, if bound for it, answers dialers.
+//! A QUIC endpoint: a UDP port that dials peers and, on servers, accepts connections.
 
 mod accept;
 mod tend;
@@ -37,10 +37,10 @@ use accept::{HandshakeCounts, Serving};
 pub struct Endpoint(Arc<Inner>);
 
 struct Inner {
-    /// One for each thread. The first one dials.
+    /// One socket for each thread. Outgoing connections use the first.
     sockets: Vec<quinn::Endpoint>,
     local_addr: SocketAddr,
-    /// For peers that this address cannot reach; opened when first needed.
+    /// An extra socket for peers that `local_addr` cannot reach. Opened on first use.
     aside: OnceLock<quinn::Endpoint>,
     options: LinkOptions,
     identity: RwLock<Identity>,
@@ -52,13 +52,13 @@ struct Inner {
     reloader: Mutex<Reloader>,
     reloads: AtomicU64,
     reloads_refused: AtomicU64,
-    /// By thread.
+    /// The queue of accepted links for each thread.
     accepted: Vec<tokio::sync::Mutex<mpsc::Receiver<Link>>>,
     background: Background,
     tasks: Mutex<Vec<AbortHandle>>,
 }
 
-/// What an endpoint begins with at its server half.
+/// The initial state of an endpoint's server side. Empty for an endpoint that only dials.
 #[derive(Default)]
 struct Served {
     serving: Option<Arc<Serving>>,
@@ -67,10 +67,11 @@ struct Served {
     tasks: Vec<AbortHandle>,
 }
 
-/// Figures of an endpoint.
+/// Statistics of an endpoint.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct EndpointStats {
-    /// Links open, both ways; one that ended counts for three more round-trip times or so.
+    /// Open links, incoming and outgoing. A closed link is counted for about three more round-trip
+    /// times.
     pub links: usize,
     /// Handshakes done as server.
     pub handshakes: u64,
@@ -78,17 +79,17 @@ pub struct EndpointStats {
     pub handshakes_resumed: u64,
     /// Handshakes failed as server.
     pub handshakes_failed: u64,
-    /// New certificates taken.
+    /// Successful certificate reloads.
     pub reloads: u64,
-    /// New certificates refused; the old ones stayed.
+    /// Reloads that failed; the old certificate stayed in use.
     pub reloads_refused: u64,
-    /// End of the current certificate, seconds since 1970.
+    /// Expiry of the current certificate, in seconds since 1970.
     pub cert_not_after_s: u64,
 }
 
 impl Endpoint {
-    /// Listens on `listen` (port 0: a free one) and dials from there. `[::]` takes IPv4 too.
-    /// Must be called within a tokio runtime, which then carries its links.
+    /// Listens on `listen` (port 0 picks a free port) and dials from the same socket. `[::]` also
+    /// accepts IPv4. Must be called within a tokio runtime, which then drives the links.
     ///
     /// # Errors
     /// [`NetError::Cert`] if the identity may not serve; [`NetError::Socket`].
@@ -100,15 +101,17 @@ impl Endpoint {
         Self::bind_threads(listen, identity, options, &[Handle::current()], None)
     }
 
-    /// The same with a socket for each of `threads`, which get the links in turn and carry them:
-    /// see [`Endpoint::accept_on`]. Handshakes run on the current runtime, which must end before
-    /// these. A host that has no room among `links` is refused before its handshake.
+    /// Like [`Endpoint::bind`], with one socket for each of `threads`. New links are assigned to
+    /// the threads round-robin and driven there; see [`Endpoint::accept_on`].
+    ///
+    /// Handshakes run on the current runtime, which must shut down before `threads` do. A host that
+    /// could not get a permit from `links` is refused before its handshake.
     ///
     /// # Errors
     /// As [`Endpoint::bind`].
     ///
     /// # Panics
-    /// Without a thread, or with more than 65,535.
+    /// If `threads` is empty or has more than 65,535 entries.
     pub fn bind_threads(
         listen: SocketAddr,
         identity: Identity,
@@ -147,8 +150,8 @@ impl Endpoint {
         Self::start(sockets, identity, options, served)
     }
 
-    /// Dials only, from a free port, to IPv4 and IPv6. Within a tokio runtime, as
-    /// [`Endpoint::bind`].
+    /// Creates an endpoint that only dials, from a free port, to IPv4 and IPv6 peers. Must be
+    /// called within a tokio runtime, like [`Endpoint::bind`].
     ///
     /// # Errors
     /// [`NetError::Socket`].
@@ -199,7 +202,7 @@ impl Endpoint {
         self.0.local_addr
     }
 
-    /// What goes on beside calls in the runtime that carries its links.
+    /// The background tasks of the runtime that drives this endpoint's links.
     #[must_use]
     pub fn background(&self) -> &Background {
         &self.0.background
@@ -211,25 +214,27 @@ impl Endpoint {
         read(&self.0.identity).clone()
     }
 
-    /// The next link of a dialer whose certificate was found good; `None` once the endpoint is
-    /// closed, and for one that only dials.
+    /// Waits for the next incoming link whose certificate has been verified. Returns `None` once
+    /// the endpoint is closed, or if it only dials.
     pub async fn accept(&self) -> Option<Link> {
         self.accept_on(0).await
     }
 
-    /// The same for one of the threads of [`Endpoint::bind_threads`].
+    /// Like [`Endpoint::accept`], for the thread with this index in [`Endpoint::bind_threads`].
     pub async fn accept_on(&self, thread: usize) -> Option<Link> {
         self.0.accepted.get(thread)?.lock().await.recv().await
     }
 
-    /// Dials `addr` and is back when the peer has accepted this end's certificate too.
-    /// `expect` is a role, or a principal where the dialer knows the name. The link closes when the
-    /// peer's certificate ends. Calls go on over a new connection before, if either end has a newer
-    /// certificate in place.
+    /// Dials `addr` and returns once each end has accepted the other's certificate. `expect` is the
+    /// peer's role, or its principal if the caller knows the name.
+    ///
+    /// The link closes when the peer's certificate expires. If either end has a newer certificate
+    /// before then, calls move to a new connection.
     ///
     /// # Errors
-    /// [`NetError::Unreachable`] if nothing is heard by `deadline`, [`NetError::Deadline`] if
-    /// something was; [`NetError::Handshake`] with the reason; [`NetError::Socket`].
+    /// [`NetError::Unreachable`] if the peer has sent nothing by `deadline`; [`NetError::Deadline`]
+    /// if it has, but the handshake is unfinished; [`NetError::Handshake`] with the reason;
+    /// [`NetError::Socket`].
     pub async fn connect(
         &self,
         addr: SocketAddr,
@@ -248,7 +253,8 @@ impl Endpoint {
         deadline: Instant,
     ) -> Result<Link, NetError> {
         let target = (addr, expect);
-        // A full handshake says what is wrong with a certificate.
+        // If a resumed session is stale, retry with a full handshake, which reports what is wrong
+        // with the certificate.
         for _ in 0..2 {
             match self.handshake(&target, deadline).await? {
                 Some(link) => return Ok(link),
@@ -259,7 +265,8 @@ impl Endpoint {
         Err(NetError::Handshake { addr, why })
     }
 
-    /// `None` if it resumed the session of a certificate that is over.
+    /// Runs one handshake. Returns `None` if it resumed a TLS session whose certificate has since
+    /// expired or been revoked.
     async fn handshake(
         &self,
         target: &Target,
@@ -278,7 +285,7 @@ impl Endpoint {
             Role::Catalogue => self.0.to_catalogue.towards(addr),
             _ => self.0.to_nodes.towards(addr),
         });
-        // The name is not looked at: principals are checked, not names of hosts.
+        // The server name is ignored: the verifier checks principals, not host names.
         let mut connecting = self
             .0
             .socket_towards(addr)?
@@ -320,17 +327,17 @@ impl Endpoint {
         Ok(Some(Link::new(connection, peer, Some(own), wire)))
     }
 
-    /// Looks at the certificate files now, as on SIGHUP. Links that this end dialled are made anew
-    /// with a new certificate; the others keep to the one that they were made with.
+    /// Reloads the certificate files at once, as on SIGHUP, and returns whether they changed. Links
+    /// that this end dialled reconnect with the new certificate. Accepted links keep the old one.
     ///
     /// # Errors
-    /// [`CertError`] of the new files; the old identity stays.
+    /// [`CertError`] if the new files are invalid; the old identity stays in use.
     pub fn reload(&self) -> Result<bool, CertError> {
         self.0
             .reload(|reloader, current| reloader.look(current, SystemTime::now()))
     }
 
-    /// Figures.
+    /// Returns the endpoint's statistics.
     #[must_use]
     pub fn stats(&self) -> EndpointStats {
         let inner = &self.0;
@@ -362,7 +369,7 @@ impl Endpoint {
             socket.close(CODE_CLOSED, why.as_bytes());
         }
         for socket in inner.all_sockets() {
-            // A peer that does not hear it notices by silence.
+            // A peer that misses the close notices through its idle timeout.
             let _ = timeout_at(deadline.into(), socket.wait_idle()).await;
         }
     }
@@ -383,7 +390,7 @@ impl Inner {
             return Ok(&self.sockets[0]);
         }
         if self.aside.get().is_none() {
-            // Of two that race here one is kept; the other is closed unused.
+            // If two callers race here, one socket is kept and the other is closed unused.
             let _ = self
                 .aside
                 .set(dialing_endpoint(&read(&self.identity), &self.options)?);
@@ -443,9 +450,9 @@ impl std::fmt::Debug for Inner {
     }
 }
 
-/// What became of a handshake that the deadline ended: silence, or a slow peer.
+/// The error for a handshake that reached its deadline: the peer was either silent or slow.
 async fn handshake_unfinished(mut connecting: quinn::Connecting, addr: SocketAddr) -> NetError {
-    // There at once if the peer's first TLS message is.
+    // This is ready immediately if the peer's first TLS message has arrived.
     let heard = tokio::time::timeout(Duration::ZERO, connecting.handshake_data()).await;
     if matches!(heard, Ok(Ok(_))) {
         let waiting_for = "the handshake";
@@ -454,7 +461,7 @@ async fn handshake_unfinished(mut connecting: quinn::Connecting, addr: SocketAdd
     NetError::Unreachable { addr }
 }
 
-/// Looks at the certificate files every `interval`, while the endpoint is there.
+/// Checks the certificate files for changes every `interval`, until the endpoint is dropped.
 async fn watch_files(endpoint: Weak<Inner>, interval: Duration) {
     loop {
         tokio::time::sleep(interval).await;
@@ -474,7 +481,7 @@ async fn watch_files(endpoint: Weak<Inner>, interval: Duration) {
     }
 }
 
-/// QUIC on a socket, carried by `runtime`.
+/// Creates a quinn endpoint on `socket`, driven by `runtime`.
 fn quic_endpoint(
     socket: UdpSocket,
     steering: Steering,

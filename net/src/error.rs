@@ -1,4 +1,4 @@
-//! What goes wrong on a link. Each error is one line that says what, where and what to do.
+//! Errors of links. Each message is one line that says what failed, where, and what to do.
 
 use std::fmt;
 use std::io;
@@ -10,46 +10,46 @@ use mneme_proto::frame::FrameError;
 use crate::cert::{CertError, Principal, Role};
 use crate::date::utc;
 
-/// Why a link could not be opened, or a call on it not be answered.
+/// Why a link could not be opened, or a call on it failed.
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
-    /// No socket at this address.
+    /// A UDP socket could not be opened at this address.
     #[error("cannot use UDP at {addr}: {source}")]
     Socket {
         /// The address asked for.
         addr: SocketAddr,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// A host's name that leads nowhere.
+    /// A host name could not be resolved.
     #[error("cannot resolve '{target}': {why}")]
     Resolve {
         /// The `host:port` asked for.
         target: String,
-        /// What the resolver said.
+        /// The resolver's error.
         why: String,
     },
-    /// Nothing came back before the deadline.
+    /// The peer sent nothing before the deadline.
     #[error("{}", unanswered(addr))]
     Unreachable {
         /// The address dialed.
         addr: SocketAddr,
     },
-    /// The peers could not agree on talking.
+    /// The handshake failed.
     #[error("handshake with {addr} failed: {why}")]
     Handshake {
         /// The peer's address.
         addr: SocketAddr,
-        /// Why.
+        /// The reason.
         why: HandshakeFault,
     },
-    /// The caller's deadline passed while `waiting_for` was waited for.
+    /// The caller's deadline passed.
     #[error("deadline exceeded while waiting for {waiting_for}")]
     Deadline {
-        /// `a stream slot`, `the request to be sent`, `the answer`.
+        /// What the call was waiting for, such as `a stream slot` or `the answer`.
         waiting_for: &'static str,
     },
-    /// The link is gone.
+    /// The link is closed.
     #[error("the link to {addr} is closed: {why}")]
     Closed {
         /// The peer's address.
@@ -57,33 +57,33 @@ pub enum NetError {
         /// Why it was closed.
         why: String,
     },
-    /// The peer took the request back (a caller that gave up), or dropped it unanswered.
+    /// The peer cancelled its request, or dropped this end's request without an answer.
     #[error("the peer gave the request up")]
     Abandoned,
-    /// What arrived is no frame.
+    /// The received bytes are not a valid frame.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// A frame that this end may not send.
+    /// The frame to send exceeds the size limit.
     #[error("a body of {bytes} B is over the limit of {limit} B for one frame")]
     TooLarge {
-        /// What was to be sent.
+        /// The size of the body.
         bytes: u64,
-        /// What a frame of this kind may hold.
+        /// The largest body allowed for this kind of frame.
         limit: u32,
     },
-    /// This end's certificates do not serve.
+    /// This end's certificates are unusable.
     #[error(transparent)]
     Cert(#[from] CertError),
     /// A node's local socket cannot be reached, or is closed.
     #[error("the node's local socket cannot be used: {why}")]
     Local {
-        /// Why.
+        /// The reason.
         why: String,
     },
 }
 
 impl NetError {
-    /// Whether the link is of no further use, and a new one may help.
+    /// Whether the link is unusable, so that dialing a new one may help.
     #[must_use]
     pub const fn is_link_lost(&self) -> bool {
         matches!(
@@ -95,7 +95,7 @@ impl NetError {
         )
     }
 
-    /// Whether the peer took no connection at this moment: it may take one soon.
+    /// Whether the peer refused the connection only for the moment, so that a retry may succeed.
     #[must_use]
     pub const fn is_busy(&self) -> bool {
         matches!(
@@ -107,8 +107,8 @@ impl NetError {
         )
     }
 
-    /// Whether the peer, or this end's files, turned the caller away for good: the same dial
-    /// will be refused again.
+    /// Whether the failure is permanent: the peer rejected this end, or this end's certificates are
+    /// unusable. The same dial would fail again.
     #[must_use]
     pub const fn is_rejection(&self) -> bool {
         match self {
@@ -121,7 +121,7 @@ impl NetError {
     }
 }
 
-/// What it means that nothing came back from an address for as long as any handshake takes.
+/// The message for an address that stayed silent for longer than a handshake takes.
 #[must_use]
 pub fn unanswered(addr: impl fmt::Display) -> String {
     format!(
@@ -135,9 +135,9 @@ pub fn unanswered(addr: impl fmt::Display) -> String {
 pub enum HandshakeFault {
     /// The peer does not speak this protocol.
     NoCommonProtocol,
-    /// A certificate's time is over.
+    /// A certificate has expired.
     Expired {
-        /// `the peer's` or `this end's`.
+        /// Whose certificate it is: `the peer's` or `this end's`.
         whose: &'static str,
         /// The end of its validity, where known.
         not_after: Option<SystemTime>,
@@ -150,37 +150,37 @@ pub enum HandshakeFault {
     NoCertificate,
     /// The peer's certificate names no principal of mneme.
     NoPrincipal,
-    /// The peer is something else than was dialed.
+    /// The peer has a different role from the one that was dialed.
     Role {
         /// The role dialed.
         wanted: Role,
-        /// Who answered.
+        /// The principal that answered.
         found: Principal,
     },
-    /// The peer is somebody else than was dialed.
+    /// The peer has a different name from the one that was dialed.
     Name {
         /// The name dialed.
         wanted: String,
-        /// Who answered.
+        /// The principal that answered.
         found: Principal,
     },
     /// A certificate was revoked.
     Revoked {
-        /// `the peer's` or `this end's`.
+        /// Whose certificate it is: `the peer's` or `this end's`.
         whose: &'static str,
     },
     /// The peer refused this end's certificate for another reason.
     CertificateRefused,
-    /// The peer takes no connections: it stops, or has too many links or handshakes.
+    /// The peer accepts no connections: it is stopping, or has too many links or handshakes.
     Busy,
-    /// The peer speaks another version of the frames.
+    /// The peer speaks an incompatible protocol version.
     Version {
-        /// The peer's.
+        /// The peer's version.
         theirs: u16,
-        /// This build's.
+        /// This build's version.
         ours: u16,
     },
-    /// Anything else, in the library's words.
+    /// Any other failure, with the QUIC or TLS library's message.
     Other(String),
 }
 

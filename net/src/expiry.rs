@@ -1,37 +1,37 @@
-//! What the dates of certificates ask for (B095): links that end, links that their dialers make
-//! anew before, and warnings. No clock and no I/O: the caller says what time it is.
+//! Schedules what certificate expiry requires: closing links, reconnecting them beforehand, and
+//! logging warnings. It does no I/O and reads no clock; the caller passes the time.
 
 use std::time::{Duration, SystemTime};
 
 use crate::cert::left;
 use crate::limits::{CERT_WARNINGS, RENEWAL_PAUSE_MIN};
 
-/// What is to be done about a link.
+/// An action that is due for a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Due {
-    /// The peer's certificate is over: close it.
+    /// The peer's certificate has expired: close the link.
     End,
     /// Either end may have a newer certificate: dial the peer again.
     Renewal,
 }
 
-/// When something is due for a link.
+/// The times at which a link must be closed or renewed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Dates {
     ends: SystemTime,
-    /// None at the end that was dialled.
+    /// When to reconnect. `None` at the accepting end, because only dialers reconnect.
     renews: Option<SystemTime>,
 }
 
 impl Dates {
-    /// Of a link that the peer dialled. `ends` is the end of the peer's certificate.
+    /// The schedule of an accepted link. `ends` is the expiry of the peer's certificate.
     pub(crate) const fn accepted(ends: SystemTime) -> Self {
         Self { ends, renews: None }
     }
 
-    /// Of a link that this end dialled. It looks for newer certificates after half of the time that
-    /// is left, and again: whoever has a new one in place some seconds before the old one ends is
-    /// found in time, and in a year that takes some 25 handshakes.
+    /// The schedule of a link that this end dialled. The dialer reconnects to check for newer
+    /// certificates each time half of the remaining validity has passed. This finds a certificate
+    /// installed only seconds before the old one expires, and costs about 25 handshakes a year.
     pub(crate) fn dialled(own_ends: SystemTime, ends: SystemTime, now: SystemTime) -> Self {
         let left = left(own_ends.min(ends), now);
         let pause = (left / 2).max(RENEWAL_PAUSE_MIN);
@@ -41,22 +41,23 @@ impl Dates {
         }
     }
 
-    /// Somebody looks for newer certificates: it is not to be done twice.
+    /// Marks a renewal as running, so that it is not started twice.
     pub(crate) fn renewing(&mut self) {
         self.renews = None;
     }
 
-    /// This end has a new certificate: the link is made anew at once, if this end dialled it.
+    /// Makes the renewal due at once, because this end has a new certificate. Has no effect on an
+    /// accepted link.
     pub(crate) fn hurry(&mut self, now: SystemTime) {
         self.renews = self.renews.map(|at| at.min(now));
     }
 
-    /// When the next thing is due.
+    /// When the next action is due.
     pub(crate) fn next(&self) -> SystemTime {
         self.renews.map_or(self.ends, |at| at.min(self.ends))
     }
 
-    /// What is due now.
+    /// The action that is due at `now`, if any.
     pub(crate) fn due(&self, now: SystemTime) -> Option<Due> {
         if self.ends <= now {
             return Some(Due::End);
@@ -66,15 +67,16 @@ impl Dates {
     }
 }
 
-/// Remembers which warnings about the end of the own certificate were given.
+/// Tracks which warnings about the expiry of this end's certificate have been logged.
 #[derive(Debug, Default)]
 pub(crate) struct Warnings {
-    /// For the certificate with this end: how many of [`CERT_WARNINGS`].
+    /// The certificate's expiry, and how many of [`CERT_WARNINGS`] have been logged for it.
     given: Option<(SystemTime, usize)>,
 }
 
 impl Warnings {
-    /// Whether to warn now of a certificate that ends at `not_after`: once in each span.
+    /// Whether to warn about a certificate that expires at `not_after`. True once for each
+    /// threshold in `CERT_WARNINGS`.
     pub(crate) fn is_due(&mut self, not_after: SystemTime, now: SystemTime) -> bool {
         let left = left(not_after, now);
         let begun = CERT_WARNINGS.iter().filter(|span| left <= **span).count();
@@ -108,13 +110,13 @@ mod tests {
             assert_ne!(dates.due(at(99)), Some(Due::End));
             assert_eq!(dates.due(at(100)), Some(Due::End));
         }
-        // Of its own one the peer takes care.
+        // When this end's certificate expires, it is the peer that closes the link.
         let own = Dates::dialled(at(100), at(900), at(100));
         assert_eq!((own.due(at(200)), own.next()), (None, at(900)));
     }
 
-    /// However long certificates live: if one is renewed while some seconds are left, a dialer
-    /// looks between that and the end, with half of these seconds left.
+    /// For any certificate lifetime: if a certificate is replaced a few seconds before it expires,
+    /// the dialer reconnects while at least half of those seconds remain.
     #[test]
     fn a_renewed_certificate_is_found_in_time() {
         for life_s in [10, 3600, 398 * 86_400] {
@@ -161,7 +163,7 @@ mod tests {
         let left: Vec<u64> = given.map(|now| left(end, now).as_secs() / 86_400).collect();
         assert_eq!(left, [30, 7, 1]);
 
-        // A process that starts late warns at once, and once.
+        // A process that starts after several thresholds warns immediately, and only once.
         let mut late = Warnings::default();
         let now = end - 3 * DAY;
         assert!(late.is_due(end, now) && !late.is_due(end, now));

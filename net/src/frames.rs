@@ -14,14 +14,14 @@ use crate::limits::CHUNKS_PER_READ;
 pub(crate) enum ReadFault {
     /// The stream broke.
     Stream(ReadError),
-    /// What came is no frame.
+    /// The received bytes are not a valid frame.
     Frame(BadFrame),
 }
 
-/// Bytes that are no frame.
+/// Describes an invalid frame.
 #[derive(Debug)]
 pub(crate) struct BadFrame {
-    /// The request's id as far as that is known, else 0.
+    /// The request id, or 0 if it could not be read.
     pub(crate) request: u64,
     /// What is wrong.
     pub(crate) error: FrameError,
@@ -39,8 +39,8 @@ impl From<BadFrame> for ReadFault {
     }
 }
 
-/// Reads one frame to the end of its stream. What is kept follows what arrived: the length that
-/// a header claims reserves nothing (I-12).
+/// Reads one frame, up to the end of its stream. Memory grows with the bytes received; nothing is
+/// reserved for the length that the header claims (I-12).
 pub(crate) async fn read_frame(
     recv: &mut RecvStream,
 ) -> Result<(FrameHeader, FrameKind, Body), ReadFault> {
@@ -69,7 +69,7 @@ pub(crate) async fn read_frame(
     };
     check_length(&header, body.len(), u32::ne)?;
     if is_checked(kind) {
-        // One contiguous piece, because the archive in it is read as one.
+        // The body is an archive, which can be read only from contiguous memory.
         let whole = body.into_contiguous();
         check_body(&header, kind, &whole)?;
         body = whole.into();
@@ -83,12 +83,12 @@ fn take_header(body: &mut Body) -> Result<(FrameHeader, FrameKind), BadFrame> {
     parse_header(&bytes)
 }
 
-/// A frame's header; its claims are within the limits.
+/// Parses a frame's header and checks its fields against the limits.
 pub(crate) fn parse_header(
     bytes: &[u8; FRAME_HEADER_BYTES],
 ) -> Result<(FrameHeader, FrameKind), BadFrame> {
     FrameHeader::parse(bytes).map_err(|error| {
-        // Known to be an id only where the magic was right.
+        // These bytes are a request id only if the magic number was right.
         let request = match error {
             FrameError::Magic(_) => 0,
             _ => u64::from_le_bytes(std::array::from_fn(|i| bytes[8 + i])),
@@ -131,16 +131,16 @@ pub(crate) fn malformed(request: u64, why: String) -> BadFrame {
     BadFrame { request, error }
 }
 
-/// Kinds whose bodies carry a CRC32C: archives. Rows are covered by TLS alone.
+/// Whether bodies of this kind carry a CRC32C. Archived messages do; rows rely on TLS alone.
 fn is_checked(kind: FrameKind) -> bool {
     matches!(kind, FrameKind::Control | FrameKind::Refused)
 }
 
-/// A frame ready to be written: header and body parts, which are sent without being copied. The
-/// body is of the frame's version already.
+/// Builds a frame for writing: the header, followed by the body's parts, which are sent without
+/// copying. `body` must already be encoded in `version`.
 ///
 /// # Errors
-/// [`NetError::TooLarge`].
+/// [`NetError::TooLarge`] if the body exceeds the limit for `kind`.
 pub(crate) fn frame_parts(
     version: u16,
     kind: FrameKind,

@@ -1,6 +1,6 @@
-//! Sees to it that links end with the certificates that their peers showed: at their end, or when
-//! they are revoked; and that dialers have made theirs anew before. A thin shell around
-//! [`crate::expiry`] and [`crate::revoked`]: it must not decide by itself.
+//! Closes links when the peer's certificate expires or is revoked, and schedules dialers to
+//! reconnect before expiry. This is a thin shell: all decisions belong in [`crate::expiry`] and
+//! [`crate::revoked`].
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -13,7 +13,7 @@ use crate::expiry::{Dates, Due};
 use crate::link::{Link, WeakLink};
 use crate::revoked::Revoked;
 
-/// The links of an endpoint, by what is due for them, and the certificates that it refuses.
+/// Tracks an endpoint's links with their expiry times, and the revoked certificates.
 #[derive(Debug, Default)]
 pub struct Guard {
     watched: Mutex<Watched>,
@@ -23,7 +23,7 @@ pub struct Guard {
 #[derive(Debug, Default)]
 struct Watched {
     links: Vec<(WeakLink, Dates)>,
-    /// Nothing is due before: then nobody looks through thousands of links.
+    /// The earliest time at which any link is due. It saves scanning thousands of links before.
     next: Option<SystemTime>,
 }
 
@@ -34,8 +34,8 @@ impl Watched {
 }
 
 impl Guard {
-    /// Refuses the certificates that `revocations` name, in place of those named before: links with
-    /// them are closed, and no new ones come to be.
+    /// Replaces the list of revoked certificates. Links that use one are closed, and new links with
+    /// one are refused.
     pub fn revoke(&self, revocations: &[Revocation]) {
         let revoked = self.revoked.write();
         *revoked.unwrap_or_else(PoisonError::into_inner) = Revoked::new(revocations);
@@ -54,12 +54,13 @@ impl Guard {
             .holds(certificate)
     }
 
-    /// Whether a certificate that was good once still is. TLS does not ask for a resumed session.
+    /// Whether a certificate that was verified earlier is still neither expired nor revoked. TLS
+    /// does not check this when it resumes a session.
     pub(crate) fn still_accepts(&self, certificate: &Certificate) -> bool {
         SystemTime::now() < certificate.ends() && !self.has_revoked(certificate)
     }
 
-    /// Looks after a link from now on.
+    /// Starts tracking a link.
     pub(crate) fn watch(&self, link: &Link) {
         let dates = link.dates(SystemTime::now());
         {
@@ -70,13 +71,14 @@ impl Guard {
             watched.links.push((link.downgrade(), dates));
             watched.expect(dates.next());
         }
-        // It may have been revoked since the handshake: whoever does that looks at links after.
+        // The certificate may have been revoked since the handshake. `revoke` updates the list
+        // before it scans the links, so either that scan or this check catches the link.
         if self.has_revoked(&link.certificate()) {
             link.revoke();
         }
     }
 
-    /// This end has a new certificate.
+    /// Makes all dialled links due for renewal, because this end has a new certificate.
     pub(crate) fn hurry(&self, now: SystemTime) {
         let watched = &mut *self.watched();
         watched
@@ -86,7 +88,8 @@ impl Guard {
         watched.expect(now);
     }
 
-    /// Closes links whose time is over. Returns those to be made anew, for [`Guard::settle`].
+    /// Closes links whose peer's certificate has expired. Returns the links to reconnect; the
+    /// caller passes each to [`Guard::settle`] afterwards.
     pub(crate) fn look(&self, now: SystemTime) -> Vec<Link> {
         let watched = &mut *self.watched();
         if watched.next.is_none_or(|next| next > now) {
@@ -112,7 +115,7 @@ impl Guard {
         renewals
     }
 
-    /// A link was made anew, or could not be.
+    /// Reschedules a link after an attempt to reconnect it, whether or not that succeeded.
     pub(crate) fn settle(&self, link: &Link) {
         let settled = link.dates(SystemTime::now());
         let watched = &mut *self.watched();
@@ -136,7 +139,7 @@ impl Guard {
         self.watched.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The newest certificates that nodes and members have shown on links that stand.
+    /// The newest certificate that each node and catalogue member has presented on a tracked link.
     #[must_use]
     pub fn certificates_of_servers(&self) -> HashMap<Principal, Arc<Certificate>> {
         let mut newest = HashMap::<Principal, Arc<Certificate>>::new();

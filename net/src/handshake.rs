@@ -1,8 +1,9 @@
-//! Becoming a link: what both ends do between the first packet and the first request.
+//! The handshake: what both ends do between the first packet and the first request.
 //!
-//! With TLS 1.3 a dialer is done before the server has seen its certificate. So the server
-//! greets, on a stream of its own, once it is satisfied, and a dialer is connected when it has
-//! read the greeting: a refusal reaches whoever asked for the link, not its first call.
+//! In TLS 1.3 the dialer finishes its handshake before the server has verified the dialer's
+//! certificate. The server therefore sends a greeting on a separate stream once it has accepted the
+//! certificate, and the dialer is connected only after reading it. A rejection thus fails the
+//! connect, not the first call.
 
 use std::net::SocketAddr;
 use std::time::SystemTime;
@@ -18,7 +19,7 @@ use crate::guard::Guard;
 use crate::link::{CODE_STALE_SESSION, Link};
 use crate::versions::{Wire, agreed, may_speak};
 
-/// Magic, version u16, reserved u16.
+/// Length of the greeting: magic number, version (u16), reserved (u16).
 const GREETING_BYTES: usize = 8;
 
 /// TLS alerts (RFC 8446, section 6) as QUIC error codes: 0x100 + alert (RFC 9001, 4.8).
@@ -26,7 +27,8 @@ const CRYPTO: u64 = 0x100;
 /// QUIC's CONNECTION_REFUSED (RFC 9000, 20.1).
 const CONNECTION_REFUSED: u64 = 0x2;
 
-/// The part of a server of `role`, up to its greeting. An error is for the log.
+/// Runs the server's side of the handshake, up to sending the greeting. `role` is the server's own.
+/// The error is a message for the log.
 pub(crate) async fn greet(
     connecting: Connecting,
     role: Role,
@@ -41,7 +43,7 @@ pub(crate) async fn greet(
     let version = agreed(&connection).ok_or("it speaks no version of this protocol")?;
     let welcome = may_speak(peer.principal.role, version);
     let mut greeting = connection.open_uni().await.map_err(|e| e.to_string())?;
-    // One that may not speak its version is told which it must.
+    // A peer whose version is not allowed for its role is told the required version.
     let told = if welcome { version } else { WIRE_VERSION };
     let sent = greeting.write_all(&greeting_bytes(told)).await;
     sent.map_err(|e| e.to_string())?;
@@ -49,7 +51,7 @@ pub(crate) async fn greet(
     if !welcome {
         let (peer, addr) = (&peer.principal, connection.remote_address());
         tracing::warn!(%peer, %addr, "it runs an older release than this process: upgrade it");
-        // It closes the link when it has read this.
+        // The peer closes the link once it has read the greeting.
         connection.closed().await;
         return Err(format!("it speaks version {version}"));
     }
@@ -70,7 +72,7 @@ fn greeting_bytes(version: u16) -> [u8; GREETING_BYTES] {
     bytes
 }
 
-/// Why a greeting was not one.
+/// Why no valid greeting was received.
 pub(crate) enum GreetingFault {
     Lost(ConnectionError),
     Fault(HandshakeFault),
@@ -105,8 +107,8 @@ pub(crate) async fn read_greeting(
     Ok(theirs)
 }
 
-/// What a dialer tells its caller of a connection that did not come to be. `not_after` is the
-/// end of the dialer's own certificate.
+/// Converts the error of a failed dial into a `NetError`. `verdict` is this end's reason for
+/// rejecting the peer, if any. `not_after` is the expiry of the dialer's own certificate.
 pub(crate) fn dial_error(
     addr: SocketAddr,
     error: &ConnectionError,
@@ -130,7 +132,7 @@ pub(crate) fn dial_error(
     NetError::Handshake { addr, why }
 }
 
-/// What a TLS alert from the peer says of this end.
+/// Converts a TLS alert from the peer into the reason why it rejected this end.
 fn of_alert(alert: u64, not_after: SystemTime) -> Option<HandshakeFault> {
     Some(match alert {
         45 => HandshakeFault::Expired {

@@ -1,9 +1,9 @@
 //! `/livez`, `/readyz` and `/metrics` over plain HTTP, for probes and scrapers. Nothing here
 //! changes anything, and no rows pass through it.
 //!
-//! Whoever reaches the port may ask. So a client that does not finish its request is cut off, the
-//! number of connections is bounded (I-12), and a listener on a loopback address answers only
-//! requests for this host: a web page whose name was pointed at 127.0.0.1 reads nothing.
+//! The port has no authentication. Therefore a client that does not finish its request is
+//! disconnected, and the number of connections is bounded (I-12). A listener on a loopback address
+//! answers only requests whose `Host` header names this host, which defeats DNS rebinding.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -25,25 +25,25 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use crate::limits::{HTTP_ACCEPT_PAUSE, HTTP_CONNECTIONS_MAX, HTTP_HEADER_TIMEOUT};
 
-/// What the pages show.
+/// Supplies the content of the HTTP routes.
 pub trait Probe: Send + Sync + 'static {
-    /// Whether the process works; else a line that says why only a restart helps.
+    /// The liveness check, for `/livez`.
     ///
     /// # Errors
-    /// The line.
+    /// A one-line reason why the process must be restarted.
     fn life(&self) -> Result<(), String>;
 
-    /// Whether the process serves; else a line that says why not.
+    /// The readiness check, for `/readyz` and `/healthz`.
     ///
     /// # Errors
-    /// The line.
+    /// A one-line reason why the process is not serving.
     fn health(&self) -> Result<(), String>;
 
     /// The OpenMetrics text.
     fn metrics(&self) -> String;
 }
 
-/// A running HTTP listener. Dropped, it ends with its connections.
+/// A running HTTP listener. Dropping it stops the listener and closes its connections.
 #[derive(Debug)]
 pub struct HttpServer {
     addr: SocketAddr,
@@ -51,15 +51,15 @@ pub struct HttpServer {
 }
 
 impl HttpServer {
-    /// Listens on `listen` (port 0: a free one). Within a tokio runtime.
+    /// Listens on `listen` (port 0 picks a free port). Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// The system's, if the address cannot be bound.
+    /// The operating system's error if the address cannot be bound.
     pub async fn bind(listen: SocketAddr, probe: Arc<dyn Probe>) -> io::Result<Self> {
         Self::with_timeout(listen, probe, HTTP_HEADER_TIMEOUT).await
     }
 
-    /// [`HttpServer::bind`], with the time that a client has for the head of a request.
+    /// Like [`HttpServer::bind`], with a timeout for receiving a request's headers.
     async fn with_timeout(
         listen: SocketAddr,
         probe: Arc<dyn Probe>,
@@ -80,7 +80,7 @@ impl HttpServer {
         Ok(Self { addr, task })
     }
 
-    /// Where it listens.
+    /// The address that the listener is bound to.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.addr
@@ -93,7 +93,7 @@ impl Drop for HttpServer {
     }
 }
 
-/// Serves until it is dropped; its connections end with it.
+/// Accepts and serves connections. Dropping the future closes them.
 async fn accept_loop(listener: TcpListener, router: Router, header_timeout: Duration) {
     let places = Arc::new(Semaphore::new(HTTP_CONNECTIONS_MAX));
     let mut connections = JoinSet::new();
@@ -109,7 +109,7 @@ async fn accept_loop(listener: TcpListener, router: Router, header_timeout: Dura
                 });
             }
             Err(error) => {
-                // Most often the process has too many files open; some are closed in a while.
+                // Usually the process is out of file descriptors. Wait for some to be closed.
                 tracing::warn!(%error, "an HTTP connection was not accepted");
                 tokio::time::sleep(HTTP_ACCEPT_PAUSE).await;
             }
@@ -148,7 +148,8 @@ async fn metrics(State(probe): State<Arc<dyn Probe>>) -> impl IntoResponse {
     ([(header::CONTENT_TYPE, kind)], probe.metrics())
 }
 
-/// Refuses requests whose `Host` is another's. HTTP/1.0 clients may leave it out; browsers do not.
+/// Refuses requests whose `Host` header names another host. A missing header is allowed: HTTP/1.0
+/// clients may omit it, but browsers always send it.
 async fn for_this_host(request: Request, next: Next) -> Response {
     let host = request.headers().get(header::HOST);
     let host = host.map(|host| host.to_str().unwrap_or_default());
@@ -201,7 +202,7 @@ mod tests {
         answer
     }
 
-    /// I-13: a page of another name learns nothing of a listener on this host.
+    /// I-13: a web page cannot read a loopback listener through DNS rebinding.
     #[tokio::test]
     async fn a_loopback_listener_answers_for_this_host_only() {
         let listen = "127.0.0.1:0".parse().expect("an address");

@@ -30,7 +30,7 @@ pub struct Identity {
     pub(crate) reset_key: Arc<hmac::Key>,
 }
 
-/// What tells that a file changed: time of change in ns, inode and size, of each of the three.
+/// Detects changes of the three files: modification time in nanoseconds, inode and size of each.
 type Stamp = [(i64, u64, u64); 3];
 
 impl Identity {
@@ -48,7 +48,7 @@ impl Identity {
     /// # Errors
     /// As [`Identity::load`].
     pub fn load_at(dir: &Path, now: SystemTime) -> Result<Self, CertError> {
-        // Stamped before reading: a change in between is then seen by the next check.
+        // Take the stamp before reading, so that the next check sees a change made in between.
         let stamp = stamp_of(dir)?;
         let (ca_path, cert_path, key_path) =
             (dir.join(CA_FILE), dir.join(CERT_FILE), dir.join(KEY_FILE));
@@ -81,13 +81,13 @@ impl Identity {
         })
     }
 
-    /// Who this is.
+    /// The principal that the certificate names.
     #[must_use]
     pub fn principal(&self) -> &Principal {
         &self.certificate.principal
     }
 
-    /// What its certificate says.
+    /// The parsed certificate.
     #[must_use]
     pub fn certificate(&self) -> &Certificate {
         &self.certificate
@@ -99,7 +99,7 @@ impl Identity {
         self.certificate.not_after
     }
 
-    /// The same in seconds since 1970, for `cert_not_after_seconds`.
+    /// The certificate's expiry in seconds since 1970, for the metric `cert_not_after_seconds`.
     #[must_use]
     pub fn not_after_s(&self) -> u64 {
         crate::cert::left(self.not_after(), UNIX_EPOCH).as_secs()
@@ -112,29 +112,29 @@ impl Identity {
     }
 }
 
-/// Decides when to look at the files, and what to do with what is found. It owns no task and
-/// reads no clock.
+/// Decides when to check the certificate files, and whether to accept changed ones. It spawns no
+/// task and reads no clock.
 #[derive(Debug)]
 pub struct Reloader {
     interval: Duration,
     next: Instant,
-    /// The files that were refused last: the same ones are not reported twice.
+    /// The stamp of the files that were last refused, so that they are not reported twice.
     refused: Option<Stamp>,
 }
 
-/// What a look at the files gave.
+/// The result of checking the certificate files.
 #[derive(Debug)]
 pub enum Reload {
-    /// Not due, unchanged, or refused before.
+    /// No check was due, the files are unchanged, or the same files were refused before.
     Unchanged,
-    /// New files, good: use this identity from now on.
+    /// The files changed and are valid: use this identity.
     Changed(Identity),
-    /// New files, bad: keep the old identity, and say so once.
+    /// The files changed and are invalid: keep the old identity. This is reported only once.
     Refused(CertError),
 }
 
 impl Reloader {
-    /// Looks every `interval` from `now` on.
+    /// Creates a reloader that checks every `interval`, counted from `now`.
     #[must_use]
     pub fn new(interval: Duration, now: Instant) -> Self {
         Self {
@@ -144,7 +144,7 @@ impl Reloader {
         }
     }
 
-    /// Looks at the files of `current` if that is due at `now`.
+    /// Checks the files of `current` if a check is due at `now`.
     pub fn poll(&mut self, current: &Identity, now: Instant, wall: SystemTime) -> Reload {
         if now < self.next {
             return Reload::Unchanged;
@@ -153,7 +153,7 @@ impl Reloader {
         self.look(current, wall)
     }
 
-    /// Looks at once, as on SIGHUP.
+    /// Checks the files immediately, as on SIGHUP.
     pub fn look(&mut self, current: &Identity, wall: SystemTime) -> Reload {
         // A file that is missing for a moment, between two renames, counts as a change.
         let stamp = stamp_of(&current.dir).unwrap_or_default();
@@ -199,7 +199,7 @@ fn stamp_of(dir: &Path) -> Result<Stamp, CertError> {
     Ok(stamp)
 }
 
-/// A key of its own purpose, derived from the private key.
+/// Derives the key for QUIC stateless resets from the private key.
 fn reset_key_of(private: &[u8]) -> hmac::Key {
     let root = hmac::Key::new(hmac::HMAC_SHA256, private);
     let derived = hmac::sign(&root, b"mneme stateless reset");

@@ -1,28 +1,31 @@
 //! Links between principals: certificates, QUIC endpoints, and frames on streams.
 //!
-//! * [`addr`]: `host:port` as people write it; [`advertise`]: as others are told it.
-//! * [`cert`], [`identity`]: a cluster's authority, the principals it names, and their files,
-//!   reloaded when they change.
-//! * [`endpoint`]: a UDP port that dials and answers. Both ends of a link show certificates of
-//!   one authority, over TLS 1.3; a dialer says which role it wants to reach. Several
-//!   threads may share the port, each with a socket of its own.
+//! * [`addr`]: parses `host:port`; [`advertise`]: chooses the address that peers are given.
+//! * [`cert`], [`identity`]: a cluster's certificate authority, its principals, and their files,
+//!   which are reloaded when they change.
+//! * [`endpoint`]: a UDP port that dials and accepts connections. Both ends of a link present
+//!   certificates of the same authority, over TLS 1.3, and the dialer checks the server's role.
+//!   Several threads may share the port, each with its own socket.
 //! * [`link`]: one request and one answer per stream, with a deadline.
-//! * [`local`]: the same frames over a Unix socket, between processes of one host, with files.
+//! * [`local`]: the same frames over a Unix socket, with file descriptor passing.
 //! * [`rdma`]: the same frames over queue pairs, and one-sided READs.
-//! * [`catalogue`]: the way to the catalogue's leader, for nodes and clients alike.
-//! * `http` (cargo feature `http`): probes and metrics of whoever serves.
-//! * [`date`]: times as messages show them.
-//! * [`places`]: a bounded number of links or other work, shared by those who ask.
-//! * [`private`]: directories and files for their owner alone.
-//! * [`body`]: what arrived, in the chunks in which it arrived, so that rows are copied once.
+//! * [`catalogue`]: the connection to the catalogue's leader, for nodes and clients.
+//! * `http` (cargo feature `http`): health probes and metrics of a server.
+//! * [`date`]: formats times for messages.
+//! * [`places`]: a fair semaphore that bounds links, handshakes or other work.
+//! * [`private`]: directories and files that only their owner can access.
+//! * [`body`]: a received body as a list of chunks, so that rows are copied once.
 //!
-//! Called by `meta` and `server` (both ends) and `client` (dialing). It knows frames, not what
-//! is in them.
+//! `meta` and `server` use this crate to dial and to accept; `client` only dials. The crate
+//! transports frames and does not interpret their bodies.
 //!
-//! What it promises: nothing is allocated on a claim, only on bytes received, and before a peer
-//! is authenticated only a bounded little (I-12); no wait outlives its caller's deadline; a call
-//! that is dropped takes back its own request and disturbs no other; whatever is refused is
-//! refused by a typed error of one clear line.
+//! Guarantees:
+//!
+//! * Memory is allocated for bytes received, never for a length that a peer claims. An
+//!   unauthenticated peer can cause only a small, bounded allocation (I-12).
+//! * No wait outlives its caller's deadline.
+//! * Dropping a call cancels its own request and affects no other.
+//! * Every refusal is a typed error with a one-line message.
 
 #![deny(unsafe_code)]
 

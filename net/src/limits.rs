@@ -4,121 +4,125 @@ use std::time::Duration;
 
 use mneme_proto::limits::FRAME_BODY_BYTES_MAX;
 
-/// Largest UDP payload. GSO sends ten segments as one datagram of at most 65,507 B; above
-/// 6550 B a segment they no longer fit and are lost without an error (DEPENDENCIES, quinn).
+/// Largest UDP payload. GSO sends ten segments as one datagram of at most 65,507 B. Segments above
+/// 6550 B do not fit, and are lost without an error.
 pub const MTU_BYTES_MAX: u16 = 6500;
 
-/// UDP payload that every path carries: QUIC's own minimum. Discovery starts here.
+/// The UDP payload that every path supports: QUIC's minimum. MTU discovery starts here.
 pub const MTU_BYTES_MIN: u16 = 1200;
 
-/// How often a link looks whether its path carries more. A search among losses may end too low, and
-/// costs a few dozen packets.
+/// How often a link probes for a larger path MTU. A search during packet loss may end too low, so
+/// it is repeated; each costs a few dozen packets.
 pub const MTU_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The same after a path has suddenly carried less: long enough for a route to settle.
+/// Pause before probing again after the path MTU has dropped: long enough for a route to stabilize.
 pub const MTU_SEARCH_AGAIN: Duration = Duration::from_secs(10);
 
-/// What the loopback interface must carry before a link to this host starts at
-/// [`MTU_BYTES_MAX`]: the payload and the IPv6 and UDP headers.
+/// The loopback MTU that is required for a link within this host to start at [`MTU_BYTES_MAX`]: the
+/// payload plus the IPv6 and UDP headers.
 pub const LOOPBACK_MTU_BYTES: u32 = MTU_BYTES_MAX as u32 + 40 + 8;
 
-/// Segments that the kernel may hand over as one datagram: 64 KiB of the largest ones. The
-/// receive buffers are sized by it, 32 of them for an endpoint.
+/// Segments that the kernel may coalesce into one datagram (GRO): as many of the largest as make 64
+/// KiB. This sets the size of an endpoint's 32 receive buffers.
 pub const RECEIVE_SEGMENTS_MAX: usize = 65_535 / MTU_BYTES_MAX as usize + 1;
 
-/// Socket buffers asked for. A burst of several 270 KiB answers must fit while the receiver
-/// decrypts the one before.
+/// Requested size of the socket buffers. A burst of several 270 KiB answers must fit while the
+/// receiver decrypts the previous one.
 pub const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
-/// Requests of one link in flight, default. Each costs a stream's state; QUIC libraries default
-/// to 100, which a coalescing client with many tasks reaches.
+/// Default limit of requests in flight on one link. Each costs a stream's state. QUIC libraries
+/// default to 100, which a coalescing client with many tasks reaches.
 pub const STREAMS_DEFAULT: u32 = 1024;
 
-/// Those that a new link may have. The library keeps state for each stream that is allowed, which
-/// would be most of the memory of an idle link.
+/// Stream limit of a new link. quinn keeps state for each allowed stream, so the full limit would
+/// take most of the memory of an idle link.
 pub const STREAMS_AT_FIRST: u32 = 96;
 
-/// Requests under way at which a link is allowed all its streams: well before it runs out of them.
+/// Requests in flight at which a link gets its full stream limit: well before the initial limit.
 pub const STREAMS_WIDENED_AT: usize = 16;
 
 /// Receive window of one stream: a whole frame with its header, so that one answer never waits
 /// for window updates.
 pub const STREAM_WINDOW_BYTES: u32 = FRAME_BODY_BYTES_MAX + 4096;
 
-/// Receive window of a link: what an authenticated peer can make this end hold unread.
+/// Receive window of a link: the most unread data that an authenticated peer can make this end
+/// hold.
 pub const LINK_WINDOW_BYTES: u32 = 4 * STREAM_WINDOW_BYTES;
 
-/// Bytes that a link keeps until they are acknowledged; a writer waits above it.
+/// Unacknowledged bytes that a link may buffer. Above this, writers wait.
 pub const SEND_WINDOW_BYTES: u64 = 2 * STREAM_WINDOW_BYTES as u64;
 
 /// First congestion window. Data-centre paths carry it at once, and one answer of 1024 Engram
 /// rows fits without waiting for slow start.
 pub const INITIAL_WINDOW_BYTES: u64 = 512 << 10;
 
-/// Packets that may be in flight however many are lost. Fewer would wait for [`ACK_DELAY`] in every
-/// round; so many are no more than TCP begins with.
+/// Smallest congestion window in packets, whatever the loss. A smaller one would wait for
+/// [`ACK_DELAY`] in every round trip. This is no more than TCP starts with.
 pub const WINDOW_PACKETS_MIN: u64 = 16;
 
-/// Packets after which the receiver acknowledges at once; fewer wait for something to send, or
-/// for its acknowledgement delay. A packet of its own for every second packet, as is the
-/// default, made a pull of 1024 Engram rows a tenth slower; 32 of the largest are well below
-/// [`INITIAL_WINDOW_BYTES`], so a sender is never held up by it. Losses are told at once anyway.
+/// Packets after which the receiver acknowledges immediately. With fewer, the acknowledgement waits
+/// for outgoing data or for the acknowledgement delay. Losses are always reported at once.
+///
+/// The default, a separate acknowledgement for every second packet, made a pull of 1024 Engram rows
+/// a tenth slower. 32 of the largest packets are well below [`INITIAL_WINDOW_BYTES`], so this
+/// threshold does not stall a sender.
 pub const ACK_AFTER_PACKETS: u32 = 32;
 
-/// How long an acknowledgement waits for company. The default of 25 ms would be a stall of that
-/// length for a sender whose window has shrunk below [`ACK_AFTER_PACKETS`].
+/// Longest delay of an acknowledgement. The default of 25 ms would stall a sender for that long
+/// whenever its window has shrunk below [`ACK_AFTER_PACKETS`].
 pub const ACK_DELAY: Duration = Duration::from_millis(2);
 
 /// Round-trip time assumed before the first measurement: within a data centre, with margin.
 /// The standard's 333 ms would make one lost handshake packet cost a second.
 pub const INITIAL_RTT: Duration = Duration::from_millis(30);
 
-/// A dialer sends something this often on an idle link to a node: within the 30 s for which NATs
-/// and firewalls remember a UDP flow. At one a second, 15,000 idle links fill a thread.
+/// Keep-alive interval of a dialer on an idle link to a node. It is below the 30 s for which NATs
+/// and firewalls remember a UDP flow. At one per second, 15,000 idle links saturate a thread.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
-/// Silence after which such a link is dead: three keep-alives.
+/// Idle timeout of a link to a node: three keep-alive intervals.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// Looks at a link, [`LINKS_TENDED_EVERY`] apart, after which a peer that acknowledges nothing is
-/// given up. With the two that raise the suspicion they are about two node leases.
+/// Checks, [`LINKS_TENDED_EVERY`] apart, after which a link is closed if its peer acknowledges
+/// nothing. With the two checks that first detect the silence, this takes about two node leases.
 pub const SILENT_LOOKS_MAX: u32 = 4;
 
-/// [`KEEP_ALIVE`] of links to the catalogue: they tell a watcher that its leader is lost.
+/// [`KEEP_ALIVE`] for links to the catalogue. It is short, so that a watcher notices a lost leader.
 pub const CATALOGUE_KEEP_ALIVE: Duration = Duration::from_secs(1);
 
-/// [`IDLE_TIMEOUT`] of these: several keep-alives, about two node leases.
+/// [`IDLE_TIMEOUT`] for links to the catalogue: several keep-alives, about two node leases.
 pub const CATALOGUE_IDLE_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Peers whose TLS sessions a dialer keeps, a few kilobytes each: the nodes of a large cluster.
+/// Peers whose TLS sessions a dialer caches, at a few kilobytes each: enough for a large cluster.
 pub const RESUMED_PEERS_MAX: usize = 4096;
 
-/// Distance of the resets by which a restarted process tells the peers of its predecessor's links.
-/// The default of 20 ms would have most of a thousand clients wait for [`IDLE_TIMEOUT`].
+/// Minimum interval between stateless resets, by which a restarted process tells peers that their
+/// old links are gone. With the default of 20 ms, most of a thousand clients would wait for
+/// [`IDLE_TIMEOUT`].
 pub const RESETS_APART: Duration = Duration::from_millis(1);
 
 /// Handshakes under way at one endpoint. Each holds some 10 KiB and a few hundred microseconds
 /// of signatures; 960 clients at once pass in a few rounds.
 pub const HANDSHAKES_MAX: usize = 256;
 
-/// Dialers that wait for such a place. Below [`INCOMING_MAX`], so that those of another host find
-/// room behind them.
+/// Dialers that may wait for a handshake permit. It is below [`INCOMING_MAX`], so that dialers of
+/// another host can still arrive when this queue is full.
 pub const HANDSHAKES_WAITING_MAX: usize = 3072;
 
-/// From this many handshakes on, a client must first prove its address (QUIC Retry), so that
-/// forged sources cannot hold the places.
+/// Above this many running handshakes, a client must first prove its address (QUIC Retry), so that
+/// forged source addresses cannot hold the handshake permits.
 pub const HANDSHAKES_BEFORE_RETRY: usize = 64;
 
-/// A handshake that takes longer gives its place up.
+/// A handshake that takes longer is aborted and releases its permit.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Connection attempts that wait for a place; the rest are refused at once.
+/// Connection attempts that may wait to be accepted. Further ones are refused at once.
 pub const INCOMING_MAX: usize = 4096;
 
-/// Early bytes kept for one waiting attempt, before anything is known of it (I-12).
+/// Bytes buffered for one waiting connection attempt, which is not yet authenticated (I-12).
 pub const INCOMING_BUFFER_BYTES: u64 = 16 << 10;
 
-/// The same for all waiting attempts together (I-12).
+/// Bytes buffered for all waiting connection attempts together (I-12).
 pub const INCOMING_BUFFER_BYTES_TOTAL: u64 = 16 << 20;
 
 /// Links authenticated and not yet taken by `accept`.
@@ -131,22 +135,22 @@ pub const REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Chunks taken from a stream in one go: 64 packets are more than one answer of 1024 rows.
 pub const CHUNKS_PER_READ: usize = 64;
 
-/// A received chunk smaller than this is copied out of its packet: kept, it would hold the whole
-/// packet in memory. Below the payload of the smallest full packet, so that bulk data is not.
+/// A received chunk smaller than this is copied, because keeping it would hold its whole packet in
+/// memory. This is below the payload of the smallest full packet, so bulk data is not copied.
 pub const CHUNK_BYTES_MIN: usize = 1024;
 
-/// How often certificate files are looked at.
+/// How often the certificate files are checked for changes.
 pub const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How often an endpoint looks whether a certificate is over, or a peer silent.
+/// How often an endpoint checks its links for expired certificates and silent peers.
 pub const LINKS_TENDED_EVERY: Duration = Duration::from_secs(1);
 
-/// Shortest pause before a dialer looks again whether either end has a new certificate: a handshake
-/// on a busy host.
+/// Shortest pause before a dialer checks again whether either end has a new certificate. A
+/// handshake on a busy host can take this long.
 pub const RENEWAL_PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// How long before its certificate ends a node or member warns, each time once: time to plan, time
-/// to act, the last day.
+/// How long before its certificate expires a node or catalogue member logs a warning, once for each
+/// entry.
 pub const CERT_WARNINGS: [Duration; 3] = [
     Duration::from_secs(30 * 86_400),
     Duration::from_secs(7 * 86_400),
@@ -162,7 +166,7 @@ pub const AUTHORITY_VALIDITY: Duration = Duration::from_secs(3650 * 86_400);
 /// Validity of an issued certificate.
 pub const CERT_VALIDITY: Duration = Duration::from_secs(398 * 86_400);
 
-/// Certificates start this long before they are made, for clocks that are behind.
+/// A certificate's validity starts this long before it is issued, to allow for clock skew.
 pub const CERT_BACKDATE: Duration = Duration::from_secs(3600);
 
 const _: () = assert!(MTU_BYTES_MAX as usize * 10 <= 65_507);
@@ -175,84 +179,84 @@ const _: () = assert!(HANDSHAKES_BEFORE_RETRY < HANDSHAKES_MAX);
 const _: () = assert!(HANDSHAKES_MAX + HANDSHAKES_WAITING_MAX < INCOMING_MAX);
 const _: () = assert!(STREAM_WINDOW_BYTES > FRAME_BODY_BYTES_MAX);
 
-/// Smallest buffer that a frame on a local socket arrives in: requests of a few hundred keys come
+/// Smallest receive buffer on a local socket. A request of a few hundred keys fits, so it is read
 /// with one system call.
 pub const LOCAL_BUFFER_BYTES_MIN: usize = 64 << 10;
 
-/// Idle buffers kept for the frames to come on local sockets, of one listener or link together: a
-/// few of the largest frames.
+/// Total size of the idle receive buffers that one local listener or link keeps for reuse: a few of
+/// the largest frames.
 pub const LOCAL_IDLE_BYTES_MAX: usize = 4 * (FRAME_BODY_BYTES_MAX as usize + 4096);
 
 /// Kernel buffer asked for at each end of a local connection: a push of 1024 rows fits, so that
 /// its sender does not wait for the reader half-way.
 pub const LOCAL_SOCKET_BYTES: usize = 1 << 20;
 
-/// Parts of a frame handed to the system in one go; pushes and answers have a few.
+/// Parts of a frame passed to one `sendmsg` call. Pushes and answers have only a few.
 pub const LOCAL_PARTS_PER_SEND: usize = 32;
 
-/// Body of the first frame on a local connection, which says who is there: nothing larger is
-/// read from strangers (I-12).
+/// Largest body of the first frame on a local connection, which authenticates the peer. Nothing
+/// larger is read from an unauthenticated peer (I-12).
 pub const LOCAL_HELLO_BYTES_MAX: u32 = 256;
 
-/// Time for that first frame.
+/// Timeout for the first frame on a local connection.
 pub const LOCAL_HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An answer that its reader does not take for this long closes the connection.
+/// A local connection is closed if its peer does not read an answer for this long.
 pub const LOCAL_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Connections of one local link: calls side by side. More calls wait for one of them.
+/// Connections of one local link, and thus its concurrent calls. Further calls wait.
 pub const LOCAL_CONNECTIONS_PER_LINK: usize = 32;
 
-/// Pause before a full queue of connections is tried again.
+/// Pause before connecting again when the listener's backlog is full.
 pub const LOCAL_CONNECT_PAUSE: Duration = Duration::from_millis(1);
 
 /// First pause before the catalogue is asked again; doubled up to [`CATALOGUE_BACKOFF_MAX`].
 pub const CATALOGUE_BACKOFF: Duration = Duration::from_millis(20);
 
-/// Longest pause between two tries: a new leader is found within an election and this.
+/// Longest pause between two attempts. A new leader is found at most this long after its election.
 pub const CATALOGUE_BACKOFF_MAX: Duration = Duration::from_millis(250);
 
-/// Time over which clients that lost the catalogue come back, if no call of theirs needs it: two
-/// thousand handshakes take as long (B098).
+/// Clients that lost the catalogue reconnect at a random time within this period, unless a call
+/// needs it sooner. Two thousand handshakes take about this long.
 pub const CATALOGUE_SPREAD: Duration = Duration::from_secs(3);
 
-/// Retries of one process keep this distance, however many of its callers wait.
+/// Minimum gap between one process's retries at the catalogue, however many callers are waiting.
 pub const CATALOGUE_RETRY_GAP: Duration = Duration::from_millis(10);
 
-/// Whoever has waited so long for a connection, and heard nothing, may say that nobody is there: a
-/// handshake is a few round trips.
+/// A caller that has waited this long for a connection without any reply may report the peer as
+/// unreachable. A handshake takes only a few round trips.
 pub const CONNECT_SILENCE: Duration = Duration::from_millis(500);
 
-/// Time for members to answer a dial before all are tried anew.
+/// Timeout for one round of dials to the catalogue's members. Then all are dialled again.
 pub const CATALOGUE_DIAL: Duration = Duration::from_secs(2);
 
-/// How long a member is waited for before the next one is dialled beside it: several handshakes.
+/// How long a dial waits for one member before it also dials the next: several handshakes.
 pub const CATALOGUE_STAGGER: Duration = Duration::from_millis(100);
 
-/// How long other seeds are waited for where a new cluster answers that does not know them: it may
-/// stand in the place of the one that they belong to.
+/// How long a dial waits for the other seeds when a new cluster answers that does not list them.
+/// The new cluster may be at the address of a member that lost its disk.
 pub const CATALOGUE_DOUBT: Duration = Duration::from_millis(500);
 
-/// Silence after which a member is asked whether it is there: many round trips.
+/// Silence after which a catalogue member is probed with `Hello`: many round trips.
 pub const CATALOGUE_QUIET: Duration = Duration::from_millis(200);
 
-/// The time that it has to say so. With the silence before, a leader that is lost is noticed about
-/// when the next one is elected.
+/// Timeout of the probe that follows `CATALOGUE_QUIET`. Together they detect a lost leader at about
+/// the time when the next one is elected.
 pub const CATALOGUE_SILENCE: Duration = Duration::from_millis(400);
 
-/// How long the member that is said to lead is waited for: a handshake on a busy host.
+/// Head start of the reported leader before other members are dialled: a handshake on a busy host.
 pub const CATALOGUE_LEADER_START: Duration = Duration::from_millis(600);
 
 /// How long a member may go without a leader before another is asked: an election, with margin.
 pub const CATALOGUE_ELECTION: Duration = Duration::from_millis(1500);
 
-/// Connections to the HTTP service at a time: several scrapers and probes, with room.
+/// Concurrent connections to the HTTP service: several scrapers and probes, with margin.
 pub const HTTP_CONNECTIONS_MAX: usize = 256;
 
-/// How long an HTTP client has for the head of a request; an idle connection is closed as late.
+/// Timeout for the headers of an HTTP request. Idle connections are closed after the same time.
 pub const HTTP_HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Pause after an HTTP connection that the system could not give.
+/// Pause after `accept` has failed on the HTTP listener.
 pub const HTTP_ACCEPT_PAUSE: Duration = Duration::from_millis(200);
 
 /// READs in the send queue of one pair: large calls fill half of it at most.
@@ -262,34 +266,36 @@ pub const RDMA_DEPTH: u32 = 256;
 /// next is built.
 pub const RDMA_CHAIN_MAX: usize = 32;
 
-/// READs that all larger calls of a reader together have posted. They cover the round trip of a
-/// fast card, and are all that a small call waits behind.
+/// READs that all large calls of a reader together may have posted. This covers the round trip of a
+/// fast card, and bounds what a small call has to wait behind.
 pub const RDMA_BULK_READS: usize = 128;
 
-/// Chains of one call that are posted or wait for room: one for each node of a large cluster.
+/// Chains of one call that may be posted or waiting to be: one for each node of a large cluster.
 pub(crate) const RDMA_CALL_CHAINS: usize = 64;
 
-/// Chains on one pair, however short: a node that is silent holds few of the staging blocks.
+/// Chains in flight on one queue pair, however short, so that a silent node holds only a few
+/// staging blocks.
 pub(crate) const RDMA_PAIR_CHAINS: u32 = 16;
 
 /// Number and bytes of the staging blocks that hold a whole chain of Engram rows.
 pub(crate) const RDMA_SMALL_BLOCKS: (usize, usize) = (64, 12 << 10);
 
-/// The same of those that hold the largest slot. With the small ones and a receive queue they stay
-/// below half of the 8 MiB that Linux lets a process lock by default.
+/// Number and bytes of the staging blocks that hold the largest slot. With the small blocks and a
+/// receive queue they stay below half of the 8 MiB that Linux lets a process lock by default.
 pub(crate) const RDMA_LARGE_BLOCKS: (usize, usize) = (8, 68 << 10);
 
-/// Large blocks that one pair may hold: a silent node keeps its share for seconds.
+/// Large blocks that one queue pair may hold. A silent node holds its blocks for seconds.
 pub const RDMA_PAIR_LARGE_BLOCKS: usize = RDMA_LARGE_BLOCKS.0 / 2;
 
-/// How long a call that gives up waits for READs into its own buffer, before it destroys the pair:
-/// about what that takes.
+/// How long a cancelled call waits for READs into its own buffer before it destroys the queue pair.
+/// Destroying the pair takes about as long.
 pub(crate) const RDMA_LATE_READ_WAIT: Duration = Duration::from_millis(1);
 
-/// Refusals of a send queue from which no completion is to come, before its pair is given up.
+/// Failed posts to a send queue with no pending completion, after which the pair is failed.
 pub(crate) const RDMA_POST_TRIES: u32 = 16;
 
-/// How long a client polls with nothing under way: its next call then needs no interrupt.
+/// How long a client keeps polling with nothing in flight, so that its next call needs no
+/// interrupt.
 pub(crate) const RDMA_IDLE_POLL: Duration = Duration::from_micros(50);
 
 /// Bytes of one segment of a frame: the 48 rows of an Engram step fit one.
@@ -305,26 +311,27 @@ pub const RDMA_RECEIVE_SLOTS: usize = 128;
 /// Pairs for frames on one thread. Their completions fill a queue of 8192 entries.
 pub const RDMA_PORT_PAIRS: usize = 1000;
 
-/// Requests without an answer on one pair: as many as a push session's window.
+/// Unanswered requests on one queue pair: as many as a push session's window.
 pub const RDMA_PAIR_CALLS: usize = 64;
 
-/// From stopping a pair for frames to destroying it. A device flushes a pair in microseconds.
+/// Delay between stopping a queue pair for frames and destroying it. A device flushes a pair in
+/// microseconds.
 pub(crate) const RDMA_DRAIN: Duration = Duration::from_millis(200);
 
 /// A packet is sent again after 4.096 µs times two to this power: 268 ms. A pair whose peer is
 /// silent fails after about two seconds.
 pub const RDMA_ACK_TIMEOUT: u8 = 16;
 
-/// The code of the pause after a SEND that found no slot: 0.16 ms.
+/// The encoded RNR timer, which is the pause after a SEND that found no receive buffer: 0.16 ms.
 pub const RDMA_RNR_TIMER: u8 = 8;
 
 /// Remote addresses keep their offset within the largest page, so that a device can map huge pages.
 pub(crate) const RDMA_ADDRESS_ALIGN_BYTES: u64 = 1 << 30;
 
-/// What drivers pin for an entry of a completion queue, for messages about the limit.
+/// Bytes that drivers pin for one completion queue entry. Used in errors about the memlock limit.
 pub(crate) const RDMA_COMPLETION_BYTES: u64 = 64;
 
-/// The same of a send queue.
+/// Bytes that drivers pin for one send queue entry. Used in errors about the memlock limit.
 pub(crate) const RDMA_WORK_BYTES: u64 = 256;
 
 const _: () = assert!(RDMA_CHAIN_MAX <= RDMA_BULK_READS && RDMA_BULK_READS < RDMA_DEPTH as usize);

@@ -1,4 +1,4 @@
-//! What a link can be told, and how that becomes QUIC transport parameters and a UDP socket.
+//! Link options, and their translation into QUIC transport parameters and a UDP socket.
 
 use std::fs;
 use std::io;
@@ -27,15 +27,15 @@ pub struct LinkOptions {
     pub segmentation_offload: bool,
     /// Largest UDP payload tried; clamped to 1200..=6500.
     pub mtu_bytes_max: u16,
-    /// A dialer sends something this often on an idle link; to the catalogue at least every
+    /// A dialer's keep-alive interval on an idle link. Links to the catalogue use at most
     /// [`CATALOGUE_KEEP_ALIVE`].
     pub keep_alive: Duration,
-    /// Silence after which an idle link is dead; one with the catalogue after
-    /// [`CATALOGUE_IDLE_TIMEOUT`] at most.
+    /// Silence after which an idle link is closed. Links to the catalogue use at most
+    /// [`CATALOGUE_IDLE_TIMEOUT`].
     pub idle_timeout: Duration,
-    /// Kernel buffers asked for, each way.
+    /// Requested size of the kernel's send buffer and of its receive buffer.
     pub socket_buffer_bytes: usize,
-    /// How often the certificate files are looked at.
+    /// How often the certificate files are checked for changes.
     pub reload_interval: Duration,
 }
 
@@ -68,7 +68,7 @@ pub(crate) struct Transports {
 }
 
 impl Transports {
-    /// For links that a principal of the role `server` answers.
+    /// Builds the parameters for links whose accepting end has the role `server`.
     pub(crate) fn new(options: &LinkOptions, end: End, server: Role) -> Self {
         let options = &mut options.clone();
         if server == Role::Catalogue {
@@ -152,7 +152,7 @@ pub(crate) fn udp_socket(addr: SocketAddr, options: &LinkOptions) -> io::Result<
     let asked = options.socket_buffer_bytes;
     socket.set_recv_buffer_size(asked)?;
     socket.set_send_buffer_size(asked)?;
-    // Linux reports twice of what it granted, for its own bookkeeping.
+    // Linux reports twice the granted size, to account for its own bookkeeping.
     let granted = socket.recv_buffer_size()?.min(socket.send_buffer_size()?) / 2;
     if granted < asked {
         warn_of_small_buffers(granted, asked);

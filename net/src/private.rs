@@ -1,4 +1,4 @@
-//! Directories and files that only their owner may read: rows, keys, and what a cluster knows.
+//! Directories and files that only their owner may read: rows, keys and the cluster's metadata.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io;
@@ -9,15 +9,18 @@ use std::path::Path;
 const DIRECTORY: u32 = 0o700;
 /// Mode of a file that only its owner may read.
 const FILE: u32 = 0o600;
-/// What others may do.
+/// The permission bits of group and others.
 const OTHERS: u32 = 0o077;
 
-/// Makes a directory, and those above it that are missing, for its owner alone. One that is there
-/// already and open to others is closed with everything inside, which is logged. If it holds other
-/// things than `own` knows by name (it is `/tmp`, or a home), only what `own` knows is closed.
+/// Creates a directory and its missing parents with mode 0700.
+///
+/// If the directory exists and other users have access, their permissions are removed from it and
+/// from everything inside, and a warning is logged. `own` says which entry names belong to the
+/// caller. If there are other entries, as in `/tmp` or a home directory, only the caller's entries
+/// are restricted.
 ///
 /// # Errors
-/// The system's, if the directory cannot be made or read.
+/// The operating system's error if the directory cannot be created or read.
 pub fn directory(path: &Path, own: impl Fn(&str) -> bool) -> io::Result<()> {
     DirBuilder::new()
         .recursive(true)
@@ -45,10 +48,10 @@ pub fn directory(path: &Path, own: impl Fn(&str) -> bool) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates a file for its owner alone; one that is there is emptied, and keeps its mode.
+/// Creates a file with mode 0600. An existing file is truncated and keeps its mode.
 ///
 /// # Errors
-/// The system's.
+/// The operating system's error if the file cannot be opened.
 pub fn create(path: &Path) -> io::Result<File> {
     OpenOptions::new()
         .write(true)
@@ -58,10 +61,11 @@ pub fn create(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-/// Makes an empty file for its owner alone, for whoever opens it next; one that is there stays.
+/// Creates an empty file with mode 0600, for other code to open later. An existing file is left as
+/// it is.
 ///
 /// # Errors
-/// The system's.
+/// The operating system's error if the file cannot be created.
 pub fn reserve(path: &Path) -> io::Result<()> {
     let made = OpenOptions::new()
         .write(true)
@@ -74,14 +78,14 @@ pub fn reserve(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Whether others than its owner may read a file.
+/// Whether users other than the owner may read a file.
 #[must_use]
 pub fn is_open_to_others(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|file| file.mode() & OTHERS & 0o044 != 0)
 }
 
-/// Takes the rights of others away from a file or directory. Returns 1 if they had some. A link is
-/// left alone, and so is what another user owns.
+/// Removes the permissions of group and others from a file or directory. Returns 1 if it changed
+/// the mode, otherwise 0. Symbolic links and files of other users are skipped.
 fn close(path: &Path) -> io::Result<usize> {
     let found = fs::symlink_metadata(path)?;
     let mode = found.mode() & 0o7777;
@@ -95,7 +99,7 @@ fn close(path: &Path) -> io::Result<usize> {
     }
 }
 
-/// [`close`] for a file or directory and all that is inside.
+/// Applies [`close`] recursively, and returns the number of changes.
 fn close_all(path: &Path) -> io::Result<usize> {
     let mut mended = close(path)?;
     if fs::symlink_metadata(path)?.is_dir() {
@@ -119,7 +123,7 @@ mod tests {
         fs::metadata(path).expect("it is there").mode() & 0o777
     }
 
-    /// I-13: rows at rest are their owner's, also where an earlier release left them open.
+    /// I-13: only the owner can read rows on disk, even if an earlier release left them readable.
     #[test]
     fn others_cannot_read_what_is_inside() {
         let above = tempfile::tempdir().expect("a folder");
@@ -135,7 +139,7 @@ mod tests {
         }
         fs::set_permissions(&rows, Permissions::from_mode(0o644)).expect("changed");
         assert!(is_open_to_others(&rows));
-        // Something else lies beside the rows: the directory is not this process's alone.
+        // With a foreign file in it, the directory itself must keep its mode.
         let other = there.join("notes");
         fs::write(&other, b"").expect("written");
         fs::set_permissions(&other, Permissions::from_mode(0o644)).expect("changed");

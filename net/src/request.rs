@@ -1,4 +1,4 @@
-//! A peer's request, at the end that answers it.
+//! An incoming request, on the side that answers it.
 
 use bytes::Bytes;
 use mneme_proto::codec;
@@ -15,8 +15,8 @@ use crate::limits::REQUEST_READ_TIMEOUT;
 use crate::link::{CODE_ABANDONED, Link};
 use crate::versions::Wire;
 
-/// A request under way: read it, then answer or refuse it. Dropped without either, the caller
-/// gets [`NetError::Abandoned`].
+/// An incoming request: read it, then answer or refuse it. If it is dropped without either, the
+/// caller gets [`NetError::Abandoned`].
 #[derive(Debug)]
 pub struct Request {
     link: Link,
@@ -24,7 +24,7 @@ pub struct Request {
     recv: RecvStream,
     /// The id that the answer echoes; known once read.
     id: u64,
-    /// What it is written in, and its answer.
+    /// The wire version of the request, which its answer must use.
     wire: Wire,
     answered: bool,
 }
@@ -41,25 +41,25 @@ impl Request {
         }
     }
 
-    /// Who asks.
+    /// The principal that sent the request.
     #[must_use]
     pub fn peer(&self) -> &Principal {
         self.link.peer()
     }
 
-    /// The link that it came on.
+    /// The link that the request arrived on.
     #[must_use]
     pub fn link(&self) -> &Link {
         &self.link
     }
 
-    /// Reads the whole request; its body is of today's version, whatever the peer speaks. What is
-    /// no frame, or one of an unknown version or over a limit, is refused here already, so that the
-    /// peer learns why.
+    /// Reads the whole request, and converts its body to the current wire version if the peer uses
+    /// an older one. A frame that is malformed, of an unknown version or too large is answered with
+    /// a refusal here, so that the peer learns why.
     ///
     /// # Errors
-    /// [`NetError::Frame`] after such a refusal; [`NetError::Abandoned`] if the caller took it
-    /// back; [`NetError::Closed`]; [`NetError::Deadline`] if its bytes do not arrive.
+    /// [`NetError::Frame`] after such a refusal; [`NetError::Abandoned`] if the caller cancelled
+    /// the request; [`NetError::Closed`]; [`NetError::Deadline`] if its bytes do not arrive.
     pub async fn read(&mut self) -> Result<(FrameHeader, FrameKind, Body), NetError> {
         let waiting_for = "the bytes of a request";
         let read = timeout(REQUEST_READ_TIMEOUT, read_frame(&mut self.recv))
@@ -82,7 +82,7 @@ impl Request {
             }
             Err(ReadFault::Frame(BadFrame { request, error })) => {
                 self.id = request;
-                // The fault of the request counts, not that of a peer that does not listen.
+                // Report the request's error, even if the refusal cannot be sent.
                 let _ = self.send_refusal(&refusal_of(&error)).await;
                 Err(error.into())
             }
@@ -90,12 +90,12 @@ impl Request {
         }
     }
 
-    /// Answers. `body` is sent in order without being copied; returns once it is handed to the
-    /// link, which may be before the peer has it.
+    /// Sends the answer. The parts of `body` are sent in order, without copying. Returns once they
+    /// are handed to the link, which may be before the peer has received them.
     ///
     /// # Errors
-    /// [`NetError::TooLarge`] (the request can then still be refused by a new one only);
-    /// [`NetError::Abandoned`] if the caller gave up; [`NetError::Closed`].
+    /// [`NetError::TooLarge`], after which the request can no longer be refused;
+    /// [`NetError::Abandoned`] if the caller cancelled; [`NetError::Closed`].
     pub async fn answer(mut self, kind: FrameKind, body: Vec<Bytes>) -> Result<(), NetError> {
         self.write(kind, body).await
     }
@@ -108,8 +108,7 @@ impl Request {
         self.send_refusal(refusal).await
     }
 
-    /// Resolves when the caller has given up or the link is gone; for work that is worth
-    /// stopping.
+    /// Resolves when the caller cancels the request or the link closes. Use it to stop long work.
     pub fn given_up(&self) -> impl Future<Output = ()> + Send + 'static {
         let stopped = self.send.stopped();
         async move {
@@ -135,14 +134,14 @@ impl Request {
 impl Drop for Request {
     fn drop(&mut self) {
         if !self.answered {
-            // Fails only where the stream is over, which is what is wanted.
+            // This fails only if the stream is already closed, which is the goal.
             let _ = self.send.reset(CODE_ABANDONED);
         }
         self.link.one_less();
     }
 }
 
-/// A request of an older version that was refused while it was read.
+/// The error for a request of an older wire version that could not be converted.
 pub(crate) fn refused_request(refusal: &Refusal) -> FrameError {
     FrameError::Malformed {
         what: "request",
@@ -150,7 +149,7 @@ pub(crate) fn refused_request(refusal: &Refusal) -> FrameError {
     }
 }
 
-/// What a peer is told of bytes that are no request.
+/// The refusal to send to a peer whose bytes are not a valid request.
 pub(crate) fn refusal_of(error: &FrameError) -> Refusal {
     match error {
         FrameError::Version { theirs, ours } => Refusal::Version {

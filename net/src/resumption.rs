@@ -1,8 +1,9 @@
-//! TLS sessions that are resumed: a dialer that comes back needs no signature made or checked.
+//! TLS session resumption, which saves both ends the signatures when a dialer reconnects.
 //!
-//! A session stands for the certificates of the full handshake that it goes back to. Each end
-//! forgets all sessions when its own files change, and checks after every handshake that the peer's
-//! certificate has neither expired nor been revoked. There is no early data: it could be replayed.
+//! A resumed session inherits the certificates of its original full handshake. Each end therefore
+//! discards all sessions when its own certificate files change, and checks after every handshake
+//! that the peer's certificate is neither expired nor revoked. Early data (0-RTT) is not used,
+//! because it could be replayed.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -19,14 +20,14 @@ use crate::identity::Identity;
 use crate::limits::RESUMED_PEERS_MAX;
 use crate::tls::{self, Expected, Verdict};
 
-/// Size of one peer's cache. The library divides it among eight tickets for each server's name, and
-/// keeps one name's room free.
+/// Size of one peer's session cache. rustls divides it by eight tickets per server name, and keeps
+/// the room of one name free.
 const TICKETS_KEPT: usize = 32;
 
-/// Whom a dialer wants, and where.
+/// The address to dial, and the peer that is expected there.
 pub(crate) type Target = (SocketAddr, Expected);
 
-/// How one peer is dialled. The configuration holds that peer's tickets.
+/// The TLS configuration for dialing one peer, including that peer's session tickets.
 pub(crate) struct KnownPeer {
     pub(crate) identity: Identity,
     pub(crate) crypto: Arc<QuicClientConfig>,
@@ -38,7 +39,8 @@ pub(crate) struct KnownPeer {
 pub(crate) struct KnownPeers(Mutex<HashMap<Target, Arc<KnownPeer>>>);
 
 impl KnownPeers {
-    /// How `identity` dials `target`: as before, unless its files or the peer's were found changed.
+    /// Returns the configuration for dialing `target` as `identity`. The cached one is reused
+    /// unless `identity` has changed or the peer's certificate was rejected.
     pub(crate) fn with(
         &self,
         target: &Target,
@@ -70,7 +72,7 @@ impl KnownPeers {
         Ok(peer)
     }
 
-    /// The next handshake with `target` is a full one.
+    /// Discards the sessions for `target`, so that the next handshake is a full one.
     pub(crate) fn forget(&self, target: &Target) {
         self.known().remove(target);
     }
@@ -80,8 +82,8 @@ impl KnownPeers {
     }
 }
 
-/// A server's tickets: sealed with keys that only this value has, so that it keeps nothing for a
-/// dialer (I-12).
+/// A server's session tickets. They are encrypted with keys that only this value holds, so the
+/// server stores no state per dialer (I-12).
 #[derive(Debug)]
 pub(crate) struct Tickets {
     sealed: Arc<dyn ProducesTickets>,
@@ -89,7 +91,7 @@ pub(crate) struct Tickets {
 }
 
 impl Tickets {
-    /// With new keys. Tickets that come back are counted in `redeemed`.
+    /// Generates new ticket keys. `redeemed` counts the valid tickets that dialers present.
     pub(crate) fn new(redeemed: Arc<AtomicU64>) -> Result<Self, rustls::Error> {
         let sealed = Ticketer::new()?;
         Ok(Self { sealed, redeemed })

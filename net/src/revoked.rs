@@ -1,4 +1,4 @@
-//! Which certificates are refused. No clock and no I/O.
+//! The set of revoked certificates. No clock and no I/O.
 
 use std::collections::HashMap;
 
@@ -6,7 +6,7 @@ use mneme_proto::revocation::Revocation;
 
 use crate::cert::Certificate;
 
-/// Revocations by the names that they are about: a look is as fast as the list is long or short.
+/// Revocations, indexed by principal name so that a lookup takes the same time for any list length.
 #[derive(Debug, Default)]
 pub(crate) struct Revoked(HashMap<String, Vec<Revocation>>);
 
@@ -20,7 +20,7 @@ impl Revoked {
         Self(by_name)
     }
 
-    /// Whether a certificate is revoked: one of this name and role that was issued early enough.
+    /// Whether a revocation matches the certificate's name and role and covers its time of issue.
     pub(crate) fn holds(&self, certificate: &Certificate) -> bool {
         let principal = &certificate.principal;
         let of_name = self.0.get(&principal.name);

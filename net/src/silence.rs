@@ -1,33 +1,35 @@
-//! Tells a peer that is gone from a link that is idle, long before the idle timeout: calls are not
-//! to wait for it, nor answers to hold memory. Without I/O: it sees a link's counts of datagrams.
+//! Distinguishes a dead peer from an idle link long before the idle timeout, so that calls stop
+//! waiting and unsent answers release their memory. It does no I/O and uses only the link's
+//! datagram counters.
 
 use crate::limits::SILENT_LOOKS_MAX;
 
-/// What a look at a link found.
+/// The result of one check of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Peer {
-    /// Something came since the last look.
+    /// A datagram has arrived since the last check.
     Heard,
-    /// Nothing came.
+    /// Nothing has arrived since the last check.
     Quiet,
-    /// It has left packets unacknowledged for too long.
+    /// The peer has left packets unacknowledged for too long.
     Gone,
 }
 
-/// The silence of one link. It counts looks, not time: a process that was stopped blames nobody.
+/// The failure detector of one link. It counts checks rather than time, so a process that was
+/// itself paused does not declare its peers dead.
 #[derive(Debug, Default)]
 pub(crate) struct Silence {
     sent: u64,
     received: u64,
-    /// Looks that found more sent and nothing received. The first may be for an acknowledgement,
-    /// which gets no answer.
+    /// Checks that found datagrams sent but none received. The first may be due to an
+    /// acknowledgement, which needs no reply.
     unanswered: u32,
-    /// Looks after the second of these.
+    /// Checks since `unanswered` reached two.
     suspected: u32,
 }
 
 impl Silence {
-    /// So many datagrams were sent and received up to now.
+    /// Performs one check, given the total numbers of datagrams sent and received.
     pub(crate) fn look(&mut self, sent: u64, received: u64) -> Peer {
         if received != self.received {
             *self = Self {
@@ -55,7 +57,7 @@ mod tests {
     fn an_idle_link_is_not_given_up() {
         let mut silence = Silence::default();
         assert_eq!(silence.look(5, 5), Peer::Heard);
-        // A late acknowledgement, a long pause, a keep-alive that is answered after the look.
+        // A late acknowledgement, a long pause, then a keep-alive answered after the next check.
         assert!((0..100).all(|_| silence.look(6, 5) == Peer::Quiet));
         assert_eq!(silence.look(7, 5), Peer::Quiet);
         assert_eq!(silence.look(7, 6), Peer::Heard);

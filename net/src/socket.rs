@@ -1,5 +1,5 @@
-//! What stands under QUIC: the UDP socket, with receive buffers as large as the kernel can fill
-//! and no larger, and the runtime that carries it.
+//! Adapters between quinn and tokio: a UDP socket whose receive buffers are no larger than the
+//! kernel can fill, and the runtime that drives it.
 
 use std::cell::Cell;
 use std::io::{self, IoSliceMut};
@@ -15,8 +15,8 @@ use tokio::runtime::Handle;
 
 use crate::limits::RECEIVE_SEGMENTS_MAX;
 
-/// Delegates to the runtime's socket, but asks for receive buffers of [`RECEIVE_SEGMENTS_MAX`]
-/// largest packets: the library would take 64 of them, six times what one receive can bring.
+/// Delegates to tokio's socket, but sizes receive buffers for [`RECEIVE_SEGMENTS_MAX`] of the
+/// largest packets. quinn would size them for 64, six times what one receive can return.
 #[derive(Debug)]
 struct Socket(Arc<dyn AsyncUdpSocket>);
 
@@ -55,21 +55,22 @@ impl AsyncUdpSocket for Socket {
     }
 }
 
-/// The task that takes a connection's packets in and sends its own.
+/// quinn's task for one connection, which processes incoming packets and sends outgoing ones.
 pub(crate) type Driver = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 tokio::task_local! {
-    /// Within [`with_driver`]: the library spawns a connection's driver by itself.
+    /// Captures the driver that quinn spawns inside [`with_driver`].
     static WITHHELD: Cell<Option<Driver>>;
 }
 
-/// The connection that `make` begins, and its driver, which is left to the caller to run.
+/// Calls `make`, which starts a connection. Returns its result and the connection's driver, which
+/// is not spawned: the caller must run it.
 pub(crate) fn with_driver<T>(make: impl FnOnce() -> T) -> (T, Option<Driver>) {
     WITHHELD.sync_scope(Cell::new(None), || (make(), WITHHELD.with(Cell::take)))
 }
 
-/// The runtime of a socket. It has the tasks and timers of all its connections, whichever thread
-/// makes them.
+/// The runtime of a socket. It runs the tasks and timers of all of the socket's connections,
+/// whichever thread creates them.
 #[derive(Debug)]
 pub(crate) struct Home(pub(crate) Handle);
 

@@ -1,4 +1,4 @@
-//! Several threads behind one UDP port: which of them gets a packet.
+//! Steers packets to the threads that share one UDP port.
 //!
 //! Each thread has a socket of an `SO_REUSEPORT` group. The kernel chooses among them by the
 //! packet's connection id, not by its addresses, so a link keeps its thread when its dialer's
@@ -23,14 +23,15 @@ use crate::options::{LinkOptions, udp_socket};
 const CONNECTION_ID_BYTES: usize = 8;
 
 tokio::task_local! {
-    /// The thread that the id of a Retry names: the library takes no id from its caller.
+    /// The thread that the connection id of a Retry must name. quinn has no parameter for that id.
     static REDIRECTED_TO: u16;
 }
 
-/// Connection ids of one socket: random, but for the thread that they name. The library's own are
-/// signed with a key of the process, and packets for others are dropped; with these a restarted
-/// process answers the packets of its predecessor's links with a reset, so that the peers dial
-/// again at once.
+/// Generates the connection ids of one socket. They are random, except that they name its thread.
+///
+/// quinn's default ids are signed with a per-process key, and packets with other ids are dropped.
+/// These ids are not, so a restarted process answers packets of its old links with a stateless
+/// reset, and the peers reconnect at once.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Steering {
     pub(crate) thread: u16,
@@ -38,7 +39,7 @@ pub(crate) struct Steering {
 }
 
 impl Steering {
-    /// Of a socket whose packets are not chosen by their ids.
+    /// For a socket whose packets are not steered by connection id.
     pub(crate) const NONE: Self = Self {
         thread: 0,
         threads: 1,
@@ -57,8 +58,9 @@ impl ConnectionIdGenerator for Steering {
         ConnectionId::new(&id)
     }
 
-    /// Receive offload may join packets of two links of one dialer, and the first decides where all
-    /// go. A reset for the others would end a link that lives on another thread.
+    /// Rejects ids of other threads. Receive offload may merge packets of two links of one dialer,
+    /// and the first packet decides which socket gets them all. Answering the others with a reset
+    /// would end a healthy link on another thread.
     fn validate(&self, id: &ConnectionId) -> Result<(), InvalidCid> {
         let named = id.first_chunk().map(|two| u16::from_be_bytes(*two));
         match named {
@@ -76,8 +78,8 @@ impl ConnectionIdGenerator for Steering {
     }
 }
 
-/// Has a dialer come again, to `thread` and with a proof of its address (QUIC Retry). One that has
-/// done so before is refused.
+/// Sends a QUIC Retry, so that the dialer proves its address and its next packet goes to `thread`.
+/// A dialer that has already been sent a Retry is refused.
 pub(crate) fn redirect(incoming: Incoming, thread: u16) {
     REDIRECTED_TO.sync_scope(thread, || drop(incoming.retry()));
 }
@@ -88,7 +90,8 @@ pub(crate) fn bind(
     threads: u16,
     options: &LinkOptions,
 ) -> io::Result<Vec<(UdpSocket, Steering)>> {
-    // The port is shared only after it is bound: one that another process has is an error.
+    // Enable `SO_REUSEPORT` only after binding, so that a port in use by another process is an
+    // error.
     let first = udp_socket(addr, options)?;
     first.bind(&addr.into())?;
     if threads == 1 {
@@ -114,8 +117,8 @@ pub(crate) fn bind(
     Ok(sockets.zip((0..threads).map(steering)).collect())
 }
 
-/// Gives the group its classic BPF program, which needs no privilege. It sees the UDP payload, and
-/// returns the number of a socket in the order in which they were bound.
+/// Attaches a classic BPF program, which needs no privilege, to the `SO_REUSEPORT` group. The
+/// program reads the UDP payload and returns the index of a socket, in the order of binding.
 fn steer(socket: &socket2::Socket, threads: u16) -> nix::Result<()> {
     // RFC 8999, section 5.
     const LONG_HEADER: u32 = 0x80;

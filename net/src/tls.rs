@@ -1,7 +1,7 @@
 //! TLS 1.3 between principals: both ends show certificates, and both check chain and role.
 //!
-//! A server is checked by its role and, if the dialer knows it, its name; never by its address.
-//! A resumed session skips these checks: [`crate::resumption`] says what stands in for them.
+//! A server is checked by its role and, if the dialer knows it, its name; never by its address. A
+//! resumed session skips these checks; [`crate::resumption`] describes what replaces them.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
@@ -58,7 +58,7 @@ pub(crate) fn server_config(
     Ok(config)
 }
 
-/// The dialer's TLS configuration, for one peer; `verdict` receives what its check found.
+/// The dialer's TLS configuration for one peer. `verdict` receives the reason for a rejection.
 pub(crate) fn client_config(
     identity: &Identity,
     expect: Expected,
@@ -81,12 +81,12 @@ pub(crate) fn client_config(
     Ok(config)
 }
 
-/// Whom a dialer wants to reach.
+/// The peer that a dialer expects to reach.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Expected {
     /// The role that the peer's certificate must have.
     pub role: Role,
-    /// The name it must have, where the dialer knows it.
+    /// The name that the certificate must have, if the dialer knows it.
     pub name: Option<String>,
 }
 
@@ -106,7 +106,7 @@ impl From<&Principal> for Expected {
 }
 
 impl Expected {
-    /// Whether `found` is who was wanted.
+    /// Checks that `found` has the expected role and name.
     fn check(&self, found: &Principal) -> Result<(), HandshakeFault> {
         if found.role != self.role {
             return Err(HandshakeFault::Role {
@@ -124,7 +124,7 @@ impl Expected {
     }
 }
 
-/// Where a check leaves its finding: the QUIC library passes on only a text.
+/// Receives the reason why the verifier rejected a server, since quinn passes on only a message.
 pub(crate) type Verdict = Arc<OnceLock<HandshakeFault>>;
 
 /// Checks a server's certificate: chain, purpose, role and name, and that it is not revoked.
@@ -167,7 +167,7 @@ impl ServerCertVerifier for ServerCheck {
         checked
             .map(|()| ServerCertVerified::assertion())
             .map_err(|fault| {
-                // The first finding stands: a handshake checks once.
+                // A handshake verifies only once, so the first reason is kept.
                 let _ = self.verdict.set(fault);
                 CertificateError::ApplicationVerificationFailure.into()
             })
@@ -250,7 +250,7 @@ impl ClientCertVerifier for DialerCheck {
 }
 
 impl HandshakeFault {
-    /// What rustls found wrong with a peer's certificate.
+    /// Converts the error with which rustls rejected a peer's certificate.
     fn of_certificate(error: &rustls::Error) -> Self {
         let rustls::Error::InvalidCertificate(error) = error else {
             return Self::Other(error.to_string());

@@ -1,7 +1,7 @@
-//! Asking the catalogue: finds the member that leads, follows it, redials, forgets no seed.
+//! The catalogue's client: finds the leader, follows leader changes and reconnects.
 //!
-//! Nodes and clients share this. It must never sit on the data path: no pull or push calls it
-//! while its map is good (I-9).
+//! Both nodes and clients use this module. It must stay off the data path: no pull or push calls it
+//! while its map is current (I-9).
 
 mod route;
 
@@ -30,10 +30,10 @@ use crate::limits::{
 use crate::link::{Answer, Link};
 use route::Route;
 
-/// Why the catalogue did not answer what was asked.
+/// Why a request to the catalogue failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CatalogueError {
-    /// It refused; nothing changed.
+    /// The catalogue refused the request; nothing changed.
     #[error(transparent)]
     Refused(#[from] Refusal),
     /// No member answered in time.
@@ -41,18 +41,18 @@ pub enum CatalogueError {
     Unreachable {
         /// The seeds that were tried.
         seeds: String,
-        /// What the last try said.
+        /// The error of the last attempt.
         last: String,
     },
-    /// The peer turned this principal or protocol away: trying again is of no use.
+    /// The member rejected this principal or protocol version. Retrying will not help.
     #[error("the catalogue refused the connection: {0}")]
     Rejected(NetError),
-    /// An answer that is none of ours.
+    /// The answer could not be decoded.
     #[error("the catalogue's answer cannot be read: {0}")]
     Codec(#[from] CodecError),
 }
 
-/// The way to the catalogue's leader. Cheap to clone; all clones share one link.
+/// A connection to the catalogue that follows its leader. Cheap to clone; clones share one link.
 #[derive(Debug, Clone)]
 pub struct CatalogueLink {
     inner: Arc<Inner>,
@@ -62,26 +62,27 @@ pub struct CatalogueLink {
 struct Inner {
     endpoint: Endpoint,
     seeds: Vec<HostPort>,
-    /// The cluster that was found first: members of another are not listened to.
+    /// The cluster that this link is bound to. Members of other clusters are ignored.
     cluster: OnceLock<ClusterId>,
-    /// The newest catalogue of a cluster that was heard: how often it was rebuilt. Members of an
-    /// earlier one know nothing of what happened since.
+    /// The highest term (number of rebuilds) seen for a cluster's catalogue. Members with a lower
+    /// term are ignored, because they have missed everything since the rebuild.
     newest: Mutex<Option<(ClusterId, u64)>>,
     link: Mutex<Option<Reached>>,
     dialling: SingleFlight<Result<(), Unreached>>,
     route: Mutex<Route>,
 }
 
-/// A live link to a member.
+/// An open link to a catalogue member.
 #[derive(Debug)]
 struct Reached {
     link: Link,
-    /// Until when it is used though others may know better.
+    /// Set if the member may belong to the wrong cluster. After this time the seeds are dialled
+    /// again, unless a cluster has been bound meanwhile.
     until: Option<Instant>,
 }
 
 impl CatalogueLink {
-    /// A way to the catalogue behind `seeds` (at least one), dialled on first use.
+    /// Creates a link to the catalogue at `seeds` (at least one). It connects on first use.
     #[must_use]
     pub fn new(endpoint: Endpoint, seeds: Vec<HostPort>) -> Self {
         Self {
@@ -97,7 +98,8 @@ impl CatalogueLink {
         }
     }
 
-    /// The same way as if nothing was found on it yet: it listens to a catalogue of any cluster.
+    /// Returns a new link with the same seeds that is not bound to a cluster, so it accepts the
+    /// catalogue of any cluster. It keeps the highest term seen.
     #[must_use]
     pub fn afresh(&self) -> Self {
         let afresh = Self::new(self.inner.endpoint.clone(), self.inner.seeds.clone());
@@ -105,14 +107,13 @@ impl CatalogueLink {
         afresh
     }
 
-    /// Listens to no catalogue of `cluster` that is older than this: one that was rebuilt less
-    /// often than `term`.
+    /// Ignores members of `cluster` whose term (number of catalogue rebuilds) is below `term`.
     pub fn outgrow(&self, cluster: ClusterId, term: u64) {
         *self.newest() = Some((cluster, term));
     }
 
-    /// Listens to this cluster's catalogue alone from now on, unless another was found before: for
-    /// who knows something that only this one can know.
+    /// Accepts only the catalogue of `cluster` from here on, unless the link is already bound to a
+    /// cluster. Callers use this when they hold state that belongs to that cluster.
     pub fn bind(&self, cluster: ClusterId) {
         self.inner.cluster.get_or_init(|| cluster);
     }
@@ -123,11 +124,13 @@ impl CatalogueLink {
         &self.inner.seeds
     }
 
-    /// Asks until the leader answers, something is refused, or `deadline` passes. A request may
-    /// arrive more than once, under one number, by which the catalogue knows a repeat.
+    /// Sends `request` and retries until the leader answers or refuses, or `deadline` passes. The
+    /// request may arrive more than once. All attempts carry the same request id, by which the
+    /// catalogue detects duplicates.
     ///
     /// # Errors
-    /// [`CatalogueError`].
+    /// [`CatalogueError`] if the request is refused, no leader answers by `deadline`, the
+    /// connection is rejected, or the answer cannot be decoded.
     pub async fn ask(
         &self,
         request: CatalogueRequest,
@@ -136,11 +139,11 @@ impl CatalogueLink {
         self.ask_at(Pace::Soon, request, deadline).await
     }
 
-    /// The same for whoever can wait: after a loss it asks again at any time within
-    /// [`CATALOGUE_SPREAD`], so that a catalogue that is back does not meet all clients at once.
+    /// Like [`CatalogueLink::ask`], for callers that can wait. After a lost connection it retries
+    /// at a random time within [`CATALOGUE_SPREAD`], so that clients do not all reconnect at once.
     ///
     /// # Errors
-    /// [`CatalogueError`].
+    /// As [`CatalogueLink::ask`].
     pub async fn ask_at_leisure(
         &self,
         request: CatalogueRequest,
@@ -164,7 +167,7 @@ impl CatalogueLink {
             let lost = matches!(tried, Err(Try::Net(_) | Try::Member(_)));
             match tried {
                 Ok(CatalogueResponse::NotLeader { leader: Some(_) }) => {
-                    // There is somebody to ask: no reason to wait longer and longer.
+                    // The leader is known, so reset the backoff.
                     backoff = CATALOGUE_BACKOFF;
                     last = String::from("it changes its leader");
                 }
@@ -179,7 +182,7 @@ impl CatalogueLink {
                 Err(Try::Net(error)) if error.is_rejection() => {
                     return Err(CatalogueError::Rejected(error));
                 }
-                // That the time is over says less than what was heard before.
+                // Keep the previous error, which says more than "deadline exceeded".
                 Err(Try::Net(NetError::Deadline { .. })) if Instant::now() >= deadline => {}
                 Err(Try::Net(error)) => last = error.to_string(),
                 Err(Try::Member(why)) => last = why,
@@ -214,7 +217,7 @@ impl CatalogueLink {
         let answer = tokio::select! {
             answer = link.call(FrameKind::Control, number, vec![body], deadline) => answer,
             () = self.silence(&link) => {
-                // For all who wait on it.
+                // Closing the link also fails the other calls that wait on it.
                 link.close("nothing was heard from it");
                 self.forget(&link);
                 return Err(Try::Member(format!("{} fell silent", link.peer_addr())));
@@ -230,7 +233,7 @@ impl CatalogueLink {
             }
         };
         if let CatalogueResponse::Alive { members, .. } = &answer {
-            // All of them may move while this link lasts.
+            // Refresh the member list: every member's address may change while this link is open.
             self.route().reached(members);
         }
         if let CatalogueResponse::NotLeader { leader } = &answer {
@@ -243,7 +246,8 @@ impl CatalogueLink {
         Ok(answer)
     }
 
-    /// The live link, or a new one. Many callers make one, and none waits longer than it has time.
+    /// Returns the open link, or dials a new one. Concurrent callers share one dial, and each waits
+    /// only until its own deadline.
     async fn link(&self, deadline: Instant) -> Result<Link, Try> {
         if let Some(link) = self.live() {
             return Ok(link);
@@ -276,14 +280,14 @@ impl CatalogueLink {
         reached.map(|reached| reached.link.clone())
     }
 
-    /// Dials who leads, or any member.
+    /// Connects to the leader if it is known and answers, otherwise to any member.
     async fn dial(&self) -> Result<(), Try> {
         let candidates = self.route().candidates();
         let dial_by = Instant::now() + CATALOGUE_DIAL;
         let mut dialling = JoinSet::new();
         for (target, delay) in candidates {
             let endpoint = self.inner.endpoint.clone();
-            // One that is there answers before the next is tried.
+            // Dials are staggered, so a healthy member answers before the next is dialled.
             let start = Instant::now() + delay;
             dialling.spawn(async move {
                 tokio::time::sleep_until(start.into()).await;
@@ -295,7 +299,7 @@ impl CatalogueLink {
         while let Some(greeted) = next_until(&mut dialling, until).await {
             let greeted = greeted.unwrap_or_else(|e| Err(Try::Member(e.to_string())));
             match greeted.and_then(|greeted| self.known(greeted)) {
-                // Another new one does not contradict the first.
+                // A second new catalogue is no more credible than the first.
                 Ok((_, hello)) if hello.young && doubted.is_some() => {}
                 Ok(known) if self.is_doubtful(&known.1) => {
                     until = Some(Instant::now() + CATALOGUE_DOUBT);
@@ -305,12 +309,12 @@ impl CatalogueLink {
                     self.reached(known, None);
                     return Ok(());
                 }
-                // That an identity is turned away is worth more than that somebody is silent.
+                // Report a rejected identity in preference to other errors, such as silence.
                 Err(error) if !fault.is_rejection() => fault = error,
                 Err(_) => {}
             }
         }
-        // Nobody contradicts it.
+        // No other member answered for an established cluster, so use the new catalogue.
         match doubted {
             Some(known) => {
                 self.reached(known, Some(Instant::now() + CATALOGUE_SPREAD));
@@ -325,17 +329,20 @@ impl CatalogueLink {
         *self.current() = Some(Reached { link, until });
     }
 
-    /// Whether other seeds are to be heard first: a member that lost its disk and founded a cluster
-    /// anew knows nothing of them.
+    /// Whether to wait for the other seeds before trusting this member. A member that lost its disk
+    /// and founded a new cluster does not list the other seeds as members.
     fn is_doubtful(&self, hello: &Hello) -> bool {
         let knows = |seed: &HostPort| hello.members.contains(&seed.to_string());
         let unbound = self.inner.cluster.get().is_none();
         hello.young && unbound && !self.inner.seeds.iter().all(knows)
     }
 
-    /// Whether a member is of the cluster that was found first. One that lost its disk and founded
-    /// another would tell this process that nothing it knows is there. A catalogue that never had a
-    /// table binds nobody by itself: it may be rebuilt, and then is of the cluster that was lost.
+    /// Checks that a member belongs to the cluster that this link is bound to, and that its term is
+    /// not outdated. A member that lost its disk and founded a new cluster would report that
+    /// nothing this process knows exists.
+    ///
+    /// A catalogue that has never had a table (`young`) does not bind the link: it may still be
+    /// rebuilt, and then takes the id of the lost cluster.
     fn known(&self, (link, hello): (Link, Hello)) -> Result<(Link, Hello), Try> {
         let cluster = match self.inner.cluster.get() {
             None if hello.young => hello.cluster,
@@ -352,7 +359,7 @@ impl CatalogueLink {
                 let why = "is of the catalogue that was lost and rebuilt: end it";
                 return Err(Try::Member(format!("{at} {why}")));
             }
-            // What a new cluster says is no reason to forget another.
+            // A new cluster that is not bound must not replace the term known for another one.
             if known.is_some() || newest.is_none() || self.inner.cluster.get().is_some() {
                 *newest = Some((cluster, hello.term));
             }
@@ -370,8 +377,8 @@ impl CatalogueLink {
         Err(Try::Member(why))
     }
 
-    /// Resolves when a member is gone though its link looks open: killed, stopped or cut off. Only
-    /// where there is another one to ask.
+    /// Resolves when the member stops answering although its link looks open: it was killed,
+    /// stopped or partitioned. Never resolves if there is no other member to ask.
     async fn silence(&self, link: &Link) {
         if !self.route().has_choice() {
             return std::future::pending().await;
@@ -389,12 +396,13 @@ impl CatalogueLink {
                 }
             }
             heard = link.stats().received_bytes;
-            // It may be lost a moment after it was heard. Keep-alives tell who waits for long.
+            // Cap the window, since the member may fail right after it was heard. During long
+            // waits, keep-alives show that it is alive.
             window = (window * 2).min(CATALOGUE_KEEP_ALIVE + CATALOGUE_QUIET);
         }
     }
 
-    /// Drops a link that failed, unless somebody has replaced it already.
+    /// Drops a failed link, unless another caller has already replaced it.
     fn forget(&self, failed: &Link) {
         let mut link = self.current();
         if link
@@ -421,18 +429,18 @@ impl CatalogueLink {
     }
 }
 
-/// When to ask again.
+/// How soon to retry after a lost connection.
 #[derive(Clone, Copy)]
 enum Pace {
     Soon,
     Spread,
 }
 
-/// How one try failed.
+/// Why one attempt failed.
 enum Try {
     Net(NetError),
     Codec(CodecError),
-    /// Another member may do better.
+    /// This member is unusable; another one may work.
     Member(String),
 }
 
@@ -442,7 +450,7 @@ impl Try {
     }
 }
 
-/// Why no member was reached, for all who waited for it.
+/// Why a dial failed, in a form that can be cloned for every waiting caller.
 #[derive(Debug, Clone)]
 enum Unreached {
     Handshake {
@@ -483,7 +491,7 @@ impl From<NetError> for Try {
     }
 }
 
-/// The next dial that ends; none when all have, or the time is over.
+/// Waits for the next dial to finish. Returns `None` if all have finished or `until` has passed.
 async fn next_until<T: 'static>(
     dialling: &mut JoinSet<T>,
     until: Option<Instant>,
@@ -494,7 +502,7 @@ async fn next_until<T: 'static>(
     }
 }
 
-/// What a member says of itself.
+/// A member's answer to `Hello`.
 struct Hello {
     cluster: ClusterId,
     members: Vec<String>,
@@ -503,7 +511,7 @@ struct Hello {
     young: bool,
 }
 
-/// Dials a member and asks who it is.
+/// Dials a member and sends it `Hello`.
 async fn greet(
     endpoint: &Endpoint,
     target: &HostPort,
@@ -545,19 +553,19 @@ fn read_answer(answer: Answer) -> Result<CatalogueResponse, Try> {
     decode(&body).map_err(Try::Codec)
 }
 
-/// Half to the whole of `backoff`, so that many clients of a lost leader come back spread out.
+/// A random pause between half and all of `backoff`, so that clients do not retry in step.
 fn jittered(backoff: Duration) -> Duration {
     backoff / 2 + backoff.mul_f64(0.5 * chance())
 }
 
-/// Uniform between 0 and 1.
+/// A random number, uniform between 0 and 1.
 fn chance() -> f64 {
     random() as f64 / u64::MAX as f64
 }
 
 fn random() -> u64 {
     use std::hash::{BuildHasher, Hasher};
-    // RandomState is seeded per process and per call; no generator has to be carried along.
+    // `RandomState` has different keys in each process and call, so no generator is needed.
     let state = std::collections::hash_map::RandomState::new();
     state.build_hasher().finish()
 }

@@ -1,4 +1,4 @@
-//! Which member of the catalogue to ask next, and when. No I/O here: time is handed in.
+//! Decides which catalogue member to ask next, and when. It does no I/O and reads no clock.
 
 use std::time::{Duration, Instant};
 
@@ -7,17 +7,17 @@ use crate::limits::{
     CATALOGUE_ELECTION, CATALOGUE_LEADER_START, CATALOGUE_RETRY_GAP, CATALOGUE_STAGGER,
 };
 
-/// The members that are known, and who is said to lead.
+/// The known members and the last reported leader.
 #[derive(Debug)]
 pub(super) struct Route {
-    /// As configured: never forgotten.
+    /// The configured addresses. They are always candidates, whatever the member list says.
     seeds: Vec<HostPort>,
-    /// All members, as one of them said last.
+    /// The latest member list that a member reported.
     members: Vec<HostPort>,
     leader: Option<HostPort>,
-    /// The seed to begin with.
+    /// Index of the seed that the next dial starts with.
     next: usize,
-    /// Since when the member that is asked knows no leader.
+    /// Since when the connected member has reported that it knows no leader.
     leaderless: Option<Instant>,
     last_retry: Option<Instant>,
 }
@@ -34,13 +34,14 @@ impl Route {
         }
     }
 
-    /// Whom to dial, and how long after the first: who leads, the seeds, and members that are no
-    /// seeds. The next dial begins with another seed.
+    /// The addresses to dial, each with its delay from the start: the reported leader, the seeds,
+    /// then the other members. Each call starts with a different seed.
     pub(super) fn candidates(&mut self) -> Vec<(HostPort, Duration)> {
         let first = self.next % self.seeds.len().max(1);
         self.next = first + 1;
         let (before, after) = self.seeds.split_at(first);
-        // On a busy host others would answer first, and only name the leader again.
+        // Give the leader a head start. If its host is busy, followers would answer first and only
+        // redirect to it again.
         let start = match self.leader {
             Some(_) => CATALOGUE_LEADER_START,
             None => CATALOGUE_STAGGER,
@@ -58,19 +59,19 @@ impl Route {
         candidates.into_iter().zip(delays).collect()
     }
 
-    /// Whether there is anybody else to ask than the one member.
+    /// Whether more than one member or seed is known.
     pub(super) fn has_choice(&self) -> bool {
         self.seeds.len().max(self.members.len()) > 1
     }
 
-    /// A member was reached, and named all of them.
+    /// Records the member list that a reachable member reported.
     pub(super) fn reached(&mut self, members: &[String]) {
         self.members = members.iter().filter_map(|m| m.parse().ok()).collect();
         self.leaderless = None;
     }
 
-    /// A member said who leads. Answers whether to ask another one than it: not while a leader
-    /// is being elected, unless that takes longer than an election.
+    /// Records a member's `NotLeader` answer. Returns whether to switch to another member: yes if
+    /// it named a leader, or if it has had no leader for longer than an election takes.
     pub(super) fn told(&mut self, leader: Option<HostPort>, now: Instant) -> bool {
         if leader.is_some() {
             self.leader = leader;
@@ -80,8 +81,8 @@ impl Route {
         now.saturating_duration_since(since) >= CATALOGUE_ELECTION
     }
 
-    /// When a retry may be made that wants to pause this long: those of one process keep a
-    /// distance, so that an outage does not multiply its load (B077).
+    /// Returns the time for a retry that should wait at least `pause`. Retries keep a minimum gap,
+    /// so that many waiting callers do not multiply the load during an outage.
     pub(super) fn turn(&mut self, now: Instant, pause: Duration) -> Instant {
         let free = self.last_retry.map(|last| last + CATALOGUE_RETRY_GAP);
         let turn = (now + pause).max(free.unwrap_or(now));
@@ -108,7 +109,7 @@ mod tests {
         assert!(route.told(Some(at(3)), Instant::now()));
         let leader_first = [(at(3), none), (at(2), start), (at(1), start + step)];
         assert_eq!(route.candidates(), leader_first);
-        // Who was said to lead is asked first once.
+        // The reported leader comes first only once.
         let by_seeds = [(at(1), none), (at(2), step), (at(3), step * 2)];
         assert_eq!(route.candidates(), by_seeds);
     }
@@ -124,7 +125,7 @@ mod tests {
         assert!(!route.told(None, start + CATALOGUE_ELECTION));
     }
 
-    /// B077: a thousand callers retry no faster than one.
+    /// A thousand callers together retry no faster than one.
     #[test]
     fn retries_keep_a_distance() {
         let start = Instant::now();

@@ -1,4 +1,4 @@
-//! What a certificate says to the ends of a link: whom it names, when it was issued, when it ends.
+//! Reads a certificate's principal, time of issue and expiry.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -9,26 +9,27 @@ use webpki::{EndEntityCert, KeyUsage};
 
 use super::{CertError, Principal};
 
-/// Begins the serial number of a certificate that says when it was issued.
+/// Prefix of serial numbers that contain the time of issue.
 const MARK: [u8; 4] = *b"mnem";
-/// Bytes of the time in a serial number: ms since 1970.
+/// Length of the time in a serial number. The time is in milliseconds since 1970.
 const TIME_BYTES: usize = 6;
 /// Bytes of a serial number: one less than X.509 allows.
 const SERIAL_BYTES: usize = 19;
 
-/// What links need to know of a certificate.
+/// The fields of a certificate that links use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
-    /// Whom it names.
+    /// The principal that the certificate names.
     pub principal: Principal,
-    /// When it was issued, in ms since 1970; the start of its validity if it does not say.
+    /// Time of issue in milliseconds since 1970, or the start of the validity if the serial number
+    /// contains no time.
     pub issued_ms: u64,
     /// The end of its validity.
     pub not_after: SystemTime,
 }
 
 impl Certificate {
-    /// The first moment at which it is over: its last second counts.
+    /// The first moment at which the certificate is invalid. The second `not_after` is still valid.
     #[must_use]
     pub fn ends(&self) -> SystemTime {
         self.not_after + Duration::from_secs(1)
@@ -53,9 +54,10 @@ pub(crate) fn principal_of(cert: &EndEntityCert<'_>) -> Option<Principal> {
     found.next().is_none().then_some(first)
 }
 
-/// Both ends of a certificate's validity, since 1970.
+/// The start and end of a certificate's validity, as durations since 1970.
 fn validity(cert: &EndEntityCert<'_>) -> Option<(Duration, Duration)> {
-    // webpki looks at the dates before all else, and tells them only by failing beyond them.
+    // webpki exposes the dates only in its errors. It checks them first, so verifying at a time
+    // outside the validity reveals them.
     let fault = |second| {
         let at = UnixTime::since_unix_epoch(Duration::from_secs(second));
         let usage = KeyUsage::client_auth();
@@ -75,8 +77,9 @@ fn validity(cert: &EndEntityCert<'_>) -> Option<(Duration, Duration)> {
     }
 }
 
-/// A serial number for a certificate that is issued at `now`: the mark, the time, random bytes. The
-/// start of the validity does not tell the time: it is set back for clocks that are behind.
+/// Builds the serial number of a certificate issued at `now`: `MARK`, the time and random bytes.
+/// The start of the validity cannot serve as the time of issue, because it is backdated to allow
+/// for clock skew.
 pub(super) fn serial(now: SystemTime) -> Result<SerialNumber, CertError> {
     let mut serial = [0; SERIAL_BYTES];
     let (head, random) = serial.split_at_mut(MARK.len() + TIME_BYTES);

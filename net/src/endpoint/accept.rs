@@ -1,7 +1,7 @@
-//! An endpoint's server half: which dialers get a handshake, and which thread gets their links.
+//! The server side of an endpoint: admits handshakes and assigns new links to threads.
 //!
-//! A socket's thread answers a dialer's first packet, which the library does under that socket's
-//! lock. The rest of a handshake, with the checks of certificate and signature, runs on the
+//! A socket's thread answers a dialer's first packet, because quinn does that under the socket's
+//! lock. The rest of the handshake, including the certificate and signature checks, runs on the
 //! endpoint's own runtime.
 
 use std::net::SocketAddr;
@@ -31,20 +31,20 @@ use crate::socket::{Driver, with_driver};
 use crate::steering::{Steering, redirect};
 use crate::tls;
 
-/// What the sockets of an endpoint share to answer dialers.
+/// The state that all sockets of an endpoint share to accept connections.
 pub(super) struct Serving {
     role: Role,
     streams_max: u32,
     transports: Transports,
-    /// Its TLS part is replaced when certificates are.
+    /// The server configuration. Its TLS part is replaced when certificates are reloaded.
     config: RwLock<ServerConfig>,
     guard: Arc<Guard>,
-    /// Where handshakes run.
+    /// The runtime that runs handshakes.
     runtime: Handle,
     handshakes: Places,
-    /// Those that the endpoint's owner takes for its links.
+    /// The permits that the endpoint's owner takes for links. Here they are only checked.
     links: Option<Places>,
-    /// Dialers so far: threads get them in turn.
+    /// Count of connection attempts, for assigning them to threads round-robin.
     dialers: AtomicUsize,
     pub(super) counts: HandshakeCounts,
 }
@@ -58,7 +58,7 @@ pub(super) struct HandshakeCounts {
 }
 
 impl Serving {
-    /// Handshakes run on the current runtime.
+    /// Creates the shared state. Handshakes will run on the current runtime.
     pub(super) fn new(
         identity: &Identity,
         options: &LinkOptions,
@@ -93,7 +93,7 @@ impl Serving {
         read(&self.config).clone()
     }
 
-    /// Shows `identity` from now on.
+    /// Presents `identity` in all later handshakes.
     pub(super) fn show(&self, identity: &Identity) -> Result<(), CertError> {
         let crypto = crypto(identity, &self.guard, &self.counts)?;
         let config = self.config.write();
@@ -101,8 +101,9 @@ impl Serving {
         Ok(())
     }
 
-    /// Takes the connection attempts of one socket, on its runtime, until it is closed; links go to
-    /// `accepted`. From a number of handshakes on a dialer must first prove its address (I-12).
+    /// Accepts connections on one socket, on that socket's runtime, until it is closed. Sends new
+    /// links to `accepted`. While more than `HANDSHAKES_BEFORE_RETRY` handshakes are running, a
+    /// dialer must first prove its address with a QUIC Retry (I-12).
     pub(super) async fn accept(
         self: Arc<Self>,
         socket: quinn::Endpoint,
@@ -131,8 +132,8 @@ impl Serving {
         }
     }
 
-    /// Hosts share the places of handshakes: the others' dialers pass those of a host that has its
-    /// share (I-13).
+    /// Waits for a handshake permit and runs the handshake. Permits are shared fairly among hosts:
+    /// dialers of other hosts overtake those of a host that has used up its share (I-13).
     async fn admit(self: Arc<Self>, incoming: Incoming, accepted: mpsc::Sender<Link>) {
         let addr = incoming.remote_address();
         let place = self.handshakes.clone().take(vec![Party::at(addr.ip())]);
@@ -158,7 +159,7 @@ impl Serving {
         finished.map_err(|e| e.to_string())?
     }
 
-    /// Drives a connection through its handshake, then leaves it to its socket's runtime.
+    /// Drives a connection through its handshake, then moves its driver to the socket's runtime.
     async fn finish(
         self: Arc<Self>,
         connecting: Connecting,
@@ -175,7 +176,7 @@ impl Serving {
             self.counts.done.fetch_add(1, Ordering::Relaxed);
             self.guard.watch(link);
         }
-        // Also after a failure: the dialer is to hear of it.
+        // The driver must also run after a failure, to send the close to the dialer.
         home.spawn(driver);
         greeted.map_err(|_| "it took too long")?
     }

@@ -1,6 +1,6 @@
-//! What an endpoint does for its links while it is there: it closes those whose time is over or
-//! whose peer is gone, and dials the peers of others anew. Which, [`crate::guard`] and
-//! [`crate::silence`] say.
+//! An endpoint's periodic link maintenance. It closes links whose peer is silent or whose peer's
+//! certificate has expired, and reconnects links to pick up new certificates. [`crate::guard`] and
+//! [`crate::silence`] decide which links are affected.
 
 use std::sync::{Arc, Weak};
 use std::time::{Instant, SystemTime};
@@ -16,14 +16,14 @@ use crate::limits::{HANDSHAKE_TIMEOUT, LINKS_TENDED_EVERY};
 use crate::link::Link;
 
 impl Endpoint {
-    /// What looks after its links. It keeps neither them nor the socket.
+    /// The guard that tracks this endpoint's links. It keeps neither links nor sockets alive.
     #[must_use]
     pub fn guard(&self) -> Arc<Guard> {
         self.0.guard.clone()
     }
 
-    /// Dials a link's peer again. Calls go on over the new connection if either end shows another
-    /// certificate on it; those under way end on the old one.
+    /// Dials a link's peer again. If either end presents a different certificate, new calls use the
+    /// new connection, and calls in flight finish on the old one.
     async fn renew(self, link: Link) {
         let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
         match self
@@ -38,8 +38,8 @@ impl Endpoint {
     }
 }
 
-/// Looks after the links of an endpoint while it is there. One that serves warns before its own
-/// certificate ends.
+/// Maintains an endpoint's links until the endpoint is dropped. On a server it also logs warnings
+/// before the endpoint's own certificate expires.
 pub(super) async fn tend(endpoint: Weak<Inner>) {
     let mut warnings = Warnings::default();
     while let Some(inner) = endpoint.upgrade() {

@@ -1,19 +1,19 @@
-//! Buffers that frames arrive in. They are used again, so that no frame waits for memory to be
-//! found and cleared, and they grow as bytes arrive, not as headers claim (I-12). An idle
-//! connection holds none.
+//! A pool of receive buffers for frames. Buffers are reused, so that a frame does not wait for
+//! allocation and zeroing. They grow with the bytes received, not with the length that a header
+//! claims (I-12). An idle connection holds no buffer.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::limits::{LOCAL_BUFFER_BYTES_MIN, LOCAL_IDLE_BYTES_MAX};
 
-/// The buffers of one listener or link. The last one used is the next one taken: it is still in
-/// the processor's caches.
+/// The buffer pool of one listener or link. The most recently used buffer is reused first, because
+/// it is still in the processor's caches.
 #[derive(Debug, Default)]
 pub(super) struct Buffers {
     idle: Mutex<Vec<Vec<u8>>>,
 }
 
-/// One buffer. Dropped, it serves the next frame.
+/// One buffer. Dropping it returns it to the pool.
 #[derive(Debug)]
 pub(super) struct Buffer {
     bytes: Vec<u8>,
@@ -21,7 +21,7 @@ pub(super) struct Buffer {
 }
 
 impl Buffers {
-    /// A buffer of the smallest size or more, with arbitrary contents.
+    /// Takes a buffer of at least `LOCAL_BUFFER_BYTES_MIN` bytes, with arbitrary contents.
     pub(super) fn take(self: &Arc<Self>) -> Buffer {
         let bytes = self.idle_of(LOCAL_BUFFER_BYTES_MIN);
         Buffer {
@@ -47,8 +47,9 @@ impl Buffers {
 }
 
 impl Buffer {
-    /// Makes room for a frame of `wanted` bytes of which `arrived` are here: at once if a buffer
-    /// of that size is idle, else for as much again as has arrived.
+    /// Grows the buffer for a frame of `wanted` bytes, of which `arrived` have been received.
+    /// Switches to an idle buffer if one is large enough. Otherwise it at most doubles, and only
+    /// when it is full.
     pub(super) fn grow(&mut self, arrived: usize, wanted: usize) {
         if self.bytes.len() >= wanted {
             return;
@@ -83,7 +84,7 @@ impl Drop for Buffer {
 mod tests {
     use super::*;
 
-    /// I-12: what a frame claims is not what it gets before its bytes are there.
+    /// I-12: a buffer grows with the bytes received, not with the length that the frame claims.
     #[test]
     fn buffers_grow_with_what_arrives_and_are_used_again() {
         const WANTED: usize = 5 * LOCAL_BUFFER_BYTES_MIN;

@@ -1,4 +1,4 @@
-//! The node's end: a socket that accepts connections, and the requests of each.
+//! The server side of local links: a Unix listener, and the requests of each connection.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -35,25 +35,25 @@ pub struct LocalListener {
     buffers: LocalBuffers,
 }
 
-/// A connection that no runtime carries yet.
+/// An accepted connection that is not yet registered with a runtime.
 #[derive(Debug)]
 pub struct LocalArrival {
     socket: UnixStream,
     user: u32,
 }
 
-/// What the frames of one thread's connections arrive in.
+/// The pool of receive buffers for one thread's connections.
 #[derive(Debug, Default)]
 pub struct LocalBuffers(Arc<Buffers>);
 
-/// The requests of one connection, one at a time. Dropped, the connection is closed.
+/// The requests of one connection, one at a time. Dropping it closes the connection.
 #[derive(Debug)]
 pub struct LocalRequests {
     stream: FrameStream,
     user: u32,
-    /// The request that the next answer is to.
+    /// The id of the request to be answered next.
     id: u64,
-    /// What that request was written in.
+    /// The wire version of that request, which its answer must use.
     wire: Wire,
 }
 
@@ -61,10 +61,10 @@ pub struct LocalRequests {
 pub type LocalRequest = (FrameHeader, FrameKind, Bytes);
 
 impl LocalListener {
-    /// Listens under a random abstract name. Called within a runtime.
+    /// Listens under a random name in the abstract namespace. Must be called within a runtime.
     ///
     /// # Errors
-    /// What the system says.
+    /// The operating system's error if no random name can be made or the socket cannot be bound.
     pub fn bind() -> io::Result<Self> {
         let mut random = [0; 16];
         SystemRandom::new()
@@ -86,15 +86,15 @@ impl LocalListener {
         &self.name
     }
 
-    /// The next connection. Only the user of this host that made it is known.
+    /// Accepts the next connection. The peer is not authenticated; only its user id is known.
     ///
     /// # Errors
-    /// What the system says: most often that this process has too many files open.
+    /// The operating system's error, most often that this process has too many open files.
     pub async fn accept(&self) -> io::Result<LocalRequests> {
         self.arrival().await?.requests(&self.buffers)
     }
 
-    /// The same, to be handed to another thread.
+    /// Like [`LocalListener::accept`], but the connection can be moved to another runtime.
     ///
     /// # Errors
     /// As [`LocalListener::accept`].
@@ -108,10 +108,10 @@ impl LocalListener {
 }
 
 impl LocalArrival {
-    /// Has the current runtime carry it.
+    /// Registers the connection with the current runtime.
     ///
     /// # Errors
-    /// What the system says.
+    /// The operating system's error if the socket cannot be configured or registered.
     pub fn requests(self, buffers: &LocalBuffers) -> io::Result<LocalRequests> {
         Ok(LocalRequests {
             stream: FrameStream::new(self.socket, Arc::clone(&buffers.0))?,
@@ -129,7 +129,8 @@ impl LocalRequests {
         self.user
     }
 
-    /// The first frame, which must say who is there; it is small and comes soon, or not at all.
+    /// Reads the first frame, which must authenticate the peer. It is limited to
+    /// `LOCAL_HELLO_BYTES_MAX` bytes and must arrive within `LOCAL_HELLO_TIMEOUT`.
     ///
     /// # Errors
     /// As [`LocalRequests::next`].
@@ -142,8 +143,8 @@ impl LocalRequests {
             .await
     }
 
-    /// The next request, of any size; `None` when the other end has closed the connection. What
-    /// is no frame, or one of another version or over a limit, is refused here already.
+    /// Reads the next request. Returns `None` when the peer has closed the connection. A frame that
+    /// is malformed, of an unsupported version or too large is answered with a refusal here.
     ///
     /// # Errors
     /// [`NetError::Frame`] after such a refusal, [`NetError::Deadline`] if a request's bytes do
@@ -182,7 +183,7 @@ impl LocalRequests {
             }
             Err(Fault::Frame(BadFrame { request, error })) => {
                 self.id = request;
-                // The fault of the request counts, not that of a peer that does not listen.
+                // Report the request's error, even if the refusal cannot be sent.
                 let _ = self.refuse(&refusal_of(&error)).await;
                 Err(error.into())
             }
@@ -190,12 +191,11 @@ impl LocalRequests {
         }
     }
 
-    /// Answers the request; `files` go along, at most
-    /// [`mneme_proto::limits::LOCAL_FILES_MAX`].
+    /// Answers the request and passes `files`, at most [`mneme_proto::limits::LOCAL_FILES_MAX`].
     ///
     /// # Errors
-    /// [`NetError::TooLarge`]: the request can then still be refused; [`NetError::Deadline`] if
-    /// the other end does not read, [`NetError::Local`]: the connection is of no further use.
+    /// After [`NetError::TooLarge`] the request can still be refused. After [`NetError::Deadline`]
+    /// (the peer does not read) or [`NetError::Local`] the connection is unusable.
     pub async fn answer(
         &mut self,
         kind: FrameKind,

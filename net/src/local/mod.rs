@@ -1,12 +1,13 @@
-//! Links between processes of one host: the frames of `link` over a Unix socket, with files.
+//! Links between processes of one host: the frames of `link` over a Unix socket, which can also
+//! pass file descriptors.
 //!
-//! A Unix socket knows no certificate. The first frame of each connection carries a ticket that
-//! its node gave out over QUIC, or the session that a ticket opened; the node's service checks it
-//! and says who is there. A connection carries one request at a time, so that its answer needs no
-//! copy and no task to sort answers out; a link keeps a few of them.
+//! A Unix socket has no certificates. Instead, the first frame of each connection carries a ticket
+//! that the node issued over QUIC, or the session that such a ticket opened. The node's service
+//! checks it to identify the peer. A connection carries one request at a time, so answers need no
+//! copy and no task that demultiplexes them. A link keeps several connections.
 //!
-//! The socket's name is random, in the abstract namespace: it needs no folder, ends with its
-//! node, and is seen only in the node's network namespace.
+//! The socket has a random name in the abstract namespace. It needs no directory, disappears with
+//! its node, and is visible only in the node's network namespace.
 
 mod buffers;
 mod link;
@@ -16,8 +17,8 @@ mod stream;
 pub use link::LocalLink;
 pub use listener::{LocalArrival, LocalBuffers, LocalListener, LocalRequest, LocalRequests};
 
-/// Names this host until it starts again, the same in all of its containers; `None` where the
-/// system does not say.
+/// The kernel's boot id, which identifies this host until it reboots and is the same in all of its
+/// containers. `None` if it cannot be read.
 #[must_use]
 pub fn boot_id() -> Option<String> {
     let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;

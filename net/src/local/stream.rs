@@ -45,11 +45,11 @@ pub(super) struct Arriving {
     files: Files,
 }
 
-/// Files that came along.
+/// File descriptors received with a frame.
 #[derive(Debug, Default)]
 struct Files {
     open: Vec<OwnedFd>,
-    /// There were more than this process may have open.
+    /// Some were dropped, because this process reached its limit of open files.
     lost: bool,
 }
 
@@ -58,7 +58,7 @@ struct Files {
 pub(super) enum Fault {
     /// The connection broke, or ended within a frame.
     Io(io::Error),
-    /// What came is no frame.
+    /// The received bytes are not a valid frame.
     Frame(BadFrame),
 }
 
@@ -75,9 +75,9 @@ impl From<BadFrame> for Fault {
 }
 
 impl FrameStream {
-    /// Frames on `socket`, which must not block. Called within a runtime.
+    /// Wraps `socket`, which must be non-blocking. Must be called within a runtime.
     pub(super) fn new(socket: StdStream, buffers: Arc<Buffers>) -> io::Result<Self> {
-        // The system caps it at its own limit, which is no fault.
+        // The kernel silently caps the size at its own limit, which is acceptable.
         sockopt::set_socket_send_buffer_size(&socket, LOCAL_SOCKET_BYTES)?;
         Ok(Self {
             socket: UnixStream::from_std(socket)?,
@@ -102,11 +102,11 @@ impl FrameStream {
         Ok(())
     }
 
-    /// Waits for the first bytes of a frame; `None` when the other end closed after the last one.
+    /// Waits for the first bytes of a frame. Returns `None` if the peer closed between frames.
     pub(super) async fn begin(&self) -> io::Result<Option<Arriving>> {
         loop {
             self.socket.readable().await?;
-            // Taken when there is something to read: who waits holds none.
+            // Take a buffer only once the socket is readable, so that idle connections hold none.
             let mut arriving = Arriving {
                 buffer: self.buffers.take(),
                 bytes: 0,
@@ -121,8 +121,8 @@ impl FrameStream {
         }
     }
 
-    /// Receives the rest of a frame with a body of at most `body_max`. Nothing may follow it
-    /// before it is answered.
+    /// Receives the rest of a frame whose body is at most `body_max` bytes. Bytes after the frame
+    /// are an error, because a connection carries one request at a time.
     pub(super) async fn finish(
         &self,
         mut arriving: Arriving,
@@ -173,7 +173,7 @@ impl FrameStream {
         })
     }
 
-    /// One system call: what is there and has room, and the files that come with it.
+    /// Receives available bytes and file descriptors into `arriving`, with one system call.
     fn receive_more(&self, arriving: &mut Arriving) -> io::Result<usize> {
         let Arriving {
             buffer,
@@ -217,7 +217,7 @@ fn cut_short(header: Option<FrameHeader>, arrived: usize) -> BadFrame {
     }
 }
 
-/// One system call: as much of `first` and `rest` as the socket takes.
+/// Sends as much of `first` and `rest` as the socket takes, with one system call.
 fn send_some(
     socket: &UnixStream,
     first: &[u8],
@@ -248,7 +248,7 @@ fn send_some(
     )?)
 }
 
-/// One system call: what is there, up to the length of `free`, and the files that come with it.
+/// Receives available bytes into `free` and file descriptors into `files`, with one system call.
 fn receive_some(socket: &UnixStream, free: &mut [u8], files: &mut Files) -> io::Result<usize> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(LOCAL_FILES_MAX))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);

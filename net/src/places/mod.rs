@@ -1,7 +1,7 @@
-//! Places: a bounded number of handshakes, links or other work, shared by those who ask.
+//! A fair semaphore that bounds the number of handshakes, links or other work.
 //!
-//! Each place counts for one or more [parties](Party). As long as nobody else asks, a party may
-//! have nearly all of them; it can never have so many that others find none (I-13).
+//! Each permit (a *place*) is charged to one or more [parties](Party). A party that is alone may
+//! hold nearly all permits, but never so many that none is left for others (I-13).
 
 mod shares;
 
@@ -14,10 +14,11 @@ use tokio::sync::oneshot;
 use crate::cert::Principal;
 use shares::Shares;
 
-/// Whom a place counts for.
+/// An owner that permits are charged to.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Party {
-    /// A host: an IPv4 address, or the /64 network of an IPv6 address, which may all be its own.
+    /// A host: an IPv4 address, or the /64 network of an IPv6 address, since one host may own all
+    /// of it.
     Host(IpAddr),
     /// A certificate's principal.
     Principal(Principal),
@@ -36,7 +37,7 @@ impl Party {
     }
 }
 
-/// A bounded number of places. Clones share them.
+/// A semaphore whose permits are shared fairly among parties. Clones share the permits.
 #[derive(Debug, Clone)]
 pub struct Places(Arc<Mutex<Inner>>);
 
@@ -44,7 +45,7 @@ pub struct Places(Arc<Mutex<Inner>>);
 struct Inner {
     places: usize,
     shares: Shares<Party>,
-    /// Room for those who wait; it is shared in the same way.
+    /// The slots of the wait queue, which are shared among parties by the same rule.
     queue: Shares<Party>,
     waiting: VecDeque<Waiting>,
 }
@@ -55,7 +56,7 @@ struct Waiting {
     turn: oneshot::Sender<Place>,
 }
 
-/// A place that was taken. Dropped, it is free again.
+/// A permit. Dropping it releases it.
 #[derive(Debug)]
 pub struct Place {
     of: Places,
@@ -63,7 +64,8 @@ pub struct Place {
 }
 
 impl Places {
-    /// So many places, none of them taken, and room for `waiting` askers in [`Places::take`].
+    /// Creates a semaphore with `places` permits. Up to `waiting` callers may wait in
+    /// [`Places::take`].
     #[must_use]
     pub fn new(places: usize, waiting: usize) -> Self {
         Self(Arc::new(Mutex::new(Inner {
@@ -74,21 +76,21 @@ impl Places {
         })))
     }
 
-    /// A place for all of `parties`, if each may have one more at this moment.
+    /// Takes one permit and charges it to all of `parties`, if each is below its share.
     #[must_use]
     pub fn try_take(&self, parties: Vec<Party>) -> Option<Place> {
         let taken = self.lock().shares.try_take(&parties);
         taken.then(|| self.place(parties))
     }
 
-    /// Whether [`Places::try_take`] would find one at this moment.
+    /// Whether [`Places::try_take`] would succeed at this moment.
     #[must_use]
     pub fn has_room(&self, parties: &[Party]) -> bool {
         self.lock().shares.has_room(parties)
     }
 
-    /// Waits for a place; the first who may have one gets it. `None` at once if as many wait as
-    /// may.
+    /// Waits for a permit. A released permit goes to the first waiter that is below its share.
+    /// Returns `None` immediately if `parties` have used up their share of the wait queue.
     pub async fn take(self, parties: Vec<Party>) -> Option<Place> {
         let (turn, called) = oneshot::channel();
         {
@@ -105,7 +107,7 @@ impl Places {
         called.await.ok()
     }
 
-    /// How many places are taken.
+    /// The number of permits that are taken.
     #[must_use]
     pub fn taken(&self) -> usize {
         let inner = self.lock();
@@ -130,14 +132,15 @@ impl Places {
 }
 
 impl Inner {
-    /// Those whose turn it is, each with a place taken. Whoever gave up waiting is forgotten.
+    /// Takes a permit for each waiter that may have one, and returns those waiters. Cancelled
+    /// waiters are removed from the queue.
     fn called(&mut self) -> Vec<Waiting> {
         let mut called = Vec::new();
         let (mut at, mut refused) = (0, None);
         while at < self.waiting.len() && self.shares.free() > 0 {
             let next = &self.waiting[at];
             let gone = next.turn.is_closed();
-            // Many of one party wait in a row: one refusal is enough for all of them.
+            // Waiters of the same parties often queue in a row. If one is refused, all are.
             let again = refused.is_some_and(|at: usize| self.waiting[at].parties == next.parties);
             if !gone && (again || !self.shares.try_take(&next.parties)) {
                 refused = Some(at);
@@ -161,7 +164,7 @@ impl Drop for Place {
             inner.called()
         };
         for Waiting { parties, turn } in called {
-            // One that gave up at this moment passes its place on, as it is dropped.
+            // If the waiter was just cancelled, the permit is dropped and goes to the next one.
             let _ = turn.send(self.of.place(parties));
         }
     }
@@ -184,8 +187,8 @@ mod tests {
         assert_ne!(at("2001:db8::1"), at("2001:db8:0:1::1"));
     }
 
-    /// I-13: one host that keeps all the places it can get and waits for more does not keep others
-    /// out; its own askers come in as places are given back.
+    /// I-13: a host that holds its whole share and waits for more does not block other hosts. Its
+    /// own waiters proceed as permits are released.
     #[tokio::test]
     async fn who_waits_is_called_in_turn_and_nobody_is_kept_out() {
         let places = Places::new(18, 100);

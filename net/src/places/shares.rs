@@ -1,13 +1,13 @@
-//! The core of [`super::Places`], without I/O: who may have one more of a bounded number.
+//! The accounting of [`super::Places`], without I/O: decides whether a party may take a permit.
 
 use std::collections::HashMap;
 use std::hash::Hash;
 
-/// A party may hold up to this many times as many places as are free. One alone thus gets 8 of 9,
-/// two get 8 of 17 each, and whoever holds none finds one as long as there is any.
+/// A party may hold up to this many times the number of free permits. A single party thus gets 8/9
+/// of all permits, two get 8/17 each, and a party that holds none gets one whenever any is free.
 const TIMES_FREE: usize = 8;
 
-/// A bounded number of places, and how many each party holds.
+/// The number of free permits, and how many each party holds.
 #[derive(Debug)]
 pub(super) struct Shares<P> {
     free: usize,
@@ -22,14 +22,14 @@ impl<P: Hash + Eq + Clone> Shares<P> {
         }
     }
 
-    /// Whether each of `parties` may have one more.
+    /// Whether each of `parties` may take one more permit.
     pub(super) fn has_room(&self, parties: &[P]) -> bool {
         let most = self.free.saturating_mul(TIMES_FREE);
         let held = |party| self.held.get(party).copied().unwrap_or(0);
         self.free > 0 && parties.iter().all(|party| held(party) < most)
     }
 
-    /// Takes a place that counts for all of `parties`, if each may have one more.
+    /// Takes a permit and charges it to all of `parties`, if each may take one more.
     pub(super) fn try_take(&mut self, parties: &[P]) -> bool {
         if !self.has_room(parties) {
             return false;
@@ -41,12 +41,12 @@ impl<P: Hash + Eq + Clone> Shares<P> {
         true
     }
 
-    /// How many places are free.
+    /// The number of free permits.
     pub(super) fn free(&self) -> usize {
         self.free
     }
 
-    /// Gives a place back that was taken for `parties`.
+    /// Releases a permit that was taken for `parties`.
     pub(super) fn give_back(&mut self, parties: &[P]) {
         self.free += 1;
         for party in parties {
@@ -91,8 +91,8 @@ mod tests {
     }
 
     proptest! {
-        /// I-12, I-13: never more than the bound; whoever holds nothing gets a free place; nothing
-        /// is kept of those who left.
+        /// I-12, I-13: the bound is never exceeded, a party that holds nothing gets a free permit,
+        /// and no state remains for parties that have released everything.
         #[test]
         fn places_are_bounded_and_open(
             steps in prop::collection::vec((0u8..6, any::<bool>()), 0..400),

@@ -1,12 +1,13 @@
-//! Frames as segments under credits: one end of a pair, without I/O.
+//! Splits frames into segments under credit-based flow control. This is one end of a queue pair,
+//! without I/O.
 //!
 //! ```text
 //! segment = credits returned (u64), the next bytes of one frame
 //! ```
 //!
-//! A frame begins a segment, and its header lies whole in that. A segment with bytes of a frame
-//! takes one credit, which the receiver returns when it has copied the segment. One without takes
-//! none, so that two ends without credits do not wait for each other.
+//! Each frame starts in a new segment, which contains its whole header. A segment that carries
+//! frame bytes costs one credit; the receiver returns the credit once it has copied the segment. A
+//! segment that only returns credits is free, so two ends without credits cannot deadlock.
 
 use std::collections::VecDeque;
 
@@ -23,27 +24,28 @@ const CREDITS_BYTES: usize = size_of::<u64>();
 pub(super) struct Frame {
     pub(super) header: FrameHeader,
     pub(super) kind: FrameKind,
-    /// It grows with the bytes that arrive, not by its header's claim (I-12).
+    /// Grows with the bytes received, not with the length that the header claims (I-12).
     pub(super) body: Vec<u8>,
 }
 
-/// Frames go in by [`Channel::queue`] and leave by [`Channel::poll_segment`]. The peer's segments
-/// go in by [`Channel::handle_segment`], in order; after an error the channel is of no use.
+/// Outgoing frames enter through [`Channel::queue`] and leave as segments through
+/// [`Channel::poll_segment`]. The peer's segments are passed to [`Channel::handle_segment`] in
+/// order. After an error the channel is unusable.
 #[derive(Debug, Default)]
 pub(super) struct Channel {
     /// Credits that the peer has not returned.
     spent: u64,
     /// Credits to be returned.
     owed: u64,
-    /// Whether a segment is to be sent even if it says nothing.
+    /// Whether to send a segment even if there are no bytes or credits to send.
     probing: bool,
-    /// What is left of each frame.
+    /// The unsent parts of each queued frame.
     outgoing: VecDeque<VecDeque<Bytes>>,
     arriving: Option<Frame>,
 }
 
 impl Channel {
-    /// Takes a frame: header and body.
+    /// Queues a frame, given as its header followed by the parts of its body.
     pub(super) fn queue(&mut self, parts: Vec<Bytes>) {
         self.outgoing.push_back(parts.into());
     }
@@ -52,7 +54,7 @@ impl Channel {
         self.probing = true;
     }
 
-    /// Frames that have not left whole.
+    /// The number of frames that have not been sent completely.
     pub(super) fn queued(&self) -> usize {
         self.outgoing.len()
     }
@@ -85,7 +87,7 @@ impl Channel {
         Some(end)
     }
 
-    /// Takes a segment, and returns the frame that it ends.
+    /// Processes a received segment. Returns a frame if this segment completes one.
     pub(super) fn handle_segment(&mut self, segment: &[u8]) -> Result<Option<Frame>, FrameError> {
         let wrong = |why: &str| malformed(0, format!("a segment {why}")).error;
         let (credits, mut bytes) = segment
@@ -129,7 +131,7 @@ impl Channel {
     }
 }
 
-/// Gives a channel arbitrary segments, each after one byte of length.
+/// Fuzzing entry point: feeds `bytes` to a channel as segments, each preceded by a length byte.
 pub fn fuzz_segments(mut bytes: &[u8]) {
     let mut channel = Channel::default();
     while let Some((&length, rest)) = bytes.split_first()
@@ -194,7 +196,7 @@ mod tests {
         }
     }
 
-    /// I-12.
+    /// I-12: a segment that violates the protocol is an error.
     #[test]
     fn a_peer_that_breaks_the_rules_is_found_out() {
         let first = |bytes| segment(&mut sending(&[vec![0; bytes]])).unwrap();

@@ -1,15 +1,15 @@
-//! What an operator says of the RDMA device: `DEVICE[,port=N][,gid=N][,tclass=N][,sl=N][,depth=N]`.
+//! The operator's choice of RDMA device: `DEVICE[,port=N][,gid=N][,tclass=N][,sl=N][,depth=N]`.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::limits::RDMA_DEPTH;
 
-/// Which device is used, and how. What is left out is chosen.
+/// Which device to use, and how. Fields that are `None` are chosen automatically.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DeviceChoice {
-    /// As `ibv_devices` prints it; `auto` in text where there is none.
+    /// The device's name as `ibv_devices` prints it. `None` is written as `auto`.
     pub name: Option<String>,
     /// The port, from 1.
     pub port: Option<u16>,

@@ -22,13 +22,13 @@ use crate::limits::{RDMA_COMPLETION_BYTES, RDMA_IDLE_POLL};
 #[derive(Debug)]
 pub(super) struct Completions {
     pub(super) object: Object,
-    /// Whether work was posted since the task last looked.
+    /// Whether work was posted since the task last polled the queue.
     posted: AtomicBool,
     wake: Notify,
 }
 
 impl Completions {
-    /// A queue, and the file of its interrupts.
+    /// Creates a completion queue. Also returns the file descriptor that signals its interrupts.
     pub(super) fn new(device: &Device, entries: usize) -> Result<(Arc<Self>, OwnedFd), RdmaError> {
         let bytes = entries as u64 * RDMA_COMPLETION_BYTES;
         let made = device.nic().create_completions(entries as u32);
@@ -47,7 +47,8 @@ impl Completions {
         unsafe { self.object.nic().poll(self.object.handle, into) }
     }
 
-    /// Has the task poll: an interrupt takes longer than a READ.
+    /// Tells the task that work was posted, so that it polls: an interrupt takes longer than a
+    /// READ.
     pub(super) fn expect(&self) {
         if !self.posted.swap(true, Ordering::Relaxed) {
             self.wake.notify_one();
@@ -55,16 +56,16 @@ impl Completions {
     }
 }
 
-/// What one look at a queue came to.
+/// The result of polling a completion queue once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Polled {
     Completions,
-    /// None, but some are expected.
+    /// No completions yet, but some are expected.
     Waiting,
     Idle,
 }
 
-/// The task of a queue. It ends when this is dropped.
+/// The task that empties a completion queue. Dropping this aborts the task.
 #[derive(Debug)]
 pub(super) struct Poller(AbortHandle);
 
@@ -78,7 +79,7 @@ impl Poller {
     ) -> Self {
         let task = runtime.spawn(async move {
             if let Err(error) = run(&queue, file, busy_poll, look).await {
-                // Its pairs stall, and their calls go by QUIC.
+                // The queue's pairs will stall, and their calls fall back to QUIC.
                 tracing::debug!(%error, "a completion queue cannot be waited for");
             }
         });
@@ -98,7 +99,8 @@ async fn run(
     busy_poll: Duration,
     mut look: impl FnMut() -> Polled,
 ) -> io::Result<()> {
-    // SAFETY: it owns the descriptor, which stays the same and open for as long as it lives.
+    // SAFETY: `file` owns the descriptor, which stays the same and open for as long as `file`
+    // lives.
     let interrupts = unsafe { AsyncFd::register_with_interest(file, Interest::READABLE) }?;
     let (mut active, mut is_armed) = (Instant::now(), false);
     loop {
@@ -116,7 +118,7 @@ async fn run(
         } else if !is_armed {
             // SAFETY: the handle lives as long as its object.
             unsafe { queue.object.nic().arm(queue.object.handle) }?;
-            // What came before this makes no interrupt: the queue is looked at once more.
+            // Completions that arrived before arming raise no interrupt, so poll once more.
             is_armed = true;
         } else {
             tokio::select! {

@@ -1,4 +1,4 @@
-//! An open device, and the ownership of what it makes.
+//! An open RDMA device, and the owners of the objects that are created on it.
 
 use std::fmt::Debug;
 use std::io;
@@ -21,7 +21,7 @@ struct Inner {
     nic: Box<dyn Nic>,
     depth: u32,
     registered_bytes: AtomicU64,
-    /// The first remote address that no registration has had.
+    /// The lowest remote address that has never been given to a registration.
     next_address: AtomicU64,
 }
 
@@ -50,27 +50,27 @@ impl Device {
         }))
     }
 
-    /// Its name and port, as a [`super::DeviceChoice`] gives them.
+    /// The device's name and port, in the syntax of [`super::DeviceChoice`].
     #[must_use]
     pub fn name(&self) -> &str {
         &self.0.name
     }
 
-    /// What it can do.
+    /// The device's limits.
     #[must_use]
     pub fn limits(&self) -> DeviceLimits {
         self.nic().limits()
     }
 
-    /// Whether pairs can be made at this moment.
+    /// Checks that queue pairs can be created at this moment.
     ///
     /// # Errors
-    /// The port is down, or lacks the GID.
+    /// `RdmaError::Port` if the port is down or lacks the chosen GID.
     pub fn check_port(&self) -> Result<(), RdmaError> {
         self.nic().address().map(drop)
     }
 
-    /// Memory that is pinned for it.
+    /// Bytes of memory that are currently registered with this device.
     #[must_use]
     pub fn registered_bytes(&self) -> u64 {
         self.0.registered_bytes.load(Ordering::Relaxed)
@@ -79,7 +79,7 @@ impl Device {
     /// A new protection domain.
     ///
     /// # Errors
-    /// The device's.
+    /// `RdmaError::Verb` if the device cannot allocate one.
     pub fn domain(&self) -> Result<Domain, RdmaError> {
         let handle = self
             .nic()
@@ -92,7 +92,7 @@ impl Device {
         &*self.0.nic
     }
 
-    /// Of the send queues of pairs that READ.
+    /// The send queue depth of pairs that READ.
     pub(super) fn depth(&self) -> u32 {
         self.0.depth
     }
@@ -101,18 +101,18 @@ impl Device {
         &self.0.registered_bytes
     }
 
-    /// A remote address for `memory` that was never given before (I-6), at the same offset in a
-    /// page of any size.
+    /// Allocates a remote address for `memory` that has never been used (I-6). For every page size,
+    /// it has the same offset within a page as the local address.
     pub(super) fn fresh_address(&self, memory: *mut [u8]) -> u64 {
         let offset = memory.addr() as u64 % RDMA_ADDRESS_ALIGN_BYTES;
         let span = (offset + memory.len() as u64).next_multiple_of(RDMA_ADDRESS_ALIGN_BYTES);
         self.0.next_address.fetch_add(span, Ordering::Relaxed) + offset
     }
 
-    /// Why a call failed that had to pin `bytes` more.
+    /// Converts the error of a verb that had to pin `bytes` more, and detects the memlock limit.
     pub(super) fn refused(&self, what: &'static str, bytes: u64, error: io::Error) -> RdmaError {
         use io::ErrorKind::{OutOfMemory, PermissionDenied};
-        // The kernel counts the whole process: other clients in it, and the queues of drivers.
+        // The limit applies to the whole process, including other clients and the drivers' queues.
         let needed_bytes = pinned_by_process()
             .unwrap_or(0)
             .max(self.registered_bytes())
@@ -128,7 +128,7 @@ impl Device {
         }
     }
 
-    /// Takes over what the device has just made, and what that depends on.
+    /// Takes ownership of a new handle. `needs` is kept alive until the handle is destroyed.
     pub(super) fn own(&self, handle: Handle, needs: impl Debug + Send + Sync + 'static) -> Object {
         Object {
             device: self.clone(),
@@ -146,20 +146,20 @@ fn pinned_by_process() -> Option<u64> {
     Some(line.split_whitespace().next()?.parse::<u64>().ok()? << 10)
 }
 
-/// A protection domain: its pairs reach its memory and no other. Clones share it.
+/// A protection domain: its queue pairs can access only memory registered in it. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Domain(pub(super) Arc<Object>);
 
 impl Domain {
-    /// Whose it is.
+    /// The device that the domain belongs to.
     #[must_use]
     pub fn device(&self) -> &Device {
         &self.0.device
     }
 }
 
-/// The owner of a handle. It is destroyed before what it needs is dropped; if the device refuses
-/// to destroy it, what it needs is never dropped (I-6).
+/// Owns a handle and the resources that it depends on (`needs`). The handle is destroyed first. If
+/// the device refuses to destroy it, the resources are leaked (I-6).
 #[derive(Debug)]
 pub(super) struct Object {
     pub(super) device: Device,
@@ -172,7 +172,7 @@ impl Object {
         self.device.nic()
     }
 
-    /// Drops it, and says whether the device has let go of it.
+    /// Destroys the handle, and returns whether the device has released it.
     pub(super) fn destroy(mut self) -> bool {
         self.end()
     }
@@ -181,8 +181,8 @@ impl Object {
         let Some(needs) = self.needs.take() else {
             return true;
         };
-        // SAFETY: the handle is this object's alone and is destroyed once; whatever depends on it
-        // holds the object.
+        // SAFETY: only this object owns the handle, and destroys it once. Everything that depends
+        // on the handle keeps the object alive.
         let Err(error) = (unsafe { self.nic().destroy(self.handle) }) else {
             return true;
         };

@@ -2,7 +2,7 @@
 
 use std::io;
 
-/// Why a device cannot be opened, memory not be registered, or a pair not be used.
+/// Why opening a device, registering memory or using a queue pair failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RdmaError {
@@ -11,32 +11,32 @@ pub enum RdmaError {
         "RDMA is turned off by `--no-rdma`, `rdma = \"off\"`, or a `mneme dev` without a device"
     )]
     Off,
-    /// The host, or this build, has nothing that RDMA could run on.
+    /// The host has no usable RDMA device, or this build has no RDMA support.
     #[error("no RDMA device: {0}")]
     NoDevice(String),
-    /// The port or GID that is to be used is not there, or down.
+    /// The chosen port or GID does not exist, or the port is down.
     #[error("RDMA {0}: `mneme doctor` lists the devices, their ports and their GIDs")]
     Port(String),
-    /// The process may not lock so much memory.
+    /// The process's limit of locked memory is too low.
     #[error(
         "RDMA needs at least {needed_bytes} B of locked memory, the limit is {limit_bytes} B: \
          raise it with `ulimit -l unlimited`, LimitMEMLOCK=infinity in systemd, or CAP_IPC_LOCK"
     )]
     Memlock {
-        /// What is registered already, and what was to be.
+        /// The memory that is already pinned, plus the memory requested.
         needed_bytes: u64,
         /// `RLIMIT_MEMLOCK`.
         limit_bytes: u64,
     },
-    /// The kernel moves the pages when they are pinned.
+    /// The memory cannot be registered, because the kernel would migrate its pages to pin them.
     #[error("registering for RDMA moves memory: {0}")]
     Moved(String),
-    /// A bound of the device, or of mneme.
+    /// A limit of the device or of mneme was exceeded.
     #[error("RDMA takes at most {limit} {what}, {asked} are needed: use QUIC, or another device")]
     Limit {
-        /// What is counted.
+        /// The resource that is limited.
         what: &'static str,
-        /// What was needed.
+        /// The amount that was needed.
         asked: u64,
         /// The bound.
         limit: u64,
@@ -44,21 +44,21 @@ pub enum RdmaError {
     /// The device refused a call.
     #[error("the RDMA device cannot {what}: {why}: see `mneme doctor` and the kernel's log")]
     Verb {
-        /// What was asked of it.
+        /// The operation that failed.
         what: &'static str,
-        /// What it said.
+        /// The device's error.
         why: String,
     },
-    /// The pair is of no further use.
+    /// The queue pair has failed and cannot be used again.
     #[error("the RDMA queue pair failed: {0}")]
     Broken(String),
-    /// The caller's time is over.
+    /// The caller's deadline passed.
     #[error("no answer over RDMA in time")]
     Deadline,
 }
 
 impl RdmaError {
-    /// For `map_err` of a verb.
+    /// Returns a function for `map_err` that wraps the error of the verb `what`.
     pub(super) fn of(what: &'static str) -> impl FnOnce(io::Error) -> Self {
         move |error| Self::Verb {
             what,

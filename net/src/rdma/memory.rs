@@ -1,4 +1,5 @@
-//! Memory that a device may touch. A registration owns its memory, and so is dropped before it.
+//! Memory that a device may access. A registration owns its memory, so the memory is deregistered
+//! before it is freed.
 
 use std::ops::{Deref, DerefMut};
 use std::ptr::{null_mut, slice_from_raw_parts_mut};
@@ -18,7 +19,7 @@ use super::nic::{Access, Buffer};
 #[derive(Debug)]
 struct Extent<T>(*mut [T]);
 
-// SAFETY: whoever reads or writes there has reasons of their own.
+// SAFETY: an `Extent` gives no access by itself; each dereference has its own justification.
 unsafe impl<T: Send> Send for Extent<T> {}
 // SAFETY: as above.
 unsafe impl<T: Sync> Sync for Extent<T> {}
@@ -36,7 +37,7 @@ impl fmt::Debug for Memory {
 }
 
 impl Memory {
-    /// Memory of another language's.
+    /// Wraps memory that was allocated elsewhere, for example by Python.
     ///
     /// # Safety
     /// `bytes` stays mapped to the same pages, and writable, until `owner` is dropped.
@@ -47,8 +48,8 @@ impl Memory {
         }
     }
 
-    /// Pages of its own. A child does not get them, so that no kernel copies them away from under
-    /// the device at a `fork` (B103).
+    /// Maps new anonymous pages. They are not inherited by a child process, so that copy-on-write
+    /// after a `fork` cannot separate them from the device.
     fn pages(bytes: usize) -> io::Result<Self> {
         let access = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: the system chooses addresses that are free.
@@ -68,7 +69,7 @@ struct Pages(Extent<u8>);
 
 impl Drop for Pages {
     fn drop(&mut self) {
-        // SAFETY: the mapping is its own. A failure leaves addresses reserved, no more.
+        // SAFETY: `self` owns the mapping. A failure only leaves the addresses reserved.
         let _ = unsafe { munmap(self.0.0.cast(), self.0.0.len()) };
     }
 }
@@ -81,7 +82,7 @@ pub struct Shared<T>(Arc<Allocation<T>>);
 struct Allocation<T>(Extent<T>);
 
 impl<T: FromBytes + IntoBytes + Send + Sync + 'static> Shared<T> {
-    /// The buffer, and its memory to be registered.
+    /// Returns the buffer, and a `Memory` for registering the same allocation.
     #[must_use]
     pub fn new(buffer: Vec<T>) -> (Self, Memory) {
         let bytes = size_of_val(buffer.as_slice());
@@ -117,7 +118,7 @@ impl<T> DerefMut for Shared<T> {
 
 impl<T> Drop for Allocation<T> {
     fn drop(&mut self) {
-        // SAFETY: it came from a box, and this is its last owner.
+        // SAFETY: the pointer came from `Box::into_raw`, and this is its last owner.
         drop(unsafe { Box::from_raw(self.0.0) });
     }
 }
@@ -150,13 +151,13 @@ impl Registration {
         })
     }
 
-    /// New memory for this host's work requests.
+    /// Allocates and registers memory for this host's work requests.
     pub(super) fn allocate(domain: &Domain, bytes: usize) -> Result<Arc<Self>, RdmaError> {
         let memory = Memory::pages(bytes).map_err(RdmaError::of("get memory"))?;
         Self::new(domain, memory, Access::Local).map(Arc::new)
     }
 
-    /// A part of it.
+    /// A pointer to `bytes` bytes of the region, starting at `offset`.
     #[inline]
     pub(super) fn part(&self, offset: usize, bytes: usize) -> *mut [u8] {
         assert!(
@@ -166,7 +167,7 @@ impl Registration {
         slice_from_raw_parts_mut(self.extent.0.cast::<u8>().wrapping_add(offset), bytes)
     }
 
-    /// A part of it, for a work request.
+    /// The same range as `part`, as a buffer for a work request.
     #[inline]
     pub(super) fn buffer(&self, offset: usize, bytes: usize) -> Buffer {
         let address = self.part(offset, bytes).cast::<u8>().expose_provenance() as u64;
@@ -188,15 +189,16 @@ impl Drop for Registration {
     }
 }
 
-/// Memory of a caller's that READs land in without a copy.
+/// A caller's buffer, registered so that READs write into it without a copy.
 #[derive(Debug)]
 pub struct Landing(pub(super) Registration);
 
 impl Landing {
-    /// Registers it for the readers of `domain`.
+    /// Registers `memory` for the readers of `domain`.
     ///
     /// # Errors
-    /// The device's; or the kernel would give the pages to the child of a `fork`.
+    /// `RdmaError` if the registration fails, or if the kernel is older than Linux 5.13, where a
+    /// `fork` would separate the pages from the device.
     pub fn new(domain: &Domain, memory: Memory) -> Result<Self, RdmaError> {
         if !domain.device().limits().fork_safe {
             let why = "before Linux 5.13 a fork would take the pages from it".into();
@@ -208,7 +210,7 @@ impl Landing {
         Registration::new(domain, memory, Access::Local).map(Self)
     }
 
-    /// Where `bytes` begins in it, if it holds all of them.
+    /// The offset of `bytes` in this buffer, or `None` if they do not lie entirely within it.
     #[must_use]
     pub fn offset_of(&self, bytes: &[u8]) -> Option<usize> {
         let all = self.0.extent.0;
@@ -228,12 +230,14 @@ impl RemoteMemory {
     /// Registers the bytes of `owner` for the peers of `domain`'s pairs.
     ///
     /// # Errors
-    /// The device's.
+    /// `RdmaError::Limit` if the memory is too large for one region, `RdmaError::Memlock` if it
+    /// cannot be locked, or `RdmaError::Verb` if the device refuses.
     pub fn new<T>(domain: &Domain, owner: Arc<T>) -> Result<Self, RdmaError>
     where
         T: AsRef<[ExposedByte]> + Send + Sync + 'static,
     {
-        // The borrow holds while the owner does: nobody moves or mutably borrows what is shared.
+        // The pointer stays valid while `owner` lives: the content of a shared `Arc` is neither
+        // moved nor mutably borrowed.
         let bytes = T::as_ref(&owner);
         let all = slice_from_raw_parts_mut(bytes.as_ptr().cast_mut().cast(), bytes.len());
         let address = domain.device().fresh_address(all);
@@ -248,13 +252,13 @@ impl RemoteMemory {
         })
     }
 
-    /// What READs call its first byte.
+    /// The remote address of the first byte, for use in READs.
     #[must_use]
     pub const fn address(&self) -> u64 {
         self.address
     }
 
-    /// Its remote key.
+    /// The remote key, for use in READs.
     #[must_use]
     pub const fn rkey(&self) -> u32 {
         self.registration.key

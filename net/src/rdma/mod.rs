@@ -3,15 +3,16 @@
 //! From the bottom up:
 //!
 //! * `nic`: the verbs that mneme uses, as a trait. `verbs` implements it with libibverbs (cargo
-//!   feature `rdma`), `fake` in memory and with faults (feature `fake-nic`).
-//! * `choice`, `survey`: which device, port and GID are used.
-//! * `device`, `memory`, `completions`, `pair`: owners of what a device makes. Each holds what it
+//!   feature `rdma`); `fake` implements it in memory, with fault injection (feature `fake-nic`).
+//! * `choice`, `survey`: select the device, port and GID.
+//! * `device`, `memory`, `completions`, `pair`: owners of the device's objects. Each holds what it
 //!   depends on, so that nothing is destroyed, deregistered or unmapped while it is in use.
-//! * `reader`, `staging`: chains of READs, and where they land.
-//! * `channel`, `frames`: frames in segments under credits, without I/O and with it.
+//! * `reader`, `staging`: chains of READs, and the buffers that they write to.
+//! * `channel`, `frames`: frames as segments under credit-based flow control. `channel` is the
+//!   state machine, `frames` does the I/O.
 //!
-//! Nothing here is encrypted or authenticated. The ends of a pair learn of each other over QUIC.
-//! Calls that make or destroy something may block for milliseconds.
+//! RDMA traffic is neither encrypted nor authenticated. The two ends of a queue pair exchange their
+//! addresses over QUIC. Calls that create or destroy a device object may block for milliseconds.
 
 #![allow(unsafe_code)]
 

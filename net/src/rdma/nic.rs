@@ -1,5 +1,5 @@
-//! The verbs that mneme uses. They are as unsafe as the library's; what makes them safe stands
-//! above this trait, and so runs on the fake NIC too.
+//! The verbs that mneme uses, as a trait. They are as unsafe as those of libibverbs. The safe
+//! wrappers are built on top of this trait, so tests with the fake NIC cover them too.
 
 use std::fmt::Debug;
 use std::io;
@@ -9,10 +9,10 @@ use mneme_proto::rdma::PairAddress;
 
 use super::error::RdmaError;
 
-/// What a device can do.
+/// The limits of a device.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DeviceLimits {
-    /// Of one memory region (`max_mr_size`).
+    /// The size of the largest memory region (`max_mr_size`).
     pub region_bytes_max: u64,
     /// Memory regions.
     pub regions_max: u32,
@@ -26,7 +26,7 @@ pub struct DeviceLimits {
     pub fork_safe: bool,
 }
 
-/// Something that a device has made.
+/// Identifies an object that was created on a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Handle(pub(super) Kind, pub(super) usize);
 
@@ -39,12 +39,12 @@ pub(super) enum Kind {
     Pair,
 }
 
-/// Who may do what with registered memory. Nobody may ever write it from another host.
+/// The access rights of registered memory. Remote writes are never allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
-    /// This host's work requests read and write it.
+    /// This host's work requests may read and write the memory.
     Local,
-    /// Peers read it, under this address.
+    /// Peers may read the memory, at this remote address.
     RemoteRead(u64),
 }
 
@@ -56,35 +56,35 @@ pub(super) struct Buffer {
     pub(super) key: u32,
 }
 
-/// What a queue pair is made of.
+/// The parameters for creating a queue pair.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PairSpec {
     pub(super) domain: Handle,
     pub(super) completions: Handle,
     pub(super) receives: Option<Handle>,
-    /// Of its send queue.
+    /// The depth of the send queue.
     pub(super) depth: u32,
-    /// Whether its peer may READ.
+    /// Whether the peer may READ through this pair.
     pub(super) is_target: bool,
 }
 
 /// A work request: a READ of `remote` into `local`, or without `remote` a SEND of `local`.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Work {
-    /// One after the other; empty ones do not count.
+    /// The local buffers, used in order. Empty ones are skipped.
     pub(super) local: [Buffer; 2],
-    /// Address and key.
+    /// The remote address and key.
     pub(super) remote: Option<(u64, u32)>,
-    /// Whether its success makes a completion, which stands for all work before it too.
+    /// Whether success generates a completion. That completion also covers all earlier requests.
     pub(super) signalled: bool,
 }
 
-/// The end of a work request.
+/// The completion of a work request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Completion {
-    /// As it was posted.
+    /// The id that the request was posted with.
     pub(super) id: u64,
-    /// The number of its pair.
+    /// The number of the request's queue pair.
     pub(super) pair: u32,
     /// The bytes that were received, or why it failed.
     pub(super) result: Result<u32, &'static str>,
@@ -104,12 +104,12 @@ pub(super) trait Nic: Debug + Send + Sync {
 
     fn create_domain(&self) -> io::Result<Handle>;
 
-    /// A completion queue, and a file that becomes readable as [`Nic::arm`] says.
+    /// Creates a completion queue, and a file descriptor for its interrupts (see [`Nic::arm`]).
     fn create_completions(&self, entries: u32) -> io::Result<(Handle, OwnedFd)>;
 
     unsafe fn create_receive_queue(&self, domain: Handle, entries: u32) -> io::Result<Handle>;
 
-    /// A pair and its number.
+    /// Creates a queue pair, and returns its handle and its number.
     unsafe fn create_pair(&self, spec: &PairSpec) -> io::Result<(Handle, u32)>;
 
     /// Makes a pair ready to receive and to send.
@@ -130,15 +130,15 @@ pub(super) trait Nic: Debug + Send + Sync {
 
     unsafe fn post_receive(&self, queue: Handle, id: u64, buffer: Buffer) -> io::Result<()>;
 
-    /// Appends some of the completions that are there.
+    /// Appends available completions to `into`, not necessarily all of them.
     unsafe fn poll(&self, queue: Handle, into: &mut Vec<Completion>);
 
-    /// Empties the queue's file, and has the next completion make it readable.
+    /// Drains the queue's file descriptor, and makes the next completion signal it.
     unsafe fn arm(&self, queue: Handle) -> io::Result<()>;
 
     /// Puts a pair into the error state: all its work fails.
     unsafe fn stop(&self, pair: Handle) -> io::Result<()>;
 
-    /// After a success the device touches no memory on behalf of it.
+    /// Destroys an object. After a success the device accesses no memory on its behalf.
     unsafe fn destroy(&self, handle: Handle) -> io::Result<()>;
 }

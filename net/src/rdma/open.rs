@@ -1,4 +1,4 @@
-//! From a configuration to a device.
+//! The RDMA setting of a process, and opening the device that it names.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,15 +10,15 @@ use super::survey::PortFacts;
 #[cfg(feature = "rdma")]
 use super::verbs;
 
-/// Whether a process uses RDMA, and on which device. In text `off`, or a [`DeviceChoice`].
+/// Whether a process uses RDMA, and on which device. Written as `off` or as a [`DeviceChoice`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Rdma {
-    /// It does not.
+    /// Do not use RDMA.
     Off,
-    /// On a device of its host, if there is one.
+    /// Use a device of this host, if there is one.
     On(DeviceChoice),
-    /// On a device that is open already.
+    /// Use a device that is already open.
     Open(Device),
 }
 
@@ -32,7 +32,7 @@ impl Rdma {
     /// Opens the device. Its port may be down.
     ///
     /// # Errors
-    /// Why there is none.
+    /// `RdmaError` if RDMA is turned off, the host has no device, or the named one does not exist.
     pub fn open(&self) -> Result<Device, RdmaError> {
         match self {
             Self::Off => Err(RdmaError::Off),
@@ -41,10 +41,11 @@ impl Rdma {
         }
     }
 
-    /// Opens the device in a client, whose process may fork (B103).
+    /// Opens the device for a client, and prepares libibverbs for a `fork` of the process.
     ///
     /// # Errors
-    /// Also while its port is down: another one may come up first, and is then the one to take.
+    /// As [`Rdma::open`], and also if the port is down. Another port may come up first, and should
+    /// then be chosen instead.
     pub fn open_for_client(&self) -> Result<Device, RdmaError> {
         if matches!(self, Self::On(_)) {
             verbs::allow_fork();
@@ -79,7 +80,7 @@ impl fmt::Display for Rdma {
 /// All InfiniBand and RoCE ports of this host; at least one.
 ///
 /// # Errors
-/// Why there is none.
+/// `RdmaError::NoDevice` if there is none, or `RdmaError::Verb` if a device cannot be queried.
 pub fn survey() -> Result<Vec<PortFacts>, RdmaError> {
     verbs::survey()
 }

@@ -16,18 +16,18 @@ use crate::limits::{RDMA_CHAIN_MAX, RDMA_POST_TRIES, RDMA_WORK_BYTES};
 
 /// A client's end of a connected pair.
 pub trait Pair: Debug + Send + Sync + 'static {
-    /// How it does.
+    /// Whether the pair is stalled or broken.
     fn health(&self) -> &Health;
 
-    /// Has the peer's device acknowledge a packet. Connecting sends none, and so proves nothing
-    /// about the network between the two.
+    /// Checks that the peer's device acknowledges a packet. Connecting sends no packet, so it
+    /// proves nothing about the network between the two ends.
     fn probe(&self) -> impl Future<Output = Result<(), RdmaError>> + Send;
 
-    /// Ends it, as its drop does; calls under way fail at once.
+    /// Closes the pair, as dropping it does. Calls in flight fail at once.
     fn close(&self);
 }
 
-/// Whether a pair is worth a call.
+/// The state of a queue pair, by which callers decide whether to use it.
 #[derive(Debug, Default)]
 pub struct Health {
     stalled: AtomicBool,
@@ -35,13 +35,13 @@ pub struct Health {
 }
 
 impl Health {
-    /// Whether a call ran out of time on it, and nothing has arrived since.
+    /// Whether a call timed out on the pair, and nothing has arrived since.
     #[must_use]
     pub fn is_stalled(&self) -> bool {
         self.stalled.load(Ordering::Relaxed)
     }
 
-    /// Why it has ended, if it has.
+    /// Why the pair failed or was closed; `None` while it is usable.
     #[must_use]
     pub fn broken(&self) -> Option<&str> {
         self.broken.get().map(String::as_str)
@@ -73,16 +73,17 @@ impl<P> Debug for Unconnected<P> {
 }
 
 impl<P> Unconnected<P> {
-    /// What the peer is told.
+    /// The address to send to the peer.
     #[must_use]
     pub const fn address(&self) -> PairAddress {
         self.queue.address
     }
 
-    /// Connects it, with the MTU and the number of READs that both ends can do.
+    /// Connects the pair, with the largest MTU and number of concurrent READs that both ends
+    /// support.
     ///
     /// # Errors
-    /// The device's: on RoCE also that there is no route to the peer.
+    /// `RdmaError::Verb` if the device refuses, on RoCE also if there is no route to the peer.
     pub fn connect(self, peer: &PairAddress) -> Result<P, RdmaError> {
         let (object, mut own) = (&self.queue.object, self.queue.address);
         own.mtu_bytes = own.mtu_bytes.min(peer.mtu_bytes);
@@ -99,21 +100,22 @@ impl<P> Unconnected<P> {
 pub(super) struct QueuePair {
     object: Object,
     address: PairAddress,
-    /// The id of all its work. Its low half is its number, which a later pair may have too; its top
-    /// bit is 0.
+    /// The id of all work requests of this pair. The low half is the pair's number, which a later
+    /// pair may reuse. The high half is random, except that the top bit is 0.
     pub(super) id: u64,
     pub(super) health: Arc<Health>,
     /// Work that the device had no room for.
     backlog: VecDeque<Work>,
-    /// Completions to come.
+    /// Signalled requests that were posted and have not completed.
     signalled: usize,
 }
 
 impl QueuePair {
-    /// A pair that holds `needs` until it is destroyed.
+    /// Creates a pair that keeps `needs` alive until it is destroyed.
     ///
     /// # Safety
-    /// The handles of `spec` are of `domain`'s device, and `needs` owns those other than its own.
+    /// The handles in `spec` must belong to `domain`'s device, and `needs` must own all of them
+    /// except the domain's.
     pub(super) unsafe fn new(
         domain: &Domain,
         spec: &PairSpec,
@@ -133,7 +135,8 @@ impl QueuePair {
             object: device.own(handle, (domain.clone(), needs)),
             address: PairAddress {
                 number,
-                // Late packets of an earlier pair of this number do not fit.
+                // A random first sequence number rejects late packets of an earlier pair with the
+                // same number.
                 first_packet: random as u32 & 0xff_ffff,
                 reads_max: device.limits().reads_max,
                 ..port
@@ -145,7 +148,7 @@ impl QueuePair {
         })
     }
 
-    /// `finish` is given the pair when it is connected.
+    /// Wraps the pair as `Unconnected`. `finish` receives it once it is connected.
     pub(super) fn then<P>(self, finish: impl FnOnce(Self) -> P + Send + 'static) -> Unconnected<P> {
         Unconnected {
             queue: self,
@@ -156,7 +159,8 @@ impl QueuePair {
     /// Posts a chain whose last request is signalled. After an error the pair is to be destroyed.
     ///
     /// # Safety
-    /// Its buffers stay registered and untouched until it has completed or the pair is destroyed.
+    /// The chain's buffers must stay registered and untouched until it has completed or the pair is
+    /// destroyed.
     pub(super) unsafe fn post(
         &mut self,
         chain: impl IntoIterator<Item = Work>,
@@ -165,20 +169,21 @@ impl QueuePair {
         self.flush()
     }
 
-    /// The oldest signalled request has completed.
+    /// Records that the oldest signalled request has completed, and posts the backlog.
     pub(super) fn completed(&mut self) -> Result<(), String> {
         self.signalled -= 1;
         self.flush()
     }
 
-    /// Callers post no more than the queue's depth. A device may refuse all the same (ENOMEM): the
-    /// rest of the chain then follows the next completion (B049).
+    /// Posts the backlog. Callers never exceed the queue's depth, but a device may still refuse
+    /// with ENOMEM. The rest of the chain is then posted after the next completion.
     fn flush(&mut self) -> Result<(), String> {
         let mut refusals = 0;
         while !self.backlog.is_empty() {
             let backlog = self.backlog.make_contiguous();
             let chain = &backlog[..backlog.len().min(RDMA_CHAIN_MAX)];
-            // SAFETY: the handle lives as long as its object; the buffers as `post` was promised.
+            // SAFETY: the handle lives as long as its object. The callers of `post` guarantee that
+            // the buffers are valid.
             let posted = unsafe { self.object.nic().post(self.object.handle, self.id, chain) };
             let posted = posted.map_err(|error| error.to_string())?;
             let is_cut = posted < chain.len();
@@ -198,38 +203,38 @@ impl QueuePair {
         Ok(())
     }
 
-    /// Fails all its work.
+    /// Moves the pair to the error state, which fails all of its work requests.
     pub(super) fn stop(&self) {
         // SAFETY: the handle lives as long as its object. If this fails, its destruction stops it.
         let _ = unsafe { self.object.nic().stop(self.object.handle) };
     }
 
-    /// Whether the device has let go of the buffers of its work.
+    /// Destroys the pair, and returns whether the device has released its buffers.
     pub(super) fn destroy(self) -> bool {
         self.stop();
         self.object.destroy()
     }
 }
 
-/// A node's end of a pair for READs. The device answers them; no thread has anything to do.
+/// A node's end of a queue pair for READs. The device answers them without involving a thread.
 #[derive(Debug)]
 pub struct ReadTarget {
     _queue: QueuePair,
 }
 
-/// Makes the targets of one protection domain.
+/// Creates `ReadTarget`s in one protection domain.
 #[derive(Debug, Clone)]
 pub struct ReadTargets {
     domain: Domain,
-    /// Every pair needs one, though these post nothing.
+    /// Every queue pair needs a completion queue, although targets post no work.
     completions: Arc<Completions>,
 }
 
 impl ReadTargets {
-    /// Their peers can READ all remote memory of `domain`.
+    /// Prepares targets whose peers can READ all remote memory of `domain`.
     ///
     /// # Errors
-    /// The device's.
+    /// `RdmaError::Memlock` or `RdmaError::Verb` if the completion queue cannot be created.
     pub fn new(domain: Domain) -> Result<Self, RdmaError> {
         let (completions, _) = Completions::new(domain.device(), 1)?;
         Ok(Self {
@@ -238,7 +243,7 @@ impl ReadTargets {
         })
     }
 
-    /// Their domain.
+    /// The protection domain of the targets.
     #[must_use]
     pub const fn domain(&self) -> &Domain {
         &self.domain
@@ -247,7 +252,7 @@ impl ReadTargets {
     /// A new target.
     ///
     /// # Errors
-    /// The device's.
+    /// `RdmaError` if the port is down or the queue pair cannot be created.
     pub fn pair(&self) -> Result<Unconnected<ReadTarget>, RdmaError> {
         let spec = PairSpec {
             domain: self.domain.0.handle,

@@ -1,8 +1,9 @@
-//! One-sided READs: chained under one doorbell, the last of a chain signalled.
+//! One-sided READs. They are posted in chains, with one doorbell and one completion per chain.
 //!
-//! A READ outlives a call that gives up. Its chain therefore owns the memory that it lands in until
-//! it has completed. Where that is the caller's own buffer, the call does not end before the chain
-//! has, or else its pair: a late row would overwrite one of the next call's (I-5).
+//! A READ outlives a call that is cancelled. A chain therefore owns its destination memory until it
+//! has completed. If the destination is the caller's own buffer, the call does not return until the
+//! chain has completed or its queue pair is destroyed. Otherwise a late row could overwrite a row
+//! of the next call (I-5).
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -31,11 +32,11 @@ use crate::limits::{
 /// One slot to be read: a head, which may be empty, and a row.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Read {
-    /// Of its first byte at the peer.
+    /// The remote address of the slot's first byte.
     pub address: u64,
     /// The remote key.
     pub rkey: u32,
-    /// Which row of the destination it fills. No two READs of a call have the same.
+    /// The index of the destination row. It must be unique among the READs of a call.
     pub position: u32,
 }
 
@@ -48,17 +49,17 @@ pub struct Destination<'a> {
     pub head_bytes: usize,
     /// Bytes of a row.
     pub row_bytes: usize,
-    /// If it holds `rows`, the device writes them there without a copy.
+    /// A registered buffer. If it contains `rows`, the device writes there without a copy.
     pub landing: Option<&'a Arc<Landing>>,
 }
 
-/// What all chains of a call have in common.
+/// The layout that all chains of a call have in common.
 #[derive(Clone, Copy, Default)]
 struct Shape<'a> {
     /// Bytes of a slot that land in the staging block.
     staged_bytes: usize,
     row_bytes: usize,
-    /// Where the rows land otherwise, and the offset of position 0 in it.
+    /// The registered buffer that rows are written to directly, if any, and the offset of row 0.
     direct: Option<(&'a Arc<Landing>, usize)>,
     /// Whether the call is so large that it must leave room for small ones.
     is_bulk: bool,
@@ -85,7 +86,7 @@ struct Port {
 #[derive(Debug, Default)]
 struct State {
     pairs: FxHashMap<u64, Posted>,
-    /// Of all pairs.
+    /// Chains in flight on all pairs together.
     chains: usize,
     polled: Vec<Completion>,
 }
@@ -103,21 +104,21 @@ struct Chain {
     landing: Option<Arc<Landing>>,
     _room: OwnedSemaphorePermit,
     _large: Option<OwnedSemaphorePermit>,
-    /// Used or dropped only when the device is done with the chain.
+    /// Sent on or dropped only after the device has finished with the chain.
     done: oneshot::Sender<Block>,
 }
 
 impl Reader {
-    /// Its completions are taken by a task of `runtime`, which polls for up to `busy_poll`.
+    /// Creates a reader. A task on `runtime` handles completions, and polls for up to `busy_poll`.
     ///
     /// # Errors
-    /// The device's.
+    /// `RdmaError` if the staging memory cannot be registered or the completion queue be created.
     pub fn new(domain: &Domain, runtime: &Handle, busy_poll: Duration) -> Result<Self, RdmaError> {
         let (small, large) = (
             Blocks::new(domain, RDMA_SMALL_BLOCKS)?,
             Blocks::new(domain, RDMA_LARGE_BLOCKS)?,
         );
-        // A pair that fails completes every request, and those may stay behind when it has gone.
+        // A failed pair generates a completion for every request, and these may outlive the pair.
         let entries = 2 * (RDMA_SMALL_BLOCKS.0 + RDMA_LARGE_BLOCKS.0) * RDMA_CHAIN_MAX;
         let queue = Completions::new(domain.device(), entries)?;
         let port = Arc::new(Port {
@@ -137,7 +138,7 @@ impl Reader {
     /// A new pair.
     ///
     /// # Errors
-    /// The device's.
+    /// `RdmaError` if the port is down or the queue pair cannot be created.
     pub fn pair(&self) -> Result<Unconnected<ReadPair>, RdmaError> {
         let port = self.port.clone();
         let spec = PairSpec {
@@ -163,9 +164,9 @@ impl Reader {
         }))
     }
 
-    /// Makes the READs of each source, all sources side by side, until `deadline`. `landed` is told
-    /// position, head and row of each that arrived; the row then stands in the destination. Rows at
-    /// the other positions of READs hold nothing of meaning.
+    /// Performs the READs of all sources concurrently, until `deadline`. For each READ that
+    /// completes, the row is stored in the destination and `landed` is called with its position,
+    /// head and row. The rows of READs that did not complete have unspecified contents.
     ///
     /// # Panics
     /// If a position is outside the destination, or a slot larger than any table's.
@@ -265,9 +266,10 @@ impl Port {
             {
                 *chains -= 1;
                 pair.queue.health.set_stalled(false);
-                // First: whoever gives a registered buffer up after the call is its last owner.
+                // Drop this before waking the caller, so that the caller is the last owner of its
+                // registered buffer when the call returns.
                 drop(chain.landing);
-                // A call that gave up wants no rows.
+                // The send fails if the call was cancelled, which frees the block.
                 let _ = chain.done.send(chain.block);
             }
         }
@@ -276,7 +278,7 @@ impl Port {
         Polled::Completions
     }
 
-    /// Destroys a pair, and only then lets go of what its chains land in.
+    /// Destroys a pair, and only then releases the buffers that its chains write to.
     fn end(&self, id: u64, why: &str) {
         let mut state = self.state();
         let Some(Posted { queue, chains }) = state.pairs.remove(&id) else {
@@ -299,14 +301,14 @@ pub struct ReadPair {
     port: Arc<Port>,
     id: u64,
     health: Arc<Health>,
-    /// In its send queue.
+    /// Permits for the entries of the send queue.
     room: Arc<Semaphore>,
-    /// Its share of the large blocks.
+    /// Permits for this pair's share of the large staging blocks.
     large: Arc<Semaphore>,
 }
 
 impl ReadPair {
-    /// The longest chain: two fit the send queue, and one a block.
+    /// The maximum chain length: two chains must fit the send queue, and one must fit a block.
     fn chain_max(&self, shape: Shape<'_>) -> usize {
         let in_queue = self.port.domain.device().depth() as usize / 2;
         let in_block = self.port.large.block_bytes / shape.staged_bytes.max(1);
@@ -380,7 +382,8 @@ impl ReadPair {
     }
 
     fn timed_out(&self) {
-        // Under the lock, and only while a completion is to come that takes it back.
+        // Mark the pair as stalled only under the lock, and only if a pending completion will clear
+        // the mark again.
         if let Some(pair) = self.port.state().pairs.get(&self.id) {
             self.health.set_stalled(!pair.chains.is_empty());
         }
@@ -412,7 +415,8 @@ impl Drop for ReadPair {
 /// A call's wait for one chain.
 struct Flight<'a> {
     ended: oneshot::Receiver<Block>,
-    /// The pair, if the chain writes the caller's buffer: the drop then waits until it cannot.
+    /// Set if the chain writes to the caller's buffer. Dropping the `Flight` then blocks until the
+    /// chain has completed or this pair is destroyed.
     fence: Option<&'a ReadPair>,
 }
 

@@ -1,5 +1,5 @@
-//! Registered blocks that READs land in. A block has one owner at a time: a chain until it has
-//! completed, however long after its call that is, and then the call.
+//! Registered staging blocks that READs write to. A block has one owner at a time: first its chain,
+//! until that completes (even if the call has ended long before), and then the call.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -15,7 +15,8 @@ use super::nic::Buffer;
 pub(super) struct Blocks {
     memory: Arc<Registration>,
     pub(super) block_bytes: usize,
-    /// Offsets. The last one used is the next: it is still in the caches.
+    /// Offsets of the free blocks. The most recently used is reused first, while it is still
+    /// cached.
     free: Mutex<Vec<usize>>,
     count: Semaphore,
 }
@@ -51,7 +52,7 @@ impl Blocks {
     }
 }
 
-/// One block; dropped, it is free.
+/// One staging block. Dropping it returns it to the pool.
 #[derive(Debug)]
 pub(super) struct Block {
     home: Arc<Blocks>,
@@ -59,7 +60,7 @@ pub(super) struct Block {
 }
 
 impl Block {
-    /// A part of it, for a work request.
+    /// A range of the block, as a buffer for a work request.
     #[inline]
     pub(super) fn buffer(&self, offset: usize, bytes: usize) -> Buffer {
         assert!(
@@ -70,8 +71,8 @@ impl Block {
     }
 
     pub(super) fn bytes(&self) -> &[u8] {
-        // SAFETY: the range is this block's alone, and whoever posts work on it has promised not to
-        // look before that has completed.
+        // SAFETY: only this block covers the range, and callers that post work on it must not read
+        // it before that work has completed.
         unsafe { &*self.home.memory.part(self.offset, self.home.block_bytes) }
     }
 }

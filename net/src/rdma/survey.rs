@@ -1,4 +1,5 @@
-//! The ports of a host's devices, and which port and GID a choice comes to. No I/O.
+//! Describes the ports of a host's devices, and resolves a `DeviceChoice` to a port and GID. No
+//! I/O.
 
 use std::fmt;
 use std::net::Ipv6Addr;
@@ -12,30 +13,30 @@ use super::nic::DeviceLimits;
 pub struct PortFacts {
     /// The device's name.
     pub device: String,
-    /// From 1.
+    /// The port's number, starting at 1.
     pub port: u8,
-    /// Whether its link is up.
+    /// Whether the port's link is up.
     pub is_active: bool,
-    /// Its local id; 0 on Ethernet.
+    /// The port's local id (LID); 0 on Ethernet.
     pub lid: u16,
     /// The MTU in use.
     pub mtu_bytes: u16,
-    /// The largest that the port could use.
+    /// The largest MTU that the port supports.
     pub mtu_bytes_max: u16,
-    /// The entries of its GID table that are in use.
+    /// The entries of the port's GID table that are in use.
     pub gids: Vec<Gid>,
-    /// Of the device.
+    /// The limits of the port's device.
     pub limits: DeviceLimits,
 }
 
 /// An entry of a GID table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gid {
-    /// Its place in the table.
+    /// The entry's index in the table.
     pub index: u8,
     /// The GID.
     pub address: Ipv6Addr,
-    /// The packets that it sends.
+    /// The protocol that is used with this GID.
     pub kind: GidKind,
 }
 
@@ -44,14 +45,14 @@ pub struct Gid {
 pub enum GidKind {
     /// InfiniBand.
     InfiniBand,
-    /// Ethernet frames.
+    /// RoCE v1, which uses plain Ethernet frames.
     RoceV1,
-    /// UDP.
+    /// RoCE v2, which uses UDP.
     RoceV2,
 }
 
 impl Gid {
-    /// Its rank, the best first, and what gives it that.
+    /// The GID's rank (lower is better), and a description of the reason.
     fn merit(&self) -> (u8, &'static str) {
         let v4 = self.address.to_ipv4_mapped();
         let link_local =
@@ -65,7 +66,7 @@ impl Gid {
         }
     }
 
-    /// Whether it reaches the whole fabric.
+    /// Whether packets from this GID can reach the whole fabric, across routers.
     #[must_use]
     pub fn is_routable(&self) -> bool {
         self.merit().0 <= 2
@@ -91,10 +92,11 @@ impl fmt::Display for PortFacts {
 }
 
 impl DeviceChoice {
-    /// The first of the ports with the best GID. One that is down is taken where none is up.
+    /// Chooses, among the matching ports, the first with the best GID. A port that is down is
+    /// chosen only if none is up.
     ///
     /// # Errors
-    /// [`RdmaError::Port`]: none is as named.
+    /// [`RdmaError::Port`] if no port matches the device name and port number.
     pub fn port_among<'a>(&self, ports: &'a [PortFacts]) -> Result<&'a PortFacts, RdmaError> {
         let named = ports.iter().filter(|port| {
             self.name.as_ref().is_none_or(|name| *name == port.device)

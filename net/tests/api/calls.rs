@@ -124,7 +124,7 @@ async fn a_call_that_is_not_answered_ends_at_its_deadline() {
     check(&link).await;
 }
 
-/// B094: waiting for a slot obeys the deadline.
+/// A call that waits for a stream slot ends at its deadline.
 #[tokio::test]
 async fn waiting_for_a_slot_obeys_the_deadline() {
     let authority = Authority::new();
@@ -160,7 +160,8 @@ async fn waiting_for_a_slot_obeys_the_deadline() {
     check(&link).await;
 }
 
-/// B094: limit 4, 64 at once, half of them dropped early: the others finish, no slot is lost.
+/// With 4 slots and 64 concurrent calls, half of which are cancelled, the other calls finish and no
+/// slot is lost.
 #[tokio::test]
 async fn more_calls_than_slots_all_finish() {
     let authority = Authority::new();
@@ -180,7 +181,7 @@ async fn more_calls_than_slots_all_finish() {
         for (i, call) in calls.into_iter().enumerate() {
             if i % 2 == round % 2 {
                 call.abort();
-                // Whether it was in time does not matter.
+                // The call may have finished before the abort; either is fine.
                 let _ = call.await;
             } else {
                 let answer = call.await.unwrap().expect("an answer");
@@ -232,7 +233,7 @@ async fn cancelled_calls_leave_nothing_behind() {
             FrameKind::Pull
         };
         let call = link.call(kind, i, vec![body.clone()], soon());
-        // From not at all to well into the answer.
+        // Cancel at varying times, from immediately to well into the answer.
         let patience = Duration::from_micros(i * 7 % 400);
         let _ = tokio::time::timeout(patience, call).await;
     }
@@ -287,7 +288,7 @@ async fn closing_tells_the_other_end_why() {
         "{error}"
     );
     assert_eq!(theirs.close_reason().as_deref(), Some("this end closed it"));
-    // What had arrived is handed out first.
+    // Requests that had already arrived are still returned before `None`.
     while theirs.next().await.is_some() {}
     assert!(node.accept().await.is_none());
 }
@@ -327,8 +328,8 @@ fn relay_to(node: SocketAddr) -> Relay {
     Relay { addr, swallow }
 }
 
-/// B092, B096: UDP stops mid-link: a call ends at its deadline, the link by its idle timeout,
-/// and after a reconnect the same again. (On an idle machine the call takes under 510 ms.)
+/// When UDP traffic stops on an open link, a call ends at its deadline and the link at its idle
+/// timeout. The same holds after a reconnect. (On an idle machine the call takes under 510 ms.)
 #[tokio::test]
 async fn a_half_open_link_is_noticed() {
     let authority = Authority::new();
@@ -370,7 +371,7 @@ async fn a_half_open_link_is_noticed() {
     }
 }
 
-/// A node that was killed and came back says so: nobody waits for the idle timeout.
+/// A restarted node resets its old links, so peers do not wait for the idle timeout.
 #[tokio::test]
 async fn a_restarted_node_is_noticed_at_once() {
     let authority = Authority::new();
@@ -393,7 +394,7 @@ async fn a_restarted_node_is_noticed_at_once() {
         .await
         .expect("a link");
     check(&link).await;
-    // Like a kill: its tasks end between two steps, and nothing more is sent.
+    // Simulate a kill: the node's tasks stop, and it sends nothing more.
     first.shutdown_background();
 
     let identity = Identity::load(&authority.dir_of(Role::Node, "n1")).unwrap();

@@ -1,4 +1,4 @@
-//! Links end with their certificates (B095), and calls go on where these are renewed in time.
+//! Links close when their certificates expire. Calls continue if those are renewed in time.
 
 use std::fs;
 use std::sync::Arc;
@@ -12,14 +12,14 @@ use crate::support::{Authority, check, echo, loopback, soon, until};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// An identity whose certificate is over at `end`.
+/// An identity whose certificate expires at `end`.
 fn short_lived(authority: &Authority, role: Role, name: &str, end: SystemTime) -> Identity {
     let dir = authority.dir_of(role, name);
     issue_between(&authority.path(), role, name, &dir, end - HOUR, end).expect("a certificate");
     Identity::load(&dir).expect("an identity")
 }
 
-/// Whole seconds, as certificates have them.
+/// The time `seconds` from now, rounded down to a whole second as in certificates.
 fn in_seconds(seconds: u64) -> SystemTime {
     let since = SystemTime::UNIX_EPOCH
         .elapsed()
@@ -28,7 +28,7 @@ fn in_seconds(seconds: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(since + seconds)
 }
 
-/// Makes calls on `link` without a pause until it is told to stop; returns how many.
+/// Calls `link` continuously. The returned closure stops the calls and returns their count.
 fn caller(link: &Link) -> impl AsyncFnOnce() -> u64 {
     let (over, calls) = (
         Arc::new(AtomicBool::new(false)),
@@ -102,7 +102,7 @@ async fn calls_go_on_with_renewed_certificates() {
     let link = dialer.connect(node.local_addr(), Role::Node, soon());
     let link = link.await.expect("a link");
     let stop = caller(&link);
-    // The dialer first: it finds the node's new certificate by itself.
+    // Renew the dialer's certificate first. It must find the node's new one by itself.
     for (role, name) in [(Role::Client, "c1"), (Role::Node, "n1")] {
         let dir = authority.dir_of(role, name);
         issue(&authority.path(), role, name, &dir).unwrap();
@@ -115,8 +115,8 @@ async fn calls_go_on_with_renewed_certificates() {
     assert!(link.certificate().not_after > end + HOUR);
 }
 
-/// One authority takes another's place: first both stand in every `ca.pem`, then certificates of
-/// the new one are issued, then the old one goes. No call fails, on old links or on new ones.
+/// An authority is replaced in three steps: add the new one to every `ca.pem`, issue certificates
+/// from it, and remove the old one. No call fails, on old or new links.
 #[tokio::test]
 async fn an_authority_is_replaced_under_calls() {
     let (old, new) = (Authority::new(), Authority::new());
@@ -142,7 +142,7 @@ async fn an_authority_is_replaced_under_calls() {
         assert!(endpoint.reload().unwrap());
         connect().await;
     }
-    // What the new authority issues from now on brings both along.
+    // Issuing copies the authority's `ca.pem`, so that must contain both.
     fs::write(new.path().join("ca.pem"), &both).unwrap();
     for (endpoint, role, name) in dirs {
         issue(&new.path(), role, name, &old.dir_of(role, name)).unwrap();

@@ -1,4 +1,4 @@
-//! Who may link with whom, and what a dialer is told when it may not.
+//! Which peers may connect, and the errors that a rejected dialer gets.
 
 use std::fs;
 use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
@@ -99,7 +99,7 @@ async fn ipv6_works_alone_and_beside_ipv4() {
             .await;
         }
     }
-    // A node bound to IPv4 alone reaches an IPv6 peer from a port aside.
+    // A node bound only to IPv4 reaches an IPv6 peer through its extra socket.
     let identity = authority.identity(Role::Node, "n2");
     let six = Endpoint::bind(
         (Ipv6Addr::LOCALHOST, 0).into(),
@@ -126,7 +126,7 @@ async fn another_authority_is_refused_by_either_end() {
     let found = fault(&stranger, node.local_addr(), Role::Node).await;
     assert_eq!(found, HandshakeFault::OtherAuthority);
 
-    // It trusts both authorities; the node does not know the one that issued its certificate.
+    // This dialer trusts both authorities, but the node does not trust the dialer's issuer.
     let dir = theirs.dir_of(Role::Client, "c1");
     let both = [ours.path(), theirs.path()].map(|p| fs::read_to_string(p.join("ca.pem")).unwrap());
     fs::write(dir.join("ca.pem"), both.concat()).unwrap();
@@ -178,7 +178,7 @@ async fn no_certificate_is_refused() {
     let connecting = raw::endpoint()
         .connect_with(raw::client(None, ALPN), node.local_addr(), "mneme")
         .unwrap();
-    // With TLS 1.3 the client may be done before the server has looked.
+    // With TLS 1.3 the client may finish before the server has checked its certificate.
     let error = match connecting.await {
         Ok(connection) => connection.closed().await,
         Err(error) => error,
@@ -222,7 +222,7 @@ async fn another_protocol_is_refused_by_either_end() {
     assert_eq!(found, HandshakeFault::NoCommonProtocol);
 }
 
-/// B095: the error says "expired" and the date, at whichever end the certificate is.
+/// The error says "expired" and gives the date, whichever end's certificate it is.
 #[tokio::test]
 async fn an_expired_certificate_is_named_with_its_date() {
     let authority = Authority::new();
@@ -258,7 +258,7 @@ async fn an_expired_certificate_is_named_with_its_date() {
     assert_eq!(found.to_string(), expected);
 }
 
-/// B092: nobody answers; the caller learns it at its deadline.
+/// If nobody answers, the caller gets an error at its deadline.
 #[tokio::test]
 async fn silence_is_reported_at_the_deadline() {
     let authority = Authority::new();
@@ -280,7 +280,7 @@ async fn silence_is_reported_at_the_deadline() {
     );
 }
 
-/// B098 in small: many dialers at once, more than there are places for handshakes.
+/// All dialers connect, even if there are more at once than handshake permits.
 #[tokio::test]
 async fn a_storm_of_dialers_all_link() {
     let authority = Authority::new();
@@ -300,7 +300,7 @@ async fn a_storm_of_dialers_all_link() {
     .await;
 }
 
-/// B099 in small: links that end, well or badly, leave nothing behind.
+/// Closed links and failed handshakes leak neither connections nor file descriptors.
 #[tokio::test]
 async fn ended_links_leave_nothing_behind() {
     let authority = Authority::new();

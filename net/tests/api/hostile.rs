@@ -1,5 +1,5 @@
-//! Bytes that are no frames, from a peer with a good certificate: refused by name, and the node
-//! goes on. Proves I-12 on links.
+//! A peer with a valid certificate sends invalid frames. The node refuses each with the reason and
+//! keeps serving. Proves I-12 for links.
 
 use std::time::Duration;
 
@@ -77,7 +77,7 @@ fn header(kind: FrameKind, body_bytes: u32) -> FrameHeader {
     FrameHeader::new(kind, 42, body_bytes)
 }
 
-/// B084: another version is an explicit refusal, not silence.
+/// An unknown wire version gets an explicit refusal, not silence.
 #[tokio::test]
 async fn another_version_is_refused_by_number() {
     let hostile = Hostile::new().await;
@@ -135,7 +135,7 @@ async fn what_is_no_frame_is_refused_by_what_is_wrong() {
     hostile.node_is_well().await;
 }
 
-/// I-12: a thousand claims of the largest body hold no memory.
+/// I-12: a thousand headers that claim the largest body, without the bytes, allocate no memory.
 #[tokio::test]
 async fn claims_without_bytes_hold_no_memory() {
     let hostile = Hostile::new().await;
@@ -174,7 +174,7 @@ async fn random_bytes_never_get_an_answer_and_never_harm() {
         let mut bytes = vec![0; random.random_range(0..4000)];
         random.fill(&mut bytes[..]);
         if random.random_bool(0.5) && bytes.len() >= FRAME_HEADER_BYTES {
-            // A good start, so that the rest is reached.
+            // Use a valid header, so that the body is parsed too.
             bytes[..FRAME_HEADER_BYTES].copy_from_slice(header(FrameKind::Control, 99).as_bytes());
         }
         let (_, refusal) = hostile.refusal(&bytes).await;

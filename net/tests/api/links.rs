@@ -1,5 +1,5 @@
-//! What links cost their node: resumed sessions, refusals before the handshake, idle links, and
-//! peers that are gone.
+//! The cost of links to a node: session resumption, refusals before the handshake, idle links and
+//! dead peers.
 
 use std::time::Duration;
 
@@ -64,7 +64,7 @@ async fn a_full_node_refuses_before_the_handshake() {
     dial(&dialer, &node).await.expect("a link");
 }
 
-/// Keep-alives are rare, so a call that waits asks for signs of life by itself.
+/// Keep-alives are rare, so a waiting call must probe the peer itself.
 #[tokio::test]
 async fn a_call_outlasts_a_slow_node_but_not_a_frozen_one() {
     let authority = Authority::new();

@@ -25,8 +25,8 @@ use crate::support::{soon, until};
 const TICKET: [u8; 32] = [1; 32];
 const SESSION: [u8; 32] = [2; 32];
 
-/// A node that echoes pulls, holds pushes until it is told, and answers loads with as many files
-/// as their request number says.
+/// A node that echoes pulls, holds pushes until `go` is notified, and answers a load with as many
+/// files as its request id.
 #[derive(Default)]
 struct Node {
     tickets: Mutex<Vec<[u8; 32]>>,
@@ -115,7 +115,7 @@ async fn bodies_of_all_sizes_come_back_whole() {
     let (link, node, _) = link().await;
     let pattern: Bytes = (0..FRAME_BODY_BYTES_MAX).map(|i| (i % 251) as u8).collect();
     let largest = FRAME_BODY_BYTES_MAX as usize;
-    // Twice: the second time in buffers that are there already.
+    // Some sizes repeat, to exercise reused buffers.
     for size in [
         0, 1, 40, 65_512, 65_513, 270_000, largest, 270_000, 7, largest,
     ] {
@@ -159,7 +159,7 @@ async fn files_arrive_in_order_and_in_numbers() {
             assert_eq!(text, number.to_string());
         }
     }
-    // Files that nobody asked for disturb nothing.
+    // A plain `call` ignores files in the answer.
     let answer = link.call(FrameKind::Load, 3, vec![], soon()).await;
     assert!(answer.expect("an answer").body.is_empty());
 }
@@ -249,7 +249,7 @@ async fn a_node_that_is_gone_is_told_at_once() {
     assert!(error.expect_err("still gone").is_link_lost());
 }
 
-/// What a node answers to raw bytes; `None` when it only closes the connection.
+/// Sends raw bytes and returns the node's refusal; `None` if it only closes the connection.
 fn answer_to(name: &str, greeted: bool, bytes: &[u8]) -> Option<Refusal> {
     let addr = SocketAddr::from_abstract_name(name).expect("a name");
     let mut stream = UnixStream::connect_addr(&addr).expect("a node");
@@ -280,8 +280,8 @@ fn read_frame(stream: &mut UnixStream) -> Option<(FrameKind, Vec<u8>)> {
     Some((kind, body))
 }
 
-/// I-12: strangers are refused by what is wrong, and before they are known nothing of size is
-/// read from them.
+/// I-12: invalid frames are refused with the reason, and an unauthenticated peer can send only a
+/// small frame.
 #[tokio::test(flavor = "multi_thread")]
 async fn bytes_that_are_no_frames_are_refused() {
     let (link, _node, name) = link().await;

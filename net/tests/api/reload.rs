@@ -1,5 +1,5 @@
-//! Certificates that change under a running endpoint (B095): new links use the new files, a bad
-//! new file keeps the old ones and is reported once.
+//! Certificates that change under a running endpoint. New links use the new files. An invalid new
+//! file is reported once, and the old certificate stays in use.
 
 use std::fs;
 use std::path::Path;
@@ -22,7 +22,7 @@ fn files_are_looked_at_when_due_and_reported_once() {
     let mut reloader = Reloader::new(2 * SECOND, start);
     let key = fs::read(dir.join("key.pem")).unwrap();
 
-    // A pair half written: the key is the new one already.
+    // A half-written pair: the key is new, but the certificate is still the old one.
     let aside = authority.dir_of(Role::Node, "aside");
     issue(&authority.path(), Role::Node, "n1", &aside).unwrap();
     fs::copy(aside.join("key.pem"), dir.join("key.pem")).unwrap();
@@ -39,7 +39,7 @@ fn files_are_looked_at_when_due_and_reported_once() {
         "reported once: {again:?}"
     );
 
-    // Garbage, and files that are gone, are other faults.
+    // A garbled file and a missing file are each reported as a new error.
     fs::write(dir.join("cert.pem"), "-----BEGIN GARBAGE").unwrap();
     let garbage = reloader.poll(&current, start + 6 * SECOND, wall);
     assert!(
@@ -63,7 +63,7 @@ fn files_are_looked_at_when_due_and_reported_once() {
     let settled = reloader.poll(&new, start + 12 * SECOND, wall);
     assert!(matches!(settled, Reload::Unchanged), "{settled:?}");
 
-    // A good certificate of somebody else is not taken either.
+    // A valid certificate of another principal is refused too.
     issue(&authority.path(), Role::Node, "n2", &dir).unwrap();
     let other = reloader.poll(&new, start + 14 * SECOND, wall);
     let Reload::Refused(error) = other else {
@@ -86,7 +86,7 @@ async fn a_running_endpoint_takes_new_files_and_keeps_old_links() {
         let from = now - 2 * hour;
         issue_between(&authority.path(), Role::Node, "n1", &dir, from, until).unwrap();
     };
-    // Already over by the dialer's clock; the node was started while it was valid.
+    // The certificate has expired by the dialer's clock, but was valid when the node loaded it.
     short(now - hour);
     let identity = Identity::load_at(&dir, now - hour - SECOND).unwrap();
     let options = LinkOptions {
@@ -140,7 +140,7 @@ async fn a_running_endpoint_takes_new_files_and_keeps_old_links() {
     .await;
 }
 
-/// The authority is replaced: bundles first, then certificates; links go on all the time.
+/// An authority is replaced: first the `ca.pem` bundles, then certificates. Links work throughout.
 #[tokio::test]
 async fn an_authority_can_be_replaced() {
     let (old, new) = (Authority::new(), Authority::new());

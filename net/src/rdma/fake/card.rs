@@ -14,7 +14,7 @@ use crate::rdma::nic::{
     Access, Buffer, Completion, DeviceLimits, Handle, Kind, Nic, PairSpec, Work,
 };
 
-/// What all cards of a fabric share with its thread.
+/// The state that the cards of a fabric share with the fabric's thread.
 #[derive(Debug, Default)]
 pub(super) struct Hardware {
     wire: Mutex<Wire>,
@@ -26,7 +26,7 @@ impl Hardware {
         self.wire.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Does what may let work go on.
+    /// Applies a change and wakes the fabric's thread, because waiting work may have become ready.
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut Wire) -> T) -> T {
         let result = change(&mut self.wire());
         self.changed.notify_one();
@@ -52,7 +52,7 @@ pub(super) struct Card {
     pub(super) limits: DeviceLimits,
 }
 
-/// Gives it the lowest number that is free.
+/// Inserts `new` under the lowest free number, and returns its handle.
 fn insert<T>(kind: Kind, all: &mut BTreeMap<usize, T>, new: T) -> Handle {
     let number = 1 + all
         .keys()
@@ -63,9 +63,9 @@ fn insert<T>(kind: Kind, all: &mut BTreeMap<usize, T>, new: T) -> Handle {
     Handle(kind, number)
 }
 
-/// Whether some page of a region is unmapped, or a hole that peers may read.
+/// Whether a region has an unmapped page or, if peers may read it, a page that is not resident.
 fn has_holes(region: &Region) -> bool {
-    // SAFETY: it only asks.
+    // SAFETY: `sysconf` has no preconditions.
     let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
     let first = region.base / page * page;
     let bytes = region.base + region.bytes - first;

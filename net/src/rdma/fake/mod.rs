@@ -1,9 +1,9 @@
-//! Network cards in memory, for tests of what a real one cannot be made to do.
+//! In-memory network cards, for testing faults that a real card cannot be made to show.
 //!
-//! A thread stands for the hardware. It does all that verbs allow: it takes pairs in any order,
-//! lands the READs of a chain in any order, and gives a key or number away again as soon as it is
-//! free. [`Faults`] adds the rest. Misuse that a real card would not report fails the test when the
-//! [`Fabric`] is dropped.
+//! A thread plays the hardware and uses all the freedom that verbs allow: it serves queue pairs in
+//! any order, completes the READs of a chain in any order, and reuses a key or number as soon as it
+//! is free. [`Faults`] injects failures. Misuse that a real card would not report fails the test
+//! when the [`Fabric`] is dropped.
 
 mod card;
 mod wire;
@@ -16,7 +16,7 @@ use super::nic::DeviceLimits;
 use card::{Card, Hardware};
 pub use wire::{Faults, Usage};
 
-/// What a card can do unless a test says otherwise.
+/// The default limits of a fake card.
 pub const LIMITS: DeviceLimits = DeviceLimits {
     region_bytes_max: u64::MAX,
     regions_max: u32::MAX,
@@ -35,7 +35,7 @@ pub struct Fabric {
 }
 
 impl Fabric {
-    /// `seed` draws its faults, and is printed if the test fails.
+    /// Creates a fabric. `seed` drives its random faults, and is printed if the test fails.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let hardware = Arc::new(Hardware::default());
@@ -60,12 +60,12 @@ impl Fabric {
         )
     }
 
-    /// What goes wrong from here on.
+    /// Sets the faults to inject from here on.
     pub fn set(&self, faults: Faults) {
         self.hardware.change(|wire| wire.faults = faults);
     }
 
-    /// What all cards hold at this moment.
+    /// The resources that all cards hold at this moment.
     #[must_use]
     pub fn usage(&self) -> Usage {
         self.hardware.wire().usage()

@@ -1,4 +1,4 @@
-//! What the fake cards hold, and how they do their work.
+//! The state of the fake cards, and the execution of their work requests.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::io::Write;
@@ -10,35 +10,36 @@ use mneme_proto::rdma::PairAddress;
 
 use crate::rdma::nic::{Access, Buffer, Completion, PairSpec, Work};
 
-/// What goes wrong. Numbers are chances, from 0 to 1.
+/// The faults to inject. Numbers are probabilities, from 0 to 1.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Faults {
-    /// A READ of bytes that have changed brings, up to any byte or from it on, the earlier ones.
+    /// A READ of bytes that have changed is torn: it returns old bytes before or after a random
+    /// offset.
     pub tear: f64,
     /// A post ends with ENOMEM anywhere in its chain.
     pub cut: f64,
-    /// A pair fails at a chain, before or after that took effect.
+    /// A queue pair fails on a chain, before, while or after executing it.
     pub die: f64,
-    /// READs wait.
+    /// READs are held back and do not complete.
     pub hold_reads: bool,
-    /// SENDs wait.
+    /// SENDs are held back and do not complete.
     pub hold_sends: bool,
     /// Ports are down: all work fails, and no pair is made.
     pub down: bool,
-    /// No memory is registered for peers.
+    /// Registering memory for remote access fails.
     pub refuse_registration: bool,
-    /// No memory of peers is deregistered.
+    /// Deregistering remotely accessible memory fails.
     pub refuse_deregistration: bool,
 }
 
-/// What cards hold.
+/// The resources that the cards of a fabric hold.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
     /// Queue pairs.
     pub pairs: usize,
     /// Memory regions.
     pub regions: usize,
-    /// Those of them that peers may read.
+    /// Memory regions that peers may read.
     pub windows: usize,
     /// Work requests that were posted and not done.
     pub waiting: usize,
@@ -57,7 +58,7 @@ pub(super) struct Wire {
     pub(super) pairs: BTreeMap<usize, QueuePair>,
     /// The pairs that have work.
     pub(super) busy: BTreeSet<usize>,
-    /// What READs last found at each address.
+    /// The bytes that the last READ of each address returned, for simulating torn READs.
     seen: HashMap<u64, Vec<u8>>,
 }
 
@@ -72,22 +73,22 @@ pub(super) struct Region {
 #[derive(Debug)]
 pub(super) struct CompletionQueue {
     pub(super) entries: usize,
-    /// Each with the places that it frees in its send queue.
+    /// Completions, each with the number of send queue entries that it frees.
     pub(super) done: VecDeque<(Completion, usize)>,
     pub(super) is_armed: bool,
-    /// The ends to write and to read.
+    /// The write end and the read end of the socket that simulates interrupts.
     pub(super) interrupts: (UnixStream, UnixStream),
 }
 
 #[derive(Debug)]
 pub(super) struct QueuePair {
     pub(super) spec: PairSpec,
-    /// Its own and its peer's.
+    /// The addresses of this pair and of its peer, once connected.
     pub(super) addresses: Option<(PairAddress, PairAddress)>,
     pub(super) has_failed: bool,
     pub(super) id: u64,
     pub(super) work: VecDeque<Work>,
-    /// Places in its send queue: they are free when a later completion has been polled.
+    /// Send queue entries in use. They are freed when a later completion has been polled.
     pub(super) taken: usize,
 }
 
@@ -126,7 +127,7 @@ impl Wire {
             .expect("the pair is not destroyed")
     }
 
-    /// Does one chain of any pair; false if none can go on.
+    /// Executes one chain of a random pair. Returns false if no pair can make progress.
     pub(super) fn step(&mut self) -> bool {
         self.busy.retain(|number| {
             self.pairs
@@ -175,7 +176,7 @@ impl Wire {
         true
     }
 
-    /// The pair that answers this one's packets.
+    /// The number of the pair that `number` is connected to, if both ends work and match.
     fn peer_of(&self, number: usize) -> Option<usize> {
         let live = |number| {
             self.pairs
@@ -231,7 +232,7 @@ impl Wire {
                 (&new, &old)
             };
             let mixed = [&front[..at], &back[at..]].concat();
-            // No card brings whole what was overwritten before it was asked.
+            // A real card never returns the whole old value if it was overwritten before the READ.
             if mixed != old {
                 return mixed;
             }
@@ -239,7 +240,7 @@ impl Wire {
         new
     }
 
-    /// Where a buffer is in this process, if its key opens it.
+    /// Translates a buffer to an address in this process, if its key grants access.
     fn resolve(
         &mut self,
         domain: usize,
@@ -274,7 +275,8 @@ impl Wire {
         is_remote: bool,
     ) -> Result<Vec<u8>, &'static str> {
         let from = with_exposed_provenance::<u8>(self.resolve(domain, buffer, is_remote)?);
-        // SAFETY: registered memory is mapped. Its owner may write it meanwhile, as under a card.
+        // SAFETY: registered memory is mapped. Its owner may write it meanwhile, as with a real
+        // card.
         let byte = |at| unsafe { from.add(at).read_volatile() };
         Ok((0..buffer.bytes as usize).map(byte).collect())
     }
@@ -282,7 +284,7 @@ impl Wire {
     fn store(&mut self, domain: usize, buffer: Buffer, bytes: &[u8]) -> Result<(), &'static str> {
         let to = with_exposed_provenance_mut::<u8>(self.resolve(domain, buffer, false)?);
         assert!(bytes.len() <= buffer.bytes as usize);
-        // SAFETY: registered memory is mapped, and the buffers of posted work are the card's.
+        // SAFETY: registered memory is mapped, and the card owns the buffers of posted work.
         unsafe { to.copy_from(bytes.as_ptr(), bytes.len()) };
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Devices as libibverbs lists and opens them, and what they say of themselves.
+//! Lists, opens and queries devices through libibverbs.
 
 use std::ffi::{CStr, c_int};
 use std::io;
@@ -22,7 +22,7 @@ pub(super) struct Context {
 
 // SAFETY: libibverbs and its drivers may be called from any thread.
 unsafe impl Send for Context {}
-// SAFETY: and from several at once.
+// SAFETY: libibverbs and its drivers may be called from several threads at once.
 unsafe impl Sync for Context {}
 
 /// The result of a verb that returns 0, or an error's number, or -1 with `errno`.
@@ -49,8 +49,8 @@ impl Context {
         let mut why = "if the host has one, load its driver and pass /dev/infiniband to containers"
             .to_owned();
         let (mut opened, mut count) = (Vec::new(), 0);
-        // SAFETY: the list has `count` devices, which are valid until it is freed; those that were
-        // opened stay so. A kernel without RDMA gives no list.
+        // SAFETY: the list has `count` devices, which are valid until it is freed. Opened devices
+        // stay valid after that. A kernel without RDMA returns no list.
         unsafe {
             if let Ok(list) = made((library.ibv_get_device_list)(&raw mut count)) {
                 for &device in std::slice::from_raw_parts(list, count as usize) {
@@ -78,7 +78,7 @@ impl Context {
     }
 
     /// # Safety
-    /// `device` is of a list that is not freed.
+    /// `device` must come from a device list that has not been freed.
     unsafe fn open(
         library: &'static Library,
         device: *mut ibv_device,
@@ -103,13 +103,13 @@ impl Context {
             pairs_max: said.max_qp as u32,
             depth_max: said.max_qp_wr as u32,
             reads_max: said.max_qp_rd_atom.min(said.max_qp_init_rd_atom).min(128) as u8,
-            // SAFETY: it only asks the kernel.
+            // SAFETY: the function only queries the kernel.
             fork_safe: unsafe { (library.ibv_is_fork_initialized)() } == IBV_FORK_UNNEEDED,
         };
         Ok(context)
     }
 
-    /// Its ports at this moment, in order.
+    /// Queries the device's ports, in order.
     pub(super) fn ports(&self) -> Result<Vec<PortFacts>, RdmaError> {
         let (mut ports, mut entries) = (Vec::new(), 0);
         for port in 1..=self.ports {
@@ -147,7 +147,7 @@ impl Context {
         let mut table =
             vec![ibv_gid_entry::default(); entries.min(usize::from(u16::MAX) / ENTRY_BYTES)];
         let query = self.library._ibv_query_gid_table;
-        // SAFETY: the context is open, and the table is as long as is said.
+        // SAFETY: the context is open, and `table` has the length that is passed.
         let count = unsafe { query(self.raw, table.as_mut_ptr(), table.len(), 0, ENTRY_BYTES) };
         check(count.min(0) as c_int)?;
         table.truncate(count as usize);
@@ -155,7 +155,7 @@ impl Context {
     }
 }
 
-/// A pair can name the first 256 entries only.
+/// Converts a GID table entry. Returns `None` above index 255, which a queue pair cannot refer to.
 fn gid(entry: &ibv_gid_entry) -> Option<Gid> {
     Some(Gid {
         index: entry.gid_index.try_into().ok()?,
@@ -171,7 +171,7 @@ fn gid(entry: &ibv_gid_entry) -> Option<Gid> {
 
 impl Drop for Context {
     fn drop(&mut self) {
-        // SAFETY: all that was made of the context has held it.
+        // SAFETY: every object created on this context kept it alive, so none remains.
         unsafe { (self.library.ibv_close_device)(self.raw) };
     }
 }

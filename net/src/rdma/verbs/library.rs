@@ -17,7 +17,8 @@ macro_rules! library {
             $(pub(super) $name: unsafe extern "C" fn($($argument),*) $(-> $result)?,)*
         }
 
-        // Each has the type that the library's header gives it.
+        // Checks at compile time that each function has the type that the library's header
+        // declares.
         const _: Library = Library { $($name,)* };
 
         impl Library {
@@ -66,7 +67,7 @@ library! {
 }
 
 impl Library {
-    /// The process's one copy.
+    /// Loads the library on first use, and returns the process-wide instance.
     pub(super) fn get() -> Result<&'static Self, RdmaError> {
         static LOADED: OnceLock<Result<Library, String>> = OnceLock::new();
         let loaded = LOADED.get_or_init(|| {

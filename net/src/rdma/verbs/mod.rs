@@ -1,4 +1,4 @@
-//! The verbs of a real device. No on-demand paging and no relaxed ordering is asked for.
+//! The verbs of a real device. Neither on-demand paging nor relaxed ordering is requested.
 
 mod context;
 mod library;
@@ -48,13 +48,13 @@ pub(super) fn open(choice: &DeviceChoice) -> Result<Device, RdmaError> {
     ))
 }
 
-/// Before Linux 5.13 a fork takes the pages of a driver's queues from the device, unless the
-/// library keeps them from the child.
+/// Prepares libibverbs for `fork`. Before Linux 5.13, a fork separates the pages of a driver's
+/// queues from the device, unless the library excludes them from the child.
 pub(super) fn allow_fork() {
     static ONCE: Once = Once::new();
     if let Ok(library) = Library::get() {
-        // SAFETY: they run once. The second fails, and changes nothing, if another user of the
-        // library has registered memory.
+        // SAFETY: both calls run only once. `ibv_fork_init` fails without effect if another user of
+        // the library has already registered memory.
         ONCE.call_once(|| unsafe {
             if (library.ibv_is_fork_initialized)() == IBV_FORK_DISABLED {
                 (library.ibv_fork_init)();
@@ -73,7 +73,7 @@ struct Verbs {
     context: Context,
     port: u8,
     choice: DeviceChoice,
-    /// Completion queues take the device's interrupts in turn.
+    /// Assigns completion queues to the device's interrupt vectors round-robin.
     next_vector: AtomicU32,
 }
 
@@ -94,7 +94,8 @@ fn element(buffer: Buffer) -> ibv_sge {
 }
 
 impl Verbs {
-    /// Looked up for each pair: a link that comes up again may have other GIDs.
+    /// The port and its GID. Queried for each pair, because GIDs may change when a link comes back
+    /// up.
     fn port(&self) -> Result<(Gid, PortFacts), RdmaError> {
         let port = self
             .context
@@ -129,7 +130,7 @@ impl Verbs {
             },
             dlid: peer.lid,
             sl: self.choice.service_level.unwrap_or(0) as u8,
-            // Also within an InfiniBand subnet: virtual functions share a LID, and require a GRH.
+            // Set even within an InfiniBand subnet: virtual functions share a LID and need a GRH.
             is_global: 1,
             port_num: self.port,
             ..ibv_ah_attr::default()
@@ -163,7 +164,8 @@ impl Nic for Verbs {
     fn create_completions(&self, entries: u32) -> io::Result<(Handle, OwnedFd)> {
         let (library, context) = (self.context.library, self.context.raw);
         let turn = self.next_vector.fetch_add(1, Ordering::Relaxed);
-        // SAFETY: the context is open. The channel goes with its queue, or here without one.
+        // SAFETY: the context is open. The channel is destroyed with its queue, or here if the
+        // queue cannot be created.
         unsafe {
             let vector = (turn % (*context).num_comp_vectors.max(1) as u32) as c_int;
             let channel = made((library.ibv_create_comp_channel)(context))?;
@@ -258,9 +260,9 @@ impl Nic for Verbs {
             sq_psn: own.first_packet,
             max_rd_atomic: own.reads_max,
             timeout: RDMA_ACK_TIMEOUT,
-            // Soft-RoCE takes 7 for "without end".
+            // Not 7, which Soft-RoCE interprets as unlimited.
             retry_cnt: 6,
-            // Without end: a shared receive queue is empty for as long as its thread is busy.
+            // 7 means unlimited: a shared receive queue stays empty while its thread is busy.
             rnr_retry: 7,
             ..ibv_qp_attr::default()
         };
@@ -364,9 +366,10 @@ impl Nic for Verbs {
     unsafe fn poll(&self, queue: Handle, into: &mut Vec<Completion>) {
         let mut polled = [ibv_wc::default(); POLLED_MAX];
         let poll = self.driver().poll_cq.expect(DRIVER);
-        // SAFETY: the trait's contract; the array is as long as is said.
+        // SAFETY: the trait's contract; `polled` has the length that is passed.
         let count = unsafe { poll(raw(queue), POLLED_MAX as c_int, polled.as_mut_ptr()) };
-        // A queue that has failed gives nothing: its pairs stall, and are given up for that.
+        // A failed queue returns no completions. Its pairs then stall and are closed for that
+        // reason.
         into.extend(
             polled[..count.max(0) as usize]
                 .iter()

@@ -1,4 +1,4 @@
-//! What the tests of links share: an authority in a temporary directory, and a node that echoes.
+//! Fixtures for the tests of links: an authority in a temporary directory, and an echoing node.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -96,7 +96,7 @@ async fn echo_request(mut request: Request) {
     match request.read().await {
         Ok((_, FrameKind::Pull, body)) => {
             let chunks: Vec<Bytes> = body.chunks().cloned().collect();
-            // A caller that gave up is part of the tests.
+            // Some tests cancel their calls, so errors are expected.
             let _ = request.answer(FrameKind::Pulled, chunks).await;
         }
         Ok(_) => request.given_up().await,
@@ -104,7 +104,7 @@ async fn echo_request(mut request: Request) {
     }
 }
 
-/// A good call, to see that a link works.
+/// Makes one call and asserts that it is echoed.
 pub async fn check(link: &Link) {
     let body = Bytes::from_static(b"are you there");
     let answer = link
@@ -209,14 +209,14 @@ pub mod raw {
         quinn::Endpoint::server(config, super::loopback()).expect("a free port")
     }
 
-    /// The same, which never answers.
+    /// Like `listener`, and accepts connections but never sends a greeting.
     pub fn server(dir: &Path, alpn: &[u8]) -> quinn::Endpoint {
         let endpoint = listener(dir, alpn);
         let accepting = endpoint.clone();
         tokio::spawn(async move {
             while let Some(incoming) = accepting.accept().await {
                 tokio::spawn(async move {
-                    // Held until the dialer closes it; a failed handshake is the dialer's news.
+                    // Hold the connection until the dialer closes it. The dialer reports failures.
                     if let Ok(connection) = incoming.await {
                         connection.closed().await;
                     }
