@@ -1,7 +1,7 @@
 //! The router: a table's map made ready for the hot path. Key to shard to node, in a few
 //! arithmetic steps and one load.
 //!
-//! Pure: it knows no links, and never changes.
+//! The router does no I/O, holds no links and is immutable.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use mneme_proto::schema::TableSpec;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MapError {
-    /// No archive of a map.
+    /// The bytes are not an archived map.
     #[error(transparent)]
     Codec(#[from] CodecError),
     /// An archive whose contents contradict each other.
@@ -30,42 +30,42 @@ pub enum MapError {
     Content(String),
 }
 
-/// A node as the router names it.
+/// A node's address, state and paths, as the map gives them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NodeRoute {
     pub(crate) id: NodeId,
     pub(crate) incarnation: Incarnation,
     pub(crate) name: Arc<str>,
     pub(crate) address: Arc<str>,
-    /// The catalogue declared it dead.
+    /// Whether the catalogue has declared the node dead.
     pub(crate) dead: bool,
     /// Cost of the `quic` path, as its regions' descriptors say.
     pub(crate) cost: PathCost,
-    /// The `local` path, where its regions have one.
+    /// The `local` path, if the node's regions offer it.
     pub(crate) local: Option<LocalOffer>,
-    /// Cost of READs, where it offers RDMA.
+    /// The cost of READs, if the node offers RDMA.
     pub(crate) rdma: Option<PathCost>,
-    /// Its pools in which other hosts may map regions of this table.
+    /// The node's pools in which other hosts may map regions of this table.
     pub(crate) shared: Vec<PoolOffer>,
 }
 
-/// A node's memory can be mapped by hosts that have its device.
+/// A node's pool that can be mapped by hosts that have its device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PoolOffer {
     pub(crate) pool: PoolId,
-    /// Whether their caches follow the node's stores.
+    /// Whether the caches of other hosts are coherent with the node's stores.
     pub(crate) coherent: bool,
     pub(crate) cost: PathCost,
-    /// Of the table's regions there.
+    /// The size of the table's regions in this pool.
     pub(crate) bytes: u64,
 }
 
-/// A node's memory can be mapped by clients on its host.
+/// A node's offer to let clients on its host map its memory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LocalOffer {
     /// The host's boot id.
     pub(crate) host: Arc<str>,
-    /// What reading mapped rows costs, and mapping them.
+    /// The cost of mapping the rows and of reading them.
     pub(crate) cost: PathCost,
 }
 
@@ -77,10 +77,10 @@ struct ShardRoute {
     epoch: u64,
 }
 
-/// A shard that has no replica at present.
+/// The node index of a shard that currently has no replica.
 pub(crate) const NO_NODE: u32 = u32::MAX;
 
-/// Assumed for a node that says nothing of its paths: a call of a few tens of µs.
+/// The cost assumed for a node that reports none: a call of a few tens of µs.
 const COST_UNKNOWN: PathCost = PathCost {
     fixed_ns: 60_000,
     row_ns: 150,
@@ -92,7 +92,7 @@ const COST_UNKNOWN: PathCost = PathCost {
 /// A map, validated once, in the form that pulls and pushes use.
 #[derive(Debug)]
 pub(crate) struct Router {
-    /// The map as it came: smaller than what it says.
+    /// The archived map as it was received, which is smaller than its decoded form.
     archive: Box<[u8]>,
     pub(crate) cluster: ClusterId,
     pub(crate) table: TableId,
@@ -103,15 +103,15 @@ pub(crate) struct Router {
     /// Answered for absent keys.
     pub(crate) default_row: Vec<u8>,
     dense: Option<DenseLayout>,
-    /// `64 - log2(shards)`, minus the one bit that is shifted before.
+    /// `63 - log2(shards)`. The hash is first shifted by one bit, to avoid a shift by 64.
     hash_shift: u32,
     shards: Vec<ShardRoute>,
-    /// Shards ordered by node, so that those of one node stand together.
+    /// Shard indices ordered by node, so that the shards of one node are adjacent.
     by_rank: Vec<u32>,
     /// The inverse of `by_rank`.
     rank: Vec<u32>,
     pub(crate) nodes: Vec<Arc<NodeRoute>>,
-    /// Whether any of them offers RDMA.
+    /// Whether any node offers RDMA.
     pub(crate) offers_rdma: bool,
 }
 
@@ -123,7 +123,7 @@ impl Router {
         Ok(Self::of(map, archive))
     }
 
-    /// The router of a load: it sends the shards of dead nodes to their stand-ins.
+    /// The router for a load. It routes the shards of dead nodes to their stand-in replicas.
     pub(crate) fn for_load(&self) -> Self {
         let mut map = self.map();
         for shard in &mut map.shards {
@@ -170,7 +170,7 @@ impl Router {
         }
     }
 
-    /// The whole map, for those who want every detail.
+    /// Decodes the full map.
     pub(crate) fn map(&self) -> TableMap {
         codec::decode(&self.archive).expect("it was validated when the router was built")
     }
@@ -195,7 +195,7 @@ impl Router {
         }
     }
 
-    /// The same from the key alone.
+    /// Like `shard_of`, computing `mix64` itself.
     pub(crate) fn shard(&self, key: u64) -> Result<u32, OutOfRange> {
         self.shard_of(key, mix64(key))
     }
@@ -205,13 +205,13 @@ impl Router {
         self.dense.as_ref()
     }
 
-    /// The place of a shard in the order by nodes.
+    /// The position of a shard in `by_rank`, the order by node.
     #[inline]
     pub(crate) fn rank(&self, shard: u32) -> u32 {
         self.rank[shard as usize]
     }
 
-    /// The shard at a place of that order.
+    /// The shard at a position of `by_rank`.
     #[inline]
     pub(crate) fn shard_at(&self, rank: u32) -> u32 {
         self.by_rank[rank as usize]
@@ -228,7 +228,7 @@ impl Router {
         self.nodes.get(self.node_of(shard) as usize)
     }
 
-    /// The shard's primary, for who cannot do without it.
+    /// The shard's primary, or an error if it has none.
     ///
     /// # Errors
     /// [`Refusal::Unavailable`] while the shard has none.
@@ -238,7 +238,7 @@ impl Router {
         })
     }
 
-    /// The node that has all these keys and answers for them, if one does.
+    /// The index of the node that holds all of `keys`, if there is one and it is usable.
     pub(crate) fn node_of_all(&self, keys: &[u64]) -> Option<u32> {
         let node = |&key: &u64| self.shard(key).ok().map(|shard| self.node_of(shard));
         let (first, rest) = keys.split_first()?;
@@ -251,8 +251,8 @@ impl Router {
             .then_some(found)
     }
 
-    /// Whether there is no use in asking a node: mutable rows wait for its lease, while sealed ones
-    /// are served by whoever runs.
+    /// Whether asking a node is pointless. A node that was declared dead has no lease to serve
+    /// mutable rows, but still serves sealed rows if it is running.
     #[inline]
     pub(crate) fn is_dead(&self, node: &NodeRoute) -> bool {
         node.dead && self.generation == TableGeneration(0)
@@ -286,7 +286,8 @@ impl Router {
         all
     }
 
-    /// What a table in this state refuses at once; reads and writes differ in `sealed` only.
+    /// Checks that the table is in a state that is served. `sealed` passes; writers must check for
+    /// it themselves.
     pub(crate) fn check_served(&self) -> Result<(), Refusal> {
         match self.state {
             TableState::Lost => Err(Refusal::TableLost {
@@ -320,7 +321,7 @@ impl From<OutOfRange> for Refusal {
     }
 }
 
-/// Decoding proved structure; this checks what the values say.
+/// Checks that a decoded map is consistent. Decoding has checked only its structure.
 fn check(map: &TableMap) -> Result<(), MapError> {
     let wrong = |why: String| Err(MapError::Content(why));
     let spec = &map.spec;
@@ -343,7 +344,7 @@ fn check(map: &TableMap) -> Result<(), MapError> {
     Ok(())
 }
 
-/// The pool in which each node keeps this table: that of its first region, or its first one.
+/// The pool in which each node keeps this table: that of its first region, else its first pool.
 fn pools_of(map: &TableMap) -> Vec<Option<&Medium>> {
     let mut pools = vec![None; map.nodes.len()];
     for replica in map.shards.iter().flat_map(|shard| &shard.replicas) {
@@ -358,7 +359,8 @@ fn pools_of(map: &TableMap) -> Vec<Option<&Medium>> {
         .collect()
 }
 
-/// The shared pools in which each node keeps this table, as far as their coherence allows it.
+/// For each node, the shared pools that hold this table and whose coherence lets other hosts read
+/// it.
 fn shared_pools_of(map: &TableMap) -> Vec<Vec<PoolOffer>> {
     let mut offers = vec![Vec::<PoolOffer>::new(); map.nodes.len()];
     for replica in map.shards.iter().filter_map(|shard| shard.replicas.first()) {

@@ -4,11 +4,11 @@ use std::ops::Range;
 
 use mneme_proto::engram::EngramSpec;
 
-/// What turns the tokens of a table's texts into its rows.
+/// The parameters that hash a table's token n-grams to row ids.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Hash {
     pad: i64,
-    /// Tokens of each n-gram length; heads of each.
+    /// The n-gram lengths, in tokens. `heads` is the number of heads for each length.
     orders: Vec<usize>,
     heads: usize,
     layers: Vec<Layer>,
@@ -23,13 +23,13 @@ struct Layer {
 }
 
 impl Hash {
-    /// Takes the numbers of a validated spec over.
+    /// Builds the hash from a spec that has been validated.
     pub fn new(spec: &EngramSpec) -> Self {
         let mut first_row = 0;
         let layers = spec.layers.iter().map(|layer| {
             let primes = layer.primes.iter().flatten();
             let heads = primes.zip(&layer.offsets);
-            // Validated: a prime is at most the rows of a table.
+            // The cast is safe: validation bounds each prime by the table's row count.
             let heads = heads.map(|(&prime, offset)| (prime as i64, first_row + offset));
             let heads = heads.collect();
             first_row += layer.rows;
@@ -52,12 +52,13 @@ impl Hash {
         self.orders.len() * self.heads
     }
 
-    /// Tokens before one that its rows depend on.
+    /// How many preceding tokens the rows of a token depend on.
     pub fn past(&self) -> usize {
         self.orders.last().map_or(0, |longest| longest - 1)
     }
 
-    /// The layers that are meant: one by its number in the model, or all.
+    /// The indices of the selected layers: the one with this number in the model, or all for
+    /// `None`. Returns `None` if there is no such layer.
     pub fn layers(&self, layer: Option<u32>) -> Option<Range<usize>> {
         let Some(layer) = layer else {
             return Some(0..self.layers.len());
@@ -71,8 +72,8 @@ impl Hash {
         self.layers.iter().map(|layer| layer.layer)
     }
 
-    /// Appends the rows of `tokens[first..]` in one layer, token after token, head after head. No
-    /// n-gram reaches over a negative id: it and all before it count as the pad id.
+    /// Appends the row ids of `tokens[first..]` in one layer, ordered by token, then by head. An
+    /// n-gram does not extend across a negative id: that id and all before it count as the pad id.
     pub fn append(&self, layer: usize, tokens: &[i64], first: usize, rows: &mut Vec<u64>) {
         let Layer {
             multipliers, heads, ..
@@ -110,7 +111,7 @@ mod tests {
         (spec, golden)
     }
 
-    /// Rows of all tokens in one layer, counted within the layer.
+    /// The row ids of `tokens[first..]` in one layer, relative to the layer's first row.
     fn rows(spec: &EngramSpec, layer: usize, tokens: &[i64], first: usize) -> Vec<u64> {
         let mut rows = Vec::new();
         Hash::new(spec).append(layer, tokens, first, &mut rows);
@@ -118,7 +119,7 @@ mod tests {
         rows.iter().map(|row| row - before).collect()
     }
 
-    /// B035: every vector of the reference, whole and token by token with its past.
+    /// Checks every reference vector, both as a whole text and one token at a time.
     #[test]
     fn rows_are_the_golden_ones() {
         for which in ["demo", "v41"] {
@@ -143,7 +144,7 @@ mod tests {
         }
     }
 
-    /// B035: a negative id is a position without a token, and nothing before it is looked at.
+    /// A negative id marks a position without a token, and n-grams ignore everything before it.
     #[test]
     fn no_n_gram_reaches_over_a_negative_id() {
         let (spec, _) = golden("demo");
@@ -155,13 +156,13 @@ mod tests {
         for image in [-1, -2, i64::MIN] {
             assert_eq!(rows(&spec, 0, &[5, image, 9], 0), wanted.concat());
         }
-        // Nothing of the text may be left of the one that is asked for.
+        // The same holds when the negative id is in the context, or is the only token.
         assert_eq!(rows(&spec, 0, &[5, -1, 9], 2), wanted[2]);
         assert_eq!(rows(&spec, 0, &[-1], 0), wanted[1]);
     }
 
     proptest! {
-        /// Texts between images have the rows that they have alone, whatever the order.
+        /// Texts separated by images have the same rows as each has on its own.
         #[test]
         fn images_part_a_text_in_texts(
             texts in prop::collection::vec(prop::collection::vec(0i64..99_092, 0..6), 1..5),

@@ -16,10 +16,9 @@
 //! # }
 //! ```
 //!
-//! The numbers that make row ids of tokens come with the table's map ([`mneme_proto::engram`]);
-//! `hash` applies them. Rows are pulled as any others are: one that several tokens share travels
-//! once and is delivered to each. Buffers are kept for the next call, so that none is allocated
-//! for a row.
+//! The hash parameters come with the table's map ([`mneme_proto::engram`]), and `hash` applies
+//! them. The rows are then pulled like any others: a row that several tokens share is transferred
+//! once and copied to each. Buffers are reused between calls, so nothing is allocated per row.
 
 mod hash;
 mod ticket;
@@ -43,9 +42,10 @@ use crate::table::Table;
 use hash::Hash;
 use vocabulary::is_unknown;
 
-/// Tokens of one text whose rows are wanted, behind those that only complete their n-grams. Ids
-/// above the table's vocabulary are refused. A negative id marks a position without a token, such
-/// as an image's: no n-gram reaches over it, and it has the rows of the pad id.
+/// The tokens of one text whose rows are wanted, preceded by the context for their n-grams.
+///
+/// Ids beyond the table's vocabulary are refused. A negative id marks a position without a token,
+/// such as an image. No n-gram extends across it, and it gets the rows of the pad id.
 #[derive(Debug, Clone, Copy)]
 pub struct Tokens<'a> {
     ids: &'a [i64],
@@ -59,8 +59,8 @@ impl<'a> Tokens<'a> {
         Self { ids, first: 0 }
     }
 
-    /// The last `count` tokens of a text, as a decoding step needs them. Of the tokens before them
-    /// as many matter as the longest n-gram has; more do no harm.
+    /// The last `count` tokens of a text, as a decoding step needs them. The earlier tokens are
+    /// context. Only as many as the longest n-gram needs are read, so `ids` may be the whole text.
     #[must_use]
     pub const fn last(ids: &'a [i64], count: usize) -> Self {
         Self {
@@ -74,13 +74,13 @@ impl<'a> Tokens<'a> {
     }
 }
 
-/// How rows stand in a buffer: by layer, in it by token, in it by head, lower orders first.
+/// The layout of rows in a buffer: by layer, then by token, then by head (lower orders first).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Shape {
     /// Layers that were asked for, in the table's order.
     pub layers: usize,
-    /// Tokens, text after text.
+    /// Tokens of all texts, in the order of the texts.
     pub tokens: usize,
     /// Heads of all orders.
     pub heads: usize,
@@ -89,31 +89,31 @@ pub struct Shape {
 }
 
 impl Shape {
-    /// Rows in all.
+    /// The total number of rows.
     #[must_use]
     pub const fn rows(&self) -> usize {
         self.layers * self.tokens * self.heads
     }
 
-    /// Bytes in all.
+    /// The total number of bytes.
     #[must_use]
     pub const fn bytes(&self) -> usize {
         self.rows() * self.row_bytes
     }
 }
 
-/// Rows of a table by the tokens of a text. Clones are cheap and share their buffers.
+/// Looks up a table's rows by the tokens of a text. Clones are cheap and share their buffers.
 #[derive(Debug, Clone)]
 pub struct Engram {
     table: Table,
     hash: Arc<Hash>,
     vocabulary: Vocabulary,
-    /// How many token ids there are, and what says so.
+    /// The number of valid token ids, and where that limit comes from, for error messages.
     known: (u64, &'static str),
     spare: Arc<Mutex<Vec<Buffers>>>,
 }
 
-/// What a lookup works with. Kept for the next one.
+/// The working buffers of one lookup. They are reused by later lookups.
 #[derive(Debug, Default)]
 struct Buffers {
     compressed: Vec<i64>,
@@ -123,10 +123,11 @@ struct Buffers {
 }
 
 impl Table {
-    /// The table's rows by tokens. `vocabulary` says what the token ids are.
+    /// Returns a handle that looks up this table's rows by tokens. `vocabulary` says how the
+    /// caller's token ids are to be interpreted.
     ///
     /// # Errors
-    /// The table has no Engram numbers, or was made with another vocabulary map.
+    /// If the table has no Engram hash parameters, or was created with another vocabulary map.
     pub fn engram(&self, vocabulary: Vocabulary) -> Result<Engram, ClientError> {
         let spec = self.spec();
         let numbers: &EngramSpec = spec.engram.as_ref().ok_or_else(|| {
@@ -136,7 +137,7 @@ impl Table {
             );
             Refusal::from(SchemaError::new("engram", why))
         })?;
-        // The arithmetic relies on it, whatever the catalogue has sent.
+        // Validate again: the hash relies on these bounds, whatever the catalogue has sent.
         numbers.validate(numbers.rows()).map_err(Refusal::from)?;
         vocabulary.check(numbers)?;
         Ok(Engram {
@@ -156,8 +157,8 @@ impl Engram {
         &self.table
     }
 
-    /// How the rows of these tokens stand in a buffer, in one layer (by its number in the model) or
-    /// in all.
+    /// The layout of these tokens' rows in a buffer. `layer` selects one layer by its number in the
+    /// model; `None` selects all.
     ///
     /// # Errors
     /// The table has no such layer.
@@ -189,8 +190,8 @@ impl Engram {
         Ok(buffers.ids)
     }
 
-    /// Pulls the rows of these tokens into `out`, which takes [`Shape::bytes`]. For a caller that
-    /// has nothing else to do meanwhile.
+    /// Pulls the rows of these tokens into `out`, which must be [`Shape::bytes`] long. Use this
+    /// instead of `prefetch` if the caller has nothing else to do meanwhile.
     ///
     /// # Errors
     /// As [`Engram::row_ids`] and [`Table::pull`].
@@ -213,11 +214,11 @@ impl Engram {
         pulled.map(|()| shape)
     }
 
-    /// Begins to fetch the rows of these tokens and returns at once; the ticket delivers them. A
-    /// ticket that is dropped takes the fetch back.
+    /// Starts fetching the rows of these tokens and returns at once. The ticket delivers the rows;
+    /// dropping it cancels the fetch.
     ///
     /// # Errors
-    /// As [`Engram::row_ids`]; what befalls the fetch is told by the ticket.
+    /// As [`Engram::row_ids`]. Errors of the fetch itself are returned by the ticket.
     ///
     /// # Panics
     /// Outside a tokio runtime.
@@ -246,7 +247,7 @@ impl Engram {
             statuses,
             ..
         } = buffers;
-        // A long past costs nothing: only the n-grams' own tokens are looked at.
+        // Only the context that the n-grams need is read, so a long text costs nothing extra.
         let past = |text: &Tokens<'_>| text.first.min(self.hash.past());
         for (number, text) in texts.iter().enumerate() {
             self.check(text, text.first - past(text), number)?;
@@ -265,7 +266,7 @@ impl Engram {
         Ok(shape)
     }
 
-    /// Refuses ids that no row was trained with: hashing would bring a row for them as well.
+    /// Refuses ids outside the vocabulary. They would hash to a row that was not trained for them.
     fn check(&self, text: &Tokens<'_>, from: usize, number: usize) -> Result<(), ClientError> {
         let (known, why) = self.known;
         let mut ids = text.ids[from..].iter();

@@ -1,4 +1,4 @@
-//! Rows on their way: asked for now, taken when the model needs them.
+//! Prefetch tickets: rows that are requested early and collected when the model needs them.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::error::{ClientError, NodeFault};
 use crate::options::PullOptions;
 use crate::task::OwnTask;
 
-/// Rows that are being fetched; dropping it takes the fetch back.
+/// A prefetch in progress. Dropping the ticket cancels the fetch.
 #[derive(Debug)]
 pub struct Ticket {
     engram: Engram,
@@ -22,7 +22,7 @@ type Fetched = (Buffers, Result<(), ClientError>);
 
 #[derive(Debug)]
 enum Fetch {
-    /// The path did not have to wait.
+    /// The fetch completed without waiting.
     Done(Fetched),
     /// A task waits for the answers.
     Waiting {
@@ -45,8 +45,8 @@ async fn fetch(engram: Engram, mut buffers: Buffers) -> Fetched {
 }
 
 impl Ticket {
-    /// Takes the first step here, so that the frames are written (or, by a path that waits for
-    /// nobody, the rows are there) before the caller goes on; a task does the rest.
+    /// Polls the fetch once on the caller's thread, so that the requests are written before the
+    /// caller continues. A read from mapped memory even completes here. A task does the rest.
     pub(super) fn begin(engram: Engram, shape: Shape, buffers: Buffers) -> Self {
         let mut fetching = Box::pin(fetch(engram.clone(), buffers));
         let fetch = match fetching.as_mut().now_or_never() {
@@ -70,13 +70,14 @@ impl Ticket {
         }
     }
 
-    /// How the rows will stand in the buffer.
+    /// The layout that the rows will have in the buffer.
     #[must_use]
     pub const fn shape(&self) -> Shape {
         self.shape
     }
 
-    /// What closes when the fetch has ended, for whoever must drive the runtime until then.
+    /// Takes a channel that closes when the fetch ends, for callers that must drive the runtime
+    /// until then.
     pub(crate) fn take_ended(&mut self) -> Option<oneshot::Receiver<()>> {
         match &mut self.fetch {
             Fetch::Done(_) => None,
@@ -84,12 +85,12 @@ impl Ticket {
         }
     }
 
-    /// Waits for the rows and copies them into `out`, which takes [`Shape::bytes`]: at most
-    /// `within` from now, else as long as the client's deadline lets a pull take.
+    /// Waits for the rows and copies them into `out`, which must be [`Shape::bytes`] long. Waits at
+    /// most `within`, or with `None` until the client's deadline for pulls.
     ///
     /// # Errors
-    /// [`ClientError::Prefetch`] when they are late, and then they are given up; what a pull ends
-    /// with.
+    /// [`ClientError::Prefetch`] if the rows are late, which also cancels the fetch. Otherwise the
+    /// errors of a pull, including an `out` of the wrong length.
     pub async fn wait_into(
         self,
         out: &mut [u8],

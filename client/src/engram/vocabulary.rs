@@ -1,4 +1,4 @@
-//! The vocabulary map: a tokenizer's ids to those that are hashed.
+//! The vocabulary map, which compresses a tokenizer's ids to the ids that are hashed.
 
 use std::sync::Arc;
 
@@ -6,29 +6,29 @@ use mneme_proto::engram::{EngramSpec, VocabularyDigest};
 
 use crate::error::ClientError;
 
-/// What the token ids are that a caller brings.
+/// How the caller's token ids are to be interpreted.
 #[derive(Debug, Clone, Default)]
 pub enum Vocabulary {
-    /// Those of a table without a vocabulary map: hashed without being compressed.
+    /// The table has no vocabulary map, and ids are hashed as they are.
     #[default]
     Plain,
-    /// A tokenizer's; entry `i` of the map is what id `i` is compressed to. It must be the one that
-    /// the table was made with. Negative ids stay negative, and so do negative entries: both are
-    /// positions without a token.
+    /// The ids are a tokenizer's, and entry `i` of the map is the compressed id of token `i`. The
+    /// map must be the one that the table was created with. Negative ids and negative entries both
+    /// mark positions without a token.
     Map(Arc<[u64]>),
-    /// The caller has compressed them already.
+    /// The table has a vocabulary map, and the caller has already applied it to the ids.
     Compressed,
 }
 
-/// Whether no row was trained with this id: it is above those of the vocabulary. Negative ones mark
-/// positions without a token.
+/// Whether `id` is beyond a vocabulary of `known` ids. Negative ids are valid: they mark positions
+/// without a token.
 pub(super) fn is_unknown(id: i64, known: u64) -> bool {
     u64::try_from(id).is_ok_and(|id| id >= known)
 }
 
 impl Vocabulary {
-    /// Checks that the table's rows were trained with ids like these: with others each lookup would
-    /// bring rows, and all of them wrong.
+    /// Checks that this vocabulary is the one that the table was trained with. With another one,
+    /// every lookup would succeed and return wrong rows.
     pub(super) fn check(&self, spec: &EngramSpec) -> Result<(), ClientError> {
         let told = |of: &VocabularyDigest| format!("{} ids, digest {:016x}", of.tokens, of.digest);
         let wrong = |what, found, wanted| Err(ClientError::shape(what, found, wanted));
@@ -58,7 +58,7 @@ impl Vocabulary {
         }
     }
 
-    /// How many ids a caller may bring, from 0 on, and what gives that number.
+    /// The number of valid token ids, and where that limit comes from, for error messages.
     pub(super) fn ids(&self, spec: &EngramSpec) -> (u64, &'static str) {
         match self {
             Self::Map(map) => (map.len() as u64, "the length of its vocabulary map"),
@@ -66,14 +66,14 @@ impl Vocabulary {
         }
     }
 
-    /// The ids to hash: `tokens`, or what is put into `scratch`. None of them is above
-    /// [`Vocabulary::ids`].
+    /// Returns the ids to hash: `tokens` itself, or their compressed ids in `scratch`. All tokens
+    /// must be below the limit of [`Vocabulary::ids`].
     pub(super) fn compress<'a>(&self, tokens: &'a [i64], scratch: &'a mut Vec<i64>) -> &'a [i64] {
         let Self::Map(map) = self else {
             return tokens;
         };
         scratch.clear();
-        // Entries were checked at opening: they are below the vocabulary's size, or negative.
+        // `check` has verified that every entry is below the vocabulary's size, or negative.
         let compressed = |&token| usize::try_from(token).map_or(token, |at| map[at] as i64);
         scratch.extend(tokens.iter().map(compressed));
         scratch

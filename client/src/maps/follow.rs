@@ -1,10 +1,11 @@
-//! When a table's map is asked for after the catalogue has announced a change.
+//! Decides when to request a table's map after the catalogue has announced a change.
 //!
-//! An announcement is made once, and what it announces may take long to get: after a publish all
-//! clients ask at the same time. So a client asks again, after pauses that grow and are jittered,
-//! until its map has the announced revision.
+//! A change is announced only once, and fetching the map may fail: after a publish all clients ask
+//! at the same time. A client therefore retries, with exponential backoff and jitter, until its map
+//! has the announced revision.
 //!
-//! Pure: whoever asks hands in what came and the chance, and keeps the pauses.
+//! This is a pure state machine: the caller supplies results and random numbers, and does the
+//! waiting.
 
 use std::time::Duration;
 
@@ -13,14 +14,14 @@ use mneme_proto::ids::Revision;
 use crate::limits::{FOLLOW_PAUSE_FIRST, FOLLOW_PAUSE_MAX};
 use crate::retry::jittered;
 
-/// What is announced of one table, and how it is got.
+/// The latest announced revision of one table, and the state of the retries to fetch it.
 #[derive(Debug, Default)]
 pub(crate) struct Following {
     announced: Revision,
-    /// Whether somebody asks for it, or pauses.
+    /// Whether a task is fetching the map or pausing between attempts.
     running: bool,
     failures: u32,
-    /// Whether the last question failed, and its pause is still to come.
+    /// Whether the last request failed, so that the next step is a pause.
     rests: bool,
 }
 
@@ -29,15 +30,15 @@ pub(crate) struct Following {
 pub(crate) enum Next {
     /// Ask for the map.
     Ask,
-    /// Wait so long, then come back.
+    /// Wait this long, then call `next` again.
     Pause(Duration),
     /// The map has the announced revision.
     Done,
 }
 
 impl Following {
-    /// The table changed at `revision`. Returns whether nobody asks for its map yet: then the
-    /// caller begins to.
+    /// Records that the table changed at `revision`. Returns true if no task is fetching its map
+    /// yet; the caller must then start one.
     pub(crate) fn announce(&mut self, revision: Revision) -> bool {
         self.announced = self.announced.max(revision);
         !std::mem::replace(&mut self.running, true)
@@ -60,13 +61,13 @@ impl Following {
         Next::Pause(jittered(full, chance))
     }
 
-    /// The map did not come, or is an older one.
+    /// Records that a request failed or returned no newer map.
     pub(crate) fn failed(&mut self) {
         self.failures += 1;
         self.rests = true;
     }
 
-    /// The map is not to be had any more: the table is gone.
+    /// Stops following, because the table is gone.
     pub(crate) fn stop(&mut self) {
         *self = Self::default();
     }
@@ -89,7 +90,7 @@ mod tests {
         assert!(following.announce(Revision(5)));
         assert_eq!(following.next(Revision(3), 0.5), Next::Ask);
         assert!(!following.announce(Revision(7)), "somebody asks already");
-        // What was asked for before the second announcement is too old.
+        // A map requested before the second announcement is too old.
         assert_eq!(following.next(Revision(5), 0.5), Next::Ask);
         assert_eq!(following.next(Revision(7), 0.5), Next::Done);
         assert!(!following.announce(Revision(6)) || following.next(Revision(7), 0.5) == Next::Done);
@@ -115,8 +116,8 @@ mod tests {
         }
     }
 
-    /// 2,000 clients hear of a publish at once, and the catalogue sends 100 maps a second: all of
-    /// them have the new map in the end, on a virtual clock.
+    /// On a virtual clock, 2,000 clients learn of a publish at once, and the catalogue serves 100
+    /// maps a second. Every client eventually gets the new map.
     #[test]
     fn every_client_has_the_new_map_though_most_questions_fail() {
         let mut rng = SmallRng::seed_from_u64(7);
@@ -128,7 +129,7 @@ mod tests {
             assert!(following.announce(Revision(2)));
             due.push(Reverse((Duration::ZERO, at)));
         }
-        // When the catalogue has sent what it will; it drops questions that were given up.
+        // `busy_until` is when the catalogue's queue is empty. It drops requests that time out.
         let (mut busy_until, mut last) = (Duration::ZERO, Duration::ZERO);
         while let Some(Reverse((now, at))) = due.pop() {
             let (following, have) = &mut clients[at];

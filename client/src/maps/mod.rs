@@ -1,11 +1,12 @@
-//! The map cache: one router per table, replaced whole, refreshed by one caller for all.
+//! The map cache: one router per table. A router is replaced as a whole, and concurrent callers
+//! share one refresh.
 //!
-//! * [`follow`]: when a map is asked for that the catalogue has announced.
-//! * [`watch`]: hears what the catalogue announces.
+//! * [`follow`]: decides when to request a map after a change was announced.
+//! * [`watch`]: receives the catalogue's announcements.
 //! * [`nodes`]: control requests to the nodes of a table.
 //!
-//! A map is never trusted more than a node: calls go on with the cached one, and a refusal has it
-//! refreshed (I-9).
+//! A node's answer takes precedence over the map: calls use the cached map, and a node's refusal
+//! triggers a refresh (I-9).
 
 mod follow;
 pub(crate) mod nodes;
@@ -30,16 +31,16 @@ use crate::retry::wants_new_map;
 use crate::router::Router;
 use follow::{Following, Next};
 
-/// The map of one table, as this client has it.
+/// This client's cached map of one table.
 #[derive(Debug)]
 pub(crate) struct CachedMap {
     pub(crate) cluster: Arc<ClusterLinks>,
     router: ArcSwap<Router>,
-    /// Held while a newer map is asked for.
+    /// Held while a newer map is being fetched.
     refreshing: Mutex<()>,
-    /// Whether a refresh beside the calls is under way.
+    /// Whether a background refresh is running.
     soon: AtomicBool,
-    /// What the catalogue has announced of it.
+    /// The announced revision that the map must still reach.
     following: std::sync::Mutex<Following>,
 }
 
@@ -65,7 +66,7 @@ impl CachedMap {
         Arc::ptr_eq(&self.router.load(), router)
     }
 
-    /// A router newer than `seen`. Of many callers one asks, and all get what came.
+    /// Returns a router that replaces `seen`. Concurrent callers share one request.
     pub(crate) async fn refresh(
         &self,
         seen: &Arc<Router>,
@@ -80,10 +81,11 @@ impl CachedMap {
         self.fetch_locked(deadline).await
     }
 
-    /// A router that knows all that the catalogue had done when this was called. An answer to
-    /// another caller may be older.
+    /// Fetches a router that reflects everything the catalogue had done before this call. `refresh`
+    /// is not enough for that, since it may return the answer to an earlier request.
     pub(crate) async fn fetch(&self, deadline: Instant) -> Result<Arc<Router>, ClientError> {
-        // In turn: a second copy of this map that came later would void the READs under way.
+        // Serialize with other refreshes: a second copy of the same map, stored later, would
+        // invalidate the RDMA READs in flight.
         let held = timeout_at(deadline.into(), self.refreshing.lock()).await;
         let _held = held.map_err(|_| self.cluster.silent_catalogue("another call's map"))?;
         self.fetch_locked(deadline).await
@@ -100,7 +102,7 @@ impl CachedMap {
         Ok(self.store(Router::new(&map)?))
     }
 
-    /// Takes a map over, unless a newer one is there. Returns the router to use.
+    /// Stores `router` unless the cached one is newer. Returns the router to use.
     pub(crate) fn store(&self, router: Router) -> Arc<Router> {
         let made = Arc::new(router);
         self.router.rcu(|current| {
@@ -110,7 +112,7 @@ impl CachedMap {
         self.router()
     }
 
-    /// Has the map brought to an announced revision, beside the calls, however long that takes.
+    /// Brings the map up to an announced revision in the background, retrying as long as needed.
     pub(crate) fn follow(self: &Arc<Self>, revision: Revision) {
         if self.router().revision < revision && self.following().announce(revision) {
             self.cluster.runtime.spawn(follow(Arc::downgrade(self)));
@@ -123,7 +125,7 @@ impl CachedMap {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has the map looked at beside the calls, at most once at a time.
+    /// Starts a background refresh, unless one is running.
     pub(crate) fn refresh_soon(self: &Arc<Self>, seen: &Arc<Router>) {
         if self.soon.swap(true, Ordering::Relaxed) {
             return;
@@ -162,14 +164,14 @@ impl CachedMap {
                 from: router.revision,
                 wait_ms,
             };
-            // Whatever it says, the map is looked at again.
+            // Refresh the map whatever the watch returns.
             let looked = async {
                 self.cluster.ask(watch, deadline).await?;
                 self.refresh(&router, deadline).await
             };
             match looked.await {
                 Ok(fresh) => (router, answered) = (fresh, true),
-                // The time went on the table, not on the catalogue.
+                // The catalogue did answer, so it is the table that is late.
                 Err(error) if answered && error.is_deadline() => break,
                 Err(error) => return Err(error),
             }
@@ -177,7 +179,8 @@ impl CachedMap {
         Ok(router)
     }
 
-    /// A router of a table that is served; the catalogue is asked only if `router` is not.
+    /// Returns a router of the table in a state that is served. Asks the catalogue only if `router`
+    /// is in another state.
     pub(crate) async fn served(
         &self,
         router: Arc<Router>,
@@ -194,11 +197,12 @@ impl CachedMap {
         Ok(fresh)
     }
 
-    /// After a try that failed: the map to go on with. A fault that a new map may cure waits for
-    /// it; a node that is silent only has it looked at beside (I-9).
+    /// Returns the map to retry with after a failed attempt. If a new map may cure one of the
+    /// faults, this waits for the refresh. Otherwise, as for a silent node, it refreshes in the
+    /// background (I-9).
     ///
     /// # Errors
-    /// What makes further tries useless: the table is gone, or its rows are lost.
+    /// A refusal that makes retries useless: the table is gone, or its rows are lost.
     pub(crate) async fn after_faults<'a>(
         self: &Arc<Self>,
         router: &Arc<Router>,
@@ -225,7 +229,7 @@ impl CachedMap {
     }
 }
 
-/// Asks for a table's map until that has what was announced, while anybody uses the table.
+/// Requests a table's map until it has the announced revision, or the table handle is dropped.
 async fn follow(map: Weak<CachedMap>) {
     while let Some(map) = map.upgrade() {
         let seen = map.router();
@@ -242,7 +246,7 @@ async fn follow(map: Weak<CachedMap>) {
                 let mut following = map.following();
                 match asked {
                     Ok(fresh) if fresh.revision > seen.revision => {}
-                    // The table is gone, or this client's grant: calls find out by themselves.
+                    // The table was dropped or the grant revoked. Calls will report that.
                     Err(ClientError::Refused(refusal)) if !refusal.is_transient() => {
                         return following.stop();
                     }

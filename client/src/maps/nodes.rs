@@ -67,7 +67,7 @@ impl CachedMap {
         }
     }
 
-    /// A request that may be repeated, since a node does it once.
+    /// Like `ask_node`, with retries. The request must be idempotent at the node.
     async fn ask_node_again(
         &self,
         route: &Arc<NodeRoute>,
@@ -78,7 +78,7 @@ impl CachedMap {
         budget.earn();
         let mut tries = Tries::new(until);
         loop {
-            // The work may take long, so every try may take all of the time.
+            // The node's work may be slow, so each attempt may use all the remaining time.
             tries.begin(Instant::now());
             let error = match self.ask_node(route, request, until).await {
                 Ok(answer) => return Ok(answer),
@@ -97,7 +97,7 @@ impl CachedMap {
     }
 }
 
-/// A node answered something else than was asked.
+/// The error for an answer of the wrong kind.
 pub(crate) fn unexpected(route: &NodeRoute, answer: &NodeResponse) -> ClientError {
     ClientError::unexpected(format!("node '{}'", route.name), answer)
 }

@@ -10,11 +10,11 @@ use tokio::time::sleep;
 use crate::limits::{CONNECT_TIMEOUT, WATCH_PAUSE, WATCH_WAIT_MS};
 use crate::router::Router;
 
-/// What has changed up to a revision.
+/// The changes that the catalogue reported, up to a revision.
 #[derive(Debug)]
 pub(crate) struct Announcement {
     pub(crate) revision: Revision,
-    /// `None`: the catalogue does not remember it all.
+    /// `None` if the catalogue has compacted its history, so that anything may have changed.
     changes: Option<Vec<Change>>,
 }
 
@@ -30,7 +30,7 @@ impl Announcement {
     }
 }
 
-/// Watches the catalogue for changes and hands them to `announce`. Its task ends it.
+/// Watches the catalogue and passes each change to `announce`. Runs until its task is aborted.
 pub(crate) async fn watch(
     catalogue: CatalogueLink,
     mut from: Revision,

@@ -1,5 +1,5 @@
-//! The client's RDMA device, and what it has for all nodes together. Each part is made when it is
-//! first needed, which blocks; a part that could not be made is tried again the next time.
+//! The client's RDMA device, and the resources on it that all nodes share. Each resource is created
+//! on first use, which blocks. If that fails, the next use tries again.
 
 use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,21 +14,21 @@ use tokio::runtime::Handle;
 
 use crate::config::ClientConfig;
 
-/// What a client has done over RDMA.
+/// A client's RDMA statistics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
 pub struct RdmaStats {
-    /// Rows that READs have brought.
+    /// Rows fetched by one-sided READs.
     pub rows_read: u64,
-    /// READs that brought a torn row, or another key's. A frame then fetched the row.
+    /// READs that returned a torn row or another key's row. The row was then fetched by frame.
     pub rows_rejected: u64,
     /// Frames that were answered over RDMA.
     pub frames: u64,
-    /// Set-ups and calls that RDMA failed, so that another path was taken.
+    /// Set-ups and calls that failed over RDMA and fell back to another path.
     pub fallbacks: u64,
 }
 
-/// The same, while it is counted.
+/// The live counters behind `RdmaStats`.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) rows_read: AtomicU64,
@@ -41,12 +41,13 @@ pub(crate) struct Counts {
 pub(crate) struct Adapter {
     rdma: Rdma,
     busy_poll: Duration,
-    /// Of the I/O threads, or the callers' one. Each has a reader and a port for frames.
+    /// The runtimes of the I/O threads, or else the callers' runtime. Each gets a `Reader` and a
+    /// `FramePort`.
     runtimes: Vec<Handle>,
     parts: Mutex<Parts>,
     /// Buffers that callers have registered.
     landings: ArcSwap<Vec<Weak<Landing>>>,
-    /// Whether it is turned off, or the host was found to have no device.
+    /// Whether RDMA is turned off, or the host was found to have no device.
     is_absent: AtomicBool,
     has_warned: AtomicBool,
     pub(crate) counts: Counts,
@@ -88,7 +89,7 @@ impl Adapter {
         Ok((parts.domain.insert(device?.domain()?).clone(), parts))
     }
 
-    /// A pair for READs on each runtime.
+    /// Creates one queue pair for READs on each runtime.
     pub(crate) fn read_pairs(&self) -> Result<Vec<Unconnected<ReadPair>>, RdmaError> {
         let (domain, mut parts) = self.open()?;
         for runtime in &self.runtimes[parts.readers.len()..] {
@@ -99,7 +100,7 @@ impl Adapter {
         parts.readers.iter().map(Reader::pair).collect()
     }
 
-    /// A pair for frames on each runtime.
+    /// Creates one queue pair for frames on each runtime.
     pub(crate) fn frame_pairs(&self) -> Result<Vec<Unconnected<FramePair>>, RdmaError> {
         let (domain, mut parts) = self.open()?;
         for runtime in &self.runtimes[parts.ports.len()..] {
@@ -110,7 +111,7 @@ impl Adapter {
         parts.ports.iter().map(FramePort::pair).collect()
     }
 
-    /// Has READs land in `memory` for as long as the result lives.
+    /// Registers `memory`, so that READs write into it directly for as long as the result lives.
     pub(crate) fn register(&self, memory: Memory) -> Result<Arc<Landing>, RdmaError> {
         let domain = self.open()?.0;
         let landing = Arc::new(Landing::new(&domain, memory)?);
@@ -129,12 +130,12 @@ impl Adapter {
             .find(|landing| landing.offset_of(rows).is_some())
     }
 
-    /// Counts a call that goes on by another path.
+    /// Counts a call that falls back to another path.
     pub(crate) fn fell_back(&self) {
         self.counts.fallbacks.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts a set-up that failed. Only the first is a warning.
+    /// Counts and logs a failed set-up. Only the first is logged as a warning.
     pub(crate) fn cannot(&self, node: &str, why: impl Display) {
         self.fell_back();
         match self.has_warned.swap(true, Ordering::Relaxed) {

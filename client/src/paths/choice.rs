@@ -1,31 +1,32 @@
-//! Which path a call takes: the cheapest that is healthy and inside the caller's deadline
-//! (DESIGN 7).
+//! Chooses the path of a call: the cheapest one that is healthy and meets the caller's deadline.
 //!
-//! Pure: costs, times and what became of calls are handed in, in nanoseconds. Three rules:
+//! This module is pure: the caller supplies costs, times (in nanoseconds) and outcomes. There are
+//! three rules:
 //!
-//! * *Set-up is paid from what it saves.* A path that is not set up yet counts with its set-up,
-//!   less what it would have spared the calls until now. One small pull connects nothing more
-//!   than it must; whoever goes on pulling pays the set-up once, at the latest when it would have
-//!   been worth it from the start. A large call may be worth it alone.
+//! * *Set-up is amortized.* A path that is not set up is charged its set-up cost, minus what it
+//!   would have saved on the calls so far. One small pull therefore sets up nothing extra, while a
+//!   client that keeps pulling pays the set-up once the missed savings cover it. A single large
+//!   call may justify it alone.
 //! * *Hysteresis.* Another path must be a fifth cheaper than the one that was taken last.
-//! * *Circuit breaker.* A path that failed rests, longer after each failure; then one call probes
-//!   it. A call is never refused unheard: where all rest, the one that rests shortest is taken.
+//! * *Circuit breaker.* A path that failed is suspended, for longer after each failure, and is then
+//!   probed by one call. A call always gets a path: if all are suspended, it takes the one whose
+//!   suspension ends first.
 
 use mneme_proto::map::PathKind;
 
 use crate::limits::{PATH_REST_FIRST, PATH_REST_MAX};
 
-/// One way to what a call wants.
+/// The estimated cost of one path for one call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PathEstimate {
     pub(crate) path: PathKind,
-    /// What this call would take, by what was observed or else predicted.
+    /// The expected time of this call: from observations if there are any, otherwise predicted.
     pub(crate) call_ns: u64,
-    /// What has to be done before; 0 for a path that is set up.
+    /// The time to set the path up; 0 if it is already set up.
     pub(crate) setup_ns: u64,
 }
 
-/// The state of the choice among the paths to one place.
+/// The state of the choice among the paths to one destination.
 #[derive(Debug, Default)]
 pub(crate) struct Chooser {
     taken: Option<PathKind>,
@@ -34,11 +35,11 @@ pub(crate) struct Chooser {
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Known {
-    /// What calls would have taken less by this path since it was last set up.
+    /// The time that this path would have saved on earlier calls, had it been set up.
     spared_ns: u64,
     /// Failures since the last call that worked.
     failures: u32,
-    /// With failures: when the next call may probe it.
+    /// After a failure: the time from which a call may probe the path.
     probe_ns: u64,
 }
 
@@ -47,7 +48,7 @@ impl Known {
         self.failures == 0 || now_ns >= self.probe_ns
     }
 
-    /// Keeps others away: after a failure, and while one call probes.
+    /// Suspends the path: after a failure, and while one call probes it.
     fn rest(&mut self, now_ns: u64) {
         let longer = PATH_REST_FIRST.saturating_mul(1 << self.failures.saturating_sub(1).min(16));
         self.probe_ns = now_ns + longer.min(PATH_REST_MAX).as_nanos() as u64;
@@ -55,7 +56,8 @@ impl Known {
 }
 
 impl Chooser {
-    /// Chooses among `ways` for a call that has `left_ns` until its deadline. None of no ways.
+    /// Chooses among `ways` for a call with `left_ns` until its deadline. `None` if `ways` is
+    /// empty.
     pub(crate) fn choose(
         &mut self,
         ways: &[PathEstimate],
@@ -66,20 +68,20 @@ impl Chooser {
         for way in ways {
             let known = &mut self.by_path[way.path as usize];
             known.spared_ns = if way.setup_ns == 0 || way.path == chosen.path {
-                0 // paid
+                0 // the set-up is paid
             } else {
                 known.spared_ns + chosen.call_ns.saturating_sub(way.call_ns)
             };
         }
         let known = &mut self.by_path[chosen.path as usize];
         if known.failures > 0 {
-            known.rest(now_ns); // this call probes it, alone
+            known.rest(now_ns); // keep other calls off while this one probes
         }
         self.taken = Some(chosen.path);
         self.taken
     }
 
-    /// What [`Chooser::choose`] would take, changing nothing.
+    /// Returns the path that [`Chooser::choose`] would take, without changing any state.
     pub(crate) fn best(
         &self,
         ways: &[PathEstimate],
@@ -92,7 +94,7 @@ impl Chooser {
         let cost = |way: &PathEstimate| {
             let owed = way.setup_ns.saturating_sub(known(way).spared_ns);
             let cost = owed + way.call_ns;
-            // The one in use is as good as one that is a fifth cheaper.
+            // Hysteresis: the path in use gets a discount of a fifth.
             if self.taken == Some(way.path) {
                 cost - cost / 5
             } else {
@@ -100,14 +102,15 @@ impl Chooser {
             }
         };
         let cheapest = healthy().filter(in_time).min_by_key(|way| cost(way));
-        // None in time: the one that is done first. None healthy: the next to be probed.
+        // If no path meets the deadline, take the fastest. If none is healthy, take the next one
+        // that is due for a probe.
         cheapest
             .or_else(|| healthy().min_by_key(|way| way.setup_ns + way.call_ns))
             .or_else(|| ways.iter().min_by_key(|way| known(way).probe_ns))
             .copied()
     }
 
-    /// Whether the path rests after a failure.
+    /// Whether the path is suspended after a failure.
     pub(crate) fn rests(&self, path: PathKind, now_ns: u64) -> bool {
         !self.by_path[path as usize].is_healthy(now_ns)
     }
@@ -117,12 +120,12 @@ impl Chooser {
         self.by_path[path as usize].failures > 0
     }
 
-    /// A call by this path worked.
+    /// Records that a call over this path succeeded.
     pub(crate) fn worked(&mut self, path: PathKind) {
         self.by_path[path as usize].failures = 0;
     }
 
-    /// The path failed; what a call asked for was not the reason.
+    /// Records a failure of the path itself (not of the request), and suspends the path.
     pub(crate) fn failed(&mut self, path: PathKind, now_ns: u64) {
         let known = &mut self.by_path[path as usize];
         known.failures += 1;
@@ -169,7 +172,7 @@ mod tests {
         for _ in 0..100 {
             assert_eq!(chooser.choose(&ways(1, 500, 80), 400 * US, 0), Some(Quic));
         }
-        // In time is neither: the one that is done first.
+        // Neither path meets the deadline, so the faster one is taken.
         assert_eq!(chooser.choose(&ways(1, 500, 80), 10 * US, 0), Some(Quic));
     }
 
@@ -182,7 +185,7 @@ mod tests {
         assert_eq!(chooser.choose(&ways(90, 0, 100), LONG, 0), Some(Quic));
     }
 
-    /// A path that failed rests; then one call at a time probes it, and rests grow.
+    /// A failed path is suspended, then probed by one call at a time. Suspensions grow longer.
     #[test]
     fn a_broken_path_is_probed_by_one_call() {
         let mut chooser = Chooser::default();

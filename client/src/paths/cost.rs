@@ -1,11 +1,11 @@
-//! What a path costs: the map's prediction, and what calls took in fact.
+//! The cost of a path: the map's prediction, corrected by the times that calls actually took.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mneme_proto::map::{CostOrigin, PathCost};
 
-/// What frames over a node's local socket are thought to cost before any was seen; a descriptor
-/// says only what reading mapped rows costs. An exchange of 64 KiB was measured at 11 to 15 µs.
+/// The assumed cost of frames over a node's local socket, until one is measured. The map gives only
+/// the cost of reading mapped rows. An exchange of 64 KiB was measured at 11 to 15 µs.
 pub(crate) const SOCKET_COST: PathCost = PathCost {
     fixed_ns: 15_000,
     row_ns: 100,
@@ -14,7 +14,8 @@ pub(crate) const SOCKET_COST: PathCost = PathCost {
     origin: CostOrigin::Configured,
 };
 
-/// The same of frames over RDMA on a card of 100 Gbit/s; a descriptor says what READs cost.
+/// The assumed cost of frames over RDMA, on a 100 Gbit/s card. The map gives only the cost of
+/// READs.
 pub(crate) const RDMA_FRAME_COST: PathCost = PathCost {
     fixed_ns: 12_000,
     row_ns: 60,
@@ -35,7 +36,7 @@ pub(crate) struct Observed {
 }
 
 impl Observed {
-    /// Takes a call of `rows` rows and `bytes` bytes that took `took_ns`.
+    /// Records a call of `rows` rows and `bytes` bytes that took `took_ns`.
     pub(crate) fn record(&self, cost: &PathCost, rows: u64, bytes: u64, took_ns: u64) {
         let predicted = cost.predict_ns(rows, bytes).max(1);
         let ratio = took_ns as f64 / predicted as f64;
@@ -45,22 +46,22 @@ impl Observed {
         } else {
             before + WEIGHT * (ratio - before)
         };
-        // Of two calls that end at once one may be lost: it is an average.
+        // A concurrent update may be lost, which is acceptable for an average.
         self.ratio.store(after.to_bits(), Ordering::Relaxed);
     }
 
-    /// The prediction counts again.
+    /// Discards the observations, so that the prediction applies again.
     pub(crate) fn forget(&self) {
         self.ratio.store(0, Ordering::Relaxed);
     }
 
-    /// What a call of this size would take by what was seen; `None` before the first call.
+    /// The time of a call of this size according to the observations; `None` if there are none.
     pub(crate) fn estimate_ns(&self, cost: &PathCost, rows: u64, bytes: u64) -> Option<u64> {
         let ratio = f64::from_bits(self.ratio.load(Ordering::Relaxed));
         (ratio != 0.0).then(|| (cost.predict_ns(rows, bytes) as f64 * ratio) as u64)
     }
 
-    /// The best that is known of it.
+    /// The estimate from observations if there is one, otherwise the prediction.
     pub(crate) fn expect_ns(&self, cost: &PathCost, rows: u64, bytes: u64) -> u64 {
         self.estimate_ns(cost, rows, bytes)
             .unwrap_or_else(|| cost.predict_ns(rows, bytes))

@@ -1,49 +1,50 @@
-//! A client's lease on a node's mapped memory, as its holder counts it (DESIGN 10, I-7).
+//! The client's side of its lease on a node's mapped memory (I-7).
 //!
-//! Pure: times are nanoseconds of `crate::clock`, handed in. The holder counts from when it
-//! *sent* the renewal and stops a tenth early, so that however long the answer took, and however
-//! the two clocks drift, the node counts longer. There is no timer: the call that finds
-//! less than half of the lease left renews it.
+//! This module is pure: the caller passes times, in nanoseconds of `crate::clock`. The client
+//! counts a lease from when it *sent* the renewal, and ends it a tenth early. The node's view of
+//! the lease therefore lasts longer, despite network delay and clock drift. There is no timer: a
+//! call that finds less than half of the lease left renews it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::limits::RENEWALS_APART;
 
-/// What a lease is on: a node promises mutable regions no longer than the catalogue promises them
-/// to it.
+/// The kind of rows that a lease covers. The kinds expire separately, because a node cannot lease
+/// mutable regions for longer than its own lease from the catalogue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rows {
-    /// They never change.
+    /// Rows of a sealed table, which never change.
     Sealed,
-    /// They do.
+    /// Rows of a mutable table.
     Mutable,
 }
 
-/// A lease on both kinds. Read by many threads, renewed by one at a time.
+/// A lease on sealed and on mutable rows. Many threads read it; one at a time renews it.
 #[derive(Debug, Default)]
 pub struct Lease {
     sealed: Term,
     mutable: Term,
-    /// Before this no renewal is tried, whatever the last one brought.
+    /// The earliest time of the next renewal, whatever the outcome of the last one.
     next_ns: AtomicU64,
 }
 
-/// What a session knows that reads in place: its lease, and what the node wants back.
+/// The state of a session that reads in place: its lease, and its progress in giving back the
+/// regions that the node is draining.
 #[derive(Debug, Default)]
 pub(crate) struct Holder {
     pub(crate) lease: Lease,
-    /// The newest list of regions that the node wanted back.
+    /// The number of the newest drain list (regions to give back) that the node has sent.
     pub(crate) drained: AtomicU64,
-    /// Held while the lease is renewed: the newest of these lists of which nothing is read any
-    /// more.
+    /// The number of the newest drain list whose regions are no longer read. Locked during a
+    /// renewal.
     pub(crate) applied: tokio::sync::Mutex<u64>,
 }
 
 #[derive(Debug, Default)]
 struct Term {
     until_ns: AtomicU64,
-    /// Half of it is over.
+    /// The time at which half of the lease is over.
     half_ns: AtomicU64,
 }
 
@@ -55,7 +56,7 @@ impl Lease {
         now_ns < self.term(rows).until_ns.load(Ordering::Acquire)
     }
 
-    /// Whether the call that asks shall renew the lease.
+    /// Whether the caller should renew the lease.
     #[inline]
     #[must_use]
     pub fn is_due(&self, rows: Rows, now_ns: u64) -> bool {
@@ -63,15 +64,15 @@ impl Lease {
             && now_ns >= self.next_ns.load(Ordering::Relaxed)
     }
 
-    /// A renewal that was sent at `sent_ns` has been answered. The newest answer counts, also
-    /// where it names less than the one before: a grant may be gone.
+    /// Applies the answer to a renewal that was sent at `sent_ns`. The newest answer wins even if
+    /// it shortens the lease, because a grant may have been revoked.
     pub fn renewed(&self, sent_ns: u64, sealed: Duration, mutable: Duration) {
         self.sealed.set(sent_ns, sealed);
         self.mutable.set(sent_ns, mutable);
         self.tried(sent_ns);
     }
 
-    /// A renewal that began at `sent_ns` has come to its end, in whatever way.
+    /// Records a renewal attempt from `sent_ns`, successful or not, which delays the next one.
     pub fn tried(&self, sent_ns: u64) {
         let next_ns = sent_ns + RENEWALS_APART.as_nanos() as u64;
         self.next_ns.store(next_ns, Ordering::Relaxed);
@@ -88,8 +89,9 @@ impl Lease {
 impl Term {
     fn set(&self, sent_ns: u64, time: Duration) {
         let held_ns = time.as_nanos() as u64 / 10 * 9;
-        // The end first: who reads between the two renews once too often, never too late. Whoever
-        // sees it also sees which regions it does not hold for.
+        // Store the end first: a reader between the two stores then renews too early, never too
+        // late. `Release` ensures that a reader of the new end also sees which regions were
+        // detached.
         self.until_ns.store(sent_ns + held_ns, Ordering::Release);
         self.half_ns.store(sent_ns + held_ns / 2, Ordering::Relaxed);
     }
@@ -103,7 +105,7 @@ mod tests {
     const MS: u64 = 1_000_000;
     const TWO_S: Duration = Duration::from_secs(2);
 
-    /// I-7: counted from the sending, a tenth short, renewed from its half on.
+    /// I-7: a lease counts from the request, ends a tenth early, and is due after half of it.
     #[test]
     fn ends_early_and_is_renewed_at_half() {
         let lease = Lease::default();
@@ -114,8 +116,8 @@ mod tests {
         assert!(lease.is_valid(Mutable, 1450 * MS - 1) && !lease.is_valid(Mutable, 1450 * MS));
     }
 
-    /// I-7: a holder that is stopped between the copy and the check, or whose machine sleeps,
-    /// finds the lease over.
+    /// I-7: a client that is paused between the copy and the check, or whose machine is suspended,
+    /// finds the lease expired.
     #[test]
     fn a_pause_past_the_end_is_noticed() {
         let lease = Lease::default();
@@ -126,7 +128,7 @@ mod tests {
         assert!(!lease.is_valid(Sealed, woken) && lease.is_due(Sealed, woken));
     }
 
-    /// An answer that took longer than the lease brings none.
+    /// An answer that takes longer than the lease yields no valid lease.
     #[test]
     fn a_late_answer_is_counted_from_its_question() {
         let lease = Lease::default();
@@ -135,7 +137,8 @@ mod tests {
         assert!(!lease.is_valid(Sealed, answered) && lease.is_due(Sealed, answered));
     }
 
-    /// A node without a lease of its own gives none on mutable rows; it is not asked at every call.
+    /// A node without a lease of its own grants none on mutable rows. Renewals are still spaced
+    /// out.
     #[test]
     fn the_newest_answer_counts() {
         let lease = Lease::default();

@@ -1,10 +1,10 @@
 //! Paths: the ways to reach a node's rows.
 //!
-//! * [`choice`]: which path a call takes, from what each is expected to cost ([`cost`]).
-//! * [`frames`]: a request and its answer in frames, by QUIC or RDMA to any node, by a Unix
+//! * [`choice`]: chooses a call's path by its expected [`cost`].
+//! * [`frames`]: requests and answers as frames, over QUIC or RDMA to any node, or over a Unix
 //!   socket on this host.
-//! * [`rows`]: rows of nodes on this host, or in a shared pool, read in place under a [`lease`].
-//! * [`remote`]: the same of other hosts, by RDMA READ. [`adapter`] is the device.
+//! * [`rows`]: reads rows in place, under a [`lease`], from nodes on this host or in a shared pool.
+//! * [`remote`]: reads rows of other hosts by RDMA READ. [`adapter`] owns the device.
 //!
 //! A path that fails falls back to QUIC within the call.
 

@@ -12,7 +12,7 @@ use super::{Exchanged, Outgoing, exchange};
 use crate::error::NodeFault;
 use crate::options::PathChoice;
 
-/// Why a control request was not done.
+/// Why a control request failed.
 #[derive(Debug)]
 pub(crate) enum ControlFault {
     /// Refused; nothing changed.
@@ -42,7 +42,7 @@ pub(crate) async fn control(
     response(exchange(to, path, send, deadline).await)
 }
 
-/// The response to a control request.
+/// Decodes the result of an exchange as the response to a control request.
 pub(crate) fn response(exchanged: Exchanged) -> Result<NodeResponse, ControlFault> {
     match exchanged {
         Exchanged::Answered(body) => match codec::decode(&body.into_contiguous()) {

@@ -1,5 +1,5 @@
-//! Who carries the QUIC links to nodes: the callers' runtime, or threads of the client's own, each
-//! with a socket. Callers still plan and copy their rows themselves.
+//! The threads that drive the QUIC links to nodes: either the callers' runtime, or the client's own
+//! I/O threads, each with a socket. Callers always plan their pulls and copy their rows themselves.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,11 +13,11 @@ use crate::config::{ClientConfig, ConfigError};
 use crate::error::ClientError;
 use crate::task::OwnTask;
 
-/// A socket, and who drives it.
+/// A QUIC endpoint, and the I/O thread that drives it.
 #[derive(Debug)]
 pub(crate) struct Port {
     pub(super) endpoint: Endpoint,
-    /// Without one, the callers' runtime.
+    /// `None` if the callers' runtime drives the endpoint.
     pub(super) thread: Option<IoThread>,
 }
 
@@ -31,10 +31,11 @@ pub(super) struct IoThread {
 }
 
 impl Port {
-    /// Those of a client whose callers' runtime carries `endpoint`: at least one.
+    /// Creates a client's ports: one per I/O thread, or a single one for `endpoint` if there are no
+    /// I/O threads.
     ///
     /// # Errors
-    /// The system gives no thread or no socket.
+    /// If a thread cannot be started or a socket cannot be opened.
     pub(crate) fn all(
         config: &ClientConfig,
         endpoint: &Endpoint,
@@ -63,7 +64,7 @@ impl Port {
         (0..config.io_threads).map(start).collect()
     }
 
-    /// Frames that its thread has under way.
+    /// The number of frames in flight on this port's thread.
     pub(super) fn load(&self) -> usize {
         let thread = self.thread.as_ref();
         thread.map_or(0, |thread| thread.frames.load(Ordering::Relaxed))
@@ -74,7 +75,8 @@ impl IoThread {
     fn start(number: usize, busy_poll: Duration) -> std::io::Result<Self> {
         let (stop, stopped) = oneshot::channel();
         let (made, started) = std::sync::mpsc::channel();
-        // The runtime is made there: this thread may be within another, where none can be dropped.
+        // Build the runtime on the new thread: the caller may be inside another runtime, where
+        // dropping one is not allowed.
         let run = move || match Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => {
                 let _ = made.send(Ok(runtime.handle().clone()));
@@ -95,7 +97,7 @@ impl IoThread {
         })
     }
 
-    /// Has the thread make an exchange, which ends when this future is dropped. `None` if the
+    /// Runs `exchange` on the I/O thread. Dropping this future cancels it. Returns `None` if the
     /// thread has ended.
     pub(super) async fn carry<T: Send + 'static>(
         &self,

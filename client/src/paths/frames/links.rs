@@ -1,5 +1,5 @@
-//! One link per node and port, dialed when first needed, by one task for all callers, and anew
-//! after a loss.
+//! One link per node and port. A link is dialed on first use and again after it is lost, by one
+//! task that all callers share.
 
 use std::fmt;
 use std::sync::Arc;
@@ -26,11 +26,11 @@ use crate::paths::frames::socket::LocalNode;
 use crate::retry::jittered;
 use crate::router::NodeRoute;
 
-/// Links to nodes. A node with a new incarnation is another node.
+/// The links to all nodes. Each incarnation of a node has its own entry.
 #[derive(Debug)]
 pub(crate) struct NodeLinks {
     dialer: Arc<Dialer>,
-    /// This host's boot id: only nodes of the same one can be reached by `local`.
+    /// This host's boot id. Only nodes with the same one can be reached by `local`.
     host: Option<String>,
     by_node: DashMap<(NodeId, Incarnation), Arc<NodeLink>>,
 }
@@ -40,23 +40,23 @@ pub(crate) struct NodeLinks {
 struct Dialer {
     adapter: Arc<Adapter>,
     ports: Vec<Port>,
-    /// Of the callers' runtime.
+    /// The background tasks of the callers' runtime.
     background: Background,
     connect_timeout: Duration,
 }
 
-/// The way to one life of a node.
+/// All connections to one incarnation of a node.
 pub(crate) struct NodeLink {
     pub(crate) route: Arc<NodeRoute>,
     dialer: Arc<Dialer>,
-    /// By port.
+    /// The QUIC link of each port.
     links: Box<[PortLink]>,
-    /// Answers received, over all links: tells a slow node from a silent one.
+    /// Answers received on all links. It distinguishes a slow node from a silent one.
     answers: AtomicU64,
     requests: AtomicU64,
-    /// Pulls by `quic`.
+    /// The observed cost of pulls over `quic`.
     pub(crate) observed: Observed,
-    /// The way over this host's memory.
+    /// The state of the `local` path: the node's Unix socket and its mapped memory.
     pub(crate) local: LocalNode,
     pub(crate) rdma: RdmaNode,
 }
@@ -73,7 +73,8 @@ impl PortLink {
         link.as_deref().filter(|link| !link.is_closed()).cloned()
     }
 
-    /// Unlike [`PortLink::live`] it does not wait for the lock of a link that its thread works on.
+    /// Whether a link was dialed, even if it has closed since. Unlike [`PortLink::live`], this does
+    /// not take the connection's lock, which its I/O thread may be holding.
     fn is_made(&self) -> bool {
         self.current.load().is_some()
     }
@@ -107,7 +108,7 @@ impl NodeLinks {
         &self.dialer.adapter
     }
 
-    /// Ends all RDMA sessions, so that nodes have their pairs back at once.
+    /// Closes all RDMA sessions, so that the nodes can free their queue pairs at once.
     pub(crate) async fn close_rdma(&self, deadline: Instant) {
         let nodes: Vec<Arc<NodeLink>> = self.by_node.iter().map(|node| node.clone()).collect();
         let close = |to: Arc<NodeLink>| async move {
@@ -130,7 +131,7 @@ impl NodeLinks {
         own.map(|port| &port.endpoint)
     }
 
-    /// The way to a node; nothing is dialed yet.
+    /// Returns the entry for a node, and creates it if needed. This does not dial.
     pub(crate) fn to(&self, route: &Arc<NodeRoute>) -> Arc<NodeLink> {
         let key = (route.id, route.incarnation);
         if let Some(found) = self
@@ -145,7 +146,7 @@ impl NodeLinks {
             .by_node
             .iter()
             .find_map(|link| (link.route.id == route.id).then(|| link.clone()));
-        // Earlier lives of the node are over; their links close with their last call.
+        // Drop the node's earlier incarnations. Their links close when their last call ends.
         self.by_node
             .retain(|(node, incarnation), _| *node != route.id || *incarnation > route.incarnation);
         let made = Arc::new(NodeLink {
@@ -178,8 +179,9 @@ impl NodeLink {
         &self.dialer.ports[port]
     }
 
-    /// The port for the next frame: the first of those with the least to do, so that a client with
-    /// little work keeps to one link. No frame waits for a handshake while another link stands.
+    /// Chooses the port for the next frame: the first of the least loaded, so that a lightly loaded
+    /// client stays on one link. If that port has no link but another has, it is dialed in the
+    /// background and the frame uses the other.
     pub(super) fn choose_port(self: &Arc<Self>) -> usize {
         let (ports, load) = (0..self.links.len(), |port: &usize| self.port(*port).load());
         let best = ports.clone().min_by_key(load).unwrap_or(0);
@@ -199,8 +201,8 @@ impl NodeLink {
         standing
     }
 
-    /// The live link, or a new one. Many callers that find none make one; whoever has no time to
-    /// wait for it leaves it to later ones.
+    /// Returns the port's open link, or dials a new one. Concurrent callers share one dial, which
+    /// continues for later callers if they all time out.
     pub(super) async fn link(
         self: &Arc<Self>,
         port: usize,
@@ -224,7 +226,7 @@ impl NodeLink {
         }
     }
 
-    /// What goes on beside calls.
+    /// The background tasks of the callers' runtime.
     pub(crate) fn background(&self) -> &Background {
         &self.dialer.background
     }
@@ -253,7 +255,7 @@ impl NodeLink {
                 Ok(link) => return Ok(link),
                 Err(error) => error,
             };
-            // One that stops may be back in a moment: it is waited for like one that is silent.
+            // A node that is stopping may be back soon, so retry until the connect timeout.
             let pause = jittered(PAUSE_MAX, rand::random());
             if !error.is_busy() || Instant::now() + pause >= until {
                 return Err(match error {
@@ -265,7 +267,7 @@ impl NodeLink {
         }
     }
 
-    /// Whether a call would find a link.
+    /// Whether a call could be sent without dialing first.
     pub(crate) fn is_connected(&self) -> bool {
         match self.port(0).thread {
             Some(_) => self.links.iter().any(PortLink::is_made),
@@ -278,26 +280,26 @@ impl NodeLink {
         self.requests.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Answers so far; to be handed to [`NodeLink::timed_out`].
+    /// The number of answers received so far, to be passed to [`NodeLink::timed_out`].
     pub(crate) fn heard(&self) -> u64 {
         self.answers.load(Ordering::Relaxed)
     }
 
-    /// An answer arrived.
+    /// Counts an answer.
     pub(crate) fn answered(&self) {
         self.answers.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A call on `link` timed out. If no call at all was answered meanwhile the link is suspect:
-    /// the next call dials a new one, those under way keep theirs (B096).
+    /// Handles a timeout on `link`. If the node has answered no call meanwhile, the link is suspect
+    /// and is dropped: the next call dials a new one, while calls in flight keep the old one.
     pub(crate) fn timed_out(&self, link: &Link, heard_before: u64) {
         if self.heard() == heard_before {
             self.forget(link);
         }
     }
 
-    /// Drops `link`, unless it was replaced already, and those of the other ports with it: a call
-    /// has fewer tries than there may be links to a node that was cut off.
+    /// Drops `link`, unless it was already replaced. The links of the other ports are dropped too,
+    /// because a call may have fewer attempts than there are dead links to a partitioned node.
     pub(crate) fn forget(&self, link: &Link) {
         let found: Vec<_> = self.links.iter().map(|l| l.current.load_full()).collect();
         if found.iter().flatten().any(|found| found.is_same(link)) {

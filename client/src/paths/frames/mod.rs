@@ -1,14 +1,14 @@
-//! One frame to a node and its answer, over the cheapest path that carries frames: all requests are
-//! made of them.
+//! Sends one frame to a node and receives its answer, over the cheapest path that carries frames.
+//! All requests to nodes go through this module.
 //!
-//! * [`links`]: one entry for each life of a node, with its QUIC links.
-//! * [`io_threads`]: who carries these links.
-//! * [`quic`]: frames over them, to any node.
+//! * [`links`]: one entry for each incarnation of a node, with its QUIC links.
+//! * [`io_threads`]: the threads that drive these links.
+//! * [`quic`]: frames over QUIC, to any node.
 //! * [`socket`]: frames over the Unix socket of a node on this host, and the lease on its memory.
 //! * [`pool`]: the lease on a pool that a node on another host shares with this one.
-//! * [`rdma`]: frames over queue pairs. [`rdma_session`] has the pairs, also those for READs, and
-//!   [`rdma_way`] decides when they are made and used.
-//! * [`control`]: requests that are no rows.
+//! * [`rdma`]: frames over queue pairs. [`rdma_session`] owns the pairs, including those for READs,
+//!   and [`rdma_way`] decides when they are created and used.
+//! * [`control`]: control requests, which carry no rows.
 
 pub(crate) mod control;
 pub(crate) mod io_threads;
@@ -42,25 +42,25 @@ use links::NodeLink;
 #[derive(Debug, Clone)]
 pub(crate) struct Outgoing {
     pub(crate) kind: FrameKind,
-    /// The kind of its answer.
+    /// The expected kind of the answer.
     pub(crate) want: FrameKind,
     pub(crate) body: Vec<Bytes>,
-    /// Rows that travel, in either direction.
+    /// The number of rows transferred, in either direction.
     pub(crate) rows: u64,
-    /// Their bytes.
+    /// The size of these rows.
     pub(crate) bytes: u64,
 }
 
-/// What became of an exchange.
+/// The outcome of an exchange.
 #[derive(Debug)]
 pub(crate) enum Exchanged {
     /// Answered by a frame of the wanted kind.
     Answered(Body),
     /// The node refused the request as a whole; nothing of it took effect.
     Refused(Refusal),
-    /// No answer, and the node cannot have taken the request up.
+    /// No answer, and the node cannot have received the request.
     NotSent(NodeFault),
-    /// No answer; whether the node took the request up is not known.
+    /// No answer, and the node may or may not have executed the request.
     InDoubt(NodeFault),
 }
 
@@ -77,8 +77,8 @@ impl Outgoing {
 }
 
 impl Exchanged {
-    /// Why it was not answered, where the same frame may be sent again without a second thought:
-    /// it did not leave, or is a pull.
+    /// Returns the fault if the frame can safely be sent again: it was never sent, or it is a pull.
+    /// A missed deadline is never repeated.
     fn may_be_repeated(&self, kind: FrameKind) -> Option<&NodeFault> {
         match self {
             Self::NotSent(why) => Some(why),
@@ -88,7 +88,7 @@ impl Exchanged {
         .filter(|why| !why.is_deadline())
     }
 
-    /// A call that ended without an answer, for another reason than its deadline.
+    /// Classifies the error of a call that failed for a reason other than its deadline.
     pub(super) fn failed(error: NetError) -> Self {
         match error {
             NetError::TooLarge { .. } => Self::NotSent(NodeFault::Malformed(error.to_string())),
@@ -99,7 +99,7 @@ impl Exchanged {
 }
 
 impl NodeLink {
-    /// The path that carries a frame which RDMA does not.
+    /// Chooses between the local socket and QUIC, for a frame that does not go over RDMA.
     fn path_of_frames(
         self: &Arc<Self>,
         path: PathChoice,
@@ -122,12 +122,12 @@ impl NodeLink {
         drop(chooser);
         let chosen = chosen.unwrap_or(PathKind::Quic);
         if best.is_some_and(|best| best.path != chosen && best.path == PathKind::Local) {
-            socket::begin_session(self); // this call has no time for it, later ones will have it
+            socket::begin_session(self); // too slow for this call, but later ones can use it
         }
         chosen
     }
 
-    /// What the ways of a frame would cost that moves so many rows.
+    /// Estimates the cost of a frame of this size over the local socket and over QUIC.
     pub(crate) fn estimate_frames(&self, rows: u64, bytes: u64) -> [PathEstimate; 2] {
         let us = |us: u32| u64::from(us) * 1000;
         let dial_ns = match self.is_connected() {
@@ -136,7 +136,7 @@ impl NodeLink {
         };
         let socket_ns = match self.local.is_connected() {
             true => 0,
-            // The node is asked for the way to its socket by QUIC.
+            // The socket's name and ticket must first be requested over QUIC.
             false => us(SOCKET_COST.setup_us) + dial_ns,
         };
         [
@@ -154,15 +154,15 @@ impl NodeLink {
     }
 }
 
-/// Sends one frame and waits for its answer, until `deadline`. What the local socket did not
-/// carry goes by QUIC at once, where it was the client that chose the socket.
+/// Sends one frame and waits for its answer, until `deadline`. Under `PathChoice::Auto`, a frame
+/// that fails on the local socket is sent again over QUIC at once, if that is safe.
 pub(crate) async fn exchange(
     to: &Arc<NodeLink>,
     path: PathChoice,
     send: Outgoing,
     deadline: Instant,
 ) -> Exchanged {
-    // RDMA is not encrypted, and carries nothing but rows.
+    // RDMA is not encrypted, so control requests never use it.
     if send.kind != FrameKind::Control
         && to.may_take_rdma(path)
         && let Some(exchanged) = Box::pin(rdma::exchange(to, path, &send, deadline)).await
@@ -190,13 +190,13 @@ async fn by_quic(to: &Arc<NodeLink>, send: Outgoing, deadline: Instant) -> Excha
     exchanged
 }
 
-/// Observes what an exchange costs.
+/// Times an exchange, to update the observed cost of its path.
 #[derive(Clone, Copy)]
 struct Watch {
     kind: FrameKind,
     rows: u64,
-    /// None where it says nothing of the path's own cost: another kind of work than a pull, or a
-    /// call that has to connect first.
+    /// `None` if the exchange would not reflect the path's cost: it is not a pull, or it has to
+    /// connect first.
     begun: Option<Instant>,
 }
 
@@ -218,7 +218,7 @@ impl Watch {
     }
 }
 
-/// Sorts what a peer answered.
+/// Classifies a peer's answer as the wanted frame, a refusal, or malformed.
 pub(super) fn sort(answer: Answer, want: FrameKind) -> Exchanged {
     match answer.kind {
         kind if kind == want => Exchanged::Answered(answer.body),

@@ -17,15 +17,15 @@ use crate::error::NodeFault;
 use crate::options::PathChoice;
 use crate::paths::lease::Holder;
 
-/// The way to one life of a node through its shared pools.
+/// The state of access to one incarnation of a node through its shared pools.
 #[derive(Debug, Default)]
 pub(crate) struct PoolNode {
-    /// What reading its rows costs; empty until a pool of it is found here.
+    /// The cost of reading the node's rows. Unset until one of its pools is found on this host.
     pub(crate) offer: OnceLock<PathCost>,
     session: ArcSwapOption<PoolSession>,
 }
 
-/// What `PoolAccess` opened.
+/// A session opened by a `PoolAccess` request.
 #[derive(Debug, Default)]
 pub(crate) struct PoolSession {
     pub(crate) number: u64,
@@ -35,8 +35,8 @@ pub(crate) struct PoolSession {
 }
 
 impl PoolSession {
-    /// The open session with a node, or a new one. Tables that ask at the same time may each get
-    /// their own.
+    /// Returns the open session with a node, or opens one. Concurrent callers may each open their
+    /// own.
     pub(crate) async fn open(to: &Arc<NodeLink>, by: Instant) -> Result<Arc<Self>, ControlFault> {
         let current = &to.local.pool.session;
         if let Some(session) = current.load_full().filter(|session| session.is_open()) {
@@ -59,8 +59,8 @@ impl PoolSession {
         !self.closed.load(Ordering::Relaxed)
     }
 
-    /// Asks the node. Without an answer the session is closed, and so it is when the node has
-    /// forgotten it. Its lease runs to its end.
+    /// Sends a request to the node. The session is marked closed if there is no answer or the node
+    /// no longer knows it. Its lease stays valid until it expires.
     pub(crate) async fn control(
         &self,
         to: &Arc<NodeLink>,

@@ -36,7 +36,7 @@ async fn call(to: &Arc<NodeLink>, port: usize, send: Outgoing, deadline: Instant
         Err(NetError::Deadline { waiting_for }) => {
             to.timed_out(&link, heard);
             let fault = NodeFault::Deadline(waiting_for);
-            // Before a stream is there, not a byte has left.
+            // A call that was still waiting for a stream has sent nothing.
             if waiting_for == "a stream slot" {
                 Exchanged::NotSent(fault)
             } else {

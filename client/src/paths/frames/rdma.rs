@@ -1,4 +1,4 @@
-//! Frames over RDMA, and over QUIC where that fails within the call.
+//! Frames over RDMA, with a fallback to QUIC within the same call.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,7 +18,8 @@ use crate::clock::{halfway, now_ns};
 use crate::error::NodeFault;
 use crate::options::PathChoice;
 
-/// Sends one frame and waits for its answer, until `by`. `None` where it is to take another path.
+/// Sends one frame and waits for its answer, until `by`. Returns `None` if the caller should use
+/// another path.
 pub(super) async fn exchange(
     to: &Arc<NodeLink>,
     path: PathChoice,
@@ -59,7 +60,7 @@ pub(super) async fn exchange(
     tracing::debug!(node = %to.route.name, %error, "a frame goes on by quic");
     to.adapter().fell_back();
     way.fell_short(&session, begun_ns, hedged_at);
-    // A hedged request: where the node is slow and not the fabric, the first frame wins.
+    // A hedged request: if the node is slow rather than the fabric, the RDMA frame still wins.
     let repeat = Box::pin(by_quic(to, send.clone(), by));
     let either = match select(first, repeat).await {
         Either::Left((Ok(answer), _)) => sort(answer, send.want),
@@ -72,8 +73,9 @@ pub(super) async fn exchange(
     })
 }
 
-/// A push may be repeated: its sequences take effect once (I-2). But that one frame was refused or
-/// not sent says nothing of the other, which is `lost`.
+/// The outcome of a push that was sent over both RDMA and QUIC. That is safe, because each sequence
+/// takes effect once (I-2). But if one copy was refused or not sent, the other may still have been
+/// applied, so the outcome is in doubt. `lost` is the fault of the RDMA copy.
 fn of_repeated_push(repeated: Exchanged, lost: NodeFault) -> Exchanged {
     match repeated {
         Exchanged::Answered(body) => {

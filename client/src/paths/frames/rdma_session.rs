@@ -1,5 +1,5 @@
-//! An RDMA session: queue pairs to one life of a node, all for frames or all for READs. It is
-//! opened, renewed and closed over QUIC, and ends with the first of its pairs.
+//! An RDMA session: queue pairs to one incarnation of a node, either all for frames or all for
+//! READs. It is opened, renewed and closed over QUIC, and ends as soon as one of its pairs fails.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -23,7 +23,7 @@ use crate::limits::CONNECT_TIMEOUT;
 use crate::paths::adapter::Adapter;
 use crate::paths::lease::Lease;
 
-/// How the client's ends are made.
+/// Creates the client's ends of a session's queue pairs.
 pub(super) type MakePairs<P> = fn(&Adapter) -> Result<Vec<Unconnected<P>>, RdmaError>;
 
 #[derive(Debug)]
@@ -32,14 +32,14 @@ pub(crate) struct RdmaSession<P> {
     /// One for each I/O thread.
     pairs: Vec<P>,
     turn: AtomicUsize,
-    /// Under which its READs count.
+    /// The lease that must be valid for the result of a READ to be used.
     pub(crate) lease: Lease,
     pub(super) used_ns: AtomicU64,
-    /// Whether a call has waited for it in vain.
+    /// Whether a slow failure of this session has already been reported to the circuit breaker.
     pub(super) has_cost_time: AtomicBool,
 }
 
-/// Why there is no RDMA to a node.
+/// The fault for a node that cannot be reached over RDMA.
 pub(crate) fn no_path(why: impl ToString) -> NodeFault {
     NodeFault::NoPath {
         path: PathKind::Rdma.word(),
@@ -47,7 +47,7 @@ pub(crate) fn no_path(why: impl ToString) -> NodeFault {
     }
 }
 
-/// Sends a request about RDMA.
+/// Sends an RDMA control request over QUIC.
 pub(crate) async fn ask(
     to: &Arc<NodeLink>,
     request: RdmaRequest,
@@ -66,7 +66,7 @@ fn unexpected() -> NodeFault {
     NodeFault::Malformed("the node answered something else than was asked".into())
 }
 
-/// Runs what blocks in the device beside the runtime.
+/// Runs a blocking device operation on tokio's blocking pool.
 async fn in_device<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, RdmaError> + Send + 'static,
 ) -> Result<T, NodeFault> {
@@ -76,7 +76,7 @@ async fn in_device<T: Send + 'static>(
         .map_err(no_path)
 }
 
-/// Connects pairs, and sees that they reach their peers.
+/// Connects queue pairs, and probes that they reach their peers.
 async fn connect<P: Pair>(
     own: Vec<Unconnected<P>>,
     peers: Vec<PairAddress>,
@@ -100,7 +100,7 @@ async fn connect<P: Pair>(
 }
 
 impl<P: Pair> RdmaSession<P> {
-    /// Opens one; with a table for READs of that table's tenant.
+    /// Opens a session. If `reads` names a table, the session is for READs of that table's tenant.
     pub(super) async fn open(
         to: &Arc<NodeLink>,
         make: MakePairs<P>,
@@ -120,7 +120,7 @@ impl<P: Pair> RdmaSession<P> {
         };
         let pairs = connect(own, peers).await;
         if pairs.is_err() {
-            // Unanswered, it ends when it is not renewed.
+            // If this request is lost, the node drops the session once it is not renewed.
             let _ = ask(to, RdmaRequest::Close { session: id }, soon()).await;
         }
         Ok(Self {
@@ -138,7 +138,7 @@ impl<P: Pair> RdmaSession<P> {
         &self.pairs[self.turn.fetch_add(1, Ordering::Relaxed) % self.pairs.len()]
     }
 
-    /// Why it has ended, if it has.
+    /// Why the session has ended, if it has.
     pub(super) fn broken(&self) -> Option<&str> {
         self.pairs.iter().find_map(|pair| pair.health().broken())
     }
@@ -147,7 +147,7 @@ impl<P: Pair> RdmaSession<P> {
         self.pairs.iter().any(|pair| pair.health().is_stalled())
     }
 
-    /// Keeps it at the node and renews its lease; false if that was not done.
+    /// Renews the session and its lease at the node. Returns whether that succeeded.
     pub(crate) async fn renew(self: &Arc<Self>, to: &Arc<NodeLink>, deadline: Instant) -> bool {
         let (sent_ns, time) = (now_ns(), |ms: u32| Duration::from_millis(ms.into()));
         match ask(to, RdmaRequest::Renew { session: self.id }, deadline).await {
@@ -165,16 +165,16 @@ impl<P: Pair> RdmaSession<P> {
         false
     }
 
-    /// Ends it here, and tells the node.
+    /// Closes the session's queue pairs, and tells the node.
     pub(super) async fn close(self: &Arc<Self>, to: &Arc<NodeLink>, deadline: Instant) {
         self.close_pairs().await;
-        // Unanswered, it ends when it is not renewed.
+        // If this request is lost, the node drops the session once it is not renewed.
         let _ = ask(to, RdmaRequest::Close { session: self.id }, deadline).await;
     }
 
     async fn close_pairs(self: &Arc<Self>) {
         let session = self.clone();
-        // Not run, they end with their drop.
+        // If the task does not run, the pairs are closed when they are dropped.
         let _ = spawn_blocking(move || session.pairs.iter().for_each(P::close)).await;
     }
 }

@@ -1,8 +1,9 @@
-//! Whether a call takes RDMA to a node, and the life of the session that it then uses.
+//! Decides whether a call to a node uses RDMA, and manages the session that it uses.
 //!
-//! Under `auto` no call waits for a set-up: a session is opened beside the calls once it would have
-//! paid for itself, and is used while it is cheaper than QUIC. Under `rdma` calls wait for it, and
-//! fail if RDMA has never worked to this node. What fails later falls back to QUIC under both.
+//! With the path `auto`, no call waits for a set-up. A session is opened in the background once it
+//! would have paid for itself, and is used while it is cheaper than QUIC. With the path `rdma`,
+//! calls wait for the session, and fail if RDMA has never worked to this node. In both cases, later
+//! failures fall back to QUIC.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -28,8 +29,8 @@ use crate::paths::choice::{Chooser, PathEstimate};
 use crate::paths::cost::{Observed, RDMA_FRAME_COST};
 use crate::router::NodeRoute;
 
-/// RDMA to one life of a node. READs and frames have pairs of their own: a stale key ends the pair
-/// that it was used on.
+/// The RDMA state for one incarnation of a node. READs and frames use separate queue pairs, because
+/// a stale remote key breaks the pair that it is used on.
 #[derive(Debug)]
 pub(crate) struct RdmaNode {
     pub(crate) reads: Arc<Way<ReadPair>>,
@@ -38,7 +39,7 @@ pub(crate) struct RdmaNode {
 }
 
 impl RdmaNode {
-    /// `earlier` is that of the node's life before.
+    /// `earlier` is the state for the node's previous incarnation, if any.
     pub(super) fn new(route: &NodeRoute, earlier: Option<&Self>) -> Self {
         Self {
             reads: Way::new(Adapter::read_pairs, route.rdma.unwrap_or(RDMA_FRAME_COST)),
@@ -47,14 +48,15 @@ impl RdmaNode {
         }
     }
 
-    /// Until it has, calls that insist on RDMA fail without it.
+    /// Whether RDMA has ever worked to this node. Until then, calls that require RDMA do not fall
+    /// back.
     pub(crate) fn has_worked(&self) -> bool {
         self.has_worked.load(Ordering::Relaxed)
     }
 }
 
 impl NodeLink {
-    /// Whether calls that name this path look at RDMA at all.
+    /// Whether a call with this path choice should consider RDMA at all.
     pub(crate) fn may_take_rdma(&self, path: PathChoice) -> bool {
         let is_local =
             || self.local.offer().is_some() && !self.local.chooser().has_failed(PathKind::Local);
@@ -71,24 +73,24 @@ impl NodeLink {
 /// A call that could take RDMA.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Call {
-    /// Whether it names the path.
+    /// Whether the caller chose the `rdma` path explicitly.
     pub(crate) insists: bool,
-    /// The table that it would READ.
+    /// The table to READ from; `None` for a frame.
     pub(crate) reads: Option<TableId>,
     pub(crate) rows: u64,
     pub(crate) bytes: u64,
     pub(crate) by: Instant,
 }
 
-/// READs, or frames.
+/// The session and path statistics for one use of RDMA: either READs or frames.
 #[derive(Debug)]
 pub(crate) struct Way<P> {
     make: MakePairs<P>,
     session: ArcSwapOption<RdmaSession<P>>,
     opening: SingleFlight<Result<(), NodeFault>>,
     chooser: Mutex<Chooser>,
-    /// The circuit breaker for sessions that open, and then keep calls waiting: on a fabric that
-    /// drops large packets, for one.
+    /// The circuit breaker for sessions that open but then stall calls, for example on a fabric
+    /// that drops large packets.
     flapping: Mutex<Chooser>,
     pub(crate) cost: PathCost,
     pub(crate) observed: Observed,
@@ -115,7 +117,9 @@ impl<P: Pair> Way<P> {
         self.flapping.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A call that began at `begun_ns` has not got all that it asked of a session, `by` then.
+    /// Records that a call from `begun_ns`, with the deadline `by`, got an incomplete result from
+    /// `session`. If the session is at fault and the failure was slow, this trips the circuit
+    /// breaker.
     pub(crate) fn fell_short(&self, session: &RdmaSession<P>, begun_ns: u64, by: Instant) {
         let is_to_blame = session.broken().is_some() || session.is_stalled();
         let was_slow =
@@ -142,7 +146,7 @@ impl<P: Pair> Way<P> {
                     u64::from(self.cost.setup_us) * 1000
                 },
             },
-            // Its link is needed either way.
+            // No set-up cost: the QUIC link is needed for RDMA too.
             PathEstimate {
                 path: PathKind::Quic,
                 call_ns: to.observed.expect_ns(&to.route.cost, rows, bytes),
@@ -151,7 +155,7 @@ impl<P: Pair> Way<P> {
         ]
     }
 
-    /// Whether a pull of one row would take it at this moment, or why not.
+    /// Checks whether a pull of one row would use RDMA at this moment. The error says why not.
     pub(crate) fn verdict(
         &self,
         to: &NodeLink,
@@ -169,10 +173,10 @@ impl<P: Pair> Way<P> {
         }
     }
 
-    /// The session for a call; `None` where it is to take another path.
+    /// Returns the session for a call, or `None` if the call should use another path.
     ///
     /// # Errors
-    /// The call insists, and RDMA has never worked to this node.
+    /// If the call requires RDMA, RDMA has never worked to this node, and no session can be opened.
     pub(crate) async fn session(
         self: &Arc<Self>,
         to: &Arc<NodeLink>,
@@ -208,7 +212,7 @@ impl<P: Pair> Way<P> {
 
     async fn open(self: Arc<Self>, to: Arc<NodeLink>, call: Call) -> Result<(), NodeFault> {
         if self.live().is_some() {
-            return Ok(()); // since the call looked
+            return Ok(()); // another call has opened one meanwhile
         }
         let opened = RdmaSession::open(&to, self.make, call.reads).await;
         let session = Arc::new(opened.inspect_err(|why| {
@@ -226,8 +230,8 @@ impl<P: Pair> Way<P> {
         Ok(())
     }
 
-    /// Renews a session beside the calls, so that none waits for its lease, and closes it when it
-    /// has failed or is not used.
+    /// Renews a session in the background, so that no call waits for its lease. Closes the session
+    /// when it has failed or is unused.
     async fn keep(self: Arc<Self>, node: Weak<NodeLink>, session: Arc<RdmaSession<P>>) {
         let (opened, soon) = (Instant::now(), || Instant::now() + CONNECT_TIMEOUT);
         let mut worked = opened;
@@ -248,7 +252,7 @@ impl<P: Pair> Way<P> {
             let idle = (unused > RDMA_UNUSED_MAX).then_some("it is not used");
             if let Some(why) = session.broken().or(silent).or(idle) {
                 tracing::debug!(node = %to.route.name, why, "an RDMA session ends");
-                // Else its last, slow calls would keep `auto` from ever opening another.
+                // Otherwise its last, slow calls would keep `auto` from ever opening a new session.
                 self.observed.forget();
                 return session.close(&to, soon()).await;
             }

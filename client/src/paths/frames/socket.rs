@@ -25,30 +25,30 @@ use crate::paths::cost::Observed;
 use crate::paths::lease::Holder;
 use crate::router::NodeRoute;
 
-/// The local way to one life of a node.
+/// The state of the `local` path to one incarnation of a node.
 #[derive(Debug, Default)]
 pub(crate) struct LocalNode {
-    /// What reading its rows costs; empty for a node on another host.
+    /// The cost of reading the node's mapped rows. Unset for a node on another host.
     offer: OnceLock<PathCost>,
     session: ArcSwapOption<SocketSession>,
     opening: SingleFlight<Result<(), NodeFault>>,
     chooser: Mutex<Chooser>,
-    /// Pulls over the socket.
+    /// The observed cost of pulls over the socket.
     pub(crate) frames: Observed,
-    /// Pulls from mapped memory.
+    /// The observed cost of pulls from mapped memory.
     pub(crate) rows: Observed,
-    /// Of a node on another host.
+    /// Access through shared pools, if the node is on another host.
     pub(crate) pool: PoolNode,
 }
 
 impl LocalNode {
-    /// A map names the node: it may say that it can be reached here.
+    /// Records the node's offer of the `local` path from a map, if the node is on this `host`.
     pub(crate) fn offered(&self, route: &NodeRoute, host: Option<&str>) {
         if self.offer.get().is_none()
             && let Some(offer) = &route.local
             && host == Some(&*offer.host)
         {
-            // Of two maps at once one is enough.
+            // If two maps race here, either offer will do.
             let _ = self.offer.set(offer.cost);
         }
     }
@@ -58,12 +58,12 @@ impl LocalNode {
         self.offer.get()
     }
 
-    /// The same, also if it is on another host and shares a pool with this one.
+    /// Like `offer`, but also for a node on another host that shares a pool with this one.
     pub(crate) fn load_cost(&self) -> Option<&PathCost> {
         self.offer().or(self.pool.offer.get())
     }
 
-    /// Chooses how frames go.
+    /// The chooser between the local socket and QUIC for frames.
     pub(crate) fn chooser(&self) -> MutexGuard<'_, Chooser> {
         self.chooser.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -73,21 +73,21 @@ impl LocalNode {
         self.session.load_full().filter(|session| session.is_open())
     }
 
-    /// Whether a call would find a session.
+    /// Whether a session is open.
     pub(crate) fn is_connected(&self) -> bool {
         self.live().is_some()
     }
 }
 
-/// What a ticket opened.
+/// An authenticated session on a node's Unix socket.
 #[derive(Debug)]
 pub(crate) struct SocketSession {
     link: LocalLink,
     pub(crate) holder: Holder,
 }
 
-/// The open session with a node, or a new one. Many callers that find none open one; whoever has no
-/// time to wait for it leaves it to later ones.
+/// Returns the open session with a node, or opens one. Concurrent callers share one attempt, which
+/// continues for later callers if they all time out.
 pub(crate) async fn open_session(
     to: &Arc<NodeLink>,
     deadline: Instant,
@@ -116,7 +116,7 @@ pub(crate) async fn open_session(
     }
 }
 
-/// Opens a session beside calls.
+/// Starts opening a session in the background, unless one is open.
 pub(crate) fn begin_session(to: &Arc<NodeLink>) {
     if !to.local.is_connected() {
         drop(
@@ -151,7 +151,8 @@ fn no_path(why: impl Into<String>) -> NodeFault {
     }
 }
 
-/// A Unix socket knows no certificate: a ticket that the node gave over QUIC stands for it.
+/// Connects to the node's socket. A Unix socket has no certificates, so the client authenticates
+/// with a ticket that it first requests over QUIC.
 async fn open(to: &Arc<NodeLink>, until: Instant) -> Result<LocalLink, NodeFault> {
     let ask = Outgoing::control(&NodeRequest::LocalAccess);
     match response(quic::exchange(to, ask, until).await) {
@@ -180,7 +181,7 @@ impl SocketSession {
         self.link.call(kind, request, body, deadline).await
     }
 
-    /// A control request whose answer may bring files.
+    /// Sends a control request whose answer may carry file descriptors.
     pub(crate) async fn control(
         &self,
         to: &NodeLink,

@@ -1,5 +1,5 @@
-//! Slot hints: where the rows of a hashed table stood when a node last answered them. A hint proves
-//! nothing; what a READ finds there is checked.
+//! Slot hints: the slot in which each row of a hashed table was when a node last returned it. A
+//! hint may be stale, so the result of every READ is verified.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -8,16 +8,17 @@ use mneme_proto::frame::NO_SLOT;
 use mneme_proto::ids::Generation;
 use rustc_hash::FxBuildHasher;
 
-/// A slot's number has so many bits. The rest of a hint is the end of its region's generation.
+/// The bits of a hint that hold the slot number. The others hold the low bits of the region's
+/// generation.
 const SLOT_BITS: u32 = 48;
 
-/// A bounded cache in two halves. Hints go into the young one, also those that are used in the old
-/// one. When it is full the old one is emptied and becomes the young one.
+/// A bounded cache with a young and an old half. New hints go into the young half, and so do hits
+/// in the old half. When the young half is full, the old one is cleared and they swap roles.
 #[derive(Debug)]
 pub(crate) struct SlotHints {
     halves: [DashMap<u64, u64, FxBuildHasher>; 2],
     half_max: usize,
-    /// Hints that the halves were ever given.
+    /// The total number of insertions so far, which determines the young half.
     added: AtomicUsize,
 }
 
@@ -30,7 +31,7 @@ impl SlotHints {
         }
     }
 
-    /// Which half is young when so many were added.
+    /// The index of the young half after `added` insertions.
     fn young(&self, added: usize) -> usize {
         added / self.half_max % 2
     }
@@ -44,7 +45,7 @@ impl SlotHints {
         (slot >> SLOT_BITS == 0).then_some(slot)
     }
 
-    /// A node has answered a key.
+    /// Records the slot that a node reported for `key`. `NO_SLOT` removes the hint.
     pub(crate) fn set(&self, key: u64, generation: Generation, slot: u64) {
         if slot != NO_SLOT {
             return self.add(key, slot | generation.0 << SLOT_BITS);

@@ -1,7 +1,7 @@
-//! Rows of other hosts, read by one-sided RDMA: what a client must know of a table for that.
+//! The per-table state that a client needs to read rows of other hosts by one-sided RDMA.
 //!
-//! * [`windows`]: the keys and addresses of its shards, as each node has told them.
-//! * [`hints`]: the slots of its keys, if it is hashed.
+//! * [`windows`]: the remote keys and addresses of the table's shards, from each node.
+//! * [`hints`]: the slots of a hashed table's keys.
 
 pub(crate) mod hints;
 pub(crate) mod windows;
@@ -19,31 +19,30 @@ use crate::router::Router;
 use hints::SlotHints;
 use windows::{Attached, NodeWindows};
 
-/// What all pulls of one table share.
+/// The RDMA state that all pulls of one table share.
 #[derive(Debug, Default)]
 pub(crate) struct RemoteTable {
     shards: ArcSwapOption<RemoteShards>,
     hints: OnceLock<Arc<SlotHints>>,
 }
 
-/// A table's shards as one of its maps lists them: those of a sealed one are of one generation
-/// (I-8).
+/// A table's shards according to one map, so a sealed table's shards are of one generation (I-8).
 #[derive(Debug)]
 pub(crate) struct RemoteShards {
     pub(crate) router: Arc<Router>,
-    /// In the order of the router's.
+    /// The windows of each node, in the order of the router's nodes.
     pub(crate) nodes: Vec<Arc<NodeWindows>>,
     pub(crate) rows: Rows,
-    /// From one slot to the next.
+    /// The distance from one slot to the next.
     pub(crate) stride_bytes: u64,
-    /// Of a slot before its row.
+    /// The bytes of a slot that precede its row.
     pub(crate) head_bytes: usize,
-    /// Of a hashed table.
+    /// The slot hints of a hashed table; `None` for a dense one.
     pub(crate) hints: Option<Arc<SlotHints>>,
 }
 
 impl RemoteTable {
-    /// Whether this client READs the table at all. Its pairs reach the memory of one tenant.
+    /// Whether this client may READ the table. Its queue pairs reach only its own tenant's memory.
     pub(crate) fn is_readable(router: &Router, config: &ClientConfig) -> bool {
         router.offers_rdma
             && router.spec.rdma_reads
@@ -51,7 +50,7 @@ impl RemoteTable {
             && (router.dense().is_some() || config.rdma_hints > 0)
     }
 
-    /// What the node of a shard has answered by this very map.
+    /// The windows of the node that holds `shard`, if they were attached under exactly this router.
     pub(crate) fn attached(&self, router: &Arc<Router>, shard: u32) -> Option<Arc<Attached>> {
         let shards = self
             .shards
@@ -60,7 +59,7 @@ impl RemoteTable {
         shards.nodes.get(router.node_of(shard) as usize)?.attached()
     }
 
-    /// The shards by this map; `None` if a newer one was seen.
+    /// Returns the shards for `router`, building them if needed. `None` if a newer map was seen.
     pub(crate) fn follow(
         &self,
         router: &Arc<Router>,

@@ -1,5 +1,6 @@
-//! The windows of a table's shards on one node. They belong to one session: a new one asks again,
-//! so no key outlives the pair that it has failed on, or the process that gave it.
+//! The RDMA windows of a table's shards on one node. Windows belong to one session, and a new
+//! session requests them again. A remote key therefore outlives neither the queue pair that it
+//! broke nor the process that issued it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,25 +24,25 @@ use crate::router::Router;
 
 type RdmaReadSession = Arc<RdmaSession<ReadPair>>;
 
-/// One node of one map.
+/// The windows of one node, under one map.
 #[derive(Debug)]
 pub(crate) struct NodeWindows {
     router: Arc<Router>,
-    /// Its index in the router.
+    /// The node's index in the router.
     node: u32,
     pub(crate) link: Arc<NodeLink>,
     attached: ArcSwapOption<Attached>,
     attaching: SingleFlight<()>,
-    /// Before this the node is not asked again.
+    /// The earliest time of the next background `Attach` request.
     next_ns: AtomicU64,
 }
 
-/// What a node has answered.
+/// A node's answer to `Attach`.
 #[derive(Debug)]
 pub(crate) struct Attached {
     pub(crate) session: RdmaReadSession,
     pub(crate) shards: FxHashMap<u32, ShardWindows>,
-    /// Why it could register none of its rows.
+    /// The reason, if the node could register none of its rows.
     pub(crate) fault: Option<String>,
 }
 
@@ -57,8 +58,8 @@ impl NodeWindows {
         })
     }
 
-    /// The windows under a valid lease; `None` where the call is to go by frames, which also tell
-    /// it why there is no session. Only a call that insists waits for anything.
+    /// Returns the windows if their lease is valid. On `None` the call must use frames, which also
+    /// report why there is no session. Only a call that requires RDMA waits for anything here.
     pub(crate) async fn ready(self: &Arc<Self>, rows: Rows, call: Call) -> Option<Arc<Attached>> {
         let to = &self.link;
         let session = to.rdma.reads.session(to, call).await.ok()??;
@@ -84,12 +85,13 @@ impl NodeWindows {
         attached().filter(|_| is_leased())
     }
 
-    /// What the node has answered last.
+    /// The node's latest answer.
     pub(super) fn attached(&self) -> Option<Arc<Attached>> {
         self.attached.load_full()
     }
 
-    /// Asks the node beside the calls, unless it was a moment ago: its shards may have grown.
+    /// Requests the windows again in the background, because the shards may have grown. Does
+    /// nothing if the last request was recent.
     pub(crate) fn refresh(self: &Arc<Self>, session: &RdmaReadSession) {
         if now_ns() >= self.next_ns.load(Ordering::Relaxed) {
             let attach = || self.clone().attach(session.clone(), false);
@@ -97,7 +99,8 @@ impl NodeWindows {
         }
     }
 
-    /// `insists`: a call waits for it, and reports that nothing was registered.
+    /// Requests and stores the windows. `insists` means that a call waits for them, and will itself
+    /// report if nothing was registered.
     async fn attach(self: Arc<Self>, session: RdmaReadSession, insists: bool) {
         if let Some(mut attached) = self.ask(session).await {
             let has_windows = attached
@@ -138,7 +141,7 @@ impl NodeWindows {
             };
             let answer = ask(&self.link, request, Instant::now() + RDMA_ATTACH_WITHIN).await;
             let Ok(RdmaResponse::Attached { shards, fault }) = answer else {
-                // The pull's own frame will be told as much.
+                // The pull falls back to frames, and gets the error there.
                 tracing::debug!(node = %self.link.route.name, ?answer, "it gave no windows");
                 return None;
             };

@@ -1,4 +1,4 @@
-//! How a table's shards come to be mapped here: lazily, once per node and table.
+//! Maps a table's shards into this process, lazily and once per node and table.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ struct Fresh {
     node: u32,
     region: RegionId,
     memory: Attached,
-    /// The newest list of regions wanted back that the node had sent by then.
+    /// The number of the newest drain list that the node had sent when it handed out the shard.
     drained: u64,
 }
 
@@ -70,7 +70,7 @@ impl MappedTable {
                         fresh.extend(found);
                     }
                     Err(why) => {
-                        // The pull's own frame will be told as much.
+                        // The pull falls back to frames, and gets the error there.
                         tracing::debug!(node = %route.name, ?why, "it gave no shards to map");
                         is_partial = true;
                     }
@@ -80,14 +80,14 @@ impl MappedTable {
         }
         let brought = !fresh.is_empty();
         self.install(router, nodes, fresh, is_partial);
-        // Shards that hold no memory yet are asked for again, ever more rarely.
+        // Shards that have no memory yet are requested again, with growing pauses.
         match brought || !is_partial {
             true => self.chooser().worked(PathKind::Local),
             false => self.chooser().failed(PathKind::Local, now_ns()),
         }
     }
 
-    /// Puts new shards beside those that stay.
+    /// Replaces the mapped set by the new shards plus those that are still valid.
     fn install(
         &self,
         router: &Arc<Router>,
@@ -112,7 +112,8 @@ impl MappedTable {
             }
             Some(made)
         });
-        // Whoever took regions out a moment ago did not find these: they are looked at again.
+        // A concurrent renewal may have detached regions before these were installed. Detach any
+        // region whose node has sent a newer drain list since.
         for (node, region, drained) in come {
             let session = &sessions[node as usize].1;
             if session.holder().drained.load(Ordering::SeqCst) > drained {
@@ -121,7 +122,8 @@ impl MappedTable {
         }
     }
 
-    /// The shards of one request that can be mapped, of the table's `at`-th session.
+    /// Requests `shards` from one node and maps those that it can. `at` is the index of the node's
+    /// session in the mapped set.
     async fn ask(
         &self,
         router: &Router,
@@ -137,7 +139,7 @@ impl MappedTable {
         let mut fresh = Vec::new();
         for found in shards {
             let file = found.has_file.then(|| files.next()).flatten();
-            // I-3: rows of another epoch are not the map's.
+            // I-3: skip a shard whose epoch differs from the map's.
             if found.epoch.0 != router.epoch(found.shard.0) {
                 continue;
             }
@@ -158,7 +160,7 @@ impl MappedTable {
         Ok(fresh)
     }
 
-    /// Maps a region; none if it has no memory that this host reaches.
+    /// Maps a shard's region. Returns `None` if it has no memory that this host can reach.
     async fn map(
         &self,
         router: &Router,

@@ -1,5 +1,5 @@
-//! The shared pools that this host has, by the id that is written in each. Devices are looked at
-//! only when a map names such a pool.
+//! Finds the devices of shared pools on this host, by the pool id that is stored on each. Devices
+//! are searched only when a map names such a pool.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -14,15 +14,15 @@ use rustc_hash::FxHashMap;
 
 use crate::limits::DEVICE_SEARCHES_APART;
 
-/// Each pool's device, or when it was not found.
+/// For each pool, its device or the time of the last unsuccessful search.
 type Known = FxHashMap<PoolId, Result<Arc<SharedDevice>, Instant>>;
 
-/// A client's devices. Each is open once, whatever the number of shards on it.
+/// A client's open devices. Each is opened once, however many shards it holds.
 #[derive(Debug, Default)]
 pub(super) struct Devices(Mutex<Known>);
 
 impl Devices {
-    /// The one of `paths` that holds a pool; without paths, of this host's DAX devices.
+    /// Finds the device that holds `pool` among `paths`, or else among this host's DAX devices.
     pub(super) fn find(
         &self,
         pool: PoolId,
@@ -41,7 +41,7 @@ impl Devices {
         found.clone().ok()
     }
 
-    /// The device whose descriptor a node of this host has sent.
+    /// Returns the device for a file descriptor that a node on this host has sent.
     pub(super) fn received(&self, pool: PoolId, file: OwnedFd) -> io::Result<Arc<SharedDevice>> {
         let mut known = self.known();
         if let Some(Ok(device)) = known.get(&pool) {

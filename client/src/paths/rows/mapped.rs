@@ -1,4 +1,4 @@
-//! A table's shards that are mapped here, and a pull from them.
+//! The shards of a table that are mapped into this process, and reading rows from them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,31 +16,31 @@ use crate::paths::frames::links::NodeLink;
 use crate::paths::lease::Rows;
 use crate::router::{OutOfRange, Router};
 
-/// What is mapped of one table, as one of its maps lists it. Never changed, only replaced: a
-/// sealed table's shards are of one generation (I-8).
+/// The mapped shards of one table under one map. The set is replaced, never modified, so a sealed
+/// table's shards are of one generation (I-8).
 #[derive(Debug)]
 pub(crate) struct MappedShards {
     pub(crate) router: Arc<Router>,
     pub(crate) rows: Rows,
-    /// By shard; `None` for those of other hosts, and those without memory.
+    /// Each shard's mapping; `None` if the shard is on another host or has no memory.
     pub(super) shards: Vec<Option<Attached>>,
-    /// By shard: whose region it is, and which.
+    /// For each mapped shard, the index of its node in `nodes`, and its region.
     pub(super) regions: Vec<Option<(u32, RegionId)>>,
-    /// Whose memory it is.
+    /// The nodes that own the mapped memory, with their sessions.
     pub(super) nodes: Vec<(Arc<NodeLink>, ReadSession)>,
-    /// Whether shards on this host are not mapped that may be one day.
+    /// Whether some shards are not mapped but might become mappable later.
     pub(crate) is_partial: bool,
-    /// Whether its node wants any of these regions back: a lease that is renewed from then on does
-    /// not hold for them.
+    /// Set once a node drains any of these regions. A lease renewed after that does not cover them.
     pub(super) is_wanted_back: AtomicBool,
 }
 
 impl MappedShards {
-    /// Reads what is mapped of `keys` into `out`, in request order, and returns the positions of
-    /// the others. Nothing of it counts unless [`MappedShards::is_valid`] says so afterwards.
+    /// Reads the mapped rows of `keys` into `out`, in request order, and returns the positions of
+    /// the keys that it could not resolve. The result may be used only if
+    /// [`MappedShards::is_valid`] is true afterwards.
     ///
-    /// A key that is repeated is read again: of a mutable table, where somebody is writing, the
-    /// later position may show the newer row.
+    /// A duplicate key is read again, so in a mutable table its later position may show a newer
+    /// row.
     ///
     /// # Errors
     /// The first row id that a dense table does not have.
@@ -58,7 +58,7 @@ impl MappedShards {
                 return Err(OutOfRange { row, rows });
             }
         }
-        let mut rest = Vec::new(); // takes no memory while it is empty
+        let mut rest = Vec::new(); // does not allocate while it is empty
         let mut bytes = [UNSETTLED; READ_KEYS];
         let rows = out.rows.chunks_mut(READ_KEYS * out.row_bytes);
         let batches = rows.zip(out.statuses.chunks_mut(READ_KEYS));
@@ -96,14 +96,14 @@ impl MappedShards {
         Ok(rest)
     }
 
-    /// Whether what was read until `now_ns` may be returned: all leases are valid, and hold for
-    /// these regions (I-7).
+    /// Whether rows read before `now_ns` may be returned: all leases are valid and cover these
+    /// regions (I-7).
     #[inline]
     pub(crate) fn is_valid(&self, now_ns: u64) -> bool {
         let valid =
             |(_, session): &(_, ReadSession)| session.holder().lease.is_valid(self.rows, now_ns);
         let leased = !self.nodes.is_empty() && self.nodes.iter().all(valid);
-        // After the leases: whoever renews one says so first.
+        // Check this after the leases: a renewal sets the flag before it extends the lease.
         leased && !self.is_wanted_back.load(Ordering::Relaxed)
     }
 
@@ -126,7 +126,7 @@ impl MappedShards {
         self.router.default_row.len()
     }
 
-    /// A pull of `keys` keys took so long.
+    /// Records that a pull of `keys` keys took `took_ns`.
     #[inline]
     pub(crate) fn observe(&self, keys: usize, row_bytes: usize, took_ns: u64) {
         let (rows, bytes) = (keys as u64, (keys * row_bytes) as u64);
@@ -160,7 +160,7 @@ impl MappedShards {
         self.nodes.iter().all(|(_, session)| session.is_open())
     }
 
-    /// Whether a shard stays mapped as it is under another map.
+    /// Whether this set's mapping of `shard` is still valid under `router` and `session`.
     pub(super) fn keeps(&self, shard: u32, session: &ReadSession, router: &Router) -> bool {
         let (at, before) = (shard as usize, &*self.router);
         let same = (before.state, before.generation, before.epoch(shard))
@@ -170,7 +170,7 @@ impl MappedShards {
         same && held && self.shards[at].as_ref().is_some_and(Attached::is_live)
     }
 
-    /// Takes over what stays of an earlier set.
+    /// Copies the mappings that are still valid from an earlier set.
     pub(super) fn keep(&mut self, before: &Self) {
         for (at, (_, session)) in self.nodes.iter().enumerate() {
             for shard in 0..self.router.shards() {
@@ -183,7 +183,7 @@ impl MappedShards {
         }
     }
 
-    /// Whether a shard's region is one of those that are wanted of this session.
+    /// Whether `held` is a region of `session` for which `wanted` is true.
     fn is_one(
         &self,
         held: Option<(u32, RegionId)>,
@@ -193,13 +193,14 @@ impl MappedShards {
         held.is_some_and(|(node, region)| self.nodes[node as usize].1 == *session && wanted(region))
     }
 
-    /// Whether any of them is mapped.
+    /// Whether this set maps any region of `session` for which `wanted` is true.
     pub(super) fn lists(&self, session: &ReadSession, wanted: impl Fn(RegionId) -> bool) -> bool {
         let mut regions = self.regions.iter();
         regions.any(|held| self.is_one(*held, session, &wanted))
     }
 
-    /// The same without some regions of one session; `None` if there is none of them.
+    /// A copy of this set without the `wanted` regions of `session`; `None` if it maps none of
+    /// them.
     pub(super) fn without(
         &self,
         session: &ReadSession,
@@ -229,8 +230,8 @@ struct Batch<'a, 'b> {
 }
 
 impl Batch<'_, '_> {
-    /// Answers keys without a row, as a node does; returns the indices of those that are not
-    /// settled.
+    /// Sets the statuses, and fills in the rows of absent keys as a node would. Returns the indices
+    /// of the keys that could not be resolved in place.
     fn settle<'s>(
         &mut self,
         bytes: &'s [u8],
@@ -256,7 +257,7 @@ impl Batch<'_, '_> {
         bytes.iter().enumerate().filter_map(unsettled)
     }
 
-    /// The padding key reads as zeros and is found (B037).
+    /// The padding key always reads as zeros, with the status `Found`.
     fn pad(&mut self, padding: u64) {
         let rows = self.rows.chunks_exact_mut(self.row_bytes);
         for ((&key, row), status) in self.keys.iter().zip(rows).zip(self.statuses.iter_mut()) {
@@ -281,7 +282,7 @@ impl Places for DensePlaces<'_> {
 
     #[inline]
     fn place(&self, index: usize) -> (u32, u64) {
-        // Ranges were checked; a shard that is not there settles nothing.
+        // Row ids were checked before. An invalid shard index would only leave the key unresolved.
         self.layout
             .locate(self.keys[index])
             .unwrap_or((u32::MAX, 0))

@@ -1,14 +1,15 @@
 //! Rows of nodes on this host, or in a pool that this host shares, read in place.
 //!
-//! * [`mapped`]: the shards of a table that are mapped here, and how rows are read from them.
-//! * [`worth`]: whether mapping them is worth it to a pull.
-//! * [`attach`]: asks their nodes for them, in a [`session`]; shared pools are on [`devices`].
-//! * [`renewal`]: renews the lease under which they are read, and gives back what a node wants
-//!   back.
+//! * [`mapped`]: the shards of a table that are mapped here, and reading rows from them.
+//! * [`worth`]: decides whether a pull should map more shards.
+//! * [`attach`]: requests shards from their nodes over a [`session`]. [`devices`] finds the devices
+//!   of shared pools.
+//! * [`renewal`]: renews the lease on the mappings, and gives back regions that a node drains.
 //!
-//! A warm pull is a walk over mapped memory: no system call, no allocation, no other task. Its
-//! bytes count only if afterwards the lease is valid, the regions live and the map the same (I-5,
-//! I-7); else it is repeated, and what cannot be read here is asked of its node.
+//! A warm pull only reads mapped memory: no system call, no allocation, no other task. Its result
+//! is used only if afterwards the lease is valid, the regions are live and the map is unchanged
+//! (I-5, I-7). Otherwise the read is repeated. Keys that cannot be read here are requested from
+//! their nodes.
 
 mod attach;
 mod devices;
@@ -33,7 +34,7 @@ use mapped::MappedShards;
 use session::ReadSession;
 use worth::NodeHere;
 
-/// What a client has mapped of all its tables: a lease is on the regions of all of them.
+/// The mappings of all of a client's tables. A lease from a node covers its regions in all of them.
 #[derive(Debug, Default)]
 pub(crate) struct MappedTables {
     tables: Mutex<Vec<Weak<MappedTable>>>,
@@ -41,15 +42,15 @@ pub(crate) struct MappedTables {
 }
 
 impl MappedTables {
-    /// Those that are in use.
+    /// The tables that are still open.
     fn tables(&self) -> MutexGuard<'_, Vec<Weak<MappedTable>>> {
         let mut tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
         tables.retain(|table| table.strong_count() > 0);
         tables
     }
 
-    /// Takes regions out of all tables that their node wants back. Returns whether nothing is read
-    /// any more that was ever taken out.
+    /// Removes the regions that their node is draining from all tables. Returns whether no reader
+    /// still uses any region that was removed, by this call or an earlier one.
     fn detach(&self, session: &ReadSession, regions: &[RegionId]) -> bool {
         let tables: Vec<_> = self.tables().iter().filter_map(Weak::upgrade).collect();
         for table in &tables {
@@ -59,20 +60,20 @@ impl MappedTables {
     }
 }
 
-/// What is mapped of one table.
+/// The mappings of one table.
 #[derive(Debug)]
 pub(crate) struct MappedTable {
     mapped: ArcSwapOption<MappedShards>,
-    /// Earlier sets that may still be read. Held while `mapped` is replaced.
+    /// Earlier sets that readers may still be using. Locked while `mapped` is replaced.
     replaced: Mutex<Vec<Weak<MappedShards>>>,
     pub(crate) attaching: SingleFlight<()>,
-    /// Whether mapping is worth its while.
+    /// Decides whether mapping more shards is worth its cost.
     chooser: Mutex<Chooser>,
-    /// The node that it asks, by the last map that was looked at.
+    /// Which nodes and pools of the latest map are reachable from this host.
     here: ArcSwapOption<NodeHere>,
-    /// Those of the same client.
+    /// The mappings of all of this client's tables.
     all: Arc<MappedTables>,
-    /// Where shared pools are sought, if not on all devices.
+    /// The devices to search for shared pools. `None` searches all DAX devices.
     device_paths: Option<Vec<PathBuf>>,
 }
 
@@ -91,19 +92,19 @@ impl MappedTable {
         made
     }
 
-    /// What is mapped, for a pull that will not wait.
+    /// The current set of mappings, for a pull that does not await while it holds the guard.
     #[inline]
     pub(crate) fn mapped(&self) -> Guard<Option<Arc<MappedShards>>> {
         self.mapped.load()
     }
 
-    /// What is mapped by this very map.
+    /// The current set of mappings, if it was built for exactly this router.
     pub(crate) fn of(&self, router: &Arc<Router>) -> Option<Arc<MappedShards>> {
         let mapped = self.mapped.load_full()?;
         Arc::ptr_eq(&mapped.router, router).then_some(mapped)
     }
 
-    /// The same, after what was mapped by an earlier map has been taken over as far as it stays.
+    /// Like `of`, but first carries the still valid mappings of an earlier map over to `router`.
     pub(crate) fn follow(&self, router: &Arc<Router>) -> Option<Arc<MappedShards>> {
         let is_newer = |mapped: &MappedShards| {
             !Arc::ptr_eq(&mapped.router, router) && mapped.router.revision <= router.revision
@@ -128,7 +129,7 @@ impl MappedTable {
         self.of(router)
     }
 
-    /// A node's shared pools that this host has.
+    /// The node's shared pools whose devices this host has.
     fn pools_here(&self, route: &NodeRoute) -> Vec<(PoolOffer, Arc<SharedDevice>)> {
         let (devices, paths) = (&self.all.devices, self.device_paths.as_deref());
         let find = |offer: &PoolOffer| Some((*offer, devices.find(offer.pool, paths)?));
@@ -143,7 +144,7 @@ impl MappedTable {
         self.replaced.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replaces what is mapped by what `change` makes of it.
+    /// Replaces the current set with the result of `change`, unless that is `None`.
     fn replace(&self, change: impl FnOnce(Option<&MappedShards>) -> Option<MappedShards>) {
         let mut replaced = self.replaced();
         let current = self.mapped.load_full();
@@ -153,12 +154,12 @@ impl MappedTable {
         }
     }
 
-    /// Takes regions out that their node wants back.
+    /// Removes the regions that their node is draining.
     fn detach(&self, session: &ReadSession, regions: &[RegionId]) {
         if !regions.is_empty() {
             let wanted = |region: RegionId| regions.contains(&region);
             self.replace(|current| current?.without(session, wanted));
-            // Also sets that were replaced before, and are still being read.
+            // Also invalidate replaced sets that map these regions and are still being read.
             for set in self.replaced().iter().filter_map(Weak::upgrade) {
                 if set.lists(session, wanted) {
                     set.is_wanted_back.store(true, Ordering::Relaxed);
@@ -167,7 +168,7 @@ impl MappedTable {
         }
     }
 
-    /// Whether nothing is read any more that was taken out.
+    /// Whether no reader still uses a replaced set.
     fn is_free(&self) -> bool {
         let mut replaced = self.replaced();
         replaced.retain(|set| set.strong_count() > 0);

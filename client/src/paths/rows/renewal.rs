@@ -17,10 +17,10 @@ use crate::paths::frames::links::NodeLink;
 use crate::paths::lease::Rows;
 
 impl MappedTable {
-    /// Renews the leases under which these shards are read, where that is due.
+    /// Renews the leases that cover `read`, for each node where a renewal is due.
     pub(crate) async fn renew_leases(self: &Arc<Self>, read: Arc<MappedShards>, by: Instant) {
         let (rows, nodes) = (read.rows, read.nodes.clone());
-        drop(read); // what is to be taken out must not be held here
+        drop(read); // holding it would keep drained regions in use
         for (node, session) in nodes {
             let ReadSession::Pool(pool) = &session else {
                 self.renew(
@@ -32,8 +32,8 @@ impl MappedTable {
                 .await;
                 continue;
             };
-            // A round trip does not fit a prefetch window: no pull waits for it while the lease is
-            // valid, and none that has little time cuts it short.
+            // A network round trip is too slow for a prefetch, so renew in the background. A pull
+            // waits only if the lease has expired, and its deadline does not cancel the renewal.
             let renew = || {
                 let (table, session, node) = (self.clone(), session.clone(), node.clone());
                 let by = Instant::now() + POOL_RENEWAL_WITHIN;
@@ -53,11 +53,11 @@ impl MappedTable {
         }
     }
 
-    /// Renews the lease if that is due. What the node wants back is taken out of the client's
-    /// tables before the new lease counts, and the node told as soon as nobody reads it.
+    /// Renews the lease if that is due. Regions that the node is draining are removed from all
+    /// tables before the new lease takes effect. The node is told as soon as no reader uses them.
     async fn renew(&self, session: &ReadSession, to: &Arc<NodeLink>, rows: Rows, by: Instant) {
         let holder = session.holder();
-        // While it is valid one call renews it, and no other waits for that.
+        // While the lease is valid, one call renews it and the others do not wait.
         let held = match holder.lease.is_valid(rows, now_ns()) {
             true => holder.applied.try_lock().ok(),
             false => timeout_at(by.into(), holder.applied.lock()).await.ok(),
@@ -68,7 +68,7 @@ impl MappedTable {
         if !holder.lease.is_due(rows, now_ns()) {
             return;
         }
-        // The second round tells that the regions of the first are free.
+        // The second round tells the node that the regions drained in the first are free.
         for _ in 0..2 {
             let sent_ns = now_ns();
             let answer = session.renew(to, *applied, by).await;
@@ -84,7 +84,8 @@ impl MappedTable {
                 to.local.chooser().failed(PathKind::Local, now_ns());
                 return;
             };
-            // Before tables are looked at: whoever attaches now sees it afterwards.
+            // Store this before scanning the tables, so that a concurrent attach sees it
+            // afterwards.
             holder.drained.fetch_max(drained, Ordering::SeqCst);
             let free = self.all.detach(session, &detach);
             let time = |ms: u32| Duration::from_millis(ms.into());

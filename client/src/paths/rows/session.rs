@@ -17,9 +17,9 @@ use crate::router::Router;
 /// The session under which a node's rows are read in place.
 #[derive(Debug, Clone)]
 pub(super) enum ReadSession {
-    /// The node is on this host, and sends files.
+    /// The node is on this host, and sends file descriptors over its Unix socket.
     Socket(Arc<SocketSession>),
-    /// This host has the node's device.
+    /// The node is on another host, and this host has the device of its pool.
     Pool(Arc<PoolSession>),
 }
 
@@ -30,7 +30,7 @@ impl PartialEq for ReadSession {
 }
 
 impl ReadSession {
-    /// The open one, or a new one.
+    /// Returns the open session with the node, or opens one.
     pub(super) async fn open(to: &Arc<NodeLink>, by: Instant) -> Result<Self, ControlFault> {
         match to.local.offer() {
             Some(_) => open_session(to, by)

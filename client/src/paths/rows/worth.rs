@@ -1,4 +1,4 @@
-//! Whether a pull asks for the shards that are not mapped here, and waits for them.
+//! Decides whether a pull should request the shards that are not mapped yet, and wait for them.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -14,22 +14,23 @@ use crate::paths::cost::SOCKET_COST;
 use crate::paths::frames::links::{NodeLink, NodeLinks};
 use crate::router::Router;
 
-/// What mapping is worth to a pull.
+/// What a pull should do about shards that are not mapped.
 pub(crate) enum Worth {
     Nothing,
-    /// That it begins.
+    /// Start mapping them in the background.
     Beginning,
-    /// That it is waited for, until then.
+    /// Map them, and wait for that until this time.
     Waiting(Instant),
 }
 
-/// What of a map can be read in place.
+/// The parts of a map that this host can read in place.
 #[derive(Debug)]
 pub(super) struct NodeHere {
     map: Arc<Router>,
-    /// Its first node on this host.
+    /// The map's first node that is on this host.
     node: Option<Arc<NodeLink>>,
-    /// What must be flushed of other hosts' pools; none if this host shares no pool.
+    /// Bytes that must be flushed from caches to map other hosts' pools that are not coherent.
+    /// `None` if this host shares no pool with them.
     flush_bytes: Option<u64>,
 }
 
@@ -55,8 +56,9 @@ impl MappedTable {
         here
     }
 
-    /// A shared pool is there to be read by load, so the first pull attaches it. Later attempts
-    /// mend what failed, perhaps at a silent node: no pull waits for them.
+    /// The decision for shared pools. They exist to be read directly, so the first pull waits for
+    /// them to be mapped. Later attempts repair failures, perhaps at a silent node, so no pull
+    /// waits for those.
     fn worth_of_pools(&self, router: &Arc<Router>, flush_bytes: u64, by: Instant) -> Worth {
         let is_first = self
             .of(router)
@@ -74,7 +76,7 @@ impl MappedTable {
         }
     }
 
-    /// What it is worth to a pull to ask for the shards that are not mapped.
+    /// Decides whether a pull of `keys` keys should request the shards that are not mapped.
     pub(crate) fn worth(
         &self,
         links: &NodeLinks,
@@ -117,7 +119,7 @@ impl MappedTable {
             0 => socket.call_ns.min(quic.call_ns),
             _ => quic.call_ns,
         };
-        // The descriptor's figure holds the way to the socket, which QUIC has to tell first.
+        // The map's set-up cost includes connecting the socket, which first needs a QUIC link.
         let (connected_us, dial_ns) = match socket.setup_ns {
             0 => (SOCKET_COST.setup_us, 0),
             _ => (0, quic.setup_ns),
@@ -127,7 +129,7 @@ impl MappedTable {
             PathEstimate {
                 path: PathKind::Local,
                 call_ns: node.local.rows.expect_ns(cost, rows, bytes),
-                setup_ns: setup_ns.max(1), // it is never set up already: shards are missing
+                setup_ns: setup_ns.max(1), // never 0, because shards are missing
             },
             PathEstimate {
                 path: PathKind::Quic,
