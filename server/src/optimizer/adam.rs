@@ -17,8 +17,8 @@ use mneme_proto::schema::{self, Decay, EpsForm, StepBy};
 use super::over;
 use super::rule::{Gradient, keep_of, l2_of};
 
-/// A row's step number stops here: as f32 bits it is still finite, and every beta's power is 0
-/// long before.
+/// A row's step number saturates here. Read as f32 bits it is still finite, and every power of a
+/// beta reaches 0 long before.
 const STEP_MAX: u32 = 0x7F7F_FFFF;
 
 /// The hyper-parameters.
@@ -35,13 +35,13 @@ pub struct Adam {
     written: schema::Adam,
 }
 
-/// The bias corrections of a step number, kept from row to row: rows of one push often have the
-/// same.
+/// The bias corrections for one step number. They are cached, because the rows of one push often
+/// have the same number.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Correction {
-    /// The number that came with the push.
+    /// The step number that came with the push.
     number: u64,
-    /// The number that the rest is for.
+    /// The step number for which `c1`, `c2` and `rate` were computed.
     of: u64,
     c1: f32,
     c2: f32,
@@ -135,8 +135,8 @@ impl Adam {
     }
 }
 
-/// `base^exponent` from multiplications alone, the same bits on every machine; a libm's `pow`
-/// promises nothing of the kind.
+/// `base^exponent` using only multiplications, so that every machine gets the same bits. A libm's
+/// `pow` does not guarantee that.
 fn power(base: f64, exponent: u64) -> f64 {
     let (mut base, mut exponent, mut result) = (base, exponent, 1.0);
     while exponent > 0 {

@@ -6,7 +6,7 @@
 //! w  = 0 where |z| <= l1, else (sign(z) * l1 - z) / ((beta + sqrt(n')) / lr + l2)
 //! ```
 //!
-//! With beta, l2 and n' all 0 there is nothing to divide by: the row stays as it is.
+//! If beta, l2 and n' are all 0, the divisor is 0 and the row is left unchanged.
 
 use super::rule::Gradient;
 
@@ -19,7 +19,7 @@ pub struct Ftrl {
     pub l1: f32,
     /// L2 regularisation.
     pub l2: f32,
-    /// Added to the root.
+    /// Added to the square root of the accumulator.
     pub beta: f32,
     /// The accumulator of a new row.
     pub n0: f32,
@@ -39,11 +39,11 @@ impl Ftrl {
         }
     }
 
-    /// The weight that n and z stand for.
+    /// The weight that n and z determine.
     #[inline(always)]
     fn weight(&self, n: f32, z: f32) -> f32 {
         let weight = (self.l1.copysign(z) - z) / self.scale(n);
-        // Chosen, not branched on: the lanes stay one vector.
+        // Both values are computed first, so that this compiles to a vector select, not a branch.
         if z.abs() <= self.l1 { 0.0 } else { weight }
     }
 
@@ -65,11 +65,11 @@ impl Ftrl {
         }
     }
 
-    /// The z whose weight is `w`: solved in f64, then the f32 around it whose weight is `w` to
-    /// the bit. There is not always one: z may be coarser than w. The weight is then off by a
-    /// unit in the last place, or by l1's where l1 is large against it.
+    /// Finds the z whose weight is `w`: solves in f64, then searches the neighbouring f32 values
+    /// for one that gives exactly `w`. There may be none, because z can be coarser than w. The
+    /// weight is then off by one unit in the last place of w, or of l1 if that is much larger.
     fn z_of(&self, w: f32, n: f32) -> f32 {
-        /// How far rounding of the weight's formula can lead away from the solution.
+        /// How many f32 steps the rounding in the weight's formula can move the solution.
         const NEIGHBOURS: usize = 8;
         if w == 0.0 {
             return 0.0;

@@ -1,8 +1,8 @@
-//! The standard normal quantile, the same bits on every machine: additions, multiplications,
-//! divisions and square roots alone, which IEEE 754 rounds the same everywhere. A libm's `ln`
-//! does not.
+//! The standard normal quantile, with the same bits on every machine. It uses only additions,
+//! multiplications, divisions and square roots, which IEEE 754 rounds identically everywhere. A
+//! libm's `ln` has no such guarantee.
 
-// The coefficients stand as printed, so that they can be compared with the paper.
+// The coefficients keep all printed digits, so that they can be compared with the paper.
 #![allow(clippy::excessive_precision)]
 
 /// Natural logarithm of a positive normal number from the four operations alone:

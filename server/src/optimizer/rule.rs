@@ -7,7 +7,7 @@ use super::adam::{Adam, Correction};
 use super::ftrl::Ftrl;
 use super::{all_finite, over};
 
-/// The gradient of one row as it stands in a frame: little-endian, at any alignment.
+/// The gradient of one row as it is stored in a frame: little-endian, at any alignment.
 pub type Gradient<'a> = &'a [F32];
 
 /// An update rule with its hyper-parameters, rounded to f32 where the formula takes f32.
@@ -26,7 +26,7 @@ pub enum Rule {
     Momentum {
         /// Learning rate.
         lr: f32,
-        /// Share of the last step that stays.
+        /// The factor by which the previous `m` is multiplied.
         momentum: f32,
         /// L2 weight decay.
         weight_decay: f32,
@@ -35,7 +35,7 @@ pub enum Rule {
     Adagrad {
         /// Learning rate.
         lr: f32,
-        /// Added to the root.
+        /// Added to the square root of the accumulator.
         eps: f32,
         /// The accumulator of a new row.
         acc0: f32,
@@ -45,13 +45,13 @@ pub enum Rule {
     RowwiseAdagrad {
         /// Learning rate.
         lr: f32,
-        /// Added to the root.
+        /// Added to the square root of the accumulator.
         eps: f32,
         /// The accumulator of a new row.
         acc0: f32,
         /// L2 weight decay.
         l2: f32,
-        /// What decoupled weight decay leaves: 1 without it.
+        /// The factor that decoupled weight decay applies to the row; 1 without such decay.
         keep: f32,
     },
     /// Adam and adamw. State: m, v, and with `step=row` the row's step number.
@@ -117,7 +117,7 @@ impl From<&Optimizer> for Rule {
     }
 }
 
-/// What L2 weight decay adds to the gradient, per unit of the row.
+/// The factor of the row that L2 weight decay adds to the gradient; 0 for decoupled decay.
 pub(super) fn l2_of(weight_decay: f64, decay: Decay) -> f32 {
     match decay {
         Decay::L2 => weight_decay as f32,
@@ -125,7 +125,7 @@ pub(super) fn l2_of(weight_decay: f64, decay: Decay) -> f32 {
     }
 }
 
-/// What decoupled weight decay leaves of the row: exactly 1 without it.
+/// The factor that decoupled weight decay applies to the row; exactly 1 without such decay.
 pub(super) fn keep_of(lr: f64, weight_decay: f64, decay: Decay) -> f32 {
     match decay {
         Decay::L2 => 1.0,
@@ -133,7 +133,7 @@ pub(super) fn keep_of(lr: f64, weight_decay: f64, decay: Decay) -> f32 {
     }
 }
 
-/// The steps of one push: what its rows share.
+/// Applies a rule to the rows of one push, and caches what they share.
 #[derive(Debug)]
 pub struct Steps<'r> {
     rule: &'r Rule,
@@ -141,7 +141,7 @@ pub struct Steps<'r> {
 }
 
 impl Rule {
-    /// The steps of a push that brought this number (0 where rows count their own).
+    /// Prepares the steps of a push with this step `number` (0 if each row counts its own steps).
     #[must_use]
     pub fn steps(&self, number: u64) -> Steps<'_> {
         Steps {
@@ -150,7 +150,7 @@ impl Rule {
         }
     }
 
-    /// Writes the state of a row that has taken no step; `row` is what it starts with.
+    /// Initializes the optimizer state of a new row whose initial value is `row`.
     pub fn fresh(&self, row: &[f32], state: &mut [f32]) {
         match self {
             Self::Adagrad { acc0, .. } | Self::RowwiseAdagrad { acc0, .. } => state.fill(*acc0),
@@ -161,8 +161,9 @@ impl Rule {
         }
     }
 
-    /// Makes state agree with a row that was set or added to from outside: of FTRL, whose row is
-    /// a function of its state. Others keep theirs. False if the state is not finite then.
+    /// Makes the state consistent with a row that was assigned or added to. Only FTRL needs this,
+    /// because its row is a function of its state; other rules keep their state. Returns false if
+    /// the new state is not finite.
     pub fn agree(&self, row: &[f32], state: &mut [f32]) -> bool {
         let Self::Ftrl(ftrl) = self else {
             return true;

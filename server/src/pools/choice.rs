@@ -1,4 +1,4 @@
-//! Which pool a new shard goes to. It stays there, by `record` also over a restart.
+//! Chooses the pool of a new shard. The shard stays there; `record` preserves that across restarts.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -9,15 +9,15 @@ use mneme_proto::map::{Tier, TierChoice};
 #[derive(Debug)]
 pub struct PoolChoice<'a> {
     tier: TierChoice,
-    /// Each with what it had free at first.
+    /// The candidate pools, each with its free bytes when the choice was created.
     pools: Vec<(&'a Arc<Pool>, u64)>,
-    /// Growing shards that each was given.
+    /// How many shards `for_growth` has assigned to each pool.
     dealt: Mutex<Vec<u64>>,
 }
 
 impl<'a> PoolChoice<'a> {
-    /// The pools of a tier. A node that was restarted without one still serves the table from its
-    /// other pools, but from none that every client can read (I-13).
+    /// Selects the pools of `tier`. A node that was restarted without such a pool serves the table
+    /// from its other pools, except shared ones, which every client can read (I-13).
     pub(super) fn new(all: &'a [Arc<Pool>], tier: TierChoice) -> Self {
         let of_tier = |pool: &Arc<Pool>| tier.admits(pool.spec().tier);
         let has_tier = all.iter().any(of_tier);
@@ -42,27 +42,27 @@ impl<'a> PoolChoice<'a> {
         self.pools.iter().map(|(pool, _)| *pool)
     }
 
-    /// Whether a shard of these parts may go to `pool`, and fits there.
+    /// Whether `pool` is a candidate, and has room for a shard whose parts have these sizes.
     #[must_use]
     pub fn admits(&self, pool: &Arc<Pool>, parts: &[u64]) -> bool {
         self.iter().any(|own| Arc::ptr_eq(own, pool)) && has_room(pool, parts)
     }
 
-    /// Whether one of them has twice the room that `bytes` in so many shards take, about.
+    /// Whether some pool has roughly twice the room that `bytes` in `shards` shards need.
     #[must_use]
     pub fn has_ample_room(&self, bytes: u64, shards: usize) -> bool {
         self.pools.iter().any(|(pool, _)| {
-            // A slab, and an index or state, are rounded up.
+            // Each shard has two allocations that are rounded up: a slab, and an index or state.
             let rounding = 2 * shards as u64 * pool.rounded(1);
             pool.free_bytes() / 2 >= bytes.saturating_add(rounding)
         })
     }
 
-    /// For a shard whose slabs and index have these sizes: DRAM where it fits, and the pool with
-    /// the most room among equals.
+    /// Chooses the pool for a shard whose slabs and index have these sizes. It prefers pools where
+    /// the shard fits, then DRAM, then the most free space.
     ///
     /// # Errors
-    /// [`PoolError::Unfit`] without a pool.
+    /// [`PoolError::Unfit`] if there is no candidate pool.
     pub fn for_parts(&self, parts: &[u64]) -> Result<&'a Arc<Pool>, PoolError> {
         let rank = |pool: &&Arc<Pool>| {
             let fits = has_room(pool, parts);
@@ -75,11 +75,11 @@ impl<'a> PoolChoice<'a> {
         self.iter().max_by_key(rank).ok_or_else(|| self.none())
     }
 
-    /// For a shard of unknown size. Such shards are dealt in proportion to the pools' room, so that
-    /// their table can fill all of them.
+    /// Chooses the pool for a shard of unknown size. Such shards are distributed in proportion to
+    /// the pools' free space, so that their table can fill all pools.
     ///
     /// # Errors
-    /// [`PoolError::Unfit`] without a pool.
+    /// [`PoolError::Unfit`] if there is no candidate pool.
     pub fn for_growth(&self) -> Result<&'a Arc<Pool>, PoolError> {
         let mut dealt = self.dealt.lock().unwrap_or_else(PoisonError::into_inner);
         let pools = self.pools.iter().zip(dealt.iter_mut());

@@ -1,4 +1,4 @@
-//! Descriptors: the node's word on its own regions (DESIGN 7).
+//! Descriptors: what a node reports about its pools and regions, for use in maps.
 
 use std::sync::Arc;
 
@@ -11,9 +11,8 @@ use mneme_proto::map::{
 use super::Pools;
 use super::probe::probe;
 
-/// What frames over QUIC cost on one host, as measured when the design was made: 50 us for a
-/// round trip, 1 GB/s, some 60 ns to look a row up and copy it. Clients replace it by what they
-/// observe.
+/// The cost of frames over QUIC, from a measurement within one host: 50 us per round trip, 1 GB/s,
+/// and about 60 ns to look up and copy a row. Clients replace it by their own observations.
 const QUIC_COST: PathCost = PathCost {
     fixed_ns: 50_000,
     row_ns: 60,
@@ -22,7 +21,7 @@ const QUIC_COST: PathCost = PathCost {
     origin: CostOrigin::Configured,
 };
 
-/// What READs are taken to cost on a card of 100 Gbit/s, until a client has observed them.
+/// The assumed cost of READs on a 100 Gbit/s card, until a client has observed it.
 const RDMA_COST: PathCost = PathCost {
     fixed_ns: 5_000,
     row_ns: 100,
@@ -31,8 +30,9 @@ const RDMA_COST: PathCost = PathCost {
     origin: CostOrigin::Configured,
 };
 
-/// What all regions of a pool share, on a node that answers at `address`; `host` is what names its
-/// host to clients there, if they may read its regions in place. What that costs is measured.
+/// Describes a pool of the node at `address`: the properties and paths that all its regions share.
+/// `host` identifies the node's host if clients there may read in place. The cost of reading in
+/// place is measured here.
 pub(super) fn medium(
     pool: &Arc<Pool>,
     cluster: ClusterId,
@@ -40,7 +40,7 @@ pub(super) fn medium(
     host: Option<&str>,
 ) -> Result<Medium, PoolError> {
     let (spec, load) = (pool.spec(), probe(pool, cluster)?);
-    // A frame's rows come from the same memory.
+    // Rows sent in frames come from the same memory, so a slower tier adds to their cost.
     let cost = match spec.tier {
         Tier::Dram => QUIC_COST,
         Tier::Cxl => PathCost {
@@ -75,7 +75,7 @@ pub(super) fn medium(
 }
 
 impl Pools {
-    /// Names the node's RDMA device among the paths, if it has one. No map holds a key.
+    /// Adds the node's RDMA device, if any, to the paths of its pools. Maps contain no remote keys.
     #[must_use]
     pub fn with_rdma(mut self, device: Option<&str>) -> Self {
         let rdma = device.map(|device| PathEntry {

@@ -1,5 +1,5 @@
-//! A node's memory: its pools, which one a shard goes to, and what the catalogue and clients are
-//! told of them and of the regions in them.
+//! A node's memory pools: choosing one for a shard, and describing pools and regions to the
+//! catalogue and to clients.
 
 mod choice;
 mod descriptors;
@@ -20,14 +20,14 @@ pub use record::{PoolRecord, ShardPools};
 #[derive(Debug)]
 pub struct Pools {
     pools: Vec<Arc<Pool>>,
-    /// One for each pool.
+    /// The description of each pool, in the same order.
     media: Vec<Medium>,
 }
 
 impl Pools {
-    /// The pools of a node that answers at `address`; `host` names its host, if clients there may
-    /// read its regions in place. What an earlier process left in them must be of this cluster;
-    /// what of it is damaged is logged.
+    /// Describes the pools of the node at `address`. `host` identifies its host if clients there
+    /// may read regions in place. Regions left by an earlier process must belong to this cluster;
+    /// damaged ones are logged.
     ///
     /// # Errors
     /// [`PoolError`]: a pool has regions of another cluster, or cannot be bound to its NUMA node.
@@ -51,7 +51,7 @@ impl Pools {
         })
     }
 
-    /// All of them.
+    /// Iterates over the pools.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Pool>> {
         self.pools.iter()
     }
@@ -62,19 +62,19 @@ impl Pools {
             .unwrap_or(0) as u16
     }
 
-    /// What all regions of each pool share.
+    /// For each pool, the properties and paths that all its regions share.
     #[must_use]
     pub fn media(&self) -> &[Medium] {
         &self.media
     }
 
-    /// Chooses among them for the shards of one table.
+    /// Returns a chooser among the pools, for the shards of one table.
     #[must_use]
     pub fn choice(&self, tier: TierChoice) -> PoolChoice<'_> {
         PoolChoice::new(&self.pools, tier)
     }
 
-    /// What the catalogue is told of them.
+    /// The pools' sizes and usage, as reported to the catalogue.
     #[must_use]
     pub fn reports(&self) -> Vec<PoolReport> {
         let report = |pool: &Arc<Pool>| PoolReport {

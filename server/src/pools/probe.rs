@@ -1,5 +1,5 @@
-//! What a row costs to reach by load: measured in each pool when the node starts, by the readers
-//! that serve it, on memory that is given back at once.
+//! Measures the cost of reading rows in place. Each pool is probed when the node starts, with the
+//! same readers that serve it, on memory that is released immediately afterwards.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,11 +10,11 @@ use mneme_proto::map::{CostOrigin, PathCost};
 
 use crate::limits::{PROBE_BYTES, PROBE_ROWS};
 
-/// Where a client finds a socket and how long it takes to attach there, about: a round trip to the
-/// node by QUIC, one by the socket, and the mapping of a few regions.
+/// The approximate time for a client to set up reading in place: one round trip over QUIC, one over
+/// the local socket, and mapping a few regions.
 const SETUP_US: u32 = 1_000;
 
-/// What is assumed of a pool without room for a probe: DRAM of a common server.
+/// The cost assumed for a pool with no room for a probe: that of a typical server's DRAM.
 const ASSUMED: PathCost = PathCost {
     fixed_ns: 300,
     row_ns: 40,
@@ -23,13 +23,14 @@ const ASSUMED: PathCost = PathCost {
     origin: CostOrigin::Configured,
 };
 
-/// Rows of the smallest kind: reaching one costs what memory takes to answer.
+/// The size of small probe rows, whose cost is dominated by memory latency.
 const SMALL_BYTES: u32 = 8;
-/// Rows large enough that copying is what costs.
+/// The size of large probe rows, whose cost is dominated by copying.
 const LARGE_BYTES: u32 = 4096;
 
-/// Probes a pool: single rows, each of which says where the next one is, then batches of small and
-/// of large rows. One that gets no memory of its NUMA node is refused: it would fail every push.
+/// Probes a pool: first by pointer chasing through single rows, then with batches of small and of
+/// large rows. A pool that cannot get memory from its NUMA node is refused, because every push
+/// would fail.
 pub(crate) fn probe(pool: &Arc<Pool>, cluster: ClusterId) -> Result<PathCost, PoolError> {
     measure(pool, cluster).or_else(|error| match (&error, pool.spec().numa) {
         (PoolError::Unfit { .. }, Some(_)) => Err(error),
@@ -63,15 +64,15 @@ fn measure(pool: &Arc<Pool>, cluster: ClusterId) -> Result<PathCost, PoolError> 
     })
 }
 
-/// Dense rows in the pool, each beginning with the number of another one: one ring through all.
+/// A dense shard in which each row starts with the index of another. They form one cycle.
 struct Probe {
     shard: SealedShard,
     rows: u64,
 }
 
 impl Probe {
-    /// Of the cluster's own, so that one which a killed process leaves in a pool's folder is taken
-    /// for a region of a table that is gone.
+    /// Builds the probe's shard. It carries the cluster's id, so that a probe left in a pool's
+    /// folder by a killed process looks like a region of a dropped table.
     fn new(pool: &Arc<Pool>, cluster: ClusterId, row_bytes: u32) -> Result<Self, PoolError> {
         let rows = PROBE_BYTES / u64::from(row_bytes);
         let spec = SealedSpec {
@@ -100,7 +101,7 @@ impl Probe {
         Ok(Self { shard, rows })
     }
 
-    /// A call for one row that depends on the one before.
+    /// The time to read one row when each read depends on the previous one.
     fn chase_ns(&self) -> u32 {
         let mut row = [0; SMALL_BYTES as usize];
         per_turn_ns(&self.shard, PROBE_ROWS, || {
@@ -111,7 +112,7 @@ impl Probe {
         })
     }
 
-    /// One row of a batch.
+    /// The time per row within a batch.
     fn batch_ns(&self) -> u32 {
         let mut at = 0;
         let keys = (0..self.rows.min(PROBE_ROWS as u64)).map(|_| {
@@ -128,14 +129,14 @@ impl Probe {
     }
 }
 
-/// The row after `row` in a ring through `rows` of them, a power of two: far from it.
+/// The successor of `row` in a cycle through all `rows` rows (a power of two). It is far away.
 const fn next(row: u64, rows: u64) -> u64 {
     // A linear congruence of full period (Hull and Dobell).
     (row.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1)) & (rows - 1)
 }
 
-/// The better of two runs: whoever was interrupted measured something else. Each begins with
-/// cold caches, in which all memory would seem alike.
+/// The time per turn in the faster of two runs, since one may be interrupted. Each run starts with
+/// cold caches, because all memory looks alike once it is cached.
 fn per_turn_ns(shard: &SealedShard, turns: usize, mut run: impl FnMut()) -> u32 {
     let once = |_| {
         shard.evict();

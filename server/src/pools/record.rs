@@ -1,5 +1,5 @@
-//! Which pool each shard of a table was in. A restart loads tables in any order; if their shards
-//! chose anew, one that may go anywhere could take the room of one that may not.
+//! Records the pool of each shard of a table. A restart loads tables in any order. If shards chose
+//! their pools again, one that fits anywhere could take the space of one that does not.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +15,8 @@ use crate::limits::POOL_SETS_RECORDED;
 /// Pools by version and shard. Mutable shards are of generation 0.
 pub type ShardPools<'a> = BTreeMap<(TableGeneration, ShardIndex), &'a Arc<Pool>>;
 
-/// [`ShardPools`] as the data directory keeps them: for each of the last sets of pools, the newest
-/// first. A start without a device must not erase where shards fit with it.
+/// The form of [`ShardPools`] in the data directory: one assignment for each recent set of pools,
+/// newest first. A start with a device missing thus keeps the assignment that uses it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PoolRecord(Vec<Assignment>);
 
@@ -24,12 +24,12 @@ pub struct PoolRecord(Vec<Assignment>);
 struct Assignment {
     /// Tier and bytes of the node's pools, in the order of `--memory`.
     pools: Vec<(Tier, u64)>,
-    /// With an index into `pools`.
+    /// Each shard, with the index of its pool in `pools`.
     shards: Vec<(TableGeneration, ShardIndex, u16)>,
 }
 
 impl Assignment {
-    /// Whether none of its pools has gone or shrunk.
+    /// Whether none of this assignment's pools is missing or smaller in `pools`.
     fn fits(&self, pools: &[(Tier, u64)]) -> bool {
         let mut pairs = self.pools.iter().zip(pools);
         self.pools.len() <= pools.len() && pairs.all(|(was, is)| was.0 == is.0 && was.1 <= is.1)
@@ -37,7 +37,8 @@ impl Assignment {
 }
 
 impl Pools {
-    /// The record that follows `before`. A node with one pool has no choice to record.
+    /// Returns `before`, updated with `shards` for the current pools. A node with a single pool
+    /// records nothing.
     #[must_use]
     pub fn record(&self, before: &PoolRecord, shards: &ShardPools<'_>) -> PoolRecord {
         let (pools, mut all) = (self.sizes(), before.0.clone());
@@ -53,7 +54,7 @@ impl Pools {
         PoolRecord(all)
     }
 
-    /// Where shards were with these pools, or else last with fewer or smaller ones.
+    /// The recorded assignment for the current pools, or else the latest for fewer or smaller ones.
     #[must_use]
     pub fn recorded(&self, record: &PoolRecord) -> ShardPools<'_> {
         let pools = self.sizes();

@@ -1,5 +1,5 @@
-//! What a serving thread leaves to the background: everything that may wait for the catalogue,
-//! for a disk or for many rows.
+//! The work that a serving thread delegates to the background runtime: everything that may wait for
+//! the catalogue or a disk, or that handles many rows.
 
 use std::sync::Arc;
 
@@ -13,20 +13,20 @@ use crate::tables::Table;
 
 /// The part of a node that works in the background.
 pub(crate) trait Background: Send + Sync + 'static {
-    /// The table after a look at the catalogue that begins now.
+    /// Returns the table after a query of the catalogue that starts after this call.
     fn refresh(&self, table: TableId) -> impl Future<Output = Result<Arc<Table>, Refusal>> + Send;
 
-    /// Records durably that pushes are let in to these shards, before the first one is.
+    /// Durably records that these shards accept pushes. Called before their first push.
     fn record_first_push(
         &self,
         table: &Table,
         shards: Vec<ShardIndex>,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// Takes the rows of a load frame.
+    /// Stores the rows of a load frame.
     fn load_rows(&self, body: Bytes) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// Works on a control request of `peer`, other than those about sessions.
+    /// Handles a control request of `peer`, except those about sessions.
     fn control(
         &self,
         peer: &Principal,

@@ -1,5 +1,5 @@
-//! Requests over the local socket: one at a time on a connection, answered in its own task without
-//! a hop. A ticket says who asks.
+//! Serves requests over the local socket. Each connection carries one request at a time, and its
+//! own task answers it. A ticket identifies the caller.
 
 use std::rc::Rc;
 
@@ -15,14 +15,14 @@ use super::{Background, Caller, Service, malformed};
 use crate::limits::RETRY_PAUSE;
 use crate::sharing::tickets::LocalPeer;
 
-/// Accepts connections for ever, and hands them to the serving threads in turn.
+/// Accepts connections for ever, and distributes them to the serving threads round-robin.
 pub(super) async fn deal(listener: Option<LocalListener>, threads: &[mpsc::Sender<LocalArrival>]) {
     let Some(listener) = listener else {
         return std::future::pending().await;
     };
     for thread in threads.iter().cycle() {
         match listener.arrival().await {
-            // A thread takes none only when the node stops.
+            // The send fails only when the node is stopping.
             Ok(arrival) => drop(thread.send(arrival).await),
             Err(error) => {
                 tracing::warn!(%error, "no connection to the local socket: too many open files?");
@@ -32,7 +32,7 @@ pub(super) async fn deal(listener: Option<LocalListener>, threads: &[mpsc::Sende
     }
 }
 
-/// Serves the connections that a thread is dealt.
+/// Serves the connections that are assigned to this thread.
 pub(super) async fn serve<B: Background>(
     service: &Rc<Service<B>>,
     mut arrivals: mpsc::Receiver<LocalArrival>,
@@ -76,7 +76,8 @@ pub(super) async fn serve<B: Background>(
     }
 }
 
-/// Learns who is there, and answers with their session; none if they were refused or are gone.
+/// Authenticates a connection by its hello, and answers with the session's token. Returns `None` if
+/// the peer was refused or has disconnected.
 async fn greet<B: Background>(
     service: &Service<B>,
     requests: &mut LocalRequests,
@@ -142,13 +143,13 @@ async fn serve_connection<B: Background>(
         let request = tokio::select! {
             biased;
             request = requests.next() => request?,
-            // With its certificate. The client opens another one, if it has a newer certificate.
+            // The session ended with its certificate. A client with a newer one opens another.
             () = &mut ended => None,
         };
         let Some((_, kind, body)) = request else {
             return Ok(());
         };
-        // A client that is always back at once must not keep the thread from the others.
+        // Yield regularly, so that a client that never pauses cannot starve the others.
         tokio::task::consume_budget().await;
         let answer = service.answer(caller, kind, body).await;
         service.engine.metrics.by_local.inc();

@@ -1,7 +1,7 @@
-//! Answers: what a request gets, whichever door it came through. The doors are [`quic`], [`rdma`]
-//! and [`local`]; each brings a caller that is known and a whole frame, and sends back what
-//! [`Service::answer`] returns. What takes long goes to the background runtime, so that no pull
-//! waits behind it.
+//! Request handling, independent of the transport. The transports are [`quic`], [`rdma`] and
+//! [`local`]. Each supplies an authenticated caller and a complete frame, and sends back what
+//! [`Service::answer`] returns. Slow work runs on the background runtime, so that pulls do not wait
+//! behind it.
 
 mod background;
 mod local;
@@ -43,12 +43,12 @@ use crate::tables::access;
 pub(crate) use background::Background;
 pub(crate) use threads::{Bound, Listen, Threads};
 
-/// What requests are answered with.
+/// The parts of a node that serving threads need to answer requests.
 pub(crate) struct Resources<B> {
     pub(crate) engine: Arc<Engine>,
     pub(crate) sharing: Arc<Sharing>,
     pub(crate) background: Arc<B>,
-    /// Where the background works.
+    /// The runtime for background work.
     pub(crate) runtime: Handle,
 }
 
@@ -63,12 +63,12 @@ impl<B> Clone for Resources<B> {
     }
 }
 
-/// The node's bounds on connections, of all threads together. Clones share them.
+/// The node's connection limits, for all threads together. Clones share them.
 #[derive(Clone)]
 struct Room {
     links: Places,
     local: Places,
-    /// Local connections that have not said yet who they are.
+    /// Permits for local connections that have not yet authenticated.
     strangers: Places,
 }
 
@@ -82,7 +82,7 @@ impl Room {
     }
 }
 
-/// Where one serving thread's clients come from.
+/// The sources of one serving thread's connections.
 struct Doors {
     thread: usize,
     endpoint: Endpoint,
@@ -91,7 +91,7 @@ struct Doors {
     busy_poll: Duration,
 }
 
-/// What all tasks of a serving thread share.
+/// The state that all tasks of a serving thread share.
 struct Service<B> {
     engine: Arc<Engine>,
     sharing: Arc<Sharing>,
@@ -104,15 +104,15 @@ struct Service<B> {
     metrics: ThreadMetrics,
 }
 
-/// Who asks.
+/// The authenticated sender of a request.
 #[derive(Clone, Copy)]
 struct Caller<'a> {
     certificate: &'a Certificate,
-    /// Its session, if it came through the local socket.
+    /// The caller's session, if the request came over the local socket.
     local: Option<&'a LocalPeer>,
 }
 
-/// An answer's kind and body, and the files that go along.
+/// An answer's kind and body, and the file descriptors to pass with it.
 struct Answer {
     kind: FrameKind,
     body: Vec<Bytes>,
@@ -122,7 +122,7 @@ struct Answer {
 /// An answer, or the refusal of the whole request.
 type Answered = Result<Answer, Refusal>;
 
-/// Serves all doors until the endpoint is closed. Runs within a `LocalSet`.
+/// Serves all transports until the endpoint is closed. Must run within a `LocalSet`.
 async fn serve<B: Background>(doors: Doors, resources: Resources<B>) {
     let busy = BusyPoll::new(doors.busy_poll);
     tokio::task::spawn_local(Arc::clone(&busy).run());
@@ -275,7 +275,7 @@ impl<B: Background> Service<B> {
         Ok(control_answer(&answer))
     }
 
-    /// Requests of a client about its own standing with the node.
+    /// Handles control requests that name no table: those about sessions and leases.
     async fn about_no_table(&self, caller: Caller<'_>, request: NodeRequest) -> Answered {
         let sharing = &self.sharing;
         let renew = |session, applied| {
@@ -322,9 +322,9 @@ impl<B: Background> Service<B> {
         })
     }
 
-    /// The table of a request, if the peer may do this with it. `known` is the table as the node
-    /// knows it, or none if the request comes from a newer map. A grant that is not known may have
-    /// been given a moment ago: as for a newer map, the catalogue is looked at once.
+    /// Returns the table of a request if the peer has the access level `needs`. `known` is the
+    /// node's copy of the table, or `None` if the request is based on a newer map. In that case, or
+    /// if the grant is unknown (it may be very recent), the catalogue is queried once.
     async fn permitted(
         &self,
         peer: &Principal,
@@ -338,14 +338,14 @@ impl<B: Background> Service<B> {
         access::permitted(peer, id, self.newer(id).await, needs)
     }
 
-    /// The table after one look at the catalogue: the request may come from a newer map.
+    /// Refreshes the table from the catalogue, because the request may be based on a newer map.
     async fn newer(&self, table: TableId) -> Result<Arc<Table>, Refusal> {
         let background = Arc::clone(&self.background);
         self.in_background(async move { background.refresh(table).await })
             .await
     }
 
-    /// Runs what may take long on the background runtime.
+    /// Runs slow work on the background runtime, and waits for its result.
     async fn in_background<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, Refusal>> + Send + 'static,
@@ -364,7 +364,7 @@ impl Caller<'_> {
         &self.certificate.principal
     }
 
-    /// Its session at the local socket.
+    /// The caller's session on the local socket, or a refusal if it used another transport.
     fn local(&self) -> Result<&LocalPeer, Refusal> {
         self.local.ok_or_else(|| Refusal::Mode {
             mode: "reading regions in place".into(),
@@ -380,7 +380,7 @@ impl Answer {
     }
 }
 
-/// Whether a request is by a map that the node knows.
+/// Whether the node knows the epochs and generation that a request names.
 fn knows_map(table: &Table, request: &NodeRequest) -> bool {
     match request {
         NodeRequest::OpenSessions { shards, .. } => shards

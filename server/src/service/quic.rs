@@ -1,5 +1,5 @@
-//! Requests over QUIC: many at a time on one link, each on a stream of its own. The link's
-//! certificate says who asks.
+//! Serves requests over QUIC. A link carries many at a time, each on its own stream. The link's
+//! certificate identifies the caller.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -10,8 +10,9 @@ use tokio::sync::Semaphore;
 use super::{Background, Caller, Service};
 use crate::limits::REQUESTS_PER_LINK;
 
-/// Takes a thread's links until the endpoint is closed. Hosts and principals share the places
-/// (I-13): the endpoint has refused hosts without room, but knew no principal then.
+/// Accepts a thread's links until the endpoint is closed. The limit on links is shared fairly among
+/// hosts and principals (I-13). The endpoint checks only the host, because it does not know the
+/// principal before the handshake.
 pub(super) async fn serve<B: Background>(
     service: &Rc<Service<B>>,
     endpoint: &Endpoint,
@@ -36,8 +37,8 @@ pub(super) async fn serve<B: Background>(
     }
 }
 
-/// Serves a link's requests side by side. Those above the bound wait in their streams, where the
-/// transport's windows hold them back.
+/// Serves a link's requests concurrently, up to `REQUESTS_PER_LINK`. Further requests wait in their
+/// streams, where QUIC flow control applies back-pressure.
 async fn serve_link<B: Background>(service: &Rc<Service<B>>, link: &Link) {
     let places = Arc::new(Semaphore::new(REQUESTS_PER_LINK));
     while let Ok(place) = Arc::clone(&places).acquire_owned().await {
@@ -46,7 +47,7 @@ async fn serve_link<B: Background>(service: &Rc<Service<B>>, link: &Link) {
         };
         let service = Rc::clone(service);
         tokio::task::spawn_local(async move {
-            // A link that is gone, or a caller that gave up, wants no answer.
+            // A closed link or a cancelled call is normal, so only log it.
             if let Err(error) = serve_request(&service, request).await {
                 tracing::debug!(%error, "a request ended without its answer");
             }

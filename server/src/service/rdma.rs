@@ -1,5 +1,5 @@
-//! Requests over RDMA, many at a time on one queue pair, and the requests about such pairs. The
-//! certificate that opened a pair's session says who asks.
+//! Serves requests over RDMA, many at a time on one queue pair, and the control requests that
+//! manage such pairs. The certificate that opened a pair's session identifies the caller.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use super::{Background, Caller, Service};
 use crate::sharing::rdma::{DeviceWork, FrameThread, RdmaSharing};
 use crate::tables::Table;
 
-/// Has the calling thread dealt pairs from here on; the future serves their requests.
+/// Registers the calling thread to receive queue pairs. The returned future serves their requests.
 pub(super) fn serve<B: Background>(
     service: &Rc<Service<B>>,
     busy_poll: Duration,
@@ -43,7 +43,7 @@ async fn serve_request<B: Background>(
     frame: IncomingFrame,
 ) {
     if frame.kind == FrameKind::Control {
-        // Their answers hold tickets and keys.
+        // Answers to control requests contain tickets and remote keys.
         let refusal = Refusal::Mode {
             mode: "a control request over RDMA".into(),
             why: "it is not encrypted: send it over QUIC".into(),
@@ -60,7 +60,8 @@ async fn serve_request<B: Background>(
 }
 
 impl<B: Background> Service<B> {
-    /// `table` is the one that the request names; the caller may read it.
+    /// Handles an RDMA control request. `table` is the table that it names, for which the caller's
+    /// read access has been checked.
     pub(super) async fn about_rdma(
         &self,
         caller: Caller<'_>,
@@ -100,7 +101,7 @@ impl<B: Background> Service<B> {
         }
     }
 
-    /// Runs what blocks in the device in the background.
+    /// Runs a blocking device operation on the background runtime.
     async fn in_device(
         &self,
         kind: DeviceWork,

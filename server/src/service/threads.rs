@@ -1,9 +1,9 @@
 //! The threads that answer clients.
 //!
-//! * *Serving threads* carry links and local connections. Each has a runtime of its own: a thread
-//!   that never hands a task over is faster than several that do.
-//! * *Handshake threads* check certificates and look after idle links.
-//! * The *listening thread* starts and ends them all, and deals local connections out.
+//! * *Serving threads* drive links and local connections. Each has its own single-threaded runtime,
+//!   which is faster than moving tasks between threads.
+//! * *Handshake threads* verify certificates and maintain idle links.
+//! * The *listening thread* starts and stops the others, and distributes local connections.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,30 +20,30 @@ use tokio::task::LocalSet;
 use super::{Background, Doors, Resources, Room, local};
 use crate::limits::{CLOSE_WAIT, LOCAL_ARRIVALS_MAX, SERVING_THREADS_PER_HANDSHAKE_THREAD};
 
-/// Where a node is to listen.
+/// The configuration of a node's listeners and serving threads.
 pub(crate) struct Listen {
     pub(crate) addr: SocketAddr,
     pub(crate) identity: Identity,
     pub(crate) links: LinkOptions,
-    /// Whether clients on its host get a socket of their own.
+    /// Whether to offer a Unix socket to clients on this host.
     pub(crate) local: bool,
     /// Serving threads, at least one.
     pub(crate) threads: usize,
-    /// How long each looks for the next request before it sleeps.
+    /// How long each thread polls for the next request before it sleeps.
     pub(crate) busy_poll: Duration,
-    /// Certificates that are refused from the first link on.
+    /// The revoked certificates, which must be refused from the first link on.
     pub(crate) revoked: Revocations,
 }
 
-/// Where a node listens.
+/// A node's bound endpoint and local socket.
 #[derive(Clone)]
 pub(crate) struct Bound {
     pub(crate) endpoint: Endpoint,
-    /// Name of its local socket, if it has one.
+    /// The name of the local socket, if the node has one.
     pub(crate) socket: Option<String>,
 }
 
-/// The threads, before they serve.
+/// The started threads, before they are told to serve.
 pub(crate) struct Threads<B> {
     addr: SocketAddr,
     bound: mpsc::Receiver<Result<Bound, NetError>>,
@@ -52,10 +52,10 @@ pub(crate) struct Threads<B> {
 }
 
 impl<B: Background> Threads<B> {
-    /// Starts them.
+    /// Starts the threads.
     ///
     /// # Errors
-    /// The system's, for a thread or runtime that could not be made.
+    /// The operating system's error if a thread or runtime cannot be created.
     pub(crate) fn spawn(listen: Listen) -> io::Result<Self> {
         let addr = listen.addr;
         let (sender, bound) = mpsc::channel();
@@ -75,7 +75,7 @@ impl<B: Background> Threads<B> {
             .name("mneme-listen".into())
             .spawn(move || {
                 handshakes.block_on(run(listen, &serving, &sender, wanted));
-                // First: handshakes under way use sockets and timers of the serving threads.
+                // Stop handshakes first: they use sockets and timers of the serving threads.
                 handshakes.shutdown_timeout(CLOSE_WAIT);
                 serving.into_iter().for_each(ServingThread::end);
             })?;
@@ -90,7 +90,7 @@ impl<B: Background> Threads<B> {
     /// Waits until the node listens.
     ///
     /// # Errors
-    /// [`NetError`]: it cannot.
+    /// [`NetError`] if the endpoint cannot be bound or the listening thread has ended.
     pub(crate) fn bound(&self) -> Result<Bound, NetError> {
         self.bound.recv().unwrap_or_else(|_| {
             let source = io::Error::other("the listening thread ended");
@@ -101,20 +101,20 @@ impl<B: Background> Threads<B> {
         })
     }
 
-    /// Lets them serve, until the answer's sender is dropped or sent to.
+    /// Starts serving. The threads stop when the returned sender is used or dropped.
     pub(crate) fn serve(self, resources: Resources<B>) -> (oneshot::Sender<()>, JoinHandle<()>) {
         let (stop, stopped) = oneshot::channel();
-        // A thread that has ended serves nobody; the node's handle then joins it.
+        // This fails only if the thread has ended, and the node's handle then joins it.
         let _ = self.resources.send((resources, stopped));
         (stop, self.thread)
     }
 }
 
-/// One serving thread. Its runtime carries a socket from the start, and answers once it is told
-/// with what.
+/// One serving thread. Its runtime drives a socket from the start, but answers requests only after
+/// it has received its `Resources`.
 struct ServingThread<B> {
     runtime: Handle,
-    /// Dropped, it ends the thread.
+    /// Sends the thread its work. Dropping this sender ends the thread.
     work: tokio::sync::mpsc::Sender<(Doors, Resources<B>)>,
     thread: JoinHandle<()>,
 }
@@ -196,7 +196,7 @@ async fn run<B: Background>(
         .await;
 }
 
-/// The socket for clients on this host. A node without one serves all the same.
+/// Binds the socket for clients on this host. If that fails, the node serves without it.
 fn local_listener(wanted: bool) -> Option<LocalListener> {
     let listener = wanted.then(LocalListener::bind)?;
     listener

@@ -1,5 +1,5 @@
-//! Regions handed to clients that read in place: the same rows as a pull's, refused for the same
-//! reasons, with the files or the entries of a device that hold them.
+//! Attaches regions for clients that read in place. The same checks apply as for a pull. The answer
+//! carries the regions' file descriptors or their entries on a device.
 
 use std::os::fd::OwnedFd;
 
@@ -14,22 +14,23 @@ use crate::clock::Lease;
 use crate::sharing::client_leases::SessionNumber;
 use crate::tables::{Source, Table};
 
-/// The session that attaches.
+/// The session that attaches regions.
 #[derive(Debug, Clone, Copy)]
 pub enum Reader {
-    /// Of the local socket: it is sent files.
+    /// A session on the local socket. It receives file descriptors.
     Local(SessionNumber),
-    /// Of another host, which has a pool's device itself.
+    /// A session of another host, which opens the pool's device itself.
     Pool(SessionNumber),
 }
 
 impl Sharing {
-    /// Attaches shards of a table for a client that may read it; mutable ones under the node's
-    /// `lease`. The files are those of the answer's shards that have one, in the same order.
+    /// Attaches shards of a table for a client whose read access has been checked. Mutable shards
+    /// require the node's `lease`. Returns the answer, and a file descriptor for each of its shards
+    /// that has one, in the same order.
     ///
     /// # Errors
-    /// As a pull of these shards; [`Refusal::Limit`]. What was attached before the refusal counts
-    /// as attached, and drains like the rest.
+    /// The refusals of a pull of these shards, or [`Refusal::Limit`]. Shards attached before a
+    /// refusal stay attached, and are drained like any others.
     pub fn attach(
         &self,
         lease: &Lease,
@@ -48,7 +49,7 @@ impl Sharing {
         }
         let (Reader::Local(session) | Reader::Pool(session)) = reader;
         let is_local = matches!(reader, Reader::Local(_));
-        // Asked first: what drains meanwhile makes the answer an old one.
+        // Read this first, so that the client can detect a drain that starts during the attach.
         let drained = self.drained();
         let (mut attached, mut files) = (Vec::new(), Vec::new());
         for shard in shards {

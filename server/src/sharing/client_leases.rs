@@ -1,12 +1,12 @@
-//! Leases of clients that read this node's regions in place (DESIGN 10): who may still be reading
-//! what, and when a region that is dropped can be released (I-6). No clock and no I/O: the caller
-//! says what time it is, and holds on to the regions themselves.
+//! Leases of clients that read this node's regions in place. They track who may still be reading
+//! which region, and so when a dropped region can be released (I-6). This module has no clock and
+//! no I/O: the caller passes the time and owns the regions.
 //!
-//! A session attaches regions and renews one lease for all of them. A region to be dropped
-//! *drains*: it can no longer be attached, and every answer to a renewal names it until the
-//! client says that it has taken it out of its map. The lease in such an answer does not hold for
-//! the regions that it names, so that a drain lasts no longer than the leases that stood when it
-//! began. A client without a grant is told to detach in the same way.
+//! A session attaches regions and renews one lease for all of them. A region that is to be dropped
+//! *drains*: it cannot be attached any more, and every answer to a renewal lists it until the
+//! client confirms that it has detached it. The renewed lease does not cover the listed regions, so
+//! a drain lasts no longer than the leases that were valid when it began. A client that has lost
+//! its grant is told to detach in the same way.
 
 use std::collections::BTreeMap;
 
@@ -23,46 +23,46 @@ pub struct SessionNumber(pub u64);
 #[derive(Debug, Default)]
 pub struct ClientLeases {
     sessions: FxHashMap<SessionNumber, ReaderLease>,
-    /// Sessions by what they have attached. A region that drains is not among them.
+    /// The sessions that have attached each region. Draining regions are not listed.
     holders: FxHashMap<RegionId, Vec<SessionNumber>>,
-    /// Regions to be released, with those that may still read them and until when.
+    /// For each draining region, the sessions that may still read it, and until when.
     draining: FxHashMap<RegionId, FxHashMap<SessionNumber, u64>>,
-    /// Number of the last time that anything had to be detached.
+    /// Incremented whenever some session has to detach a region.
     revision: u64,
 }
 
 #[derive(Debug, Default)]
 struct ReaderLease {
-    /// End of its lease, as counted from the answer to its renewal.
+    /// The end of the session's lease, counted from when the node answered the renewal.
     until_ms: u64,
     attached: BTreeMap<(TableId, RegionId), Option<Detach>>,
 }
 
-/// A region that a session must take out of its map.
+/// An order to a session to detach a region.
 #[derive(Debug, Clone, Copy)]
 struct Detach {
     revision: u64,
-    /// End of the lease under which it may still be read.
+    /// The end of the last lease that covers the region.
     until_ms: u64,
 }
 
 /// A renewal's answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Renewal {
-    /// For how long sealed regions may be read.
+    /// How long sealed regions may be read.
     pub sealed_ms: u32,
-    /// The same of mutable ones.
+    /// How long mutable regions may be read.
     pub mutable_ms: u32,
-    /// What the next renewal names when `detach` was done.
+    /// The revision of this answer. The client sends it as `applied` once it has detached `detach`.
     pub drained: u64,
-    /// Regions that the lease does not hold for.
+    /// The regions to detach. The lease does not cover them.
     pub detach: Vec<RegionId>,
 }
 
-/// How many there are.
+/// Counts of leases and regions, for metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LeaseFigures {
-    /// Clients' leases that stand.
+    /// Client leases that have not expired.
     pub leases: u64,
     /// Regions that clients have attached.
     pub attached: u64,
@@ -71,10 +71,11 @@ pub struct LeaseFigures {
 }
 
 impl ClientLeases {
-    /// A session may read a region from now on, under the lease that it has or gets. The caller
-    /// has seen that the region is not to be dropped, and tells the client what
-    /// [`ClientLeases::drained`] was before: if it knows a newer one by the time it hears of this,
-    /// it must ask again.
+    /// Lets a session read a region under its current or next lease.
+    ///
+    /// The caller must have checked that the region is not being dropped, and must send the client
+    /// the value of [`ClientLeases::drained`] from before this call. A client that has already seen
+    /// a newer value when the answer arrives must attach again.
     pub fn attach(&mut self, session: SessionNumber, table: TableId, region: RegionId) {
         let state = self.sessions.entry(session).or_default();
         state.attached.insert((table, region), None);
@@ -98,9 +99,9 @@ impl ClientLeases {
             .map_or(0, |state| state.attached.len())
     }
 
-    /// Renews a session's lease. `applied` is the newest [`Renewal::drained`] that it has done;
-    /// `may_read` says whose regions it may go on reading; `own_ms` is what is left of the node's
-    /// own lease, past which nobody may read mutable rows (I-3).
+    /// Renews a session's lease. `applied` is the newest [`Renewal::drained`] whose regions the
+    /// client has detached. `may_read` says which tables it may still read. `own_ms` is the rest of
+    /// the node's own lease, which bounds the lease on mutable rows (I-3).
     pub fn renew(
         &mut self,
         session: SessionNumber,
@@ -114,7 +115,7 @@ impl ClientLeases {
         let state = self.sessions.entry(session).or_default();
         let (mut detach, mut asked) = (Vec::new(), None);
         for ((table, region), wanted) in &mut state.attached {
-            // In the order of tables: each is asked for once.
+            // Regions are ordered by table, so `may_read` is called once per table.
             let may = match asked {
                 Some((of, may)) if of == *table => may,
                 _ => may_read(*table),
@@ -139,7 +140,7 @@ impl ClientLeases {
         }
     }
 
-    /// The session has detached all that it was told to up to `applied`.
+    /// Removes the regions that the session was told to detach up to revision `applied`.
     fn detached(&mut self, session: SessionNumber, applied: u64) {
         let Some(state) = self.sessions.get_mut(&session) else {
             return;
@@ -165,9 +166,9 @@ impl ClientLeases {
         }
     }
 
-    /// A region is to be dropped: true if nobody can be reading it, so that it may go at once.
-    /// Otherwise [`ClientLeases::released`] names it when its time has come. The caller has made
-    /// sure that it is not attached again.
+    /// Starts draining a region. Returns true if no client can be reading it, so that it may be
+    /// released at once. Otherwise [`ClientLeases::released`] returns it later. The caller must
+    /// ensure that the region is not attached again.
     pub fn drain(&mut self, table: TableId, region: RegionId, now_ms: u64) -> bool {
         let Some(holders) = self.holders.remove(&region) else {
             return true;
@@ -181,7 +182,7 @@ impl ClientLeases {
             };
             let until_ms = state.until_ms;
             let wanted = state.attached.entry((table, region)).or_default();
-            // Told to detach before, for another reason: then its lease ended earlier.
+            // An earlier order to detach stays in force, with its earlier end of lease.
             let detach = wanted.get_or_insert(Detach { revision, until_ms });
             if detach.until_ms > now_ms {
                 readers.insert(session, detach.until_ms);
@@ -194,7 +195,7 @@ impl ClientLeases {
         false
     }
 
-    /// Regions that nobody can be reading any more; each is named once.
+    /// The draining regions that no client can be reading any more. Each is returned once.
     pub fn released(&mut self, now_ms: u64) -> Vec<RegionId> {
         let mut released = Vec::new();
         self.draining.retain(|region, readers| {
@@ -207,7 +208,7 @@ impl ClientLeases {
         released
     }
 
-    /// When the next region is released at the latest; none while none drains.
+    /// The latest time by which the next region can be released; `None` if none is draining.
     #[must_use]
     pub fn next_release_ms(&self) -> Option<u64> {
         let ends = self.draining.values();
@@ -215,7 +216,7 @@ impl ClientLeases {
             .min()
     }
 
-    /// A session is over, and so is its lease.
+    /// Removes a session whose lease has expired.
     pub fn forget(&mut self, session: SessionNumber) {
         let Some(state) = self.sessions.remove(&session) else {
             return;
@@ -225,7 +226,7 @@ impl ClientLeases {
         }
     }
 
-    /// Leases that stand, regions that are attached, and regions that drain.
+    /// Counts valid leases, attached regions and draining regions.
     #[must_use]
     pub fn figures(&self, now_ms: u64) -> LeaseFigures {
         let live = |session: &&ReaderLease| session.until_ms > now_ms;

@@ -1,6 +1,7 @@
-//! What the node shares with processes of its host, and of hosts on its shared pools: sessions,
-//! regions that clients read in place, and the memory of dropped ones until nobody can be reading
-//! it (I-6). A thin shell around [`Tickets`] and [`ClientLeases`]. [`rdma`] has the queue pairs.
+//! Shares the node's memory with processes on its host and on hosts that share its pools. It tracks
+//! their sessions and attached regions, and keeps dropped regions until no client can be reading
+//! them (I-6). It is a thin shell around [`Tickets`] and [`ClientLeases`]. [`rdma`] manages the
+//! queue pairs.
 
 mod attach;
 pub mod client_leases;
@@ -29,7 +30,8 @@ use crate::tables::MutableShard;
 
 pub use attach::Reader;
 
-/// What a node shares. What nobody has attached goes at once when it is dropped.
+/// The state of everything that a node shares with clients. A dropped region that no client has
+/// attached is released at once.
 #[derive(Debug)]
 pub struct Sharing {
     /// The abstract name of the node's socket.
@@ -39,9 +41,9 @@ pub struct Sharing {
     tickets: Mutex<Tickets>,
     pool_sessions: Mutex<PoolSessions>,
     regions: Mutex<Regions>,
-    /// A region may be released, or began to drain.
+    /// Notified when a region starts draining or may have become releasable.
     changed: Notify,
-    /// Regions that drain.
+    /// The number of draining regions.
     draining: watch::Sender<usize>,
 }
 
@@ -52,17 +54,18 @@ struct Regions {
     dropped: FxHashMap<RegionId, Dropped>,
 }
 
-/// A shard that the node serves no more. Its memory goes with it.
+/// A shard that the node has stopped serving. Dropping this value releases its memory.
 #[derive(Debug)]
 pub enum Dropped {
-    /// A mutable one; [`MutableShard::replace`] was called.
+    /// A mutable shard, on which [`MutableShard::replace`] has been called.
     Mutable(Arc<MutableShard>),
-    /// One of a sealed generation.
+    /// A shard of a sealed generation.
     Sealed(Arc<SealedShard>),
 }
 
 impl Dropped {
-    /// Says in the region's header that it is no longer to be read, and returns that.
+    /// Returns the region's header, which tells readers to stop. A sealed shard is marked here; a
+    /// mutable one was marked by `replace`.
     fn close(&self) -> RegionHeader {
         match self {
             Self::Mutable(shard) => shard.reader.header(),
@@ -83,7 +86,8 @@ fn token() -> Token {
 }
 
 impl Sharing {
-    /// Shares regions in `pools` over the socket of this name, or not at all.
+    /// Shares the regions of `pools`. `socket` names the local socket; `None` disables local
+    /// access.
     #[must_use]
     pub fn new(socket: Option<String>, pools: Arc<Pools>, rdma: RdmaSharing) -> Self {
         Self {
@@ -98,16 +102,16 @@ impl Sharing {
         }
     }
 
-    /// What it shares over RDMA.
+    /// The node's RDMA state.
     #[must_use]
     pub const fn rdma(&self) -> &RdmaSharing {
         &self.rdma
     }
 
-    /// The socket's name and a ticket to it.
+    /// Issues a ticket for the local socket, and returns it with the socket's name.
     ///
     /// # Errors
-    /// [`Refusal::Mode`] where the node has none.
+    /// [`Refusal::Mode`] if the node has no local socket.
     pub fn access(&self, certificate: &Certificate) -> Result<NodeResponse, Refusal> {
         let socket = self.socket.clone().ok_or_else(|| Refusal::Mode {
             mode: "local access".into(),
@@ -118,10 +122,12 @@ impl Sharing {
         Ok(NodeResponse::LocalAccess { socket, ticket })
     }
 
-    /// Who shows this ticket or session; a connection of theirs until [`Sharing::leave`].
+    /// Authenticates a local connection by its ticket or session token. The connection is counted
+    /// until [`Sharing::leave`].
     ///
     /// # Errors
-    /// [`Refusal::PermissionDenied`].
+    /// [`Refusal::PermissionDenied`] if the token is unknown, used or expired, or there are too
+    /// many sessions.
     pub fn enter(&self, shown: &Token) -> Result<LocalPeer, Refusal> {
         let peer = lock(&self.tickets).enter(shown, token(), now_ms());
         peer.ok_or_else(|| Refusal::PermissionDenied {
@@ -130,7 +136,7 @@ impl Sharing {
         })
     }
 
-    /// A connection of a peer ended.
+    /// Records that a connection of `peer` has ended.
     pub fn leave(&self, peer: &LocalPeer) {
         lock(&self.tickets).leave(peer, now_ms());
     }
@@ -157,15 +163,15 @@ impl Sharing {
         Ok(NodeResponse::PoolSession { session })
     }
 
-    /// Goes on with such a session.
+    /// Looks up a session that `pool_access` opened, and marks it as used.
     ///
     /// # Errors
-    /// [`Refusal::Mode`] if it is forgotten, or another principal's.
+    /// [`Refusal::Mode`] if the session has expired or belongs to another principal.
     pub fn pool_session(&self, peer: &Principal, session: u64) -> Result<SessionNumber, Refusal> {
         lock(&self.pool_sessions).resume(peer, session, now_ms())
     }
 
-    /// Renews a session's lease (DESIGN 10). `own_ms` is what is left of the node's own.
+    /// Renews a session's lease. `own_ms` is the remaining time of the node's own lease.
     pub fn renew(
         &self,
         session: SessionNumber,
@@ -188,7 +194,7 @@ impl Sharing {
         }
     }
 
-    /// The newest number that a renewal was answered with.
+    /// The current drain revision, which answers to renewals carry as `drained`.
     #[must_use]
     pub fn drained(&self) -> u64 {
         lock(&self.regions).leases.drained()
@@ -215,8 +221,8 @@ impl Sharing {
                 limit: REGIONS_PER_SESSION_MAX as u64,
             });
         }
-        // Looked at under the lock that `retire` takes after it has closed the region: either it
-        // is seen here, or the lease is seen there.
+        // Read the header under the lock that `retire` takes after closing the region. Either this
+        // sees the closed state, or `retire` sees this attachment.
         let header = header();
         if !matches!(header.state, RegionState::Sealed | RegionState::Mutable) {
             return Err(Refusal::NotServed { shard });
@@ -225,8 +231,8 @@ impl Sharing {
         Ok(())
     }
 
-    /// Drops a shard: at once if no client can be reading it, else when their leases are over or
-    /// they have said that they are done.
+    /// Drops a shard. Its memory is released at once if no client can be reading it, otherwise when
+    /// each reader has detached it or its lease has expired.
     pub fn retire(&self, table: TableId, dropped: Dropped) {
         let header = dropped.close();
         self.rdma.deregister(table, header.region);
@@ -238,14 +244,14 @@ impl Sharing {
         }
     }
 
-    /// Gives back the memory of regions as their time comes. Runs for as long as the node does.
+    /// Releases the memory of drained regions when they are due. Runs as long as the node does.
     pub async fn release(&self) {
         loop {
             let changed = self.changed.notified();
             match self.release_due() {
                 Some(wait_ms) => {
                     let wait = std::time::Duration::from_millis(wait_ms);
-                    // Both mean: look again.
+                    // Both a timeout and a notification lead to another check.
                     let _ = tokio::time::timeout(wait, changed).await;
                 }
                 None => changed.await,
@@ -253,13 +259,13 @@ impl Sharing {
         }
     }
 
-    /// Back when nothing drains: after the length of a lease at most, unless more is dropped.
+    /// Waits until no region is draining. That takes at most one lease, unless more are dropped.
     pub async fn settled(&self) {
-        // The sender is here: it cannot be gone while this runs.
+        // This cannot fail, because `self` holds the sender.
         let _ = self.draining.subscribe().wait_for(|left| *left == 0).await;
     }
 
-    /// Drops what nobody reads any more; how long until the next region is due.
+    /// Releases the regions that no client reads any more. Returns the time until the next is due.
     fn release_due(&self) -> Option<u64> {
         let now_ms = now_ms();
         let mut regions = lock(&self.regions);
@@ -271,7 +277,7 @@ impl Sharing {
         let next_ms = regions.leases.next_release_ms();
         drop(regions);
         if !due.is_empty() {
-            // Gigabytes take a while.
+            // Freeing gigabytes is slow, so tell the runtime that this blocks.
             tokio::task::block_in_place(|| drop(due));
             let regions = lock(&self.regions);
             self.draining.send_replace(regions.dropped.len());
@@ -279,7 +285,7 @@ impl Sharing {
         next_ms.map(|next_ms| next_ms.saturating_sub(now_ms).max(1))
     }
 
-    /// Ends the sessions whose certificates are `over`, and their connections.
+    /// Ends the sessions, and their connections, whose certificates satisfy `over`.
     pub fn end(&self, over: impl Fn(&Certificate) -> bool) {
         self.rdma.end(&over);
         lock(&self.tickets).end(over);

@@ -1,6 +1,6 @@
-//! Sessions of clients on other hosts that read a shared pool. They ask over QUIC, whose links are
-//! renewed underneath them, so a session belongs to a principal and lasts while it is used. No
-//! clock, no I/O and no randomness: the caller brings them.
+//! Sessions of clients on other hosts that read a shared pool. Their requests come over QUIC, whose
+//! connections may be replaced at any time. A session therefore belongs to a principal, not to a
+//! link, and lasts while it is used. The caller supplies time and randomness; there is no I/O.
 
 use std::collections::HashMap;
 
@@ -15,8 +15,9 @@ use crate::sharing::client_leases::SessionNumber;
 pub(super) struct PoolSessions(HashMap<Principal, HashMap<SessionNumber, u64>>);
 
 impl PoolSessions {
-    /// Opens a session. Its number is `drawn` at random, so that one of an earlier process is
-    /// unknown to this one (I-7). No principal holds more than are left for the others (I-13).
+    /// Opens a session. Its number comes from the random `drawn`, so that sessions of an earlier
+    /// process are unknown to this one (I-7). A principal may not hold more sessions than remain
+    /// free for others (I-13).
     pub(super) fn open(
         &mut self,
         peer: &Principal,
@@ -33,13 +34,13 @@ impl PoolSessions {
                 limit: left as u64,
             });
         }
-        // Above the numbers that are counted.
+        // The top bit separates these numbers from the sequential ones of local sessions.
         let session = SessionNumber(drawn | 1 << 63);
         own.insert(session, now_ms);
         Ok(session)
     }
 
-    /// Goes on with a session of this principal.
+    /// Looks up a session of this principal, and marks it as used.
     pub(super) fn resume(
         &mut self,
         peer: &Principal,
@@ -55,7 +56,7 @@ impl PoolSessions {
         Ok(session)
     }
 
-    /// Forgets the sessions that were not used for a while: their leases are over.
+    /// Removes and returns the sessions that have been idle so long that their leases have expired.
     pub(super) fn forget_idle(&mut self, now_ms: u64) -> Vec<SessionNumber> {
         let before_ms = now_ms.saturating_sub(LOCAL_SESSION_IDLE.as_millis() as u64);
         let mut ended = Vec::new();
@@ -76,7 +77,7 @@ mod tests {
 
     use super::*;
 
-    /// I-12, I-13.
+    /// I-12, I-13: sessions are bounded for each principal, private to it, and expire when idle.
     #[test]
     fn a_session_is_its_principals_and_lasts_while_it_is_used() {
         let [red, blue] = ["red", "blue"].map(|name| Principal {

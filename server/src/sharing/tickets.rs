@@ -1,6 +1,5 @@
-//! Tickets and sessions of the local socket: they carry a principal from its certificate, which
-//! only QUIC sees, to connections that know none. No clock, no I/O and no randomness: the caller
-//! brings them.
+//! Tickets and sessions of the local socket. A Unix socket has no certificates, so a ticket issued
+//! over QUIC carries the principal to it. The caller supplies time and randomness; there is no I/O.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,17 +12,17 @@ use crate::limits::{
 };
 use crate::sharing::client_leases::SessionNumber;
 
-/// 32 random bytes that stand for a principal. Nobody guesses them.
+/// An unguessable secret of 32 random bytes that identifies a principal.
 pub type Token = [u8; 32];
 
-/// Who is at the other end of a local connection.
+/// The authenticated peer of a local connection.
 #[derive(Debug, Clone)]
 pub struct LocalPeer {
-    /// What it showed when it got its ticket.
+    /// The certificate that the peer presented when it got its ticket.
     pub certificate: Arc<Certificate>,
-    /// Its session.
+    /// The peer's session.
     pub session: SessionNumber,
-    /// What further connections of it present.
+    /// The token that the peer presents on further connections.
     pub token: Token,
     /// Closed when the session is ended.
     open: watch::Receiver<()>,
@@ -41,7 +40,7 @@ impl LocalPeer {
 /// All tickets and sessions.
 #[derive(Debug, Default)]
 pub struct Tickets {
-    /// Oldest first.
+    /// Tickets that have not been redeemed, oldest first.
     unused: Vec<SocketTicket>,
     sessions: HashMap<Token, SocketSession>,
     last: u64,
@@ -58,14 +57,14 @@ struct SocketTicket {
 struct SocketSession {
     peer: LocalPeer,
     connections: usize,
-    /// When its last connection ended.
+    /// When the session's last connection ended.
     left_ms: u64,
-    /// None when it was ended: its leases may stand for a little while.
+    /// `None` once the session was ended. It stays listed, because its lease may still be valid.
     open: Option<watch::Sender<()>>,
 }
 
 impl Tickets {
-    /// Makes `token` a ticket for whoever showed `certificate`, good once and for a little while.
+    /// Issues `token` as a ticket for `certificate`. It can be used once, within `TICKET_LIFE`.
     pub fn issue(&mut self, certificate: &Certificate, token: Token, now_ms: u64) {
         self.unused.retain(|ticket| ticket.until_ms > now_ms);
         let own = self.unused.iter().enumerate();
@@ -84,8 +83,9 @@ impl Tickets {
         });
     }
 
-    /// Who shows `token`: the owner of a ticket, which is then used and opens the session `fresh`,
-    /// or of a session that stands. Each success is a connection, until [`Tickets::leave`].
+    /// Authenticates a connection by `token`. A ticket is consumed, and opens a session with the
+    /// token `fresh`. The token of an open session joins that session. Each success counts as a
+    /// connection until [`Tickets::leave`].
     pub fn enter(&mut self, token: &Token, fresh: Token, now_ms: u64) -> Option<LocalPeer> {
         if let Some(session) = self.sessions.get_mut(token) {
             session.open.as_ref()?;
@@ -118,7 +118,7 @@ impl Tickets {
         Some(peer)
     }
 
-    /// A connection ended.
+    /// Records that a connection of `peer` has ended.
     pub fn leave(&mut self, peer: &LocalPeer, now_ms: u64) {
         if let Some(session) = self.sessions.get_mut(&peer.token) {
             session.connections -= 1;
@@ -126,8 +126,9 @@ impl Tickets {
         }
     }
 
-    /// Ends all sessions and tickets whose certificates are `over`. What the sessions have attached
-    /// is released when they have had no connection for a while: their last lease is over then.
+    /// Ends all sessions and tickets whose certificates satisfy `over`. The sessions' regions are
+    /// released only after `LOCAL_SESSION_IDLE` without a connection, when their leases have
+    /// expired.
     pub fn end(&mut self, over: impl Fn(&Certificate) -> bool) {
         self.unused.retain(|ticket| !over(&ticket.certificate));
         let ended = |session: &&mut SocketSession| over(&session.peer.certificate);
@@ -199,7 +200,7 @@ mod tests {
                 "{token}"
             );
         }
-        // I-6: what it reads in place stays until its lease is over for sure.
+        // I-6: the ended session stays listed until its lease has certainly expired.
         assert_eq!(tickets.forget_idle(0), []);
         tickets.leave(&ann, 0);
         let later_ms = LOCAL_SESSION_IDLE.as_millis() as u64 + 1;

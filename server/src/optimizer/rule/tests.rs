@@ -1,4 +1,4 @@
-//! The rules against the golden vectors and the values of `cases.md`.
+//! Tests of the rules against the golden vectors and further reference values.
 
 use super::*;
 use serde_json::Value;
@@ -56,7 +56,7 @@ fn close(got: &[f32], want: &[f64]) {
     }
 }
 
-/// Runs one golden vector over `dim` equal lanes and wants the reference's bits in each.
+/// Runs one golden vector in `dim` equal lanes, and expects the reference's bits in each.
 fn check(golden: &Value, vector: &str, dim: usize) {
     let case = &golden[vector];
     let word = vector.split('_').next().expect("a word");
@@ -88,7 +88,7 @@ fn check(golden: &Value, vector: &str, dim: usize) {
     }
 }
 
-/// I-10, B019: the reference's bits in every lane, whatever the dim.
+/// I-10: every lane has the reference's bits, whatever the dim.
 #[test]
 fn golden_vectors_are_met_bit_for_bit() {
     let golden: Value =
@@ -122,7 +122,7 @@ fn golden_vectors_are_met_bit_for_bit() {
     }
 }
 
-/// B005: where eps stands and what acc0 is.
+/// Adagrad adds eps outside the square root, and starts the accumulator at acc0.
 #[test]
 fn adagrad_forms() {
     for (options, g, want) in [
@@ -135,7 +135,7 @@ fn adagrad_forms() {
     }
 }
 
-/// B002 after the client's sum; B004 in both orders.
+/// One step with the sum of duplicate gradients, then two separate steps in both orders.
 #[test]
 fn adagrad_sums_and_orders() {
     let mut row = Row::of("adagrad", "lr=.1 eps=1e-10 acc0=7", &[1.0]);
@@ -148,7 +148,7 @@ fn adagrad_sums_and_orders() {
     }
 }
 
-/// B007: no decay, L2 and decoupled.
+/// Row-wise adagrad without weight decay, with L2 decay and with decoupled decay.
 #[test]
 fn rowwise_adagrad_and_weight_decay() {
     let (w, g) = ([1.0, 2.0, 3.0, 4.0], [1.0, 1.0, 5.0, 3.0]);
@@ -173,7 +173,7 @@ fn rowwise_adagrad_and_weight_decay() {
     close(&row.step(&g).row, &[0.9, 1.9, 2.9, 3.9]);
 }
 
-/// B009, B010, B011, B016.
+/// Both forms of eps, the weight decay of adam and adamw, and the state over several steps.
 #[test]
 fn adam_forms() {
     let first =
@@ -197,7 +197,7 @@ fn adam_forms() {
     close(&row.step(&[0.0]).row, &[0.983_299_42]);
 }
 
-/// B012: the paper's form, TF's by its parameters, duplicates after the client's sum.
+/// The paper's form, TensorFlow's form through its parameters, and summed duplicates.
 #[test]
 fn ftrl_forms() {
     let mut row = Row::of("ftrl", "lr=.5 l1=.1 l2=1", &[0.0]);
@@ -222,8 +222,8 @@ fn ftrl_forms() {
     close(&row.state, &[2.0, 1.0]);
 }
 
-/// Without an eps, or FTRL's beta, a row that has learnt nothing has nothing to divide by: a zero
-/// gradient leaves it as it is, and the next one counts as ever.
+/// With eps (or FTRL's beta) 0, the divisor of an untrained row is 0. A zero gradient must leave
+/// the row unchanged, and the next gradient must work as usual.
 #[test]
 fn a_zero_gradient_needs_no_eps() {
     for (word, options, after) in [
@@ -238,8 +238,7 @@ fn a_zero_gradient_needs_no_eps() {
     }
 }
 
-/// A row that was set keeps its value at the next zero gradient, to the bit where z is as fine
-/// as the weight.
+/// An assigned row keeps its value, to one unit in the last place, after a zero gradient.
 #[test]
 fn ftrl_agrees_with_a_row_that_was_set() {
     for options in [
@@ -260,7 +259,7 @@ fn ftrl_agrees_with_a_row_that_was_set() {
     assert_eq!(row.step(&[0.0]).row, [0.0]);
 }
 
-/// B019, I-10: every lane of any dim is that of dim 1.
+/// I-10: for any dim, every lane gets the same result as with dim 1.
 #[test]
 fn lanes_do_not_depend_on_the_dim() {
     for word in ["sgd", "adagrad", "rowwise_adagrad", "adam", "adamw", "ftrl"] {

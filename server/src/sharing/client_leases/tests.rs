@@ -28,7 +28,7 @@ fn what_was_never_shared_goes_at_once() {
     leases.attach(ANN, A, region(A, 1));
     assert!(leases.drain(A, region(A, 1), 5));
     assert_eq!(leases.next_release_ms(), None);
-    // It is told all the same, until it has done it.
+    // The client is still told to detach, until it confirms.
     for now_ms in [6, 7] {
         let told = renew(&mut leases, ANN, 0, now_ms);
         assert_eq!((told.drained, told.detach), (2 - 1, vec![region(A, 1)]));
@@ -36,7 +36,7 @@ fn what_was_never_shared_goes_at_once() {
     assert_eq!(renew(&mut leases, ANN, 1, 8).detach, []);
 }
 
-/// I-6: a region goes when its last reader has said so or its lease is over, whichever is first.
+/// I-6: a region is released once each reader has confirmed the detach or its lease has expired.
 #[test]
 fn a_region_waits_for_its_readers() {
     let mut leases = ClientLeases::default();
@@ -51,11 +51,11 @@ fn a_region_waits_for_its_readers() {
     assert_eq!(told.detach, [region(A, 0)]);
     assert_eq!(leases.released(1700), []);
     assert_eq!(renew(&mut leases, ANN, told.drained, 1800).detach, []);
-    // Bob is stopped: the end of his lease is waited for, and Ann's new one changes nothing.
+    // Bob is paused, so the node waits for his lease to expire. Ann's new lease does not matter.
     assert_eq!(leases.released(2999), []);
     assert_eq!(leases.released(3000), [region(A, 0)]);
     assert_eq!(leases.released(9000), []);
-    // He comes back and is told; the other table is as it was.
+    // When Bob returns he is told to detach. The other table stays attached.
     assert_eq!(renew(&mut leases, BOB, 0, 9000).detach, [region(A, 0)]);
     assert_eq!(leases.figures(9000).attached, 1);
 }
@@ -71,7 +71,7 @@ fn the_last_acknowledgement_releases_at_once() {
     assert_eq!(leases.released(30), [region(A, 0)]);
 }
 
-/// I-3: nobody reads mutable rows for longer than the node itself may serve them.
+/// I-3: a client's lease on mutable rows is no longer than the node's own.
 #[test]
 fn a_nodes_short_lease_shortens_its_clients() {
     let mut leases = ClientLeases::default();
@@ -81,7 +81,7 @@ fn a_nodes_short_lease_shortens_its_clients() {
     }
 }
 
-/// I-13: without a grant the lease no longer holds for the table, and for nothing else.
+/// I-13: losing a grant detaches the regions of that table and no others.
 #[test]
 fn a_grant_that_is_gone_detaches() {
     let mut leases = ClientLeases::default();
@@ -97,10 +97,10 @@ fn a_grant_that_is_gone_detaches() {
     });
     assert_eq!(asked, [A, B]);
     assert_eq!(told.detach, [region(A, 0), region(A, 1)]);
-    // Dropped before she has said that she is done: her old lease is waited for, not the new one.
+    // The region is dropped before Ann confirms. The node waits for her old lease, not the new.
     assert!(!leases.drain(A, region(A, 0), 600));
     assert_eq!(leases.next_release_ms(), Some(2000));
-    // Granted again and attached again: what she did before does not count for this.
+    // After a new grant and attach, her confirmation of the earlier detach does not apply.
     leases.attach(ANN, A, region(A, 1));
     assert_eq!(renew(&mut leases, ANN, told.drained, 700).detach, []);
     assert!(!leases.drain(A, region(A, 1), 800));
@@ -130,7 +130,8 @@ enum Answer {
     Attached { drained: u64, region: RegionId },
 }
 
-/// A client that keeps the rules: counts from sending, stops early, looks at its map last.
+/// A correct client: it counts a lease from the request, ends it early, and checks its mappings
+/// after each read.
 #[derive(Default)]
 struct Client {
     map: Vec<RegionId>,
@@ -138,7 +139,7 @@ struct Client {
     drained: u64,
     on_the_way: Vec<(u64, Answer)>,
     paused_until_ms: u64,
-    /// Begun, and the region that it reads.
+    /// The region that a pull in progress is reading.
     pull: Option<RegionId>,
 }
 
@@ -156,7 +157,7 @@ impl Client {
                 Answer::Attached { drained, region } if drained >= self.drained => {
                     self.map.push(region);
                 }
-                // Older than what is known: it counts for nothing.
+                // An answer older than the client's newest revision is ignored.
                 Answer::Renewed { .. } | Answer::Attached { .. } => {}
             }
         }
@@ -169,8 +170,8 @@ impl Client {
     }
 }
 
-/// I-6, I-7 and I-13 over many histories: no bytes of a region that was released, none of a
-/// table whose grant went a lease ago, and no drain that lasts longer than a lease.
+/// I-6, I-7 and I-13 over many random histories. No pull returns bytes of a released region, or of
+/// a table whose grant was revoked more than a lease ago. No drain lasts longer than a lease.
 #[test]
 fn no_pull_returns_what_was_released() {
     let lease_ms = CLIENT_LEASE.as_millis() as u64;
@@ -189,7 +190,7 @@ fn no_pull_returns_what_was_released() {
                     continue;
                 }
                 let session = SessionNumber(number as u64);
-                // A pull that was begun before a pause ends after it, with what is known by then.
+                // A pull that started before a pause is validated after it.
                 if let Some(region) = client.returns(now_ms) {
                     let gone = !standing.contains(&region)
                         && !draining.iter().any(|(draining, _)| *draining == region);

@@ -1,9 +1,10 @@
 //! What the node shares over RDMA: sessions with their queue pairs, and the windows of shards.
 //!
-//! A device looks at no header. Two fences keep a READ from returning rows that are not served. A
-//! running node deregisters a shard before it gives it up, and no later window has the same address
-//! (I-6). A node that is stopped or cut off cannot, so READs count only under the client's lease,
-//! which for mutable rows ends before the node's own (I-3, I-7).
+//! An RDMA device does not check region headers, so two other fences keep a READ from returning
+//! rows that are no longer served. A running node deregisters a shard before it drops it, and no
+//! later window reuses the address (I-6). A paused or partitioned node cannot do that, so a READ is
+//! valid only under the client's lease, which for mutable rows ends before the node's own (I-3,
+//! I-7).
 
 mod ports;
 mod sessions;
@@ -38,21 +39,21 @@ use windows::Windows;
 /// A node's side of RDMA.
 #[derive(Debug)]
 pub struct RdmaSharing {
-    /// Or why the node does without.
+    /// The device, or the reason why the node has none.
     device: Result<Device, RdmaError>,
     sessions: Mutex<Sessions>,
-    /// Of queue pairs, shared between principals.
+    /// Permits for queue pairs, shared fairly among principals.
     places: Places,
     ports: Ports,
     windows: Windows,
-    /// By [`DeviceWork`].
+    /// Bounds the concurrent blocking calls of each [`DeviceWork`].
     turns: [Semaphore; 2],
     failures: AtomicU64,
-    /// Until then another failure is only counted.
+    /// Until this time, further failures are counted but not logged.
     quiet_ms: AtomicU64,
 }
 
-/// What blocks in the device. Neither kind waits for the other's turns.
+/// The kinds of blocking device operations. Each has its own limit, so neither waits for the other.
 #[derive(Debug, Clone, Copy)]
 pub enum DeviceWork {
     /// Making and destroying queue pairs: milliseconds.
@@ -80,7 +81,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Whether a table is there, and not for this principal to READ.
+/// Whether the table exists and `peer` may not READ it.
 fn is_forbidden(tables: &Tables, peer: &Principal, table: TableId) -> bool {
     tables
         .get(table)
@@ -96,7 +97,8 @@ fn check_count(what: &str, asked: usize, limit: usize) -> Result<(), Refusal> {
     })
 }
 
-/// A connected pair for each of the client's, whose addresses become those of the node's ends.
+/// Creates and connects one queue pair for each client address, and replaces each address by that
+/// of the node's end.
 fn connect_all<P>(
     addresses: &mut [PairAddress],
     make: impl Fn() -> Result<Unconnected<P>, RdmaError>,
@@ -110,7 +112,8 @@ fn connect_all<P>(
 }
 
 impl RdmaSharing {
-    /// Opens the device, and sees that a thread's buffers can be locked. Within a runtime.
+    /// Opens the device, and checks that one thread's buffers can be pinned. Must be called within
+    /// a runtime.
     #[must_use]
     pub fn open(rdma: &Rdma) -> Self {
         let device = rdma.open().and_then(|device| {
@@ -143,18 +146,18 @@ impl RdmaSharing {
         }
     }
 
-    /// The name of its device, if the node offers RDMA.
+    /// The name of the node's device, if it offers RDMA.
     #[must_use]
     pub fn offer(&self) -> Option<&str> {
         self.device.as_ref().ok().map(Device::name)
     }
 
-    /// Lets a thread serve frames.
+    /// Registers a serving thread for frames over RDMA.
     pub fn add_thread(&self, thread: FrameThread) {
         self.ports.add_thread(thread);
     }
 
-    /// Waits until one more thread may block in the device.
+    /// Waits for a permit to run one blocking device operation of this kind.
     pub async fn turn(&self, work: DeviceWork) -> SemaphorePermit<'_> {
         self.turns[work as usize]
             .acquire()
@@ -162,10 +165,11 @@ impl RdmaSharing {
             .expect("nobody closes it")
     }
 
-    /// Opens a session: for READs if there is a table, which the peer may read. Blocks.
+    /// Opens a session: for READs if `reads` is given, otherwise for frames. The caller has checked
+    /// the peer's access to that table. Blocks.
     ///
     /// # Errors
-    /// [`Refusal::Malformed`].
+    /// [`Refusal::Malformed`] if the request has no queue pairs or too many.
     pub fn connect(
         &self,
         certificate: Arc<Certificate>,
@@ -280,14 +284,16 @@ impl RdmaSharing {
         Ok(RdmaResponse::Attached { shards, fault })
     }
 
-    /// Keeps a session and renews its lease, under the node's `own`.
+    /// Keeps a session alive and renews its lease. The node's lease `own` bounds that on mutable
+    /// rows.
     pub fn renew(
         &self,
         (peer, session): (&Principal, u64),
         tables: &Tables,
         own: &Lease,
     ) -> RdmaResponse {
-        // First: shards that were reassigned are closed before the node's lease is renewed.
+        // Read the node's lease before checking for stale rows: reassigned shards are closed before
+        // that lease is renewed.
         let now_ms = now_ms();
         let own_ms = own.left_ms(now_ms);
         let forbidden = |peer: &Principal, table| is_forbidden(tables, peer, table);
@@ -320,7 +326,7 @@ impl RdmaSharing {
         RdmaResponse::Closed
     }
 
-    /// Ends the sessions whose certificates are `over`. Within a runtime.
+    /// Ends the sessions whose certificates satisfy `over`. Must be called within a runtime.
     pub fn end(&self, over: impl Fn(&Certificate) -> bool) {
         let ended = self.close_where(|session| over(&session.certificate));
         if !ended.is_empty() {
@@ -332,13 +338,14 @@ impl RdmaSharing {
         lock(&self.sessions).close_where(over)
     }
 
-    /// Back when no READ of a region that was closed can succeed. Blocks.
+    /// Deregisters a closed region. Blocks until no READ of it can succeed.
     pub fn deregister(&self, table: TableId, region: RegionId) {
         let fence = || drop(self.close_where(|session| session.tables.contains(&table)));
         self.windows.deregister(table, region, fence);
     }
 
-    /// Ends the sessions that are over, and deregisters what nobody may READ, until the node stops.
+    /// Periodically closes expired sessions and deregisters regions that may not be READ. Runs
+    /// until the node stops.
     pub async fn tend(&self, tables: &Tables) {
         while self.device.is_ok() {
             tokio::time::sleep(RDMA_TENDED_EVERY).await;

@@ -1,5 +1,5 @@
-//! Where a node's queue pairs are made: those for frames on the ports of its serving threads, those
-//! for READs in the protection domains of tenants. Both are made when they are first needed.
+//! Creates a node's queue pairs: those for frames on the ports of its serving threads, and those
+//! for READs in each tenant's protection domain. Ports and domains are created on first use.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -18,11 +18,12 @@ use super::lock;
 /// A serving thread.
 #[derive(Debug)]
 pub struct FrameThread {
-    /// Its runtime.
+    /// The thread's runtime.
     pub runtime: Handle,
-    /// How long it looks for the next request before it sleeps.
+    /// How long the thread polls for the next request before it sleeps.
     pub busy_poll: Duration,
-    /// Takes requests, each with the certificate of its session. Pairs bound their number.
+    /// The thread's queue of requests, each with its session's certificate. The queue pairs bound
+    /// its length.
     pub requests: UnboundedSender<(Arc<Certificate>, IncomingFrame)>,
 }
 
@@ -38,17 +39,18 @@ impl Ports {
         lock(&self.threads).push((thread, None));
     }
 
-    /// A pair on the next thread in turn; on another, if no memory can be locked for its port.
+    /// Creates a pair on the next thread, round-robin. If that thread's port cannot be created, for
+    /// example for lack of lockable memory, a thread that already has a port is used.
     pub(super) fn frame_pair(
         &self,
         device: &Device,
         peer: Arc<Certificate>,
     ) -> Result<Unconnected<FramePair>, RdmaError> {
         let mut threads = lock(&self.threads);
-        // The thread that has brought the request is among them.
+        // `threads` is not empty: it contains the thread that received this request.
         let mut at = self.turn.fetch_add(1, Ordering::Relaxed) % threads.len();
         if let (thread, port @ None) = &mut threads[at] {
-            // In a domain without rows.
+            // Use a new protection domain, so that these pairs cannot reach any rows.
             match FramePort::new(&device.domain()?, &thread.runtime, thread.busy_poll) {
                 Ok(made) => *port = Some(Arc::new(made)),
                 Err(error) => {
@@ -62,11 +64,11 @@ impl Ports {
         let (thread, port) = &threads[at];
         let (requests, port) = (thread.requests.clone(), port.clone().expect("it was made"));
         drop(threads);
-        // A thread takes none only when the node stops.
+        // The send fails only when the node is stopping.
         port.serving_pair(move |frame| drop(requests.send((Arc::clone(&peer), frame))))
     }
 
-    /// The domain of a tenant's rows (I-13).
+    /// The READ targets of a tenant. Each tenant's rows have their own protection domain (I-13).
     pub(super) fn of_tenant(
         &self,
         device: &Device,

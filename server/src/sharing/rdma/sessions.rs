@@ -1,5 +1,5 @@
-//! RDMA sessions: whose queue pairs there are, and when they end. No clock and no I/O: what has
-//! ended is handed to the caller, who destroys it.
+//! RDMA sessions: who owns which queue pairs, and when they expire. There is no clock and no I/O;
+//! ended sessions are returned to the caller, which destroys them.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -24,16 +24,16 @@ pub(super) enum Pairs {
 pub(super) struct RdmaSession {
     pub(super) certificate: Arc<Certificate>,
     pub(super) pairs: Pairs,
-    /// The tables that it READs.
+    /// The tables that the session READs.
     pub(super) tables: BTreeSet<TableId>,
     pub(super) renewed_ms: u64,
-    /// One for each pair.
+    /// One permit for each queue pair.
     pub(super) _places: Vec<Place>,
 }
 
 impl RdmaSession {
-    /// Whether its client is gone, a pair has failed, or it has keys to rows that are `forbidden`
-    /// to it (I-13).
+    /// Whether the session must end: it was not renewed in time, a pair has failed, or it holds
+    /// remote keys of a table that is `forbidden` to it (I-13).
     pub(super) fn is_over(
         &self,
         now_ms: u64,

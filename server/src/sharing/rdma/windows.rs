@@ -13,8 +13,8 @@ use rustc_hash::FxHashMap;
 use super::lock;
 use crate::limits::{RDMA_GROWTH_SHARE, RDMA_SMALL_WINDOWS_MAX};
 
-/// All registered regions. Calls that register or deregister block, for seconds where a shard is
-/// large; they hold up only others on the same region.
+/// All registered regions. Registering and deregistering block, for seconds if a shard is large,
+/// but delay only other calls on the same region.
 #[derive(Debug, Default)]
 pub(super) struct Windows {
     /// A region is listed until its last window is gone.
@@ -25,23 +25,23 @@ pub(super) struct Windows {
 #[derive(Debug)]
 struct Region {
     slab: ExposedSlab,
-    /// None once it is deregistered.
+    /// `None` once the region is deregistered.
     pinned: Mutex<Option<Pinned>>,
 }
 
 #[derive(Debug, Default)]
 struct Pinned {
     windows: Vec<(Window, RemoteMemory, Weak<SlotRun>)>,
-    /// Slots in these.
+    /// The number of slots that the windows cover.
     covered: u64,
     /// Slots that the slab had when a client last asked.
     seen: u64,
 }
 
 impl Pinned {
-    /// Whether the slots that a slab has gained get a window. Each window is a memory region of the
-    /// device's, and keeps an extent from becoming a huge page: growth is followed in steps that
-    /// grow too, and to its end when it pauses.
+    /// Whether to register a window for the slots that a slab has gained. Each window uses one of
+    /// the device's memory regions, and keeps an extent from becoming a huge page. Windows are
+    /// therefore added in growing steps, and for the remainder when growth pauses.
     fn follows(&mut self, slots: u64) -> bool {
         let pauses = std::mem::replace(&mut self.seen, slots) == slots;
         slots - self.covered >= self.covered / RDMA_GROWTH_SHARE
@@ -73,7 +73,8 @@ impl Pinned {
 }
 
 impl Windows {
-    /// Registers what is due of a slab. Returns all its windows, and why there are no more.
+    /// Registers the part of a slab that is due. Returns all of its windows, and the error if a
+    /// registration failed.
     pub(super) fn register(
         &self,
         domain: &Domain,
@@ -90,8 +91,8 @@ impl Windows {
         let regions = tables.entry(header.shard.table).or_default();
         let region = Arc::clone(regions.entry(header.region).or_insert_with(new));
         drop(tables);
-        // A shard is closed before it is deregistered: either that is seen here, or these windows
-        // are seen there.
+        // A shard is closed before it is deregistered. Either this sees that it is closed, or
+        // `deregister` sees these windows.
         let mut pinned = lock(&region.pinned);
         let Some(pinned) = pinned.as_mut().filter(|_| region.slab.is_served()) else {
             return (Vec::new(), Ok(()));
@@ -105,8 +106,8 @@ impl Windows {
         )
     }
 
-    /// Back when every READ of the region fails. If the device refuses that, `fence` is called to
-    /// stop the readers, and the memory is never given back (I-6).
+    /// Deregisters a region, and returns once every READ of it fails. If the device refuses,
+    /// `fence` is called to stop the readers, and the memory is leaked (I-6).
     pub(super) fn deregister(&self, table: TableId, id: RegionId, fence: impl FnOnce()) {
         let found = lock(&self.tables)
             .get(&table)
