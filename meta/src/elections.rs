@@ -1,13 +1,14 @@
-//! Elections: when this member asks for one, and what it says to others that ask.
+//! Pre-vote: decides when this member starts an election, and answers other members' pre-votes.
 //!
-//! Raft's own timer stands for election on its own judgement: a member that was stopped for a
-//! second unseats a leader whom all others hear, and a slow disk costs a healthy one its lead. Here
-//! a member that hears no leader asks the others first, and stands only if a majority would vote
-//! for it now. A leader that runs, but is busy, says so and is given time; a dead one says nothing
-//! and is replaced at once.
+//! Raft's own timer starts an election without asking anyone. A member that was paused for a second
+//! would then depose a leader that all others still hear, and so would a leader's slow disk. Here a
+//! member that hears no leader asks the others first, and starts an election only if a majority
+//! would vote for it. A leader that is alive but busy says so and is given more time. A dead leader
+//! does not answer, and is replaced at once.
 //!
-//! A leader whose disk is full can take no command. It falls silent for a while, so that a member
-//! with room is elected, and goes on if there is none: leases are renewed without a disk.
+//! A leader whose disk is full cannot accept commands. It stops its heartbeats for a while, so that
+//! a member with free space is elected. If there is none it resumes, because renewing leases needs
+//! no disk.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,21 +28,21 @@ use crate::network::letter::{Content, Reply};
 use crate::network::post::Post;
 use crate::raft::{DiskId, MemberId, MemberNode, Raft};
 
-/// What a member has heard.
+/// A member's last contact with a leader or candidate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Heard {
-    /// Since it last heard a leader or voted.
+    /// The time since the member last heard a leader or voted.
     quiet: Duration,
-    /// Whether that was a leader; else a candidate, itself perhaps.
+    /// Whether that contact was with a leader. Otherwise it voted for a candidate, possibly itself.
     leader: bool,
 }
 
-/// Where a log ends.
+/// The id of a log's last entry.
 type LogEnd = Option<LogId<MemberId>>;
 
-/// Whether a member would vote for a candidate now: by the same rules as Raft will.
+/// Whether a member would vote for a candidate at this moment, by the rules that Raft applies.
 fn would_vote(heard: Heard, mine: LogEnd, candidate: LogEnd) -> bool {
-    // Who has just voted waits for the outcome.
+    // A member that has just voted waits for the outcome of that election.
     let wait = if heard.leader {
         LEAD_LEASE
     } else {
@@ -50,15 +51,16 @@ fn would_vote(heard: Heard, mine: LogEnd, candidate: LogEnd) -> bool {
     heard.quiet > wait && mine <= candidate
 }
 
-/// Whether `disk` is the one that votes for a member. One that lost its disk is told the group's
-/// history from its beginning, and meets groups in which its old self had a vote, or the only one.
+/// Whether `member` is a voter in `group` with this `disk`. A member that lost its disk replays the
+/// log from the start, and sees old memberships in which its previous disk had a vote, perhaps the
+/// only one. Those must not count.
 fn has_vote(group: &Membership<MemberId, MemberNode>, member: MemberId, disk: DiskId) -> bool {
     let votes = group.voter_ids().any(|voter| voter == member);
     votes && group.get_node(&member).is_some_and(|n| n.disk == disk)
 }
 
-/// How long a member bears silence: drawn anew whenever it was too long, from its disk's identity,
-/// so that no two members go on choosing the same.
+/// A member's randomized election timeout. It is drawn again each time it expires, seeded by the
+/// disk's id, so that two members do not keep choosing the same timeout.
 #[derive(Debug)]
 struct Patience {
     drawn: u64,
@@ -82,21 +84,21 @@ impl Patience {
     }
 }
 
-/// A member's part in elections.
+/// A member's pre-vote state and election timer.
 pub struct Elections {
     raft: Raft,
     log: LogStore,
     post: Post,
     started: Instant,
-    /// Since when its disk is full.
+    /// Since when this member's disk has been full.
     full: Mutex<Option<Instant>>,
-    /// Whether it has heard no leader for longer than an election takes.
+    /// Whether this member has heard no leader for longer than an election takes.
     alone: AtomicBool,
 }
 
 impl Elections {
-    /// The part of the member whose Raft, log and post these are; it asks for elections for as
-    /// long as this is there.
+    /// Starts the election timer of the member that owns `raft`, `log` and `post`. The timer runs
+    /// until the returned value is dropped.
     pub fn start(raft: Raft, log: LogStore, post: Post) -> Arc<Self> {
         let disk = post.me().1.disk;
         let elections = Arc::new(Self {
@@ -111,16 +113,16 @@ impl Elections {
         elections
     }
 
-    /// The answer to a member that wants to know whether it would be elected.
+    /// Answers the pre-vote of a member whose log ends at `candidate`.
     pub async fn advise(&self, candidate: LogEnd) -> Reply {
-        // Not asked of Raft's core, which may wait for a disk.
+        // Use the metrics instead of asking Raft's core, which may be waiting for the disk.
         if self.leads() {
             return match self.gives_way() {
                 true => Reply::Votes(true),
                 false => Reply::Leads,
             };
         }
-        // Without Raft, or without a disk, it votes for nobody.
+        // Refuse the vote if Raft has stopped or the log cannot be read.
         Reply::Votes(match (self.heard().await, self.log.end()) {
             (Some(heard), Ok(mine)) => would_vote(heard, mine, candidate),
             _ => false,
@@ -143,13 +145,13 @@ impl Elections {
         self.log.has_room().is_ok()
     }
 
-    /// Whether this member's disk is full and others have yet to show that they can lead.
+    /// Whether this member's disk has recently become full, so that it lets another member lead.
     pub fn gives_way(&self) -> bool {
         let full = self.full.lock().unwrap_or_else(PoisonError::into_inner);
         full.is_some_and(|since| since.elapsed() < LEAD_BUSY)
     }
 
-    /// Notes whether there is room; answers whether there is.
+    /// Checks the disk for free space and records the result. Returns whether there is enough.
     fn look_at_disk(&self) -> bool {
         let room = self.log.has_room();
         let mut full = self.full.lock().unwrap_or_else(PoisonError::into_inner);
@@ -164,7 +166,7 @@ impl Elections {
         room.is_ok()
     }
 
-    /// None when Raft has stopped.
+    /// This member's last contact, or `None` if Raft has stopped.
     async fn heard(&self) -> Option<Heard> {
         let started = self.started;
         let heard = self.raft.with_raft_state(move |state| Heard {
@@ -174,7 +176,8 @@ impl Elections {
         heard.await.ok()
     }
 
-    /// Whether a majority would elect this member, which has heard nobody for `quiet`.
+    /// Runs a pre-vote, and returns whether a majority would elect this member. `quiet` is how long
+    /// it has heard no leader.
     async fn is_wanted(&self, quiet: Duration) -> bool {
         let membership = self.raft.metrics().borrow().membership_config.clone();
         let membership = membership.membership();
@@ -200,9 +203,8 @@ impl Elections {
         majorities.all(|voters| voters.intersection(&votes).count() * 2 > voters.len())
     }
 
-    /// Stands for election if this member has a vote, has heard nobody for as long as it bears, and
-    /// the others would elect it. Answers how long to wait before the next look; none when Raft has
-    /// stopped.
+    /// Starts an election if this member is a voter, its election timeout has expired, and it wins
+    /// the pre-vote. Returns the time until the next check, or `None` if Raft has stopped.
     async fn look(&self, patience: &mut Patience) -> Option<Duration> {
         let group = {
             let metrics = self.raft.metrics().borrow().clone();
@@ -227,7 +229,7 @@ impl Elections {
         if !alone && !has_room && quiet < LEAD_BUSY {
             return Some(patience.now);
         }
-        // Somebody may have been elected meanwhile.
+        // Check again: a leader may have been elected during the pre-vote.
         if self.is_wanted(quiet).await && self.heard().await?.quiet >= quiet {
             self.raft.trigger().elect().await.ok()?;
         }
@@ -236,7 +238,7 @@ impl Elections {
     }
 }
 
-/// Looks again and again while the member is there.
+/// Runs the election timer until `elections` is dropped or Raft stops.
 async fn run(elections: Weak<Elections>, disk: DiskId) {
     let mut patience = Patience::new(disk);
     while let Some(member) = elections.upgrade() {
@@ -270,7 +272,7 @@ mod tests {
         let votes = |heard| would_vote(heard, end(1, 5), end(1, 5));
         assert!(!votes(silence(LEAD_LEASE / 2, true)));
         assert!(votes(silence(LEAD_LEASE, true)));
-        // A vote just given is waited for, not as long.
+        // After a vote, a member also waits, but for a shorter time.
         assert!(!votes(silence(ELECTION_ASK / 2, false)));
         assert!(votes(silence(ELECTION_ASK, false)));
     }
@@ -291,7 +293,7 @@ mod tests {
         let nodes = BTreeMap::from([(1, node(10)), (2, node(20))]);
         let group = Membership::new(vec![BTreeSet::from([1])], nodes);
         assert!(has_vote(&group, 1, DiskId(10)));
-        // Its successor on an empty disk, and a member that is still without a vote.
+        // Neither the same member on a new disk nor a learner has a vote.
         assert!(!has_vote(&group, 1, DiskId(11)));
         assert!(!has_vote(&group, 2, DiskId(20)));
     }

@@ -57,26 +57,26 @@ pub enum StoreOpenError {
     Directory {
         /// The path.
         path: PathBuf,
-        /// The system's reason.
+        /// The operating system's error.
         source: std::io::Error,
     },
-    /// Another process has it open.
+    /// Another process has the file open.
     #[error("{path} is in use by another process: a catalogue member runs on it already")]
     InUse {
         /// The file.
         path: PathBuf,
     },
-    /// It belongs to another member.
+    /// The file belongs to another member.
     #[error("{path} belongs to catalogue member {found}, not to member {asked}")]
     OtherMember {
         /// The file.
         path: PathBuf,
-        /// Whose it is.
+        /// The member that the file belongs to.
         found: u64,
-        /// Who asked.
+        /// The member that tried to open it.
         asked: u64,
     },
-    /// Its member was taken out.
+    /// The file's member was removed from the catalogue.
     #[error(
         "{path}: member {member} was taken out of the catalogue: to join again it needs an empty \
          data directory"
@@ -84,7 +84,7 @@ pub enum StoreOpenError {
     Removed {
         /// The file.
         path: PathBuf,
-        /// Whose it is.
+        /// The member that the file belongs to.
         member: u64,
     },
     /// Written by a newer release, or damaged.
@@ -95,12 +95,12 @@ pub enum StoreOpenError {
         /// What is wrong.
         source: FormatError,
     },
-    /// The embedded store refuses.
+    /// The embedded store (redb) returned an error.
     #[error("{path}: {source}")]
     Database {
         /// The file.
         path: PathBuf,
-        /// Its reason.
+        /// The store's error.
         source: Box<redb::Error>,
     },
 }
@@ -115,7 +115,7 @@ pub enum StoreError {
     /// The embedded store fails.
     #[error(transparent)]
     Database(#[from] redb::Error),
-    /// The thread that waited for the disk did not come back.
+    /// The blocking task that did the disk I/O panicked or was cancelled.
     #[error("the store's task ended: {0}")]
     Task(#[from] tokio::task::JoinError),
 }
@@ -131,7 +131,7 @@ macro_rules! from_redb {
 }
 from_redb!(TransactionError, TableError, StorageError, CommitError);
 
-/// An open store; clones share it, and the file's lock goes with the last of them.
+/// An open store. Clones share it, and the file's lock is released when the last is dropped.
 #[derive(Debug, Clone)]
 pub struct CatalogueStore {
     file: Arc<OpenFile>,
@@ -139,21 +139,21 @@ pub struct CatalogueStore {
 
 #[derive(Debug)]
 struct OpenFile {
-    // Fields are dropped in this order: whoever waits for `released` finds the lock gone.
+    // Fields are dropped in order, so the lock is gone before `released` wakes its waiters.
     database: Database,
     released: watch::Sender<()>,
     /// Set once, when the file is opened.
     disk: DiskId,
-    /// Where the file is, if anywhere: a commit then waits for a disk, and so needs a thread that
-    /// may block.
+    /// The directory of the file; `None` for a custom backend. If it is set, commits wait for a
+    /// disk and must run on a blocking thread.
     folder: Option<PathBuf>,
 }
 
-/// Whose a file is.
+/// The member and disk that a file belongs to.
 struct Owner {
     member: MemberId,
     disk: DiskId,
-    /// Whether that member is none any more.
+    /// Whether that member was removed from the catalogue.
     removed: bool,
 }
 
@@ -187,7 +187,7 @@ impl CatalogueStore {
                     source: Box::new(other.into()),
                 },
             })?;
-        // The file's name must survive a power cut as surely as its contents.
+        // Sync the directory, so that the file's name survives a power cut like its contents.
         std::fs::File::open(dir)
             .and_then(|dir| dir.sync_all())
             .map_err(directory_error)?;
@@ -195,8 +195,8 @@ impl CatalogueStore {
         Self::claimed(database, &path, member, DiskId(rand::random()), folder)
     }
 
-    /// The store of `member` on storage that answers at once, such as a simulated disk: nothing
-    /// here waits in another thread. `disk` is the storage's identity if it is new.
+    /// Opens the store of `member` on a backend that never blocks, such as a simulated disk. No
+    /// blocking threads are used. `disk` becomes the storage's id if the storage is new.
     ///
     /// # Errors
     /// As [`CatalogueStore::open`].
@@ -261,16 +261,16 @@ impl CatalogueStore {
         self.file.disk
     }
 
-    /// Whether the disk has room for more than the store's own upkeep; else a line. The store does
-    /// not survive a write that finds none, so commands and entries are turned away before.
+    /// Checks that the disk has more free space than the store needs for its own upkeep. The store
+    /// does not survive a write to a full disk, so commands and entries are refused before that.
     ///
     /// # Errors
-    /// The line.
+    /// A message that gives the directory, its free space and the required minimum.
     pub fn has_room(&self) -> Result<(), String> {
         let Some(folder) = &self.file.folder else {
             return Ok(());
         };
-        // A disk that cannot be asked is no fuller for it: a write will tell.
+        // If the free space cannot be queried, assume that there is enough.
         let free = rustix::fs::statvfs(folder)
             .map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
         if free >= DISK_FREE_MIN_BYTES {
@@ -310,7 +310,7 @@ impl CatalogueStore {
             .transpose()?)
     }
 
-    /// Copies one record of `table` as it stands.
+    /// Returns the undecoded bytes of one record of `table`.
     pub(crate) fn read_record(
         &self,
         table: TableDefinition<&str, &[u8]>,
@@ -320,7 +320,7 @@ impl CatalogueStore {
         Ok(table.get(name)?.map(|record| record.value().to_vec()))
     }
 
-    /// Writes one fact and syncs it.
+    /// Writes one record of the table `facts` and syncs it.
     pub(crate) fn write_fact<T: Serialize>(
         &self,
         name: &'static str,
@@ -333,7 +333,7 @@ impl CatalogueStore {
         Ok(())
     }
 
-    /// Remembers that the member was taken out: the file opens no more.
+    /// Records that the member was removed from the catalogue. The file cannot be opened again.
     pub(crate) fn retire(&self) -> Result<(), StoreError> {
         self.write_fact(REMOVED, &true)
     }
@@ -352,14 +352,14 @@ impl CatalogueStore {
     }
 }
 
-/// Checks the file's version, then answers whose it is; it is this member's if it is nobody's.
+/// Checks the file's version and returns its owner. A new file becomes `member`'s.
 fn claim(database: &Database, member: MemberId, disk: DiskId) -> Result<Owner, StoreError> {
     let write = database.begin_write()?;
     let owner = {
         let mut facts = write.open_table(FACTS)?;
         let version = facts.get(FORMAT)?.map(|v| v.value().to_vec());
         version.map_or(Ok(()), |version| check_version(&version))?;
-        // An older release that is started again is to refuse the file, not to misread it.
+        // Record this release's version, so that an older one refuses the file, not misreads it.
         facts.insert(FORMAT, CATALOGUE_VERSION.to_le_bytes().as_slice())?;
         Owner {
             member: get_or_put(&mut facts, MEMBER, member)?,
@@ -373,7 +373,7 @@ fn claim(database: &Database, member: MemberId, disk: DiskId) -> Result<Owner, S
     Ok(owner)
 }
 
-/// The fact of this name; `new` from now on if there is none.
+/// Returns the record `name` of `facts`. If there is none, stores and returns `new`.
 fn get_or_put<T: Serialize + DeserializeOwned>(
     facts: &mut Table<'_, &'static str, &'static [u8]>,
     name: &'static str,

@@ -1,9 +1,9 @@
 //! Raft's log and vote on redb: what openraft's `RaftLogStorage` asks for.
 //!
-//! Upholds its rules: no holes; writes in one order, because openraft calls these methods through
-//! `&mut self` and each waits for its commit; entries are readable and on disk before `append`
-//! calls back; the last purged id and the committed id are kept, so that a single member comes
-//! back with everything it acknowledged.
+//! It upholds that trait's rules. The log has no holes. Writes are serialized, because openraft
+//! calls these methods through `&mut self` and each waits for its commit. Entries are readable and
+//! on disk before `append` calls back. The last purged id and the committed id are stored, so that
+//! a single member restarts with everything that it acknowledged.
 
 pub mod database;
 pub mod format;
@@ -36,17 +36,18 @@ impl LogStore {
         Self { store }
     }
 
-    /// Whether its disk has room for more entries; else a line.
+    /// Checks that the disk has enough free space for more entries.
     ///
     /// # Errors
-    /// The line.
+    /// A message that gives the directory, its free space and the required minimum.
     pub fn has_room(&self) -> Result<(), String> {
         self.store.has_room()
     }
 
-    /// Has a member that led when its process ended ask for votes again. openraft would let it go
-    /// on in its old term, and answer without the entries at the end of its log that are yet to be
-    /// committed: a node's death, say, beside which it would renew that node's lease (I-3).
+    /// Makes a member that was the leader when its process ended win a new election first. openraft
+    /// would let it continue in its old term, and answer before the entries at the end of its log
+    /// are committed. It could then renew the lease of a node whose death is in such an entry
+    /// (I-3).
     ///
     /// # Errors
     /// [`StoreError`]: the disk cannot be read or written.
@@ -61,7 +62,7 @@ impl LogStore {
         }
     }
 
-    /// Where the log ends.
+    /// The id of the log's last entry.
     ///
     /// # Errors
     /// [`StoreError`]: the disk cannot be read.
@@ -113,7 +114,7 @@ impl LogStore {
         Ok(write.commit()?)
     }
 
-    /// The purged id and the removal are one commit: never a log that starts nowhere.
+    /// Purges entries up to `id`. The same commit stores `id`, so the log's start is always known.
     fn remove_through(store: &CatalogueStore, id: LogId<MemberId>) -> Result<(), StoreError> {
         let record = format::encode(PURGED, &id)?;
         let write = store.database().begin_write()?;
@@ -139,7 +140,7 @@ fn failed(
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
-    // Reads run in place: recent entries are in the store's page cache.
+    // Reads do not use a blocking thread: recent entries are in the store's page cache.
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: R,

@@ -1,7 +1,8 @@
-//! A letter between members and its reply.
+//! The messages between catalogue members (`Letter`) and their replies.
 //!
-//! Both are records as the log store writes them: a version, then postcard; members of another
-//! release are refused by name. Letters travel in frames of kind `Member`.
+//! Both are encoded like the log store's records: a version, then postcard. A message in a newer
+//! format is refused with an error that names the version. Messages travel in frames of kind
+//! `Member`.
 
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
@@ -11,22 +12,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft::{DiskId, MemberId, MemberNode, TypeConfig};
 
-/// What one member sends another.
+/// A message from one member to another.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Letter {
-    /// Who writes.
+    /// The sender's id.
     pub from: MemberId,
-    /// Where the writer is now, and on which disk.
+    /// The sender's current address and disk.
     pub sender: MemberNode,
-    /// To whom.
+    /// The recipient's id.
     pub to: MemberId,
-    /// To which disk: one that was wiped since is somebody else.
+    /// The recipient's disk. A member whose disk was wiped counts as a different member.
     pub disk: DiskId,
-    /// What.
+    /// The request.
     pub content: Content,
 }
 
-/// What a letter says.
+/// The request that a message carries.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Content {
     /// Entries of the log, or a heartbeat.
@@ -35,11 +36,11 @@ pub enum Content {
     Vote(VoteRequest<MemberId>),
     /// Part of a snapshot.
     Snapshot(Piece),
-    /// Asks whether anybody is there.
+    /// Checks that the recipient is alive.
     Ping,
-    /// The reader is no member any more.
+    /// Tells the recipient that it was removed from the catalogue.
     Removed,
-    /// Asks whether the reader would vote for the writer, whose log ends here.
+    /// A pre-vote: asks whether the recipient would vote for the sender, whose log ends at this id.
     Election(Option<LogId<MemberId>>),
 }
 
@@ -50,35 +51,35 @@ pub struct Piece {
     pub vote: Vote<MemberId>,
     /// Which snapshot.
     pub meta: SnapshotMeta<MemberId, MemberNode>,
-    /// Where these bytes stand in it.
+    /// The offset of `bytes` in the snapshot.
     pub offset: u64,
     /// The bytes.
     pub bytes: Vec<u8>,
-    /// Whether it is whole with them.
+    /// Whether this is the last part.
     pub last: bool,
 }
 
-/// The reply to a letter.
+/// The reply to a message.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Reply {
-    /// To `Append`.
+    /// Answers `Append`.
     Appended(AppendEntriesResponse<MemberId>),
-    /// To `Vote`.
+    /// Answers `Vote`.
     Voted(VoteResponse<MemberId>),
-    /// To `Ping`, `Removed`, and to a part of a snapshot that is not its last.
+    /// Answers `Ping`, `Removed`, and every part of a snapshot but the last.
     Received,
-    /// To the last part of a snapshot.
+    /// Answers the last part of a snapshot.
     Installed(SnapshotResponse<MemberId>),
-    /// The letter is for another member, or for a disk that is no more.
+    /// The message is addressed to another member, or to a disk that this member no longer has.
     NotMe,
-    /// The writer is no member any more.
+    /// The sender was removed from the catalogue.
     Removed,
-    /// A part of a snapshot whose earlier parts are missing.
+    /// Answers a part of a snapshot whose earlier parts are missing.
     Gap,
     /// This member has stopped on a fault.
     Stopped(String),
-    /// To `Election`: this member leads.
+    /// Answers `Election`: this member is the leader.
     Leads,
-    /// To `Election`: whether it would vote so.
+    /// Answers `Election`: whether this member would vote for the sender.
     Votes(bool),
 }

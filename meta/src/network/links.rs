@@ -1,4 +1,4 @@
-//! The wire between members: one QUIC link to each, dialled when first needed and again when lost.
+//! The QUIC transport between members: one link to each, dialled on first use and after a loss.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,13 +21,13 @@ pub struct Links {
     letters: AtomicU64,
 }
 
-/// The way to one address.
+/// The state of the link to one address.
 #[derive(Debug, Default)]
 enum Way {
     /// Not tried yet.
     #[default]
     New,
-    /// On its way, for everybody who wants it.
+    /// A dial is running, and all senders wait for it.
     Dialling,
     Up(Link),
     Failed(String),
@@ -85,8 +85,8 @@ impl Wire for Links {
     }
 }
 
-/// The live link to an address. A dial outlives its caller, whose patience may be shorter than a
-/// handshake.
+/// Returns the open link to an address, dialling if needed. The dial runs in its own task, because
+/// the caller's timeout may be shorter than a handshake.
 async fn link(
     endpoint: Endpoint,
     address: String,

@@ -1,10 +1,11 @@
-//! Raft's letters between members.
+//! The network layer of Raft: messages between catalogue members.
 //!
-//! * [`letter`]: what is written, and the bytes of it.
-//! * [`post`]: finds a member by its number and disk, wherever it is now, and sends.
-//! * [`links`]: the way over QUIC, with certificates of catalogue members at both ends.
+//! * [`letter`]: the messages and their replies.
+//! * [`post`]: tracks the current address of each member, by id and disk, and sends messages.
+//! * [`links`]: the QUIC transport, with certificates of catalogue members at both ends.
 //!
-//! What carries a letter is a [`Wire`], so that a simulation can lose, delay and repeat them.
+//! The transport is the trait [`Wire`], so that a simulation can lose, delay and duplicate
+//! messages.
 
 pub mod letter;
 pub mod links;
@@ -31,33 +32,33 @@ use crate::network::letter::{Content, Piece, Reply};
 use crate::network::post::{Post, PostError};
 use crate::raft::{MemberId, MemberNode, TypeConfig};
 
-/// What a letter is answered, or a line that says why it was not.
+/// The future of an encoded reply, or of a one-line reason why there is none.
 pub type Sent = Pin<Box<dyn Future<Output = Result<Vec<u8>, String>> + Send>>;
 
-/// Carries letters to other members.
+/// A transport for encoded messages to other members.
 pub trait Wire: Debug + Send + Sync + 'static {
-    /// Sends `letter` to whoever answers at `address`; resolves with the reply, `within` at most.
+    /// Sends the encoded message `letter` to `address`, and waits at most `within` for the reply.
     fn send(&self, address: &str, letter: Vec<u8>, within: Duration) -> Sent;
 
-    /// When certificates end, as far as this wire sees any.
+    /// The expiry times of the certificates that this transport has seen.
     fn cert_ends(&self) -> CertEnds {
         CertEnds::default()
     }
 }
 
-/// When the certificates of nodes and members end, in seconds since 1970, as they showed them last.
+/// The expiry of the latest certificates that nodes and members presented, in seconds since 1970.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CertEnds {
-    /// Of this member.
+    /// The expiry of this member's certificate.
     pub own: Option<u64>,
-    /// Of nodes, by name.
+    /// The expiry of each node's certificate, by node name.
     pub nodes: BTreeMap<String, u64>,
-    /// Of members, by address.
+    /// The expiry of each member's certificate, by address.
     pub members: BTreeMap<String, u64>,
 }
 
 impl CertEnds {
-    /// That of the member at an address.
+    /// The expiry of the certificate of the member at `address`.
     #[must_use]
     pub fn of_member(&self, address: &str) -> Option<u64> {
         self.members.get(address).copied()
@@ -98,7 +99,7 @@ impl Peer {
             .await
     }
 
-    /// An answer to another question than the one asked.
+    /// The error for a reply that does not match the request.
     fn odd(&self) -> PostError {
         let member = self.member;
         PostError::Odd { member }
@@ -139,8 +140,8 @@ impl RaftNetwork<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<MemberId>, RpcError> {
         let entries = rpc.entries.len() as u64;
-        // Raft gives a letter up when a heartbeat is due, and would send the same entries for ever
-        // to a member that needs longer for so many: it must hear so before.
+        // Raft abandons a request when a heartbeat is due, and would resend the same batch for ever
+        // to a member that needs longer for it. Time out earlier, so that the batch is halved.
         let within = match entries {
             0 | 1 => option.hard_ttl(),
             _ => option.soft_ttl(),
@@ -148,7 +149,7 @@ impl RaftNetwork<TypeConfig> for Peer {
         match self.send(Content::Append(rpc), within).await {
             Ok(Reply::Appended(response)) => Ok(response),
             Ok(_) => Err(failed(self.odd()).await.into()),
-            // Asked again with half as many.
+            // Raft will retry with half as many entries.
             Err(PostError::TooLarge { .. } | PostError::Silent { .. }) if entries > 1 => {
                 Err(PayloadTooLarge::new_entries_hint(entries / 2).into())
             }
@@ -183,7 +184,7 @@ impl RaftNetwork<TypeConfig> for Peer {
     }
 }
 
-/// Raft tries again at once, so the pause is made here.
+/// Converts an error after a pause, because Raft itself retries without one.
 async fn failed(error: PostError) -> NetworkError {
     sleep(MEMBER_RETRY).await;
     NetworkError::new(&error)

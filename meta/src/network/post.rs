@@ -1,4 +1,4 @@
-//! Finds members and sends them letters.
+//! Tracks the addresses of members, and sends messages to them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,43 +12,43 @@ use crate::network::letter::{Content, Letter, Reply};
 use crate::network::{CertEnds, Wire};
 use crate::raft::{MemberId, MemberNode};
 
-/// Why a letter has no reply.
+/// Why a message got no usable reply.
 #[derive(Debug, thiserror::Error)]
 pub enum PostError {
-    /// Nobody answered.
+    /// The member did not answer.
     #[error("catalogue member {member} at {address}: {why}")]
     Silent {
-        /// Who was written to.
+        /// The recipient.
         member: MemberId,
-        /// Where.
+        /// The address that the message was sent to.
         address: String,
-        /// What the wire says.
+        /// The transport's error.
         why: String,
     },
-    /// Somebody else answered.
+    /// The process at the address is another member, or has another disk.
     #[error("catalogue member {member} lost its disk: let the new one in with `mneme meta add`")]
     OtherDisk {
-        /// Who was written to.
+        /// The recipient.
         member: MemberId,
     },
-    /// It answered something else than was asked, or has stopped.
+    /// The member's reply does not match the request, or the member has stopped.
     #[error("catalogue member {member} gave no proper answer: its log says more")]
     Odd {
-        /// Who was written to.
+        /// The recipient.
         member: MemberId,
     },
-    /// The letter does not fit a frame.
+    /// The message does not fit in a frame.
     #[error("a letter of {bytes} B is too large")]
     TooLarge {
-        /// Its size.
+        /// The size of the encoded message.
         bytes: usize,
     },
-    /// A letter or reply that is none, or of another release.
+    /// The message cannot be encoded, or the reply is damaged or in a newer format.
     #[error(transparent)]
     Format(#[from] FormatError),
 }
 
-/// This member's way to the others. Clones share it.
+/// Sends this member's messages to the other members. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct Post(Arc<Inner>);
 
@@ -58,14 +58,14 @@ struct Inner {
     /// This member's own address and disk.
     node: MemberNode,
     wire: Box<dyn Wire>,
-    /// Where members were last heard of: newer than what the membership says.
+    /// The latest address of each member and disk. It may be newer than the membership's.
     seen: Mutex<BTreeMap<(MemberId, u64), String>>,
-    /// Whether this member was told that it is none any more.
+    /// Whether this member was told that it has been removed.
     dismissed: watch::Sender<bool>,
 }
 
 impl Post {
-    /// The post of member `me`, whom others reach at `node`.
+    /// Creates the sender for member `me`, which others reach at `node`.
     pub fn new(me: MemberId, node: MemberNode, wire: Box<dyn Wire>) -> Self {
         Self(Arc::new(Inner {
             me,
@@ -76,13 +76,13 @@ impl Post {
         }))
     }
 
-    /// This member.
+    /// This member's id, address and disk.
     #[must_use]
     pub fn me(&self) -> (MemberId, &MemberNode) {
         (self.0.me, &self.0.node)
     }
 
-    /// A member is at this address now.
+    /// Records the current address of a member.
     pub fn learn(&self, member: MemberId, node: &MemberNode) {
         let mut seen = self.0.seen.lock().unwrap_or_else(PoisonError::into_inner);
         let known = seen.entry((member, node.disk.0)).or_default();
@@ -91,7 +91,7 @@ impl Post {
         }
     }
 
-    /// Where a member is, as far as is known.
+    /// The latest known address of a member.
     #[must_use]
     pub fn address_of(&self, member: MemberId, node: &MemberNode) -> String {
         if member == self.0.me {
@@ -102,10 +102,11 @@ impl Post {
         found.unwrap_or(&node.address).clone()
     }
 
-    /// Sends a letter and waits for its reply.
+    /// Sends a message to the member's latest known address, and waits for the reply.
     ///
     /// # Errors
-    /// [`PostError`].
+    /// [`PostError`] if no reply arrives `within` the time, the reply is unusable or from another
+    /// disk, or the message is too large.
     pub async fn send(
         &self,
         to: MemberId,
@@ -118,10 +119,10 @@ impl Post {
             .await
     }
 
-    /// The same to this address, wherever the member was heard of last.
+    /// Like `send`, but to the given address, even if another one is known for the member.
     ///
     /// # Errors
-    /// [`PostError`].
+    /// As `send`.
     pub async fn send_at(
         &self,
         to: MemberId,
@@ -167,7 +168,7 @@ impl Post {
             )
     }
 
-    /// When the certificates of nodes and members end, this one's own too.
+    /// The expiry times of the certificates of nodes and members, including this member's.
     #[must_use]
     pub fn cert_ends(&self) -> CertEnds {
         let mut ends = self.0.wire.cert_ends();
@@ -177,12 +178,12 @@ impl Post {
         ends
     }
 
-    /// This member is none any more.
+    /// Records that this member has been removed from the catalogue.
     pub fn leave(&self) {
         self.0.dismissed.send_replace(true);
     }
 
-    /// Turns true when this member was told that it is none any more.
+    /// A channel whose value becomes true when this member learns that it has been removed.
     #[must_use]
     pub fn dismissed(&self) -> watch::Receiver<bool> {
         self.0.dismissed.subscribe()

@@ -1,8 +1,8 @@
 //! The catalogue's state under Raft: applies committed commands, takes and installs snapshots.
 //!
-//! The state lives in memory; what is durable is the log and the newest snapshot, from which
-//! openraft rebuilds it at start. Readers share it through [`StateView`], which lends it under a
-//! lock held for a copy at most and tells when its revision moved.
+//! The state is kept in memory. The log and the newest snapshot are durable, and openraft rebuilds
+//! the state from them at start. Readers use a [`StateView`], which gives access under a briefly
+//! held lock and notifies them of new revisions.
 
 mod view;
 
@@ -29,7 +29,7 @@ const STATE: &str = "state";
 
 type Meta = SnapshotMeta<MemberId, MemberNode>;
 
-/// What openraft drives: the state, how far it has come, and where snapshots go.
+/// The state machine that openraft drives: the state, its last applied entry and its snapshots.
 #[derive(Debug)]
 pub struct StateMachine {
     store: CatalogueStore,
@@ -74,8 +74,9 @@ impl StateMachine {
     }
 }
 
-/// Writes a snapshot, its description and its state in one commit, unless a newer one is there:
-/// the leader's may be installed while an older one is being built, and the log is purged up to it.
+/// Writes a snapshot's metadata and state in one commit, unless a newer snapshot is stored. The
+/// leader's snapshot may be installed, and the log purged up to it, while an older one is being
+/// built.
 fn write_snapshot(store: &CatalogueStore, meta: &Meta, state: &[u8]) -> Result<(), StoreError> {
     let record = format::encode("a snapshot's description", meta)?;
     let write = store.database().begin_write()?;
@@ -168,7 +169,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        // The state at one log index never differs between members, so the index names it.
+        // All members have the same state at a log id, so that id identifies the snapshot.
         let snapshot_id = match &self.applied {
             Some(id) => format!("{}-{}", id.leader_id, id.index),
             None => "empty".into(),

@@ -1,4 +1,4 @@
-//! Shared sight of the state: one writer (Raft's apply), many readers.
+//! Shared access to the state: one writer (Raft's apply) and many readers.
 
 use std::sync::{Arc, RwLock};
 
@@ -23,7 +23,7 @@ impl StateView {
         }
     }
 
-    /// Lends the state; copy out what is needed and return, for commands wait meanwhile.
+    /// Calls `look` with the state. Keep it short: commands cannot be applied meanwhile.
     pub fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
         look(
             &self
@@ -56,13 +56,13 @@ impl StateView {
         *self.revision.borrow()
     }
 
-    /// How many wait for a newer revision.
+    /// The number of receivers that watch the revision.
     #[cfg(test)]
     pub(crate) fn watchers(&self) -> usize {
         self.revision.receiver_count()
     }
 
-    /// Wakes at every new revision.
+    /// A channel that is notified of every new revision.
     #[must_use]
     pub fn revisions(&self) -> watch::Receiver<Revision> {
         self.revision.subscribe()
