@@ -1,5 +1,5 @@
-//! What a client on the node's host reads: the regions of a table mapped a second time, through the
-//! descriptors that the node hands out, never the owner's own mapping.
+//! Measures reads by a client on the node's host. Like a real client, it maps a table's regions a
+//! second time through shared file descriptors, and never uses the owner's mapping.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -12,10 +12,10 @@ use crate::engine::{TABLE, mutable_spec, pool};
 use crate::report::{Figure, measure};
 use crate::workload::{Keys, fill_row, is_row};
 
-/// Shards of a table here: a node's share of one of default size.
+/// Shards per table: one node's share of a table of default size.
 const SHARDS: u64 = 16;
 
-/// Owners of a table's shards, and its regions as a client has them.
+/// A table's shards, together with a client's mappings of their regions.
 #[derive(Debug)]
 pub struct Table<S> {
     owners: Vec<S>,
@@ -24,7 +24,7 @@ pub struct Table<S> {
     row_bytes: usize,
 }
 
-/// Row `key` of the table: every shard has its turn.
+/// The shard and local row of `key`. Rows are assigned to shards round-robin.
 fn place_of(key: u64) -> (u32, u64) {
     ((key % SHARDS) as u32, key / SHARDS)
 }
@@ -64,7 +64,7 @@ fn attach(file: std::os::fd::OwnedFd, shard: u64, row_bytes: usize) -> Result<Op
 /// A sealed dense table of `rows` rows or a few more.
 ///
 /// # Errors
-/// When the machine has no memory for it.
+/// If the memory for the table cannot be allocated.
 pub fn sealed(rows: u64, row_bytes: usize) -> Result<Table<SealedShard>> {
     let pool = pool(rows * row_bytes as u64)?;
     let local_rows = rows.div_ceil(SHARDS);
@@ -103,7 +103,7 @@ pub fn sealed(rows: u64, row_bytes: usize) -> Result<Table<SealedShard>> {
 /// A mutable hashed table of `rows` rows or a few more.
 ///
 /// # Errors
-/// When the machine has no memory for it.
+/// If the memory for the table cannot be allocated.
 pub fn mutable(rows: u64, row_bytes: usize) -> Result<Table<MutableWriter>> {
     let pool = pool(rows * row_bytes as u64)?;
     let local_rows = rows.div_ceil(SHARDS);
@@ -133,8 +133,7 @@ impl<S> Table<S> {
     /// Times batches of random rows.
     ///
     /// # Errors
-    /// When a row is not the one asked for, or more than one in a thousand must be asked of the
-    /// node.
+    /// If a wrong row is returned, or more than one row in a thousand could not be read in place.
     pub fn pull(&self, batch: usize, seconds: f64) -> Result<Figure> {
         pull(&self.attached, self.rows, self.row_bytes, batch, seconds)
     }
@@ -144,7 +143,7 @@ impl Table<MutableWriter> {
     /// [`Table::pull`] while another thread rewrites random rows as fast as it can.
     ///
     /// # Errors
-    /// As there.
+    /// As [`Table::pull`].
     pub fn pull_under_writer(&mut self, batch: usize, seconds: f64) -> Result<Figure> {
         let Self {
             owners,

@@ -1,4 +1,4 @@
-//! The floor of every in-memory read: a loop that copies rows out of one flat allocation.
+//! The baseline for in-memory reads: a loop that copies rows out of one flat allocation.
 
 use crate::report::{Figure, measure};
 use crate::workload::{Keys, fill_row};

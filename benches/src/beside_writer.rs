@@ -1,5 +1,5 @@
-//! A hashed table that is read in place while somebody else pushes to it as fast as the node takes
-//! it: no row may be torn (I-5), and reading must stay close to a bare loop.
+//! Reads a hashed table in place while another client pushes to it at full speed. No row may be
+//! torn (I-5), and the read rate should stay close to that of a bare loop.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -18,10 +18,10 @@ use crate::workload::Keys;
 /// Elements of a row: 264 bytes, as Engram's.
 const DIM: usize = 66;
 
-/// What was seen.
+/// The results of a run.
 #[derive(Debug)]
 pub struct Seen {
-    /// Rows per second that were read in place, the checks of them not counted.
+    /// Rows per second read in place, excluding the time spent checking them.
     pub pulled_per_s: f64,
     /// Rows per second that were pushed meanwhile.
     pub pushed_per_s: f64,
@@ -33,11 +33,11 @@ pub struct Seen {
     pub bare_alone_per_s: f64,
 }
 
-/// Pulls batches of random rows by `local` for `seconds`, beside a thread that pushes batches of
-/// others. Each row is one repeated value at all times.
+/// Pulls batches of random rows over the `local` path for `seconds`, while a thread pushes other
+/// random batches. Each pushed row repeats one value, so a torn row is detectable.
 ///
 /// # Errors
-/// A row that holds two values or is missing, and what the cluster refuses.
+/// If a row is torn or missing, or the cluster refuses a request.
 pub fn run(rows: u64, seconds: f64) -> Result<Seen> {
     let flat = bare_gather::make_rows(rows, DIM * 4);
     let bare = || bare_gather::run(&flat, DIM * 4, BESIDE_BATCH, 2.0).rows_per_s;
@@ -84,10 +84,10 @@ fn push(client: &Client, rows: u64, done: &AtomicBool, pushed: &AtomicU64) -> Re
     let (mut keys, mut value) = (vec![0; BESIDE_BATCH], 0f32);
     while !done.load(Ordering::Acquire) {
         draws.fill(&mut keys);
-        // Exact in an f32, and another one for longer than any row is read.
+        // The value stays exact in an f32, and does not repeat while a row is being read.
         value = (value + 1.0) % 16_000_000.0;
         let values = vec![value; BESIDE_BATCH * DIM];
-        // Duplicate keys are one row with the last of two equal values.
+        // Duplicate keys are harmless: all rows of a push hold the same value.
         table.push(PushMode::Assign, &keys, &values, &PushOptions::default())?;
         pushed.fetch_add(BESIDE_BATCH as u64, Ordering::Relaxed);
     }

@@ -23,13 +23,13 @@ use zerocopy::little_endian::U64;
 use crate::report::{Figure, measure};
 use crate::workload::{Keys, fill_row, is_row};
 
-/// The table of all shards here.
+/// The table id of all shards in these benchmarks.
 pub const TABLE: TableId = TableId(1);
 const SHARD: ShardId = ShardId {
     table: TABLE,
     shard: ShardIndex(0),
 };
-/// The epoch of all shards here.
+/// The epoch of all shards in these benchmarks.
 pub const EPOCH: Epoch = Epoch(1);
 
 /// A pool that holds `bytes` of rows twice over.
@@ -42,7 +42,7 @@ pub(crate) fn pool(bytes: u64) -> Result<Arc<Pool>> {
 /// A sealed dense shard of `rows` rows.
 ///
 /// # Errors
-/// When the machine has no memory for it.
+/// If the memory for the shard cannot be allocated.
 pub fn sealed(rows: u64, row_bytes: usize) -> Result<SealedShard> {
     let spec = SealedSpec {
         cluster: ClusterId(1),
@@ -68,7 +68,7 @@ pub fn sealed(rows: u64, row_bytes: usize) -> Result<SealedShard> {
 /// A mutable shard of `rows` rows, hashed or dense, without optimizer state.
 ///
 /// # Errors
-/// When the machine has no memory for it.
+/// If the memory for the shard cannot be allocated.
 pub fn mutable(rows: u64, row_bytes: usize, hashed: bool) -> Result<MutableWriter> {
     let kind = if hashed {
         MutableKind::Hashed
@@ -129,8 +129,8 @@ pub fn pull_mutable(reader: &MutableReader, batch: usize, seconds: f64) -> Resul
     )
 }
 
-/// Times the same batches out of what a program would keep for itself: a hash map (hashbrown) from
-/// keys to places in `flat`. It looks all keys up before it copies, so that cache misses overlap.
+/// Times the same batches with a plain in-process baseline: a hash map (hashbrown) from keys to
+/// offsets in `flat`. It looks up all keys before it copies, so that cache misses overlap.
 ///
 /// # Errors
 /// When a row is not the one asked for.
@@ -198,7 +198,7 @@ pub fn spec(optimizer: &str, dim: u32) -> Result<TableSpec> {
 /// An empty shard of `spec`, in a pool with room for `rows` rows twice over.
 ///
 /// # Errors
-/// When the machine has no memory for it.
+/// If the memory for the shard cannot be allocated.
 pub fn empty(spec: &TableSpec, rows: u64) -> Result<MutableWriter> {
     let (row_bytes, state_bytes) = (spec.row_bytes(), spec.state_bytes());
     let pool = pool(rows * u64::from(row_bytes + state_bytes))?;
@@ -238,10 +238,10 @@ impl Pusher {
         self.shard.rows()
     }
 
-    /// Does what a node does in idle moments.
+    /// Runs the shard's maintenance, as a node does when it is idle.
     ///
     /// # Errors
-    /// When the machine has no memory for it.
+    /// If the memory for it cannot be allocated.
     pub fn rest(&mut self) -> Result<()> {
         Ok(self.shard.rest()?)
     }
@@ -295,7 +295,7 @@ pub fn push(optimizer: &str, rows: u64, dim: u32, batch: usize, seconds: f64) ->
     let mut start = [0];
     let mut keys = vec![0; batch];
     measure(batch, seconds, || {
-        // Random rows: one of each stretch.
+        // Pick one row from each of `batch` equal key ranges, at a random common offset.
         draws.fill(&mut start);
         for (i, key) in keys.iter_mut().enumerate() {
             *key = i as u64 * (rows / batch as u64) + start[0];

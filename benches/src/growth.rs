@@ -1,5 +1,5 @@
-//! A hashed table that grows from nothing under readers: what a push waits for at most, and what
-//! memory it takes against the plan that `table create --dry-run` prints.
+//! Grows a hashed table from empty while readers run. Measures the worst push latency, and the
+//! memory used compared with the plan that `table create --dry-run` prints.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,23 +17,23 @@ use crate::engine::{self, Pusher};
 use crate::limits::GROWTH_BATCH;
 use crate::workload::{Keys, fill_row, is_row};
 
-/// What was seen of one step: rows pushed, or deleted.
+/// The results of one step, which inserts or deletes rows.
 #[derive(Debug)]
 pub struct Step {
-    /// What was done.
+    /// The step's name.
     pub name: &'static str,
     /// Rows in the table afterwards.
     pub rows: u64,
     /// Rows per second of the one writer, readers beside it.
     pub rows_per_s: f64,
-    /// Half of the pushes took at most this.
+    /// The median latency of a push.
     pub p50: Duration,
-    /// All but one in a thousand.
+    /// The 99.9th percentile of push latency.
     pub p999: Duration,
-    /// The longest, waits for a processor included: readers and the writer are more threads than
-    /// a small machine has.
+    /// The longest push, including time spent waiting for a processor. Readers and writer together
+    /// are more threads than a small machine has cores.
     pub longest: Duration,
-    /// The longest that one push worked: what it waited for a processor is not in it.
+    /// The most processor time that one push used.
     pub longest_work: Duration,
     /// Rows that readers found and compared meanwhile.
     pub reads: u64,
@@ -45,13 +45,13 @@ pub struct Step {
     pub overhead: f64,
 }
 
-/// Threads that pull keys that are there while the table grows.
+/// Threads that pull existing keys while the table grows.
 #[derive(Debug, Clone, Copy)]
 pub struct Readers {
-    /// How many.
+    /// The number of threads.
     pub threads: u64,
-    /// What passes from the begin of one pull to the next, as in serving; zero: they read as fast
-    /// as they can, and the writer waits for their turns where processors are few.
+    /// The interval between the starts of two pulls. With zero the threads read at full speed, and
+    /// compete with the writer for processors.
     pub every: Duration,
 }
 
@@ -59,7 +59,7 @@ pub struct Readers {
 /// half of them and inserts as many others, beside `readers`.
 ///
 /// # Errors
-/// When a push is refused, or a reader misses a row that is there or finds another one.
+/// If a push is refused, or a reader misses an existing row or gets a wrong one.
 pub fn run(rows: u64, dim: u32, readers: Readers) -> Result<Vec<Step>> {
     let spec = engine::spec("adagrad", dim)?;
     let writer = engine::empty(&spec, rows)?;
@@ -165,7 +165,7 @@ impl Growth {
     }
 }
 
-/// How long this thread has worked.
+/// The processor time that this thread has used.
 fn thread_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
@@ -179,7 +179,7 @@ struct Reading {
 }
 
 impl Reading {
-    /// Pulls keys that stand until told to stop.
+    /// Pulls and verifies existing keys until `stop` is set.
     fn run(self, standing: &[AtomicU64; 2], reads: &AtomicU64, stop: &AtomicU64) -> Result<()> {
         let row_bytes = self.reader.row_bytes();
         let mut keys = vec![0; GROWTH_BATCH];
@@ -196,7 +196,7 @@ impl Reading {
             keys.iter_mut()
                 .for_each(|key| *key = from + *key % (to - from));
             let outcome = self.reader.read_batch(&keys, &mut out, &mut status)?;
-            // A delete that has begun meanwhile may have taken them.
+            // A delete that started meanwhile may have removed these keys.
             if standing[0].load(Ordering::SeqCst) != from {
                 continue;
             }

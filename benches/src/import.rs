@@ -19,10 +19,10 @@ use crate::workload::fill_row;
 /// Bytes of a row: 256 f32.
 const ROW_BYTES: usize = 1024;
 
-/// One way to move the file.
+/// The measured rates of one method of moving the file.
 #[derive(Debug)]
 pub struct Moved {
-    /// What did it.
+    /// The method's name.
     pub name: &'static str,
     /// Bytes a second of each round.
     pub bytes_per_s: Vec<f64>,
@@ -36,7 +36,7 @@ impl Moved {
     }
 }
 
-/// Writes a safetensors file of `bytes` of rows, then moves it by each way in turns.
+/// Writes a safetensors file with `bytes` of rows, then times each method once per round.
 ///
 /// # Errors
 /// When the disk is full, or the import fails.
@@ -46,7 +46,7 @@ pub fn run(bytes: u64, rounds: u32) -> Result<Vec<Moved>> {
     let rows = bytes / ROW_BYTES as u64;
     write_file(&file, rows).with_context(|| file.display().to_string())?;
     let copy = folder.path().join("copy");
-    // A table and the one before it, which is dropped while the next is made.
+    // The pool must hold a table and its predecessor, which is freed while the next is loaded.
     let dev = mneme::start(&format!("dram:{}", 3 * bytes));
     let command = dev.mneme();
     let path = file.to_str().context("temporary folders are UTF-8")?;
@@ -91,14 +91,14 @@ fn run_command(program: &str, paths: &[&Path]) -> Result<()> {
     Ok(())
 }
 
-/// One f32 tensor. Its bits are any bits: rows are moved as they are.
+/// Writes one f32 tensor. Its bit patterns are arbitrary, because import copies rows unchanged.
 fn write_file(path: &Path, rows: u64) -> Result<()> {
     let data = rows * ROW_BYTES as u64;
     let mut header = format!(
         r#"{{"rows":{{"dtype":"F32","shape":[{rows},{}],"data_offsets":[0,{data}]}}}}"#,
         ROW_BYTES / 4
     );
-    // The data begins at a multiple of 8, as writers have it.
+    // Pad the header so that the data starts at a multiple of 8, as safetensors writers do.
     while header.len() % 8 != 0 {
         header.push(' ');
     }

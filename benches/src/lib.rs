@@ -5,7 +5,7 @@
 //! (`benches/RESULTS.md` keeps them, with date and machine). Nothing here is a test: a slow machine
 //! makes a small figure, not a failure.
 //!
-//! Its own crate, so that what only a benchmark needs never burdens users.
+//! This is a separate crate, so that users do not build dependencies that only benchmarks need.
 
 pub mod attached;
 pub mod bare_gather;

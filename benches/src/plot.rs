@@ -5,25 +5,25 @@ use std::fmt::Write as _;
 /// One peer's line: (keys of a call, rows per second), ascending.
 #[derive(Debug, Clone)]
 pub struct Series {
-    /// Its name.
+    /// The peer's name.
     pub name: String,
-    /// Its points.
+    /// The points of the line.
     pub points: Vec<(f64, f64)>,
 }
 
 const WIDTH: f64 = 860.0;
 const HEIGHT: f64 = 480.0;
-/// Room for the axes' words on the left and below, for names on the right, for the title above.
+/// Margins: axis labels on the left and below, series names on the right, the title above.
 const LEFT: f64 = 70.0;
 const BELOW: f64 = 50.0;
 const RIGHT: f64 = 170.0;
 const ABOVE: f64 = 40.0;
-/// Told apart by people who do not tell red from green, too.
+/// A palette that is distinguishable with red-green colour blindness.
 const COLOURS: [&str; 8] = [
     "#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#555555", "#b8a800",
 ];
 
-/// Where a value stands between the ends of a logarithmic axis, 0 to 1.
+/// The position of a value on a logarithmic axis, from 0 to 1.
 fn place(value: f64, [low, high]: [f64; 2]) -> f64 {
     (value / low).ln() / (high / low).ln()
 }
@@ -32,13 +32,13 @@ fn place(value: f64, [low, high]: [f64; 2]) -> f64 {
 fn ends(values: impl Iterator<Item = f64> + Clone, base: f64) -> [f64; 2] {
     let low = values.clone().fold(f64::INFINITY, f64::min);
     let high = values.fold(0.0, f64::max);
-    // Rounded: a logarithm may fall a hair short of a whole number.
+    // Round, because a logarithm may fall just short of a whole number.
     let power = |value: f64| (value.log(base) * 1e6).round() / 1e6;
     let low = base.powf(power(low).floor());
     [low, base.powf(power(high).ceil()).max(low * base)]
 }
 
-/// The plot; nothing of it is left to the viewer's fonts but their look.
+/// Renders the plot as SVG. The layout does not depend on the viewer's fonts.
 #[must_use]
 pub fn svg(title: &str, series: &[Series]) -> String {
     let points = || series.iter().flat_map(|s| s.points.iter().copied());

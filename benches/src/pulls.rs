@@ -1,5 +1,5 @@
-//! Pulls side by side: every peer holds the same rows, and in every round each workload goes over
-//! all peers in turn, so that the machine's noise falls on all of them alike.
+//! Compares pulls. Every peer holds the same rows, and each round runs each workload on all peers
+//! in turn, so that the machine's noise affects them alike.
 
 use anyhow::Result;
 
@@ -14,10 +14,10 @@ use crate::plot::Series;
 use crate::report::Table;
 use crate::workload::Draw;
 
-/// Batches of the workloads that are more than one key after the other.
+/// Batch sizes of the additional workloads, which use skewed keys or two threads.
 const BESIDE: [usize; 2] = [1024, 16_384];
 
-/// What is pulled.
+/// The parameters of the pull benchmark.
 #[derive(Debug, Clone)]
 pub struct Pulls {
     /// Rows that every peer holds.

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::limits::{CALLS_KEPT_MAX, WARM_UP};
 
-/// What one peer did in one workload.
+/// The result of one peer in one workload.
 #[derive(Debug, Clone)]
 pub struct Figure {
     /// Rows per second over the counted time.
@@ -68,7 +68,7 @@ pub fn measure<E>(
 }
 
 impl Figure {
-    /// What threads did side by side, in calls of `rows` rows each.
+    /// Combines the calls of concurrent threads. Each call moved `rows` rows.
     #[must_use]
     pub fn of(rows: usize, threads: Vec<Calls>) -> Self {
         let rate = |thread: &Calls| (thread.calls * rows) as f64 / thread.elapsed_s;
@@ -89,7 +89,7 @@ impl Figure {
     }
 }
 
-/// The round in the middle by `rate`; the faster of two.
+/// The median round by `rate`. Of two middle rounds it returns the faster.
 pub fn median<T>(rounds: &[T], rate: impl Fn(&T) -> f64) -> Option<&T> {
     let mut sorted: Vec<&T> = rounds.iter().collect();
     sorted.sort_by(|a, b| rate(a).total_cmp(&rate(b)));
@@ -143,7 +143,7 @@ impl Table {
         Some(line.median().rows_per_s)
     }
 
-    /// Everybody who took part in a workload.
+    /// The names of the peers that ran a workload.
     pub fn peers_of(&self, workload: &str) -> impl Iterator<Item = String> {
         let lines = self
             .lines

@@ -1,19 +1,19 @@
-//! Processor time of whole processes: what a row costs, however many others use the machine.
+//! Processor time of whole processes. It shows the cost of a row regardless of other load.
 
 use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-/// What all threads of a process have worked that are still alive.
+/// The processor time used by the live threads of a process.
 ///
 /// # Errors
-/// A process that is gone, or a kernel that keeps no such figures.
+/// If the process does not exist, or its `schedstat` files cannot be parsed.
 pub fn worked(pid: u32) -> Result<Duration> {
     let mut sum_ns = 0;
     for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
         let Ok(text) = fs::read_to_string(thread?.path().join("schedstat")) else {
-            continue; // it ended meanwhile
+            continue; // the thread has exited
         };
         let first = text.split(' ').next().and_then(|ns| ns.parse::<u64>().ok());
         sum_ns += first.with_context(|| format!("no time in schedstat: '{text}'"))?;

@@ -12,9 +12,10 @@ use crate::limits::KEYS_DRAWN;
 /// How keys are drawn.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Draw {
-    /// All rows alike.
+    /// Every row is equally likely.
     Uniform,
-    /// The row of rank `r` in proportion to `r` to the power of minus this.
+    /// The row of rank `r` is drawn with a probability proportional to `r^-s`, for this exponent
+    /// `s`.
     Zipf(f64),
 }
 
@@ -40,8 +41,8 @@ impl FromStr for Draw {
     }
 }
 
-/// Keys drawn beforehand, so that no peer's figure holds the drawing. They come round again after
-/// [`KEYS_DRAWN`] of them: more rows than any cache holds.
+/// Keys drawn in advance, so that drawing is not measured. They repeat after [`KEYS_DRAWN`] keys,
+/// which is more rows than any cache holds.
 #[derive(Debug)]
 pub struct Draws {
     keys: Vec<u64>,
@@ -52,9 +53,9 @@ impl Draws {
     /// Keys below `rows`; the same for every peer that starts from one seed.
     ///
     /// # Errors
-    /// An exponent that makes no distribution.
+    /// If the Zipf exponent is invalid.
     pub fn new(rows: u64, how: Draw, seed: u64) -> anyhow::Result<Self> {
-        /// Spreads the ranks: neighbours in rank are none in memory. Prime, so that no two meet.
+        /// Scatters adjacent ranks in memory. It is prime, so no two ranks map to one key.
         const SPREAD: u128 = 2_654_435_761;
         let mut rng = SmallRng::seed_from_u64(seed);
         let keys = match how {
@@ -139,7 +140,7 @@ mod tests {
                 .iter()
                 .for_each(|key| count[*key as usize] += 1)
         });
-        // The first rank stands at key 0, the second at the next step of the spread.
+        // Ranks 1, 2 and 3 map to keys 0, 761 and 522: multiples of `SPREAD` modulo 1000.
         assert!(
             count[0] > count[761] && count[761] > count[522],
             "{count:?}"

@@ -1,7 +1,7 @@
 //! What many tables, many nodes and restarts cost a cluster of real processes.
 //!
-//! It uses the command line of the `mneme` that stands beside it, so a copy beside another release
-//! measures that release.
+//! It drives the `mneme` binary in its own directory through the command line, so a copy placed
+//! next to another release measures that release.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -18,7 +18,7 @@ const CREATORS: usize = 4;
 /// The longest wait for a node.
 const PATIENCE: Duration = Duration::from_secs(600);
 
-/// How long the other nodes are watched after an event: its lease, and theirs.
+/// How long to keep probing after an event: long enough for all nodes' leases to expire.
 const AFTERMATH: Duration = Duration::from_secs(8);
 
 /// Pause between two pushes of the probe.
@@ -100,7 +100,7 @@ fn many_tables(nodes: usize, tables: usize, options: &str) {
     });
 }
 
-/// Maps that the catalogue was asked for one by one, and entries of its log.
+/// The catalogue's number of `get_map` requests so far, and its Raft log index.
 fn work_of(member: &Process) -> (f64, f64) {
     let metrics = member.metrics();
     let maps: Vec<_> = metrics
@@ -114,7 +114,8 @@ fn work_of(member: &Process) -> (f64, f64) {
     )
 }
 
-/// Pushes to a node that `event` leaves alone. Pushes and mutable pulls need the same lease.
+/// Runs `event` while pushing to a node that it does not affect, and prints the failures. Pushes
+/// also stand for pulls of mutable rows, which need the same lease.
 fn beside_pushes(fleet: &mut Fleet, name: &str, event: impl FnOnce(&mut Fleet)) {
     let (mneme, over, before) = (fleet.mneme(), AtomicBool::new(false), work_of(&fleet.meta));
     let push = [
@@ -145,7 +146,7 @@ fn beside_pushes(fleet: &mut Fleet, name: &str, event: impl FnOnce(&mut Fleet)) 
     });
     let (maps, entries) = work_of(&fleet.meta);
     println!("| {name}: failed pushes to another node | {failed} of {pushes}, {without:.1} s |");
-    // Each push of the probe fetches one.
+    // Subtract the map that each push of the probe fetches.
     let maps = maps - before.0 - f64::from(pushes);
     println!(
         "| {name}: maps fetched, log entries | {maps}, {} |",

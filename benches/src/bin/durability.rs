@@ -76,7 +76,7 @@ fn fill(rows: &Rows, count: u64) {
     }
 }
 
-/// Rows a second of so many clients together.
+/// The total rows per second of `clients` concurrent clients.
 fn together(clients: u64, run: impl Fn(u64) -> Result<Figure> + Sync) -> Result<f64> {
     std::thread::scope(|scope| {
         let run = &run;
@@ -90,13 +90,13 @@ fn together(clients: u64, run: impl Fn(u64) -> Result<Figure> + Sync) -> Result<
 
 fn mneme_pushes(durability: Durability, clients: u64, seconds: f64) -> Result<f64> {
     let dev = start("dram:2GiB");
-    // Without optimizer state, so that the log takes the bytes that redis's file does.
+    // No optimizer state, so that the log writes as many bytes as redis's append-only file.
     let spec = TableSpec {
         durability,
         ..hashed("t", DIM as u32, sgd(0.01))
     };
     let table = Rows::create(&dev.client(), spec);
-    // Far enough for checkpoints to run, and for segments to be used again.
+    // Write enough for checkpoints to run and log segments to be reused.
     let passes = if durability == Durability::Disk { 6 } else { 1 };
     (0..passes).for_each(|_| fill(&table, PUSH_ROWS));
     together(clients, |client| {
@@ -118,7 +118,7 @@ fn redis_pushes(fsync: &str, clients: u64, seconds: f64) -> Result<f64> {
     together(clients, |_| Ok(redis.run_mset(PUSH_ROWS, BATCH, seconds)?))
 }
 
-/// The disk's own limit: a batch of each client written over a file, then one fsync.
+/// The disk's own limit: overwrites one batch per client in a file, then calls fsync once.
 fn bare_writes(clients: u64, seconds: f64) -> Result<f64> {
     let (file, rows) = (tempfile::tempfile()?, BATCH * clients as usize);
     let (bytes, mut turn) = (vec![1; rows * (8 + DIM * 4)], 0);
@@ -152,7 +152,7 @@ fn pushes(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// A cluster with twice the memory that so many rows of [`trained`] take.
+/// Starts a cluster with twice the memory that `rows` rows of [`trained`] need.
 fn start_for(rows: u64) -> Dev {
     start(&format!("dram:{}MiB", 256 + rows / 1024))
 }
@@ -161,7 +161,7 @@ fn trained() -> TableSpec {
     hashed("t", DIM as u32, Optimizer::adagrad(0.01))
 }
 
-/// Takes a folder's files out of the page cache. Answers the bytes of segments and of the others.
+/// Evicts a folder's files from the page cache. Returns the sizes of log segments and other files.
 fn evict(folder: &Path) -> Result<[u64; 2]> {
     let mut bytes = [0; 2];
     for entry in fs::read_dir(folder)? {
@@ -209,7 +209,8 @@ fn recovery(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// A table that goes from memory to disk is checkpointed without a push beside it.
+/// Measures pulls during a checkpoint. Switching the table from `memory` to `disk` triggers one
+/// without any push.
 fn pulls(args: &Args) -> Result<()> {
     println!("\np99 of pulls by quic\n\n| rows | alone | beside a checkpoint |\n|---|---|---|");
     let dev = start_for(args.rows);
@@ -218,7 +219,7 @@ fn pulls(args: &Args) -> Result<()> {
     fill(&rows, args.rows);
     let written = dev.data().join("nodes/node-1/wal/checkpoint.tmp");
     let set = |durability: Durability| {
-        // It does not wait for the checkpoints: they outlast its deadline.
+        // The short deadline makes the command return while the checkpoints are still running.
         let to = durability.word();
         dev.mneme().run(&[
             "table",

@@ -1,8 +1,8 @@
 //! A catalogue of many shards over a thousand nodes: what its maps cost members, nodes and clients,
 //! in bytes and time.
 //!
-//! The catalogue and the client are the product's own and talk over QUIC. Nodes are only said to be
-//! there: each registers, renews its lease and reports its shards, and holds no rows.
+//! The real catalogue and client are used, over QUIC. Nodes are simulated: each registers, renews
+//! its lease and reports its shards, but holds no rows.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -45,7 +45,7 @@ const AT_ONCE: usize = 64;
 /// Pause between two renewals of a node's lease, which lasts three times as long.
 const RENEWAL: Duration = Duration::from_secs(1);
 
-/// Time for a table to be there once it was asked for.
+/// Timeout for a new table to appear in the catalogue's state.
 const MADE_WAIT: Duration = Duration::from_secs(30);
 
 /// Measures maps of many tables over many nodes.
@@ -164,16 +164,16 @@ fn table_name(table: u32) -> String {
     format!("t{table}")
 }
 
-/// The catalogue's only member, asked as its links would.
+/// The catalogue's only member, called directly instead of over links.
 #[derive(Clone)]
 struct Cluster {
     member: Arc<Member>,
     admin: Principal,
-    /// Changes when nodes end.
+    /// Signals the simulated nodes to stop.
     stopped: watch::Receiver<()>,
 }
 
-/// A node that is said to be there.
+/// A simulated node.
 #[derive(Clone)]
 struct Registered {
     peer: Principal,
@@ -192,7 +192,7 @@ impl Cluster {
         }
     }
 
-    /// Does something for each of `items`, many at once.
+    /// Runs `work` for each of `items`, up to `AT_ONCE` at a time.
     async fn each<I, T, F>(
         &self,
         items: impl IntoIterator<Item = I>,
@@ -240,7 +240,8 @@ impl Cluster {
                         node,
                         incarnation,
                     };
-                    // Others register meanwhile, for longer than its lease.
+                    // Start renewing at once: registering the other nodes takes longer than a
+                    // lease.
                     tokio::spawn(cluster.renew(node.clone()));
                     Ok(node)
                 }
@@ -250,7 +251,7 @@ impl Cluster {
         self.each(0..nodes, register).await
     }
 
-    /// Renews a node's lease until it ends. A busy catalogue may refuse: the next one counts.
+    /// Renews a node's lease until the run ends. A refused heartbeat is only reported.
     async fn renew(mut self, node: Registered) {
         while timeout(RENEWAL, self.stopped.changed()).await.is_err() {
             let heartbeat = CatalogueRequest::Heartbeat {
@@ -266,7 +267,7 @@ impl Cluster {
         }
     }
 
-    /// Makes tables, whose nodes have not heard of them yet.
+    /// Creates tables, without waiting for their nodes to report the shards.
     async fn create(&self, tables: u32) -> Result<()> {
         let mut revisions = self.member.view().revisions();
         for table in 0..tables {
@@ -281,7 +282,7 @@ impl Cluster {
                 let view = self.member.view();
                 view.read(|state| state.table(&name).is_ok())
             });
-            // Its answer waits for the nodes.
+            // The answer would wait for the nodes, so watch the state instead.
             tokio::select! {
                 answer = self.ask(&self.admin, create) => bail!("{name} is answered {answer:?}"),
                 made = timeout(MADE_WAIT, made) => drop(made??),
@@ -290,7 +291,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Has all nodes report their shards.
+    /// Reports all shards as serving, on behalf of their nodes.
     async fn serve(&self, nodes: &[Registered]) -> Result<()> {
         let mut shards: BTreeMap<NodeId, Vec<Placed>> = BTreeMap::new();
         self.member.view().read(|state| {
@@ -357,7 +358,7 @@ impl Cluster {
         }
     }
 
-    /// What members keep on their disks, and send to those that join.
+    /// Times encoding a snapshot, which members store on disk and send to joining members.
     fn time_snapshot(&self) -> Result<()> {
         let start = Instant::now();
         let state = self.member.view().read(State::clone);
@@ -366,7 +367,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// What a node asks for when it starts.
+    /// Times fetching the maps that a node needs when it starts.
     async fn time_node(&self, node: &Registered) -> Result<()> {
         let (start, mut bytes, mut after) = (Instant::now(), 0, TableId(0));
         loop {
@@ -390,7 +391,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Opens every table, as a client does that has heard `compacted`.
+    /// Times opening every table, as a client does after its watch is answered `compacted`.
     async fn time_reload(&self, client: &Client, tables: u32) -> Result<Vec<Table>> {
         let mut bytes = 0;
         for table in 0..tables {
@@ -404,7 +405,7 @@ impl Cluster {
         Ok(opened)
     }
 
-    /// Changes one table, until a client that watches has its new map.
+    /// Times a change of one table, until a watching client has the new map.
     async fn time_change(&self, client: &Client, table: &Table) -> Result<()> {
         let from = self.member.view().revision();
         let spec = table.spec();
@@ -456,7 +457,7 @@ fn spec(name: &str) -> TableSpec {
     }
 }
 
-/// A pool as a node describes it: its host's name and what reading costs there are its own.
+/// A node's description of its pool. The host id and the read cost differ for each node.
 fn medium(node: u32) -> Medium {
     let path = |kind, locator, fixed_ns| PathEntry {
         kind,

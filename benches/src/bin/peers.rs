@@ -1,8 +1,8 @@
 //! Runs mneme and its peers in turns over the same rows; prints and writes one Markdown table and a
 //! plot.
 //!
-//! Several rounds, every peer once a round, the median of each counts: the machine's noise
-//! then falls on all of them alike.
+//! Each round runs every peer once, and the median round is reported, so that the machine's noise
+//! affects all peers alike.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use mneme_benches::report::Table;
 use mneme_benches::{attached, bare_gather, beside_writer, engine, growth, import, limits, plot};
 use mneme_client::PathChoice;
 
-/// For all clients alike; the one of the `mneme` binary.
+/// The allocator of the `mneme` binary, used for the clients of all peers.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -75,8 +75,8 @@ enum Part {
 
 /// Keys of the table that grows.
 const GROWTH_ROWS: u64 = 5_000_000;
-/// Who reads it meanwhile: four threads that serve, pulling 1024 rows every 10 ms each; four that
-/// read as fast as they can, more than a small machine has cores for; nobody.
+/// The readers during growth: four threads that each pull 1024 rows every 10 ms; four that read at
+/// full speed, which is more than a small machine has cores for; and none.
 const GROWTH_READERS: [(&str, Readers); 3] = [
     ("4, serving", readers(4, 10)),
     ("4, greedy", readers(4, 0)),
@@ -92,7 +92,7 @@ const fn readers(threads: u64, every_ms: u64) -> Readers {
 
 /// Bytes of the file that is imported.
 const IMPORT_BYTES: u64 = 2 << 30;
-/// Whom the ratios are against.
+/// The peers that ratios are computed against.
 const AGAINST: [&str; 6] = [
     "redis",
     "memcached",
@@ -201,7 +201,7 @@ fn engine_figures(options: &Options, table: &mut Table) -> Result<()> {
     Ok(())
 }
 
-/// A table from nothing to its full size, then half of it replaced, beside each kind of readers.
+/// Grows a table from empty to full size and replaces half of it, once for each kind of readers.
 fn growth_figures() -> Result<()> {
     println!(
         "| readers | step | rows | M rows/s | push p50 us | p99.9 us | longest us \
@@ -231,7 +231,7 @@ fn growth_figures() -> Result<()> {
     Ok(())
 }
 
-/// Rows that are read in place beside a writer, and the bare loop.
+/// Compares in-place reads during concurrent pushes with the bare loop.
 fn beside_writer(options: &Options) -> Result<()> {
     let seen = beside_writer::run(options.rows, options.seconds)?;
     println!(
@@ -249,7 +249,7 @@ fn beside_writer(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// A file into a table, and the same file copied.
+/// Compares importing a file with copying it.
 fn import_figures(rounds: u32) -> Result<()> {
     println!("| {IMPORT_BYTES} B by | GB/s, rounds | median |");
     println!("|---|---|---:|");

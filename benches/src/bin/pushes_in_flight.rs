@@ -1,5 +1,5 @@
-//! Many pushes of one client at once, over `quic` and the local socket: of keys that all share, of
-//! keys drawn by popularity, and of keys that no two have in common.
+//! Measures many concurrent pushes of one client, over `quic` and the local socket. The pushes use
+//! identical keys, Zipf-distributed keys, or disjoint keys.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use mneme_benches::workload::{Draw, Draws};
 use mneme_client::{Client, ClientConfig, PathChoice, PushMode, PushOptions};
 use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableKind};
 
-/// For all clients alike; the one of the `mneme` binary.
+/// The allocator of the `mneme` binary.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -46,14 +46,14 @@ struct Options {
     name: String,
 }
 
-/// Whose keys a push takes.
+/// Which keys a push uses.
 #[derive(Debug, Clone, Copy)]
 enum Keys {
     /// The same ones in every push.
     Same,
-    /// By popularity: a few are in most pushes.
+    /// Zipf-distributed keys: a few occur in most pushes.
     Popular,
-    /// Those of its own task.
+    /// Keys that only this task uses.
     Own,
 }
 

@@ -13,11 +13,11 @@ use mneme_benches::workload::{Keys, is_row};
 use mneme_client::{Client, ClientConfig, PathChoice, PullOptions};
 use mneme_proto::frame::Status;
 
-/// Bytes of an answer that are looked at: they tell which row it is, and a look at all of them
-/// would take as long as a good part of the pull.
+/// How many bytes of each row are verified. They identify the row; checking all bytes would take a
+/// significant part of a pull's time.
 const TELLING_BYTES: usize = 16;
 
-/// For all clients alike; the one of the `mneme` binary.
+/// The allocator of the `mneme` binary.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -74,13 +74,13 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// All tasks over one client. Tells what a row costs, besides.
+/// Runs all tasks over one client. Also prints the processor time per row.
 async fn run(config: ClientConfig, options: &Options, node: u32) -> Result<Figure> {
     let client = Client::connect(config).await?;
     let table = client.table("sealed").await?;
     let begin = Instant::now() + WARM_UP;
     let end = begin + Duration::from_secs_f64(options.seconds);
-    // One list for all: lists of their own would be a cache miss for each row.
+    // One shared list: a list per task would cost a cache miss for each row.
     let took_ns = Arc::new(Mutex::new(Vec::new()));
     let tasks: Vec<_> = (0..options.tasks)
         .map(|seed| {

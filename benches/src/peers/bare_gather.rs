@@ -1,4 +1,4 @@
-//! The floor of every path on one host: the rows in this process's own memory, one copy each.
+//! The baseline for all paths on one host: rows in this process's own memory, copied once each.
 
 use anyhow::Result;
 

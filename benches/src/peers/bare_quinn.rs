@@ -1,6 +1,7 @@
-//! The floor of the `quic` path: quinn alone, one stream a call; the request is the keys, the
-//! answer as many bytes as their rows have, from memory. Server and clients each on a
-//! current-thread runtime of their own thread, MTU 6500, GSO on. No frames, no rows, no checks.
+//! The baseline for the `quic` path: plain quinn, with one stream per call. The request is the
+//! keys, and the answer is as many bytes from memory as their rows would have. The server and each
+//! client run on their own current-thread runtime, with MTU 6500 and GSO. There are no frames, real
+//! rows or checks.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -41,7 +42,7 @@ fn endpoint_config() -> Result<quinn::EndpointConfig> {
 
 fn bind(server: Option<quinn::ServerConfig>) -> Result<quinn::Endpoint> {
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None)?;
-    // The kernel clamps what is over its limit; that is the same for every peer.
+    // The kernel clamps these sizes to its limit, equally for every peer.
     socket.set_recv_buffer_size(8 << 20)?;
     socket.set_send_buffer_size(8 << 20)?;
     socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
@@ -95,7 +96,7 @@ fn serve(answer: Bytes, row_bytes: usize) -> Result<(SocketAddr, CertificateDer<
     ))
 }
 
-/// The transfer of rows of one size.
+/// A peer that transfers the bytes of rows of one size over plain QUIC.
 #[derive(Debug)]
 pub struct BareQuinn {
     address: SocketAddr,
@@ -103,10 +104,10 @@ pub struct BareQuinn {
 }
 
 impl BareQuinn {
-    /// For batches of any size up to [`BATCH_MAX`].
+    /// Starts the server, for batches of up to [`BATCH_MAX`] keys.
     ///
     /// # Errors
-    /// When there is no socket for it.
+    /// If the certificate or the socket cannot be created.
     pub fn start(row_bytes: usize) -> Result<Self> {
         let answer = Bytes::from(vec![7; BATCH_MAX * row_bytes]);
         let (address, certificate) = serve(answer, row_bytes)?;

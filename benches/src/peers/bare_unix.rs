@@ -1,5 +1,6 @@
-//! The floor of a request on one host: a Unix socket alone. The request is the keys, the answer as
-//! many bytes as their rows have, from memory; a thread a connection, no frames, no checks.
+//! The baseline for requests within one host: a plain Unix socket. The request is the keys, and the
+//! answer is as many bytes from memory as their rows would have. Each connection has a thread.
+//! There are no frames or checks.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -11,7 +12,7 @@ use zerocopy::IntoBytes;
 use super::{Peer, Reader};
 use crate::limits::BATCH_MAX;
 
-/// The transfer of rows of one size.
+/// A peer that transfers the bytes of rows of one size over a Unix socket.
 #[derive(Debug)]
 pub struct BareUnix {
     answer: Arc<[u8]>,
@@ -19,7 +20,7 @@ pub struct BareUnix {
 }
 
 impl BareUnix {
-    /// For batches of any size up to [`BATCH_MAX`].
+    /// Creates the peer, for batches of up to [`BATCH_MAX`] keys.
     #[must_use]
     pub fn new(row_bytes: usize) -> Self {
         Self {
@@ -37,7 +38,7 @@ impl Peer for BareUnix {
     fn reader(&self) -> Result<Box<dyn Reader + '_>> {
         let (client, server) = UnixStream::pair()?;
         let (answer, row_bytes) = (Arc::clone(&self.answer), self.row_bytes);
-        // It ends when the client hangs up.
+        // The thread ends when the client disconnects.
         std::thread::spawn(move || serve(server, &answer, row_bytes));
         Ok(Box::new(client))
     }

@@ -10,9 +10,9 @@ use anyhow::{Context, Result, ensure};
 use super::{Peer, Reader, Server, connect, free_port};
 use crate::workload::fill_row;
 
-/// Rows that are stored before it is asked whether all arrived.
+/// Rows that are sent before waiting for the server to catch up.
 const STORED_AT_ONCE: u64 = 4096;
-/// Beyond the rows themselves: an item's header, its key, and what size classes waste.
+/// Memory per item in addition to its row: header, key and the waste of size classes.
 const ITEM_OVERHEAD_BYTES: u64 = 160;
 
 /// A running memcached with all rows of a run.
@@ -33,7 +33,7 @@ impl Memcached {
         let memory = rows * (row_bytes as u64 + ITEM_OVERHEAD_BYTES) / (1 << 20) + 256;
         let server = Command::new("memcached")
             .args(["-l", "127.0.0.1", "-p", &port.to_string(), "-U", "0"])
-            // Taken only where root starts it, whom it would refuse without.
+            // memcached refuses to run as root without `-u`, and ignores it otherwise.
             .args(["-u", "nobody", "-m", &memory.to_string()])
             .stdout(Stdio::null())
             .spawn()
@@ -88,7 +88,7 @@ impl Connection {
                 self.buffer.extend_from_slice(&row);
                 self.buffer.extend_from_slice(b"\r\n");
             }
-            // An answer means that all before it were read.
+            // The answer to `version` proves that all earlier commands were read.
             self.buffer.extend_from_slice(b"version\r\n");
             self.requests.write_all(&self.buffer)?;
             self.next_line()?;

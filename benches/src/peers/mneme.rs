@@ -14,7 +14,7 @@ use crate::workload::{Keys, fill_row};
 /// Rows in one `put` while a table is loaded.
 const LOAD_ROWS: u64 = 8192;
 
-/// Keys of pushed tables.
+/// The number of distinct keys in the tables that are pushed to.
 pub const PUSH_ROWS: u64 = 262_144;
 
 /// The table that is read.
@@ -26,7 +26,7 @@ pub fn start(pool: &str) -> Dev {
     Dev::start_with(&["--nodes", "1", "--memory", pool])
 }
 
-/// A table of the default tenant, in memory as the rows of the peers are.
+/// A table of the default tenant, with durability `memory` to match the peers.
 #[must_use]
 pub fn spec(name: &str, kind: TableKind, schema: RowSchema, optimizer: Optimizer) -> TableSpec {
     TableSpec {
@@ -40,7 +40,7 @@ pub fn spec(name: &str, kind: TableKind, schema: RowSchema, optimizer: Optimizer
 /// Makes a dense table of bytes, loads it as one sealed generation and publishes it.
 ///
 /// # Errors
-/// What the cluster refuses.
+/// If the cluster refuses to create, load or publish the table.
 pub fn sealed_table(client: &Client, rows: u64, row_bytes: usize) -> Result<()> {
     let schema = RowSchema::single(Dtype::U8, row_bytes as u32);
     let kind = TableKind::Dense { rows };
@@ -68,8 +68,7 @@ pub struct Mneme<'a> {
 }
 
 impl<'a> Mneme<'a> {
-    /// Every path that the client offers, each a peer of its own. The table is
-    /// [`sealed_table`]'s.
+    /// One peer for each path of the client. All read the table that [`sealed_table`] creates.
     #[must_use]
     pub fn paths(dev: &'a Dev) -> Vec<Self> {
         let by = |name, path| Self {

@@ -1,5 +1,5 @@
-//! Peers that answer batches of rows, behind one face: the same keys, the same bytes, the same
-//! threads for each.
+//! A common interface to the systems that are compared, so that each gets the same keys, row bytes
+//! and threads.
 
 pub mod bare_gather;
 pub mod bare_quinn;
@@ -20,47 +20,47 @@ use crate::workload::{Draw, Draws, is_row};
 
 /// One client of a peer, for one thread.
 pub trait Reader {
-    /// Reads the rows of `keys`, one after the other.
+    /// Reads the rows of `keys` into `out`, in order.
     ///
     /// # Errors
-    /// Whatever the peer says.
+    /// If the connection fails, or the peer's answer is not the expected rows.
     fn read(&mut self, keys: &[u64], out: &mut [u8]) -> Result<()>;
 }
 
 /// A peer that holds all rows of a run.
 pub trait Peer: Sync {
-    /// Its name in tables.
+    /// The peer's name in result tables.
     fn name(&self) -> &'static str;
 
-    /// A new client of it; called in the thread that uses it.
+    /// Creates a client. Called on the thread that will use it.
     ///
     /// # Errors
-    /// When it cannot be reached.
+    /// If the peer cannot be reached.
     fn reader(&self) -> Result<Box<dyn Reader + '_>>;
 
-    /// Whether it answers the rows that were asked for. A bare transfer only moves as many bytes.
+    /// Whether the peer returns the requested rows. A bare transfer only moves as many bytes.
     fn holds_rows(&self) -> bool {
         true
     }
 }
 
-/// What is read.
+/// The parameters of a read workload.
 #[derive(Debug, Clone, Copy)]
 pub struct Workload {
     /// Rows that the peers hold.
     pub rows: u64,
-    /// Bytes of each.
+    /// Bytes per row.
     pub row_bytes: usize,
     /// Keys of a call.
     pub batch: usize,
-    /// How they are drawn.
+    /// How keys are drawn.
     pub draw: Draw,
     /// Client threads, each with a client of its own.
     pub threads: usize,
 }
 
 impl Workload {
-    /// Its name in tables; what is usual goes without saying.
+    /// The workload's name in result tables. Uniform keys and a single thread are not mentioned.
     #[must_use]
     pub fn name(&self) -> String {
         let mut name = format!("{} B x {}", self.row_bytes, self.batch);
@@ -107,13 +107,13 @@ impl Workload {
     }
 }
 
-/// A server process of a peer; it ends with this value.
+/// A peer's server process. It is killed on drop.
 #[derive(Debug)]
 pub(crate) struct Server(pub(crate) Child);
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // The server holds nothing that matters; a failed kill leaves it to its parent's end.
+        // The server holds no data that matters, so errors are ignored.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

@@ -35,7 +35,7 @@ impl Redis {
         Self::start_with(&["--appendonly", "no"], rows, row_bytes)
     }
 
-    /// The same with these options for its append-only file.
+    /// Like [`Redis::start`], with `options` for the append-only file.
     ///
     /// # Errors
     /// As [`Redis::start`].
