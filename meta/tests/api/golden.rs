@@ -270,6 +270,7 @@ fn spec_of_3() -> TableSpec {
         tier: TierChoice::Dram,
         rdma_reads: false,
         padding_key: None,
+        shards: 2,
         ..full_spec("named")
     }
 }
@@ -338,13 +339,13 @@ fn cluster_of_3() -> State {
         cluster.register("n2", vec![]),
     ];
     cluster.served_table(spec_of_3(), &mut nodes);
-    let entry = &cluster.state.nodes().last().unwrap().entry;
+    let entry = &cluster.state.nodes().next().unwrap().entry;
     let (node, incarnation) = (entry.node, entry.incarnation);
-    let remove = Command::RemoveNode { name: "n2".into() };
+    let remove = Command::RemoveNode { name: "n1".into() };
     for command in [revoke(), Command::NodeDied { node, incarnation }, remove] {
         cluster.state.apply(command);
     }
-    assert!(cluster.state.nodes().any(|node| node.removed));
+    assert!(cluster.state.node_named("n1").is_none());
     cluster.state
 }
 
