@@ -10,6 +10,7 @@ use mneme_proto::grant::{Grant, Level};
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, TableKind, TableSpec};
+use mneme_proto::table_options::{RowSeed, TableOptions};
 
 use crate::cluster::{ClusterLinks, unexpected};
 use crate::config::ClientConfig;
@@ -23,6 +24,8 @@ use crate::table::open::Tables;
 pub struct CreateOptions {
     expected_rows: Option<u64>,
     to_load: bool,
+    protected: bool,
+    row_seed: Option<RowSeed>,
 }
 
 impl CreateOptions {
@@ -39,6 +42,28 @@ impl CreateOptions {
     pub const fn to_load(mut self, to_load: bool) -> Self {
         self.to_load = to_load;
         self
+    }
+
+    /// Whether the table is protected: it then cannot be dropped, reset or replaced by another
+    /// version until the option `protect` is set to `false` ([`Client::set_table`]).
+    #[must_use]
+    pub const fn protected(mut self, protected: bool) -> Self {
+        self.protected = protected;
+        self
+    }
+
+    /// Gives the table the initial rows of another table, whose seed this is. By default initial
+    /// rows depend on the seed in the spec and on the table's name.
+    #[must_use]
+    pub const fn row_seed(mut self, seed: Option<RowSeed>) -> Self {
+        self.row_seed = seed;
+        self
+    }
+
+    fn table_options(&self) -> TableOptions {
+        let mut options = TableOptions::default();
+        (options.protected, options.row_seed) = (self.protected, self.row_seed);
+        options
     }
 }
 
@@ -154,6 +179,7 @@ impl Client {
             spec,
             loading: options.to_load,
             expected_rows: options.expected_rows,
+            options: options.table_options(),
         };
         let map = self.0.cluster.ask_map(request, deadline).await?;
         match options.to_load {

@@ -104,6 +104,7 @@ pub use mneme_proto::schema::{
 };
 pub use mneme_proto::string_ids::{KeyType, string_key};
 pub use mneme_proto::table_limits::TableLimits;
+pub use mneme_proto::table_options::{RowSeed, TableOptions};
 pub use options::{
     PartialPull, PathChoice, PathReport, PullOptions, PushOptions, PushReport, Values, WhereReport,
 };

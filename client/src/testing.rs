@@ -57,6 +57,7 @@ pub(crate) fn map(spec: TableSpec, nodes: u32) -> TableMap {
         loads: Vec::new(),
         allocated: TableGeneration(0),
         spec,
+        options: Default::default(),
     }
 }
 

@@ -30,7 +30,7 @@
 //!
 //! Regions outlive releases, in pools on disk and in sealed files. A new field takes the place of
 //! zeros, and 0 means in it what was so before. Anything else is a new layout version: it needs a
-//! reader for the old one, and clients that know only that one pull by frames (`proto/src/wire1`).
+//! reader for the old one, and clients that know only that one pull by frames (`proto/src/translation.rs`).
 
 use std::mem::offset_of;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use mneme_proto::codec;
 use mneme_proto::frame::{FrameError, FrameHeader, FrameKind};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::wire1::Server;
+use mneme_proto::translation::Server;
 use quinn::{ConnectionError, ReadError, RecvStream, SendStream, VarInt, WriteError};
 use tokio::time::timeout_at;
 

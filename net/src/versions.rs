@@ -1,25 +1,29 @@
 //! Which version of the wire a link speaks, and its frames as those behind the link know them.
 //!
-//! On QUIC the handshake chooses it (ALPN), on a local socket the first frame. An answer has the
+//! On QUIC the handshake chooses it (ALPN), on a local socket and over RDMA each frame names it.
+//! An answer has the
 //! version of its request. Clients may speak an older version. Nodes and members of the catalogue
 //! run one release, and one of another release is told so by the greeting.
 
 use bytes::Bytes;
 use mneme_proto::frame::{FrameError, FrameKind};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::translation::{RELEASED, Server, Translation};
 use mneme_proto::version::{ALPN, WIRE_VERSION};
-use mneme_proto::wire1::{self, Server};
 use quinn::Connection;
 use quinn::crypto::rustls::HandshakeData;
 
 use crate::cert::Role;
 
-/// The versions that this build speaks, by ALPN, the newest first.
-const SPOKEN: [(&[u8], u16); 2] = [(ALPN, WIRE_VERSION), (wire1::ALPN, wire1::VERSION)];
+/// Returns the versions that this build speaks with their ALPN names, the newest first.
+fn spoken() -> impl Iterator<Item = (&'static [u8], u16)> {
+    let released = RELEASED.map(|wire| (wire.alpn, wire.version));
+    [(ALPN, WIRE_VERSION)].into_iter().chain(released)
+}
 
 /// For a TLS configuration.
 pub(crate) fn alpn_protocols() -> Vec<Vec<u8>> {
-    SPOKEN.iter().map(|(alpn, _)| alpn.to_vec()).collect()
+    spoken().map(|(alpn, _)| alpn.to_vec()).collect()
 }
 
 /// The version that both ends of a connection agreed on.
@@ -29,8 +33,8 @@ pub(crate) fn agreed(connection: &Connection) -> Option<u16> {
         .downcast::<HandshakeData>()
         .ok()?;
     let alpn = data.protocol?;
-    let found = SPOKEN.iter().find(|(spoken, _)| *spoken == alpn);
-    found.map(|(_, version)| *version)
+    let found = spoken().find(|(spoken, _)| *spoken == alpn);
+    found.map(|(_, version)| version)
 }
 
 /// Whether a principal of this role may speak a version.
@@ -47,7 +51,7 @@ pub(crate) struct Wire {
 }
 
 impl Wire {
-    /// Today's version, towards a peer of this role or as one.
+    /// Returns the wire of a link in `version` on which a principal of the role `server` answers.
     pub(crate) fn of(version: u16, server: Role) -> Self {
         let server = match server {
             Role::Catalogue => Server::Catalogue,
@@ -56,53 +60,53 @@ impl Wire {
         Self { version, server }
     }
 
-    /// Whether frames need no translation.
-    pub(crate) fn is_today(self) -> bool {
-        self.version == WIRE_VERSION
-    }
-
-    /// A request as it is sent.
+    /// Converts a request to the link's version.
     ///
     /// # Errors
-    /// The refusal that stands for the server's answer: it knows nothing like it.
+    /// The refusal to use as the answer, if the link's version cannot express the request.
     pub(crate) fn request(self, kind: FrameKind, body: Vec<Bytes>) -> Result<Vec<Bytes>, Refusal> {
-        match self.is_today() {
-            true => Ok(body),
-            false => wire1::request(self.server, kind, body),
+        match Translation::of(self.version) {
+            None => Ok(body),
+            Some(released) => released.request(self.server, kind, body),
         }
     }
 
-    /// A request that arrived.
+    /// Converts a received request to the current version.
     ///
     /// # Errors
-    /// What to answer instead.
+    /// The refusal to answer with.
     pub(crate) fn request_today(self, kind: FrameKind, body: Bytes) -> Result<Bytes, Refusal> {
-        match self.is_today() {
-            true => Ok(body),
-            false => wire1::request_today(self.server, kind, body),
+        match Translation::of(self.version) {
+            None => Ok(body),
+            Some(released) => released.request_today(self.server, kind, body),
         }
     }
 
-    /// An answer as it is sent.
+    /// Converts an answer to the link's version.
     pub(crate) fn answer(self, kind: FrameKind, body: Vec<Bytes>) -> (FrameKind, Vec<Bytes>) {
-        match self.is_today() {
-            true => (kind, body),
-            false => wire1::answer(self.server, kind, body),
+        match Translation::of(self.version) {
+            None => (kind, body),
+            Some(released) => released.answer(self.server, kind, body),
         }
     }
 
-    /// An answer that arrived.
+    /// Converts a received answer to the current version.
     ///
     /// # Errors
     /// [`FrameError::Malformed`].
     pub(crate) fn answer_today(self, kind: FrameKind, body: Bytes) -> Result<Bytes, FrameError> {
-        if self.is_today() {
+        let Some(released) = Translation::of(self.version) else {
             return Ok(body);
-        }
-        let today = wire1::answer_today(self.server, kind, body);
+        };
+        let today = released.answer_today(self.server, kind, body);
         today.map_err(|error| FrameError::Malformed {
             what: error.what,
             why: error.why,
         })
+    }
+
+    /// Returns whether frames need no translation.
+    pub(crate) fn is_today(self) -> bool {
+        self.version == WIRE_VERSION
     }
 }

@@ -1,7 +1,7 @@
 //! Control messages: what clients and nodes ask of the catalogue, and clients of nodes.
 //!
-//! Each is one rkyv archive in a `Control` frame. Archives are positional: any change here
-//! raises `version::WIRE_VERSION`.
+//! Each is one rkyv archive in a `Control` frame. Archives are positional: `translation.rs` says
+//! what a change here needs.
 
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
@@ -20,6 +20,7 @@ use crate::records::{NodeRecords, RebuildPlan};
 use crate::refusal::Refusal;
 use crate::revocation::{Revocation, Revocations};
 use crate::schema::TableSpec;
+use crate::table_options::TableOptions;
 
 pub use crate::attached::{AttachedShard, PoolEntry};
 pub use crate::member::{MemberRole, MemberStatus};
@@ -229,6 +230,7 @@ pub enum CatalogueRequest {
         spec: TableSpec,
         loading: bool,
         expected_rows: Option<u64>,
+        options: TableOptions,
     },
     /// Remove a table and its rows.
     DropTable { table: TableRef },

@@ -57,7 +57,7 @@ macro_rules! same {
 }
 
 same!(
-    bool, u8, u16, u32, u64, i16, i64, f32, f64, String, [u8; 32]
+    bool, u8, u16, u32, u64, i16, i64, f32, f64, String, [u8; 16], [u8; 32]
 );
 same!(
     crate::ids::ClusterId,
@@ -74,7 +74,11 @@ same!(
     crate::ids::Epoch,
     crate::ids::Revision
 );
-same!(crate::ids::SessionId, crate::ids::ShardIndex);
+same!(
+    crate::ids::SessionId,
+    crate::ids::ShardIndex,
+    crate::ids::PoolId
+);
 
 impl<T: Frozen> Frozen for Vec<T> {
     type Today = Vec<T::Today>;
@@ -133,6 +137,7 @@ impl<A: Frozen, B: Frozen> Frozen for (A, B) {
 ///     Tuple(name: Type),
 ///     Fields { field: Type, ..; added: value, .. },
 ///     Closed: whose,          nobody may say it in this version
+///     Largest: whose[N],      the same; its N words decide the size of the enum's archive
 /// } else {
 ///     pattern => Some(the nearest) or None,
 /// }
@@ -193,7 +198,7 @@ macro_rules! frozen {
         $name:ident = $today:ty {
             $(
                 $variant:ident
-                $(: $whose:ident)?
+                $(: $whose:ident $([$words:literal])?)?
                 $(($inner:ident: $inner_type:ty))?
                 $({
                     $($field:ident: $type:ty),* $(,)?
@@ -206,7 +211,7 @@ macro_rules! frozen {
         $(#[$meta])*
         #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
         pub(crate) enum $name {
-            $($variant $(($inner_type))? $({ $($field: $type),* })?),*
+            $($variant $($(([u64; $words]))?)? $(($inner_type))? $({ $($field: $type),* })?),*
         }
 
         impl $crate::frozen::Frozen for $name {
@@ -231,7 +236,7 @@ macro_rules! frozen {
                 type Today = $today;
                 match self {
                     $(
-                        Self::$variant { $(0: $inner,)? $($($field,)*)? } => {
+                        Self::$variant { $(0: $inner,)? $($($field,)*)? .. } => {
                             frozen!(@open $($whose)?; Today::$variant {
                                 $(0: $crate::frozen::Frozen::today($inner)?,)?
                                 $($($field: $crate::frozen::Frozen::today($field)?,)*)?
@@ -247,4 +252,26 @@ macro_rules! frozen {
     (@open $whose:ident; $message:expr) => { None };
 }
 
-pub(crate) use frozen;
+/// Declares `ArchivedMap`: the bytes of a map inside an answer, whose frozen type is `$map`.
+macro_rules! archived_map {
+    ($map:ty) => {
+        #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+        pub(crate) struct ArchivedMap(Vec<u8>);
+
+        impl $crate::frozen::Frozen for ArchivedMap {
+            type Today = Vec<u8>;
+
+            fn freeze(today: Vec<u8>) -> Option<Self> {
+                let map = <$map>::freeze($crate::codec::decode(&today).ok()?)?;
+                Some(Self($crate::codec::encode(&map).to_vec()))
+            }
+
+            fn today(self) -> Option<Vec<u8>> {
+                let map = $crate::codec::decode::<$map>(&self.0).ok()?.today()?;
+                Some($crate::codec::encode(&map).to_vec())
+            }
+        }
+    };
+}
+
+pub(crate) use {archived_map, frozen};

@@ -3,7 +3,7 @@
 //!
 //! Called by every other crate. It does no I/O, has no async and no unsafe code, and reads no
 //! clock. What it promises: decoding checks every length against [`limits`] before anything is
-//! allocated (I-12), and encodings are fixed by golden bytes in `tests/golden.rs`.
+//! allocated (I-12), and encodings are fixed by golden bytes in `tests/api/golden.rs`.
 
 #![forbid(unsafe_code)]
 
@@ -41,7 +41,10 @@ pub mod since;
 pub mod status;
 pub mod string_ids;
 pub mod table_limits;
+pub mod table_options;
+pub mod translation;
 pub mod version;
 pub mod views;
 pub mod wire1;
+pub mod wire2;
 pub mod words;

@@ -13,6 +13,7 @@ use crate::ids::{
 };
 use crate::packed::Packed;
 use crate::schema::TableSpec;
+use crate::table_options::TableOptions;
 
 pub use crate::medium::{
     Coherence, CostOrigin, Medium, PathCost, PathEntry, PathKind, Tier, TierChoice,
@@ -255,4 +256,7 @@ pub struct TableMap {
     pub loads: Vec<TableGeneration>,
     /// The last generation that was allocated: a node may hear of later ones from their loaders.
     pub allocated: TableGeneration,
+    /// The table's settings beside its spec.
+    #[serde(default)]
+    pub options: TableOptions,
 }

@@ -16,6 +16,7 @@ use crate::map::{NodeEntry, ReplicaEntry, ReplicaRole, ShardEntry, TableMap, Tab
 use crate::packed::Packed;
 use crate::revocation::Revocation;
 use crate::schema::TableSpec;
+use crate::table_options::TableOptions;
 
 /// A replica in a record.
 #[derive(
@@ -84,6 +85,8 @@ pub struct TableRecord {
     pub shards: Vec<ShardRecord>,
     /// Who may do what.
     pub grants: Vec<Grant>,
+    /// The table's settings beside its spec.
+    pub options: TableOptions,
 }
 
 impl From<&TableMap> for TableRecord {
@@ -112,6 +115,7 @@ impl From<&TableMap> for TableRecord {
             nodes: map.nodes.clone(),
             shards: map.shards.iter().map(shard).collect(),
             grants: map.grants.clone(),
+            options: map.options.clone(),
         }
     }
 }
@@ -154,6 +158,7 @@ impl TableRecord {
             grants: self.grants.clone(),
             loads: Vec::new(),
             allocated: self.generation,
+            options: self.options.clone(),
         }
     }
 

@@ -1,18 +1,18 @@
 //! Versions of what crosses a wire or a disk. A mismatch is an explicit error, never a guess.
 
-/// Version of frames and control messages. It moves until it is released: what older ones have of a
-/// message is in [`wire1`](crate::wire1).
-pub const WIRE_VERSION: u16 = 2;
+/// Version of frames and control messages. It may change until it is released;
+/// [`translation`](crate::translation) serves the released ones.
+pub const WIRE_VERSION: u16 = 3;
 
 /// The oldest version that clients may still speak: [`wire1`](crate::wire1).
 pub const WIRE_VERSION_MIN: u16 = 1;
 
 /// ALPN of data and control connections; carries the version.
-pub const ALPN: &[u8] = b"mneme/2";
+pub const ALPN: &[u8] = b"mneme/3";
 
 /// Version of a region's header page and slab layout.
 pub const LAYOUT_VERSION: u32 = 1;
 
-/// Version of the catalogue's log entries and snapshots. Like the wire's it moves until it is
-/// released; `meta/src/log_store/format.rs` says how records may grow.
-pub const CATALOGUE_VERSION: u32 = 3;
+/// Version of the catalogue's log entries and snapshots. It may change until it is released;
+/// `meta/src/log_store/format.rs` says how records may grow.
+pub const CATALOGUE_VERSION: u32 = 4;

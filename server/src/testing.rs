@@ -49,6 +49,7 @@ pub fn record(table: TableId) -> TableRecord {
         nodes: vec![],
         shards: vec![],
         grants: vec![],
+        options: Default::default(),
     }
 }
 

@@ -11,7 +11,7 @@ use std::process::Command;
 
 use bytes::Bytes;
 use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
-use mneme_proto::wire1::{self, Server};
+use mneme_proto::translation::{RELEASED, Server, Translation};
 use mneme_tests::dev::Dev;
 use mneme_tests::raw::{self, Exchange};
 use mneme_tests::{Mneme, http};
@@ -20,11 +20,13 @@ use tempfile::TempDir;
 use zerocopy::IntoBytes;
 
 /// Keys whose values differ from run to run: only their types are compared.
-const VARYING: [&str; 17] = [
+const VARYING: [&str; 19] = [
     "address",
     "bytes_per_s",
     "calls",
+    "certificate_expires",
     "chosen",
+    "expires",
     "free_bytes",
     "generation",
     "incarnation",
@@ -66,7 +68,9 @@ fn unpack(version: &str, folder: &str) -> TempDir {
 fn differences(at: &str, then: &Value, now: &Value, found: &mut Vec<String>) {
     let key = at.rsplit('.').next().unwrap_or_default();
     // The demo makes its tables anew, in a cluster of its own: any node may get their first shard.
-    let varies = VARYING.contains(&key) || (at.starts_with("demo ") && key == "node");
+    // Its loss depends on initial rows, which releases up to 0.2.0 computed from the table's id.
+    let of_demo = at.starts_with("demo ") && (key == "node" || key.starts_with("loss_"));
+    let varies = VARYING.contains(&key) || of_demo;
     match (then, now) {
         (Value::Object(then), Value::Object(now)) => {
             for (key, value) in then {
@@ -92,11 +96,11 @@ fn differences(at: &str, then: &Value, now: &Value, found: &mut Vec<String>) {
 }
 
 /// Runs every recorded command, in its order.
-fn ask_again(version: &str, dev: &Dev) -> Vec<String> {
+fn ask_again(version: &str, record: &str, dev: &Dev) -> Vec<String> {
     let files = unpack(version, "files");
     let mneme = dev.mneme().in_folder(files.path());
     let mut found = Vec::new();
-    let answers = recorded(version, "answers.json");
+    let answers = recorded(version, record);
     for answer in answers.as_array().expect("a list") {
         let command = answer["command"].as_str().expect("a text");
         let words: Vec<&str> = command.split(' ').chain(["--json"]).collect();
@@ -161,14 +165,43 @@ fn missing_options(names: &Value) -> Vec<String> {
     missing
 }
 
-#[test]
-fn version_0_1_0() {
+fn check_release(version: &str) {
     let options = ["--memory", "dram:256MiB"];
-    let dev = Dev::over(unpack("0.1.0", "cluster"), None, &options);
-    let names = recorded("0.1.0", "names.json");
-    let mut found = ask_again("0.1.0", &dev);
+    let dev = Dev::over(unpack(version, "cluster"), None, &options);
+    let names = recorded(version, "names.json");
+    for route in names["routes"].as_array().expect("a list") {
+        let route = route.as_str().expect("a text");
+        for port in dev.http_ports() {
+            assert_ne!(
+                http::get(port, route).expect("an answer").status,
+                404,
+                "{route}"
+            );
+        }
+    }
+    let mut found = ask_again(version, "answers.json", &dev);
     found.extend(missing_metrics(&names, &metrics(&dev)));
     found.extend(missing_options(&names));
+    assert!(found.is_empty(), "{found:#?}");
+}
+
+#[test]
+fn version_0_1_0() {
+    check_release("0.1.0");
+}
+
+/// I-1: its nodes were killed with rows in checkpoints and in the log, string ids among them.
+#[test]
+fn version_0_2_0() {
+    check_release("0.2.0");
+}
+
+#[test]
+fn a_device_of_version_0_2_0() {
+    let device = unpack("0.2.0", "device");
+    let pool = format!("dax:{}", device.path().join("dax").display());
+    let dev = Dev::over(unpack("0.2.0", "on_device"), None, &["--memory", &pool]);
+    let found = ask_again("0.2.0", "on_device.json", &dev);
     assert!(found.is_empty(), "{found:#?}");
 }
 
@@ -197,10 +230,10 @@ fn configurations_of_0_1_0_are_read() {
     Mneme::on(config).ok(&["status"]);
 }
 
-/// The requests of one server in wire 1, as the release that spoke it encoded them.
+/// The requests of one server as a release encoded them.
 fn recorded_requests(name: &str) -> Vec<Bytes> {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../proto/golden");
-    let file = std::fs::read(golden.join(name)).expect("the bytes of version 1");
+    let file = std::fs::read(golden.join(name)).expect("the release's bytes");
     let (mut rest, mut requests) = (&file[..], Vec::new());
     while let Some((length, after)) = rest.split_first_chunk() {
         let (request, after) = after.split_at(u32::from_le_bytes(*length) as usize);
@@ -210,17 +243,23 @@ fn recorded_requests(name: &str) -> Vec<Bytes> {
     requests
 }
 
-/// Sends requests as a client of wire 1 does. Returns how many were answered and not refused.
-async fn ask_in_wire_1(dev: &Dev, server: Server, at: SocketAddr, requests: &[Bytes]) -> usize {
-    let config = raw::client(Some(&dev.data().join("certs/client")), wire1::ALPN);
+/// Sends requests as a client of a released wire does. Returns how many were answered and not refused.
+async fn ask_in(
+    wire: &Translation,
+    dev: &Dev,
+    server: Server,
+    at: SocketAddr,
+    requests: &[Bytes],
+) -> usize {
+    let config = raw::client(Some(&dev.data().join("certs/client")), wire.alpn);
     let endpoint = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).expect("a free port");
     let connecting = endpoint.connect_with(config, at, "mneme");
     let connection = connecting.expect("a configuration").await;
-    let connection = connection.expect("wire 1 is spoken");
+    let connection = connection.expect("the version is spoken");
     let mut answered = 0;
     for (id, request) in requests.iter().enumerate() {
         let mut header = FrameHeader::checked(FrameKind::Control, id as u64, request);
-        header.version = wire1::VERSION.into();
+        header.version = wire.version.into();
         let frame = [header.as_bytes(), request].concat();
         let Exchange::Answered(answer) = raw::exchange(&connection, &frame).await else {
             panic!("{server:?} does not answer request {id}");
@@ -228,7 +267,7 @@ async fn ask_in_wire_1(dev: &Dev, server: Server, at: SocketAddr, requests: &[By
         let (head, body) = answer.split_at(FRAME_HEADER_BYTES);
         assert_eq!(
             head[4..6],
-            [1, 0],
+            wire.version.to_le_bytes(),
             "{server:?} answers {id} in another version"
         );
         let kind = match head[6] {
@@ -237,13 +276,14 @@ async fn ask_in_wire_1(dev: &Dev, server: Server, at: SocketAddr, requests: &[By
             other => panic!("{server:?} answers {id} by a frame of kind {other}"),
         };
         let body = Bytes::copy_from_slice(body);
-        wire1::answer_today(server, kind, body).expect("an answer of wire 1");
+        wire.answer_today(server, kind, body)
+            .expect("an answer of that version");
         answered += usize::from(kind == FrameKind::Control);
     }
     answered
 }
 
-/// Installed clients speak wire 1: today's catalogue and nodes answer whatever they ask, in it.
+/// The catalogue and the nodes answer every request of a released client in that client's version.
 #[test]
 fn recorded_requests_are_answered_in_their_version() {
     let dev = Dev::start();
@@ -252,12 +292,14 @@ fn recorded_requests_are_answered_in_their_version() {
     let catalogue = written.split('"').nth(1).expect("an address");
     let node = status["nodes"][0]["address"].as_str().expect("an address");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let ask = |server, at: &str, name| {
+    let ask = |wire: &Translation, server, at: &str, name: &str| {
         let at = at.parse().expect("an address");
-        let requests = recorded_requests(name);
-        runtime.block_on(ask_in_wire_1(&dev, server, at, &requests))
+        let requests = recorded_requests(&format!("{name}_v{}.bin", wire.version));
+        runtime.block_on(ask_in(wire, &dev, server, at, &requests))
     };
     // Most of them name tables and nodes that are not there.
-    assert!(ask(Server::Catalogue, catalogue, "catalogue_request_v1.bin") >= 5);
-    assert!(ask(Server::Node, node, "node_request_v1.bin") >= 1);
+    for wire in RELEASED {
+        assert!(ask(wire, Server::Catalogue, catalogue, "catalogue_request") >= 5);
+        assert!(ask(wire, Server::Node, node, "node_request") >= 1);
+    }
 }

@@ -276,6 +276,7 @@ impl Cluster {
                 spec: spec(&table_name(table)),
                 loading: false,
                 expected_rows: None,
+                options: Default::default(),
             };
             let name = table_ref(table);
             let made = revisions.wait_for(|_| {

@@ -270,6 +270,7 @@ impl Cluster {
             grants: Vec::new(),
             loads: Vec::new(),
             allocated: TableGeneration(0),
+            options: Default::default(),
         });
         table
     }

@@ -15,10 +15,10 @@
 //! * A new command, outcome, refusal or other variant goes to the end of its enumeration. Nothing
 //!   else is to be done.
 //! * A new field takes the attribute of [`mneme_proto::since`], with the version to come. In older
-//!   records it is its type's default. Fields of a table's spec stand in `state/stored_spec.rs`.
+//!   records it is its type's default. A new setting of a table is a field of `TableOptions`.
 //! * Nothing is taken away, reordered or given another type: leave the old field, and add one.
 //!
-//! `tests/golden.rs` fails where one of these is missed. When a version is released, its records
+//! `tests/api/golden.rs` fails where one of these is missed. When a version is released, its records
 //! join `golden/` (`MNEME_WRITE_GOLDEN=golden`), and the next change raises `CATALOGUE_VERSION`.
 
 use mneme_proto::since;

@@ -230,8 +230,9 @@ impl Member {
                 spec,
                 loading,
                 expected_rows,
+                options,
             } => {
-                self.create_table(peer, request, spec, loading, expected_rows)
+                self.create_table(peer, request, (spec, options), loading, expected_rows)
                     .await
             }
             Ask::ListTables => Ok(self.list_tables(peer)),

@@ -6,6 +6,7 @@ use mneme_proto::control::TableRef;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableSpec, TierChoice};
+use mneme_proto::table_options::{RowSeed, TableOptions};
 
 use crate::placement::{check_tier, place, place_again};
 use crate::service::access;
@@ -18,7 +19,7 @@ impl Member {
         &self,
         peer: &Principal,
         request: u64,
-        spec: TableSpec,
+        (spec, mut options): (TableSpec, TableOptions),
         loading: bool,
         expected_rows: Option<u64>,
     ) -> Answer {
@@ -26,6 +27,7 @@ impl Member {
         spec.validate().map_err(Refusal::from)?;
         let name = (spec.tenant.clone(), spec.name.clone());
         let tier = spec.tier;
+        options.row_seed.get_or_insert(RowSeed::of_new_table(&spec));
         let turn = self.placing.lock().await;
         let placed = {
             let (leases, now) = self.leases();
@@ -39,6 +41,7 @@ impl Member {
             loading,
             candidates: Vec::new(),
             placed,
+            options,
         };
         let written = self.write(command).await;
         drop(turn);

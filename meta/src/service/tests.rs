@@ -86,6 +86,7 @@ async fn create(member: &Member, node: NodeId, request: u64, shards: u32) -> Tab
             free_bytes: 1,
         }],
         placed: vec![],
+        options: Default::default(),
     };
     match member.write(command).await {
         Ok(Outcome::Table { table, .. }) => table,

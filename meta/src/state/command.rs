@@ -13,6 +13,7 @@ use mneme_proto::ids::{
 use mneme_proto::refusal::Refusal;
 use mneme_proto::revocation::Revocation;
 use mneme_proto::schema::TableSpec;
+use mneme_proto::table_options::TableOptions;
 use serde::{Deserialize, Serialize};
 
 use crate::state::rebuild::Rebuilt;
@@ -75,6 +76,9 @@ pub enum Command {
         /// The node of each shard.
         #[serde(deserialize_with = "mneme_proto::since::version::<3, _, _>")]
         placed: Vec<NodeId>,
+        /// The table's settings beside its spec.
+        #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
+        options: TableOptions,
     },
     /// Removes a table that could not be made; harmless once it serves.
     AbandonTable {

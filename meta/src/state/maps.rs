@@ -85,6 +85,7 @@ impl State {
             grants: Vec::new(),
             loads: Vec::new(),
             allocated: table.allocated,
+            options: table.options.clone(),
         }
     }
 

@@ -47,6 +47,7 @@ impl State {
         if record.generation == generation {
             return Ok(self.done());
         }
+        record.check_replaceable()?;
         let spec = record.spec_of_version(&named)?;
 
         self.advance();

@@ -278,6 +278,7 @@ impl<'a> Sources<'a> {
                 .iter()
                 .map(|grant| (grant.principal.clone(), grant.level))
                 .collect(),
+            options: record.options.clone(),
         };
         table.count();
         table

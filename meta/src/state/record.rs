@@ -9,7 +9,9 @@ use mneme_proto::control::PoolReport;
 use mneme_proto::grant::{Grant, Level};
 use mneme_proto::ids::{CopyId, Epoch, Generation, Incarnation, NodeId, TableGeneration, TableId};
 use mneme_proto::map::{Descriptor, NodeEntry, TableState};
+use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
+use mneme_proto::table_options::TableOptions;
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::state::compact::FewMap;
@@ -142,6 +144,9 @@ pub struct TableRecord {
     pub tally: Tally,
     /// What clients may do with it, by their names. They go with the table.
     pub grants: BTreeMap<String, Level>,
+    /// Its settings beside the spec.
+    #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
+    pub options: TableOptions,
 }
 
 impl ReplicaRecord {
@@ -259,6 +264,29 @@ impl TableRecord {
     #[must_use]
     pub fn takes_pushes(&self) -> bool {
         self.generation == MUTABLE && !self.loading
+    }
+
+    /// Refuses what would destroy rows of a protected table; `what` completes "it cannot be".
+    pub(super) fn check_unprotected(&self, what: &str) -> Result<(), Refusal> {
+        if !self.options.protected {
+            return Ok(());
+        }
+        let table = self.spec.name.clone();
+        Err(Refusal::TableState {
+            remedy: format!(
+                "it cannot be {what} until `mneme table set {table} --no-protect` allows that"
+            ),
+            state: "protected".into(),
+            table,
+        })
+    }
+
+    /// Refuses another version of a protected table. A table without rows may get its first one.
+    pub(super) fn check_replaceable(&self) -> Result<(), Refusal> {
+        match self.loading {
+            true => Ok(()),
+            false => self.check_unprotected("replaced by another version"),
+        }
     }
 
     /// Its grants, by principal.

@@ -1,8 +1,8 @@
 //! Table specifications in log entries and snapshots.
 //!
 //! `TableSpec`'s own serde form is JSON's (its optimizer is tagged by name), which postcard cannot
-//! read back. These mirrors give it a positional one. They do not compile when a field is added to
-//! the originals: add it here too, as `log_store/format.rs` says.
+//! read back. These mirrors give it a positional one. `TableSpec` gains no field: new settings
+//! belong to `TableOptions`.
 
 use mneme_proto::engram::EngramSpec;
 use mneme_proto::schema::{

@@ -8,6 +8,7 @@ use mneme_proto::ids::{NodeId, TableGeneration, TableId};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, SchemaError, TableSpec};
+use mneme_proto::table_options::TableOptions;
 
 use crate::limits::{CREATES_KEPT, LOADS_OPEN_MAX, SHARDS_TOTAL_MAX, TABLES_MAX};
 use crate::state::command::{Candidate, Move, Outcome};
@@ -22,7 +23,7 @@ impl State {
         &mut self,
         creator: Option<String>,
         request: u64,
-        mut spec: TableSpec,
+        (mut spec, options): (TableSpec, TableOptions),
         loading: bool,
         candidates: &[Candidate],
         mut placed: Vec<NodeId>,
@@ -71,6 +72,7 @@ impl State {
             shards,
             tally: Tally::default(),
             grants: creator.iter().map(|c| (c.clone(), Level::Admin)).collect(),
+            options,
         };
         record.count();
         self.tables.insert(id, record.into());
@@ -147,8 +149,9 @@ impl State {
     }
 
     pub(super) fn drop_table(&mut self, table: &TableRef) -> Result<Outcome, Refusal> {
-        let id = self.table(table)?.id;
-        self.remove_table(id);
+        let record = self.table(table)?;
+        record.check_unprotected("dropped")?;
+        self.remove_table(record.id);
         Ok(self.done())
     }
 
@@ -172,6 +175,7 @@ impl State {
     /// reset must not send its nodes back to the start.
     pub(super) fn reset_table(&mut self, table: &TableRef) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
+        record.check_unprotected("emptied")?;
         if record.state() == TableState::Sealed {
             return Err(Refusal::TableState {
                 table: record.spec.name.clone(),
@@ -201,7 +205,7 @@ impl State {
         options: &[(String, String)],
     ) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
-        let mut spec = record.spec.clone();
+        let (mut spec, mut settings) = (record.spec.clone(), record.options.clone());
         for (name, value) in options {
             if name == Durability::OPTION {
                 spec.durability = value.parse()?;
@@ -212,7 +216,7 @@ impl State {
                     mneme_proto::words::parse("rdma_reads", &value.to_lowercase(), &[true, false])?;
                 continue;
             }
-            if spec.limits.set(name, value)? {
+            if spec.limits.set(name, value)? || settings.set(name, value)? {
                 continue;
             }
             spec.optimizer.set(name, value)?;
@@ -223,10 +227,10 @@ impl State {
         }
         spec.validate()?;
         let id = record.id;
-        if spec != record.spec {
+        if spec != record.spec || settings != record.options {
             self.advance();
             let record = self.tables.get_mut(&id).expect("it was found above");
-            record.spec = spec;
+            (record.spec, record.options) = (spec, settings);
             self.note(Change::Table(id));
         }
         Ok(self.done())
@@ -235,6 +239,7 @@ impl State {
     pub(super) fn release_previous(&mut self, table: &TableRef) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
         if record.previous != MUTABLE {
+            record.check_unprotected("left without its previous version")?;
             let id = record.id;
             self.advance();
             self.reshape(id, TableRecord::forget_previous);
@@ -250,6 +255,7 @@ impl State {
         stand_ins: &[Move],
     ) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
+        record.check_replaceable()?;
         if record.state() == TableState::Creating {
             return Err(Refusal::TableState {
                 table: record.spec.name.clone(),

@@ -160,6 +160,7 @@ fn commands() -> Vec<Command> {
                 free_bytes: 14,
             }],
             placed: vec![],
+            options: Default::default(),
         },
         Command::AbandonTable { table: id },
         Command::DropTable { table: table() },
@@ -298,6 +299,7 @@ fn commands_of_3() -> Vec<Command> {
             loading: false,
             candidates: vec![],
             placed: vec![node, NodeId(1)],
+            options: Default::default(),
         },
         Command::BeginLoad {
             table: TableRef::Id(id),

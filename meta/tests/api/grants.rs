@@ -93,6 +93,7 @@ fn a_creator_is_admin_of_what_it_made() {
             candidates: candidates.clone(),
             loading: false,
             placed: vec![],
+            options: Default::default(),
         })
     };
     let table = table_of(&create("ann"));
@@ -141,6 +142,7 @@ async fn what_is_not_granted_is_not_there() {
             spec: spec("t"),
             loading: false,
             expected_rows: None,
+            options: Default::default(),
         })
         .await;
     assert_eq!(map.grants, [], "a client is not told who else there is");
@@ -213,6 +215,7 @@ async fn grants_survive_and_admins_need_none() {
         spec: spec("t"),
         loading: false,
         expected_rows: None,
+        options: Default::default(),
     })
     .await;
     done(&ops, give("t", "ann", Some(Level::Read))).await;

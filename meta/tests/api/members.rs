@@ -244,6 +244,7 @@ async fn a_minority_says_that_it_is_one() {
         spec: spec("t"),
         loading: false,
         expected_rows: None,
+        options: Default::default(),
     };
     let asked = Instant::now();
     let deadline = asked + std::time::Duration::from_secs(3);

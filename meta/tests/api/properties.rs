@@ -185,6 +185,7 @@ impl World {
                     loading,
                     candidates,
                     placed: vec![],
+                    options: Default::default(),
                 });
                 if let Outcome::Table { table, .. } = outcome
                     && !known.contains(&table)

@@ -62,6 +62,7 @@ fn create(name: &str) -> CatalogueRequest {
         spec: spec(name),
         loading: false,
         expected_rows: None,
+        options: Default::default(),
     }
 }
 

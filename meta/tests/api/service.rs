@@ -25,6 +25,7 @@ fn create(request: u64, name: &str) -> CatalogueRequest {
         spec: spec(name),
         loading: false,
         expected_rows: None,
+        options: Default::default(),
     }
 }
 

@@ -11,8 +11,8 @@ use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::{FrameError, FrameKind};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::translation::Translation;
 use mneme_proto::version::WIRE_VERSION;
-use mneme_proto::wire1;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 use tokio::sync::Semaphore;
@@ -63,7 +63,7 @@ impl LocalLink {
             match open(socket, today, ticket, &buffers).await {
                 // An older node refused the frame before it looked at the ticket.
                 Err(NetError::Frame(FrameError::Version { theirs, .. }))
-                    if theirs == wire1::VERSION =>
+                    if Translation::of(theirs).is_some() =>
                 {
                     let older = Wire::of(theirs, Role::Node);
                     Ok((older, open(socket, older, ticket, &buffers).await?))

@@ -27,6 +27,7 @@ use crate::limits::{
     RDMA_CREDITS, RDMA_DRAIN, RDMA_PAIR_CALLS, RDMA_PORT_PAIRS, RDMA_RECEIVE_SLOTS, RDMA_SLOT_BYTES,
 };
 use crate::link::Answer;
+use crate::versions::Wire;
 
 /// Marks the id of a receive, beside the number of its slot.
 const RECEIVE: u64 = 1 << 63;
@@ -352,6 +353,7 @@ impl End {
                     kind: frame.kind,
                     body: frame.body.into(),
                     request,
+                    wire: wire_of(frame.header.version.get()),
                     port: port.clone(),
                     id: self.queue.id,
                 });
@@ -384,7 +386,24 @@ impl FramePair {
         body: Vec<Bytes>,
         deadline: Instant,
     ) -> Result<Answer, RdmaError> {
-        let parts = framed(kind, request, body)?;
+        self.call_in(WIRE_VERSION, kind, request, body, deadline)
+            .await
+    }
+
+    /// Like [`FramePair::call`], to a node that speaks this version of the wire. Only frames of rows
+    /// travel over RDMA, and their requests are the same in all versions.
+    ///
+    /// # Errors
+    /// As [`FramePair::call`].
+    pub async fn call_in(
+        &self,
+        version: u16,
+        kind: FrameKind,
+        request: u64,
+        body: Vec<Bytes>,
+        deadline: Instant,
+    ) -> Result<Answer, RdmaError> {
+        let parts = framed(version, kind, request, body)?;
         let calling = async {
             let place = self.calls.clone().acquire_owned().await.ok()?;
             let (call, answered) = oneshot::channel();
@@ -397,11 +416,18 @@ impl FramePair {
             answered.await.ok()
         };
         match timeout_at(deadline.into(), calling).await {
-            Ok(Some(Frame { header, kind, body })) => Ok(Answer {
-                header,
-                kind,
-                body: Bytes::from(body).into(),
-            }),
+            Ok(Some(Frame { header, kind, body })) => {
+                let body = wire_of(header.version.get()).answer_today(kind, body.into());
+                let body = body.map_err(|error| {
+                    self.health.set_broken(&error.to_string());
+                    self.health.error()
+                })?;
+                Ok(Answer {
+                    header,
+                    kind,
+                    body: body.into(),
+                })
+            }
             Ok(None) => Err(self.health.error()),
             Err(_) => {
                 self.timed_out();
@@ -452,6 +478,8 @@ pub struct IncomingFrame {
     /// Its body.
     pub body: Bytes,
     request: u64,
+    /// The version of the request, and so of its answer.
+    wire: Wire,
     port: Arc<Port>,
     id: u64,
 }
@@ -459,11 +487,15 @@ pub struct IncomingFrame {
 impl IncomingFrame {
     /// Answers it, unless its pair has ended.
     pub fn answer(self, kind: FrameKind, body: Vec<Bytes>) {
-        let parts = framed(kind, self.request, body).or_else(|error| {
+        let framed = |kind, body| {
+            let (kind, body) = self.wire.answer(kind, body);
+            framed(self.wire.version, kind, self.request, body)
+        };
+        let parts = framed(kind, body).or_else(|error| {
             let refusal = codec::encode_bytes(&Refusal::Internal {
                 why: error.to_string(),
             });
-            framed(FrameKind::Refused, self.request, vec![refusal])
+            framed(FrameKind::Refused, vec![refusal])
         });
         let parts = parts.expect("a refusal of one line fits a frame");
         self.port.submit(self.id, |end| {
@@ -475,12 +507,21 @@ impl IncomingFrame {
     }
 }
 
-fn framed(kind: FrameKind, request: u64, body: Vec<Bytes>) -> Result<Vec<Bytes>, RdmaError> {
+fn wire_of(version: u16) -> Wire {
+    Wire::of(version, crate::cert::Role::Node)
+}
+
+fn framed(
+    version: u16,
+    kind: FrameKind,
+    request: u64,
+    body: Vec<Bytes>,
+) -> Result<Vec<Bytes>, RdmaError> {
     let (asked, limit) = (
         body.iter().map(|part| part.len() as u64).sum(),
         kind.body_bytes_max().into(),
     );
-    frame_parts(WIRE_VERSION, kind, request, body).or(Err(RdmaError::Limit {
+    frame_parts(version, kind, request, body).or(Err(RdmaError::Limit {
         what: "bytes in one frame",
         asked,
         limit,

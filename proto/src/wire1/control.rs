@@ -1,33 +1,15 @@
 //! What clients ask the catalogue and nodes, and what they are answered.
 
-use rkyv::{Archive, Deserialize, Serialize};
-
 use super::refusal::Refusal;
 use super::tables::{Descriptor, Grant, Level, NodeEntry, TableMap, TableSpec, TableState, Tier};
-use crate::frozen::{Frozen, frozen};
+use crate::frozen::{archived_map, frozen};
 use crate::ids::{
     ClusterId, Epoch, Incarnation, NodeId, RegionId, Revision, SessionId, ShardIndex,
     TableGeneration, TableId,
 };
-use crate::{codec, control, member, records};
+use crate::{control, member, records};
 
-/// An archived map within an answer.
-#[derive(Archive, Serialize, Deserialize)]
-pub(crate) struct ArchivedMap(Vec<u8>);
-
-impl Frozen for ArchivedMap {
-    type Today = Vec<u8>;
-
-    fn freeze(today: Vec<u8>) -> Option<Self> {
-        let map = TableMap::freeze(codec::decode(&today).ok()?)?;
-        Some(Self(codec::encode(&map).to_vec()))
-    }
-
-    fn today(self) -> Option<Vec<u8>> {
-        let map = codec::decode::<TableMap>(&self.0).ok()?.today()?;
-        Some(codec::encode(&map).to_vec())
-    }
-}
+archived_map!(TableMap);
 
 frozen! {
     enum CatalogueRequest = control::CatalogueRequest {
@@ -37,7 +19,13 @@ frozen! {
         Report: nodes,
         TakeGenerations: nodes,
         NodeTables: nodes,
-        CreateTable { request: u64, spec: TableSpec, loading: bool; expected_rows: None },
+        CreateTable {
+            request: u64,
+            spec: TableSpec,
+            loading: bool;
+            expected_rows: None,
+            options: Default::default(),
+        },
         DropTable { table: TableRef },
         ResetTable { table: TableRef },
         BeginLoad { table: TableRef; stand_ins: false },

@@ -105,7 +105,8 @@ frozen! {
         shards: Vec<ShardEntry>,
         grants: Vec<Grant>,
         loads: Vec<TableGeneration>,
-        allocated: TableGeneration,
+        allocated: TableGeneration;
+        options: Default::default(),
     }
     enum TableState = map::TableState { Creating, Mutable, Sealed, Lost, Loading }
 
@@ -121,7 +122,8 @@ frozen! {
         nodes: Vec<NodeEntry>,
         #[rkyv(with = Packed)]
         shards: Vec<ShardRecord>,
-        grants: Vec<Grant>,
+        grants: Vec<Grant>;
+        options: Default::default(),
     }
 }
 

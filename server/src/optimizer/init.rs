@@ -1,8 +1,8 @@
-//! Initial rows: a pure function of (seed, table id, key, lane), so that a row is the same on
-//! any node, after any restart and when it is made again (B041, I-10).
+//! Initial rows: a pure function of the table's [`RowSeed`], the key and the element (`lane`), so
+//! that a row is the same on any node, after any restart and when it is made again (I-10).
 //!
 //! ```text
-//! stream(seed, table, key) = mix64(mix64(mix64(seed + G) ^ (table + G)) ^ (key + G))
+//! stream(seed, salt, key)  = mix64(mix64(mix64(seed + G) ^ (salt + G)) ^ (key + G))
 //! word(lane)               = mix64(stream + (lane + 1) * G)          G = 2^64 / golden ratio
 //! u(lane)                  = (word >> 11 + 1/2) / 2^53               in (0, 1)
 //! uniform(low, high)       = f32(low + (high - low) * u), below high
@@ -12,9 +12,9 @@
 //! Sums of integers are modulo 2^64. `G` is added because `mix64(0)` is 0. Floating-point work is
 //! f64; `quantile` is algorithm AS 241 (PPND16) of Wichura, 1988, Applied Statistics 37(3).
 
-use mneme_proto::ids::TableId;
 use mneme_proto::mix64::mix64;
-use mneme_proto::schema::{Initializer, TableSpec};
+use mneme_proto::schema::Initializer;
+use mneme_proto::table_options::RowSeed;
 
 use super::quantile::quantile;
 
@@ -29,14 +29,11 @@ pub struct RowInit {
 }
 
 impl RowInit {
-    /// The initializer of table `table` as its spec describes it.
+    /// Returns the generator of a table with this initializer and seed.
     #[must_use]
-    pub fn new(spec: &TableSpec, table: TableId) -> Self {
-        let seeded = mix64(spec.seed.wrapping_add(WEYL));
-        Self {
-            init: spec.init,
-            stem: mix64(seeded ^ table.0.wrapping_add(WEYL)),
-        }
+    pub fn new(init: Initializer, RowSeed { seed, salt }: RowSeed) -> Self {
+        let stem = mix64(mix64(seed.wrapping_add(WEYL)) ^ salt.wrapping_add(WEYL));
+        Self { init, stem }
     }
 
     /// Writes the initial values of `key`'s row, before they are rounded to the planes' dtypes.
@@ -77,15 +74,9 @@ fn unit(stream: u64, lane: u64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::spec;
-    use mneme_proto::schema::{Dtype, RowSchema};
 
-    fn rows(init: Initializer, seed: u64, table: u64, keys: u64, dim: u32) -> Vec<f32> {
-        let mut spec = spec("t");
-        spec.schema = RowSchema::single(Dtype::F32, dim);
-        spec.init = init;
-        spec.seed = seed;
-        let init = RowInit::new(&spec, TableId(table));
+    fn rows(init: Initializer, seed: u64, salt: u64, keys: u64, dim: u32) -> Vec<f32> {
+        let init = RowInit::new(init, RowSeed { seed, salt });
         let mut row = vec![0.0; dim as usize];
         let mut values = Vec::new();
         for key in 0..keys {
@@ -95,7 +86,7 @@ mod tests {
         values
     }
 
-    /// B041: the same arguments give the same bits, in any order and number of calls; any other
+    /// The same arguments give the same bits, in any order and number of calls; any other
     /// seed, table, key or lane gives others.
     #[test]
     fn rows_depend_on_seed_table_and_key_alone() {

@@ -1,8 +1,8 @@
 //! Rows of dtypes narrower than f32: widened before a push acts on them, rounded after.
 
-use mneme_proto::ids::TableId;
 use mneme_proto::numeric::{Noise, all_finite, narrow_stochastic};
 use mneme_proto::schema::{Rounding, RowSchema, TableSpec};
+use mneme_proto::table_options::RowSeed;
 
 /// How a table's narrow rows are reckoned with.
 #[derive(Debug, Clone)]
@@ -22,12 +22,12 @@ pub struct Salt(pub u64, pub u64);
 impl Narrow {
     /// Of a table whose planes are floats, not all f32; none of any other.
     #[must_use]
-    pub fn of(spec: &TableSpec, table: TableId) -> Option<Self> {
+    pub fn of(spec: &TableSpec, RowSeed { seed, salt }: RowSeed) -> Option<Self> {
         (spec.schema.is_float() && !spec.schema.is_f32()).then(|| Self {
             schema: spec.schema.clone(),
             rounding: spec.rounding,
             master: spec.master,
-            noise: Noise::of(&[spec.seed, table.0]),
+            noise: Noise::of(&[seed, salt]),
         })
     }
 

@@ -7,6 +7,7 @@ use mneme_proto::limits::ID_BYTES_MAX;
 use mneme_proto::mix64::shard_of_key;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{KeyType, Optimizer, RowSchema, TableSpec};
+use mneme_proto::table_options::{RowSeed, TableOptions};
 use zerocopy::IntoBytes;
 
 use super::narrow::Narrow;
@@ -32,6 +33,8 @@ pub struct TableRules {
     pub init: RowInit,
     /// How rows narrower than f32 are reckoned with; `None` where there is nothing to round.
     pub narrow: Option<Narrow>,
+    /// What `init` and `narrow` are computed from.
+    pub seed: RowSeed,
     /// Columns.
     pub schema: RowSchema,
     /// Reads as zeros, ignores pushes (B037).
@@ -51,6 +54,13 @@ impl TableRules {
     /// before it makes anything of it.
     #[must_use]
     pub fn new(table: TableId, spec: &TableSpec) -> Self {
+        Self::with_options(table, spec, &TableOptions::default())
+    }
+
+    /// Like [`TableRules::new`], for a table that has options beside its spec.
+    #[must_use]
+    pub fn with_options(table: TableId, spec: &TableSpec, options: &TableOptions) -> Self {
+        let seed = options.row_seed_of(table, spec);
         Self {
             table,
             name: spec.name.clone(),
@@ -58,8 +68,9 @@ impl TableRules {
             state_bytes: spec.state_bytes() as usize,
             dim: spec.schema.dim() as usize,
             rule: Rule::from(&spec.optimizer),
-            init: RowInit::new(spec, table),
-            narrow: Narrow::of(spec, table),
+            init: RowInit::new(spec.init, seed),
+            narrow: Narrow::of(spec, seed),
+            seed,
             schema: spec.schema.clone(),
             padding_key: spec.padding_key,
             default_row: spec.default_row(),

@@ -96,7 +96,8 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
         spec: of.spec.clone(),
         loading: false,
         expected_rows: None,
-    },
+options: Default::default(),
+},
     CatalogueRequest::DropTable { .. } => CatalogueRequest::DropTable { table: of.table.clone() },
     CatalogueRequest::ResetTable { .. } => CatalogueRequest::ResetTable { table: of.table.clone() },
     CatalogueRequest::BeginLoad { .. } => CatalogueRequest::BeginLoad {

@@ -7,3 +7,4 @@ mod blocking;
 mod examples;
 mod exports;
 mod habits;
+mod literals;

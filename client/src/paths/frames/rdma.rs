@@ -40,8 +40,14 @@ pub(super) async fn exchange(
     };
     let (watch, pair, begun_ns) = (Watch::of(send, true), session.pair(), now_ns());
     let mut first = pin!(
-        pair.call(send.kind, to.next_request(), send.body.clone(), by)
-            .fuse()
+        pair.call_in(
+            session.wire_version,
+            send.kind,
+            to.next_request(),
+            send.body.clone(),
+            by
+        )
+        .fuse()
     );
     let hedged_at = halfway(by);
     let error = match timeout_at(hedged_at.into(), &mut first).await {

@@ -29,6 +29,8 @@ pub(super) type MakePairs<P> = fn(&Adapter) -> Result<Vec<Unconnected<P>>, RdmaE
 #[derive(Debug)]
 pub(crate) struct RdmaSession<P> {
     pub(crate) id: u64,
+    /// The version of the wire that the node speaks.
+    pub(super) wire_version: u16,
     /// One for each I/O thread.
     pairs: Vec<P>,
     turn: AtomicUsize,
@@ -108,6 +110,7 @@ impl<P: Pair> RdmaSession<P> {
     ) -> Result<Self, NodeFault> {
         let (adapter, soon) = (to.adapter().clone(), || Instant::now() + CONNECT_TIMEOUT);
         let own = in_device(move || make(&adapter)).await?;
+        let wire_version = to.link(to.choose_port(), soon()).await?.version();
         let pairs = own.iter().map(Unconnected::address).collect();
         let (id, peers) = match ask(to, RdmaRequest::Connect { pairs, reads }, soon()).await? {
             RdmaResponse::Connected { session, pairs } if pairs.len() == own.len() => {
@@ -125,6 +128,7 @@ impl<P: Pair> RdmaSession<P> {
         }
         Ok(Self {
             id,
+            wire_version,
             pairs: pairs?,
             turn: AtomicUsize::new(0),
             lease: Lease::default(),

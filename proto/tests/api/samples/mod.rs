@@ -216,6 +216,7 @@ pub fn map() -> TableMap {
         grants: vec![grant()],
         loads: vec![TableGeneration(52)],
         allocated: TableGeneration(53),
+        options: Default::default(),
     }
 }
 
@@ -330,6 +331,7 @@ pub fn catalogue_requests() -> Vec<CatalogueRequest> {
             spec: spec(),
             loading: true,
             expected_rows: None,
+            options: Default::default(),
         },
         CatalogueRequest::DropTable { table: by_name() },
         CatalogueRequest::ResetTable {
@@ -391,6 +393,7 @@ pub fn create_tables() -> Vec<CatalogueRequest> {
         spec,
         loading: false,
         expected_rows: None,
+        options: Default::default(),
     };
     specs().into_iter().map(create).collect()
 }

@@ -2,10 +2,10 @@
 //! replaced as a whole, so that a crash leaves the old one or the new one.
 //!
 //! Archives are positional, so every record has a format. That of `table` grows with the messages
-//! that tables travel in: its format is the version of the wire, and `proto/src/wire1` reads what a
-//! node of version 1 kept. Where [`IncarnationRecord`] or [`MutableRecord`] is to grow,
-//! leave the type as it is for the formats that have it, and decode those to it. An older release
-//! refuses newer formats by name.
+//! that tables travel in: its format is the version of the wire, and the frozen types of that
+//! version read it. Where [`IncarnationRecord`] or [`MutableRecord`] is to grow, leave the type as
+//! it is for the formats that have it, and decode those to it. An older release refuses newer
+//! formats by name.
 
 use std::fs;
 use std::io::{self, Write};
@@ -14,6 +14,7 @@ use std::path::Path;
 use mneme_proto::codec::{self, CodecError, Message};
 use mneme_proto::ids::{ClusterId, Epoch, Incarnation, NodeId, ShardIndex};
 use mneme_proto::records::TableRecord;
+use mneme_proto::translation::Translation;
 use mneme_proto::version::WIRE_VERSION;
 use mneme_proto::wire1;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -80,9 +81,9 @@ pub(super) fn mutable_records(
 
 /// A table's record of any format.
 pub(super) fn table_record(format: u32, archive: &[u8]) -> Result<TableRecord, CodecError> {
-    match format {
-        FORMAT_1 => wire1::table_record(archive),
-        _ => codec::decode(archive),
+    match u16::try_from(format).ok().and_then(Translation::of) {
+        Some(released) => released.table_record(archive),
+        None => codec::decode(archive),
     }
 }
 

@@ -87,9 +87,12 @@ impl Holdings {
         let places = self.catalogue.registration.places_of(map)?;
         let before = self.engine.tables.get(map.table);
         let allowance = before.as_ref().map(|table| Arc::clone(&table.allowance));
+        let seed = map.options.row_seed_of(map.table, &map.spec);
         let rules = match before {
-            Some(table) if *table.spec == map.spec => Arc::clone(&table.rules),
-            _ => Arc::new(TableRules::new(map.table, &map.spec)),
+            Some(table) if *table.spec == map.spec && table.rules.seed == seed => {
+                Arc::clone(&table.rules)
+            }
+            _ => Arc::new(TableRules::with_options(map.table, &map.spec, &map.options)),
         };
         Ok(Table {
             id: map.table,

@@ -97,9 +97,10 @@ impl Recovery {
     async fn recover(&self, table: TableId) -> Result<Recovered, Refusal> {
         let cell = self.holdings.table_cell(table);
         let held = cell.lock().await;
-        let Some(spec) = held.record.as_ref().map(|record| record.spec.clone()) else {
+        let Some(record) = &held.record else {
             return Ok(Vec::new());
         };
+        let (spec, options) = (record.spec.clone(), record.options.clone());
         let wanted = held.outages.keys().filter_map(|index| {
             let record = held.records.get(index)?;
             Some((*index, record.began, record.journal?.id))
@@ -111,7 +112,7 @@ impl Recovery {
             .catalogue
             .numbers(2 * wanted.len() as u64)
             .await?;
-        let rules = Arc::new(TableRules::new(table, &spec));
+        let rules = Arc::new(TableRules::with_options(table, &spec, &options));
         let maker = self.storage.shard_maker(&spec, &rules).by_record(&pools);
         let shards = wanted.into_iter().map(|shard| (shard, numbers.split(2)));
         block_in_place(|| {

@@ -197,6 +197,7 @@ impl World {
             loads: vec![],
             allocated: TableGeneration(0),
             spec,
+            options: Default::default(),
         };
         script.maps.insert(TABLE, map);
     }

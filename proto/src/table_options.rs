@@ -1,0 +1,163 @@
+//! The settings of a table that are not part of [`TableSpec`].
+//!
+//! Programs build a `TableSpec` as a struct literal, so a new field would break them. Every new
+//! setting of a table is a field of [`TableOptions`] instead. The options travel beside the spec in
+//! maps, in the catalogue's records and in the nodes' records.
+
+use std::fmt;
+use std::str::FromStr;
+
+use rkyv::{Archive, Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::ids::TableId;
+use crate::schema::{SchemaError, TableSpec};
+
+/// The settings of a table beside its [`TableSpec`].
+///
+/// The default of each field describes a table that was created before the field existed.
+#[derive(
+    Debug,
+    Clone,
+    Default,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+#[non_exhaustive]
+pub struct TableOptions {
+    /// Whether the catalogue refuses to drop or reset the table, or to replace its rows.
+    pub protected: bool,
+    /// What initial rows are computed from. A table of release 0.2.0 or older has none; see
+    /// [`TableOptions::row_seed_of`].
+    pub row_seed: Option<RowSeed>,
+}
+
+impl TableOptions {
+    /// The name under which `SetTable` changes [`TableOptions::protected`].
+    pub const PROTECT: &str = "protect";
+    /// The name under which `SetTable` changes [`TableOptions::row_seed`].
+    pub const ROW_SEED: &str = "row_seed";
+
+    /// Returns the seed that a table's rows are computed from. Tables without one of their own use
+    /// the seed of their spec and their id.
+    #[must_use]
+    pub fn row_seed_of(&self, table: TableId, spec: &TableSpec) -> RowSeed {
+        self.row_seed.unwrap_or(RowSeed {
+            seed: spec.seed,
+            salt: table.0,
+        })
+    }
+
+    /// Sets the option `name` from its text. Returns false if there is no such option.
+    ///
+    /// # Errors
+    /// [`SchemaError`] if `value` is not a value of that option.
+    pub fn set(&mut self, name: &str, value: &str) -> Result<bool, SchemaError> {
+        match name {
+            Self::PROTECT => {
+                self.protected = crate::words::parse(name, &value.to_lowercase(), &[true, false])?;
+            }
+            Self::ROW_SEED => self.row_seed = Some(value.parse()?),
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+}
+
+/// The two numbers that a table's initializer and its stochastic rounding are computed from.
+///
+/// Two tables with the same `RowSeed` and initializer give a key the same initial row. The text
+/// form is `SEED:SALT`, both in decimal.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub struct RowSeed {
+    /// The seed that the table's creator chose.
+    pub seed: u64,
+    /// Makes the rows of tables with the same seed differ: the hash of the table's name.
+    pub salt: u64,
+}
+
+impl RowSeed {
+    /// Returns the seed of a new table. It is the same in every cluster and tenant.
+    #[must_use]
+    pub fn of_new_table(spec: &TableSpec) -> Self {
+        Self {
+            seed: spec.seed,
+            salt: xxh3_64(spec.name.as_bytes()),
+        }
+    }
+}
+
+impl fmt::Display for RowSeed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.seed, self.salt)
+    }
+}
+
+impl FromStr for RowSeed {
+    type Err = SchemaError;
+
+    fn from_str(text: &str) -> Result<Self, SchemaError> {
+        let parsed = text.split_once(':').and_then(|(seed, salt)| {
+            Some(Self {
+                seed: seed.parse().ok()?,
+                salt: salt.parse().ok()?,
+            })
+        });
+        parsed.ok_or_else(|| {
+            let why = format!("{text:?} is not SEED:SALT, two numbers of 64 bits");
+            SchemaError::new(TableOptions::ROW_SEED, why)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::schema::{Dtype, RowSchema, TableKind};
+
+    fn spec(name: &str) -> TableSpec {
+        TableSpec::new(name, TableKind::Hashed, RowSchema::single(Dtype::F32, 1))
+    }
+
+    /// A different hash would change the initial rows of every new table.
+    #[test]
+    fn the_salt_of_a_new_table_is_the_xxh3_of_its_name() {
+        assert_eq!(
+            RowSeed::of_new_table(&spec("a")).salt,
+            0xE6C6_32B6_1E96_4E1F
+        );
+    }
+
+    #[test]
+    fn a_table_without_a_row_seed_uses_its_id() {
+        let mut options = TableOptions::default();
+        let seed_of = |options: &TableOptions| options.row_seed_of(TableId(7), &spec("t"));
+        assert_eq!(seed_of(&options).to_string(), "1:7");
+        assert_eq!(options.set("row_seed", "3:18446744073709551615"), Ok(true));
+        assert_eq!(
+            seed_of(&options),
+            RowSeed {
+                seed: 3,
+                salt: u64::MAX
+            }
+        );
+        assert!(options.set("row_seed", "3").is_err());
+        assert_eq!(options.set("lr", "3"), Ok(false));
+    }
+}

@@ -1,0 +1,286 @@
+//! Translates frames between a released version of the wire and the current one. Links call it, so
+//! the code behind a link sees current messages only.
+//!
+//! # When a message changes
+//!
+//! Archives are positional: a peer of another version cannot read one field more. Each released
+//! version therefore has a frozen copy of its messages, in [`wire1`] and [`wire2`]. The current
+//! messages belong to [`WIRE_VERSION`], which may change until it is released.
+//!
+//! 1. Change the message in `control`, `map` or wherever it is defined.
+//! 2. `cargo check -p mneme-proto` stops at the frozen copies of what was changed. Say there what
+//!    the change means in that version; `frozen.rs` tells how. Never change a frozen layout:
+//!    `tests/api/released.rs` compares it with the bytes that the release wrote.
+//! 3. Add a sample of a new message to the end of its list in `tests/api/samples`.
+//!
+//! Messages that only nodes and members send have no frozen copy. A cluster runs one release, and a
+//! process of another release is turned away before its first request (`net/src/versions.rs`).
+//!
+//! # When a version is released
+//!
+//! `MNEME_BLESS=1 cargo test -p mneme-proto --test api golden` writes its bytes to
+//! `golden/*_vN.bin`. Then add a module `wireN` that freezes the types that differ from the version
+//! before and imports the others, list it in [`RELEASED`], and raise `WIRE_VERSION`.
+
+use std::mem::offset_of;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use crate::codec::{self, CodecError, Message};
+use crate::frame::{FrameKind, PulledHeader, PushedHeader};
+use crate::frozen::Frozen;
+use crate::records::TableRecord;
+use crate::refusal::Refusal;
+use crate::version::{LAYOUT_VERSION, WIRE_VERSION, WIRE_VERSION_MIN};
+use crate::{wire1, wire2};
+
+/// The released versions that clients may still speak, the newest first.
+pub const RELEASED: [&Translation; 2] = [&wire2::TRANSLATION, &wire1::TRANSLATION];
+
+const _: () = assert!(
+    RELEASED.len() == (WIRE_VERSION - WIRE_VERSION_MIN) as usize,
+    "every version from WIRE_VERSION_MIN on needs a translation"
+);
+
+// Released clients read regions of layout 1 in place. With another layout, close their `Attach`
+// requests in `wire1` and `wire2`, so that they pull by frames.
+const _: () = assert!(LAYOUT_VERSION == 1, "close Attach in wire1 and wire2");
+
+/// Who answers on a link: control frames carry its messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Server {
+    /// A member of the catalogue.
+    Catalogue,
+    /// A storage node.
+    Node,
+}
+
+/// Converts an archive to another version. Returns `None` if that version has no such message.
+pub(crate) type Recode = fn(&[u8]) -> Result<Option<Bytes>, CodecError>;
+
+/// The conversions of one type of message.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Conversion {
+    pub(crate) to_current: Recode,
+    pub(crate) to_released: Recode,
+}
+
+impl Conversion {
+    /// Returns the conversions that the frozen type `F` defines.
+    pub(crate) const fn of<F: Frozen<Today: Message> + Message>() -> Self {
+        Self {
+            to_current: to_current::<F>,
+            to_released: to_released::<F>,
+        }
+    }
+}
+
+fn to_current<F: Frozen<Today: Message> + Message>(
+    archive: &[u8],
+) -> Result<Option<Bytes>, CodecError> {
+    let current = codec::decode::<F>(archive)?.today();
+    Ok(current.as_ref().map(codec::encode_bytes))
+}
+
+fn to_released<F: Frozen<Today: Message> + Message>(
+    archive: &[u8],
+) -> Result<Option<Bytes>, CodecError> {
+    let frozen = F::freeze(codec::decode(archive)?);
+    Ok(frozen.as_ref().map(codec::encode_bytes))
+}
+
+/// One released version of the wire, with its conversions from and to the current one.
+#[derive(Debug)]
+pub struct Translation {
+    /// The version's number.
+    pub version: u16,
+    /// The ALPN name that selects it in a TLS handshake.
+    pub alpn: &'static [u8],
+    pub(crate) catalogue_request: Conversion,
+    pub(crate) catalogue_response: Conversion,
+    pub(crate) node_request: Conversion,
+    pub(crate) node_response: Conversion,
+    pub(crate) refusal: Conversion,
+    /// The list of refusals at the end of a `Pulled` or `Pushed` frame.
+    pub(crate) refusals: Conversion,
+    pub(crate) table_record: fn(&[u8]) -> Result<TableRecord, CodecError>,
+}
+
+impl Translation {
+    /// Returns the translation of a released version; `None` for the current or an unknown one.
+    #[must_use]
+    pub fn of(version: u16) -> Option<&'static Self> {
+        RELEASED.into_iter().find(|wire| wire.version == version)
+    }
+
+    fn of_request(&self, server: Server, kind: FrameKind) -> Option<Conversion> {
+        match (kind, server) {
+            (FrameKind::Control, Server::Catalogue) => Some(self.catalogue_request),
+            (FrameKind::Control, Server::Node) => Some(self.node_request),
+            _ => None,
+        }
+    }
+
+    fn of_answer(&self, server: Server, kind: FrameKind) -> Option<Conversion> {
+        match (kind, server) {
+            (FrameKind::Control, Server::Catalogue) => Some(self.catalogue_response),
+            (FrameKind::Control, Server::Node) => Some(self.node_response),
+            (FrameKind::Refused, _) => Some(self.refusal),
+            _ => None,
+        }
+    }
+
+    /// Converts a request of this version to the current one.
+    ///
+    /// # Errors
+    /// [`Refusal::Malformed`]; [`Refusal::Version`] for a request that only nodes and members send.
+    pub fn request_today(
+        &self,
+        server: Server,
+        kind: FrameKind,
+        body: Bytes,
+    ) -> Result<Bytes, Refusal> {
+        let Some(conversion) = self.of_request(server, kind) else {
+            return Ok(body);
+        };
+        (conversion.to_current)(&body)
+            .map_err(malformed)?
+            .ok_or(Refusal::Version {
+                theirs: self.version,
+                ours: WIRE_VERSION,
+            })
+    }
+
+    /// Converts a current request for a server of this version.
+    ///
+    /// # Errors
+    /// [`Refusal::Version`] if this version cannot express the request.
+    pub fn request(
+        &self,
+        server: Server,
+        kind: FrameKind,
+        body: Vec<Bytes>,
+    ) -> Result<Vec<Bytes>, Refusal> {
+        let Some(conversion) = self.of_request(server, kind) else {
+            return Ok(body);
+        };
+        let frozen = (conversion.to_released)(&body.concat()).map_err(malformed)?;
+        frozen.map(|frozen| vec![frozen]).ok_or(Refusal::Version {
+            theirs: WIRE_VERSION,
+            ours: self.version,
+        })
+    }
+
+    /// Converts a current answer for a client of this version. An answer that this version cannot
+    /// express becomes a refusal that tells the user to upgrade.
+    #[must_use]
+    pub fn answer(
+        &self,
+        server: Server,
+        kind: FrameKind,
+        body: Vec<Bytes>,
+    ) -> (FrameKind, Vec<Bytes>) {
+        let start = body.first().map_or(&[][..], |part| part);
+        let frozen = match (self.of_answer(server, kind), refusals_in(kind, start)) {
+            (Some(conversion), _) => (conversion.to_released)(&body.concat()),
+            (None, Some(at)) => with_refusals(at, body.concat(), self.refusals.to_released),
+            (None, None) => return (kind, body),
+        };
+        let why = match frozen {
+            Ok(Some(frozen)) => return (kind, vec![frozen]),
+            Ok(None) => "the answer takes a newer client: upgrade it".into(),
+            Err(error) => error.to_string(),
+        };
+        // Every version has this refusal, so the recursion ends.
+        let refusal = codec::encode_bytes(&Refusal::Internal { why });
+        self.answer(server, FrameKind::Refused, vec![refusal])
+    }
+
+    /// Converts the answer of a server of this version to the current one.
+    ///
+    /// # Errors
+    /// [`CodecError`] if the bytes are not an answer to a client.
+    pub fn answer_today(
+        &self,
+        server: Server,
+        kind: FrameKind,
+        body: Bytes,
+    ) -> Result<Bytes, CodecError> {
+        let current = match (self.of_answer(server, kind), refusals_in(kind, &body)) {
+            (Some(conversion), _) => (conversion.to_current)(&body),
+            (None, Some(at)) => with_refusals(at, body.into(), self.refusals.to_current),
+            (None, None) => return Ok(body),
+        };
+        current?.ok_or_else(|| CodecError {
+            what: "answer",
+            why: "it is not one to a client".into(),
+        })
+    }
+
+    /// Decodes the record that a node of this version kept of a table.
+    ///
+    /// # Errors
+    /// [`CodecError`] if the bytes are no such record.
+    pub fn table_record(&self, archive: &[u8]) -> Result<TableRecord, CodecError> {
+        (self.table_record)(archive)
+    }
+}
+
+/// Decodes a table's record of the frozen type `F`.
+pub(crate) fn table_record<F: Frozen<Today = TableRecord> + Message>(
+    archive: &[u8],
+) -> Result<TableRecord, CodecError> {
+    let record = codec::decode::<F>(archive)?;
+    Ok(record
+        .today()
+        .expect("a record holds no message that only nodes send"))
+}
+
+fn malformed(error: CodecError) -> Refusal {
+    Refusal::Malformed {
+        why: error.to_string(),
+    }
+}
+
+/// Returns the position of the header field that holds the length of a frame's refusals.
+const fn refusals_at(kind: FrameKind) -> Option<Range<usize>> {
+    let at = match kind {
+        FrameKind::Pulled => offset_of!(PulledHeader, refusals_bytes),
+        FrameKind::Pushed => offset_of!(PushedHeader, refusals_bytes),
+        _ => return None,
+    };
+    Some(at..at + size_of::<u32>())
+}
+
+/// Returns the position of that field if the frame that begins with `start` has any refusals.
+fn refusals_in(kind: FrameKind, start: &[u8]) -> Option<Range<usize>> {
+    refusals_at(kind).filter(|at| start.get(at.clone()).is_some_and(|bytes| bytes != [0; 4]))
+}
+
+/// Recodes the refusals at the end of an answer. `at` is the position of their length.
+fn with_refusals(
+    at: Range<usize>,
+    mut body: Vec<u8>,
+    recode: Recode,
+) -> Result<Option<Bytes>, CodecError> {
+    let bytes = u32::from_le_bytes(
+        body[at.clone()]
+            .try_into()
+            .expect("the range has four bytes"),
+    );
+    let start = body
+        .len()
+        .checked_sub(bytes as usize)
+        .ok_or_else(|| CodecError {
+            what: "refusals",
+            why: format!("{bytes} B of {}", body.len()),
+        })?;
+    let Some(refusals) = recode(&body[start..])? else {
+        return Ok(None);
+    };
+    body.truncate(start);
+    body.extend_from_slice(&refusals);
+    body[at].copy_from_slice(&(refusals.len() as u32).to_le_bytes());
+    Ok(Some(body.into()))
+}

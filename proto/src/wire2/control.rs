@@ -1,0 +1,230 @@
+//! What clients ask the catalogue and nodes, and what they are answered.
+
+use super::refusal::Refusal;
+use super::tables::{TableMap, TableSpec};
+use crate::frozen::{archived_map, frozen};
+use crate::ids::{
+    ClusterId, Epoch, Generation, PoolId, RegionId, Revision, SessionId, ShardIndex,
+    TableGeneration, TableId,
+};
+use crate::wire1::control::{
+    Change, MemberStatus, PoolReport, RebuildPlan, SealedReplica, TableRef, TableVersions,
+};
+use crate::wire1::tables::{Descriptor, Grant, Level, NodeEntry, TableState};
+use crate::{control, rdma, revocation};
+
+archived_map!(TableMap);
+
+frozen! {
+    enum CatalogueRequest = control::CatalogueRequest {
+        Hello,
+        Register: nodes,
+        Heartbeat: nodes,
+        Report: nodes,
+        TakeGenerations: nodes,
+        NodeTables: nodes,
+        CreateTable {
+            request: u64,
+            spec: TableSpec,
+            loading: bool,
+            expected_rows: Option<u64>;
+            options: Default::default(),
+        },
+        DropTable { table: TableRef },
+        ResetTable { table: TableRef },
+        BeginLoad { table: TableRef, stand_ins: bool },
+        Publish {
+            table: TableId,
+            generation: TableGeneration,
+            replicas: Vec<SealedReplica>,
+        },
+        ListTables,
+        GetMap { table: TableRef },
+        Watch { from: Revision, wait_ms: u32 },
+        Status,
+        Versions { table: TableRef },
+        SetTable { table: TableRef, options: Vec<(String, String)> },
+        Grant { table: TableRef, principal: String, level: Option<Level> },
+        Grants { table: TableRef },
+        Join: members,
+        AddMember { member: u64 },
+        RemoveMember { member: u64 },
+        Members,
+        Remember: nodes,
+        Rebuild { dry_run: bool, sure: bool },
+        Answering,
+        Revoke(revocation: Revocation),
+        Unrevoke { name: String },
+        Revocations,
+        ReleasePrevious { table: TableRef },
+        RemoveNode { name: String },
+    }
+
+    enum CatalogueResponse = control::CatalogueResponse {
+        Hello {
+            cluster: ClusterId,
+            revision: Revision,
+            leader: Option<(u64, String)>,
+            members: Vec<String>,
+            term: u64,
+            young: bool,
+        },
+        Registered: nodes,
+        Alive: nodes[10],
+        Done { revision: Revision },
+        Generations: nodes,
+        Map(map: ArchivedMap),
+        Maps: nodes,
+        Load { generation: TableGeneration, map: ArchivedMap },
+        Tables(tables: Vec<TableSummary>),
+        Changes { revision: Revision, changes: Vec<Change> },
+        Compacted { revision: Revision },
+        Status(status: ClusterStatus),
+        NotLeader { leader: Option<(u64, String)> },
+        Refused(refusal: Refusal),
+        Versions(versions: TableVersions),
+        Grants(grants: Vec<Grant>),
+        Members(members: Vec<MemberStatus>),
+        Remembered: nodes,
+        Rebuilt(plan: RebuildPlan),
+        Revocations(revocations: Revocations),
+    }
+
+    struct TableSummary = control::TableSummary {
+        table: TableId,
+        spec: TableSpec,
+        state: TableState,
+        generation: TableGeneration,
+        rows: u64,
+        bytes: u64,
+    }
+    struct ClusterStatus = control::ClusterStatus {
+        cluster: ClusterId,
+        revision: Revision,
+        leader: u64,
+        members: Vec<(u64, String)>,
+        nodes: Vec<NodeStatus>,
+        tables: Vec<TableSummary>,
+        waiting: Vec<(String, String)>,
+        member_certs_not_after_s: Vec<Option<u64>>,
+    }
+    struct NodeStatus = control::NodeStatus {
+        entry: NodeEntry,
+        alive: bool,
+        silent_ms: u64,
+        pools: Vec<PoolReport>,
+        shards: u32,
+        cert_not_after_s: Option<u64>,
+        disk: Option<DiskReport>,
+    }
+    struct DiskReport = control::DiskReport {
+        log_bytes: u64,
+        checkpoint_bytes: u64,
+        free_bytes: u64,
+        recovering_shards: u32,
+        fault: Option<String>,
+        unwritable: bool,
+    }
+
+    struct Revocation = revocation::Revocation {
+        name: String,
+        role: Option<String>,
+        issued_until_ms: u64,
+    }
+    struct Revocations = revocation::Revocations { changed: Revision, list: Vec<Revocation> }
+}
+
+frozen! {
+    enum NodeRequest = control::NodeRequest {
+        OpenSessions { table: TableId, shards: Vec<(ShardIndex, Epoch)> },
+        VoidSequence { table: TableId, shard: ShardIndex, session: SessionId, sequence: u64 },
+        BeginLoad {
+            table: TableId,
+            generation: TableGeneration,
+            shards: Vec<(ShardIndex, u64)>,
+        },
+        FinishLoad { table: TableId, generation: TableGeneration },
+        AbandonLoad { table: TableId, generation: TableGeneration },
+        SealShards { table: TableId, generation: TableGeneration },
+        Scan {
+            table: TableId,
+            shard: ShardIndex,
+            generation: TableGeneration,
+            cursor: u64,
+            rows_max: u32,
+        },
+        Describe { table: TableId },
+        LocalAccess,
+        LocalHello { ticket: [u8; 32] },
+        Renew { applied: u64 },
+        Attach { table: TableId, generation: TableGeneration, shards: Vec<ShardIndex> },
+        Persist { table: TableId },
+        PoolAccess,
+        PoolRenew { session: u64, applied: u64 },
+        PoolAttach {
+            session: u64,
+            table: TableId,
+            generation: TableGeneration,
+            shards: Vec<ShardIndex>,
+        },
+        Rdma(request: RdmaRequest),
+    }
+
+    enum NodeResponse = control::NodeResponse {
+        Sessions(sessions: Vec<SessionId>),
+        Done,
+        Sealed(replicas: Vec<SealedReplica>),
+        Rows { keys: Vec<u64>, rows: Vec<u8>, next: Option<u64>, ids: Vec<u8> },
+        Shards(shards: Vec<(ShardIndex, Descriptor)>),
+        Refused(refusal: Refusal),
+        LocalAccess { socket: String, ticket: [u8; 32] },
+        LocalSession { session: [u8; 32] },
+        Lease { sealed_ms: u32, mutable_ms: u32, drained: u64, detach: Vec<RegionId> },
+        Attached { drained: u64, shards: Vec<AttachedShard> },
+        PoolSession { session: u64 },
+        Rdma(response: RdmaResponse),
+    }
+    struct AttachedShard = control::AttachedShard {
+        shard: ShardIndex,
+        epoch: Epoch,
+        region: Descriptor,
+        has_file: bool,
+        entry: Option<PoolEntry>,
+    }
+    struct PoolEntry = control::PoolEntry { pool: PoolId, entry: u32 }
+}
+
+frozen! {
+    enum RdmaRequest = rdma::RdmaRequest {
+        Connect { pairs: Vec<PairAddress>, reads: Option<TableId> },
+        Attach {
+            session: u64,
+            table: TableId,
+            generation: TableGeneration,
+            shards: Vec<(ShardIndex, Epoch)>,
+        },
+        Renew { session: u64 },
+        Close { session: u64 },
+    }
+    enum RdmaResponse = rdma::RdmaResponse {
+        Connected { session: u64, pairs: Vec<PairAddress> },
+        Attached { shards: Vec<ShardWindows>, fault: Option<String> },
+        Lease { sealed_ms: u32, mutable_ms: u32 },
+        Closed,
+        Unavailable { why: String },
+    }
+    struct PairAddress = rdma::PairAddress {
+        gid: [u8; 16],
+        lid: u16,
+        mtu_bytes: u16,
+        number: u32,
+        first_packet: u32,
+        reads_max: u8,
+    }
+    struct ShardWindows = rdma::ShardWindows {
+        shard: ShardIndex,
+        generation: Generation,
+        windows: Vec<Window>,
+    }
+    struct Window = rdma::Window { offset: u64, bytes: u64, address: u64, rkey: u32 }
+}
