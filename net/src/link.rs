@@ -26,36 +26,36 @@ use crate::request::Request;
 use crate::silence::{Peer, Silence};
 use crate::versions::Wire;
 
-/// The caller gave its request up.
+/// Stream error code: the caller cancelled its request.
 pub(crate) const CODE_CANCELLED: VarInt = VarInt::from_u32(1);
-/// The server dropped a request without an answer.
+/// Stream error code: the server dropped a request without an answer.
 pub(crate) const CODE_ABANDONED: VarInt = VarInt::from_u32(2);
-/// A resumed TLS session stands for a certificate that has since expired or been revoked.
+/// Close code: a resumed TLS session's certificate has since expired or been revoked.
 pub(crate) const CODE_STALE_SESSION: VarInt = VarInt::from_u32(3);
-/// A link is closed in good order.
+/// Close code: an orderly close.
 pub(crate) const CODE_CLOSED: VarInt = VarInt::from_u32(0);
 
 /// A link to a peer. Clones share it; it closes when the last clone, call and request is gone.
 #[derive(Debug, Clone)]
 pub struct Link(Arc<Inner>);
 
-/// A link as long as somebody else keeps it.
+/// A weak reference to a link, which does not keep it open.
 #[derive(Debug)]
 pub(crate) struct WeakLink(Weak<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    /// Another one from the day on that either end has a new certificate.
+    /// The current connection. It is replaced when either end has a new certificate.
     connected: RwLock<Arc<Connected>>,
     peer: Principal,
     addr: SocketAddr,
     wire: Wire,
     /// Calls and requests under way.
     open: AtomicUsize,
-    /// Streams that the peer is allowed once it uses many; 0 when it has them.
+    /// The stream limit to grant once the peer uses many streams; 0 after it was granted.
     streams_max: AtomicU32,
     silence: Mutex<Silence>,
-    /// It was closed for that silence.
+    /// Whether the link was closed because the peer fell silent.
     fell_silent: AtomicBool,
 }
 
@@ -64,7 +64,7 @@ struct Inner {
 struct Connected {
     quic: quinn::Connection,
     peer: Arc<Certificate>,
-    /// This end's, if it dialled.
+    /// This end's certificate, if this end dialled.
     own: Option<Certificate>,
 }
 
@@ -73,14 +73,14 @@ struct Connected {
 pub struct Answer {
     /// The answer's header.
     pub header: FrameHeader,
-    /// Its kind: the one that was wanted, or `Refused`.
+    /// The answer's kind: the expected one, or `Refused`.
     pub kind: FrameKind,
-    /// Its body.
+    /// The answer's body.
     pub body: Body,
 }
 
 impl Answer {
-    /// What this end knows that the peer would answer.
+    /// Builds a refusal locally, for a request that the peer's version cannot express.
     pub(crate) fn refused(request: u64, refusal: &Refusal) -> Self {
         let body = codec::encode_bytes(refusal);
         Self {
@@ -91,7 +91,7 @@ impl Answer {
     }
 }
 
-/// Figures of a link.
+/// Statistics of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LinkStats {
     /// Estimated round-trip time.
@@ -113,8 +113,8 @@ pub struct LinkStats {
 }
 
 impl Link {
-    /// A link over a new connection. `own` is the certificate that the dialer showed: none at the
-    /// end that was dialled.
+    /// Creates a link over a new connection. `own` is this end's certificate if it dialled, and
+    /// `None` if it accepted.
     pub(crate) fn new(
         quic: quinn::Connection,
         peer: Certificate,
@@ -139,13 +139,13 @@ impl Link {
         }))
     }
 
-    /// Lets the peer have up to `streams_max` requests in flight, when it needs them.
+    /// Raises the peer's limit to `streams_max` requests in flight, once it uses many.
     pub(crate) fn allow_streams(&self, streams_max: u32) {
         self.0.streams_max.store(streams_max, Ordering::Relaxed);
     }
 
-    /// Closes a node's link whose peer is gone, and asks a quiet node for a sign of life while
-    /// calls wait. Links of the catalogue have keep-alives for both.
+    /// On a link to or from a node: closes it if the peer is gone, and pings a quiet node while
+    /// calls are waiting. Links to the catalogue rely on keep-alives instead.
     pub(crate) fn look_for_silence(&self) {
         if self.0.wire.server != Server::Node || self.is_closed() {
             return;
@@ -180,8 +180,8 @@ impl Link {
         Arc::clone(&connected.unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Goes on over the connection of `fresh`, if either end showed another certificate there.
-    /// Calls under way end on the old one, which closes with the last of them.
+    /// Switches to the connection of `fresh` if either end presented a different certificate on it,
+    /// and returns whether it did. The old connection closes when its last call ends.
     pub(crate) fn renew(&self, fresh: &Self) -> bool {
         let fresh = (fresh.0.wire, fresh.connected());
         let connected = self.0.connected.write();
@@ -194,7 +194,7 @@ impl Link {
         renewed
     }
 
-    /// What the certificates of both ends ask for.
+    /// When the link must be renewed or closed, given the certificates of both ends.
     pub(crate) fn dates(&self, now: SystemTime) -> Dates {
         let connected = self.connected();
         let ends = connected.peer.ends();
@@ -204,7 +204,7 @@ impl Link {
         }
     }
 
-    /// Closes the link because the peer's certificate is over.
+    /// Closes the link because the peer's certificate has expired.
     pub(crate) fn expire(&self) {
         let ended = utc(self.connected().peer.not_after);
         let peer = self.peer();
@@ -225,25 +225,25 @@ impl Link {
         WeakLink(Arc::downgrade(&self.0))
     }
 
-    /// Who is at the other end.
+    /// The principal at the other end.
     #[must_use]
     pub fn peer(&self) -> &Principal {
         &self.0.peer
     }
 
-    /// The certificate that the peer showed last.
+    /// The latest certificate that the peer has presented.
     #[must_use]
     pub fn certificate(&self) -> Arc<Certificate> {
         Arc::clone(&self.connected().peer)
     }
 
-    /// Where it was when the link was made.
+    /// The peer's address when the link was made.
     #[must_use]
     pub fn peer_addr(&self) -> SocketAddr {
         self.0.addr
     }
 
-    /// The version of the wire that it speaks.
+    /// The wire version that the link uses.
     #[must_use]
     pub fn version(&self) -> u16 {
         self.0.wire.version
@@ -254,13 +254,13 @@ impl Link {
     }
 
     /// Sends a request and waits for its answer. `body` is sent in order without being copied.
-    /// Dropping the future takes the request back, and disturbs no other call.
+    /// Dropping the future cancels the request, and affects no other call.
     ///
     /// # Errors
-    /// [`NetError::TooLarge`] before anything is sent; [`NetError::Deadline`] at `deadline`,
-    /// also while the peer's stream limit holds the request back; [`NetError::Closed`];
-    /// [`NetError::Abandoned`]; [`NetError::Frame`] for an answer that is none. A refusal is an
-    /// answer, of kind `Refused`.
+    /// [`NetError::TooLarge`] before anything is sent; [`NetError::Deadline`] at `deadline`, also
+    /// while waiting for a free stream; [`NetError::Closed`]; [`NetError::Abandoned`];
+    /// [`NetError::Frame`] for a malformed answer. A refusal is not an error but an answer of kind
+    /// `Refused`.
     pub async fn call(
         &self,
         kind: FrameKind,
@@ -320,8 +320,8 @@ impl Link {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// The peer's next request; `None` when the link is closed and what had arrived before was
-    /// handed out.
+    /// Waits for the peer's next request. Returns `None` once the link is closed and all earlier
+    /// requests have been returned.
     pub async fn next(&self) -> Option<Request> {
         let quic = &self.connected().quic;
         let (send, recv) = quic.accept_bi().await.ok()?;
@@ -349,7 +349,7 @@ impl Link {
             .map(|error| self.reason(error))
     }
 
-    /// Waits until the link is closed, and says why.
+    /// Waits until the link is closed, and returns the reason.
     pub async fn closed_for(&self) -> String {
         self.reason(&self.connected().quic.closed().await)
     }
@@ -360,7 +360,7 @@ impl Link {
         self.connected().quic.close(CODE_CLOSED, why.as_bytes());
     }
 
-    /// Figures.
+    /// Returns the link's statistics.
     #[must_use]
     pub fn stats(&self) -> LinkStats {
         let stats = self.connected().quic.stats();
@@ -376,7 +376,7 @@ impl Link {
         }
     }
 
-    /// A call or request ended.
+    /// Records that a call or request has ended.
     pub(crate) fn one_less(&self) {
         self.0.open.fetch_sub(1, Ordering::Relaxed);
     }
@@ -420,8 +420,8 @@ impl WeakLink {
     }
 }
 
-/// Sends something that the peer acknowledges. The library offers no PING; a request that is taken
-/// back before its first byte does the same, at nodes of every version.
+/// Sends a packet that the peer must acknowledge. quinn has no API for PING, so this opens a stream
+/// and resets it, which works with nodes of every version.
 fn ping(quic: &quinn::Connection) {
     let opened = pin!(quic.open_bi()).poll(&mut Context::from_waker(Waker::noop()));
     if let Poll::Ready(Ok((mut send, _))) = opened {
@@ -447,7 +447,7 @@ fn reason_text(error: &ConnectionError) -> String {
     }
 }
 
-/// A call under way. Dropped before its end, it takes the request back.
+/// A call in progress. Dropping it before it is done cancels the request.
 struct Call<'a> {
     link: &'a Link,
     send: SendStream,
@@ -458,7 +458,7 @@ struct Call<'a> {
 impl Drop for Call<'_> {
     fn drop(&mut self) {
         if !self.done {
-            // Fails only where the stream is over, which is what is wanted.
+            // This fails only if the stream is already closed, which is the goal.
             let _ = self.send.reset(CODE_CANCELLED);
             let _ = self.recv.stop(CODE_CANCELLED);
         }

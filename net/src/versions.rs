@@ -1,9 +1,8 @@
-//! Which version of the wire a link speaks, and its frames as those behind the link know them.
+//! Negotiates a link's wire version, and translates frames between it and the current version.
 //!
-//! On QUIC the handshake chooses it (ALPN), on a local socket and over RDMA each frame names it.
-//! An answer has the
-//! version of its request. Clients may speak an older version. Nodes and members of the catalogue
-//! run one release, and one of another release is told so by the greeting.
+//! On QUIC the handshake chooses the version (ALPN). On a local socket and over RDMA, each frame
+//! names it. An answer has the version of its request. Clients may speak an older version. Nodes
+//! and catalogue members must all run the same release; the greeting tells a peer that does not.
 
 use bytes::Bytes;
 use mneme_proto::frame::{FrameError, FrameKind};
@@ -21,7 +20,7 @@ fn spoken() -> impl Iterator<Item = (&'static [u8], u16)> {
     [(ALPN, WIRE_VERSION)].into_iter().chain(released)
 }
 
-/// For a TLS configuration.
+/// The ALPN names to offer in a TLS configuration.
 pub(crate) fn alpn_protocols() -> Vec<Vec<u8>> {
     spoken().map(|(alpn, _)| alpn.to_vec()).collect()
 }
@@ -42,11 +41,11 @@ pub(crate) fn may_speak(role: Role, version: u16) -> bool {
     version == WIRE_VERSION || matches!(role, Role::Client | Role::Admin)
 }
 
-/// What the frames of a link are written in.
+/// The wire format of a link's frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Wire {
     pub(crate) version: u16,
-    /// Who answers.
+    /// The kind of server on the link, which determines the types of its control messages.
     pub(crate) server: Server,
 }
 
@@ -93,7 +92,7 @@ impl Wire {
     /// Converts a received answer to the current version.
     ///
     /// # Errors
-    /// [`FrameError::Malformed`].
+    /// [`FrameError::Malformed`] if the body is not a valid answer in the link's version.
     pub(crate) fn answer_today(self, kind: FrameKind, body: Bytes) -> Result<Bytes, FrameError> {
         let Some(released) = Translation::of(self.version) else {
             return Ok(body);

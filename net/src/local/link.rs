@@ -1,4 +1,5 @@
-//! The client's end: a session with one node, over as many connections as calls run side by side.
+//! The client side of local links: a session with one node, with one connection per concurrent
+//! call.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -36,21 +37,22 @@ pub struct LocalLink(Arc<Inner>);
 struct Inner {
     socket: String,
     wire: Wire,
-    /// What further connections present.
+    /// The session token that further connections present.
     session: [u8; 32],
-    /// The one used last is the next one.
+    /// Idle connections. The most recently used is reused first.
     idle: Mutex<Vec<FrameStream>>,
-    /// Connections that there may be.
+    /// Bounds the number of connections in use.
     places: Semaphore,
     buffers: Arc<Buffers>,
     closed: AtomicBool,
 }
 
 impl LocalLink {
-    /// Opens a session at the socket of this abstract name, with a ticket of its node.
+    /// Connects to the socket with this abstract name, and opens a session with a `ticket` from its
+    /// node.
     ///
     /// # Errors
-    /// [`NetError::Local`] if there is no such socket here, or the ticket is not taken;
+    /// [`NetError::Local`] if this host has no such socket or the ticket is refused;
     /// [`NetError::Deadline`].
     pub async fn connect(
         socket: &str,
@@ -61,7 +63,7 @@ impl LocalLink {
         let opening = async {
             let today = Wire::of(WIRE_VERSION, Role::Node);
             match open(socket, today, ticket, &buffers).await {
-                // An older node refused the frame before it looked at the ticket.
+                // An older node refuses the frame before it reads the ticket, so that is unused.
                 Err(NetError::Frame(FrameError::Version { theirs, .. }))
                     if Translation::of(theirs).is_some() =>
                 {
@@ -87,9 +89,9 @@ impl LocalLink {
     /// Dropping the future closes the connection that it used, and disturbs no other call.
     ///
     /// # Errors
-    /// [`NetError::TooLarge`] before anything is sent; [`NetError::Deadline`];
-    /// [`NetError::Local`] if the node is gone; [`NetError::Frame`] for an answer that is none. A
-    /// refusal is an answer, of kind `Refused`.
+    /// [`NetError::TooLarge`] before anything is sent; [`NetError::Deadline`]; [`NetError::Local`]
+    /// if the node is gone; [`NetError::Frame`] for a malformed answer. A refusal is not an error
+    /// but an answer of kind `Refused`.
     pub async fn call(
         &self,
         kind: FrameKind,
@@ -101,10 +103,10 @@ impl LocalLink {
         answered.map(|(answer, _)| answer)
     }
 
-    /// [`LocalLink::call`], with the files that came along.
+    /// Like [`LocalLink::call`], and also returns the file descriptors of the answer.
     ///
     /// # Errors
-    /// As there.
+    /// As [`LocalLink::call`].
     pub async fn call_with_files(
         &self,
         kind: FrameKind,
@@ -120,8 +122,8 @@ impl LocalLink {
         let parts = frame_parts(wire.version, kind, request, body)?;
         let called = within(deadline, "the answer", self.exchange(request, &parts)).await;
         if matches!(called, Err(NetError::Local { .. })) {
-            // A node closes all connections of a session together: it is gone, or the client's
-            // certificate is over.
+            // A node closes all connections of a session together: when it stops, or when the
+            // client's certificate is no longer valid.
             self.0.closed.store(true, Ordering::Relaxed);
         }
         called
@@ -205,7 +207,7 @@ async fn ask(stream: &FrameStream, parts: &[Bytes]) -> Result<Received, NetError
     }
 }
 
-/// A connection on which the node knows who is there, and the session that it belongs to.
+/// Opens a connection and authenticates it with `ticket`. Returns it with its session's token.
 async fn open(
     socket: &str,
     wire: Wire,
@@ -243,7 +245,7 @@ async fn open(
     Err(NetError::Local { why })
 }
 
-/// Connects without ever blocking the thread: a stopped node's queue of connections may be full.
+/// Connects without blocking the thread, even if a paused node's backlog is full.
 async fn dial(name: &str, buffers: &Arc<Buffers>) -> io::Result<FrameStream> {
     let addr = SocketAddrUnix::new_abstract_name(name.as_bytes())?;
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;

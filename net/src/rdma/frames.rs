@@ -1,5 +1,6 @@
-//! Frames by SEND and RECV. The pairs of a port share one receive queue and one completion queue.
-//! Each sends from a ring of its own, so that a peer that has gone holds nothing of the others'.
+//! Frames over RDMA SEND and RECV. The queue pairs of a port share one receive queue and one
+//! completion queue. Each pair has its own send ring, so that a dead peer holds no buffers that
+//! other pairs need.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -29,10 +30,10 @@ use crate::limits::{
 use crate::link::Answer;
 use crate::versions::Wire;
 
-/// Marks the id of a receive, beside the number of its slot.
+/// Set in the id of a receive request. The other bits hold the number of its slot.
 const RECEIVE: u64 = 1 << 63;
 
-/// One thread's pairs for frames.
+/// The queue pairs for frames of one thread, and the queues that they share.
 #[derive(Debug)]
 pub struct FramePort {
     port: Arc<Port>,
@@ -46,14 +47,14 @@ struct Port {
     completions: Arc<Completions>,
     receives: Arc<Object>,
     slots: Arc<Registration>,
-    /// Pairs that the completion queue has room for.
+    /// Bounds the number of pairs to what the completion queue has room for.
     places: Arc<Semaphore>,
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// By the number of their pair.
+    /// The state of each pair, by queue pair number.
     ends: FxHashMap<u32, End>,
     polled: Vec<Completion>,
 }
@@ -64,16 +65,16 @@ struct End {
     queue: QueuePair,
     channel: Channel,
     ring: Arc<Registration>,
-    /// Segments so far.
+    /// Segments posted and completed so far.
     posted: usize,
     completed: usize,
-    /// Told of the next completion.
+    /// Notified of the next send completion, for a probe.
     probe: Option<oneshot::Sender<()>>,
     role: Role,
 }
 
 enum Role {
-    /// Calls without an answer, by request. One that gave up keeps its place until then.
+    /// Unanswered calls, by request id. A cancelled call keeps its permit until its answer arrives.
     Client(FxHashMap<u64, (oneshot::Sender<Frame>, OwnedSemaphorePermit)>),
     Node {
         serve: Box<dyn Fn(IncomingFrame) + Send>,
@@ -91,10 +92,10 @@ impl fmt::Debug for Role {
 }
 
 impl FramePort {
-    /// Its segments are taken by a task of `runtime`, which polls for up to `busy_poll`.
+    /// Creates a port. A task on `runtime` handles completions, and polls for up to `busy_poll`.
     ///
     /// # Errors
-    /// The device's.
+    /// `RdmaError` if the receive buffers cannot be registered or the queues cannot be created.
     pub fn new(domain: &Domain, runtime: &Handle, busy_poll: Duration) -> Result<Self, RdmaError> {
         let device = domain.device();
         let slots = Registration::allocate(domain, RDMA_RECEIVE_SLOTS * RDMA_SLOT_BYTES)?;
@@ -122,15 +123,17 @@ impl FramePort {
         })
     }
 
-    /// A new pair that makes calls.
+    /// Creates a pair for a client, which makes calls.
     ///
     /// # Errors
-    /// The device's; the port has all the pairs that it may.
+    /// `RdmaError::Limit` if the port has its maximum number of pairs; otherwise `RdmaError` if the
+    /// device cannot create the pair or register its send ring.
     pub fn pair(&self) -> Result<Unconnected<FramePair>, RdmaError> {
         self.make(Role::Client(FxHashMap::default()))
     }
 
-    /// A new pair whose requests go to `serve`, which only passes them on: the port is locked.
+    /// Creates a pair for a node, whose requests are passed to `serve`. `serve` runs while the port
+    /// is locked, so it must only queue the request.
     ///
     /// # Errors
     /// As [`FramePort::pair`].
@@ -208,7 +211,8 @@ impl Port {
             &self.receives,
             self.slots.buffer(slot * RDMA_SLOT_BYTES, RDMA_SLOT_BYTES),
         );
-        // SAFETY: the queue holds the slots. One is read only between its completion and this call.
+        // SAFETY: the queue keeps the slots alive. A slot is read only between its completion and
+        // this call.
         unsafe {
             queue
                 .nic()
@@ -217,7 +221,7 @@ impl Port {
         .map_err(RdmaError::of("post a receive"))
     }
 
-    /// Takes in what has completed.
+    /// Polls the completion queue once, and processes the completions.
     fn look(self: &Arc<Self>) -> Polled {
         let mut state = self.state();
         self.completions.poll(&mut state.polled);
@@ -250,7 +254,8 @@ impl Port {
         Polled::Completions
     }
 
-    /// Changes an end, if it is still there, and sends what it then can. An error ends it.
+    /// Applies `change` to a pair, if it still exists, and then sends what it can. An error closes
+    /// the pair.
     fn change(
         self: &Arc<Self>,
         state: &mut State,
@@ -268,8 +273,8 @@ impl Port {
         }
     }
 
-    /// A pair that is destroyed takes along the slots of the shared queue that it holds. One that
-    /// is stopped completes them first.
+    /// Stops a pair, and destroys it after a delay. Destroying it at once would lose the slots of
+    /// the shared receive queue that it holds; stopping it completes them first.
     async fn drain(self: Arc<Self>, queue: QueuePair) {
         let stopped = self.runtime.spawn_blocking(|| {
             queue.stop();
@@ -281,7 +286,7 @@ impl Port {
         self.runtime.spawn_blocking(|| drop(stopped));
     }
 
-    /// [`Port::change`] for callers, who then expect something.
+    /// Like [`Port::change`], and then makes the task poll, because a completion is expected.
     fn submit(self: &Arc<Self>, id: u64, change: impl FnOnce(&mut End)) {
         self.change(&mut self.state(), id, |end| {
             change(end);
@@ -292,7 +297,7 @@ impl Port {
 }
 
 impl End {
-    /// A node always expects the next request.
+    /// Whether a frame is expected: an answer on a client, and always a request on a node.
     fn is_waiting(&self) -> bool {
         !matches!(&self.role, Role::Client(calls) if calls.is_empty())
     }
@@ -301,7 +306,7 @@ impl End {
     fn send(&mut self) -> Result<(), String> {
         while self.posted - self.completed < RDMA_CREDITS {
             let offset = self.posted % RDMA_CREDITS * RDMA_SLOT_BYTES;
-            // SAFETY: the ring is this end's alone, and the slot's last segment has completed.
+            // SAFETY: only this end uses the ring, and the slot's last segment has completed.
             let slot = unsafe { &mut *self.ring.part(offset, RDMA_SLOT_BYTES) };
             let Some(bytes) = self.channel.poll_segment(slot) else {
                 break;
@@ -324,7 +329,7 @@ impl End {
         result?;
         self.completed += 1;
         if let Some(probe) = self.probe.take() {
-            let _ = probe.send(()); // it may have given up
+            let _ = probe.send(()); // the caller may have cancelled
         }
         self.queue.completed()
     }
@@ -342,7 +347,7 @@ impl End {
         match &mut self.role {
             Role::Client(calls) => {
                 let (call, _place) = calls.remove(&request).ok_or("an answer to no request")?;
-                let _ = call.send(frame); // it may have given up
+                let _ = call.send(frame); // the caller may have cancelled
             }
             Role::Node { working, .. } if *working + self.channel.queued() >= RDMA_PAIR_CALLS => {
                 return Err("more requests at once than a pair may have".into());
@@ -373,8 +378,8 @@ pub struct FramePair {
 }
 
 impl FramePair {
-    /// Sends a request, whose number the pair has not had, and waits for its answer. A call that is
-    /// dropped disturbs no other; its request may still arrive.
+    /// Sends a request and waits for its answer. `request` must be an id that this pair has not
+    /// used. Dropping the future affects no other call, but its request may still arrive.
     ///
     /// # Errors
     /// [`RdmaError::Limit`] before anything is sent; [`RdmaError::Broken`],
@@ -436,7 +441,7 @@ impl FramePair {
         }
     }
 
-    /// Marks the pair as stalled, if an answer is to come that takes that back.
+    /// Marks the pair as stalled if an answer is outstanding, whose arrival clears the mark.
     pub fn timed_out(&self) {
         self.port
             .submit(self.id, |end| self.health.set_stalled(end.is_waiting()));
@@ -470,12 +475,12 @@ impl Drop for FramePair {
     }
 }
 
-/// A request that has arrived whole.
+/// A request that has been received completely.
 #[derive(Debug)]
 pub struct IncomingFrame {
-    /// What it is.
+    /// The request's kind.
     pub kind: FrameKind,
-    /// Its body.
+    /// The request's body.
     pub body: Bytes,
     request: u64,
     /// The version of the request, and so of its answer.
@@ -485,7 +490,7 @@ pub struct IncomingFrame {
 }
 
 impl IncomingFrame {
-    /// Answers it, unless its pair has ended.
+    /// Sends the answer. Does nothing if the pair has been closed.
     pub fn answer(self, kind: FrameKind, body: Vec<Bytes>) {
         let framed = |kind, body| {
             let (kind, body) = self.wire.answer(kind, body);

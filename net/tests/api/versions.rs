@@ -1,5 +1,5 @@
-//! Links between releases: clients are served in the version that they speak, nodes and members of
-//! the catalogue are told which of them to upgrade.
+//! Links between releases. Clients are served in their own wire version. Nodes and catalogue
+//! members are told which side to upgrade.
 
 use std::io::{Read, Write};
 use std::os::linux::net::SocketAddrExt;
@@ -38,7 +38,8 @@ fn old_answer<T: Message>(kind: FrameKind, answer: &T) -> Vec<u8> {
     old_frame(kind, &body.concat())
 }
 
-/// What a node of version 1 reads: today's form of it, or the version that it does not speak.
+/// Decodes a frame as a node of version 1 would, and converts it to the current version. The error
+/// is the frame's version, if that is not 1.
 fn old_request(frame: &[u8]) -> Result<NodeRequest, u16> {
     let (head, body) = frame.split_first_chunk().expect("a header");
     let (header, kind) = FrameHeader::parse(head).expect("a frame");
@@ -89,7 +90,7 @@ async fn an_old_client_is_answered_as_it_asks() {
     let answer = recv.read_to_end(1000).await.expect("an answer");
     assert_eq!(answer, old_answer(FrameKind::Refused, &refusal));
 
-    // What only nodes ask is not a client's of another release either.
+    // A request that cannot be decoded is refused in the client's own version.
     let (mut send, mut recv) = connection.open_bi().await.expect("a stream");
     let noise = old_frame(FrameKind::Control, &[0xff; 40]);
     send.write_all(&noise).await.expect("room");
@@ -107,7 +108,7 @@ async fn an_old_client_is_answered_as_it_asks() {
     );
 }
 
-/// Its own check of the greeting then says that it is the older one, and does not try again.
+/// The greeting names the current version. From that an old peer sees that it must upgrade.
 #[tokio::test]
 async fn old_nodes_and_members_are_told_to_upgrade() {
     let authority = Authority::new();
@@ -189,7 +190,7 @@ fn receive(stream: &mut UnixStream) -> Vec<u8> {
     [&head[..], &body].concat()
 }
 
-/// A node that speaks version 1 alone: it refuses others before it reads them.
+/// A node that speaks only version 1, and refuses other versions without reading the body.
 fn old_node(listener: &UnixListener) {
     let (mut first, _) = listener.accept().expect("a client");
     let theirs = old_request(&receive(&mut first)).expect_err("today's version first");
