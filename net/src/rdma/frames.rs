@@ -395,7 +395,8 @@ impl FramePair {
             .await
     }
 
-    /// Like [`FramePair::call`], to a node that speaks this version of the wire. Only frames of rows
+    /// Like [`FramePair::call`], to a node that speaks this version of the wire. Only frames of
+    /// rows
     /// travel over RDMA, and their requests are the same in all versions.
     ///
     /// # Errors
