@@ -396,8 +396,7 @@ impl FramePair {
     }
 
     /// Like [`FramePair::call`], to a node that speaks this version of the wire. Only frames of
-    /// rows
-    /// travel over RDMA, and their requests are the same in all versions.
+    /// rows travel over RDMA, and their requests are the same in all versions.
     ///
     /// # Errors
     /// As [`FramePair::call`].
