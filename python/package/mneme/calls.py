@@ -44,20 +44,20 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
         return f"<mneme.Call {'done' if self.done() else 'under way'}>"
 
     def done(self) -> bool:
-        """Whether it has ended."""
+        """Whether the call has ended."""
         return self._job.done()
 
     def result(self, timeout: Optional[float] = None) -> T:
-        """What it brought; waits for it, `timeout` seconds at most.
+        """Waits for the call, at most `timeout` seconds, and returns its result.
 
-        Raises the call's own error, or `DeadlineError` if it has not ended by then; it goes on.
+        Raises the call's own error, or `DeadlineError` after `timeout`; the call keeps running.
         """
         if not self._job.wait(timeout):
             raise DeadlineError(f"the call has not ended within {timeout} s")
         return self._end()
 
     def cancel(self) -> None:
-        """Gives it up."""
+        """Cancels the call."""
         self._job.cancel()
 
     def _end(self) -> T:

@@ -99,7 +99,7 @@ class Client:
         return f"<mneme.{type(self).__name__} of {self._link.about()}>"
 
     def close(self) -> None:
-        """Ends all connections; calls under way fail. Again is fine.
+        """Ends all connections; calls under way fail. Calling it again has no effect.
 
         Background pushes are waited for first, while they keep ending; a `RuntimeWarning` tells of
         those that did not succeed.

@@ -113,7 +113,7 @@ class Embedded(Client):
         return text.decode().split("\n")[0].replace("ready config=", "", 1)
 
     def close(self) -> None:
-        """Ends all connections, then the cluster. Again is fine."""
+        """Ends all connections, then the cluster. Calling it again has no effect."""
         super().close()
         self._abandon()
 
