@@ -13,7 +13,7 @@ BUILT := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
 DEMO_TABLE := .demo/model.safetensors
 DEMO_TENSOR := embeddings.word_embeddings.weight
 
-.PHONY: help packages demo build wheel test test-workspace test-python test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim soak
+.PHONY: help packages demo build wheel docs test test-workspace test-python test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim soak
 
 help: ## List the targets.
 	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-8s %s\n' "$$name" "$$what"; done
@@ -34,6 +34,9 @@ build: ## Build the `mneme` binary: release, all features.
 
 wheel: ## Build the manylinux wheel into target/wheels (needs pip).
 	MATURIN_PEP517_ARGS="--compatibility pypi --features rdma --profile $(PROFILE)" python3 -m pip wheel --no-deps --wheel-dir $(TARGET)/wheels ./python
+
+docs: ## Build the documentation site into target/docs/site (installs mdbook there if missing).
+	scripts/build_docs $(TARGET)
 
 test: test-loom test-address test-miri test-doc test-simulation test-workspace test-python vm ## Run all tests (25 minutes at most on two cores).
 
