@@ -1,4 +1,4 @@
-"""What documents show works: Python lines of the READMEs and the Python page, and the examples."""
+"""The Python examples run, each by itself. `test_pages.py` follows whole pages."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def shown(document: str) -> list[str]:
     return [block.split("```")[0] for block in blocks]
 
 
-@pytest.mark.parametrize("document", ["README.md", "docs/python.md", "python/README.md"])
+@pytest.mark.parametrize("document", ["docs/python.md", "python/README.md"])
 def test_lines_of_the_readme_run(document: str) -> None:
     """In a process that knows nothing but the package."""
     programs = shown(document)

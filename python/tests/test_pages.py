@@ -1,0 +1,129 @@
+"""The README, the tutorial and the guides work when a reader follows them from top to bottom."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import pathlib
+import re
+import socket
+from collections.abc import Iterator
+
+import numpy as np
+import pytest
+from pages import ROOT, Block, Terminal, blocks, shows
+
+
+@pytest.fixture
+def terminal(tmp_path: pathlib.Path) -> Iterator[Terminal]:
+    opened = Terminal(tmp_path)
+    yield opened
+    opened.close()
+
+
+def check_installation(block: Block) -> None:
+    """Release builds take too long for a test, so this checks that what the lines name exists."""
+    makefile = (ROOT / "Makefile").read_text()
+    for words in block.commands():
+        if words[0] == "make":
+            assert f"\n{words[1]}:" in makefile, f"{block.place}: no target {words[1]}"
+        elif words[:2] == ["pip", "install"]:
+            assert (ROOT / words[2] / "pyproject.toml").is_file(), block.place
+        else:
+            assert words[0] == "export", f"{block.place}: {words} installs nothing"
+
+
+def follow(terminal: Terminal, block: Block) -> None:
+    if block.directive == "install":
+        check_installation(block)
+    elif block.directive == "run by CI":
+        for words in block.commands():
+            assert f"\n{' '.join(words)}" in (ROOT / ".ci/run").read_text(), block.place
+    elif block.directive != "demo" and not block.directive.startswith("needs "):
+        terminal.follow(block)
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/tutorial.md"])
+def test_a_newcomer_can_follow(terminal: Terminal, page: str) -> None:
+    for block in blocks(page):
+        assert not block.directive.startswith("needs "), f"{block.place} must be run"
+        if block.language != "rust":
+            follow(terminal, block)
+
+
+@pytest.mark.parametrize("page", ["docs/tables.md", "docs/engram.md"])
+def test_the_examples_of_a_guide_run_in_order(terminal: Terminal, page: str) -> None:
+    terminal.start("mneme dev", page)
+    for block in blocks(page):
+        follow(terminal, block)
+
+
+def text(page: str) -> str:
+    return (ROOT / page).read_text()
+
+
+def test_the_demo_prints_what_the_readme_shows(terminal: Terminal) -> None:
+    """A small tensor stands in for the download."""
+    rows = np.arange(2000 * 384, dtype="<f4").reshape(2000, 384)
+    header = {"w": {"dtype": "F32", "shape": rows.shape, "data_offsets": [0, rows.nbytes]}}
+    encoded = json.dumps(header).encode()
+    contents = len(encoded).to_bytes(8, "little") + encoded + rows.tobytes()
+    (terminal.directory / "model.safetensors").write_bytes(contents)
+    (block,) = (block for block in blocks("README.md") if block.directive == "demo")
+    printed = terminal.run("mneme demo --table model.safetensors --tensor w", block.place)
+    assert shows(f"...{block.code}...", printed, numbers_vary=True), printed
+
+
+def free_port() -> int:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        probe.bind(("127.0.0.1", 0))
+        return int(probe.getsockname()[1])
+
+
+def start_service(terminal: Terminal, words: list[str], host: str, place: str) -> None:
+    """Does what `sudo` and systemd would do on a host whose /etc/mneme is the folder `host`."""
+    by_hand = words[:3] == ["sudo", "-u", "mneme"]
+    if by_hand:
+        command = " ".join(words[3:])
+    else:
+        assert words[:-1] == ["sudo", "systemctl", "enable", "--now"], f"{place}: {words}"
+        (command,) = re.findall(r"^ExecStart=(.*)", text(f"deploy/{words[-1]}.service"), re.M)
+    terminal.start(command.replace("/usr/local/bin/", "").replace("/etc/mneme", host), place)
+    if by_hand:
+        terminal.interrupt()
+
+
+def test_three_hosts_can_be_set_up(terminal: Terminal) -> None:
+    """Each host is a loopback address and a folder. Copying files to real hosts is left out."""
+    replacements = {
+        r"127\.0\.0\.1:748\d": "127.0.0.1:0",
+        r"host(\d|\$n)\.example\.com": r"127.0.0.\1",
+        r"0\.0\.0\.0": "127.0.0.$n",
+        ":7400": f":{free_port()}",
+        ":7401": f":{free_port()}",
+        "/etc/mneme": "host$n",
+        "/var/lib/mneme": "host$n/data",
+    }
+
+    def on_loopback(shown: str) -> str:
+        for pattern, replacement in replacements.items():
+            shown = re.sub(pattern, replacement, shown)
+        return shown
+
+    for block in blocks("docs/deployment.md"):
+        if block.directive.startswith("on "):
+            for host in block.directive.split()[1:]:
+                for words in block.commands():
+                    start_service(terminal, words, host, block.place)
+        else:
+            output = block.output and on_loopback(block.output)
+            local = dataclasses.replace(block, code=on_loopback(block.code), output=output)
+            follow(terminal, local)
+
+
+def test_output_that_differs_from_the_page_is_noticed() -> None:
+    assert shows("a  1\n...\nc", "a 1\nb\nc\n")
+    assert not shows("a 1\n...\nc", "a 2\nb\nc\n")
+    assert not shows("a 1", "a 1\nb")
+    assert shows("port 7400", "port 39211", numbers_vary=True)
+    assert not shows("port 7400", "host 7400", numbers_vary=True)

@@ -1,0 +1,56 @@
+"""The generated pages are current, every page is listed, and every link leads somewhere."""
+
+from __future__ import annotations
+
+import pathlib
+import re
+import runpy
+import subprocess
+import sys
+
+from pages import BUILT, ROOT
+
+BOOK = runpy.run_path(str(ROOT / "scripts/book_sources.py"))
+
+
+def test_the_reference_is_current() -> None:
+    command = [sys.executable, ROOT / "scripts/reference.py", BUILT / "mneme", "--check"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_the_reference_has_the_metrics_that_start_empty() -> None:
+    """A family without series is left out of /metrics, so the generator has to cause one."""
+    page = (ROOT / "docs/reference/metrics.md").read_text()
+    source = "".join(path.read_text() for path in (ROOT / "server/src").rglob("*.rs"))
+    families = re.findall(r'\bfamily\(\s*\w+,\s*"(\w+)"', source)
+    assert families
+    missing = [name for name in families if f"| `mneme_{name}" not in page]
+    assert not missing, "extend make_all_series_appear in scripts/reference.py"
+
+
+def anchors(page: pathlib.Path) -> set[str]:
+    """The anchors that GitHub and mdBook make of a page's headings."""
+    headings = re.findall(r"^#+ (.*)", BOOK["without_code"](page.read_text()), re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def test_links_lead_to_files_and_headings() -> None:
+    """A link to a folder counts as broken, because the site has no listings of folders."""
+    pages = [file for file in BOOK["linked_files"]() if file.suffix == ".md"]
+    assert len(pages) > 20
+    broken = [
+        f"{page.relative_to(ROOT)}: {target}#{anchor}"
+        for page in pages
+        for target, anchor in BOOK["links"](page)
+        if not target.is_file() or (anchor and anchor not in anchors(target))
+    ]
+    assert not broken
+
+
+def test_the_readme_lists_every_page() -> None:
+    """The site has only the pages that the README's section "Documentation" lists."""
+    pages = {*(ROOT / "docs").rglob("*.md"), *BOOK["linked_files"]()}
+    names = (str(page.relative_to(ROOT)) for page in pages if page.suffix == ".md")
+    summary = BOOK["summary"]()
+    assert not [name for name in names if f"({name})" not in summary]
