@@ -8,13 +8,13 @@ use std::ops::Range;
 
 use mneme_proto::rdma::ExposedByte;
 
-use crate::header::{RegionHeader, RegionState};
+use crate::layout::header::{RegionHeader, RegionState};
+use crate::layout::slot::{LIVE, slot_crc};
 use crate::limits::HEADER_PAGE_BYTES;
 use crate::mutable::MutableReader;
 use crate::pool::PoolError;
 use crate::sealed::SealedShard;
 use crate::slab::Slab;
-use crate::slot::{LIVE, slot_crc};
 
 /// The slab of a shard's rows. It keeps the shard's memory (I-6).
 #[derive(Debug, Clone)]
@@ -151,7 +151,7 @@ pub fn is_row_of(key: u64, head: &[u8], row: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::slot::{FREE, SLOT_HEADER_BYTES};
+    use crate::layout::slot::{FREE, SLOT_HEADER_BYTES};
 
     fn slot(key: u64, seq: u64, flags: u32, fill: u8) -> Vec<u8> {
         let row = [fill; 100];

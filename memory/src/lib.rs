@@ -28,27 +28,29 @@
 
 #![cfg_attr(loom, allow(dead_code, reason = "only the cores are built under loom"))]
 
-mod buckets;
 mod index;
+mod layout;
 mod limits;
-mod slot;
 mod sync;
 
 // Under loom only the lock-free cores are built: its atomics cannot live in mapped memory.
 #[cfg(not(loom))]
 mod mapped {
-    pub use crate::folder::Damaged;
-    pub use crate::header::{PlaneLayout, RegionHeader, RegionState};
-    pub use crate::huge::SmallPages;
     pub use crate::ids::StringIds;
     pub use crate::keys::KeySource;
+    pub use crate::layout::header::{PlaneLayout, RegionHeader, RegionState};
+    pub use crate::layout::{header, plan, words};
     pub use crate::mutable::{
         BatchOutcome, Gone, MutableKind, MutableReader, MutableSpec, MutableWriter, ReadError, Slot,
     };
+    pub use crate::pool::folder::Damaged;
+    pub use crate::pool::huge::SmallPages;
+    pub use crate::pool::region;
     pub use crate::pool::{Pool, PoolError, PoolUsage};
     pub use crate::sealed::file::{LoadAs, SealedFileError};
     pub use crate::sealed::{Digests, SealError, SealedBuilder, SealedShard, SealedSpec};
     pub use crate::spec::{PoolSpec, PoolSpecError, parse_size};
+    pub use crate::system::sysfs;
 }
 #[cfg(not(loom))]
 pub use mapped::*;
@@ -56,44 +58,22 @@ pub use mapped::*;
 #[cfg(not(loom))]
 pub mod attached;
 #[cfg(not(loom))]
-mod cache;
-#[cfg(not(loom))]
 pub mod device;
 #[cfg(not(loom))]
 pub mod exposed;
-#[cfg(not(loom))]
-mod folder;
-#[cfg(not(loom))]
-mod growth;
-#[cfg(not(loom))]
-pub mod header;
-#[cfg(not(loom))]
-mod huge;
 #[cfg(not(loom))]
 mod ids;
 #[cfg(not(loom))]
 mod keys;
 #[cfg(not(loom))]
-mod mapping;
-#[cfg(not(loom))]
 pub mod mutable;
 #[cfg(not(loom))]
-mod numa;
-#[cfg(not(loom))]
-pub mod plan;
-#[cfg(not(loom))]
 pub mod pool;
-#[cfg(not(loom))]
-pub mod region;
 #[cfg(not(loom))]
 pub mod sealed;
 #[cfg(not(loom))]
 mod slab;
 #[cfg(not(loom))]
-mod span;
-#[cfg(not(loom))]
 pub mod spec;
 #[cfg(not(loom))]
-pub mod sysfs;
-#[cfg(not(loom))]
-pub mod words;
+mod system;

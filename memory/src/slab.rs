@@ -8,16 +8,16 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicPtr, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use crate::header::{LiveHeader, RegionHeader};
-use crate::huge::{Gathered, SmallPages};
+use crate::layout::header::{LiveHeader, RegionHeader};
+use crate::layout::words::copy_in;
 use crate::limits::{
     EXTENT_BYTES, FIRST_SEGMENT_BYTES, HEADER_PAGE_BYTES, INDEX_FILE_OFFSET, POPULATE_BYTES,
     SEGMENTS_MAX, SLOTS_MAX,
 };
+use crate::pool::huge::{Gathered, SmallPages};
+use crate::pool::region::Region;
+use crate::pool::span::Span;
 use crate::pool::{Pool, PoolError, Taken};
-use crate::region::Region;
-use crate::span::Span;
-use crate::words::copy_in;
 
 /// A slab that grows. Its memory is given back when it is dropped.
 #[derive(Debug)]
@@ -327,8 +327,8 @@ impl Drop for Slab {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::layout::words::{copy_in, copy_out};
     use crate::spec::PoolSpec;
-    use crate::words::{copy_in, copy_out};
 
     fn grow(slab: &Slab, pool: &Arc<Pool>, slots: u64) -> Result<(), PoolError> {
         let region = match slab.region() {

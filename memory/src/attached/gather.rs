@@ -7,11 +7,11 @@ use mneme_proto::frame::Status;
 
 use super::view::View;
 use super::{Attached, Inner, Shape, refetch_headers};
-use crate::buckets::{Place, Probe};
-use crate::header::LayoutKind;
+use crate::layout::buckets::{Place, Probe};
+use crate::layout::header::LayoutKind;
+use crate::layout::slot::{SLOT_HEADER_BYTES, SlotHeader, SlotRead};
+use crate::layout::words;
 use crate::limits::{ATTACHED_TRIES, PREFETCH_ROWS, READ_SPINS_MAX};
-use crate::slot::{SLOT_HEADER_BYTES, SlotHeader, SlotRead};
-use crate::words;
 
 /// The status of a key that must be asked of its node: in the spill map, moved, torn whenever it
 /// was read, of a shard that is not attached or not live.

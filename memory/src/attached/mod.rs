@@ -1,9 +1,10 @@
 //! Regions of another process, mapped read-only: how a client reads rows by load.
 //!
-//! The node hands out a region's descriptor ([`crate::region::Region::share`]); [`Attached::open`]
-//! checks the header page against what the client's map says and maps slab and index. [`gather`]
-//! reads a batch over many shards. What cannot be settled here (a key in the node's spill map, a
-//! row that is being written all the time, a region that is gone) is left to the node, by RPC.
+//! The node hands out a region's descriptor ([`crate::pool::region::Region::share`]);
+//! [`Attached::open`] checks the header page against what the client's map says and maps slab and
+//! index. [`gather`] reads a batch over many shards. What cannot be settled here (a key in the
+//! node's spill map, a row that is being written all the time, a region that is gone) is left to
+//! the node, by RPC.
 //!
 //! Nothing here can be believed to stay: the owner writes, grows and releases the region meanwhile.
 //! So every row is validated as in the owner's process (I-5), a *missing* counts under DESIGN 6's
@@ -24,8 +25,9 @@ use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId};
 pub use gather::{Gathered, Places, UNSETTLED, gather};
 
 use crate::device::{SharedDevice, SharedEntry};
-use crate::header::{HeaderError, LayoutKind, RegionHeader, RegionState};
-use crate::{cache, plan};
+use crate::layout::header::{HeaderError, LayoutKind, RegionHeader, RegionState};
+use crate::layout::plan;
+use crate::system::cache;
 use source::Source;
 use view::Views;
 

@@ -7,9 +7,9 @@ use std::os::unix::fs::FileExt;
 
 use super::{AttachError, system};
 use crate::device::SharedEntry;
-use crate::header::{HeaderError, RegionHeader};
+use crate::layout::header::{HeaderError, RegionHeader};
 use crate::limits::{ATTACHED_TRIES, HEADER_PAGE_BYTES, READ_SPINS_MAX};
-use crate::mapping::{Access, Mapping};
+use crate::system::mapping::{Access, Mapping};
 
 /// The memory of a region, by the region's offsets.
 #[derive(Debug)]

@@ -11,14 +11,14 @@ use rustix::mm::Advice;
 
 use super::source::Source;
 use super::{AttachError, system};
-use crate::buckets::{BUCKET_BYTES, Buckets, TableHeader};
-use crate::cache;
-use crate::header::{LayoutKind, MappedPage, RegionHeader, RegionState, Standing};
+use crate::layout::buckets::{BUCKET_BYTES, Buckets, TableHeader};
+use crate::layout::header::{LayoutKind, MappedPage, RegionHeader, RegionState, Standing};
 use crate::limits::{
     ATTACHED_POPULATE_BYTES, ATTACHED_RESERVE_BYTES, ATTACHED_RESERVE_FACTOR, EXTENT_BYTES,
     HEADER_PAGE_BYTES, INDEX_FILE_OFFSET,
 };
-use crate::mapping::Mapping;
+use crate::system::cache;
+use crate::system::mapping::Mapping;
 
 /// All views that a region had.
 #[derive(Debug)]

@@ -12,9 +12,9 @@ use super::file::{extents_of, map_runs};
 use super::format::bytes_of;
 use super::owned::{DeviceError, OwnedDevice, lock};
 use super::table::Fit;
-use crate::header::RegionHeader;
+use crate::layout::header::RegionHeader;
 use crate::limits::EXTENT_BYTES;
-use crate::mapping::{Access, Mapping};
+use crate::system::mapping::{Access, Mapping};
 
 /// An entry of the directory. Unless it is released, it stays for the next process.
 #[derive(Debug)]

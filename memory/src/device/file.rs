@@ -8,10 +8,11 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
 use super::format::{Directory, Run, bytes_of};
+use crate::layout::words;
 use crate::limits::EXTENT_BYTES;
-use crate::mapping::{Access, Mapping};
-use crate::sysfs::{DaxDevice, Sysfs};
-use crate::{cache, words};
+use crate::system::cache;
+use crate::system::mapping::{Access, Mapping};
+use crate::system::sysfs::{DaxDevice, Sysfs};
 
 const REMEDY: &str = "`daxctl list` shows the devices, `daxctl reconfigure-device --mode=devdax` \
                       makes one usable, and `truncate -s SIZE` makes a file to stand in for one";

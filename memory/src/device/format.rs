@@ -8,7 +8,7 @@ use mneme_proto::limits::NAME_BYTES_MAX;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes};
 
-use crate::header::RegionHeader;
+use crate::layout::header::RegionHeader;
 use crate::limits::{DEVICE_ENTRIES_MAX, EXTENT_BYTES, HEADER_PAGE_BYTES, RUNS_MAX};
 
 pub(super) const PAGE: usize = HEADER_PAGE_BYTES as usize;

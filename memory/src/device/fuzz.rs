@@ -2,7 +2,7 @@
 
 use super::format::{Contents, Directory, Geometry, PAGE, entry_offset, record_crc};
 use super::table::{ExtentTable, Fit};
-use crate::header::RegionHeader;
+use crate::layout::header::RegionHeader;
 
 /// What an input has of each page of the directory; zeros follow.
 pub(super) const PAGE_START_BYTES: usize = 640;

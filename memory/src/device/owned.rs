@@ -15,11 +15,11 @@ use rustix::fs::FallocateFlags;
 use super::file::{DeviceFile, MappedDirectory};
 use super::format::{CLAIM_OFFSET, Contents, Directory, Geometry, Owner, Superblock, bytes_of};
 use super::table::{ExtentTable, Lack};
-use crate::cache::CAN_FLUSH;
-use crate::header::RegionHeader;
+use crate::layout::header::RegionHeader;
 use crate::limits::{DEVICE_BYTES_MIN, EXTENT_BYTES};
-use crate::mapping::Access;
 use crate::spec::{DeviceSpec, Erase, size_words};
+use crate::system::cache::CAN_FLUSH;
+use crate::system::mapping::Access;
 
 /// An open, locked device.
 #[derive(Debug)]

@@ -17,7 +17,7 @@ use super::format::{
 };
 use super::owned::lock;
 use crate::limits::{DEVICE_BYTES_MIN, DEVICE_ENTRIES_MAX};
-use crate::mapping::{Access, Mapping};
+use crate::system::mapping::{Access, Mapping};
 
 /// A pool that another process owns.
 #[derive(Debug)]

@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use super::format::{BLANK, Directory, Geometry, Record, Run, State, clear_entry, entry_offset};
 use super::free::FreeList;
-use crate::header::{RegionHeader, RegionState};
+use crate::layout::header::{RegionHeader, RegionState};
 use crate::limits::RUNS_MAX;
 
 /// The entries of a pool and its free extents.

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::format::*;
 use super::fuzz::{GEOMETRY, PAGE_START_BYTES};
 use super::table::{ExtentTable, Fit, Lack};
-use crate::header::{LayoutKind, RegionHeader, RegionState};
+use crate::layout::header::{LayoutKind, RegionHeader, RegionState};
 use crate::limits::RUNS_MAX;
 
 /// A directory that remembers its writes.

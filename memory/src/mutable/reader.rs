@@ -8,14 +8,14 @@ use mneme_proto::frame::Status;
 use mneme_proto::ids::Generation;
 
 use super::{MutableKind, Shared, Slot};
-use crate::buckets::Place;
-use crate::header::RegionHeader;
 use crate::index::Table;
 use crate::keys::KeySource;
+use crate::layout::buckets::Place;
+use crate::layout::header::RegionHeader;
+use crate::layout::slot::SlotRead;
+use crate::layout::words;
 use crate::limits::{PREFETCH_ROWS, READ_SPINS_MAX};
 use crate::slab::Slab;
-use crate::slot::SlotRead;
-use crate::words;
 
 /// Reads a shard from any thread. Clones are cheap; each keeps the shard's memory alive (I-6).
 #[derive(Debug, Clone)]

@@ -9,14 +9,14 @@ use std::sync::atomic::Ordering;
 use mneme_proto::ids::Epoch;
 
 use super::{MutableKind, MutableReader, Shared, Slot};
-use crate::growth::IndexWriter;
-use crate::header::{LiveHeader, RegionHeader, RegionState};
 use crate::ids::StringIds;
+use crate::index::growth::IndexWriter;
+use crate::layout::header::{LiveHeader, RegionHeader, RegionState};
+use crate::layout::slot::{FREE, LIVE, slot_crc};
+use crate::layout::words;
+use crate::pool::region::Region;
 use crate::pool::{Pool, PoolError};
-use crate::region::Region;
 use crate::slab::Slab;
-use crate::slot::{FREE, LIVE, slot_crc};
-use crate::words;
 
 /// The private slab of optimizer state.
 #[derive(Debug)]

@@ -12,13 +12,13 @@ use mneme_proto::ids::Generation;
 
 use super::file::{LoadAs, SealedFileError, SealedInfo};
 use super::{Digests, Inner, SealedShard};
-use crate::header::{LayoutKind, LiveHeader, RegionHeader, RegionState};
 use crate::index::Table;
-use crate::plan;
+use crate::layout::header::{LayoutKind, LiveHeader, RegionHeader, RegionState};
+use crate::layout::plan;
 use crate::pool::Pool;
-use crate::region::Region;
+use crate::pool::region::Region;
+use crate::pool::span::Piece;
 use crate::slab::Slab;
-use crate::span::Piece;
 
 impl Inner {
     /// Makes the region durable, and returns the combined digest and the CRC of the index that tell

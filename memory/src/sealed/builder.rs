@@ -6,17 +6,17 @@ use mneme_proto::ids::Epoch;
 use mneme_proto::mix64::mix64;
 
 use super::{Digests, Inner, KEY_BYTES, SealedShard, SealedSpec};
-use crate::buckets::Probe;
-use crate::header::{LayoutKind, LiveHeader, RegionHeader, RegionState};
 use crate::ids::StringIds;
 use crate::index::Table;
 use crate::keys::KeySource;
+use crate::layout::buckets::Probe;
+use crate::layout::header::{LayoutKind, LiveHeader, RegionHeader, RegionState};
+use crate::layout::plan;
 use crate::limits::{DISPLACEMENTS_MAX, PREFETCH_ROWS, SLOTS_MAX};
-use crate::plan;
+use crate::pool::region::Region;
+use crate::pool::span::Piece;
 use crate::pool::{Pool, PoolError};
-use crate::region::Region;
 use crate::slab::Slab;
-use crate::span::Piece;
 
 /// Why rows were not taken, or a shard not sealed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

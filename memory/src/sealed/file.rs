@@ -31,10 +31,10 @@ use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::{Digests, SealError, SealedBuilder, SealedShard, SealedSpec};
-use crate::header::{HeaderError, LayoutKind, PlaneLayout, RegionHeader};
 use crate::ids::StringIds;
+use crate::layout::header::{HeaderError, LayoutKind, PlaneLayout, RegionHeader};
+use crate::layout::plan;
 use crate::limits::{HEADER_PAGE_BYTES, SLOTS_MAX};
-use crate::plan;
 use crate::pool::{Pool, PoolError};
 
 const MAGIC: u64 = u64::from_le_bytes(*b"mnemesea");

@@ -30,7 +30,8 @@
 //!
 //! Regions outlive releases, in pools on disk and in sealed files. A new field takes the place of
 //! zeros, and 0 means in it what was so before. Anything else is a new layout version: it needs a
-//! reader for the old one, and clients that know only that one pull by frames (`proto/src/translation.rs`).
+//! reader for the old one, and clients that know only that one pull by frames
+//! (`proto/src/released.rs`).
 
 use std::mem::offset_of;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -391,7 +392,7 @@ pub(crate) struct Standing {
 impl MappedPage {
     /// # Safety
     /// `page` is a whole mapped page for as long as this or a copy of it is used, and touched only
-    /// by [`crate::words::copy_in`], which tears no word.
+    /// by [`crate::layout::words::copy_in`], which tears no word.
     pub(crate) const unsafe fn new(page: *const u8) -> Self {
         Self(page)
     }
@@ -428,7 +429,7 @@ impl MappedPage {
     /// Begins to drop the line of [`MappedPage::standing`] from this host's caches.
     pub(crate) fn flush(self) {
         // SAFETY: the page is mapped (see `new`).
-        unsafe { crate::cache::flush_line(self.0) };
+        unsafe { crate::system::cache::flush_line(self.0) };
     }
 
     /// Slots that have memory.
@@ -565,7 +566,7 @@ mod tests {
         // Layout version 1. Changing these bytes needs a new version.
         assert_eq!(
             hex(&page[..144]),
-            include_str!("../golden/region_header_v1.hex").replace('\n', "")
+            include_str!("../../golden/region_header_v1.hex").replace('\n', "")
         );
         assert!(page[144..].iter().all(|byte| *byte == 0));
         let kept = RegionHeader {

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use crate::limits::EXTENT_BYTES;
-use crate::span::Span;
+use crate::pool::span::Span;
 
 /// Full extents that stand in small pages.
 #[derive(Debug)]

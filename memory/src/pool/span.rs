@@ -9,10 +9,10 @@ use rustix::io::Errno;
 use rustix::mm::Advice;
 
 use crate::limits::EXTENT_BYTES;
-use crate::mapping::Mapping;
-use crate::numa;
+use crate::pool::region::{Backing, Region, Store};
 use crate::pool::{PoolError, Taken};
-use crate::region::{Backing, Region, Store};
+use crate::system::mapping::Mapping;
+use crate::system::numa;
 
 /// A mapped part of a region. Its address never changes while it lives.
 #[derive(Debug)]

@@ -3,6 +3,11 @@
 //! The limit is a limit on real memory: every byte is counted before it is populated, and what
 //! would go over is refused before anything has changed (I-12).
 
+pub(crate) mod folder;
+pub(crate) mod huge;
+pub mod region;
+pub(crate) mod span;
+
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -12,11 +17,11 @@ use mneme_proto::ids::{ClusterId, PoolId};
 use mneme_proto::map::Tier;
 
 use crate::device::{Device, DeviceError, Lack, OwnedDevice, Owner};
-use crate::folder::{Damaged, Folder};
 use crate::limits::{EXTENT_BYTES, PIECE_BYTES, RUNS_MAX};
-use crate::region::Region;
+use crate::pool::folder::{Damaged, Folder};
+use crate::pool::region::Region;
 use crate::spec::PoolSpec;
-use crate::sysfs::Sysfs;
+use crate::system::sysfs::Sysfs;
 
 /// Memory that a node was given, shared by all its regions.
 #[derive(Debug)]

@@ -4,7 +4,7 @@ use std::io;
 use std::ptr::null;
 
 use crate::limits::PLACEMENT_SAMPLES;
-use crate::mapping::Mapping;
+use crate::system::mapping::Mapping;
 
 /// Lets pages of the first `bytes` bytes of a mapping come from `node` alone.
 pub(crate) fn bind(map: &Mapping, bytes: u64, node: u32) -> io::Result<()> {

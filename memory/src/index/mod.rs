@@ -3,18 +3,21 @@
 //! One writer, lock-free readers. What stands in a bucket is the subject of `buckets`, how tables
 //! grow that of `growth`.
 
+#[cfg(not(loom))]
+pub(crate) mod growth;
+
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 #[cfg(any(loom, test))]
-use crate::buckets::Bucket;
+use crate::layout::buckets::Bucket;
 #[cfg(not(loom))]
-use crate::buckets::{BUCKET_BYTES, TableHeader};
-use crate::buckets::{Buckets, Probe};
+use crate::layout::buckets::{BUCKET_BYTES, TableHeader};
+use crate::layout::buckets::{Buckets, Probe};
 #[cfg(not(loom))]
-use crate::huge::{Gathered, SmallPages};
+use crate::pool::huge::{Gathered, SmallPages};
 #[cfg(not(loom))]
-use crate::span::Piece;
+use crate::pool::span::Piece;
 use crate::sync::spin_loop;
 
 /// What a lookup in a table came to.

@@ -19,17 +19,18 @@ use mneme_proto::mix64::mix64;
 
 pub use builder::{SealError, SealedBuilder};
 
-use crate::buckets::{Place, Probe};
-use crate::header::{LiveHeader, PlaneLayout, RegionHeader, RegionState};
 use crate::ids::StringIds;
 use crate::index::Table;
 use crate::keys::KeySource;
+use crate::layout::buckets::{Place, Probe};
+use crate::layout::header::{LiveHeader, PlaneLayout, RegionHeader, RegionState};
+use crate::layout::words;
 use crate::limits::PREFETCH_ROWS;
 use crate::mutable::{BatchOutcome, Gone, ReadError, check_buffers, status_byte};
 use crate::pool::Pool;
-use crate::region::Region;
+use crate::pool::region::Region;
 use crate::slab::Slab;
-use crate::{cache, words};
+use crate::system::cache;
 
 /// Bytes of the key before a hashed row.
 const KEY_BYTES: usize = 8;

@@ -5,12 +5,12 @@
 
 use mneme_proto::layout::KEY_BYTES;
 
-use crate::buckets::BUCKET_BYTES;
+use crate::layout::buckets::BUCKET_BYTES;
+use crate::layout::slot::SLOT_HEADER_BYTES;
+use crate::layout::words::padded;
 use crate::limits::{
     BUCKET_ENTRIES, EXTENT_BYTES, HEADER_PAGE_BYTES, INDEX_LOAD_PERCENT, PIECE_BYTES,
 };
-use crate::slot::SLOT_HEADER_BYTES;
-use crate::words::padded;
 
 /// Whole pieces up to one extent, whole extents above: what a part of a region takes, on ordinary
 /// pages.

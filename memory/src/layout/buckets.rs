@@ -133,7 +133,7 @@ impl Buckets {
     #[inline(always)]
     pub(crate) fn prefetch(&self, place: &Place) {
         for index in place.buckets {
-            crate::words::prefetch(self.first.wrapping_add(index as usize).cast(), 1);
+            crate::layout::words::prefetch(self.first.wrapping_add(index as usize).cast(), 1);
         }
     }
 

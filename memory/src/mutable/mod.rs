@@ -5,8 +5,8 @@
 //! the writer touches it. One [`MutableWriter`] exists per shard, [`MutableReader`]s are cloned at
 //! will.
 
+mod capacity;
 mod reader;
-mod room;
 mod writer;
 
 use std::sync::Arc;
@@ -18,13 +18,13 @@ pub use reader::{BatchOutcome, Gone, MutableReader, ReadError};
 pub(crate) use reader::{check_buffers, status_byte};
 pub use writer::{MutableWriter, Rows};
 
-use crate::growth::{Index, IndexWriter, SlotKeys};
-use crate::header::{LayoutKind, LiveHeader, PlaneLayout, RegionHeader, RegionState};
-use crate::plan;
+use crate::index::growth::{Index, IndexWriter, SlotKeys};
+use crate::layout::header::{LayoutKind, LiveHeader, PlaneLayout, RegionHeader, RegionState};
+use crate::layout::plan;
+use crate::layout::slot::{LIVE, SLOT_HEADER_BYTES, SlotHeader};
+use crate::layout::words::{self, padded};
 use crate::pool::{Pool, PoolError};
 use crate::slab::Slab;
-use crate::slot::{LIVE, SLOT_HEADER_BYTES, SlotHeader};
-use crate::words::{self, padded};
 
 /// Where a row stands. Valid as long as its key is not deleted: slots never move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

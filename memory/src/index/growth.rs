@@ -13,17 +13,17 @@ use std::sync::{Arc, PoisonError, RwLock};
 use arc_swap::ArcSwapOption;
 use rustc_hash::FxHashMap;
 
-use crate::huge::{Gathered, SmallPages};
 use crate::index::{Lookup, Table};
+use crate::layout::plan;
 use crate::limits::{
     BUCKETS_MAX, EXTENT_BYTES, GROWTH_INSERTS_PER_BUCKET, GROWTH_INSERTS_PER_EXTENT,
     GROWTH_INSERTS_PER_PIECE, INDEX_FILE_OFFSET, INDEX_LOAD_GROWING_PERCENT, INDEX_LOAD_PERCENT,
     PIECE_BYTES,
 };
-use crate::plan;
+use crate::pool::huge::{Gathered, SmallPages};
+use crate::pool::region::Region;
+use crate::pool::span::Piece;
 use crate::pool::{Pool, PoolError, Taken};
-use crate::region::Region;
-use crate::span::Piece;
 
 /// What readers see of the index.
 #[derive(Debug, Default)]

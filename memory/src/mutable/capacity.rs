@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::{MutableKind, MutableWriter};
-use crate::huge::SmallPages;
 use crate::limits::SLOTS_MAX;
 use crate::pool::PoolError;
-use crate::region::Region;
+use crate::pool::huge::SmallPages;
+use crate::pool::region::Region;
 
 impl MutableWriter {
     /// Makes sure that `new_rows` more rows can be inserted: memory of a push is taken before the

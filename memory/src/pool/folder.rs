@@ -14,9 +14,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use mneme_proto::ids::ClusterId;
 use rustix::fs::{FallocateFlags, StatVfs, fstatfs, fstatvfs};
 
-use crate::header::{RegionHeader, RegionState};
+use crate::layout::header::{RegionHeader, RegionState};
+use crate::layout::plan;
 use crate::limits::HEADER_PAGE_BYTES;
-use crate::plan;
 use crate::pool::PoolError;
 
 /// What names of regions end in.

@@ -23,11 +23,11 @@ use mneme_proto::control::PoolEntry;
 use rustix::fs::{FallocateFlags, MemfdFlags, Mode, OFlags, SealFlags};
 
 use crate::device::Entry;
-use crate::folder::Named;
-use crate::header::RegionHeader;
-use crate::mapping::{Access, Mapping};
+use crate::layout::header::RegionHeader;
+use crate::pool::folder::Named;
+use crate::pool::span::Span;
 use crate::pool::{Pool, PoolError, Taken};
-use crate::span::Span;
+use crate::system::mapping::{Access, Mapping};
 
 /// One contiguous range of a node's memory, belonging to one replica. The last owner's drop gives
 /// its memory back.
@@ -372,7 +372,7 @@ impl Drop for Region {
 mod tests {
     use super::*;
     use crate::limits::EXTENT_BYTES;
-    use crate::span::Piece;
+    use crate::pool::span::Piece;
     use crate::spec::PoolSpec;
     use memmap2::MmapOptions;
     use std::os::unix::fs::FileExt;
@@ -414,13 +414,13 @@ mod tests {
         let at = |offset: usize| piece.span().base().wrapping_add(offset);
         for offset in [0, (2 << 20) - 8, (3 << 20) + 4096, (6 << 20) - 8] {
             // SAFETY: populated, and nobody else maps it.
-            unsafe { crate::words::copy_in(at(offset), &(offset as u64).to_le_bytes()) };
+            unsafe { crate::layout::words::copy_in(at(offset), &(offset as u64).to_le_bytes()) };
         }
         piece.span().give_back(0, 1 << 20).unwrap();
         let read = |offset: usize| {
             let mut row = [0; 8];
             // SAFETY: as above; what was given back reads as zeros.
-            unsafe { crate::words::copy_out(at(offset), &mut row) };
+            unsafe { crate::layout::words::copy_out(at(offset), &mut row) };
             u64::from_le_bytes(row)
         };
         assert_eq!(read(0), 0);
@@ -439,7 +439,7 @@ mod tests {
         let mut piece = Piece::map(&region, 0, taken).unwrap();
         piece.populate_step(u64::MAX).unwrap();
         // SAFETY: the page was populated; nobody else maps it.
-        unsafe { crate::words::copy_in(piece.span().base(), b"rows of mneme") };
+        unsafe { crate::layout::words::copy_in(piece.span().base(), b"rows of mneme") };
 
         let shared = File::from(region.share().unwrap());
         let mut read = [0; 13];

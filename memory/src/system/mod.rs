@@ -1,0 +1,7 @@
+//! Thin wrappers around the kernel and the processor: memory mappings, NUMA placement, cache
+//! flushes, and what sysfs says about devices.
+
+pub(crate) mod cache;
+pub(crate) mod mapping;
+pub(crate) mod numa;
+pub mod sysfs;
