@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 ///
 /// # Errors
 /// If the process does not exist, or its `schedstat` files cannot be parsed.
-pub fn worked(pid: u32) -> Result<Duration> {
+pub fn cpu_time(pid: u32) -> Result<Duration> {
     let mut sum_ns = 0;
     for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
         let Ok(text) = fs::read_to_string(thread?.path().join("schedstat")) else {
@@ -28,8 +28,8 @@ mod tests {
     #[test]
     fn time_grows_with_work() {
         let pid = std::process::id();
-        let before = worked(pid).expect("a time");
-        while worked(pid).expect("a time") == before {
+        let before = cpu_time(pid).expect("a time");
+        while cpu_time(pid).expect("a time") == before {
             std::hint::spin_loop();
         }
     }

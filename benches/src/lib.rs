@@ -10,6 +10,7 @@
 pub mod attached;
 pub mod bare_gather;
 pub mod beside_writer;
+pub mod cpu_time;
 pub mod engine;
 pub mod growth;
 pub mod import;
@@ -18,5 +19,4 @@ pub mod peers;
 pub mod plot;
 pub mod pulls;
 pub mod report;
-pub mod worked;
 pub mod workload;

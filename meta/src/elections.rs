@@ -24,13 +24,13 @@ use crate::limits::{
     ELECTION_ASK, ELECTION_MAX_MS, ELECTION_MIN_MS, LEAD_BUSY, LEAD_DOUBT_MS, LEAD_LEASE,
 };
 use crate::log_store::LogStore;
-use crate::network::letter::{Content, Reply};
-use crate::network::post::Post;
+use crate::network::message::{Content, Reply};
+use crate::network::transport::Transport;
 use crate::raft::{DiskId, MemberId, MemberNode, Raft};
 
 /// A member's last contact with a leader or candidate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Heard {
+struct LastContact {
     /// The time since the member last heard a leader or voted.
     quiet: Duration,
     /// Whether that contact was with a leader. Otherwise it voted for a candidate, possibly itself.
@@ -41,7 +41,7 @@ struct Heard {
 type LogEnd = Option<LogId<MemberId>>;
 
 /// Whether a member would vote for a candidate at this moment, by the rules that Raft applies.
-fn would_vote(heard: Heard, mine: LogEnd, candidate: LogEnd) -> bool {
+fn would_vote(heard: LastContact, mine: LogEnd, candidate: LogEnd) -> bool {
     // A member that has just voted waits for the outcome of that election.
     let wait = if heard.leader {
         LEAD_LEASE
@@ -62,12 +62,12 @@ fn has_vote(group: &Membership<MemberId, MemberNode>, member: MemberId, disk: Di
 /// A member's randomized election timeout. It is drawn again each time it expires, seeded by the
 /// disk's id, so that two members do not keep choosing the same timeout.
 #[derive(Debug)]
-struct Patience {
+struct ElectionTimeout {
     drawn: u64,
     now: Duration,
 }
 
-impl Patience {
+impl ElectionTimeout {
     fn new(disk: DiskId) -> Self {
         let mut patience = Self {
             drawn: disk.0,
@@ -88,7 +88,7 @@ impl Patience {
 pub struct Elections {
     raft: Raft,
     log: LogStore,
-    post: Post,
+    transport: Transport,
     started: Instant,
     /// Since when this member's disk has been full.
     full: Mutex<Option<Instant>>,
@@ -97,14 +97,14 @@ pub struct Elections {
 }
 
 impl Elections {
-    /// Starts the election timer of the member that owns `raft`, `log` and `post`. The timer runs
-    /// until the returned value is dropped.
-    pub fn start(raft: Raft, log: LogStore, post: Post) -> Arc<Self> {
-        let disk = post.me().1.disk;
+    /// Starts the election timer of the member that owns `raft`, `log` and `transport`. The timer
+    /// runs until the returned value is dropped.
+    pub fn start(raft: Raft, log: LogStore, transport: Transport) -> Arc<Self> {
+        let disk = transport.me().1.disk;
         let elections = Arc::new(Self {
             raft,
             log,
-            post,
+            transport,
             started: Instant::now(),
             full: Mutex::default(),
             alone: AtomicBool::new(false),
@@ -167,9 +167,9 @@ impl Elections {
     }
 
     /// This member's last contact, or `None` if Raft has stopped.
-    async fn heard(&self) -> Option<Heard> {
+    async fn heard(&self) -> Option<LastContact> {
         let started = self.started;
-        let heard = self.raft.with_raft_state(move |state| Heard {
+        let heard = self.raft.with_raft_state(move |state| LastContact {
             quiet: state.vote_last_modified().unwrap_or(started).elapsed(),
             leader: state.vote_ref().is_committed(),
         });
@@ -184,12 +184,12 @@ impl Elections {
         let Ok(end) = self.log.end() else {
             return false;
         };
-        let me = self.post.me().0;
+        let me = self.transport.me().0;
         let mut asked = JoinSet::new();
         for (id, node) in membership.nodes().filter(|(id, _)| **id != me) {
-            let (post, id, node) = (self.post.clone(), *id, node.clone());
+            let (transport, id, node) = (self.transport.clone(), *id, node.clone());
             let ask = Content::Election(end);
-            asked.spawn(async move { (id, post.send(id, &node, ask, ELECTION_ASK).await) });
+            asked.spawn(async move { (id, transport.send(id, &node, ask, ELECTION_ASK).await) });
         }
         let mut votes = BTreeSet::from([me]);
         while let Some(answer) = asked.join_next().await {
@@ -205,7 +205,7 @@ impl Elections {
 
     /// Starts an election if this member is a voter, its election timeout has expired, and it wins
     /// the pre-vote. Returns the time until the next check, or `None` if Raft has stopped.
-    async fn look(&self, patience: &mut Patience) -> Option<Duration> {
+    async fn look(&self, patience: &mut ElectionTimeout) -> Option<Duration> {
         let group = {
             let metrics = self.raft.metrics().borrow().clone();
             metrics.running_state.ok()?;
@@ -216,7 +216,7 @@ impl Elections {
         self.raft
             .runtime_config()
             .heartbeat(alone || !self.gives_way());
-        let (me, node) = self.post.me();
+        let (me, node) = self.transport.me();
         if self.leads() || !has_vote(&group, me, node.disk) {
             return Some(patience.now);
         }
@@ -240,7 +240,7 @@ impl Elections {
 
 /// Runs the election timer until `elections` is dropped or Raft stops.
 async fn run(elections: Weak<Elections>, disk: DiskId) {
-    let mut patience = Patience::new(disk);
+    let mut patience = ElectionTimeout::new(disk);
     while let Some(member) = elections.upgrade() {
         let Some(wait) = member.look(&mut patience).await else {
             return;
@@ -262,9 +262,9 @@ mod tests {
         Some(LogId::new(CommittedLeaderId::new(term, 1), index))
     }
 
-    fn silence(after: Duration, leader: bool) -> Heard {
+    fn silence(after: Duration, leader: bool) -> LastContact {
         let quiet = after + Duration::from_millis(1);
-        Heard { quiet, leader }
+        LastContact { quiet, leader }
     }
 
     #[test]
@@ -301,7 +301,7 @@ mod tests {
     #[test]
     fn patience_differs_between_members_and_stays_in_its_bounds() {
         let draws = |disk| {
-            let mut patience = Patience::new(DiskId(disk));
+            let mut patience = ElectionTimeout::new(DiskId(disk));
             let draw = |_| {
                 patience.draw();
                 patience.now.as_millis() as u64

@@ -6,7 +6,7 @@
 //! * [`raft`], [`log_store`], [`state_machine`]: openraft over one redb file, with an fsync per
 //!   commit.
 //! * [`elections`]: when a member asks for an election, so that a healthy leader stays.
-//! * [`network`]: Raft's letters between members, over mutual TLS.
+//! * [`network`]: Raft's messages between members, over mutual TLS.
 //! * [`service`]: the async shell: links in, requests to commands or reads, answers out.
 //! * [`metrics`]: what `/metrics` shows.
 //!

@@ -54,13 +54,13 @@ pub const MEMBER_RETRY: Duration = Duration::from_millis(HEARTBEAT_MS / 2);
 /// Time for another member to answer a dial: a handshake on a busy host.
 pub const MEMBER_DIAL: Duration = Duration::from_secs(2);
 
-/// Bytes of a snapshot in one letter: a few of them fill a link without blocking heartbeats.
+/// Bytes of a snapshot in one message: a few of them fill a link without blocking heartbeats.
 pub const SNAPSHOT_PIECE_BYTES: usize = 1 << 20;
 
 /// A snapshot as a member takes it from another: ten times that of the largest cluster.
 pub const SNAPSHOT_BYTES_MAX: usize = 1 << 30;
 
-/// The largest letter: one frame.
+/// The largest message: one frame.
 pub const LETTER_BYTES_MAX: usize = mneme_proto::limits::FRAME_BODY_BYTES_MAX as usize;
 
 const _: () = assert!(SNAPSHOT_PIECE_BYTES < LETTER_BYTES_MAX / 4);
@@ -104,7 +104,7 @@ pub const SETTLE_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a member compares addresses with the stored ones. One that moved waits for that.
 pub const ADDRESS_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Entries in one letter: a member that catches up must have them on its disk before the next
+/// Entries in one message: a member that catches up must have them on its disk before the next
 /// heartbeat is due, or it is sent the same ones again.
 pub const ENTRIES_AT_ONCE: u64 = 32;
 

@@ -46,7 +46,7 @@ impl Background {
         work: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
         self.unfinished.send_modify(|unfinished| *unfinished += 1);
-        let done = Done(Arc::clone(&self.unfinished));
+        let done = TaskGuard(Arc::clone(&self.unfinished));
         self.runtime.spawn(async move {
             let _done = done;
             work.await
@@ -68,9 +68,9 @@ impl Background {
 }
 
 /// Decrements the count of unfinished tasks on drop, so also when the runtime cancels the task.
-struct Done(Arc<watch::Sender<usize>>);
+struct TaskGuard(Arc<watch::Sender<usize>>);
 
-impl Drop for Done {
+impl Drop for TaskGuard {
     fn drop(&mut self) {
         self.0.send_modify(|unfinished| *unfinished -= 1);
     }

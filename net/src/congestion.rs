@@ -21,19 +21,19 @@ impl ControllerFactory for Congestion {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
         let mut cubic = CubicConfig::default();
         cubic.initial_window(INITIAL_WINDOW_BYTES);
-        Box::new(Floored {
+        Box::new(CubicWithMinWindow {
             cubic: Arc::new(cubic).build(now, current_mtu),
             mtu_bytes: current_mtu.into(),
         })
     }
 }
 
-struct Floored {
+struct CubicWithMinWindow {
     cubic: Box<dyn Controller>,
     mtu_bytes: u64,
 }
 
-impl Controller for Floored {
+impl Controller for CubicWithMinWindow {
     fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64) {
         self.cubic.on_sent(now, bytes, last_packet_number);
     }

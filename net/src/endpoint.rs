@@ -1,7 +1,7 @@
 //! A QUIC endpoint: a UDP port that dials peers and, on servers, accepts connections.
 
 mod accept;
-mod tend;
+mod maintenance;
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,9 +23,9 @@ use crate::identity::{Identity, Reload, Reloader};
 use crate::limits::{ACCEPT_QUEUE, MTU_BYTES_MAX, RESETS_APART};
 use crate::link::{CODE_CLOSED, CODE_STALE_SESSION, Link};
 use crate::options::{End, LinkOptions, Transports};
-use crate::places::Places;
 use crate::resumption::{KnownPeers, Target};
-use crate::socket::Home;
+use crate::semaphore::FairSemaphore;
+use crate::socket::SocketRuntime;
 use crate::steering::{self, Steering};
 use crate::tls::Expected;
 use crate::versions::Wire;
@@ -117,7 +117,7 @@ impl Endpoint {
         identity: Identity,
         options: LinkOptions,
         threads: &[Handle],
-        links: Option<Places>,
+        links: Option<FairSemaphore>,
     ) -> Result<Self, NetError> {
         let count = u16::try_from(threads.len()).ok().filter(|count| *count > 0);
         let count = count.expect("an endpoint has 1 to 65,535 threads");
@@ -191,8 +191,8 @@ impl Endpoint {
             tasks: Mutex::new(served.tasks),
         });
         let watching = tokio::spawn(watch_files(Arc::downgrade(&inner), interval));
-        let tending = tokio::spawn(tend::tend(Arc::downgrade(&inner)));
-        lock(&inner.tasks).extend([watching, tending].map(|task| task.abort_handle()));
+        let maintaining = tokio::spawn(maintenance::maintain(Arc::downgrade(&inner)));
+        lock(&inner.tasks).extend([watching, maintaining].map(|task| task.abort_handle()));
         Ok(Self(inner))
     }
 
@@ -428,7 +428,7 @@ impl Inner {
             .identity
             .write()
             .unwrap_or_else(PoisonError::into_inner) = new;
-        self.guard.hurry(SystemTime::now());
+        self.guard.renew_now(SystemTime::now());
         Ok(())
     }
 }
@@ -489,7 +489,7 @@ fn quic_endpoint(
     serving: Option<quinn::ServerConfig>,
     runtime: &Handle,
 ) -> std::io::Result<quinn::Endpoint> {
-    let home = Home(runtime.clone());
+    let home = SocketRuntime(runtime.clone());
     let socket = home.wrap_udp_socket(socket)?;
     let mut config = EndpointConfig::new(identity.reset_key.clone());
     config

@@ -48,7 +48,7 @@ impl Dates {
 
     /// Makes the renewal due at once, because this end has a new certificate. Has no effect on an
     /// accepted link.
-    pub(crate) fn hurry(&mut self, now: SystemTime) {
+    pub(crate) fn renew_now(&mut self, now: SystemTime) {
         self.renews = self.renews.map(|at| at.min(now));
     }
 
@@ -144,13 +144,13 @@ mod tests {
     fn a_new_certificate_of_this_end_hurries_what_it_dialled() {
         let mut dialled = Dates::dialled(at(1000), at(1000), at(0));
         assert_eq!(dialled.due(at(10)), None);
-        dialled.hurry(at(10));
+        dialled.renew_now(at(10));
         assert_eq!(
             (dialled.due(at(10)), dialled.next()),
             (Some(Due::Renewal), at(10))
         );
         let mut accepted = Dates::accepted(at(1000));
-        accepted.hurry(at(10));
+        accepted.renew_now(at(10));
         assert_eq!(accepted.due(at(10)), None);
     }
 

@@ -79,17 +79,17 @@ impl Guard {
     }
 
     /// Makes all dialled links due for renewal, because this end has a new certificate.
-    pub(crate) fn hurry(&self, now: SystemTime) {
+    pub(crate) fn renew_now(&self, now: SystemTime) {
         let watched = &mut *self.watched();
         watched
             .links
             .iter_mut()
-            .for_each(|(_, dates)| dates.hurry(now));
+            .for_each(|(_, dates)| dates.renew_now(now));
         watched.expect(now);
     }
 
     /// Closes links whose peer's certificate has expired. Returns the links to reconnect; the
-    /// caller passes each to [`Guard::settle`] afterwards.
+    /// caller passes each to [`Guard::reschedule`] afterwards.
     pub(crate) fn look(&self, now: SystemTime) -> Vec<Link> {
         let watched = &mut *self.watched();
         if watched.next.is_none_or(|next| next > now) {
@@ -116,7 +116,7 @@ impl Guard {
     }
 
     /// Reschedules a link after an attempt to reconnect it, whether or not that succeeded.
-    pub(crate) fn settle(&self, link: &Link) {
+    pub(crate) fn reschedule(&self, link: &Link) {
         let settled = link.dates(SystemTime::now());
         let watched = &mut *self.watched();
         let mut links = watched.links.iter_mut();

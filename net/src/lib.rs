@@ -12,7 +12,7 @@
 //! * [`catalogue`]: the connection to the catalogue's leader, for nodes and clients.
 //! * `http` (cargo feature `http`): health probes and metrics of a server.
 //! * [`date`]: formats times for messages.
-//! * [`places`]: a fair semaphore that bounds links, handshakes or other work.
+//! * [`semaphore`]: a fair semaphore that bounds links, handshakes or other work.
 //! * [`private`]: directories and files that only their owner can access.
 //! * [`body`]: a received body as a list of chunks, so that rows are copied once.
 //!
@@ -52,12 +52,12 @@ pub mod limits;
 pub mod link;
 pub mod local;
 pub mod options;
-pub mod places;
 pub mod private;
 pub mod rdma;
 pub mod request;
 mod resumption;
 mod revoked;
+pub mod semaphore;
 mod silence;
 mod socket;
 mod steering;
@@ -77,6 +77,9 @@ pub use identity::Identity;
 pub use link::{Answer, Link, LinkStats};
 pub use local::{LocalLink, LocalListener, LocalRequests};
 pub use options::LinkOptions;
-pub use places::{Party, Place, Places};
 pub use request::Request;
+pub use semaphore::{FairPermit, FairSemaphore, Party};
 pub use tls::Expected;
+
+#[doc(hidden)]
+pub use semaphore::{self as places, Place, Places};

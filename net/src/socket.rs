@@ -72,9 +72,9 @@ pub(crate) fn with_driver<T>(make: impl FnOnce() -> T) -> (T, Option<Driver>) {
 /// The runtime of a socket. It runs the tasks and timers of all of the socket's connections,
 /// whichever thread creates them.
 #[derive(Debug)]
-pub(crate) struct Home(pub(crate) Handle);
+pub(crate) struct SocketRuntime(pub(crate) Handle);
 
-impl Runtime for Home {
+impl Runtime for SocketRuntime {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
         let _within = self.0.enter();
         TokioRuntime.new_timer(at)

@@ -7,7 +7,8 @@
 use bytes::Bytes;
 use mneme_proto::frame::{FrameError, FrameKind};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::translation::{RELEASED, Server, Translation};
+use mneme_proto::released::RELEASED;
+use mneme_proto::translation::{Server, Translation};
 use mneme_proto::version::{ALPN, WIRE_VERSION};
 use quinn::Connection;
 use quinn::crypto::rustls::HandshakeData;

@@ -1,6 +1,6 @@
 //! Control messages: what clients and nodes ask of the catalogue, and clients of nodes.
 //!
-//! Each is one rkyv archive in a `Control` frame. Archives are positional: `translation.rs` says
+//! Each is one rkyv archive in a `Control` frame. Archives are positional: `released.rs` says
 //! what a change here needs.
 
 // rkyv's resolver enums repeat the fields of struct variants without their docs.

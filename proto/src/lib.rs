@@ -34,6 +34,7 @@ pub mod rdma;
 pub mod readable;
 pub mod records;
 pub mod refusal;
+pub mod released;
 pub mod revocation;
 pub mod schema;
 mod schema_error;

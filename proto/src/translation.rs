@@ -1,26 +1,5 @@
 //! Translates frames between a released version of the wire and the current one. Links call it, so
 //! the code behind a link sees current messages only.
-//!
-//! # When a message changes
-//!
-//! Archives are positional: a peer of another version cannot read one field more. Each released
-//! version therefore has a frozen copy of its messages, in [`wire1`] and [`wire2`]. The current
-//! messages belong to [`WIRE_VERSION`], which may change until it is released.
-//!
-//! 1. Change the message in `control`, `map` or wherever it is defined.
-//! 2. `cargo check -p mneme-proto` stops at the frozen copies of what was changed. Say there what
-//!    the change means in that version; `frozen.rs` tells how. Never change a frozen layout:
-//!    `tests/api/released.rs` compares it with the bytes that the release wrote.
-//! 3. Add a sample of a new message to the end of its list in `tests/api/samples`.
-//!
-//! Messages that only nodes and members send have no frozen copy. A cluster runs one release, and a
-//! process of another release is turned away before its first request (`net/src/versions.rs`).
-//!
-//! # When a version is released
-//!
-//! `MNEME_BLESS=1 cargo test -p mneme-proto --test api golden` writes its bytes to
-//! `golden/*_vN.bin`. Then add a module `wireN` that freezes the types that differ from the version
-//! before and imports the others, list it in [`RELEASED`], and raise `WIRE_VERSION`.
 
 use std::mem::offset_of;
 use std::ops::Range;
@@ -32,20 +11,7 @@ use crate::frame::{FrameKind, PulledHeader, PushedHeader};
 use crate::frozen::Frozen;
 use crate::records::TableRecord;
 use crate::refusal::Refusal;
-use crate::version::{LAYOUT_VERSION, WIRE_VERSION, WIRE_VERSION_MIN};
-use crate::{wire1, wire2};
-
-/// The released versions that clients may still speak, the newest first.
-pub const RELEASED: [&Translation; 2] = [&wire2::TRANSLATION, &wire1::TRANSLATION];
-
-const _: () = assert!(
-    RELEASED.len() == (WIRE_VERSION - WIRE_VERSION_MIN) as usize,
-    "every version from WIRE_VERSION_MIN on needs a translation"
-);
-
-// Released clients read regions of layout 1 in place. With another layout, close their `Attach`
-// requests in `wire1` and `wire2`, so that they pull by frames.
-const _: () = assert!(LAYOUT_VERSION == 1, "close Attach in wire1 and wire2");
+use crate::version::WIRE_VERSION;
 
 /// Who answers on a link: control frames carry its messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,12 +74,6 @@ pub struct Translation {
 }
 
 impl Translation {
-    /// Returns the translation of a released version; `None` for the current or an unknown one.
-    #[must_use]
-    pub fn of(version: u16) -> Option<&'static Self> {
-        RELEASED.into_iter().find(|wire| wire.version == version)
-    }
-
     fn of_request(&self, server: Server, kind: FrameKind) -> Option<Conversion> {
         match (kind, server) {
             (FrameKind::Control, Server::Catalogue) => Some(self.catalogue_request),

@@ -1,7 +1,7 @@
 //! Versions of what crosses a wire or a disk. A mismatch is an explicit error, never a guess.
 
 /// Version of frames and control messages. It may change until it is released;
-/// [`translation`](crate::translation) serves the released ones.
+/// [`released`](crate::released) serves the released ones.
 pub const WIRE_VERSION: u16 = 3;
 
 /// The oldest version that clients may still speak: [`wire1`](crate::wire1).

@@ -11,7 +11,8 @@ use std::process::Command;
 
 use bytes::Bytes;
 use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
-use mneme_proto::translation::{RELEASED, Server, Translation};
+use mneme_proto::released::RELEASED;
+use mneme_proto::translation::{Server, Translation};
 use mneme_tests::dev::Dev;
 use mneme_tests::raw::{self, Exchange};
 use mneme_tests::{Mneme, http};
@@ -243,7 +244,8 @@ fn recorded_requests(name: &str) -> Vec<Bytes> {
     requests
 }
 
-/// Sends requests as a client of a released wire does. Returns how many were answered and not refused.
+/// Sends requests as a client of a released wire does. Returns how many were answered and not
+/// refused.
 async fn ask_in(
     wire: &Translation,
     dev: &Dev,

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
+use mneme_benches::cpu_time::cpu_time;
 use mneme_benches::limits::WARM_UP;
 use mneme_benches::peers::mneme;
 use mneme_benches::report::{Figure, Table};
-use mneme_benches::worked::worked;
 use mneme_benches::workload::{Keys, is_row};
 use mneme_client::{Client, ClientConfig, PathChoice, PullOptions};
 use mneme_proto::frame::Status;
@@ -113,9 +113,9 @@ async fn run(config: ClientConfig, options: &Options, node: u32) -> Result<Figur
         .collect();
     let processes = [std::process::id(), node];
     tokio::time::sleep_until(begin.into()).await;
-    let before = [worked(processes[0])?, worked(processes[1])?];
+    let before = [cpu_time(processes[0])?, cpu_time(processes[1])?];
     tokio::time::sleep_until(end.into()).await;
-    let after = [worked(processes[0])?, worked(processes[1])?];
+    let after = [cpu_time(processes[0])?, cpu_time(processes[1])?];
     for task in tasks {
         task.await.context("a task")??;
     }

@@ -30,11 +30,11 @@ pub(crate) struct PathEstimate {
 #[derive(Debug, Default)]
 pub(crate) struct Chooser {
     taken: Option<PathKind>,
-    by_path: [Known; PathKind::Quic as usize + 1],
+    by_path: [PathState; PathKind::Quic as usize + 1],
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Known {
+struct PathState {
     /// The time that this path would have saved on earlier calls, had it been set up.
     spared_ns: u64,
     /// Failures since the last call that worked.
@@ -43,13 +43,13 @@ struct Known {
     probe_ns: u64,
 }
 
-impl Known {
+impl PathState {
     fn is_healthy(&self, now_ns: u64) -> bool {
         self.failures == 0 || now_ns >= self.probe_ns
     }
 
     /// Suspends the path: after a failure, and while one call probes it.
-    fn rest(&mut self, now_ns: u64) {
+    fn suspend(&mut self, now_ns: u64) {
         let longer = PATH_REST_FIRST.saturating_mul(1 << self.failures.saturating_sub(1).min(16));
         self.probe_ns = now_ns + longer.min(PATH_REST_MAX).as_nanos() as u64;
     }
@@ -75,7 +75,7 @@ impl Chooser {
         }
         let known = &mut self.by_path[chosen.path as usize];
         if known.failures > 0 {
-            known.rest(now_ns); // keep other calls off while this one probes
+            known.suspend(now_ns); // keep other calls off while this one probes
         }
         self.taken = Some(chosen.path);
         self.taken
@@ -111,7 +111,7 @@ impl Chooser {
     }
 
     /// Whether the path is suspended after a failure.
-    pub(crate) fn rests(&self, path: PathKind, now_ns: u64) -> bool {
+    pub(crate) fn is_suspended(&self, path: PathKind, now_ns: u64) -> bool {
         !self.by_path[path as usize].is_healthy(now_ns)
     }
 
@@ -129,7 +129,7 @@ impl Chooser {
     pub(crate) fn failed(&mut self, path: PathKind, now_ns: u64) {
         let known = &mut self.by_path[path as usize];
         known.failures += 1;
-        known.rest(now_ns);
+        known.suspend(now_ns);
     }
 }
 
@@ -192,7 +192,7 @@ mod tests {
         let ways = ways(1, 0, 80);
         let rest = PATH_REST_FIRST.as_nanos() as u64;
         chooser.failed(Local, 0);
-        assert!(chooser.rests(Local, rest - 1));
+        assert!(chooser.is_suspended(Local, rest - 1));
         assert_eq!(chooser.choose(&ways, LONG, rest - 1), Some(Quic));
         assert_eq!(chooser.choose(&ways, LONG, rest), Some(Local));
         assert_eq!(chooser.choose(&ways, LONG, rest), Some(Quic));
@@ -204,7 +204,7 @@ mod tests {
         for n in 0..100 {
             chooser.failed(Local, n);
         }
-        assert!(!chooser.rests(Local, 99 + PATH_REST_MAX.as_nanos() as u64));
+        assert!(!chooser.is_suspended(Local, 99 + PATH_REST_MAX.as_nanos() as u64));
     }
 
     #[test]

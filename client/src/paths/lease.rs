@@ -32,7 +32,7 @@ pub struct Lease {
 /// The state of a session that reads in place: its lease, and its progress in giving back the
 /// regions that the node is draining.
 #[derive(Debug, Default)]
-pub(crate) struct Holder {
+pub(crate) struct LeaseState {
     pub(crate) lease: Lease,
     /// The number of the newest drain list (regions to give back) that the node has sent.
     pub(crate) drained: AtomicU64,

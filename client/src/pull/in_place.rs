@@ -15,8 +15,8 @@ use crate::clock::now_ns;
 use crate::error::ClientError;
 use crate::limits::READS_MAX;
 use crate::options::{Out, PathChoice};
+use crate::paths::rows::attach_policy::AttachDecision;
 use crate::paths::rows::mapped::MappedShards;
-use crate::paths::rows::worth::Worth;
 use crate::router::Router;
 
 /// How far a pull came without asking anybody.
@@ -132,12 +132,14 @@ impl Puller {
             };
             match self
                 .mapped
-                .worth(&self.cluster.nodes, router, keys, path, by)
+                .decide_attach(&self.cluster.nodes, router, keys, path, by)
             {
-                Worth::Nothing => {}
+                AttachDecision::Skip => {}
                 // This pull has no time for it, later ones are spared the wait.
-                Worth::Beginning => drop(self.mapped.attaching.begin(background, attach)),
-                Worth::Waiting(by) => {
+                AttachDecision::InBackground => {
+                    drop(self.mapped.attaching.begin(background, attach))
+                }
+                AttachDecision::Wait(by) => {
                     self.mapped.attaching.join(background, by, attach).await;
                     mapped = self.mapped.of(router);
                 }

@@ -13,7 +13,7 @@ use crate::error::ClientError;
 use crate::options::{PathChoice, PathReport, WhereReport};
 use crate::paths::choice::PathEstimate;
 use crate::paths::frames::links::NodeLink;
-use crate::paths::frames::rdma_way::RdmaNode;
+use crate::paths::frames::rdma_path::RdmaNode;
 use crate::router::Router;
 
 const UNREGISTERED: &str = "the node cannot register the rows: see its log";
@@ -186,7 +186,7 @@ fn by_rdma(
 /// The path of a row that is not mapped here.
 fn by_frames(node: &NodeLink, ways: &[PathEstimate]) -> (PathKind, &'static str) {
     let chooser = node.local.chooser();
-    if chooser.rests(PathKind::Local, now_ns()) {
+    if chooser.is_suspended(PathKind::Local, now_ns()) {
         return (PathKind::Quic, "local failed a moment ago");
     }
     match chooser.best(ways, u64::MAX, now_ns()) {

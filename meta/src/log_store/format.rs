@@ -18,8 +18,9 @@
 //!   records it is its type's default. A new setting of a table is a field of `TableOptions`.
 //! * Nothing is taken away, reordered or given another type: leave the old field, and add one.
 //!
-//! `tests/api/golden.rs` fails where one of these is missed. When a version is released, its records
-//! join `golden/` (`MNEME_WRITE_GOLDEN=golden`), and the next change raises `CATALOGUE_VERSION`.
+//! `tests/api/golden.rs` fails where one of these is missed. When a version is released, its
+//! records join `golden/` (`MNEME_WRITE_GOLDEN=golden`), and the next change raises
+//! `CATALOGUE_VERSION`.
 
 use mneme_proto::since;
 use mneme_proto::version::CATALOGUE_VERSION;

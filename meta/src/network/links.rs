@@ -17,13 +17,13 @@ use crate::network::{CertEnds, Sent, Wire};
 #[derive(Debug)]
 pub struct Links {
     endpoint: Endpoint,
-    ways: Mutex<BTreeMap<String, Arc<watch::Sender<Way>>>>,
-    letters: AtomicU64,
+    ways: Mutex<BTreeMap<String, Arc<watch::Sender<LinkState>>>>,
+    messages: AtomicU64,
 }
 
 /// The state of the link to one address.
 #[derive(Debug, Default)]
-enum Way {
+enum LinkState {
     /// Not tried yet.
     #[default]
     New,
@@ -40,15 +40,15 @@ impl Links {
         Self {
             endpoint,
             ways: Mutex::default(),
-            letters: AtomicU64::new(1),
+            messages: AtomicU64::new(1),
         }
     }
 }
 
 impl Wire for Links {
-    fn send(&self, address: &str, letter: Vec<u8>, within: Duration) -> Sent {
+    fn send(&self, address: &str, message: Vec<u8>, within: Duration) -> Sent {
         let deadline = Instant::now() + within;
-        let number = self.letters.fetch_add(1, Ordering::Relaxed);
+        let number = self.messages.fetch_add(1, Ordering::Relaxed);
         let (endpoint, address) = (self.endpoint.clone(), address.to_owned());
         let way = {
             let mut ways = self.ways.lock().unwrap_or_else(PoisonError::into_inner);
@@ -57,11 +57,11 @@ impl Wire for Links {
         Box::pin(async move {
             let found = tokio::time::timeout_at(deadline.into(), link(endpoint, address, way));
             let link = found.await.map_err(|_| "no link yet".to_owned())??;
-            let answer = link.call(FrameKind::Member, number, vec![letter.into()], deadline);
+            let answer = link.call(FrameKind::Member, number, vec![message.into()], deadline);
             let answer = answer.await.map_err(|error| error.to_string())?;
             match answer.kind {
                 FrameKind::Member => Ok(answer.body.into_contiguous().to_vec()),
-                other => Err(format!("it answered a letter with {other:?}")),
+                other => Err(format!("it answered a message with {other:?}")),
             }
         })
     }
@@ -71,10 +71,11 @@ impl Wire for Links {
         let end_s = |certificate: &Certificate| left(certificate.not_after, UNIX_EPOCH).as_secs();
         let nodes = shown.iter().filter(|(peer, _)| peer.role == Role::Node);
         let ways = self.ways.lock().unwrap_or_else(PoisonError::into_inner);
-        let member = |(address, way): (&String, &Arc<watch::Sender<Way>>)| match &*way.borrow() {
-            Way::Up(link) => Some((address.clone(), end_s(shown.get(link.peer())?))),
-            Way::New | Way::Dialling | Way::Failed(_) => None,
-        };
+        let member =
+            |(address, way): (&String, &Arc<watch::Sender<LinkState>>)| match &*way.borrow() {
+                LinkState::Up(link) => Some((address.clone(), end_s(shown.get(link.peer())?))),
+                LinkState::New | LinkState::Dialling | LinkState::Failed(_) => None,
+            };
         CertEnds {
             own: Some(self.endpoint.identity().not_after_s()),
             nodes: nodes
@@ -90,19 +91,19 @@ impl Wire for Links {
 async fn link(
     endpoint: Endpoint,
     address: String,
-    way: Arc<watch::Sender<Way>>,
+    way: Arc<watch::Sender<LinkState>>,
 ) -> Result<Link, String> {
     let mut watched = way.subscribe();
     let mut was_away = false;
     let mine = way.send_if_modified(|way| {
-        was_away = matches!(way, Way::Failed(_));
+        was_away = matches!(way, LinkState::Failed(_));
         let dial = match way {
-            Way::Dialling => false,
-            Way::Up(link) => link.is_closed(),
-            Way::New | Way::Failed(_) => true,
+            LinkState::Dialling => false,
+            LinkState::Up(link) => link.is_closed(),
+            LinkState::New | LinkState::Failed(_) => true,
         };
         if dial {
-            *way = Way::Dialling;
+            *way = LinkState::Dialling;
         }
         dial
     });
@@ -114,17 +115,17 @@ async fn link(
                 Err(why) if !was_away => tracing::warn!(%address, %why, "a member is away"),
                 Ok(_) | Err(_) => {}
             }
-            way.send_replace(dialled.map_or_else(Way::Failed, Way::Up));
+            way.send_replace(dialled.map_or_else(LinkState::Failed, LinkState::Up));
         });
     }
     let settled = watched
-        .wait_for(|way| !matches!(way, Way::Dialling))
+        .wait_for(|way| !matches!(way, LinkState::Dialling))
         .await
         .map_err(|_| "the member shuts down".to_owned())?;
     match &*settled {
-        Way::Up(link) => Ok(link.clone()),
-        Way::Failed(why) => Err(why.clone()),
-        Way::New | Way::Dialling => Err("no link yet".into()),
+        LinkState::Up(link) => Ok(link.clone()),
+        LinkState::Failed(why) => Err(why.clone()),
+        LinkState::New | LinkState::Dialling => Err("no link yet".into()),
     }
 }
 

@@ -1,4 +1,4 @@
-//! The messages between catalogue members (`Letter`) and their replies.
+//! The messages between catalogue members and their replies.
 //!
 //! Both are encoded like the log store's records: a version, then postcard. A message in a newer
 //! format is refused with an error that names the version. Messages travel in frames of kind
@@ -12,9 +12,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft::{DiskId, MemberId, MemberNode, TypeConfig};
 
+#[doc(hidden)]
+pub use self::Message as Letter;
+
 /// A message from one member to another.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Letter {
+pub struct Message {
     /// The sender's id.
     pub from: MemberId,
     /// The sender's current address and disk.

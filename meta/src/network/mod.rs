@@ -1,15 +1,15 @@
 //! The network layer of Raft: messages between catalogue members.
 //!
-//! * [`letter`]: the messages and their replies.
-//! * [`post`]: tracks the current address of each member, by id and disk, and sends messages.
+//! * [`message`]: the messages and their replies.
+//! * [`transport`]: tracks the current address of each member, by id and disk, and sends messages.
 //! * [`links`]: the QUIC transport, with certificates of catalogue members at both ends.
 //!
-//! The transport is the trait [`Wire`], so that a simulation can lose, delay and duplicate
+//! The bytes travel over the trait [`Wire`], so that a simulation can lose, delay and duplicate
 //! messages.
 
-pub mod letter;
 pub mod links;
-pub mod post;
+pub mod message;
+pub mod transport;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -28,17 +28,23 @@ use openraft::{Snapshot, Vote};
 use tokio::time::sleep;
 
 use crate::limits::{MEMBER_RETRY, SNAPSHOT_PIECE_BYTES};
-use crate::network::letter::{Content, Piece, Reply};
-use crate::network::post::{Post, PostError};
+use crate::network::message::{Content, Piece, Reply};
+use crate::network::transport::{Transport, TransportError};
 use crate::raft::{MemberId, MemberNode, TypeConfig};
+
+#[doc(hidden)]
+pub use self::message as letter;
+
+#[doc(hidden)]
+pub use self::transport as post;
 
 /// The future of an encoded reply, or of a one-line reason why there is none.
 pub type Sent = Pin<Box<dyn Future<Output = Result<Vec<u8>, String>> + Send>>;
 
 /// A transport for encoded messages to other members.
 pub trait Wire: Debug + Send + Sync + 'static {
-    /// Sends the encoded message `letter` to `address`, and waits at most `within` for the reply.
-    fn send(&self, address: &str, letter: Vec<u8>, within: Duration) -> Sent;
+    /// Sends the encoded `message` to `address`, and waits at most `within` for the reply.
+    fn send(&self, address: &str, message: Vec<u8>, within: Duration) -> Sent;
 
     /// The expiry times of the certificates that this transport has seen.
     fn cert_ends(&self) -> CertEnds {
@@ -70,12 +76,12 @@ type SnapshotError = StreamingError<TypeConfig, Fatal<MemberId>>;
 
 /// Makes a [`Peer`] for each other member.
 #[derive(Debug, Clone)]
-pub struct Peers(pub Post);
+pub struct Peers(pub Transport);
 
 /// Another member, as Raft talks to it.
 #[derive(Debug, Clone)]
 pub struct Peer {
-    post: Post,
+    transport: Transport,
     member: MemberId,
     node: MemberNode,
 }
@@ -85,7 +91,7 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
 
     async fn new_client(&mut self, member: MemberId, node: &MemberNode) -> Peer {
         Peer {
-            post: self.0.clone(),
+            transport: self.0.clone(),
             member,
             node: node.clone(),
         }
@@ -93,16 +99,16 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
 }
 
 impl Peer {
-    async fn send(&self, content: Content, within: Duration) -> Result<Reply, PostError> {
-        self.post
+    async fn send(&self, content: Content, within: Duration) -> Result<Reply, TransportError> {
+        self.transport
             .send(self.member, &self.node, content, within)
             .await
     }
 
     /// The error for a reply that does not match the request.
-    fn odd(&self) -> PostError {
+    fn odd(&self) -> TransportError {
         let member = self.member;
-        PostError::Odd { member }
+        TransportError::Odd { member }
     }
 
     async fn send_snapshot(
@@ -150,7 +156,7 @@ impl RaftNetwork<TypeConfig> for Peer {
             Ok(Reply::Appended(response)) => Ok(response),
             Ok(_) => Err(failed(self.odd()).await.into()),
             // Raft will retry with half as many entries.
-            Err(PostError::TooLarge { .. } | PostError::Silent { .. }) if entries > 1 => {
+            Err(TransportError::TooLarge { .. } | TransportError::Silent { .. }) if entries > 1 => {
                 Err(PayloadTooLarge::new_entries_hint(entries / 2).into())
             }
             Err(error) => Err(failed(error).await.into()),
@@ -185,7 +191,7 @@ impl RaftNetwork<TypeConfig> for Peer {
 }
 
 /// Converts an error after a pause, because Raft itself retries without one.
-async fn failed(error: PostError) -> NetworkError {
+async fn failed(error: TransportError) -> NetworkError {
     sleep(MEMBER_RETRY).await;
     NetworkError::new(&error)
 }

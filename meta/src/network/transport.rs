@@ -8,13 +8,16 @@ use tokio::sync::watch;
 
 use crate::limits::LETTER_BYTES_MAX;
 use crate::log_store::format::{self, FormatError};
-use crate::network::letter::{Content, Letter, Reply};
+use crate::network::message::{Content, Message, Reply};
 use crate::network::{CertEnds, Wire};
 use crate::raft::{MemberId, MemberNode};
 
+#[doc(hidden)]
+pub use self::TransportError as PostError;
+
 /// Why a message got no usable reply.
 #[derive(Debug, thiserror::Error)]
-pub enum PostError {
+pub enum TransportError {
     /// The member did not answer.
     #[error("catalogue member {member} at {address}: {why}")]
     Silent {
@@ -38,7 +41,7 @@ pub enum PostError {
         member: MemberId,
     },
     /// The message does not fit in a frame.
-    #[error("a letter of {bytes} B is too large")]
+    #[error("a message of {bytes} B is too large")]
     TooLarge {
         /// The size of the encoded message.
         bytes: usize,
@@ -48,9 +51,12 @@ pub enum PostError {
     Format(#[from] FormatError),
 }
 
+#[doc(hidden)]
+pub use self::Transport as Post;
+
 /// Sends this member's messages to the other members. Clones share their state.
 #[derive(Debug, Clone)]
-pub struct Post(Arc<Inner>);
+pub struct Transport(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
@@ -64,7 +70,7 @@ struct Inner {
     dismissed: watch::Sender<bool>,
 }
 
-impl Post {
+impl Transport {
     /// Creates the sender for member `me`, which others reach at `node`.
     pub fn new(me: MemberId, node: MemberNode, wire: Box<dyn Wire>) -> Self {
         Self(Arc::new(Inner {
@@ -105,15 +111,15 @@ impl Post {
     /// Sends a message to the member's latest known address, and waits for the reply.
     ///
     /// # Errors
-    /// [`PostError`] if no reply arrives `within` the time, the reply is unusable or from another
-    /// disk, or the message is too large.
+    /// [`TransportError`] if no reply arrives `within` the time, the reply is unusable or from
+    /// another disk, or the message is too large.
     pub async fn send(
         &self,
         to: MemberId,
         node: &MemberNode,
         content: Content,
         within: Duration,
-    ) -> Result<Reply, PostError> {
+    ) -> Result<Reply, TransportError> {
         let (address, disk) = (self.address_of(to, node), node.disk);
         self.send_at(to, MemberNode { address, disk }, content, within)
             .await
@@ -129,31 +135,31 @@ impl Post {
         MemberNode { address, disk }: MemberNode,
         content: Content,
         within: Duration,
-    ) -> Result<Reply, PostError> {
-        let letter = Letter {
+    ) -> Result<Reply, TransportError> {
+        let message = Message {
             from: self.0.me,
             sender: self.0.node.clone(),
             to,
             disk,
             content,
         };
-        let letter = format::encode("a letter", &letter)?;
-        if letter.len() > LETTER_BYTES_MAX {
-            let bytes = letter.len();
-            return Err(PostError::TooLarge { bytes });
+        let message = format::encode("a message", &message)?;
+        if message.len() > LETTER_BYTES_MAX {
+            let bytes = message.len();
+            return Err(TransportError::TooLarge { bytes });
         }
-        let reply = self.0.wire.send(&address, letter, within).await;
-        let reply = reply.map_err(|why| PostError::Silent {
+        let reply = self.0.wire.send(&address, message, within).await;
+        let reply = reply.map_err(|why| TransportError::Silent {
             member: to,
             address,
             why,
         })?;
         match format::decode("a reply", &reply)? {
-            Reply::NotMe => Err(PostError::OtherDisk { member: to }),
-            Reply::Stopped(_) | Reply::Gap => Err(PostError::Odd { member: to }),
+            Reply::NotMe => Err(TransportError::OtherDisk { member: to }),
+            Reply::Stopped(_) | Reply::Gap => Err(TransportError::Odd { member: to }),
             Reply::Removed => {
                 self.leave();
-                Err(PostError::Odd { member: to })
+                Err(TransportError::Odd { member: to })
             }
             reply => Ok(reply),
         }

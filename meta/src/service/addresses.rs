@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::limits::{ADDRESS_INTERVAL, PING_WAIT};
-use crate::network::letter::Content;
+use crate::network::message::Content;
 use crate::raft::{MemberId, MemberNode};
 use crate::service::member::{Declined, Member};
 
@@ -22,7 +22,7 @@ impl Member {
             let stored = self.membership();
             for (id, node) in stored.nodes() {
                 if before.get_node(id).is_some_and(|known| known != node) {
-                    self.post.learn(*id, node);
+                    self.transport.learn(*id, node);
                 }
             }
             if self.leads() {
@@ -39,38 +39,38 @@ impl Member {
 
     /// Whether this member's store has another address of it than the one that it is at.
     pub(super) fn has_moved(&self) -> bool {
-        let (id, me) = self.post.me();
+        let (id, me) = self.transport.me();
         let membership = self.membership();
         let stored = membership.get_node(&id);
         stored.is_some_and(|stored| stored.disk == me.disk && stored.address != me.address)
     }
 
-    /// Every letter carries its sender's address. Only the member that it is meant for reads it,
+    /// Every message carries its sender's address. Only the member that it is meant for reads it,
     /// so each seed gets one for each member.
     async fn announce(&self, stored: &Membership<MemberId, MemberNode>, seeds: &[HostPort]) {
-        let mut letters = JoinSet::new();
+        let mut messages = JoinSet::new();
         for (&id, node) in stored.nodes().filter(|(id, _)| **id != self.id) {
             let seeds = seeds.iter().map(ToString::to_string);
-            for address in seeds.chain([self.post.address_of(id, node)]) {
-                let (post, disk) = (self.post.clone(), node.disk);
-                letters.spawn(async move {
+            for address in seeds.chain([self.transport.address_of(id, node)]) {
+                let (transport, disk) = (self.transport.clone(), node.disk);
+                messages.spawn(async move {
                     let at = MemberNode { address, disk };
                     // Those that do not answer are written to again.
-                    let _ = post.send_at(id, at, Content::Ping, PING_WAIT).await;
+                    let _ = transport.send_at(id, at, Content::Ping, PING_WAIT).await;
                 });
             }
         }
-        letters.join_all().await;
+        messages.join_all().await;
     }
 
-    /// Stores the addresses at which members answer, where they are new. Letters name the disk that
-    /// they are for, so a wrong address cannot give anybody a second vote.
+    /// Stores the addresses at which members answer, where they are new. Messages name the disk
+    /// that they are for, so a wrong address cannot give anybody a second vote.
     async fn store_addresses(&self) -> Result<(), Declined> {
         let _one = self.changing.lock().await;
         let mut moved = BTreeMap::new();
         for (&id, node) in self.membership().nodes() {
-            let (address, disk) = (self.post.address_of(id, node), node.disk);
-            if address != node.address && self.post.ping(id, node, PING_WAIT).await {
+            let (address, disk) = (self.transport.address_of(id, node), node.disk);
+            if address != node.address && self.transport.ping(id, node, PING_WAIT).await {
                 moved.insert(id, MemberNode { address, disk });
             }
         }

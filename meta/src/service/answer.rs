@@ -488,7 +488,7 @@ impl Member {
     /// tables, those that the principal may read.
     fn status(&self, peer: &Principal) -> Answer {
         let waiting = self.memories().waiting();
-        let certs = self.post.cert_ends();
+        let certs = self.transport.cert_ends();
         let (leases, now) = self.leases();
         let status = self.view.read(|state| {
             let node_status = |node: &NodeRecord| {

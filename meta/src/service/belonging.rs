@@ -27,7 +27,7 @@ impl Member {
             return Ok(true);
         }
         if init {
-            let members = BTreeMap::from([(self.id, self.post.me().1.clone())]);
+            let members = BTreeMap::from([(self.id, self.transport.me().1.clone())]);
             let initialised = self.raft.initialize(members).await;
             initialised.map_err(|error| error.to_string())?;
         }
@@ -133,7 +133,7 @@ impl Member {
     /// use, with the reason.
     pub(super) async fn ask_in(&self, endpoint: &Endpoint, seeds: Vec<HostPort>) -> String {
         let catalogue = CatalogueLink::new(endpoint.clone(), seeds);
-        let (member, node) = self.post.me();
+        let (member, node) = self.transport.me();
         let mut said = String::new();
         loop {
             let join = CatalogueRequest::Join {

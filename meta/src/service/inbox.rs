@@ -1,4 +1,4 @@
-//! Letters of other members, handed to this one's Raft if they are meant for its disk.
+//! Messages of other members, handed to this one's Raft if they are meant for its disk.
 
 use std::fmt::Display;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,14 +9,14 @@ use tokio::time::timeout;
 use crate::elections::Elections;
 use crate::limits::{ROUND_WAIT, SNAPSHOT_BYTES_MAX};
 use crate::log_store::format::{self, FormatError};
-use crate::network::letter::{Content, Letter, Piece, Reply};
-use crate::network::post::Post;
+use crate::network::message::{Content, Message, Piece, Reply};
+use crate::network::transport::Transport;
 use crate::raft::{MemberId, MemberNode, Raft};
 
-/// Reads letters. A snapshot's parts gather here, by bytes received (I-12).
+/// Reads messages. A snapshot's parts gather here, by bytes received (I-12).
 pub struct Inbox {
     raft: Raft,
-    post: Post,
+    transport: Transport,
     elections: Arc<Elections>,
     coming: Mutex<Option<Coming>>,
 }
@@ -31,39 +31,39 @@ struct Coming {
 impl Inbox {
     /// The inbox of the member whose these are.
     #[must_use]
-    pub fn new(raft: Raft, post: Post, elections: Arc<Elections>) -> Self {
+    pub fn new(raft: Raft, transport: Transport, elections: Arc<Elections>) -> Self {
         Self {
             raft,
-            post,
+            transport,
             elections,
             coming: Mutex::default(),
         }
     }
 
-    /// Answers a letter.
+    /// Answers a message.
     ///
     /// # Errors
-    /// [`FormatError`]: the bytes are no letter of this release.
-    pub async fn receive(&self, letter: &[u8]) -> Result<Vec<u8>, FormatError> {
-        let letter: Letter = format::decode("a letter", letter)?;
-        let reply = self.reply(letter).await;
+    /// [`FormatError`]: the bytes are no message of this release.
+    pub async fn receive(&self, message: &[u8]) -> Result<Vec<u8>, FormatError> {
+        let message: Message = format::decode("a message", message)?;
+        let reply = self.reply(message).await;
         format::encode("a reply", &reply)
     }
 
-    async fn reply(&self, letter: Letter) -> Reply {
-        let (me, node) = self.post.me();
-        if (letter.to, letter.disk) != (me, node.disk) {
+    async fn reply(&self, message: Message) -> Reply {
+        let (me, node) = self.transport.me();
+        if (message.to, message.disk) != (me, node.disk) {
             return Reply::NotMe;
         }
-        self.post.learn(letter.from, &letter.sender);
+        self.transport.learn(message.from, &message.sender);
         let asks = matches!(
-            letter.content,
+            message.content,
             Content::Vote(_) | Content::Election(_) | Content::Ping
         );
-        if asks && self.was_removed(letter.from, &letter.sender).await {
+        if asks && self.was_removed(message.from, &message.sender).await {
             return Reply::Removed;
         }
-        match letter.content {
+        match message.content {
             // Heartbeats are answered: a full disk is no reason to stand against a leader.
             Content::Append(rpc) if !rpc.entries.is_empty() && !self.elections.has_room() => {
                 Reply::Stopped("its disk is full".into())
@@ -83,7 +83,7 @@ impl Inbox {
             Content::Snapshot(piece) => self.take_piece(piece).await,
             Content::Ping => Reply::Received,
             Content::Removed => {
-                self.post.leave();
+                self.transport.leave();
                 Reply::Received
             }
         }

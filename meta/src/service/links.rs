@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mneme_net::{Endpoint, Link, Party, Place, Places, Request, Role};
+use mneme_net::{Endpoint, FairPermit, FairSemaphore, Link, Party, Request, Role};
 use mneme_proto::codec;
 use mneme_proto::control::CatalogueRequest;
 use mneme_proto::frame::FrameKind;
@@ -19,8 +19,8 @@ use crate::service::member::Member;
 pub(super) async fn serve(member: Arc<Member>, endpoint: Endpoint) {
     let mut links = JoinSet::new();
     let (servers, clients) = (
-        Places::new(SERVER_LINKS_MAX, 0),
-        Places::new(CLIENT_LINKS_MAX, 0),
+        FairSemaphore::new(SERVER_LINKS_MAX, 0),
+        FairSemaphore::new(CLIENT_LINKS_MAX, 0),
     );
     loop {
         tokio::select! {
@@ -48,7 +48,7 @@ pub(super) async fn serve(member: Arc<Member>, endpoint: Endpoint) {
 }
 
 /// The number of requests under way is bounded by the link's streams.
-async fn serve_link(member: Arc<Member>, link: Link, _place: Place) {
+async fn serve_link(member: Arc<Member>, link: Link, _place: FairPermit) {
     let mut requests = JoinSet::new();
     loop {
         tokio::select! {
@@ -69,7 +69,7 @@ async fn serve_request(member: Arc<Member>, mut request: Request) {
     let body = body.into_contiguous();
     let asked = match kind {
         FrameKind::Member if request.peer().role == Role::Catalogue => {
-            return serve_letter(&member, request, &body).await;
+            return serve_message(&member, request, &body).await;
         }
         FrameKind::Control => {
             codec::decode::<CatalogueRequest>(&body).map_err(|error| error.to_string())
@@ -95,9 +95,9 @@ async fn serve_request(member: Arc<Member>, mut request: Request) {
     send(request, within_limit(response)).await;
 }
 
-/// Raft's letters are answered whether or not their writer still waits.
-async fn serve_letter(member: &Member, request: Request, letter: &[u8]) {
-    let sent = match member.receive(letter).await {
+/// Raft's messages are answered whether or not their writer still waits.
+async fn serve_message(member: &Member, request: Request, message: &[u8]) {
+    let sent = match member.receive(message).await {
         Ok(reply) => request.answer(FrameKind::Member, vec![reply.into()]).await,
         Err(error) => {
             let why = error.to_string();
@@ -105,7 +105,7 @@ async fn serve_letter(member: &Member, request: Request, letter: &[u8]) {
         }
     };
     if let Err(error) = sent {
-        tracing::debug!(%error, "a member did not take the reply to its letter");
+        tracing::debug!(%error, "a member did not take the reply to its message");
     }
 }
 

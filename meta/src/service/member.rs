@@ -18,7 +18,7 @@ use crate::log_store::LogStore;
 use crate::log_store::database::CatalogueStore;
 use crate::log_store::format::FormatError;
 use crate::metrics::{Gauges, Metrics};
-use crate::network::post::Post;
+use crate::network::transport::Transport;
 use crate::network::{Peers, Wire};
 use crate::raft::{DiskId, MemberId, MemberNode, Raft};
 use crate::service::clock::Clock;
@@ -53,7 +53,7 @@ pub struct Member {
     pub(super) id: MemberId,
     pub(super) raft: Raft,
     pub(super) view: StateView,
-    pub(super) post: Post,
+    pub(super) transport: Transport,
     pub(super) metrics: Metrics,
     pub(super) maps: SharedMaps,
     /// One change of members at a time.
@@ -99,7 +99,7 @@ impl From<Refusal> for Declined {
 }
 
 impl Member {
-    /// Starts a member over its disk. It answers letters from now on, and requests.
+    /// Starts a member over its disk. It answers messages from now on, and requests.
     ///
     /// # Errors
     /// A line: its disk cannot be used.
@@ -108,25 +108,25 @@ impl Member {
             address: setup.address,
             disk: setup.store.disk(),
         };
-        let post = Post::new(setup.id, node, wire);
+        let transport = Transport::new(setup.id, node, wire);
         let machine = StateMachine::open(setup.store.clone()).map_err(|e| e.to_string())?;
         let view = machine.view();
-        let (peers, log) = (Peers(post.clone()), LogStore::new(setup.store.clone()));
+        let (peers, log) = (Peers(transport.clone()), LogStore::new(setup.store.clone()));
         log.resign(setup.id).map_err(|e| e.to_string())?;
         let raft = Raft::new(setup.id, setup.config, peers, log.clone(), machine)
             .await
             .map_err(|e| e.to_string())?;
-        let elections = Elections::start(raft.clone(), log, post.clone());
+        let elections = Elections::start(raft.clone(), log, transport.clone());
         let leases = Mutex::new(Leases::new(setup.clock.now()));
         let member = Arc::new(Self {
             id: setup.id,
-            inbox: Inbox::new(raft.clone(), post.clone(), elections.clone()),
+            inbox: Inbox::new(raft.clone(), transport.clone(), elections.clone()),
             elections,
             store: setup.store,
             rounds: Rounds::new(raft.clone()),
             leads: follow_lead(&raft),
             view,
-            post,
+            transport,
             metrics: Metrics::default(),
             maps: SharedMaps::default(),
             changing: tokio::sync::Mutex::default(),
@@ -144,18 +144,18 @@ impl Member {
         Ok(member)
     }
 
-    /// Answers a letter of another member.
+    /// Answers a message of another member.
     ///
     /// # Errors
-    /// [`FormatError`]: the bytes are no letter of this release.
-    pub async fn receive(&self, letter: &[u8]) -> Result<Vec<u8>, FormatError> {
-        self.inbox.receive(letter).await
+    /// [`FormatError`]: the bytes are no message of this release.
+    pub async fn receive(&self, message: &[u8]) -> Result<Vec<u8>, FormatError> {
+        self.inbox.receive(message).await
     }
 
     /// The identity of its disk.
     #[must_use]
     pub fn disk(&self) -> DiskId {
-        self.post.me().1.disk
+        self.transport.me().1.disk
     }
 
     /// The state as this member has applied it.
@@ -250,7 +250,7 @@ impl Member {
     fn address(&self, member: MemberId) -> Option<String> {
         let membership = self.raft.metrics().borrow().membership_config.clone();
         let node = membership.membership().get_node(&member)?;
-        Some(self.post.address_of(member, node))
+        Some(self.transport.address_of(member, node))
     }
 
     /// The leader as this member knows it: id and address.
@@ -264,7 +264,7 @@ impl Member {
         let membership = self.raft.metrics().borrow().membership_config.clone();
         let nodes = membership.membership().nodes();
         nodes
-            .map(|(id, node)| (*id, self.post.address_of(*id, node)))
+            .map(|(id, node)| (*id, self.transport.address_of(*id, node)))
             .collect()
     }
 
@@ -331,7 +331,7 @@ impl Member {
 /// Has the disk of a member that is taken out remember it, before anybody else hears: started
 /// again, it must not come back by itself.
 fn retire(member: &Arc<Member>) {
-    let (mut dismissed, member) = (member.post.dismissed(), Arc::downgrade(member));
+    let (mut dismissed, member) = (member.transport.dismissed(), Arc::downgrade(member));
     tokio::spawn(async move {
         if dismissed.wait_for(|dismissed| *dismissed).await.is_err() {
             return;

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::limits::{CATCH_UP_WAIT, LEAVE_PAUSE, OFFER_KEPT, PING_WAIT, TEND_INTERVAL, VOTES_MAX};
-use crate::network::letter::Content;
+use crate::network::message::Content;
 use crate::raft::{MemberId, MemberNode};
 use crate::service::member::{Declined, Member, stopped};
 
@@ -107,10 +107,10 @@ impl Member {
             let list = member.member_list(true).await;
             if leaves {
                 // Its answer first: asked again, others would say that it is none.
-                let post = member.post.clone();
+                let transport = member.transport.clone();
                 tokio::spawn(async move {
                     sleep(LEAVE_PAUSE).await;
-                    post.leave();
+                    transport.leave();
                 });
             }
             list
@@ -123,7 +123,7 @@ impl Member {
 
     async fn join(&self, id: MemberId, node: MemberNode) -> Result<(), Declined> {
         match self.membership().get_node(&id) {
-            Some(known) if known.disk == node.disk => self.post.learn(id, &node),
+            Some(known) if known.disk == node.disk => self.transport.learn(id, &node),
             Some(_) => {
                 let mut offers = self.offers.lock().unwrap_or_else(PoisonError::into_inner);
                 offers.insert(id, (node, Instant::now()));
@@ -145,7 +145,7 @@ impl Member {
             Some(new) if known.as_ref().is_some_and(|old| old.disk == new.disk) => {}
             Some(new) => {
                 if let Some(old) = known {
-                    if self.post.ping(id, &old, PING_WAIT).await {
+                    if self.transport.ping(id, &old, PING_WAIT).await {
                         let why = "it answers, on the disk that it had: end that process first, or \
                                    give the new one another number";
                         return Err(refusal(id, why.into()));
@@ -172,7 +172,7 @@ impl Member {
             return Ok(());
         }
         // One that does not hear it is told when it asks for votes.
-        let told = self.post.send(id, &node, Content::Removed, PING_WAIT);
+        let told = self.transport.send(id, &node, Content::Removed, PING_WAIT);
         let _ = told.await;
         self.give_votes().await
     }
@@ -186,7 +186,7 @@ impl Member {
             .nodes()
             .map(|(id, node)| MemberStatus {
                 member: *id,
-                address: self.post.address_of(*id, node),
+                address: self.transport.address_of(*id, node),
                 role: match voters.contains(id) {
                     true if *id == self.id && leads => MemberRole::Leader,
                     true => MemberRole::Voter,
@@ -237,7 +237,7 @@ impl Member {
 
     /// Takes a new disk in, without a vote, and waits until it has caught up.
     async fn admit(&self, id: MemberId, node: MemberNode) -> Result<(), Declined> {
-        self.post.learn(id, &node);
+        self.transport.learn(id, &node);
         let added = self.raft.add_learner(id, node, true);
         match timeout(CATCH_UP_WAIT, added).await {
             Ok(added) => added.map(|_| ()).map_err(refused),
@@ -290,8 +290,8 @@ impl Member {
     async fn answering(&self, membership: &Membership<MemberId, MemberNode>) -> BTreeSet<MemberId> {
         let mut asked = JoinSet::new();
         for (id, node) in membership.nodes() {
-            let (post, id, node) = (self.post.clone(), *id, node.clone());
-            asked.spawn(async move { post.ping(id, &node, PING_WAIT).await.then_some(id) });
+            let (transport, id, node) = (self.transport.clone(), *id, node.clone());
+            asked.spawn(async move { transport.ping(id, &node, PING_WAIT).await.then_some(id) });
         }
         asked.join_all().await.into_iter().flatten().collect()
     }

@@ -242,8 +242,8 @@ impl Catalogue {
 
     /// Tells this member where another is now, if not where it was when it joined.
     pub fn meet(&self, other: &Self) {
-        let (id, node) = other.member.post.me();
-        self.member.post.learn(id, node);
+        let (id, node) = other.member.transport.me();
+        self.member.transport.learn(id, node);
     }
 
     /// What answers requests, to be asked within this process.

@@ -67,14 +67,14 @@ struct Inner {
     /// The highest term (number of rebuilds) seen for a cluster's catalogue. Members with a lower
     /// term are ignored, because they have missed everything since the rebuild.
     newest: Mutex<Option<(ClusterId, u64)>>,
-    link: Mutex<Option<Reached>>,
-    dialling: SingleFlight<Result<(), Unreached>>,
+    link: Mutex<Option<MemberLink>>,
+    dialling: SingleFlight<Result<(), DialError>>,
     route: Mutex<Route>,
 }
 
 /// An open link to a catalogue member.
 #[derive(Debug)]
-struct Reached {
+struct MemberLink {
     link: Link,
     /// Set if the member may belong to the wrong cluster. After this time the seeds are dialled
     /// again, unless a cluster has been bound meanwhile.
@@ -164,7 +164,7 @@ impl CatalogueLink {
         let mut last = String::from("the deadline passed");
         while Instant::now() < deadline {
             let tried = self.try_once(number, body.clone(), deadline).await;
-            let lost = matches!(tried, Err(Try::Net(_) | Try::Member(_)));
+            let lost = matches!(tried, Err(AttemptError::Net(_) | AttemptError::Member(_)));
             match tried {
                 Ok(CatalogueResponse::NotLeader { leader: Some(_) }) => {
                     // The leader is known, so reset the backoff.
@@ -179,14 +179,15 @@ impl CatalogueLink {
                 }
                 Ok(CatalogueResponse::Refused(refusal)) => return Err(refusal.into()),
                 Ok(answer) => return Ok(answer),
-                Err(Try::Net(error)) if error.is_rejection() => {
+                Err(AttemptError::Net(error)) if error.is_rejection() => {
                     return Err(CatalogueError::Rejected(error));
                 }
                 // Keep the previous error, which says more than "deadline exceeded".
-                Err(Try::Net(NetError::Deadline { .. })) if Instant::now() >= deadline => {}
-                Err(Try::Net(error)) => last = error.to_string(),
-                Err(Try::Member(why)) => last = why,
-                Err(Try::Codec(error)) => return Err(error.into()),
+                Err(AttemptError::Net(NetError::Deadline { .. })) if Instant::now() >= deadline => {
+                }
+                Err(AttemptError::Net(error)) => last = error.to_string(),
+                Err(AttemptError::Member(why)) => last = why,
+                Err(AttemptError::Codec(error)) => return Err(error.into()),
             }
             let now = Instant::now();
             let turn = match pace {
@@ -212,7 +213,7 @@ impl CatalogueLink {
         number: u64,
         body: Bytes,
         deadline: Instant,
-    ) -> Result<CatalogueResponse, Try> {
+    ) -> Result<CatalogueResponse, AttemptError> {
         let link = self.link(deadline).await?;
         let answer = tokio::select! {
             answer = link.call(FrameKind::Control, number, vec![body], deadline) => answer,
@@ -220,7 +221,7 @@ impl CatalogueLink {
                 // Closing the link also fails the other calls that wait on it.
                 link.close("nothing was heard from it");
                 self.forget(&link);
-                return Err(Try::Member(format!("{} fell silent", link.peer_addr())));
+                return Err(AttemptError::Member(format!("{} fell silent", link.peer_addr())));
             }
         };
         let answer = match answer {
@@ -248,24 +249,24 @@ impl CatalogueLink {
 
     /// Returns the open link, or dials a new one. Concurrent callers share one dial, and each waits
     /// only until its own deadline.
-    async fn link(&self, deadline: Instant) -> Result<Link, Try> {
+    async fn link(&self, deadline: Instant) -> Result<Link, AttemptError> {
         if let Some(link) = self.live() {
             return Ok(link);
         }
         let dial = || {
             let this = self.clone();
-            async move { this.dial().await.map_err(Unreached::from) }
+            async move { this.dial().await.map_err(DialError::from) }
         };
         let (background, asked) = (self.inner.endpoint.background(), Instant::now());
         match self.inner.dialling.join(background, deadline, dial).await {
             Some(Ok(())) => self
                 .live()
-                .ok_or_else(|| Try::Member("it closed the link".into())),
+                .ok_or_else(|| AttemptError::Member("it closed the link".into())),
             Some(Err(unreached)) => Err(unreached.into()),
             None if asked.elapsed() >= CONNECT_SILENCE => {
-                Err(Try::Member(unanswered(self.seeds_text())))
+                Err(AttemptError::Member(unanswered(self.seeds_text())))
             }
-            None => Err(Try::Net(NetError::Deadline {
+            None => Err(AttemptError::Net(NetError::Deadline {
                 waiting_for: "a connection to the catalogue",
             })),
         }
@@ -274,14 +275,15 @@ impl CatalogueLink {
     fn live(&self) -> Option<Link> {
         let current = self.current();
         let doubted = |until: Instant| self.inner.cluster.get().is_none() && until < Instant::now();
-        let live =
-            |reached: &&Reached| !reached.link.is_closed() && !reached.until.is_some_and(doubted);
+        let live = |reached: &&MemberLink| {
+            !reached.link.is_closed() && !reached.until.is_some_and(doubted)
+        };
         let reached = current.as_ref().filter(live);
         reached.map(|reached| reached.link.clone())
     }
 
     /// Connects to the leader if it is known and answers, otherwise to any member.
-    async fn dial(&self) -> Result<(), Try> {
+    async fn dial(&self) -> Result<(), AttemptError> {
         let candidates = self.route().candidates();
         let dial_by = Instant::now() + CATALOGUE_DIAL;
         let mut dialling = JoinSet::new();
@@ -294,10 +296,10 @@ impl CatalogueLink {
                 greet(&endpoint, &target, dial_by).await
             });
         }
-        let mut fault = Try::Member("no time was left to dial".into());
+        let mut fault = AttemptError::Member("no time was left to dial".into());
         let (mut doubted, mut until) = (None, None);
         while let Some(greeted) = next_until(&mut dialling, until).await {
-            let greeted = greeted.unwrap_or_else(|e| Err(Try::Member(e.to_string())));
+            let greeted = greeted.unwrap_or_else(|e| Err(AttemptError::Member(e.to_string())));
             match greeted.and_then(|greeted| self.known(greeted)) {
                 // A second new catalogue is no more credible than the first.
                 Ok((_, hello)) if hello.young && doubted.is_some() => {}
@@ -326,7 +328,7 @@ impl CatalogueLink {
 
     fn reached(&self, (link, hello): (Link, Hello), until: Option<Instant>) {
         self.route().reached(&hello.members);
-        *self.current() = Some(Reached { link, until });
+        *self.current() = Some(MemberLink { link, until });
     }
 
     /// Whether to wait for the other seeds before trusting this member. A member that lost its disk
@@ -343,7 +345,7 @@ impl CatalogueLink {
     ///
     /// A catalogue that has never had a table (`young`) does not bind the link: it may still be
     /// rebuilt, and then takes the id of the lost cluster.
-    fn known(&self, (link, hello): (Link, Hello)) -> Result<(Link, Hello), Try> {
+    fn known(&self, (link, hello): (Link, Hello)) -> Result<(Link, Hello), AttemptError> {
         let cluster = match self.inner.cluster.get() {
             None if hello.young => hello.cluster,
             _ => *self.inner.cluster.get_or_init(|| hello.cluster),
@@ -357,7 +359,7 @@ impl CatalogueLink {
             if known.is_some_and(|term| hello.term < term) {
                 link.close("the catalogue was rebuilt since");
                 let why = "is of the catalogue that was lost and rebuilt: end it";
-                return Err(Try::Member(format!("{at} {why}")));
+                return Err(AttemptError::Member(format!("{at} {why}")));
             }
             // A new cluster that is not bound must not replace the term known for another one.
             if known.is_some() || newest.is_none() || self.inner.cluster.get().is_some() {
@@ -374,7 +376,7 @@ impl CatalogueLink {
             format!("{at} belongs to another cluster: it is not asked")
         };
         link.close("it belongs to another cluster");
-        Err(Try::Member(why))
+        Err(AttemptError::Member(why))
     }
 
     /// Resolves when the member stops answering although its link looks open: it was killed,
@@ -413,7 +415,7 @@ impl CatalogueLink {
         }
     }
 
-    fn current(&self) -> MutexGuard<'_, Option<Reached>> {
+    fn current(&self) -> MutexGuard<'_, Option<MemberLink>> {
         let link = self.inner.link.lock();
         link.unwrap_or_else(PoisonError::into_inner)
     }
@@ -437,14 +439,14 @@ enum Pace {
 }
 
 /// Why one attempt failed.
-enum Try {
+enum AttemptError {
     Net(NetError),
     Codec(CodecError),
     /// This member is unusable; another one may work.
     Member(String),
 }
 
-impl Try {
+impl AttemptError {
     fn is_rejection(&self) -> bool {
         matches!(self, Self::Net(error) if error.is_rejection())
     }
@@ -452,7 +454,7 @@ impl Try {
 
 /// Why a dial failed, in a form that can be cloned for every waiting caller.
 #[derive(Debug, Clone)]
-enum Unreached {
+enum DialError {
     Handshake {
         addr: SocketAddr,
         why: HandshakeFault,
@@ -462,30 +464,30 @@ enum Unreached {
     Other(String),
 }
 
-impl From<Try> for Unreached {
-    fn from(failed: Try) -> Self {
+impl From<AttemptError> for DialError {
+    fn from(failed: AttemptError) -> Self {
         match failed {
-            Try::Net(NetError::Handshake { addr, why }) => Self::Handshake { addr, why },
-            Try::Net(NetError::Frame(error)) => Self::Frame(error),
-            Try::Net(error) => Self::Other(error.to_string()),
-            Try::Codec(error) => Self::Codec(error),
-            Try::Member(why) => Self::Other(why),
+            AttemptError::Net(NetError::Handshake { addr, why }) => Self::Handshake { addr, why },
+            AttemptError::Net(NetError::Frame(error)) => Self::Frame(error),
+            AttemptError::Net(error) => Self::Other(error.to_string()),
+            AttemptError::Codec(error) => Self::Codec(error),
+            AttemptError::Member(why) => Self::Other(why),
         }
     }
 }
 
-impl From<Unreached> for Try {
-    fn from(unreached: Unreached) -> Self {
+impl From<DialError> for AttemptError {
+    fn from(unreached: DialError) -> Self {
         match unreached {
-            Unreached::Handshake { addr, why } => Self::Net(NetError::Handshake { addr, why }),
-            Unreached::Frame(error) => Self::Net(error.into()),
-            Unreached::Codec(error) => Self::Codec(error),
-            Unreached::Other(why) => Self::Member(why),
+            DialError::Handshake { addr, why } => Self::Net(NetError::Handshake { addr, why }),
+            DialError::Frame(error) => Self::Net(error.into()),
+            DialError::Codec(error) => Self::Codec(error),
+            DialError::Other(why) => Self::Member(why),
         }
     }
 }
 
-impl From<NetError> for Try {
+impl From<NetError> for AttemptError {
     fn from(error: NetError) -> Self {
         Self::Net(error)
     }
@@ -516,7 +518,7 @@ async fn greet(
     endpoint: &Endpoint,
     target: &HostPort,
     deadline: Instant,
-) -> Result<(Link, Hello), Try> {
+) -> Result<(Link, Hello), AttemptError> {
     let link = endpoint.connect_host(target, Role::Catalogue, deadline);
     let link = link.await?;
     let hello = vec![encode_bytes(&CatalogueRequest::Hello)];
@@ -537,20 +539,24 @@ async fn greet(
             };
             Ok((link, hello))
         }
-        CatalogueResponse::Refused(refusal) => Err(Try::Member(format!("{target}: {refusal}"))),
-        _ => Err(Try::Member(format!("{target} does not say who it is"))),
+        CatalogueResponse::Refused(refusal) => {
+            Err(AttemptError::Member(format!("{target}: {refusal}")))
+        }
+        _ => Err(AttemptError::Member(format!(
+            "{target} does not say who it is"
+        ))),
     }
 }
 
-fn read_answer(answer: Answer) -> Result<CatalogueResponse, Try> {
+fn read_answer(answer: Answer) -> Result<CatalogueResponse, AttemptError> {
     let kind = answer.kind;
     let body = answer.body.into_contiguous();
     if kind == FrameKind::Refused {
         return decode::<Refusal>(&body)
             .map(CatalogueResponse::Refused)
-            .map_err(Try::Codec);
+            .map_err(AttemptError::Codec);
     }
-    decode(&body).map_err(Try::Codec)
+    decode(&body).map_err(AttemptError::Codec)
 }
 
 /// A random pause between half and all of `backoff`, so that clients do not retry in step.

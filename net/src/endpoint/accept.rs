@@ -25,8 +25,8 @@ use crate::limits::{
 };
 use crate::link::Link;
 use crate::options::{End, LinkOptions, Transports};
-use crate::places::{Party, Places};
 use crate::resumption::Tickets;
+use crate::semaphore::{FairSemaphore, Party};
 use crate::socket::{Driver, with_driver};
 use crate::steering::{Steering, redirect};
 use crate::tls;
@@ -41,9 +41,9 @@ pub(super) struct Serving {
     guard: Arc<Guard>,
     /// The runtime that runs handshakes.
     runtime: Handle,
-    handshakes: Places,
+    handshakes: FairSemaphore,
     /// The permits that the endpoint's owner takes for links. Here they are only checked.
-    links: Option<Places>,
+    links: Option<FairSemaphore>,
     /// Count of connection attempts, for assigning them to threads round-robin.
     dialers: AtomicUsize,
     pub(super) counts: HandshakeCounts,
@@ -63,7 +63,7 @@ impl Serving {
         identity: &Identity,
         options: &LinkOptions,
         guard: Arc<Guard>,
-        links: Option<Places>,
+        links: Option<FairSemaphore>,
     ) -> Result<Self, CertError> {
         let role = identity.principal().role;
         if !role.may_serve() {
@@ -82,7 +82,7 @@ impl Serving {
             config: RwLock::new(config),
             guard,
             runtime: Handle::current(),
-            handshakes: Places::new(HANDSHAKES_MAX, HANDSHAKES_WAITING_MAX),
+            handshakes: FairSemaphore::new(HANDSHAKES_MAX, HANDSHAKES_WAITING_MAX),
             links,
             dialers: AtomicUsize::new(0),
             counts,
@@ -112,7 +112,7 @@ impl Serving {
     ) {
         while let Some(incoming) = socket.accept().await {
             let addr = incoming.remote_address();
-            let is_full = |links: &Places| !links.has_room(&[Party::at(addr.ip())]);
+            let is_full = |links: &FairSemaphore| !links.has_room(&[Party::at(addr.ip())]);
             if self.links.as_ref().is_some_and(is_full) {
                 self.failed(addr, "its host has as many links as it may");
                 incoming.refuse();

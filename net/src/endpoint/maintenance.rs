@@ -34,13 +34,13 @@ impl Endpoint {
             Ok(_) => {}
             Err(error) => tracing::debug!(%error, "a link was not made anew yet"),
         }
-        self.0.guard.settle(&link);
+        self.0.guard.reschedule(&link);
     }
 }
 
 /// Maintains an endpoint's links until the endpoint is dropped. On a server it also logs warnings
 /// before the endpoint's own certificate expires.
-pub(super) async fn tend(endpoint: Weak<Inner>) {
+pub(super) async fn maintain(endpoint: Weak<Inner>) {
     let mut warnings = Warnings::default();
     while let Some(inner) = endpoint.upgrade() {
         let now = SystemTime::now();

@@ -55,7 +55,7 @@ pub struct Destination<'a> {
 
 /// The layout that all chains of a call have in common.
 #[derive(Clone, Copy, Default)]
-struct Shape<'a> {
+struct ReadLayout<'a> {
     /// Bytes of a slot that land in the staging block.
     staged_bytes: usize,
     row_bytes: usize,
@@ -85,7 +85,7 @@ struct Port {
 
 #[derive(Debug, Default)]
 struct State {
-    pairs: FxHashMap<u64, Posted>,
+    pairs: FxHashMap<u64, PairState>,
     /// Chains in flight on all pairs together.
     chains: usize,
     polled: Vec<Completion>,
@@ -93,7 +93,7 @@ struct State {
 
 /// A pair and its chains, the oldest first.
 #[derive(Debug)]
-struct Posted {
+struct PairState {
     queue: QueuePair,
     chains: VecDeque<Chain>,
 }
@@ -152,7 +152,7 @@ impl Reader {
         let queue = unsafe { QueuePair::new(&port.domain, &spec, port.completions.clone()) }?;
         Ok(queue.then(move |queue| {
             let (id, health, chains) = (queue.id, queue.health.clone(), VecDeque::new());
-            port.state().pairs.insert(id, Posted { queue, chains });
+            port.state().pairs.insert(id, PairState { queue, chains });
             let room = Arc::new(Semaphore::new(spec.depth as usize));
             ReadPair {
                 port,
@@ -189,7 +189,7 @@ impl Reader {
             "a row lies in the destination"
         );
         let direct = landing.and_then(|landing| Some((landing, landing.offset_of(rows)?)));
-        let shape = Shape {
+        let shape = ReadLayout {
             staged_bytes: head_bytes + if direct.is_some() { 0 } else { row_bytes },
             row_bytes,
             direct,
@@ -281,7 +281,7 @@ impl Port {
     /// Destroys a pair, and only then releases the buffers that its chains write to.
     fn end(&self, id: u64, why: &str) {
         let mut state = self.state();
-        let Some(Posted { queue, chains }) = state.pairs.remove(&id) else {
+        let Some(PairState { queue, chains }) = state.pairs.remove(&id) else {
             return;
         };
         state.chains -= chains.len();
@@ -309,14 +309,14 @@ pub struct ReadPair {
 
 impl ReadPair {
     /// The maximum chain length: two chains must fit the send queue, and one must fit a block.
-    fn chain_max(&self, shape: Shape<'_>) -> usize {
+    fn chain_max(&self, shape: ReadLayout<'_>) -> usize {
         let in_queue = self.port.domain.device().depth() as usize / 2;
         let in_block = self.port.large.block_bytes / shape.staged_bytes.max(1);
         in_queue.min(in_block).clamp(1, RDMA_CHAIN_MAX)
     }
 
     /// Waits for room, posts one chain, and waits for its end. `None` if the pair has failed.
-    async fn chain(&self, reads: &[Read], shape: Shape<'_>) -> Option<Block> {
+    async fn chain(&self, reads: &[Read], shape: ReadLayout<'_>) -> Option<Block> {
         let (port, count) = (&*self.port, reads.len() as u32);
         let (blocks, large) = match reads.len() * shape.staged_bytes <= port.small.block_bytes {
             true => (&port.small, None),
@@ -331,7 +331,7 @@ impl ReadPair {
         let block = blocks.take().await;
         let (done, ended) = oneshot::channel();
         let landing = shape.direct.map(|(landing, _)| landing.clone());
-        let mut flight = Flight {
+        let mut flight = ChainGuard {
             ended,
             fence: landing.is_some().then_some(self),
         };
@@ -352,7 +352,7 @@ impl ReadPair {
         (&mut flight.ended).await.ok()
     }
 
-    fn post(&self, reads: &[Read], shape: Shape<'_>, chain: Chain) -> Result<(), String> {
+    fn post(&self, reads: &[Read], shape: ReadLayout<'_>, chain: Chain) -> Result<(), String> {
         let work = |(at, read): (usize, &Read)| {
             let staged = chain
                 .block
@@ -374,7 +374,7 @@ impl ReadPair {
         let mut state = self.port.state();
         let pair = state.pairs.get_mut(&self.id).ok_or("it has ended")?;
         // SAFETY: the pair keeps the chain, and with it block and landing, until it has completed
-        // or the pair is destroyed. The caller's rows are borrowed until then: see `Flight`.
+        // or the pair is destroyed. The caller's rows are borrowed until then: see `ChainGuard`.
         let posted = unsafe { pair.queue.post(reads.iter().enumerate().map(work)) };
         pair.chains.push_back(chain);
         state.chains += 1;
@@ -397,7 +397,7 @@ impl Pair for ReadPair {
 
     async fn probe(&self) -> Result<(), RdmaError> {
         // A READ of no bytes needs no key.
-        let read = self.chain(&[Read::default()], Shape::default()).await;
+        let read = self.chain(&[Read::default()], ReadLayout::default()).await;
         read.map(drop).ok_or_else(|| self.health.error())
     }
 
@@ -413,14 +413,14 @@ impl Drop for ReadPair {
 }
 
 /// A call's wait for one chain.
-struct Flight<'a> {
+struct ChainGuard<'a> {
     ended: oneshot::Receiver<Block>,
-    /// Set if the chain writes to the caller's buffer. Dropping the `Flight` then blocks until the
-    /// chain has completed or this pair is destroyed.
+    /// Set if the chain writes to the caller's buffer. Dropping the `ChainGuard` then blocks until
+    /// the chain has completed or this pair is destroyed.
     fence: Option<&'a ReadPair>,
 }
 
-impl Drop for Flight<'_> {
+impl Drop for ChainGuard<'_> {
     fn drop(&mut self) {
         let Some(pair) = self.fence else {
             return;

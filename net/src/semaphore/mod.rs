@@ -1,6 +1,6 @@
 //! A fair semaphore that bounds the number of handshakes, links or other work.
 //!
-//! Each permit (a *place*) is charged to one or more [parties](Party). A party that is alone may
+//! Each permit is charged to one or more [parties](Party). A party that is alone may
 //! hold nearly all permits, but never so many that none is left for others (I-13).
 
 mod shares;
@@ -37,13 +37,16 @@ impl Party {
     }
 }
 
+#[doc(hidden)]
+pub use self::FairSemaphore as Places;
+
 /// A semaphore whose permits are shared fairly among parties. Clones share the permits.
 #[derive(Debug, Clone)]
-pub struct Places(Arc<Mutex<Inner>>);
+pub struct FairSemaphore(Arc<Mutex<Inner>>);
 
 #[derive(Debug)]
 struct Inner {
-    places: usize,
+    permits: usize,
     shares: Shares<Party>,
     /// The slots of the wait queue, which are shared among parties by the same rule.
     queue: Shares<Party>,
@@ -53,24 +56,27 @@ struct Inner {
 #[derive(Debug)]
 struct Waiting {
     parties: Vec<Party>,
-    turn: oneshot::Sender<Place>,
+    turn: oneshot::Sender<FairPermit>,
 }
+
+#[doc(hidden)]
+pub use self::FairPermit as Place;
 
 /// A permit. Dropping it releases it.
 #[derive(Debug)]
-pub struct Place {
-    of: Places,
+pub struct FairPermit {
+    of: FairSemaphore,
     parties: Vec<Party>,
 }
 
-impl Places {
-    /// Creates a semaphore with `places` permits. Up to `waiting` callers may wait in
-    /// [`Places::take`].
+impl FairSemaphore {
+    /// Creates a semaphore with `permits` free permits. Up to `waiting` callers may wait in
+    /// [`FairSemaphore::take`].
     #[must_use]
-    pub fn new(places: usize, waiting: usize) -> Self {
+    pub fn new(permits: usize, waiting: usize) -> Self {
         Self(Arc::new(Mutex::new(Inner {
-            places,
-            shares: Shares::new(places),
+            permits,
+            shares: Shares::new(permits),
             queue: Shares::new(waiting),
             waiting: VecDeque::new(),
         })))
@@ -78,12 +84,12 @@ impl Places {
 
     /// Takes one permit and charges it to all of `parties`, if each is below its share.
     #[must_use]
-    pub fn try_take(&self, parties: Vec<Party>) -> Option<Place> {
+    pub fn try_take(&self, parties: Vec<Party>) -> Option<FairPermit> {
         let taken = self.lock().shares.try_take(&parties);
-        taken.then(|| self.place(parties))
+        taken.then(|| self.permit(parties))
     }
 
-    /// Whether [`Places::try_take`] would succeed at this moment.
+    /// Whether [`FairSemaphore::try_take`] would succeed at this moment.
     #[must_use]
     pub fn has_room(&self, parties: &[Party]) -> bool {
         self.lock().shares.has_room(parties)
@@ -91,13 +97,13 @@ impl Places {
 
     /// Waits for a permit. A released permit goes to the first waiter that is below its share.
     /// Returns `None` immediately if `parties` have used up their share of the wait queue.
-    pub async fn take(self, parties: Vec<Party>) -> Option<Place> {
+    pub async fn take(self, parties: Vec<Party>) -> Option<FairPermit> {
         let (turn, called) = oneshot::channel();
         {
             let mut inner = self.lock();
             if inner.shares.try_take(&parties) {
                 drop(inner);
-                return Some(self.place(parties));
+                return Some(self.permit(parties));
             }
             if !inner.queue.try_take(&parties) {
                 return None;
@@ -111,7 +117,7 @@ impl Places {
     #[must_use]
     pub fn taken(&self) -> usize {
         let inner = self.lock();
-        inner.places - inner.shares.free()
+        inner.permits - inner.shares.free()
     }
 
     #[cfg(test)]
@@ -119,8 +125,8 @@ impl Places {
         self.lock().waiting.len()
     }
 
-    fn place(&self, parties: Vec<Party>) -> Place {
-        Place {
+    fn permit(&self, parties: Vec<Party>) -> FairPermit {
+        FairPermit {
             of: self.clone(),
             parties,
         }
@@ -156,7 +162,7 @@ impl Inner {
     }
 }
 
-impl Drop for Place {
+impl Drop for FairPermit {
     fn drop(&mut self) {
         let called = {
             let mut inner = self.of.lock();
@@ -165,7 +171,7 @@ impl Drop for Place {
         };
         for Waiting { parties, turn } in called {
             // If the waiter was just cancelled, the permit is dropped and goes to the next one.
-            let _ = turn.send(self.of.place(parties));
+            let _ = turn.send(self.of.permit(parties));
         }
     }
 }
@@ -191,38 +197,38 @@ mod tests {
     /// own waiters proceed as permits are released.
     #[tokio::test]
     async fn who_waits_is_called_in_turn_and_nobody_is_kept_out() {
-        let places = Places::new(18, 100);
-        let mut held: Vec<Place> = std::iter::from_fn(|| places.try_take(host(1))).collect();
+        let permits = FairSemaphore::new(18, 100);
+        let mut held: Vec<FairPermit> = std::iter::from_fn(|| permits.try_take(host(1))).collect();
         assert_eq!(held.len(), 16);
-        let waits = |last| tokio::spawn(places.clone().take(host(last)));
+        let waits = |last| tokio::spawn(permits.clone().take(host(last)));
         let first = waits(1);
-        while places.waiting() == 0 {
+        while permits.waiting() == 0 {
             tokio::task::yield_now().await;
         }
         let other = waits(2).await.expect("no panic");
         assert!(other.is_some(), "another host passes those who wait");
         held.truncate(8);
         assert!(first.await.expect("no panic").is_some());
-        assert_eq!(places.waiting(), 0);
+        assert_eq!(permits.waiting(), 0);
     }
 
     #[tokio::test]
     async fn whoever_gives_up_waiting_keeps_no_place() {
-        let places = Places::new(1, 8);
-        let held = places.try_take(host(1)).expect("a free place");
-        let gives_up = places.clone().take(host(2));
+        let permits = FairSemaphore::new(1, 8);
+        let held = permits.try_take(host(1)).expect("a free permit");
+        let gives_up = permits.clone().take(host(2));
         let at_once = std::time::Duration::ZERO;
         assert!(tokio::time::timeout(at_once, gives_up).await.is_err());
-        assert_eq!(places.waiting(), 1);
+        assert_eq!(permits.waiting(), 1);
         drop(held);
-        assert_eq!(places.waiting(), 0);
-        assert!(places.try_take(host(3)).is_some());
+        assert_eq!(permits.waiting(), 0);
+        assert!(permits.try_take(host(3)).is_some());
     }
 
     #[tokio::test]
     async fn as_many_wait_as_may() {
-        let places = Places::new(1, 0);
-        let _held = places.try_take(host(1)).expect("a free place");
-        assert!(places.clone().take(host(2)).await.is_none());
+        let permits = FairSemaphore::new(1, 0);
+        let _held = permits.try_take(host(1)).expect("a free permit");
+        assert!(permits.clone().take(host(2)).await.is_none());
     }
 }

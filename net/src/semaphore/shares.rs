@@ -1,4 +1,5 @@
-//! The accounting of [`super::Places`], without I/O: decides whether a party may take a permit.
+//! The accounting of [`super::FairSemaphore`], without I/O: decides whether a party may take a
+//! permit.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -15,9 +16,9 @@ pub(super) struct Shares<P> {
 }
 
 impl<P: Hash + Eq + Clone> Shares<P> {
-    pub(super) fn new(places: usize) -> Self {
+    pub(super) fn new(permits: usize) -> Self {
         Self {
-            free: places,
+            free: permits,
             held: HashMap::new(),
         }
     }
@@ -74,7 +75,7 @@ mod tests {
         let mut shares = Shares::new(900);
         assert_eq!(fill(&mut shares, 1), 800);
         assert_eq!(fill(&mut shares, 2), 89);
-        assert!(shares.try_take(&[3]), "a newcomer has a place");
+        assert!(shares.try_take(&[3]), "a newcomer has a permit");
         for _ in 0..800 {
             shares.give_back(&[1]);
         }

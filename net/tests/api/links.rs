@@ -4,7 +4,9 @@
 use std::time::Duration;
 
 use mneme_net::limits::KEEP_ALIVE;
-use mneme_net::{Endpoint, HandshakeFault, Link, LinkOptions, NetError, Party, Places, Role};
+use mneme_net::{
+    Endpoint, FairSemaphore, HandshakeFault, Link, LinkOptions, NetError, Party, Role,
+};
 use mneme_proto::frame::FrameKind;
 use mneme_proto::revocation::Revocation;
 use tokio::runtime::{Builder, Handle};
@@ -47,7 +49,10 @@ async fn sessions_are_resumed_until_either_certificate_is_revoked() {
 #[tokio::test]
 async fn a_full_node_refuses_before_the_handshake() {
     let authority = Authority::new();
-    let (places, identity) = (Places::new(1, 0), authority.identity(Role::Node, "n1"));
+    let (places, identity) = (
+        FairSemaphore::new(1, 0),
+        authority.identity(Role::Node, "n1"),
+    );
     let (options, threads) = (LinkOptions::default(), [Handle::current()]);
     let node = Endpoint::bind_threads(
         loopback(),

@@ -1,7 +1,7 @@
 //! Today's encodings, and decoders fed with bytes that are none.
 //!
 //! Once this version of the wire is released, `proto/golden` pins it byte by byte: a difference is
-//! then a change of the wire. `src/translation.rs` says what to do about one.
+//! then a change of the wire. `src/released.rs` says what to do about one.
 
 use std::fmt::Debug;
 use std::path::PathBuf;
@@ -41,7 +41,7 @@ fn check_golden(name: &str, bytes: &[u8]) {
     assert!(
         golden == bytes,
         "{name}: {} B are golden, {} B are encoded now, first difference at {first:?}: see \
-         src/translation.rs",
+         src/released.rs",
         golden.len(),
         bytes.len(),
     );

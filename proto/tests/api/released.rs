@@ -1,11 +1,12 @@
-//! The released versions of the wire, compared with the bytes that their releases wrote: `golden/*`.
-//! The samples of today say the same, with more where messages have grown.
+//! The released versions of the wire, compared with the bytes that their releases wrote:
+//! `golden/*`. The samples of today say the same, with more where messages have grown.
 
 use bytes::Bytes;
 use mneme_proto::codec::{self, Message};
 use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::translation::{RELEASED, Server, Translation};
+use mneme_proto::released::RELEASED;
+use mneme_proto::translation::{Server, Translation};
 
 use crate::samples;
 use crate::samples::frames;

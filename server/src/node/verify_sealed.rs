@@ -71,7 +71,7 @@ async fn replace_damaged(holdings: &Holdings, kept: UnverifiedShard, sealed: Arc
         .storage
         .sharing
         .retire(table, Dropped::Sealed(served));
-    holdings.storage.sharing.settled().await;
+    holdings.storage.sharing.until_drained().await;
     while let Err(refusal) = holdings.refresh(table).await {
         if matches!(refusal, Refusal::UnknownTable { .. }) {
             return;

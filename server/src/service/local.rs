@@ -4,7 +4,7 @@
 use std::rc::Rc;
 
 use mneme_net::local::{LocalArrival, LocalBuffers};
-use mneme_net::{LocalListener, LocalRequests, NetError, Party, Place};
+use mneme_net::{FairPermit, LocalListener, LocalRequests, NetError, Party};
 use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::FrameKind;
@@ -16,7 +16,10 @@ use crate::limits::RETRY_PAUSE;
 use crate::sharing::tickets::LocalPeer;
 
 /// Accepts connections for ever, and distributes them to the serving threads round-robin.
-pub(super) async fn deal(listener: Option<LocalListener>, threads: &[mpsc::Sender<LocalArrival>]) {
+pub(super) async fn distribute(
+    listener: Option<LocalListener>,
+    threads: &[mpsc::Sender<LocalArrival>],
+) {
     let Some(listener) = listener else {
         return std::future::pending().await;
     };
@@ -46,7 +49,7 @@ pub(super) async fn serve<B: Background>(
                 continue;
             }
         };
-        let (service, strangers) = (Rc::clone(service), service.room.strangers.clone());
+        let (service, strangers) = (Rc::clone(service), service.limits.strangers.clone());
         let stranger = strangers.take(vec![Party::User(requests.user())]);
         tokio::task::spawn_local(async move {
             let Some(stranger) = stranger.await else {
@@ -81,7 +84,7 @@ pub(super) async fn serve<B: Background>(
 async fn greet<B: Background>(
     service: &Service<B>,
     requests: &mut LocalRequests,
-) -> Result<Option<(LocalPeer, Place)>, NetError> {
+) -> Result<Option<(LocalPeer, FairPermit)>, NetError> {
     let Some((_, kind, body)) = requests.first().await? else {
         return Ok(None);
     };
@@ -94,7 +97,7 @@ async fn greet<B: Background>(
     let entered = match hello {
         Ok(NodeRequest::LocalHello { ticket }) => {
             match service
-                .room
+                .limits
                 .local
                 .try_take(vec![Party::User(requests.user())])
             {

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mneme_net::local::LocalArrival;
-use mneme_net::{BusyPoll, Certificate, Endpoint, Places, Principal};
+use mneme_net::{BusyPoll, Certificate, Endpoint, FairSemaphore, Principal};
 use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::{FrameKind, PullView, PushView};
@@ -65,29 +65,29 @@ impl<B> Clone for Resources<B> {
 
 /// The node's connection limits, for all threads together. Clones share them.
 #[derive(Clone)]
-struct Room {
-    links: Places,
-    local: Places,
+struct ConnectionLimits {
+    links: FairSemaphore,
+    local: FairSemaphore,
     /// Permits for local connections that have not yet authenticated.
-    strangers: Places,
+    strangers: FairSemaphore,
 }
 
-impl Room {
+impl ConnectionLimits {
     fn new(threads: usize) -> Self {
         Self {
-            links: Places::new(links_max(threads), 0),
-            local: Places::new(LOCAL_CONNECTIONS_MAX, 0),
-            strangers: Places::new(LOCAL_STRANGERS_MAX, LOCAL_STRANGERS_WAITING_MAX),
+            links: FairSemaphore::new(links_max(threads), 0),
+            local: FairSemaphore::new(LOCAL_CONNECTIONS_MAX, 0),
+            strangers: FairSemaphore::new(LOCAL_STRANGERS_MAX, LOCAL_STRANGERS_WAITING_MAX),
         }
     }
 }
 
 /// The sources of one serving thread's connections.
-struct Doors {
+struct Listeners {
     thread: usize,
     endpoint: Endpoint,
     arrivals: mpsc::Receiver<LocalArrival>,
-    room: Room,
+    limits: ConnectionLimits,
     busy_poll: Duration,
 }
 
@@ -100,7 +100,7 @@ struct Service<B> {
     /// Borrowed between awaits only.
     scratch: RefCell<Scratch>,
     busy: Arc<BusyPoll>,
-    room: Room,
+    limits: ConnectionLimits,
     metrics: ThreadMetrics,
 }
 
@@ -123,12 +123,12 @@ struct Answer {
 type Answered = Result<Answer, Refusal>;
 
 /// Serves all transports until the endpoint is closed. Must run within a `LocalSet`.
-async fn serve<B: Background>(doors: Doors, resources: Resources<B>) {
-    let busy = BusyPoll::new(doors.busy_poll);
+async fn serve<B: Background>(listeners: Listeners, resources: Resources<B>) {
+    let busy = BusyPoll::new(listeners.busy_poll);
     tokio::task::spawn_local(Arc::clone(&busy).run());
     let service = Rc::new(Service {
-        metrics: resources.engine.metrics.of_thread(doors.thread),
-        room: doors.room,
+        metrics: resources.engine.metrics.of_thread(listeners.thread),
+        limits: listeners.limits,
         engine: resources.engine,
         sharing: resources.sharing,
         background: resources.background,
@@ -137,9 +137,9 @@ async fn serve<B: Background>(doors: Doors, resources: Resources<B>) {
         busy,
     });
     tokio::select! {
-        () = quic::serve(&service, &doors.endpoint, doors.thread) => {}
-        () = rdma::serve(&service, doors.busy_poll) => {}
-        () = local::serve(&service, doors.arrivals) => {}
+        () = quic::serve(&service, &listeners.endpoint, listeners.thread) => {}
+        () = rdma::serve(&service, listeners.busy_poll) => {}
+        () = local::serve(&service, listeners.arrivals) => {}
     }
 }
 

@@ -23,7 +23,7 @@ pub(super) async fn serve<B: Background>(
             Party::at(link.peer_addr().ip()),
             Party::Principal(link.peer().clone()),
         ];
-        let Some(place) = service.room.links.try_take(parties) else {
+        let Some(place) = service.limits.links.try_take(parties) else {
             link.close("the node serves as many links of this client as it may: try again later");
             continue;
         };

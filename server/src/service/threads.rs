@@ -17,7 +17,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
 
-use super::{Background, Doors, Resources, Room, local};
+use super::{Background, ConnectionLimits, Listeners, Resources, local};
 use crate::limits::{CLOSE_WAIT, LOCAL_ARRIVALS_MAX, SERVING_THREADS_PER_HANDSHAKE_THREAD};
 
 /// The configuration of a node's listeners and serving threads.
@@ -115,7 +115,7 @@ impl<B: Background> Threads<B> {
 struct ServingThread<B> {
     runtime: Handle,
     /// Sends the thread its work. Dropping this sender ends the thread.
-    work: tokio::sync::mpsc::Sender<(Doors, Resources<B>)>,
+    work: tokio::sync::mpsc::Sender<(Listeners, Resources<B>)>,
     thread: JoinHandle<()>,
 }
 
@@ -124,8 +124,8 @@ impl<B: Background> ServingThread<B> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let (work, mut told) = tokio::sync::mpsc::channel(1);
         let serve = async move {
-            while let Some((doors, resources)) = told.recv().await {
-                tokio::task::spawn_local(super::serve(doors, resources));
+            while let Some((listeners, resources)) = told.recv().await {
+                tokio::task::spawn_local(super::serve(listeners, resources));
             }
         };
         Ok(Self {
@@ -150,9 +150,9 @@ async fn run<B: Background>(
     bound: &mpsc::Sender<Result<Bound, NetError>>,
     wanted: oneshot::Receiver<(Resources<B>, oneshot::Receiver<()>)>,
 ) {
-    let room = Room::new(serving.len());
+    let limits = ConnectionLimits::new(serving.len());
     let runtimes: Vec<Handle> = serving.iter().map(|s| s.runtime.clone()).collect();
-    let links = Some(room.links.clone());
+    let links = Some(limits.links.clone());
     let made = Endpoint::bind_threads(listen.addr, listen.identity, listen.links, &runtimes, links);
     let endpoint = match made {
         Ok(endpoint) => endpoint,
@@ -175,21 +175,21 @@ async fn run<B: Background>(
     for (thread, serving) in serving.iter().enumerate() {
         let (queue, arrivals) = tokio::sync::mpsc::channel(LOCAL_ARRIVALS_MAX);
         queues.push(queue);
-        let doors = Doors {
+        let listeners = Listeners {
             thread,
             endpoint: endpoint.clone(),
             arrivals,
-            room: room.clone(),
+            limits: limits.clone(),
             busy_poll: listen.busy_poll,
         };
         // The thread runs for as long as this sender is there.
-        let _ = serving.work.send((doors, resources.clone())).await;
+        let _ = serving.work.send((listeners, resources.clone())).await;
     }
     tokio::select! {
         // Sent to or dropped: both mean stop.
         _ = stop => {}
         () = resources.background.stopped() => {}
-        () = local::deal(socket, &queues) => {}
+        () = local::distribute(socket, &queues) => {}
     }
     endpoint
         .close("the node stops", Instant::now() + CLOSE_WAIT)

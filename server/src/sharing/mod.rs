@@ -260,9 +260,14 @@ impl Sharing {
     }
 
     /// Waits until no region is draining. That takes at most one lease, unless more are dropped.
-    pub async fn settled(&self) {
+    pub async fn until_drained(&self) {
         // This cannot fail, because `self` holds the sender.
         let _ = self.draining.subscribe().wait_for(|left| *left == 0).await;
+    }
+
+    #[doc(hidden)]
+    pub async fn settled(&self) {
+        self.until_drained().await;
     }
 
     /// Releases the regions that no client reads any more. Returns the time until the next is due.

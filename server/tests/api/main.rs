@@ -1,5 +1,5 @@
-//! Tests of `mneme-server` through its public interface. They are one program, which is compiled and
-//! linked once.
+//! Tests of `mneme-server` through its public interface. They are one program, which is compiled
+//! and linked once.
 
 #![allow(clippy::unwrap_used, reason = "a panic is a failed test")]
 

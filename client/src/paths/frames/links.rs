@@ -21,7 +21,7 @@ use crate::limits::PAUSE_MAX;
 use crate::paths::adapter::Adapter;
 use crate::paths::cost::Observed;
 use crate::paths::frames::io_threads::Port;
-use crate::paths::frames::rdma_way::RdmaNode;
+use crate::paths::frames::rdma_path::RdmaNode;
 use crate::paths::frames::socket::LocalNode;
 use crate::retry::jittered;
 use crate::router::NodeRoute;

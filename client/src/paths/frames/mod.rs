@@ -7,7 +7,7 @@
 //! * [`socket`]: frames over the Unix socket of a node on this host, and the lease on its memory.
 //! * [`pool`]: the lease on a pool that a node on another host shares with this one.
 //! * [`rdma`]: frames over queue pairs. [`rdma_session`] owns the pairs, including those for READs,
-//!   and [`rdma_way`] decides when they are created and used.
+//!   and [`rdma_path`] decides when they are created and used.
 //! * [`control`]: control requests, which carry no rows.
 
 pub(crate) mod control;
@@ -16,8 +16,8 @@ pub(crate) mod links;
 pub(crate) mod pool;
 mod quic;
 mod rdma;
+pub(crate) mod rdma_path;
 pub(crate) mod rdma_session;
-pub(crate) mod rdma_way;
 pub(crate) mod socket;
 
 use std::sync::Arc;
@@ -171,7 +171,7 @@ pub(crate) async fn exchange(
     }
     if to.path_of_frames(path, &send, deadline) == PathKind::Local {
         let spare = (path == PathChoice::Auto).then(|| send.clone());
-        let watch = Watch::of(&send, to.local.is_connected());
+        let watch = CostTimer::of(&send, to.local.is_connected());
         let exchanged = socket::exchange(to, send, deadline).await;
         watch.end(&exchanged, &SOCKET_COST, &to.local.frames);
         let Some((spare, why)) = spare.zip(exchanged.may_be_repeated(watch.kind)) else {
@@ -184,7 +184,7 @@ pub(crate) async fn exchange(
 }
 
 async fn by_quic(to: &Arc<NodeLink>, send: Outgoing, deadline: Instant) -> Exchanged {
-    let watch = Watch::of(&send, to.is_connected());
+    let watch = CostTimer::of(&send, to.is_connected());
     let exchanged = quic::exchange(to, send, deadline).await;
     watch.end(&exchanged, &to.route.cost, &to.observed);
     exchanged
@@ -192,7 +192,7 @@ async fn by_quic(to: &Arc<NodeLink>, send: Outgoing, deadline: Instant) -> Excha
 
 /// Times an exchange, to update the observed cost of its path.
 #[derive(Clone, Copy)]
-struct Watch {
+struct CostTimer {
     kind: FrameKind,
     rows: u64,
     /// `None` if the exchange would not reflect the path's cost: it is not a pull, or it has to
@@ -200,7 +200,7 @@ struct Watch {
     begun: Option<Instant>,
 }
 
-impl Watch {
+impl CostTimer {
     fn of(send: &Outgoing, connected: bool) -> Self {
         let pulls = send.kind == FrameKind::Pull;
         Self {

@@ -15,7 +15,7 @@ use super::control::{ControlFault, control};
 use super::links::NodeLink;
 use crate::error::NodeFault;
 use crate::options::PathChoice;
-use crate::paths::lease::Holder;
+use crate::paths::lease::LeaseState;
 
 /// The state of access to one incarnation of a node through its shared pools.
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ pub(crate) struct PoolNode {
 #[derive(Debug, Default)]
 pub(crate) struct PoolSession {
     pub(crate) number: u64,
-    pub(crate) holder: Holder,
+    pub(crate) holder: LeaseState,
     pub(crate) renewing: SingleFlight<()>,
     closed: AtomicBool,
 }

@@ -12,8 +12,8 @@ use mneme_proto::frame::{FrameKind, PushedView};
 use tokio::time::timeout_at;
 
 use super::links::NodeLink;
-use super::rdma_way::Call;
-use super::{Exchanged, Outgoing, Watch, by_quic, sort};
+use super::rdma_path::Call;
+use super::{CostTimer, Exchanged, Outgoing, by_quic, sort};
 use crate::clock::{halfway, now_ns};
 use crate::error::NodeFault;
 use crate::options::PathChoice;
@@ -38,7 +38,7 @@ pub(super) async fn exchange(
         Ok(session) => session?,
         Err(why) => return Some(Exchanged::NotSent(why)),
     };
-    let (watch, pair, begun_ns) = (Watch::of(send, true), session.pair(), now_ns());
+    let (watch, pair, begun_ns) = (CostTimer::of(send, true), session.pair(), now_ns());
     let mut first = pin!(
         pair.call_in(
             session.wire_version,

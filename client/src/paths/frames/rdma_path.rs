@@ -33,8 +33,8 @@ use crate::router::NodeRoute;
 /// a stale remote key breaks the pair that it is used on.
 #[derive(Debug)]
 pub(crate) struct RdmaNode {
-    pub(crate) reads: Arc<Way<ReadPair>>,
-    pub(crate) frames: Arc<Way<FramePair>>,
+    pub(crate) reads: Arc<RdmaPath<ReadPair>>,
+    pub(crate) frames: Arc<RdmaPath<FramePair>>,
     has_worked: AtomicBool,
 }
 
@@ -42,8 +42,8 @@ impl RdmaNode {
     /// `earlier` is the state for the node's previous incarnation, if any.
     pub(super) fn new(route: &NodeRoute, earlier: Option<&Self>) -> Self {
         Self {
-            reads: Way::new(Adapter::read_pairs, route.rdma.unwrap_or(RDMA_FRAME_COST)),
-            frames: Way::new(Adapter::frame_pairs, RDMA_FRAME_COST),
+            reads: RdmaPath::new(Adapter::read_pairs, route.rdma.unwrap_or(RDMA_FRAME_COST)),
+            frames: RdmaPath::new(Adapter::frame_pairs, RDMA_FRAME_COST),
             has_worked: earlier.is_some_and(Self::has_worked).into(),
         }
     }
@@ -84,7 +84,7 @@ pub(crate) struct Call {
 
 /// The session and path statistics for one use of RDMA: either READs or frames.
 #[derive(Debug)]
-pub(crate) struct Way<P> {
+pub(crate) struct RdmaPath<P> {
     make: MakePairs<P>,
     session: ArcSwapOption<RdmaSession<P>>,
     opening: SingleFlight<Result<(), NodeFault>>,
@@ -96,7 +96,7 @@ pub(crate) struct Way<P> {
     pub(crate) observed: Observed,
 }
 
-impl<P: Pair> Way<P> {
+impl<P: Pair> RdmaPath<P> {
     fn new(make: MakePairs<P>, cost: PathCost) -> Arc<Self> {
         Arc::new(Self {
             make,
@@ -193,7 +193,7 @@ impl<P: Pair> Way<P> {
             session.used_ns.store(now_ns, Ordering::Relaxed);
             return Ok((!session.is_stalled()).then_some(session));
         }
-        if self.flapping().rests(PathKind::Rdma, now_ns) {
+        if self.flapping().is_suspended(PathKind::Rdma, now_ns) {
             return Ok(None);
         }
         let (background, open) = (to.background(), || {
@@ -204,7 +204,7 @@ impl<P: Pair> Way<P> {
             opened.unwrap_or(Err(NodeFault::Deadline("an RDMA session")))?;
         } else if call.insists && !self.chooser().has_failed(PathKind::Rdma) {
             self.opening.join(background, halfway(call.by), open).await;
-        } else if !call.insists || !self.chooser().rests(PathKind::Rdma, now_ns) {
+        } else if !call.insists || !self.chooser().is_suspended(PathKind::Rdma, now_ns) {
             drop(self.opening.begin(background, open));
         }
         Ok(self.live())

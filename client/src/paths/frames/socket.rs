@@ -22,7 +22,7 @@ use crate::error::NodeFault;
 use crate::limits::CONNECT_TIMEOUT;
 use crate::paths::choice::Chooser;
 use crate::paths::cost::Observed;
-use crate::paths::lease::Holder;
+use crate::paths::lease::LeaseState;
 use crate::router::NodeRoute;
 
 /// The state of the `local` path to one incarnation of a node.
@@ -83,7 +83,7 @@ impl LocalNode {
 #[derive(Debug)]
 pub(crate) struct SocketSession {
     link: LocalLink,
-    pub(crate) holder: Holder,
+    pub(crate) holder: LeaseState,
 }
 
 /// Returns the open session with a node, or opens one. Concurrent callers share one attempt, which
@@ -132,7 +132,7 @@ async fn start(to: Arc<NodeLink>) -> Result<(), NodeFault> {
         Ok(link) => {
             let session = SocketSession {
                 link,
-                holder: Holder::default(),
+                holder: LeaseState::default(),
             };
             to.local.session.store(Some(Arc::new(session)));
             Ok(())

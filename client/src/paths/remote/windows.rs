@@ -17,8 +17,8 @@ use rustc_hash::FxHashMap;
 use crate::clock::{halfway, now_ns};
 use crate::limits::{RDMA_ATTACH_WITHIN, RDMA_ATTACHES_APART};
 use crate::paths::frames::links::NodeLink;
+use crate::paths::frames::rdma_path::Call;
 use crate::paths::frames::rdma_session::{RdmaSession, ask};
-use crate::paths::frames::rdma_way::Call;
 use crate::paths::lease::Rows;
 use crate::router::Router;
 

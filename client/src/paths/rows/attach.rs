@@ -39,7 +39,7 @@ impl MappedTable {
         let mut is_partial = false;
         for (route, shards) in router.shards_by_node() {
             let node = links.to(&route);
-            let rests = node.local.chooser().rests(PathKind::Local, now_ns());
+            let rests = node.local.chooser().is_suspended(PathKind::Local, now_ns());
             if node.local.offer().is_none() && self.pools_here(&route).is_empty() {
                 continue;
             }

@@ -15,17 +15,17 @@ use crate::paths::frames::links::{NodeLink, NodeLinks};
 use crate::router::Router;
 
 /// What a pull should do about shards that are not mapped.
-pub(crate) enum Worth {
-    Nothing,
+pub(crate) enum AttachDecision {
+    Skip,
     /// Start mapping them in the background.
-    Beginning,
+    InBackground,
     /// Map them, and wait for that until this time.
-    Waiting(Instant),
+    Wait(Instant),
 }
 
 /// The parts of a map that this host can read in place.
 #[derive(Debug)]
-pub(super) struct NodeHere {
+pub(super) struct ReachableNodes {
     map: Arc<Router>,
     /// The map's first node that is on this host.
     node: Option<Arc<NodeLink>>,
@@ -35,8 +35,8 @@ pub(super) struct NodeHere {
 }
 
 impl MappedTable {
-    fn look_around(&self, map: &Arc<Router>, links: &NodeLinks) -> NodeHere {
-        let mut here = NodeHere {
+    fn find_reachable(&self, map: &Arc<Router>, links: &NodeLinks) -> ReachableNodes {
+        let mut here = ReachableNodes {
             map: map.clone(),
             node: None,
             flush_bytes: None,
@@ -59,36 +59,41 @@ impl MappedTable {
     /// The decision for shared pools. They exist to be read directly, so the first pull waits for
     /// them to be mapped. Later attempts repair failures, perhaps at a silent node, so no pull
     /// waits for those.
-    fn worth_of_pools(&self, router: &Arc<Router>, flush_bytes: u64, by: Instant) -> Worth {
+    fn decide_for_pools(
+        &self,
+        router: &Arc<Router>,
+        flush_bytes: u64,
+        by: Instant,
+    ) -> AttachDecision {
         let is_first = self
             .of(router)
             .is_none_or(|m| m.shards.iter().all(Option::is_none));
         let chooser = self.chooser();
-        if chooser.rests(PathKind::Local, now_ns()) {
-            Worth::Nothing
+        if chooser.is_suspended(PathKind::Local, now_ns()) {
+            AttachDecision::Skip
         } else if is_first
             && !chooser.has_failed(PathKind::Local)
             && flush_bytes <= FLUSH_WAITED_BYTES
         {
-            Worth::Waiting(halfway(by))
+            AttachDecision::Wait(halfway(by))
         } else {
-            Worth::Beginning
+            AttachDecision::InBackground
         }
     }
 
     /// Decides whether a pull of `keys` keys should request the shards that are not mapped.
-    pub(crate) fn worth(
+    pub(crate) fn decide_attach(
         &self,
         links: &NodeLinks,
         router: &Arc<Router>,
         keys: usize,
         path: PathChoice,
         by: Instant,
-    ) -> Worth {
-        let is_of = |here: &Arc<NodeHere>| Arc::ptr_eq(&here.map, router);
+    ) -> AttachDecision {
+        let is_of = |here: &Arc<ReachableNodes>| Arc::ptr_eq(&here.map, router);
         if !self.here.load().as_ref().is_some_and(is_of) {
             self.here
-                .store(Some(Arc::new(self.look_around(router, links))));
+                .store(Some(Arc::new(self.find_reachable(router, links))));
         }
         let here = self.here.load();
         if let Some(flush_bytes) = here.as_ref().and_then(|here| here.flush_bytes) {
@@ -97,17 +102,17 @@ impl MappedTable {
             } else {
                 flush_bytes
             };
-            return self.worth_of_pools(router, waited, by);
+            return self.decide_for_pools(router, waited, by);
         }
         let node = here.as_ref().and_then(|here| here.node.as_ref());
         let Some((node, cost)) = node.and_then(|node| Some((node, node.local.offer()?))) else {
-            return Worth::Nothing;
+            return AttachDecision::Skip;
         };
         if path == PathChoice::Local {
-            let rests = self.chooser().rests(PathKind::Local, now_ns());
+            let rests = self.chooser().is_suspended(PathKind::Local, now_ns());
             return match !rests || self.of(router).is_none() {
-                true => Worth::Waiting(by),
-                false => Worth::Nothing,
+                true => AttachDecision::Wait(by),
+                false => AttachDecision::Skip,
             };
         }
         let (rows, bytes) = (
@@ -142,9 +147,9 @@ impl MappedTable {
         let best = chooser.best(&ways, u64::MAX, now_ns());
         let chosen = chooser.choose(&ways, left.as_nanos() as u64, now_ns());
         match (chosen, best.map(|way| way.path)) {
-            (Some(PathKind::Local), _) => Worth::Waiting(by),
-            (_, Some(PathKind::Local)) => Worth::Beginning,
-            _ => Worth::Nothing,
+            (Some(PathKind::Local), _) => AttachDecision::Wait(by),
+            (_, Some(PathKind::Local)) => AttachDecision::InBackground,
+            _ => AttachDecision::Skip,
         }
     }
 }

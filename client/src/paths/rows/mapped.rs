@@ -85,7 +85,7 @@ impl MappedShards {
                 batch.statuses.fill(Status::Found);
             } else {
                 let first = at * READ_KEYS;
-                let unsettled = batch.settle(bytes, router, missing);
+                let unsettled = batch.resolve(bytes, router, missing);
                 let asked = unsettled.filter(|&index| Some(keys[index]) != padding);
                 rest.extend(asked.map(|index| (first + index) as u32));
             }
@@ -232,7 +232,7 @@ struct Batch<'a, 'b> {
 impl Batch<'_, '_> {
     /// Sets the statuses, and fills in the rows of absent keys as a node would. Returns the indices
     /// of the keys that could not be resolved in place.
-    fn settle<'s>(
+    fn resolve<'s>(
         &mut self,
         bytes: &'s [u8],
         router: &Router,

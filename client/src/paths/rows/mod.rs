@@ -1,7 +1,7 @@
 //! Rows of nodes on this host, or in a pool that this host shares, read in place.
 //!
 //! * [`mapped`]: the shards of a table that are mapped here, and reading rows from them.
-//! * [`worth`]: decides whether a pull should map more shards.
+//! * [`attach_policy`]: decides whether a pull should map more shards.
 //! * [`attach`]: requests shards from their nodes over a [`session`]. [`devices`] finds the devices
 //!   of shared pools.
 //! * [`renewal`]: renews the lease on the mappings, and gives back regions that a node drains.
@@ -12,11 +12,11 @@
 //! their nodes.
 
 mod attach;
+pub(crate) mod attach_policy;
 mod devices;
 pub(crate) mod mapped;
 mod renewal;
 mod session;
-pub(crate) mod worth;
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -29,10 +29,10 @@ use mneme_proto::ids::RegionId;
 
 use crate::paths::choice::Chooser;
 use crate::router::{NodeRoute, PoolOffer, Router};
+use attach_policy::ReachableNodes;
 use devices::Devices;
 use mapped::MappedShards;
 use session::ReadSession;
-use worth::NodeHere;
 
 /// The mappings of all of a client's tables. A lease from a node covers its regions in all of them.
 #[derive(Debug, Default)]
@@ -70,7 +70,7 @@ pub(crate) struct MappedTable {
     /// Decides whether mapping more shards is worth its cost.
     chooser: Mutex<Chooser>,
     /// Which nodes and pools of the latest map are reachable from this host.
-    here: ArcSwapOption<NodeHere>,
+    here: ArcSwapOption<ReachableNodes>,
     /// The mappings of all of this client's tables.
     all: Arc<MappedTables>,
     /// The devices to search for shared pools. `None` searches all DAX devices.

@@ -11,7 +11,7 @@ use crate::paths::frames::control::ControlFault;
 use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::pool::PoolSession;
 use crate::paths::frames::socket::{SocketSession, open_session};
-use crate::paths::lease::Holder;
+use crate::paths::lease::LeaseState;
 use crate::router::Router;
 
 /// The session under which a node's rows are read in place.
@@ -42,7 +42,7 @@ impl ReadSession {
     }
 
     #[inline]
-    pub(super) fn holder(&self) -> &Holder {
+    pub(super) fn holder(&self) -> &LeaseState {
         match self {
             Self::Socket(socket) => &socket.holder,
             Self::Pool(pool) => &pool.holder,

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mneme_memory::SealedBuilder;
-use mneme_net::{Party, Place, Places, Principal};
+use mneme_net::{FairPermit, FairSemaphore, Party, Principal};
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 
@@ -20,7 +20,7 @@ pub(crate) struct OpenLoad {
     row_bytes: u32,
     used_ms: AtomicU64,
     shards: BTreeMap<ShardIndex, Mutex<SealedBuilder>>,
-    place: Arc<Place>,
+    place: Arc<FairPermit>,
 }
 
 /// The table and the generation that is loaded or sealed.
@@ -30,7 +30,7 @@ pub(crate) type LoadKey = (TableId, TableGeneration);
 #[derive(Debug)]
 pub(crate) struct OpenLoads {
     /// Shared by the principals that load (I-13).
-    places: Places,
+    places: FairSemaphore,
     open: Mutex<BTreeMap<LoadKey, Arc<OpenLoad>>>,
     /// Seals that keep a table from taking pushes until they are published or given up, by the
     /// time since which they wait; none while rows are copied. A finished load keeps nobody and
@@ -48,7 +48,7 @@ impl OpenLoad {
     pub(crate) fn new(
         row_bytes: u32,
         shards: BTreeMap<ShardIndex, Mutex<SealedBuilder>>,
-        place: Arc<Place>,
+        place: Arc<FairPermit>,
     ) -> Self {
         Self {
             row_bytes,
@@ -92,7 +92,7 @@ impl OpenLoad {
 impl Default for OpenLoads {
     fn default() -> Self {
         Self {
-            places: Places::new(LOADS_MAX, 0),
+            places: FairSemaphore::new(LOADS_MAX, 0),
             open: Mutex::default(),
             seals: Mutex::default(),
             finishing: Mutex::default(),
@@ -105,7 +105,11 @@ impl OpenLoads {
     ///
     /// # Errors
     /// [`Refusal::Limit`] if the node takes as many at a time as it may.
-    pub(crate) fn permit(&self, key: LoadKey, loader: &Principal) -> Result<Arc<Place>, Refusal> {
+    pub(crate) fn permit(
+        &self,
+        key: LoadKey,
+        loader: &Principal,
+    ) -> Result<Arc<FairPermit>, Refusal> {
         if let Some(load) = lock(&self.open).get(&key) {
             return Ok(Arc::clone(&load.place));
         }

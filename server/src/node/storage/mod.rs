@@ -70,7 +70,7 @@ impl Storage {
         let shards = table.places.iter().filter(|place| place.mine).count();
         let choice = self.pools.choice(table.spec.tier);
         if bytes > 0 && !choice.has_ample_room(bytes, shards) {
-            self.sharing.settled().await;
+            self.sharing.until_drained().await;
         }
     }
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use mneme_memory::exposed::ExposedSlab;
 use mneme_net::rdma::{Device, FramePort, Rdma, RdmaError, Unconnected};
-use mneme_net::{Certificate, Party, Places, Principal};
+use mneme_net::{Certificate, FairSemaphore, Party, Principal};
 use mneme_proto::grant::Level;
 use mneme_proto::ids::{Epoch, RegionId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::limits::{RDMA_ATTACH_SHARDS_MAX, RDMA_SESSION_PAIRS_MAX};
@@ -43,7 +43,7 @@ pub struct RdmaSharing {
     device: Result<Device, RdmaError>,
     sessions: Mutex<Sessions>,
     /// Permits for queue pairs, shared fairly among principals.
-    places: Places,
+    places: FairSemaphore,
     ports: Ports,
     windows: Windows,
     /// Bounds the concurrent blocking calls of each [`DeviceWork`].
@@ -123,7 +123,7 @@ impl RdmaSharing {
         Self {
             device,
             sessions: Mutex::default(),
-            places: Places::new(RDMA_PAIRS_MAX, 0),
+            places: FairSemaphore::new(RDMA_PAIRS_MAX, 0),
             ports: Ports::default(),
             windows: Windows::default(),
             turns: [RDMA_CALLS_AT_ONCE; 2].map(Semaphore::new),

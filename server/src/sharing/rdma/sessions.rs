@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use mneme_net::rdma::{FramePair, Pair, ReadTarget};
-use mneme_net::{Certificate, Place, Principal};
+use mneme_net::{Certificate, FairPermit, Principal};
 use mneme_proto::ids::TableId;
 
 use crate::limits::RDMA_SESSION_IDLE;
@@ -28,7 +28,7 @@ pub(super) struct RdmaSession {
     pub(super) tables: BTreeSet<TableId>,
     pub(super) renewed_ms: u64,
     /// One permit for each queue pair.
-    pub(super) _places: Vec<Place>,
+    pub(super) _places: Vec<FairPermit>,
 }
 
 impl RdmaSession {
