@@ -1,13 +1,11 @@
-//! `mneme export` for programs: the same file, without a command line.
+//! `mneme export` for programs: the same file. New programs use [`mneme_admin::Export`].
 
 use std::path::Path;
 use std::time::Duration;
 
+pub use mneme_admin::Exported;
+use mneme_admin::{Export, ExportError};
 use mneme_client::blocking::Table;
-
-pub use crate::commands::export::Exported;
-
-use crate::commands::{Session, export};
 
 /// Writes a table's rows to a file; `deadline` is that of each step. [`crate::imports::line`] tells
 /// an error in the words of the command.
@@ -21,5 +19,11 @@ pub fn export_file(
     with_state: bool,
     deadline: Option<Duration>,
 ) -> anyhow::Result<Exported> {
-    export::export(table, file, with_state, &Session::of_program(deadline))
+    let export = Export::new(file).state(with_state).deadline(deadline);
+    // Callers downcast to the cause.
+    export.run(table).map_err(|error| match error {
+        ExportError::File(cause) => cause.into(),
+        ExportError::Client(cause) => cause.into(),
+        other => other.into(),
+    })
 }

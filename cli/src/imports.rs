@@ -1,15 +1,14 @@
-//! `mneme import` for programs: the same checks and the same meaning, without a command line.
+//! `mneme import` for programs: the same checks. New programs use [`mneme_admin::Import`].
 
 use std::time::Duration;
 
+pub use mneme_admin::import::elements;
+use mneme_admin::{Import, ImportError};
+pub use mneme_admin::{Imported, OnDuplicate, Refused as Told};
 use mneme_client::blocking::Client;
 
-pub use crate::commands::import::{ImportArgs, Imported, Told, elements};
+pub use crate::commands::import::ImportArgs;
 pub use crate::failure::line;
-pub use crate::files::OnDuplicate;
-
-use crate::commands::{Session, import};
-use crate::interrupt::Interrupt;
 
 /// Imports a file through this client; `deadline` is that of each step. [`line`] tells an error in
 /// the words of the command.
@@ -22,6 +21,20 @@ pub fn import_file(
     args: &ImportArgs,
     deadline: Option<Duration>,
 ) -> anyhow::Result<Imported> {
-    let session = Session::of_program(deadline);
-    import::import(args, &session, client, || Ok(Interrupt::default()))
+    let import = Import::from(args).deadline(deadline);
+    // Callers downcast to the cause.
+    import.run(client).map_err(|error| match error {
+        ImportError::File(cause) => cause.into(),
+        ImportError::Refused(cause) => cause.into(),
+        ImportError::Keys { origin, cause } => anyhow::Error::new(cause).context(origin),
+        ImportError::Client {
+            context: None,
+            cause,
+        } => (*cause).into(),
+        ImportError::Client {
+            context: Some(context),
+            cause,
+        } => anyhow::Error::new(*cause).context(context),
+        other => other.into(),
+    })
 }

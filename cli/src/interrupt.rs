@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag;
 
@@ -27,15 +27,9 @@ impl Interrupt {
         Ok(Self(seen))
     }
 
-    /// To be asked between two steps that can be taken back.
-    ///
-    /// # Errors
-    /// One line, once a signal came.
-    pub fn check(&self) -> anyhow::Result<()> {
-        if self.0.load(Ordering::Relaxed) {
-            bail!("interrupted before all rows were stored");
-        }
-        Ok(())
+    /// Whether a signal has come.
+    pub fn is_set(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
     }
 }
 
@@ -46,9 +40,9 @@ mod tests {
     #[test]
     fn the_first_signal_is_noted() {
         let interrupt = Interrupt::watch().expect("a handler");
-        interrupt.check().expect("no signal yet");
+        assert!(!interrupt.is_set());
         signal_hook::low_level::raise(SIGTERM).expect("a signal");
-        assert!(interrupt.check().is_err());
-        assert!(Interrupt::default().check().is_ok());
+        assert!(interrupt.is_set());
+        assert!(!Interrupt::default().is_set());
     }
 }

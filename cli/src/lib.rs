@@ -3,7 +3,7 @@
 //! * [`run`]: everything that users and scripts type, one command line at a time.
 //! * [`client_config`]: how clients find their cluster. [`reports`]: what commands print as JSON.
 //! * [`imports`]: files into tables, as `mneme import` brings them. [`exports`]: the way back.
-//! * [`files`]: files of rows, pure. [`limits`]: every bound of the command line.
+//! * [`files`]: the crate `mneme_files`. [`limits`]: every bound of the command line.
 //!
 //! Inside: `cli` is the command line as a whole, `settings` its options from the environment and a
 //! file, `commands` one module per command, its arguments beside what it does, `cluster` a whole
@@ -24,7 +24,6 @@ mod cluster;
 mod commands;
 pub mod exports;
 mod failure;
-pub mod files;
 pub mod imports;
 mod interrupt;
 pub mod limits;
@@ -36,4 +35,5 @@ mod settings;
 mod values;
 
 pub use cli::run;
+pub use mneme_files as files;
 pub use settings::default_client_config as client_config;

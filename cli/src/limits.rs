@@ -2,6 +2,14 @@
 
 use std::time::Duration;
 
+pub use mneme_admin::limits::{
+    LONG_STEP_DEADLINE, MEMORY_ASKED_EVERY, MEMORY_FREED_WITHIN, TABLES_COUNTED_MAX,
+};
+pub use mneme_files::limits::{
+    DEFLATE_RATIO_MAX, FILE_CHUNK_BYTES, LINE_BYTES_MAX, LINKS_MAX, MANIFEST_BYTES_MAX,
+    NAMES_LISTED_MAX, NPY_HEADER_BYTES_MAX, PARQUET_GROUP_BYTES, PARQUET_PIECE_BYTES, PIECES_AHEAD,
+    SAFETENSORS_HEADER_BYTES_MAX, ZIP_DIRECTORY_BYTES_MAX, ZIP_MEMBERS_MAX,
+};
 use mneme_net::limits::{AUTHORITY_VALIDITY, CERT_VALIDITY};
 
 /// Open files below which a server warns: a table of 4096 shards takes up to three files for each,
@@ -19,67 +27,11 @@ pub const BESIDE_POOLS_BYTES: [u64; 2] = [128 << 20, 1 << 30];
 /// Of a large limit one part in so many is not: page tables take one in 512 for each mapping.
 pub const BESIDE_POOLS_PART: u64 = 64;
 
-/// Tables of a list whose nodes are asked for their rows. A longer list shows what heartbeats
-/// brought, which is up to three seconds old.
-pub const TABLES_COUNTED_MAX: usize = 32;
-
-/// Bytes of rows that an import or export holds at once: large enough that a chunk spreads over
-/// many shards, small enough to be nothing beside the table.
-pub const FILE_CHUNK_BYTES: usize = 8 << 20;
-
-/// The longest header of a `.npy` file that is read. NumPy itself refuses to parse more than
-/// 10,000 bytes; some writers pad generously.
-pub const NPY_HEADER_BYTES_MAX: u32 = 64 << 10;
-
-/// The longest header of a `.safetensors` file: the format's own limit.
-pub const SAFETENSORS_HEADER_BYTES_MAX: u64 = 100_000_000;
-
-/// The longest manifest of raw rows: a few lines of JSON.
-pub const MANIFEST_BYTES_MAX: u64 = 1 << 20;
-
 /// The longest file of an Engram table's numbers: the most heads that there may be, in digits.
 pub const ENGRAM_NUMBERS_BYTES_MAX: u64 = 1 << 20;
 
-/// The most members of a `.npz` file: each has a name in an error line's memory.
-pub const ZIP_MEMBERS_MAX: u64 = 1 << 16;
-
-/// The longest directory of a `.npz` file that is read.
-pub const ZIP_DIRECTORY_BYTES_MAX: u64 = 16 << 20;
-
-/// Bytes that deflate makes of one byte at most: 258 B for two bits, and a little is lost.
-pub const DEFLATE_RATIO_MAX: u64 = 1032;
-
-/// Rows of a parquet file that are decoded at once, by their bytes.
-pub const PARQUET_PIECE_BYTES: usize = 1 << 20;
-
-/// Bytes of a row group of an exported parquet file, before encoding; held in memory.
-pub const PARQUET_GROUP_BYTES: usize = 64 << 20;
-
-/// The longest line of a text file: the largest row, with 64 characters for each of its bytes.
-pub const LINE_BYTES_MAX: u64 = 4 << 20;
-
-/// Symbolic links that an export follows, as many as Linux does.
-pub const LINKS_MAX: usize = 40;
-
-/// Pieces of a file that are read ahead of the one that is being sent.
-pub const PIECES_AHEAD: usize = 1;
-
-/// Names (of tensors, of keys) that an error line lists before it says "and N more".
-pub const NAMES_LISTED_MAX: usize = 10;
-
 /// Values of a row that are shown to people; `--json` has them all.
 pub const VALUES_SHOWN_MAX: usize = 8;
-
-/// Deadline of one step of an import, export or seal when none is given: a step may copy or
-/// sync gigabytes.
-pub const LONG_STEP_DEADLINE: Duration = Duration::from_secs(600);
-
-/// How long an import waits for memory that is on its way back: a table that was dropped just now
-/// gives its regions back within moments.
-pub const MEMORY_FREED_WITHIN: Duration = Duration::from_secs(2);
-
-/// How often it asks meanwhile.
-pub const MEMORY_ASKED_EVERY: Duration = Duration::from_millis(200);
 
 /// How often a starting process looks whether it serves.
 pub const READY_POLL: Duration = Duration::from_millis(10);
@@ -153,5 +105,3 @@ pub const CERT_DAYS_MAX: i64 = (AUTHORITY_VALIDITY.as_secs() / 86_400) as i64;
 
 // A clean end takes 2 s at most.
 const _: () = assert!(CLOSE_WAIT.as_millis() + SHUTDOWN_WAIT.as_millis() < 2000);
-// One row of any table fits a chunk many times over.
-const _: () = assert!(mneme_proto::limits::ROW_BYTES_MAX as usize * 64 <= FILE_CHUNK_BYTES);

@@ -1,5 +1,6 @@
 //! Rows as JSON and as text, and back: every value reads back to the same bits.
 
+use mneme_admin::text::{number, special};
 use mneme_proto::numeric::{narrow, widen};
 use mneme_proto::schema::{Dtype, RowSchema, StatePart};
 use serde::ser::{Serialize, SerializeSeq, Serializer};
@@ -125,18 +126,6 @@ fn text(elements: impl Iterator<Item = Element>, count: usize, bits: bool) -> St
     format!("{}{more}", shown.join(" "))
 }
 
-/// A number for people: the shortest decimal that reads back to the same bits.
-#[must_use]
-pub fn number(value: f32) -> String {
-    match special(value) {
-        Some(word) => word.to_owned(),
-        None => {
-            let text = format!("{value:?}");
-            text.strip_suffix(".0").map_or(text.clone(), str::to_owned)
-        }
-    }
-}
-
 /// `0x3f800000`: the element's bits, most significant first.
 fn hex(element: Element) -> String {
     let (bits, bytes) = match element {
@@ -145,19 +134,6 @@ fn hex(element: Element) -> String {
         Element::Count(count) => (count, 4),
     };
     format!("{bits:#0width$x}", width = 2 + 2 * bytes as usize)
-}
-
-/// The word for a value that JSON has no number for.
-fn special(value: f32) -> Option<&'static str> {
-    if value.is_nan() {
-        Some("NaN")
-    } else if value == f32::INFINITY {
-        Some("Infinity")
-    } else if value == f32::NEG_INFINITY {
-        Some("-Infinity")
-    } else {
-        None
-    }
 }
 
 impl Serialize for RowValues<'_> {

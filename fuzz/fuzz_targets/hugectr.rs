@@ -1,4 +1,4 @@
-//! libFuzzer over [`mneme_cli::files::fuzz::hugectr`].
+//! libFuzzer over [`mneme_files::fuzz::hugectr`].
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| mneme_cli::files::fuzz::hugectr(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| mneme_files::fuzz::hugectr(data));

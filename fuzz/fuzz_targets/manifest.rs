@@ -1,4 +1,4 @@
-//! libFuzzer over [`mneme_cli::files::fuzz::manifest`].
+//! libFuzzer over [`mneme_files::fuzz::manifest`].
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| mneme_cli::files::fuzz::manifest(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| mneme_files::fuzz::manifest(data));

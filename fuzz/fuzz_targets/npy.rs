@@ -1,4 +1,4 @@
-//! libFuzzer over [`mneme_cli::files::fuzz::npy`].
+//! libFuzzer over [`mneme_files::fuzz::npy`].
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| mneme_cli::files::fuzz::npy(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| mneme_files::fuzz::npy(data));

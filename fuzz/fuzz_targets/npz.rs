@@ -1,4 +1,4 @@
-//! libFuzzer over [`mneme_cli::files::fuzz::npz`].
+//! libFuzzer over [`mneme_files::fuzz::npz`].
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| mneme_cli::files::fuzz::npz(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| mneme_files::fuzz::npz(data));

@@ -1,4 +1,4 @@
-//! libFuzzer over [`mneme_cli::files::fuzz::parquet`].
+//! libFuzzer over [`mneme_files::fuzz::parquet`].
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| mneme_cli::files::fuzz::parquet(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| mneme_files::fuzz::parquet(data));

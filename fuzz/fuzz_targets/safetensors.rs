@@ -1,4 +1,4 @@
-//! libFuzzer over [`mneme_cli::files::fuzz::safetensors`].
+//! libFuzzer over [`mneme_files::fuzz::safetensors`].
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| mneme_cli::files::fuzz::safetensors(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| mneme_files::fuzz::safetensors(data));

@@ -1,4 +1,4 @@
-//! libFuzzer over [`mneme_cli::files::fuzz::text`].
+//! libFuzzer over [`mneme_files::fuzz::text`].
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| mneme_cli::files::fuzz::text(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| mneme_files::fuzz::text(data));

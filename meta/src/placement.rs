@@ -8,12 +8,12 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use mneme_proto::control::PoolReport;
+pub use mneme_proto::capacity::{check_tier, free_bytes};
 use mneme_proto::ids::NodeId;
 use mneme_proto::limits::{
     DENSE_ROW_OVERHEAD_BYTES, HASHED_ROW_OVERHEAD_BYTES, SHARDS_MAX, SHARDS_PER_NODE_DEFAULT,
 };
-use mneme_proto::schema::{SchemaError, TableKind, TableSpec, TierChoice};
+use mneme_proto::schema::{TableKind, TableSpec};
 
 use crate::limits::{
     NEARLY_FULL_PART, PLACED_HEADROOM, PLACED_NODE_BYTES, PLACED_SHARD_BYTES, SPREAD_SHARDS_MIN,
@@ -31,34 +31,6 @@ pub struct Target<'a> {
     pub shards: u32,
     /// What its pools of the table's tier have left.
     pub free_bytes: u64,
-}
-
-/// What a node's pools of a tier have left; none if it has no such pool.
-#[must_use]
-pub fn free_bytes(pools: &[PoolReport], tier: TierChoice) -> Option<u64> {
-    let free = |pool: &PoolReport| pool.limit_bytes.saturating_sub(pool.used_bytes);
-    let of_tier = pools.iter().filter(|pool| tier.admits(pool.tier));
-    let sum = of_tier.map(free).reduce(u64::saturating_add);
-    sum.or((tier == TierChoice::Auto).then_some(0))
-}
-
-/// Refuses a tier that none of these nodes has, each given by its pools.
-///
-/// # Errors
-/// [`SchemaError`] with the remedy.
-pub fn check_tier<'a>(
-    tier: TierChoice,
-    mut nodes: impl Iterator<Item = &'a [PoolReport]>,
-) -> Result<(), SchemaError> {
-    if tier == TierChoice::Auto || nodes.any(|pools| free_bytes(pools, tier).is_some()) {
-        return Ok(());
-    }
-    let pool = match tier {
-        TierChoice::Cxl => "dax:DEVICE or numa:N,size=SIZE",
-        _ => "dram:SIZE",
-    };
-    let why = format!("no live node has a pool of tier {tier}: start one with --memory {pool}");
-    Err(SchemaError::new("tier", why))
 }
 
 /// The node of each shard of a new table; none without a target. A number of shards in `spec` is

@@ -2,11 +2,9 @@
 
 use std::path::PathBuf;
 
-use mneme_cli::exports;
-use mneme_cli::files::{FileError, KeysFrom, column_of_keys};
-use mneme_cli::imports::{self, ImportArgs, Told};
-use mneme_client::{ClientError, KeyType};
-use mneme_proto::refusal::Refusal;
+use mneme_admin::{Export, ExportError, Import, ImportError};
+use mneme_client::{ClientError, Dtype, KeyType};
+use mneme_files::{FileError, KeysFrom, column_of_keys};
 use pyo3::prelude::*;
 
 use crate::errors;
@@ -52,17 +50,17 @@ pub fn import_file(
     options: Options,
 ) -> PyResult<String> {
     let deadline = deadline_of(py, options.deadline)?;
-    let args = options.args(name, path);
-    let args = args.map_err(|line| errors::plain(py, "InvalidError", line))?;
+    let import = options.import(&name, path);
+    let import = import.map_err(|line| errors::plain(py, "InvalidError", line))?;
     let live = link.live(py)?;
     let Some(links) = live.links() else {
         return Err(errors::plain(py, "MnemeError", "the process was forked"));
     };
-    let imported = py.detach(|| {
-        let imported = imports::import_file(&links.client, &args, deadline)?;
-        Ok(serde_json::to_string(&imported)?)
-    });
-    imported.map_err(|error| raise(py, &args.name, &error))
+    let imported = py.detach(|| import.deadline(deadline).run(&links.client));
+    json(
+        py,
+        &imported.map_err(|error| import_error(py, &name, error))?,
+    )
 }
 
 /// Writes the rows of a table to a file. Returns what `mneme export --json` prints.
@@ -83,10 +81,15 @@ pub fn export_file(
     };
     let exported = py.detach(|| {
         let table = links.client.table(name)?;
-        let exported = exports::export_file(&table, &path, state, deadline)?;
-        Ok(serde_json::to_string(&exported)?)
+        Export::new(path)
+            .state(state)
+            .deadline(deadline)
+            .run(&table)
     });
-    exported.map_err(|error| raise(py, name, &error))
+    json(
+        py,
+        &exported.map_err(|error| export_error(py, name, &error))?,
+    )
 }
 
 /// Which column of a data frame holds the keys of its rows, by the rule of `mneme import`, and the
@@ -121,55 +124,56 @@ pub fn key_column(
 }
 
 impl Options {
-    fn args(self, name: String, file: PathBuf) -> Result<ImportArgs, String> {
-        if self.no_keys && self.keys.is_some() {
-            return Err("keys and no_keys: only one can be given".into());
-        }
-        if self.no_publish && !self.seal {
-            return Err("no_publish: only versions are published, give seal".into());
-        }
-        let dtype = self.dtype.map(|word| word.parse()).transpose();
-        let cast = self.cast.map(|word| word.parse()).transpose();
+    fn import(self, name: &str, file: PathBuf) -> Result<Import, String> {
+        let dtype = self.dtype.map(|word| word.parse::<Dtype>()).transpose();
+        let cast = self.cast.map(|word| word.parse::<Dtype>()).transpose();
         let key_type = self
             .key_type
             .map(|word| word.parse::<KeyType>())
             .transpose();
-        Ok(ImportArgs {
-            cast: cast.map_err(|error| format!("cast: {error}"))?,
-            key_type: key_type.map_err(|error| format!("key_type: {}", error.why))?,
-            state: self.state,
-            name,
-            file,
-            tensor: self.tensor,
-            keys: self.keys,
-            no_keys: self.no_keys,
-            dtype: dtype.map_err(|error| format!("dtype: {error}"))?,
-            create: self.create,
-            seal: self.seal,
-            no_publish: self.no_publish,
-            replace_previous: false,
-            tier: None,
-            shards: None,
-            on_duplicate: self.on_duplicate.parse()?,
-        })
+        Ok(Import::new(name, file)
+            .tensor(self.tensor)
+            .keys(self.keys)
+            .no_keys(self.no_keys)
+            .dtype(dtype.map_err(|error| format!("dtype: {error}"))?)
+            .cast(cast.map_err(|error| format!("cast: {error}"))?)
+            .key_type(key_type.map_err(|error| format!("key_type: {}", error.why))?)
+            .state(self.state)
+            .create(self.create)
+            .seal(self.seal)
+            .no_publish(self.no_publish)
+            .on_duplicate(self.on_duplicate.parse()?))
     }
 }
 
-/// The exception for what an import or export ended with.
-fn raise(py: Python<'_>, table: &str, error: &anyhow::Error) -> PyErr {
-    let line = imports::line(error);
-    for cause in error.chain() {
-        if let Some(cause) = cause.downcast_ref::<ClientError>() {
-            return errors::in_words(py, Some(table), cause, line);
-        }
-        let told = cause.downcast_ref::<Told>().map(|told| &told.refusal);
-        if let Some(refusal) = told.or_else(|| cause.downcast_ref::<Refusal>()) {
-            let refused = ClientError::Refused(refusal.clone());
-            return errors::in_words(py, Some(table), &refused, line);
-        }
-        if let Some(FileError::Io { .. }) = cause.downcast_ref() {
-            return errors::plain(py, "FileError", line);
-        }
+fn json(py: Python<'_>, report: &impl serde::Serialize) -> PyResult<String> {
+    serde_json::to_string(report).map_err(|error| errors::plain(py, "InvalidError", error))
+}
+
+/// The message of an error, without characters that a terminal would obey.
+fn line(error: &impl ToString) -> String {
+    mneme_admin::text::plain(&error.to_string()).into_owned()
+}
+
+fn import_error(py: Python<'_>, table: &str, error: ImportError) -> PyErr {
+    let line = line(&error);
+    match error {
+        ImportError::Client { cause, .. } => errors::in_words(py, Some(table), &cause, line),
+        ImportError::Refused(refused) => errors::in_words(
+            py,
+            Some(table),
+            &ClientError::Refused(refused.refusal),
+            line,
+        ),
+        ImportError::File(FileError::Io { .. }) => errors::plain(py, "FileError", line),
+        _ => errors::plain(py, "InvalidError", line),
     }
-    errors::plain(py, "InvalidError", line)
+}
+
+fn export_error(py: Python<'_>, table: &str, error: &ExportError) -> PyErr {
+    match error {
+        ExportError::Client(cause) => errors::in_words(py, Some(table), cause, line(error)),
+        ExportError::File(FileError::Io { .. }) => errors::plain(py, "FileError", line(error)),
+        _ => errors::plain(py, "InvalidError", line(error)),
+    }
 }

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
-use mneme_cli::limits::LONG_STEP_DEADLINE;
-use mneme_cli::reports::{Description, Status, TableLine};
+use mneme_admin::limits::LONG_STEP_DEADLINE;
+use mneme_admin::reports::{Description, Status, TableLine};
 use mneme_client::{CONFIG_VARIABLE, ClientConfig, ClientError, Level, TENANT_DEFAULT, blocking};
 use mneme_proto::ids::{TableGeneration, TableId};
 use numpy::PyUntypedArray;

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mneme_cli::imports::elements;
+use mneme_admin::import::elements;
 use mneme_client::{
     ClientError, PullOptions, PushMode, PushOptions, PushReport, Status, Values, blocking,
 };
@@ -570,7 +570,7 @@ impl Table {
         read_keys(&PyList::new(py, [key])?.into_any(), &mut keys)?;
         let found = py.detach(|| table.where_key(keys[0]));
         let found = found.map_err(|error| self.error(py, &error))?;
-        let report = mneme_cli::reports::Whereabouts::from(found);
+        let report = mneme_admin::reports::Whereabouts::from(found);
         serde_json::to_string(&report).map_err(|e| errors::plain(py, "MnemeError", e))
     }
 }

@@ -120,7 +120,7 @@ fn run(target: &str, parse: fn(&[u8])) {
 /// I-12: a claim in a file is worth no allocation and no panic.
 #[test]
 fn file_formats() {
-    for (target, parse) in mneme_cli::files::fuzz::TARGETS {
+    for (target, parse) in mneme_files::fuzz::TARGETS {
         run(target, *parse);
     }
 }

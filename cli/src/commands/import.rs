@@ -1,38 +1,17 @@
-//! `mneme import`: a file of rows into a table.
-//!
-//! Everything that can be wrong with the file is found before the first row is sent; what then
-//! fails leaves a sealed load unpublished and a table that was made for it dropped.
+//! `mneme import`: its arguments, its progress bar and its handling of signals.
 
-pub mod room;
-mod source;
-
-use std::fmt::Display;
 use std::io::IsTerminal;
 use std::num::NonZeroU32;
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
-use std::thread;
-use std::time::Instant;
 
-use anyhow::Context;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
-use mneme_client::blocking::{Client, Loader, Table};
-use mneme_client::{ClientError, CreateOptions, Level, LoadAt, LoadRows, PushOptions, Values};
-use mneme_proto::control::TableSummary;
-use mneme_proto::frame::PushMode;
-use mneme_proto::map::TableState;
-use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Dtype, KeyType, RowSchema, TableKind, TableSpec, TierChoice};
-use serde::Serialize;
+use mneme_admin::{Import, OnDuplicate, Progress};
+use mneme_proto::schema::{Dtype, KeyType, TierChoice};
 
 use super::Session;
-use super::table::plan::{check_tier, free_bytes, table_bytes};
-use super::table::within;
-use crate::files::{OnDuplicate, RowKeys, listed};
 use crate::interrupt::Interrupt;
-use crate::limits::{MEMORY_ASKED_EVERY, MEMORY_FREED_WITHIN};
-use crate::output::{bytes, of};
-use source::Source;
 
 /// Bring the rows of a file into a table.
 ///
@@ -100,51 +79,6 @@ pub struct ImportArgs {
     pub on_duplicate: OnDuplicate,
 }
 
-/// What was imported.
-#[derive(Debug, Serialize)]
-pub struct Imported {
-    pub(super) table: String,
-    pub(super) rows: u64,
-    pub(super) bytes: u64,
-    pub(super) state: &'static str,
-    pub(super) generation: u64,
-    /// The column of the file that the keys were taken from.
-    pub(super) key_column: Option<String>,
-    /// Its other columns of numbers.
-    pub(super) left_out: Vec<String>,
-}
-
-/// A refusal in the words of a command that found its reason before anybody was asked.
-#[derive(Debug, thiserror::Error)]
-#[error("{line}")]
-pub struct Told {
-    line: String,
-    /// What the cluster would have said.
-    pub refusal: Refusal,
-}
-
-impl Told {
-    fn new(line: String, refusal: Refusal) -> Self {
-        Self { line, refusal }
-    }
-}
-
-/// What rows are made of, for comparisons and error lines: `256 x f8e4m3 + 8 x u8`. Neighbours of
-/// one dtype count as one: an npy file knows no planes.
-#[must_use]
-pub fn elements(of: &RowSchema) -> String {
-    let mut merged: Vec<(&'static str, u64)> = Vec::new();
-    for plane in &of.planes {
-        match merged.last_mut() {
-            Some((word, width)) if *word == plane.dtype.word() => *width += u64::from(plane.width),
-            _ => merged.push((plane.dtype.word(), u64::from(plane.width))),
-        }
-    }
-    let words = merged.into_iter();
-    let words = words.map(|(word, width)| format!("{width} x {word}"));
-    words.collect::<Vec<_>>().join(" + ")
-}
-
 impl ImportArgs {
     /// A new sealed table of one tensor.
     #[must_use]
@@ -170,329 +104,65 @@ impl ImportArgs {
     }
 }
 
-impl Imported {
-    /// What was imported, for people.
-    #[must_use]
-    pub fn text(&self) -> String {
-        let (rows, size) = (of(self.rows, "row"), bytes(self.bytes));
-        let how = match self.generation {
-            0 => self.state.to_owned(),
-            generation => format!("{} as generation {generation}", self.state),
-        };
-        format!(
-            "table '{}': {rows}, {size}, {how}{}",
-            self.table,
-            self.keys_text()
-        )
-    }
-
-    /// Which columns were taken for keys and which were not, where the file had any.
-    fn keys_text(&self) -> String {
-        let quoted: Vec<String> = self
-            .left_out
-            .iter()
-            .map(|name| format!("'{name}'"))
-            .collect();
-        let others = listed(quoted.iter().map(String::as_str));
-        match (&self.key_column, others.is_empty()) {
-            (None, true) => String::new(),
-            (None, false) => {
-                format!("; row ids are positions (--keys NAME takes a column), left out: {others}")
-            }
-            (Some(column), true) => format!("; keys from '{column}'"),
-            (Some(column), false) => format!("; keys from '{column}', left out: {others}"),
-        }
+impl From<&ImportArgs> for Import {
+    /// Programs fill the fields without clap's checks, so an option that needs another one has no
+    /// effect without it, and a file of keys comes before `no_keys`.
+    fn from(args: &ImportArgs) -> Self {
+        let keys = args
+            .keys
+            .clone()
+            .filter(|keys| !args.no_keys || keys.is_file());
+        Self::new(&args.name, &args.file)
+            .tensor(args.tensor.clone())
+            .no_keys(args.no_keys && keys.is_none())
+            .keys(keys)
+            .dtype(args.dtype)
+            .cast(args.cast)
+            .key_type(args.key_type)
+            .state(args.state)
+            .create(args.create)
+            .seal(args.seal)
+            .no_publish(args.no_publish && args.seal)
+            .replace_previous(args.replace_previous && args.seal)
+            .shards(args.shards.filter(|_| args.create))
+            .tier(args.tier.filter(|_| args.create))
+            .on_duplicate(args.on_duplicate)
     }
 }
 
 /// Runs the command.
 ///
 /// # Errors
-/// One line; nothing is stored when the file, its keys or the room are at fault.
+/// [`mneme_admin::ImportError`], or the cluster cannot be reached.
 pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
-    let imported = import(args, session, &client, Interrupt::watch)?;
+    let import = Import::from(args).deadline(session.deadline);
+    let checked = import.check(&client)?;
+    // Up to here a signal ends the process at once: there is nothing to take back.
+    let interrupt = Interrupt::watch()?;
+    let imported = with_progress(session, |show| {
+        checked.store(&mut |progress| {
+            show(progress);
+            match interrupt.is_set() {
+                true => ControlFlow::Break(()),
+                false => ControlFlow::Continue(()),
+            }
+        })
+    })?;
     client.close();
     session.output.print(&imported, || imported.text())?;
     Ok(())
 }
 
-/// Imports through this client. `watch` is called when there is something to take back.
-///
-/// # Errors
-/// One line; nothing is stored when the file, its keys or the room are at fault.
-pub fn import(
-    args: &ImportArgs,
-    session: &Session,
-    client: &Client,
-    watch: fn() -> anyhow::Result<Interrupt>,
-) -> anyhow::Result<Imported> {
-    let existing = existing(args, client)?;
-    let mut source = Source::open(args, existing.as_ref().map(|table| &table.spec))?;
-    source.interrupt = watch()?;
-    let table = target(args, client, existing.as_ref(), &source)?;
-    let fits = fits_nodes(args, client, &source, &table);
-    let fits = fits.with_context(|| args.file.display().to_string());
-    let done = fits.and_then(|()| store(args, session, &mut source, &table));
-    if done.is_err() && args.create {
-        // Best effort: the error that is reported is the one that counts.
-        let _ = client.drop_table(&args.name);
-    }
-    Ok(Imported {
-        table: args.name.clone(),
-        rows: source.rows(),
-        bytes: source.rows() * source.file.row_bytes() as u64,
-        state: match (args.seal, args.no_publish) {
-            (true, true) => "waiting",
-            (true, false) => "sealed",
-            (false, _) => "mutable",
-        },
-        generation: done?,
-        key_column: source.file.key_column().map(str::to_owned),
-        left_out: source.left_out(),
-    })
-}
-
-/// The table that the rows go to, made where it has to be; before that it is known that they fit.
-fn target(
-    args: &ImportArgs,
-    client: &Client,
-    existing: Option<&TableSummary>,
-    source: &Source,
-) -> anyhow::Result<Table> {
-    let (file, rows) = (args.file.display(), source.rows());
-    let Some(found) = existing else {
-        let spec = new_spec(args, client, source);
-        spec.validate().with_context(|| file.to_string())?;
-        has_room(client, &file, spec.clone(), rows, args.seal, 0)?;
-        let options = CreateOptions::default().expected_rows(Some(rows));
-        return Ok(client.create_table_with(spec, options.to_load(args.seal))?);
-    };
-    if let Some(keys) = &source.keys {
-        within::check(client, &found.spec, &keys.numbers, rows, args.seal)
-            .with_context(|| file.to_string())?;
-    }
-    // What is lost is gone; assigning rows needs a table that takes pushes.
-    let gone = matches!(found.state, TableState::Lost | TableState::Loading);
-    if !gone || args.seal {
-        return Ok(client.table(&args.name)?);
-    }
-    has_room(client, &file, found.spec.clone(), rows, false, found.bytes)?;
-    Ok(client.reset_table(&args.name)?)
-}
-
-/// Checks that each of the table's nodes has room for its part of the rows.
-fn fits_nodes(
-    args: &ImportArgs,
-    client: &Client,
-    source: &Source,
-    table: &Table,
-) -> anyhow::Result<()> {
-    let keys = source.keys.as_ref().map_or(&[][..], |keys| &keys.numbers);
-    if !args.seal {
-        return room::for_keys(client, table, keys);
-    }
-    let is_kept = |at: usize| source.keep.as_ref().is_none_or(|keep| keep[at]);
-    let kept = (0..keys.len())
-        .filter(|at| is_kept(*at))
-        .map(|at| &keys[at]);
-    room::for_version(client, table, source.rows(), kept, args.replace_previous)
-}
-
-/// The client's table of this name, if it is there.
-///
-/// # Errors
-/// The client's.
-pub fn find(client: &Client, name: &str) -> anyhow::Result<Option<TableSummary>> {
-    let tenant = &client.config().tenant;
-    let mut tables = client.list_tables()?.into_iter();
-    Ok(tables.find(|t| t.spec.name == name && t.spec.tenant == *tenant))
-}
-
-/// The table that is there already; an error where there should be one, or none.
-fn existing(args: &ImportArgs, client: &Client) -> anyhow::Result<Option<TableSummary>> {
-    let found = find(client, &args.name)?;
-    let name = &args.name;
-    match &found {
-        Some(_) if args.create => {
-            let line = format!("table '{name}' exists already: leave --create out, or drop it");
-            let table = name.clone();
-            Err(Told::new(line, Refusal::TableExists { table }).into())
-        }
-        Some(table) if table.state == TableState::Sealed && !args.seal => {
-            let refusal = Refusal::TableState {
-                table: name.clone(),
-                state: "sealed".into(),
-                remedy: "--seal publishes a new version of it".into(),
-            };
-            Err(refusal.into())
-        }
-        None if !args.create => {
-            let line = format!("no table '{name}': give --create, or see `mneme table list`");
-            let table = name.clone();
-            Err(Told::new(line, Refusal::UnknownTable { table }).into())
-        }
-        _ => Ok(found),
-    }
-}
-
-fn new_spec(args: &ImportArgs, client: &Client, source: &Source) -> TableSpec {
-    TableSpec {
-        tenant: client.config().tenant.clone(),
-        key_type: source.keys.as_ref().map_or(KeyType::U64, RowKeys::key_type),
-        shards: args.shards.map_or(0, NonZeroU32::get),
-        tier: args.tier.unwrap_or_default(),
-        ..TableSpec::new(
-            args.name.clone(),
-            match source.keys {
-                Some(_) => TableKind::Hashed,
-                None => TableKind::Dense {
-                    rows: source.file.rows(),
-                },
-            },
-            source.schema(),
-        )
-    }
-}
-
-/// Refuses more rows than there is room for, `reused` of their bytes being the table's already. The
-/// nodes check again; this check comes before anything is made.
-///
-/// # Errors
-/// One line with the bytes that are wanted and those that are free.
-pub fn has_room(
-    client: &Client,
-    what: &dyn Display,
-    mut spec: TableSpec,
-    rows: u64,
-    sealed: bool,
-    reused: u64,
-) -> anyhow::Result<()> {
-    // One shard is the least that any number of shards takes, on any pages.
-    spec.shards = 1;
-    if sealed && spec.kind != TableKind::Hashed {
-        spec.kind = TableKind::Dense { rows };
-    }
-    let wanted = table_bytes(&spec, rows, sealed, 1).saturating_sub(reused);
-    let until = Instant::now() + MEMORY_FREED_WITHIN;
-    let cluster = client.status()?;
-    check_tier(&cluster, spec.tier).map_err(Refusal::from)?;
-    let mut free = free_bytes(&cluster, spec.tier);
-    while wanted > free && Instant::now() < until {
-        thread::sleep(MEMORY_ASKED_EVERY);
-        free = free_bytes(&client.status()?, spec.tier);
-    }
-    if wanted > free {
-        let tier = match spec.tier {
-            TierChoice::Auto => String::new(),
-            tier => format!(" of tier {tier}"),
-        };
-        let line = format!(
-            "{what}: the memory that {} would take is {wanted} B, the cluster has {free} B free \
-             ({} asked, {} free): add a node or larger pools{tier}",
-            of(rows, "row"),
-            bytes(wanted),
-            bytes(free)
-        );
-        let refusal = Refusal::Limit {
-            what: "memory".into(),
-            asked: wanted,
-            used: 0,
-            limit: free,
-        };
-        return Err(Told::new(line, refusal).into());
-    }
-    Ok(())
-}
-
-/// Sends all rows; the generation they are in, 0 while mutable.
-fn store(
-    args: &ImportArgs,
-    session: &Session,
-    source: &mut Source,
-    table: &Table,
-) -> anyhow::Result<u64> {
-    let progress = progress(session, source.file.rows());
-    let generation = if args.seal {
-        load(args, session, source, table, &progress)?
-    } else {
-        let options = PushOptions {
-            with_state: args.state,
-            deadline: session.step_deadline(),
-            ..PushOptions::default()
-        };
-        let stride = source.file.row_bytes();
-        source.stream(&progress, |first, keys, rows| {
-            let ids = first..first + (rows.len() / stride) as u64;
-            let keys = keys.unwrap_or_else(|| Vec::from_iter(ids).into());
-            keys.push(table, PushMode::Assign, Values::Rows(&rows), &options)?;
-            Ok(())
-        })?;
-        0
-    };
-    progress.finish_and_clear();
-    Ok(generation)
-}
-
-fn load(
-    args: &ImportArgs,
-    session: &Session,
-    source: &mut Source,
-    table: &Table,
-    progress: &ProgressBar,
-) -> anyhow::Result<u64> {
-    let deadline = session.step_deadline();
-    let loader = match (&source.keys, &source.keep) {
-        (None, _) => table.load_dense(source.rows(), deadline),
-        (Some(keys), None) => table.load(LoadRows::Keys(&keys.numbers), deadline),
-        (Some(keys), Some(keep)) => {
-            let kept = keys.numbers.iter().zip(keep).filter(|(_, keep)| **keep);
-            let counts = table.rows_per_shard(kept.map(|(key, _)| key))?;
-            table.load(LoadRows::PerShard(&counts), deadline)
-        }
-    };
-    let mut loader = loader.map_err(|error| not_begun(error, &args.name))?;
-    match put_all(source, &mut loader, progress) {
-        Ok(()) if args.no_publish => Ok(loader.stage()?.0),
-        Ok(()) => Ok(loader.publish()?.0),
-        Err(error) => {
-            loader.abandon();
-            Err(error)
-        }
-    }
-}
-
-/// Why a load was refused, if that is not plain: loading needs `write`, and `admin` where the
-/// version would be the first.
-fn not_begun(error: ClientError, name: &str) -> anyhow::Error {
-    let ends_pushes = matches!(
-        error.refusal(),
-        Some(Refusal::NotPermitted {
-            needs: Level::Admin,
-            ..
-        })
-    );
-    let error = anyhow::Error::new(error);
-    match ends_pushes {
-        true => error.context(format!(
-            "the first version of table '{name}' ends its pushes"
-        )),
-        false => error,
-    }
-}
-
-fn put_all(source: &mut Source, loader: &mut Loader, progress: &ProgressBar) -> anyhow::Result<()> {
-    source.stream(progress, |first, keys, rows| {
-        Ok(match keys {
-            None => loader.put_bytes(LoadAt::Row(first), rows),
-            Some(RowKeys {
-                strings: Some(ids), ..
-            }) => loader.put_strings(&ids, &rows),
-            Some(keys) => loader.put_bytes(LoadAt::Keys(&keys.numbers), rows),
-        }?)
-    })?;
-    loader.finish()?;
-    Ok(())
+/// Calls `work` with a function that shows its progress.
+pub fn with_progress<T>(session: &Session, work: impl FnOnce(&mut dyn FnMut(Progress)) -> T) -> T {
+    let bar = progress(session, 0);
+    let done = work(&mut |progress| {
+        bar.set_length(progress.total_rows);
+        bar.set_position(progress.done_rows);
+    });
+    bar.finish_and_clear();
+    done
 }
 
 /// A bar on a terminal's stderr, nothing elsewhere.

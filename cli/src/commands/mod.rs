@@ -46,16 +46,6 @@ pub struct Session {
 }
 
 impl Session {
-    /// That of a program with a client of its own, which is told nothing but results.
-    #[must_use]
-    pub const fn of_program(deadline: Option<Duration>) -> Self {
-        Self {
-            output: Output { json: true },
-            file: None,
-            deadline,
-        }
-    }
-
     /// How to reach the cluster.
     ///
     /// # Errors

@@ -6,9 +6,9 @@ use mneme_proto::map::TableState;
 use serde::Serialize;
 
 use super::Session;
-use super::status::state_word;
 use crate::files::listed;
 use crate::output::{bytes, columns, plain};
+use mneme_admin::reports::state_word;
 
 /// List and remove storage nodes.
 #[derive(Debug, Args)]

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::bail;
 use clap::Args;
+use mneme_admin::{Export, keyed};
 use mneme_client::PullOptions;
 use mneme_proto::frame::Status;
 use mneme_proto::map::TableState;
@@ -11,8 +12,8 @@ use mneme_proto::schema::TableSpec;
 use serde::Serialize;
 use serde::ser::{SerializeMap, Serializer};
 
-use super::{MissingPolicy, Session, export};
-use crate::files::RowKeys;
+use super::import::with_progress;
+use super::{MissingPolicy, Session, keys};
 use crate::output::columns;
 use crate::values::{RowValues, StateValues};
 
@@ -93,17 +94,20 @@ pub fn run(args: &PullArgs, session: &Session) -> anyhow::Result<()> {
     }
     let spec = table.spec();
     let keys = match &args.keys_file {
-        Some(path) => RowKeys::of_file(path, spec.key_type)?,
-        None => RowKeys::of_argument(args.keys.as_deref().unwrap_or_default(), spec.key_type)?,
+        Some(path) => keys::of_file(path, spec.key_type)?,
+        None => keys::of_argument(args.keys.as_deref().unwrap_or_default(), spec.key_type)?,
     };
     if let Some(file) = &args.out {
-        let written = export::write(&table, &table.map(), Some(&keys), file, options, session)?;
+        let export = Export::new(file).deadline(session.deadline);
+        let written = with_progress(session, |show| {
+            export.run_keys(&table, &keys, options, show)
+        })?;
         client.close();
         return Ok(session.output.print(&written, || written.text())?);
     }
     let stride = table.pulled_row_bytes(&options);
     let mut rows = vec![0; keys.numbers.len() * stride];
-    let statuses = keys.pull(&table, &mut rows, &options)?;
+    let statuses = keyed::pull(&table, &keys, &mut rows, &options)?;
     client.close();
     let answered = statuses
         .into_iter()

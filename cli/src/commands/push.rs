@@ -114,7 +114,7 @@ pub fn run(args: &PushArgs, session: &Session) -> anyhow::Result<()> {
         // It may be of any size, and is one push all the same.
         options.deadline = session.step_deadline();
     }
-    let pushed = batch.keys.push(&table, mode, values, &options);
+    let pushed = mneme_admin::keyed::push(&table, mode, &batch.keys, values, &options);
     client.close();
     let report = match pushed {
         Ok(report) => report,
@@ -162,7 +162,8 @@ impl Batch {
         if let Some(path) = &args.file {
             return Self::of_file(path, args.mode, spec);
         }
-        let keys = RowKeys::of_argument(args.keys.as_deref().unwrap_or_default(), spec.key_type)?;
+        let keys =
+            super::keys::of_argument(args.keys.as_deref().unwrap_or_default(), spec.key_type)?;
         Ok(Self {
             values: payload(args, keys.numbers.len(), spec)?,
             keys,
@@ -173,7 +174,7 @@ impl Batch {
     fn of_file(path: &Path, mode: Mode, spec: &TableSpec) -> anyhow::Result<Self> {
         if mode == Mode::Delete {
             return Ok(Self {
-                keys: RowKeys::of_file(path, spec.key_type)?,
+                keys: super::keys::of_file(path, spec.key_type)?,
                 values: Vec::new(),
                 dtype: None,
             });

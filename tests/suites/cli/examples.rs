@@ -1,4 +1,4 @@
-//! The programs of `client/examples` run against a cluster, as their first lines say.
+//! The examples of `client` and `admin` run against a cluster, as their first lines say.
 
 use std::process::Command;
 
@@ -40,4 +40,15 @@ fn examples_run() {
         pulled.contains("found") && pulled.contains("default"),
         "{pulled}"
     );
+}
+
+#[test]
+fn a_program_imports_a_file_with_the_admin_library() {
+    let dev = Dev::start();
+    let file = dev.data().join("items.csv");
+    std::fs::write(&file, "id,e0,e1\n7,0.5,2\n").expect("written");
+    let said = run(&dev, "import", &["items", file.to_str().expect("UTF-8")]);
+    assert!(said.contains("keys from 'id'"), "{said}");
+    let pulled = dev.mneme().json(&["pull", "items", "--keys", "7"]);
+    assert_eq!(pulled["rows"][0]["values"], serde_json::json!([0.5, 2.0]));
 }

@@ -27,17 +27,19 @@ const FILE_BYTES_MAX: u64 = 256 << 10;
 const EMPTY_NAMES: [&str; 6] = ["util", "utils", "common", "manager", "helper", "helpers"];
 
 /// Crates by layer: a crate may depend on lower layers only (`server` never on `meta`).
-const LAYERS: [(&str, u8); 10] = [
+const LAYERS: [(&str, u8); 12] = [
     ("proto", 0),
     ("memory", 1),
     ("net", 1),
     ("meta", 2),
     ("server", 2),
     ("client", 2),
-    ("cli", 3),
-    ("python", 4),
-    ("tests", 4),
-    ("benches", 5),
+    ("files", 2),
+    ("admin", 3),
+    ("cli", 4),
+    ("python", 5),
+    ("tests", 5),
+    ("benches", 6),
 ];
 
 /// Hosts that a document or a comment may point to.
@@ -227,9 +229,23 @@ fn imports_run_one_way() {
         }
     }
     report(
-        "proto <- memory, net <- meta, server, client <- cli <- python, tests, benches",
+        "proto <- memory, net <- meta, server, client, files <- admin <- cli <- all others",
         &findings,
     );
+}
+
+/// Programs that import, export or report need no command line, storage node or Raft.
+#[test]
+fn the_admin_library_is_light() {
+    let mut findings = Vec::new();
+    for name in ["admin", "files", "client"] {
+        let manifest = sources::read(&format!("{name}/Cargo.toml"));
+        let required = manifest.lines().filter(|l| !l.contains("optional = true"));
+        let heavy = ["clap.", "clap = {", "mneme-server", "mneme-meta"];
+        let found = required.filter(|l| heavy.iter().any(|word| l.starts_with(word)));
+        findings.extend(found.map(|line| format!("{name}: {line}")));
+    }
+    report("admin needs neither clap nor server nor meta", &findings);
 }
 
 #[test]

@@ -3,15 +3,15 @@
 use std::time::Instant;
 
 use anyhow::{Context, bail};
+use mneme_admin::Import;
 use mneme_client::PullOptions;
 use mneme_client::blocking::Client;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{DemoArgs, Line, Timed, say};
-use crate::commands::{Session, import};
+use crate::commands::Session;
 use crate::files;
-use crate::interrupt::Interrupt;
 use crate::output::count;
 
 /// The table's name.
@@ -29,8 +29,14 @@ pub(super) fn show(
     client: &Client,
 ) -> anyhow::Result<Vec<Line>> {
     let begin = Instant::now();
-    let from = import::ImportArgs::sealed(TABLE, &args.table, &args.tensor);
-    let imported = import::import(&from, session, client, || Ok(Interrupt::default()))?;
+    let import = Import::new(TABLE, &args.table)
+        .tensor(args.tensor.clone())
+        .no_keys(true);
+    let imported = import
+        .create(true)
+        .seal(true)
+        .deadline(session.deadline)
+        .run(client)?;
     let seconds = begin.elapsed().as_secs_f64();
     say(session, format!("{} in {seconds:.2} s", imported.text()));
 

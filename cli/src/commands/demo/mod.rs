@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use clap::Args;
 use hdrhistogram::Histogram;
+use mneme_admin::reports::Whereabouts;
 use mneme_client::blocking::Client;
 use mneme_client::{ClientConfig, PathChoice, Rdma};
 use mneme_memory::PoolSpec;
 use serde::Serialize;
 
 use super::bench::{Figures, PathWord, record};
-use super::whereabouts::Whereabouts;
 use super::{Session, runtime};
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::output::{bytes, columns, count};

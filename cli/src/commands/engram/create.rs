@@ -2,15 +2,15 @@
 
 use anyhow::bail;
 use clap::Args;
+use mneme_admin::reports::engram_lines;
+use mneme_admin::room::has_room;
 use mneme_proto::engram::{EngramLayer, EngramSpec};
 use mneme_proto::schema::{Dtype, Plane, TableKind, TableSpec, TierChoice};
 use serde::Serialize;
 
 use super::Session;
 use super::numbers::NumbersArgs;
-use crate::commands::import::has_room;
 use crate::commands::table::create::{parse_plane, row_schema};
-use crate::commands::table::describe::engram_lines;
 use crate::output::{bytes, count, fields};
 
 /// Make a table of Engram rows from its model's parameters, and print its multipliers, primes and

@@ -6,6 +6,8 @@ use std::path::PathBuf;
 use anyhow::{Context, bail};
 use clap::Args;
 use indicatif::ProgressBar;
+use mneme_admin::import::{Imported, elements, find};
+use mneme_admin::room::{self, has_room};
 use mneme_client::blocking::{Loader, Table};
 use mneme_client::{LoadAt, LoadRows};
 use mneme_proto::control::TableSummary;
@@ -14,7 +16,7 @@ use mneme_proto::schema::{Dtype, Plane, RowSchema, TableKind, TableSpec, TierCho
 
 use super::Session;
 use super::numbers::NumbersArgs;
-use crate::commands::import::{Imported, elements, find, has_room, progress, room};
+use crate::commands::import::progress;
 use crate::files::{self, Column, KeysFrom, RowFile, Wanted, read_ahead};
 use crate::output::of;
 
@@ -117,15 +119,8 @@ pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
         // Best effort: the error that is reported is the one that counts.
         let _ = client.drop_table(&args.name);
     }
-    let imported = Imported {
-        table: args.name.clone(),
-        rows,
-        bytes: rows * row_bytes,
-        state: if args.no_publish { "waiting" } else { "sealed" },
-        generation: stored?,
-        key_column: None,
-        left_out: Vec::new(),
-    };
+    let state = if args.no_publish { "waiting" } else { "sealed" };
+    let imported = Imported::new(&args.name, rows, rows * row_bytes, state, stored?);
     client.close();
     session.output.print(&imported, || imported.text())?;
     Ok(())

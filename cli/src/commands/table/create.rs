@@ -2,6 +2,8 @@
 
 use anyhow::bail;
 use clap::{Args, ValueEnum};
+use mneme_admin::reports::Description;
+use mneme_admin::room::check_tier;
 use mneme_client::CreateOptions;
 use mneme_memory::parse_size;
 use mneme_proto::limits::DENSE_ROWS_MAX;
@@ -11,8 +13,7 @@ use mneme_proto::schema::{
 };
 use mneme_proto::table_limits::TableLimits;
 
-use super::describe::Description;
-use super::plan::{Plan, check_tier};
+use super::plan::Plan;
 use crate::commands::{Session, parse_assignment, parse_key};
 
 /// Make a table.

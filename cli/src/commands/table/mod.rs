@@ -2,25 +2,18 @@
 
 pub mod create;
 pub mod describe;
-mod outage;
 pub mod plan;
 mod scan;
-pub mod within;
 
 use anyhow::bail;
 use clap::{ArgGroup, Args, Subcommand};
-use mneme_client::ClientError;
-use mneme_client::blocking::Client;
+use mneme_admin::reports::{TableLine, list_text};
 use mneme_memory::parse_size;
-use mneme_proto::control::{ClusterStatus, TableSummary};
-use mneme_proto::schema::{Durability, TableKind};
+use mneme_proto::schema::Durability;
 use mneme_proto::table_limits::TableLimits;
 use serde::Serialize;
 
-use self::outage::Outage;
 use super::{Session, parse_assignment};
-use crate::limits::TABLES_COUNTED_MAX;
-use crate::output::{bytes, columns, count};
 
 /// Create, show, reset, seal, publish and drop tables.
 #[derive(Debug, Args)]
@@ -121,145 +114,6 @@ impl SetArgs {
             .chain(self.durability.map(Durability::option))
             .chain(reads);
         Ok(self.opt.iter().cloned().chain(others).collect())
-    }
-}
-
-/// A line of a list of tables.
-#[derive(Debug, Serialize)]
-pub struct TableLine {
-    name: String,
-    tenant: String,
-    kind: &'static str,
-    state: &'static str,
-    rows: u64,
-    bytes: u64,
-    row_bytes: u32,
-    shards: u32,
-    generation: u64,
-    #[serde(flatten)]
-    outage: Option<Outage>,
-}
-
-impl From<&TableSummary> for TableLine {
-    fn from(table: &TableSummary) -> Self {
-        let spec = &table.spec;
-        Self {
-            name: spec.name.clone(),
-            tenant: spec.tenant.clone(),
-            kind: kind_word(&spec.kind),
-            state: table.state.word(),
-            rows: rows_of(&spec.kind, table.rows),
-            bytes: table.bytes,
-            row_bytes: spec.row_bytes(),
-            shards: spec.shards,
-            generation: table.generation.0,
-            outage: None,
-        }
-    }
-}
-
-impl TableLine {
-    /// A line for each table that the client may read, by name.
-    ///
-    /// # Errors
-    /// As [`Client::status`].
-    pub fn all(client: &Client) -> Result<Vec<Self>, ClientError> {
-        lines(client, &client.status()?)
-    }
-
-    /// Adds what the table's map says of dead nodes.
-    fn find_outage(&mut self, client: &Client, summary: &TableSummary) -> Result<(), ClientError> {
-        match client.table_by_id(summary.table) {
-            Ok(table) => self.outage = Outage::of(&table.map()),
-            // It was dropped meanwhile, or its rows are not this client's to read.
-            Err(ClientError::Refused(_)) => {}
-            Err(error) => return Err(error),
-        }
-        Ok(())
-    }
-
-    fn state_text(&self) -> String {
-        match &self.outage {
-            Some(outage) => format!(
-                "{} {}",
-                outage.state(self.state, self.shards),
-                outage.place()
-            ),
-            None => self.state.into(),
-        }
-    }
-}
-
-/// Lines of tables, by name. Rows and memory of a few tables are what the nodes count now. Of many,
-/// of one with a dead node, and once a node does not answer, they are what heartbeats brought.
-///
-/// # Errors
-/// [`ClientError::Interrupted`]; a catalogue that stops answering.
-pub fn lines(client: &Client, status: &ClusterStatus) -> Result<Vec<TableLine>, ClientError> {
-    let summaries = &status.tables;
-    let any_dead = status.nodes.iter().any(|n| n.entry.dead && n.shards > 0);
-    let mut asks = summaries.len() <= TABLES_COUNTED_MAX;
-    let counted = |summary: &TableSummary| {
-        let mut line = TableLine::from(summary);
-        if any_dead {
-            line.find_outage(client, summary)?;
-        }
-        let counts = asks && line.outage.is_none();
-        match counts.then(|| client.table_by_id(summary.table)?.describe()) {
-            Some(Ok(report)) => {
-                line.rows = rows_of(&summary.spec.kind, report.rows);
-                line.bytes = report.bytes;
-            }
-            Some(Err(ClientError::Refused(_))) | None => {}
-            Some(Err(error @ ClientError::Interrupted)) => return Err(error),
-            Some(Err(_)) => asks = false,
-        }
-        Ok(line)
-    };
-    let mut lines: Vec<TableLine> = summaries.iter().map(counted).collect::<Result<_, _>>()?;
-    lines.sort_by(|a, b| (&a.name, &a.tenant).cmp(&(&b.name, &b.tenant)));
-    Ok(lines)
-}
-
-/// Tables for people. The tenant is named where there is more than one.
-#[must_use]
-pub fn list_text(tables: &[TableLine]) -> String {
-    if tables.is_empty() {
-        return "no tables".into();
-    }
-    let tenants = tables.iter().any(|t| t.tenant != tables[0].tenant);
-    let header = ["name", "kind", "state", "rows", "memory", "row", "shards"];
-    let rows = tables.iter().map(|table| {
-        [
-            match tenants {
-                true => format!("{} (of {})", table.name, table.tenant),
-                false => table.name.clone(),
-            },
-            table.kind.into(),
-            table.state_text(),
-            count(table.rows),
-            bytes(table.bytes),
-            format!("{} B", table.row_bytes),
-            table.shards.to_string(),
-        ]
-    });
-    columns(&header, rows)
-}
-
-/// `hashed` or `dense`.
-#[must_use]
-pub const fn kind_word(kind: &TableKind) -> &'static str {
-    match kind {
-        TableKind::Hashed => "hashed",
-        TableKind::Dense { .. } => "dense",
-    }
-}
-
-/// How many rows a table has: all of a dense table's are there from creation.
-const fn rows_of(kind: &TableKind, reported: u64) -> u64 {
-    match kind {
-        TableKind::Dense { rows } => *rows,
-        TableKind::Hashed => reported,
     }
 }
 

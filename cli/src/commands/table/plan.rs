@@ -1,13 +1,12 @@
 //! What a table would take: `mneme table create --dry-run`.
 
-use mneme_memory::plan::{mutable_bytes_on, sealed_bytes_on};
+use mneme_admin::reports::kind_word;
+use mneme_admin::room::{free_bytes, page_bytes, table_bytes};
 use mneme_meta::placement::{self, Target, place};
 use mneme_proto::control::ClusterStatus;
-use mneme_proto::map::NodeEntry;
-use mneme_proto::schema::{SchemaError, TableKind, TableSpec, TierChoice};
+use mneme_proto::schema::{TableKind, TableSpec};
 use serde::Serialize;
 
-use super::kind_word;
 use crate::output::{bytes, count, fields};
 
 /// The memory of a table that does not exist yet.
@@ -88,88 +87,5 @@ impl Plan {
             ("memory when sealed", bytes(self.sealed_bytes)),
             ("free in the cluster", bytes(self.free_bytes)),
         ])
-    }
-}
-
-/// Bytes of all shards of a table (`shards` effective) that holds `rows` rows. Hashed keys
-/// spread evenly.
-#[must_use]
-pub fn table_bytes(spec: &TableSpec, rows: u64, sealed: bool, page_bytes: u64) -> u64 {
-    let hashed = spec.kind == TableKind::Hashed;
-    let layout = spec.dense_layout();
-    (0..spec.shards)
-        .map(|shard| match layout {
-            Some(layout) => layout.rows_of_shard(shard),
-            None => {
-                let (each, rest) = (rows / u64::from(spec.shards), rows % u64::from(spec.shards));
-                each + u64::from(u64::from(shard) < rest)
-            }
-        })
-        .map(|shard_rows| match sealed {
-            true => sealed_bytes_on(page_bytes, shard_rows, spec.row_bytes(), hashed),
-            false => mutable_bytes_on(
-                page_bytes,
-                shard_rows,
-                spec.row_bytes(),
-                spec.state_bytes(),
-                hashed,
-            ),
-        })
-        .fold(0, u64::saturating_add)
-}
-
-/// The smallest page of these nodes' pools of a tier: a device gives whole extents.
-pub fn page_bytes<'a>(nodes: impl IntoIterator<Item = &'a NodeEntry>, tier: TierChoice) -> u64 {
-    let media = nodes.into_iter().flat_map(|node| &node.media);
-    let pages = media
-        .filter(|medium| tier.admits(medium.tier))
-        .map(|medium| medium.page_bytes);
-    pages.min().unwrap_or(0).max(1).into()
-}
-
-/// Refuses a tier that no node has which is alive.
-///
-/// # Errors
-/// One line with the remedy.
-pub fn check_tier(cluster: &ClusterStatus, tier: TierChoice) -> Result<(), SchemaError> {
-    let alive = cluster.nodes.iter().filter(|node| node.alive);
-    placement::check_tier(tier, alive.map(|node| &node.pools[..]))
-}
-
-/// What the pools of a tier have left on all nodes that are alive.
-#[must_use]
-pub fn free_bytes(cluster: &ClusterStatus, tier: TierChoice) -> u64 {
-    let alive = cluster.nodes.iter().filter(|node| node.alive);
-    alive
-        .filter_map(|node| placement::free_bytes(&node.pools, tier))
-        .fold(0, u64::saturating_add)
-}
-
-#[cfg(test)]
-mod tests {
-    use mneme_proto::schema::{Dtype, RowSchema};
-
-    use super::*;
-
-    fn spec(kind: TableKind) -> TableSpec {
-        TableSpec {
-            shards: 32,
-            tenant: "default".into(),
-            ..TableSpec::new("t", kind, RowSchema::single(Dtype::U8, 264))
-        }
-    }
-
-    /// Within a tenth of the bare rows for large tables of large rows.
-    #[test]
-    fn large_tables_take_little_more_than_their_rows() {
-        let rows = 10_000_000;
-        let dense = spec(TableKind::Dense { rows });
-        let bare = rows * 264;
-        let sealed = table_bytes(&dense, rows, true, 4096);
-        assert!(sealed >= bare && sealed < bare + bare / 10, "{sealed}");
-        let hashed = spec(TableKind::Hashed);
-        let mutable = table_bytes(&hashed, rows, false, 4096);
-        assert!(mutable >= bare && mutable < bare + rows * 50, "{mutable}");
-        assert_eq!(table_bytes(&hashed, 0, false, 4096), 0);
     }
 }

@@ -1,0 +1,121 @@
+//! Why an import or an export failed. Each error displays as one line: what, where, what to do.
+
+use std::fmt::Display;
+
+use mneme_client::ClientError;
+use mneme_files::{FileError, KeysError};
+use mneme_proto::refusal::Refusal;
+
+/// A refusal that was foreseen before the cluster was asked, with a message that fits the import.
+#[derive(Debug, thiserror::Error)]
+#[error("{line}")]
+pub struct Refused {
+    line: String,
+    /// What the cluster would have answered.
+    pub refusal: Refusal,
+}
+
+impl Refused {
+    pub(crate) fn new(line: String, refusal: Refusal) -> Self {
+        Self { line, refusal }
+    }
+}
+
+/// Why an import failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ImportError {
+    /// The options contradict each other or the table.
+    #[error("{0}")]
+    Options(String),
+    /// The file is unreadable or damaged, or holds no rows.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// Keys repeat, or two string ids have the same hash.
+    #[error("{origin}: {cause}")]
+    Keys {
+        /// The file and column that hold the keys.
+        origin: String,
+        /// The keys concerned.
+        cause: KeysError,
+    },
+    /// The rows or keys of the file do not fit the table.
+    #[error("{0}")]
+    Mismatch(String),
+    /// The table is missing, exists already, is in another state, or has no room.
+    #[error(transparent)]
+    Refused(#[from] Refused),
+    /// A call to the cluster failed.
+    #[error("{}{cause}", context.as_ref().map_or(String::new(), |what| format!("{what}: ")))]
+    Client {
+        /// What the import was doing, where the cause does not say it.
+        context: Option<String>,
+        /// The client's error.
+        cause: Box<ClientError>,
+    },
+    /// The caller's progress function stopped the import.
+    #[error("interrupted before all rows were stored")]
+    Interrupted,
+}
+
+impl ImportError {
+    /// The cluster's refusal behind this error, whether it was received or foreseen.
+    #[must_use]
+    pub fn refusal(&self) -> Option<&Refusal> {
+        match self {
+            Self::Refused(refused) => Some(&refused.refusal),
+            Self::Client { cause, .. } => cause.refusal(),
+            _ => None,
+        }
+    }
+
+    /// Puts `what` before the message of an error that came from the cluster.
+    pub(crate) fn about(self, what: impl Display) -> Self {
+        match self {
+            Self::Refused(Refused { line, refusal }) => {
+                Refused::new(format!("{what}: {line}"), refusal).into()
+            }
+            Self::Client { cause, .. } => Self::Client {
+                context: Some(what.to_string()),
+                cause,
+            },
+            other => other,
+        }
+    }
+}
+
+impl From<ClientError> for ImportError {
+    fn from(cause: ClientError) -> Self {
+        Self::Client {
+            context: None,
+            cause: Box::new(cause),
+        }
+    }
+}
+
+impl From<Refusal> for ImportError {
+    fn from(refusal: Refusal) -> Self {
+        Refused::new(refusal.to_string(), refusal).into()
+    }
+}
+
+/// Why an export failed. The file is then unchanged.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ExportError {
+    /// The options contradict each other or the table.
+    #[error("{0}")]
+    Options(String),
+    /// The file cannot be written, or its format cannot hold the rows.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// A call to the cluster failed.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    /// Shards are out of service, and the export is not partial.
+    #[error("{0}")]
+    MissingShards(String),
+    /// The table got another version, or lost rows, while it was read.
+    #[error("{0}")]
+    Changed(String),
+}

@@ -1,0 +1,267 @@
+//! Exports: a table's rows into a file.
+//!
+//! The rows of a dense table stand in order of their ids, those of a hashed one in order of
+//! their keys: two exports of the same rows are the same bytes. Of a mutable table every row is
+//! as it was when it was read.
+
+mod partial;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use mneme_client::blocking::Table;
+use mneme_client::{KeyType, Plane, PullOptions, Status, TableState};
+use mneme_files::limits::FILE_CHUNK_BYTES;
+use mneme_files::{Column, Form, Format, KeyColumn, RowKeys, RowWriter};
+use mneme_proto::frame::Missing;
+use mneme_proto::map::TableMap;
+use mneme_proto::schema::{TableKind, TableSpec};
+use serde::Serialize;
+
+use crate::limits::LONG_STEP_DEADLINE;
+use crate::text::{bytes, of};
+use crate::{ExportError, Progress, keyed};
+use partial::{MissingShards, shards_text};
+
+/// An export to a `.safetensors`, `.npy`, `.npz` or `.parquet` file, with its options.
+#[derive(Debug, Clone)]
+#[must_use]
+pub struct Export {
+    file: PathBuf,
+    state: bool,
+    partial: bool,
+    deadline: Option<Duration>,
+}
+
+/// What was exported.
+#[derive(Debug, Serialize)]
+#[non_exhaustive]
+pub struct Exported {
+    /// The table's name.
+    pub table: String,
+    /// Rows that were written.
+    pub rows: u64,
+    /// Their bytes, without keys.
+    pub bytes: u64,
+    /// The file, and the file of its keys if it has one.
+    pub files: Vec<PathBuf>,
+    /// The table has optimizer state, and the file has not.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub state_left_out: bool,
+    /// Keys of [`Export::run_keys`] that have no row.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub not_found: Option<u64>,
+    /// Shards that a partial export left out.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub missing_shards: Vec<u32>,
+}
+
+impl Exported {
+    /// What was exported, for people.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let files: Vec<String> = self.files.iter().map(|f| f.display().to_string()).collect();
+        let (rows, size) = (of(self.rows, "row"), bytes(self.bytes));
+        let note = match self.not_found {
+            Some(keys) => format!("; the default row for {}", of(keys, "key")),
+            None if !self.missing_shards.is_empty() => {
+                format!("; missing shards: {}", shards_text(&self.missing_shards))
+            }
+            None if self.state_left_out => "; optimizer state is left out (--state adds it)".into(),
+            None => String::new(),
+        };
+        format!(
+            "table '{}': {rows}, {size} in {}{note}",
+            self.table,
+            files.join(", ")
+        )
+    }
+}
+
+impl Export {
+    /// An export to `file`, whose extension gives the format. An existing file is replaced once the
+    /// new one is complete.
+    pub fn new(file: impl Into<PathBuf>) -> Self {
+        Self {
+            file: file.into(),
+            state: false,
+            partial: false,
+            deadline: Some(LONG_STEP_DEADLINE),
+        }
+    }
+
+    /// Writes the optimizer state too.
+    pub fn state(self, state: bool) -> Self {
+        Self { state, ..self }
+    }
+
+    /// If shards are out of service, writes the rows of the others with their keys.
+    pub fn partial(self, partial: bool) -> Self {
+        Self { partial, ..self }
+    }
+
+    /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].
+    pub fn deadline(self, deadline: Option<Duration>) -> Self {
+        Self {
+            deadline: deadline.or(Some(LONG_STEP_DEADLINE)),
+            ..self
+        }
+    }
+
+    /// Writes the table's rows.
+    ///
+    /// # Errors
+    /// [`ExportError`]; the file is then unchanged.
+    pub fn run(&self, table: &Table) -> Result<Exported, ExportError> {
+        self.run_with(table, &mut |_| ())
+    }
+
+    /// As [`Export::run`], and calls `progress` after each chunk of rows.
+    ///
+    /// # Errors
+    /// [`ExportError`]; the file is then unchanged.
+    pub fn run_with(
+        &self,
+        table: &Table,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<Exported, ExportError> {
+        if self.partial && self.state {
+            return Err(ExportError::Options(
+                "--partial and --state: only one can be given".into(),
+            ));
+        }
+        if let Some(missing) = MissingShards::of(table) {
+            return missing.export_rest(self, table);
+        }
+        // The map is taken before the keys are read: keys and rows must be of one version.
+        let begun = table.map();
+        let spec = &begun.spec;
+        // An unknown format is reported before the table is scanned.
+        Format::of(&self.file)?;
+        let is_sealed = table.state() == TableState::Sealed;
+        if self.state && is_sealed {
+            return Err(ExportError::Options(format!(
+                "table '{}' is sealed: it keeps no optimizer state; leave --state out",
+                spec.name
+            )));
+        }
+        let keys = (spec.kind == TableKind::Hashed)
+            .then(|| sorted_keys(table, self.deadline))
+            .transpose()?;
+        // A key that was deleted since the scan is an error, not a row of zeros.
+        let options = PullOptions {
+            with_state: self.state,
+            ..PullOptions::missing(Missing::Error)
+        };
+        Ok(Exported {
+            state_left_out: !self.state && !is_sealed && spec.state_bytes() > 0,
+            ..write(self, table, &begun, keys.as_ref(), options, progress)?
+        })
+    }
+
+    /// Writes the rows of these keys, in their order. `options` say what a missing key gives and
+    /// whether the optimizer state is written.
+    ///
+    /// # Errors
+    /// [`ExportError`]; the file is then unchanged.
+    pub fn run_keys(
+        &self,
+        table: &Table,
+        keys: &RowKeys,
+        options: PullOptions,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<Exported, ExportError> {
+        write(self, table, &table.map(), Some(keys), options, progress)
+    }
+}
+
+fn columns_of(spec: &TableSpec) -> Vec<Column> {
+    let column = |plane: &Plane| Column {
+        name: plane.name.clone(),
+        dtype: plane.dtype,
+        width: plane.width,
+        form: Form::Plain,
+    };
+    spec.schema.planes.iter().map(column).collect()
+}
+
+/// All keys, ascending.
+fn sorted_keys(table: &Table, deadline: Option<Duration>) -> Result<RowKeys, ExportError> {
+    let (mut keys, mut ids) = (Vec::new(), Vec::new());
+    for piece in table.scan(deadline)? {
+        let piece = piece?;
+        keys.extend(piece.keys);
+        ids.extend(piece.ids);
+    }
+    Ok(match table.spec().key_type {
+        KeyType::U64 => sorted_once(keys).into(),
+        KeyType::String => RowKeys::of_strings(sorted_once(ids)),
+    })
+}
+
+/// A key of a mutable table that was removed and made again may have been seen twice.
+fn sorted_once<T: Ord>(mut keys: Vec<T>) -> Vec<T> {
+    keys.sort_unstable();
+    keys.dedup();
+    keys
+}
+
+/// I-8: a file holds one version.
+fn check_version(table: &Table, begun: &TableMap) -> Result<(), ExportError> {
+    if table.map().generation == begun.generation {
+        return Ok(());
+    }
+    Err(ExportError::Changed(format!(
+        "table '{}' got another version while it was read: try again",
+        begun.spec.name
+    )))
+}
+
+/// Pulls the rows of `keys` into a file; without keys all rows of a dense table.
+fn write(
+    export: &Export,
+    table: &Table,
+    begun: &TableMap,
+    keys: Option<&RowKeys>,
+    mut options: PullOptions,
+    progress: &mut dyn FnMut(Progress),
+) -> Result<Exported, ExportError> {
+    options.deadline = export.deadline;
+    let spec = &begun.spec;
+    let mut columns = columns_of(spec);
+    if options.with_state {
+        columns.extend(spec.state_parts().iter().map(Column::from));
+    }
+    let all = spec.dense_layout().map_or(0, |layout| layout.rows());
+    let rows = keys.map_or(all, |keys| keys.numbers.len() as u64);
+    let key_column = keys.map_or(KeyColumn::None, KeyColumn::of);
+    let mut writer = RowWriter::create(&export.file, &columns, rows, key_column)?;
+    let stride: usize = columns.iter().map(Column::bytes).sum();
+    let chunk_rows = (FILE_CHUNK_BYTES / stride).max(1);
+    let (mut piece, mut not_found) = (Vec::new(), 0);
+    for first in (0..rows).step_by(chunk_rows) {
+        let end = rows.min(first + chunk_rows as u64);
+        piece.resize((end - first) as usize * stride, 0);
+        let own = keys.map(|keys| keys.select(first as usize..end as usize));
+        let statuses = match &own {
+            Some(keys) => keyed::pull(table, keys, &mut piece, &options)?,
+            None => table.pull(&Vec::from_iter(first..end), &mut piece, &options)?,
+        };
+        not_found += statuses.iter().filter(|s| **s != Status::Found).count() as u64;
+        writer.write(&own.unwrap_or_default(), &piece)?;
+        progress(Progress {
+            done_rows: end,
+            total_rows: rows,
+        });
+    }
+    check_version(table, begun)?;
+    Ok(Exported {
+        table: spec.name.clone(),
+        rows,
+        bytes: rows * stride as u64,
+        files: writer.finish()?,
+        state_left_out: false,
+        missing_shards: Vec::new(),
+        not_found: Some(not_found).filter(|keys| *keys > 0),
+    })
+}

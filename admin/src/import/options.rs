@@ -1,0 +1,191 @@
+//! The options of an import, and the check that they agree with each other.
+
+use std::num::NonZeroU32;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use mneme_files::OnDuplicate;
+use mneme_proto::schema::{Dtype, KeyType, TierChoice};
+
+use crate::ImportError;
+use crate::limits::LONG_STEP_DEADLINE;
+
+/// An import of a file or folder into a table. Its options are those of `mneme import`.
+#[derive(Debug, Clone)]
+#[must_use]
+pub struct Import {
+    pub(super) name: String,
+    pub(super) file: PathBuf,
+    pub(super) tensor: Option<String>,
+    pub(super) keys: Option<PathBuf>,
+    pub(super) no_keys: bool,
+    pub(super) dtype: Option<Dtype>,
+    pub(super) cast: Option<Dtype>,
+    pub(super) key_type: Option<KeyType>,
+    pub(super) state: bool,
+    pub(super) create: bool,
+    pub(super) seal: bool,
+    pub(super) no_publish: bool,
+    pub(super) replace_previous: bool,
+    pub(super) shards: Option<NonZeroU32>,
+    pub(super) tier: Option<TierChoice>,
+    pub(super) on_duplicate: OnDuplicate,
+    pub(super) deadline: Option<Duration>,
+}
+
+impl Import {
+    /// An import of `file` into the table `name` of the client's tenant.
+    pub fn new(name: impl Into<String>, file: impl Into<PathBuf>) -> Self {
+        Self {
+            name: name.into(),
+            file: file.into(),
+            tensor: None,
+            keys: None,
+            no_keys: false,
+            dtype: None,
+            cast: None,
+            key_type: None,
+            state: false,
+            create: false,
+            seal: false,
+            no_publish: false,
+            replace_previous: false,
+            shards: None,
+            tier: None,
+            on_duplicate: OnDuplicate::Refuse,
+            deadline: Some(LONG_STEP_DEADLINE),
+        }
+    }
+
+    /// The tensor or column that holds the rows, or a prefix of its name.
+    pub fn tensor(self, tensor: impl Into<Option<String>>) -> Self {
+        Self {
+            tensor: tensor.into(),
+            ..self
+        }
+    }
+
+    /// The rows' keys: a column of the file, a `.npy` file, or text with a key on each line.
+    pub fn keys(self, keys: impl Into<Option<PathBuf>>) -> Self {
+        Self {
+            keys: keys.into(),
+            ..self
+        }
+    }
+
+    /// Takes no column for keys: the position of a row, from 0, is its id.
+    pub fn no_keys(self, no_keys: bool) -> Self {
+        Self { no_keys, ..self }
+    }
+
+    /// What untyped bytes are, or integers of the same width. Nothing is converted.
+    pub fn dtype(self, dtype: impl Into<Option<Dtype>>) -> Self {
+        Self {
+            dtype: dtype.into(),
+            ..self
+        }
+    }
+
+    /// Converts the values to this dtype, to nearest even. A value that overflows it is refused.
+    pub fn cast(self, cast: impl Into<Option<Dtype>>) -> Self {
+        Self {
+            cast: cast.into(),
+            ..self
+        }
+    }
+
+    /// The key type of a new table. By default it is that of the file.
+    pub fn key_type(self, key_type: impl Into<Option<KeyType>>) -> Self {
+        Self {
+            key_type: key_type.into(),
+            ..self
+        }
+    }
+
+    /// Sets the optimizer state too, from a file that was exported with it.
+    pub fn state(self, state: bool) -> Self {
+        Self { state, ..self }
+    }
+
+    /// Creates the table: dense, or hashed if the rows have keys.
+    pub fn create(self, create: bool) -> Self {
+        Self { create, ..self }
+    }
+
+    /// Loads a sealed version and publishes it whole. Otherwise the rows are assigned.
+    pub fn seal(self, seal: bool) -> Self {
+        Self { seal, ..self }
+    }
+
+    /// Leaves the sealed version staged until it is published. Needs `seal`.
+    pub fn no_publish(self, no_publish: bool) -> Self {
+        Self { no_publish, ..self }
+    }
+
+    /// First releases the version that is kept for a rollback. Needs `seal`.
+    pub fn replace_previous(self, replace_previous: bool) -> Self {
+        Self {
+            replace_previous,
+            ..self
+        }
+    }
+
+    /// The shards of the new table, a power of two. Needs `create`.
+    pub fn shards(self, shards: impl Into<Option<NonZeroU32>>) -> Self {
+        Self {
+            shards: shards.into(),
+            ..self
+        }
+    }
+
+    /// The memory tier of the new table. Needs `create`.
+    pub fn tier(self, tier: impl Into<Option<TierChoice>>) -> Self {
+        Self {
+            tier: tier.into(),
+            ..self
+        }
+    }
+
+    /// What to do when a key occurs twice. By default the file is refused.
+    pub fn on_duplicate(self, on_duplicate: OnDuplicate) -> Self {
+        Self {
+            on_duplicate,
+            ..self
+        }
+    }
+
+    /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].
+    pub fn deadline(self, deadline: Option<Duration>) -> Self {
+        Self {
+            deadline: deadline.or(Some(LONG_STEP_DEADLINE)),
+            ..self
+        }
+    }
+
+    /// Refuses options that exclude each other, and options that lack the one they need.
+    pub(super) fn validate(&self) -> Result<(), ImportError> {
+        let conflicts = [
+            (
+                self.no_keys && self.keys.is_some(),
+                "--keys and --no-keys: only one can be given",
+            ),
+            (
+                self.no_publish && !self.seal,
+                "--no-publish: only versions are published, give --seal",
+            ),
+            (
+                self.replace_previous && !self.seal,
+                "--replace-previous needs --seal",
+            ),
+            (
+                self.shards.is_some() && !self.create,
+                "--shards needs --create",
+            ),
+            (self.tier.is_some() && !self.create, "--tier needs --create"),
+        ];
+        match conflicts.into_iter().find(|(found, _)| *found) {
+            Some((_, why)) => Err(ImportError::Options(why.into())),
+            None => Ok(()),
+        }
+    }
+}

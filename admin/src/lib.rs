@@ -1,0 +1,39 @@
+//! Imports, exports and reports: what the command line does to a cluster, as a library.
+//!
+//! ```no_run
+//! use mneme_admin::{Export, Import};
+//! use mneme_client::{ClientConfig, blocking::Client};
+//!
+//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let client = Client::connect(ClientConfig::from_env()?)?;
+//! let imported = Import::new("items", "items.npz").create(true).run(&client)?;
+//! println!("{} rows, keys from {:?}", imported.rows, imported.key_column);
+//! Export::new("items.safetensors").run(&client.table("items")?)?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! * [`import`] and [`export`] move rows between files and tables. [`room`] checks that they fit.
+//! * [`reports`] describes the cluster, its tables and the place of a row. [`text`] formats them.
+//!
+//! The command line and the Python package call this crate. It uses `mneme_client` and
+//! `mneme_files`, prints nothing and handles no signals. An import that is refused for its file,
+//! its keys or a lack of memory has changed nothing. A failed export leaves its file unchanged.
+
+#![forbid(unsafe_code)]
+
+mod error;
+pub mod export;
+pub mod import;
+pub mod keyed;
+pub mod limits;
+mod progress;
+pub mod reports;
+pub mod room;
+pub mod text;
+
+pub use error::{ExportError, ImportError, Refused};
+pub use export::{Export, Exported};
+pub use import::{Import, Imported};
+pub use mneme_files::{FileError, OnDuplicate};
+pub use progress::Progress;

@@ -1,0 +1,21 @@
+//! Every bound of imports, exports and reports, with its reason.
+
+use std::time::Duration;
+
+/// Tables of a list whose nodes are asked for their rows. A longer list shows what heartbeats
+/// brought, which is up to three seconds old.
+pub const TABLES_COUNTED_MAX: usize = 32;
+
+/// Deadline of one step of an import, export or seal when none is given: a step may copy or
+/// sync gigabytes.
+pub const LONG_STEP_DEADLINE: Duration = Duration::from_secs(600);
+
+/// How long an import waits for memory that is on its way back: a table that was dropped just now
+/// gives its regions back within moments.
+pub const MEMORY_FREED_WITHIN: Duration = Duration::from_secs(2);
+
+/// How often it asks meanwhile.
+pub const MEMORY_ASKED_EVERY: Duration = Duration::from_millis(200);
+
+/// Pulls of a key that `where` makes to measure a path. The first one opens the connection.
+pub const PATH_PROBES: usize = 8;

@@ -1,0 +1,259 @@
+//! A table's effective settings and placement, as `mneme table describe` prints them.
+
+use std::collections::BTreeMap;
+
+use mneme_client::blocking::{Client, Table};
+use mneme_client::{ClientError, Grant, Level, TableReport};
+use mneme_proto::engram::{EngramLayer, EngramSpec};
+use mneme_proto::map::{Tier, TierChoice};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::{Durability, Initializer, Optimizer, OptionValue, Plane, Rounding};
+use serde::Serialize;
+
+use super::outage::Outage;
+use super::tables::{kind_word, rows_of};
+use crate::text::{bytes, columns, count, fields, number};
+
+/// A table as `describe` prints it.
+#[derive(Debug, Serialize)]
+pub struct Description {
+    name: String,
+    tenant: String,
+    id: u64,
+    kind: &'static str,
+    key_type: &'static str,
+    rdma_reads: bool,
+    state: &'static str,
+    rows: u64,
+    bytes: u64,
+    planes: Vec<Plane>,
+    dim: u32,
+    row_bytes: u32,
+    state_bytes: u32,
+    shards: u32,
+    durability: Durability,
+    tier: TierChoice,
+    optimizer: OptimizerLine,
+    #[serde(serialize_with = "as_text")]
+    init: Initializer,
+    seed: u64,
+    default: f32,
+    padding_key: Option<String>,
+    max_rows: Option<u64>,
+    max_bytes: Option<u64>,
+    rounding: Rounding,
+    master: Option<&'static str>,
+    engram: Option<Box<EngramSpec>>,
+    generation: u64,
+    previous_generation: u64,
+    /// Of whom is told to admins alone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    grants: Option<BTreeMap<String, Level>>,
+    placement: Vec<ShardLine>,
+    #[serde(flatten)]
+    outage: Option<Outage>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    lost_shards: Vec<u32>,
+}
+
+#[derive(Debug, Serialize)]
+struct OptimizerLine {
+    name: &'static str,
+    options: BTreeMap<&'static str, OptionValue>,
+}
+
+#[derive(Debug, Serialize)]
+struct ShardLine {
+    shard: u32,
+    node: String,
+    region: u64,
+    generation: u64,
+    tier: Option<Tier>,
+    rows: u64,
+    bytes: u64,
+}
+
+fn as_text<S: serde::Serializer>(init: &Initializer, to: S) -> Result<S::Ok, S::Error> {
+    to.collect_str(init)
+}
+
+impl From<&Optimizer> for OptimizerLine {
+    fn from(optimizer: &Optimizer) -> Self {
+        Self {
+            name: optimizer.word(),
+            options: optimizer.options().into_iter().collect(),
+        }
+    }
+}
+
+impl Description {
+    /// What the nodes and the catalogue say of a table now.
+    ///
+    /// # Errors
+    /// As [`Table::describe`].
+    pub fn of(client: &Client, table: &Table) -> Result<Self, ClientError> {
+        let report = table.describe()?;
+        let grants = match client.grants(&report.spec.name) {
+            Ok(grants) => Some(grants),
+            Err(ClientError::Refused(Refusal::NotPermitted { .. })) => None,
+            Err(error) => return Err(error),
+        };
+        Ok(Self::new(&report, grants, Outage::of(&table.map())))
+    }
+
+    fn new(report: &TableReport, grants: Option<Vec<Grant>>, outage: Option<Outage>) -> Self {
+        let spec = &report.spec;
+        let placement = report.shards.iter().map(|shard| ShardLine {
+            shard: shard.shard.0,
+            node: shard.node_name.clone(),
+            region: shard.region.region.0,
+            generation: shard.region.generation.0,
+            tier: shard.tier,
+            rows: shard.region.rows,
+            bytes: shard.region.bytes,
+        });
+        Self {
+            name: spec.name.clone(),
+            tenant: spec.tenant.clone(),
+            id: report.table.0,
+            kind: kind_word(&spec.kind),
+            key_type: spec.key_type.word(),
+            rdma_reads: spec.rdma_reads,
+            state: report.state.word(),
+            rows: rows_of(&spec.kind, report.rows),
+            bytes: report.bytes,
+            planes: spec.schema.planes.clone(),
+            dim: spec.schema.dim(),
+            row_bytes: spec.row_bytes(),
+            state_bytes: spec.state_bytes(),
+            shards: spec.shards,
+            durability: spec.durability,
+            tier: spec.tier,
+            optimizer: (&spec.optimizer).into(),
+            init: spec.init,
+            seed: spec.seed,
+            default: spec.default_value,
+            padding_key: spec.padding_key.map(|key| key.to_string()),
+            max_rows: spec.limits.max_rows,
+            max_bytes: spec.limits.max_bytes,
+            rounding: spec.rounding,
+            master: spec.master.then_some("f32"),
+            engram: spec.engram.clone(),
+            generation: report.generation.0,
+            previous_generation: report.previous.0,
+            grants: grants.map(|all| all.into_iter().map(|g| (g.principal, g.level)).collect()),
+            placement: placement.collect(),
+            outage,
+            lost_shards: report.lost.iter().map(|shard| shard.0).collect(),
+        }
+    }
+
+    /// State, rows and memory for people. Dead nodes count nothing.
+    fn condition(&self) -> [String; 3] {
+        let (mut rows, memory) = (count(self.rows), bytes(self.bytes));
+        let Some(outage) = &self.outage else {
+            return [self.state.into(), rows, memory];
+        };
+        // The rows of a dense table are not counted: its spec has their number.
+        if self.kind == "hashed" {
+            rows += " on live nodes";
+        }
+        let state = outage.state(self.state, self.shards);
+        [state, rows, memory + " on live nodes"]
+    }
+
+    /// The table for people; of its shards, what each node holds.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let planes: Vec<String> = self
+            .planes
+            .iter()
+            .map(|p| format!("{}:{}:{}", p.name, p.dtype.word(), p.width))
+            .collect();
+        let options = self.optimizer.options.iter();
+        let options: Vec<String> = options
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect();
+        let optimizer = format!("{} {}", self.optimizer.name, options.join(" "));
+        let padding = self.padding_key.clone().unwrap_or_else(|| "none".into());
+        let limit =
+            |limit: Option<u64>, text: fn(u64) -> String| limit.map_or_else(|| "none".into(), text);
+        let [state, rows, memory] = self.condition();
+        let mut lines = vec![
+            ("name", self.name.clone()),
+            ("tenant", self.tenant.clone()),
+            ("kind", self.kind.into()),
+            ("key type", self.key_type.into()),
+            ("state", state),
+            ("durability", self.durability.to_string()),
+            ("tier", self.tier.to_string()),
+            ("rdma reads", self.rdma_reads.to_string()),
+            ("rows", rows),
+            ("memory", memory),
+            ("planes", planes.join(" ")),
+            ("row", format!("{} B", self.row_bytes)),
+            ("optimizer", optimizer.trim_end().into()),
+            ("optimizer state", format!("{} B a row", self.state_bytes)),
+            ("init", self.init.to_string()),
+            ("seed", self.seed.to_string()),
+            ("default", number(self.default)),
+            ("padding key", padding),
+            ("most rows", limit(self.max_rows, count)),
+            ("most memory", limit(self.max_bytes, bytes)),
+            ("rounding", self.rounding.word().into()),
+            ("master copy", self.master.unwrap_or("none").into()),
+            ("shards", self.shards.to_string()),
+            ("generation", self.generation.to_string()),
+        ];
+        lines.extend(self.engram.as_deref().into_iter().flat_map(engram_lines));
+        if let Some(grants) = &self.grants {
+            let grants: Vec<String> = grants
+                .iter()
+                .map(|(principal, level)| format!("{principal}:{level}"))
+                .collect();
+            lines.push(("grants", grants.join(" ")));
+        }
+        lines.extend(self.outage.iter().map(|o| ("unavailable", o.place())));
+        if !self.lost_shards.is_empty() {
+            let lost = format!("{} of {}", self.lost_shards.len(), self.shards);
+            lines.push(("lost shards", lost));
+        }
+        let head = fields(lines);
+        if self.placement.is_empty() {
+            return head;
+        }
+        format!("{head}\n\n{}", self.by_node())
+    }
+
+    fn by_node(&self) -> String {
+        let mut nodes: BTreeMap<&str, (u64, u64, u64)> = BTreeMap::new();
+        for shard in &self.placement {
+            let sums = nodes.entry(&shard.node).or_default();
+            *sums = (sums.0 + 1, sums.1 + shard.rows, sums.2 + shard.bytes);
+        }
+        let rows = nodes.into_iter().map(|(node, (shards, rows, held))| {
+            [node.into(), shards.to_string(), count(rows), bytes(held)]
+        });
+        columns(&["node", "shards", "rows", "memory"], rows)
+    }
+}
+
+/// What a table's numbers are made of, for people; the numbers themselves are many.
+#[must_use]
+pub fn engram_lines(numbers: &EngramSpec) -> Vec<(&'static str, String)> {
+    let orders: Vec<String> = numbers.orders.iter().map(u32::to_string).collect();
+    let layer = |l: &EngramLayer| format!("{}:{}", l.layer, count(l.rows));
+    let layers: Vec<String> = numbers.layers.iter().map(layer).collect();
+    let heads = format!("{} x {} heads", orders.join(","), numbers.heads);
+    let (vocab, pad, seed) = (numbers.vocab, numbers.pad, numbers.seed);
+    let map = match &numbers.vocabulary {
+        Some(map) => format!("{} ids, digest {:016x}", map.tokens, map.digest),
+        None => "none".into(),
+    };
+    vec![
+        ("n-grams", heads),
+        ("layers", format!("{} rows", layers.join(" "))),
+        ("tokens", format!("vocab {vocab}, pad {pad}, seed {seed}")),
+        ("vocabulary map", map),
+    ]
+}

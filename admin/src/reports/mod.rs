@@ -1,0 +1,13 @@
+//! Reports on a cluster, its tables and their rows. Each serializes to the JSON that its command
+//! prints with `--json`, and has a text form for people.
+
+mod description;
+mod outage;
+mod status;
+mod tables;
+mod whereabouts;
+
+pub use description::{Description, engram_lines};
+pub use status::{Status, state_word};
+pub use tables::{TableLine, kind_word, list_text};
+pub use whereabouts::Whereabouts;

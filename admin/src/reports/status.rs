@@ -1,0 +1,236 @@
+//! The cluster's members, nodes and tables, as `mneme status` prints them.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use mneme_client::ClientError;
+use mneme_client::blocking::Client;
+use mneme_net::cert::left;
+use mneme_net::date::utc;
+use mneme_net::limits::CERT_WARNINGS;
+use mneme_proto::control::{ClusterStatus, DiskReport, NodeStatus, PoolReport};
+use serde::Serialize;
+
+use super::tables::{TableLine, lines, list_text};
+use crate::text::{bytes, columns, fields, plain};
+
+/// The cluster as it is printed.
+#[derive(Debug, Serialize)]
+pub struct Status {
+    cluster: String,
+    revision: u64,
+    leader: u64,
+    members: Vec<Member>,
+    nodes: Vec<Node>,
+    tables: Vec<TableLine>,
+    /// Nodes that remember a catalogue which lost its disks.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    awaiting_rebuild: Vec<Waiting>,
+}
+
+#[derive(Debug, Serialize)]
+struct Waiting {
+    name: String,
+    address: String,
+}
+
+#[derive(Debug, Serialize)]
+struct Member {
+    id: u64,
+    address: String,
+    certificate_expires: CertEnd,
+}
+
+/// The end of a certificate in UTC; none while the catalogue has not seen it.
+#[derive(Debug, Serialize)]
+#[serde(transparent)]
+struct CertEnd {
+    text: Option<String>,
+    /// Whether it is time for a new one.
+    #[serde(skip)]
+    is_near: bool,
+}
+
+impl CertEnd {
+    fn new(not_after_s: Option<u64>, now: SystemTime) -> Self {
+        let not_after = not_after_s.map(|second| UNIX_EPOCH + Duration::from_secs(second));
+        Self {
+            text: not_after.map(utc),
+            is_near: not_after.is_some_and(|end| left(end, now) <= CERT_WARNINGS[0]),
+        }
+    }
+
+    /// What to do about it, if it is near.
+    fn warning(&self, whose: &str) -> Option<String> {
+        let end = self.text.as_ref().filter(|_| self.is_near)?;
+        Some(format!(
+            "the certificate of {whose} expires on {end}: issue a new one with `mneme cert issue`"
+        ))
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Node {
+    name: String,
+    id: u64,
+    incarnation: u64,
+    address: String,
+    domain: String,
+    state: &'static str,
+    alive: bool,
+    silent_ms: u64,
+    shards: u32,
+    pools: Vec<PoolReport>,
+    disk: Option<DiskReport>,
+    certificate_expires: CertEnd,
+}
+
+impl From<&NodeStatus> for Node {
+    fn from(node: &NodeStatus) -> Self {
+        Self {
+            name: node.entry.name.clone(),
+            id: node.entry.node.0,
+            incarnation: node.entry.incarnation.0,
+            address: node.entry.address.clone(),
+            domain: node.entry.domain.clone(),
+            state: state_word(node),
+            alive: node.alive,
+            silent_ms: node.silent_ms,
+            shards: node.shards,
+            pools: node.pools.clone(),
+            disk: node.disk.clone(),
+            certificate_expires: CertEnd::new(node.cert_not_after_s, SystemTime::now()),
+        }
+    }
+}
+
+/// What a node is doing, as the catalogue sees it.
+#[must_use]
+pub fn state_word(node: &NodeStatus) -> &'static str {
+    match (node.entry.dead, node.alive) {
+        (true, _) => "dead",
+        (false, true) => "alive",
+        (false, false) => "silent",
+    }
+}
+
+impl Status {
+    /// What the catalogue and the nodes say of the cluster now.
+    ///
+    /// # Errors
+    /// As [`Client::status`].
+    pub fn of(client: &Client) -> Result<Self, ClientError> {
+        let status = client.status()?;
+        Ok(Self::new(&status, lines(client, &status)?))
+    }
+
+    fn new(status: &ClusterStatus, tables: Vec<TableLine>) -> Self {
+        let ends = status.member_certs_not_after_s.iter().copied();
+        let ends = ends.chain(std::iter::repeat(None));
+        let member = |((id, address), end): (&(u64, String), _)| Member {
+            id: *id,
+            address: address.clone(),
+            certificate_expires: CertEnd::new(end, SystemTime::now()),
+        };
+        Self {
+            cluster: format!("{:016x}", status.cluster.0),
+            revision: status.revision.0,
+            leader: status.leader,
+            members: status.members.iter().zip(ends).map(member).collect(),
+            nodes: status.nodes.iter().map(Node::from).collect(),
+            tables,
+            awaiting_rebuild: status
+                .waiting
+                .iter()
+                .map(|(name, address)| Waiting {
+                    name: name.clone(),
+                    address: address.clone(),
+                })
+                .collect(),
+        }
+    }
+
+    /// A line for each certificate that ends soon, and for each disk with a fault.
+    fn warnings(&self) -> String {
+        let members = self
+            .members
+            .iter()
+            .map(|m| (&m.certificate_expires, "member", m.id.to_string()));
+        let nodes = self
+            .nodes
+            .iter()
+            .map(|n| (&n.certificate_expires, "node", n.name.clone()));
+        let lines = members.chain(nodes);
+        let lines = lines.filter_map(|(end, kind, name)| end.warning(&format!("{kind} {name}")));
+        let fault = |node: &Node| {
+            let fault = node.disk.as_ref()?.fault.as_ref()?;
+            Some(format!("node {}: {}", node.name, plain(fault)))
+        };
+        let lines = lines.chain(self.nodes.iter().filter_map(fault));
+        lines.map(|line| format!("\n\n{line}")).collect()
+    }
+
+    /// The report for people.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let members: Vec<String> = self
+            .members
+            .iter()
+            .map(|m| format!("{} at {}", m.id, m.address))
+            .collect();
+        let head = fields([
+            ("cluster", self.cluster.clone()),
+            ("catalogue", members.join(", ")),
+            ("leader", self.leader.to_string()),
+            ("revision", self.revision.to_string()),
+        ]);
+        let nodes = self.nodes.iter().map(|node| {
+            let sum = |of: fn(&PoolReport) -> u64| node.pools.iter().map(of).sum();
+            let mut state = String::from(node.state);
+            let damaged: u32 = node.pools.iter().map(|pool| pool.damaged_regions).sum();
+            if damaged > 0 {
+                state += &format!(", {damaged} damaged regions");
+            }
+            let disk = node.disk.clone().unwrap_or_default();
+            if disk.recovering_shards > 0 {
+                state += &format!(", recovering {} shards", disk.recovering_shards);
+            }
+            [
+                node.name.clone(),
+                node.address.clone(),
+                state,
+                node.shards.to_string(),
+                bytes(sum(|pool| pool.used_bytes)),
+                bytes(sum(|pool| pool.limit_bytes)),
+                bytes(disk.log_bytes),
+                bytes(disk.checkpoint_bytes),
+            ]
+        });
+        let waiting = self.awaiting_rebuild.iter().map(|node| {
+            let (name, address) = (node.name.clone(), node.address.clone());
+            let none = String::new;
+            [
+                name,
+                address,
+                "awaits rebuild".into(),
+                none(),
+                none(),
+                none(),
+                none(),
+                none(),
+            ]
+        });
+        let header = [
+            "node",
+            "address",
+            "state",
+            "shards",
+            "used",
+            "memory",
+            "log",
+            "checkpoints",
+        ];
+        let nodes = columns(&header, nodes.chain(waiting));
+        let (tables, warnings) = (list_text(&self.tables), self.warnings());
+        format!("{head}\n\n{nodes}\n\n{tables}{warnings}")
+    }
+}

@@ -1,0 +1,141 @@
+//! Where a row is and what each path to it costs, as `mneme where` prints it.
+
+use mneme_client::{ClientError, PathChoice, PullOptions, WhereReport, blocking, string_key};
+use serde::Serialize;
+
+use crate::limits::PATH_PROBES;
+use crate::text::{columns, fields};
+
+/// A [`WhereReport`] as it is printed.
+#[derive(Debug, Serialize)]
+pub struct Whereabouts {
+    table: String,
+    key: String,
+    shard: u32,
+    node: String,
+    region: Option<u64>,
+    generation: Option<u64>,
+    offset: Option<u64>,
+    tier: Option<mneme_proto::map::Tier>,
+    paths: Vec<PathLine>,
+}
+
+#[derive(Debug, Serialize)]
+struct PathLine {
+    name: &'static str,
+    predicted_us: f64,
+    observed_us: Option<f64>,
+    chosen: bool,
+    why: &'static str,
+}
+
+impl Whereabouts {
+    /// Asks for a key, after a few pulls of it so that all paths to it have been observed.
+    ///
+    /// # Errors
+    /// As [`blocking::Table::where_key`].
+    pub fn of(
+        table: &blocking::Table,
+        key: u64,
+        configured: PathChoice,
+    ) -> Result<Self, ClientError> {
+        // RDMA is not encrypted, and is not tried where the configuration names another path.
+        let is_allowed = matches!(configured, PathChoice::Auto | PathChoice::Rdma);
+        let rdma = is_allowed.then_some(PathChoice::Rdma);
+        for path in [PathChoice::Quic, PathChoice::Local]
+            .into_iter()
+            .chain(rdma)
+        {
+            let options = PullOptions {
+                path: Some(path),
+                ..PullOptions::default()
+            };
+            let mut row = vec![0; table.pulled_row_bytes(&options)];
+            for _ in 0..PATH_PROBES {
+                // A pull that fails leaves the path unobserved; where the row is can be told still.
+                if table.pull(&[key], &mut row, &options).is_err() {
+                    break;
+                }
+            }
+        }
+        Ok(table.where_key(key)?.into())
+    }
+
+    /// The same for a string id.
+    ///
+    /// # Errors
+    /// As [`blocking::Table::where_key`].
+    pub fn of_string(
+        table: &blocking::Table,
+        id: &str,
+        configured: PathChoice,
+    ) -> Result<Self, ClientError> {
+        Ok(Self {
+            key: id.to_owned(),
+            ..Self::of(table, string_key(id), configured)?
+        })
+    }
+
+    /// The path that a pull takes.
+    #[must_use]
+    pub fn chosen(&self) -> &'static str {
+        self.paths
+            .iter()
+            .find(|path| path.chosen)
+            .map_or("none", |path| path.name)
+    }
+
+    /// The report for people.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let or_dash = |value: Option<String>| value.unwrap_or_else(|| "-".into());
+        let number = |value: Option<u64>| or_dash(value.map(|v| v.to_string()));
+        let tier = self.tier.map(|tier| format!("{tier:?}").to_lowercase());
+        let head = fields([
+            ("table", self.table.clone()),
+            ("key", self.key.clone()),
+            ("shard", self.shard.to_string()),
+            ("node", self.node.clone()),
+            ("region", number(self.region)),
+            ("generation", number(self.generation)),
+            ("offset", number(self.offset)),
+            ("tier", or_dash(tier)),
+        ]);
+        let us = |value: f64| format!("{value:.1}");
+        let paths = self.paths.iter().map(|path| {
+            let chosen = if path.chosen { "yes" } else { "no" };
+            [
+                path.name.into(),
+                us(path.predicted_us),
+                or_dash(path.observed_us.map(us)),
+                chosen.into(),
+                path.why.into(),
+            ]
+        });
+        let header = ["path", "predicted us", "observed us", "chosen", "why"];
+        format!("{head}\n\n{}", columns(&header, paths))
+    }
+}
+
+impl From<WhereReport> for Whereabouts {
+    fn from(report: WhereReport) -> Self {
+        let path = |path: mneme_client::PathReport| PathLine {
+            name: path.path.word(),
+            predicted_us: path.predicted_us,
+            observed_us: path.observed_us,
+            chosen: path.chosen,
+            why: path.why,
+        };
+        Self {
+            table: report.table,
+            key: report.key.to_string(),
+            shard: report.shard,
+            node: report.node,
+            region: report.region,
+            generation: report.generation,
+            offset: report.offset,
+            tier: report.tier,
+            paths: report.paths.into_iter().map(path).collect(),
+        }
+    }
+}

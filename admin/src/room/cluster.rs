@@ -1,0 +1,64 @@
+//! Whether the rows of a new table fit the cluster as a whole.
+
+use std::fmt::Display;
+use std::thread;
+use std::time::Instant;
+
+use mneme_client::blocking::Client;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::{TableKind, TableSpec, TierChoice};
+
+use super::sizes::{check_tier, free_bytes, table_bytes};
+use crate::limits::{MEMORY_ASKED_EVERY, MEMORY_FREED_WITHIN};
+use crate::text::{bytes, of};
+use crate::{ImportError, Refused};
+
+/// Refuses more rows than there is room for, `reused` of their bytes being the table's already. The
+/// nodes check again; this check comes before anything is made.
+///
+/// # Errors
+/// [`ImportError::Refused`] with the bytes that are wanted and those that are free.
+pub fn has_room(
+    client: &Client,
+    what: &dyn Display,
+    mut spec: TableSpec,
+    rows: u64,
+    sealed: bool,
+    reused: u64,
+) -> Result<(), ImportError> {
+    // One shard is the least that any number of shards takes, on any pages.
+    spec.shards = 1;
+    if sealed && spec.kind != TableKind::Hashed {
+        spec.kind = TableKind::Dense { rows };
+    }
+    let wanted = table_bytes(&spec, rows, sealed, 1).saturating_sub(reused);
+    let until = Instant::now() + MEMORY_FREED_WITHIN;
+    let cluster = client.status()?;
+    check_tier(&cluster, spec.tier).map_err(Refusal::from)?;
+    let mut free = free_bytes(&cluster, spec.tier);
+    while wanted > free && Instant::now() < until {
+        thread::sleep(MEMORY_ASKED_EVERY);
+        free = free_bytes(&client.status()?, spec.tier);
+    }
+    if wanted > free {
+        let tier = match spec.tier {
+            TierChoice::Auto => String::new(),
+            tier => format!(" of tier {tier}"),
+        };
+        let line = format!(
+            "{what}: the memory that {} would take is {wanted} B, the cluster has {free} B free \
+             ({} asked, {} free): add a node or larger pools{tier}",
+            of(rows, "row"),
+            bytes(wanted),
+            bytes(free)
+        );
+        let refusal = Refusal::Limit {
+            what: "memory".into(),
+            asked: wanted,
+            used: 0,
+            limit: free,
+        };
+        return Err(Refused::new(line, refusal).into());
+    }
+    Ok(())
+}

@@ -1,0 +1,11 @@
+//! Checks that rows fit, made before the first row is sent. Nodes check again when they store.
+
+mod cluster;
+mod nodes;
+mod quota;
+mod sizes;
+
+pub use cluster::has_room;
+pub use nodes::{for_keys, for_version};
+pub(crate) use quota::within_limits;
+pub use sizes::{check_tier, free_bytes, page_bytes, table_bytes};

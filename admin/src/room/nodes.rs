@@ -1,0 +1,155 @@
+//! Whether rows that are to come fit each of a table's nodes: asked before the first one is sent.
+//! That the cluster has room is not enough, because a key has one node.
+
+use std::collections::BTreeMap;
+use std::thread;
+use std::time::Instant;
+
+use mneme_client::blocking::{Client, Table};
+use mneme_memory::plan::{index_bytes, mutable_bytes_on, sealed_bytes_on};
+use mneme_proto::capacity::free_bytes;
+use mneme_proto::ids::NodeId;
+use mneme_proto::refusal::Refusal;
+
+use super::quota::missing;
+use super::sizes::page_bytes;
+use crate::limits::{MEMORY_ASKED_EVERY, MEMORY_FREED_WITHIN};
+use crate::text::bytes;
+use crate::{ImportError, Refused};
+
+/// Bytes by node.
+type Bytes = BTreeMap<NodeId, u64>;
+
+const REMEDY: &str = "give it a larger pool, or import into a new table";
+
+/// Refuses to assign rows of these keys to a mutable table if a node has no room for its part.
+///
+/// # Errors
+/// [`ImportError::Refused`] with the node, the bytes that it needs and has.
+pub fn for_keys(client: &Client, table: &Table, keys: &[u64]) -> Result<(), ImportError> {
+    let spec = table.spec();
+    let report = table.describe()?;
+    if let Some(node) = report.dead.first() {
+        let why = format!(
+            "node '{node}' is dead: start it, or empty the table with `mneme table reset {}`",
+            spec.name
+        );
+        return Err(Refusal::Unavailable { why }.into());
+    }
+    if spec.dense_layout().is_some() {
+        return Ok(());
+    }
+    let nodes = table.map().nodes;
+    let wanted = |keys: &[u64]| {
+        let new = table.rows_per_shard(keys)?;
+        let mut wanted = Bytes::new();
+        for shard in &report.shards {
+            let rows = shard.region.rows + new[shard.shard.0 as usize];
+            let page = page_bytes(nodes.iter().filter(|n| n.node == shard.node), spec.tier);
+            let bytes = mutable_bytes_on(page, rows, spec.row_bytes(), spec.state_bytes(), true);
+            *wanted.entry(shard.node).or_default() += bytes.saturating_sub(shard.region.bytes);
+            // An index that grows stands beside its successor for a while.
+            if bytes > shard.region.bytes && index_bytes(rows) > index_bytes(shard.region.rows) {
+                *wanted.entry(shard.node).or_default() += index_bytes(rows * 2 / 3);
+            }
+        }
+        Ok::<_, ImportError>(wanted)
+    };
+    if lack(client, table, &wanted(keys)?, REMEDY)?.is_none() {
+        return Ok(());
+    }
+    check(client, table, &wanted(&missing(table, keys)?)?, REMEDY)
+}
+
+/// Refuses a new version if a node has no room for its part. A hashed one has these `keys`. With
+/// `replace_previous` the previous version is released, once it is known that this is enough.
+///
+/// # Errors
+/// [`ImportError::Refused`] with the node, the bytes that it needs and has, and the remedy.
+pub fn for_version<'k>(
+    client: &Client,
+    table: &Table,
+    rows: u64,
+    keys: impl Iterator<Item = &'k u64>,
+    replace_previous: bool,
+) -> Result<(), ImportError> {
+    let map = table.map();
+    let dense = map.spec.dense_layout().map(|layout| layout.with_rows(rows));
+    let rows = match dense {
+        Some(layout) => (0..map.spec.shards)
+            .map(|s| layout.rows_of_shard(s))
+            .collect(),
+        None => table.rows_per_shard(keys)?,
+    };
+    let mut wanted = Bytes::new();
+    for (shard, rows) in map.shards.iter().zip(rows) {
+        for replica in shard.replicas.iter().take(1) {
+            let page = page_bytes([&map.nodes[replica.node as usize]], map.spec.tier);
+            let bytes = sealed_bytes_on(page, rows, map.spec.row_bytes(), dense.is_none());
+            *wanted
+                .entry(map.nodes[replica.node as usize].node)
+                .or_default() += bytes;
+        }
+    }
+    let Some(previous) = table.versions()?.previous else {
+        return check(client, table, &wanted, REMEDY);
+    };
+    let mut beyond_previous = wanted.clone();
+    for replica in previous.replicas {
+        let bytes = beyond_previous.entry(replica.node).or_default();
+        *bytes = bytes.saturating_sub(replica.region.bytes);
+    }
+    check(client, table, &beyond_previous, REMEDY)?;
+    if !replace_previous {
+        let remedy = "--replace-previous releases the version that is kept for a rollback first";
+        return check(client, table, &wanted, remedy);
+    }
+    table.release_previous()?;
+    // Nodes wait for the readers of what they release. They check again when the load begins.
+    let _ = check(client, table, &wanted, REMEDY);
+    Ok(())
+}
+
+/// Waits a moment for room: memory that was just released shows with a later heartbeat.
+fn check(client: &Client, table: &Table, wanted: &Bytes, remedy: &str) -> Result<(), ImportError> {
+    let until = Instant::now() + MEMORY_FREED_WITHIN;
+    while let Some(lack) = lack(client, table, wanted, remedy)? {
+        if Instant::now() >= until {
+            return Err(lack.into());
+        }
+        thread::sleep(MEMORY_ASKED_EVERY);
+    }
+    Ok(())
+}
+
+/// The refusal of the first live node that has less free than is wanted of it.
+fn lack(
+    client: &Client,
+    table: &Table,
+    wanted: &Bytes,
+    remedy: &str,
+) -> Result<Option<Refused>, ImportError> {
+    let nodes = client.status()?.nodes;
+    Ok(nodes.iter().filter(|node| node.alive).find_map(|node| {
+        let (name, free) = (
+            &node.entry.name,
+            free_bytes(&node.pools, table.spec().tier)?,
+        );
+        let asked = *wanted
+            .get(&node.entry.node)
+            .filter(|asked| **asked > free)?;
+        let line = format!(
+            "the memory that the rows would take on node '{name}' is {asked} B, it has {free} B \
+             free ({} asked, {} free): {remedy}",
+            bytes(asked),
+            bytes(free)
+        );
+        let refusal = Refusal::Limit {
+            what: "memory".into(),
+            asked,
+            used: 0,
+            limit: free,
+        };
+        Some(Refused::new(line, refusal))
+    }))
+}

@@ -1,0 +1,153 @@
+//! Formatting for people: aligned columns, counts, sizes, and text that is safe on a terminal.
+
+use std::borrow::Cow;
+
+use comfy_table::{Table, presets};
+pub use mneme_proto::readable::bytes;
+
+/// Text for a terminal or a log. It may hold what others chose: names of tensors, files and
+/// domains, refusals. Characters that a terminal would obey, and line breaks, are shown as escapes.
+#[must_use]
+pub fn plain(text: &str) -> Cow<'_, str> {
+    // Beside control characters those that break lines or reverse the order of what follows.
+    let obeyed =
+        |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    if !text.contains(obeyed) {
+        return Cow::Borrowed(text);
+    }
+    let mut shown = String::with_capacity(text.len() + 16);
+    for c in text.chars() {
+        match obeyed(c) {
+            true => shown.extend(c.escape_default()),
+            false => shown.push(c),
+        }
+    }
+    Cow::Owned(shown)
+}
+
+/// Aligned columns under a header, without lines.
+#[must_use]
+pub fn columns(
+    header: &[&str],
+    rows: impl IntoIterator<Item = impl IntoIterator<Item = String>>,
+) -> String {
+    let mut table = Table::new();
+    table.load_preset(presets::NOTHING);
+    table.set_header(header.iter().copied());
+    for row in rows {
+        let cells = row.into_iter().map(|cell| plain(&cell).into_owned());
+        table.add_row(cells);
+    }
+    for column in table.column_iter_mut() {
+        column.set_padding((0, 2));
+    }
+    trimmed(&table)
+}
+
+/// `name  value` lines.
+#[must_use]
+pub fn fields<'a>(fields: impl IntoIterator<Item = (&'a str, String)>) -> String {
+    let mut table = Table::new();
+    table.load_preset(presets::NOTHING);
+    for (name, value) in fields {
+        table.add_row([name, &plain(&value)]);
+    }
+    for column in table.column_iter_mut() {
+        column.set_padding((0, 2));
+    }
+    trimmed(&table)
+}
+
+fn trimmed(table: &Table) -> String {
+    let lines: Vec<String> = table.lines().map(|l| l.trim_end().to_owned()).collect();
+    lines.join("\n")
+}
+
+/// So many of something: `1 row`, `1,234 rows`.
+#[must_use]
+pub fn of(number: u64, what: &str) -> String {
+    let plural = if number == 1 { "" } else { "s" };
+    format!("{} {what}{plural}", count(number))
+}
+
+/// A count with thousands set apart: `1,234,567`.
+#[must_use]
+pub fn count(number: u64) -> String {
+    let digits = number.to_string();
+    let mut out = String::with_capacity(digits.len() * 4 / 3 + 1);
+    for (at, digit) in digits.chars().enumerate() {
+        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+            out.push(',');
+        }
+        out.push(digit);
+    }
+    out
+}
+
+/// A number for people: the shortest decimal that reads back to the same bits.
+#[must_use]
+pub fn number(value: f32) -> String {
+    match special(value) {
+        Some(word) => word.to_owned(),
+        None => {
+            let text = format!("{value:?}");
+            text.strip_suffix(".0").map_or(text.clone(), str::to_owned)
+        }
+    }
+}
+
+/// The word for a value that JSON has no number for.
+#[must_use]
+pub fn special(value: f32) -> Option<&'static str> {
+    if value.is_nan() {
+        Some("NaN")
+    } else if value == f32::INFINITY {
+        Some("Infinity")
+    } else if value == f32::NEG_INFINITY {
+        Some("-Infinity")
+    } else {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_for_people() {
+        assert_eq!(bytes(17), "17 B");
+        assert_eq!(bytes(1536), "1.5 KiB");
+        assert_eq!(bytes(3 << 30), "3.0 GiB");
+        assert_eq!(bytes(u64::MAX), "17179869184.0 GiB");
+        for (number, text) in [
+            (0, "0"),
+            (999, "999"),
+            (1000, "1,000"),
+            (1_234_567, "1,234,567"),
+        ] {
+            assert_eq!(count(number), text);
+        }
+    }
+
+    /// A name cannot move the cursor, clear the screen or forge a line.
+    #[test]
+    fn text_from_users_stays_text() {
+        assert_eq!(plain("größe 7"), "größe 7");
+        assert_eq!(
+            plain("a\x1b[2J\r\nb\u{9b}1m\u{202e}c"),
+            "a\\u{1b}[2J\\r\\nb\\u{9b}1m\\u{202e}c"
+        );
+        let text = columns(&["name"], [["x\ny\x07".to_owned()]]);
+        assert_eq!(text, "name\nx\\ny\\u{7}");
+    }
+
+    #[test]
+    fn columns_line_up() {
+        let text = columns(
+            &["name", "rows"],
+            [["a", "1"], ["longer", "22"]].map(|r| r.map(str::to_owned)),
+        );
+        assert_eq!(text, "name    rows\na       1\nlonger  22");
+    }
+}

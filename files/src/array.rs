@@ -1,0 +1,291 @@
+//! An array where it stands in a file, and positioned reads of it.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::element::Element;
+use super::{FileError, RowKeys, listed};
+
+/// Bytes that a pass over a whole array reads at once.
+const PIECE_BYTES: usize = 1 << 20;
+
+/// Git LFS leaves no longer pointers.
+const LFS_POINTER_BYTES_MAX: u64 = 1024;
+
+/// An open file with its name. What stands in it was checked against `bytes` when it was opened;
+/// one that is cut later fails a read.
+#[derive(Debug)]
+pub(crate) struct Source {
+    /// Its name, for error lines.
+    pub path: PathBuf,
+    /// Its length.
+    pub bytes: u64,
+    file: File,
+}
+
+impl Source {
+    /// Opens a file for reading.
+    pub fn open(path: &Path) -> Result<Arc<Self>, FileError> {
+        let file = File::open(path).map_err(FileError::io(path))?;
+        Self::of(path, file)
+    }
+
+    /// A file that is open already.
+    pub fn of(path: &Path, file: File) -> Result<Arc<Self>, FileError> {
+        let about = file.metadata().map_err(FileError::io(path))?;
+        if about.is_dir() {
+            let source = io::Error::from(io::ErrorKind::IsADirectory);
+            return Err(FileError::io(path)(source));
+        }
+        let source = Self {
+            path: path.to_owned(),
+            bytes: about.len(),
+            file,
+        };
+        if source.is_lfs_pointer()? {
+            let why = "it is a Git LFS pointer, not the file itself: run `git lfs pull`";
+            return Err(FileError::unsuitable(path, why));
+        }
+        Ok(Arc::new(source))
+    }
+
+    /// Whether it is the short text that stands for a file of a repository that was not fetched.
+    fn is_lfs_pointer(&self) -> Result<bool, FileError> {
+        if self.bytes > LFS_POINTER_BYTES_MAX {
+            return Ok(false);
+        }
+        let mut text = vec![0; self.bytes as usize];
+        self.read(&mut text, 0)?;
+        let has_oid = text.windows(5).any(|word| word == b"\noid ");
+        Ok(text.starts_with(b"version ") && has_oid)
+    }
+
+    /// Fills `out` from `offset` on.
+    pub fn read(&self, out: &mut [u8], offset: u64) -> Result<(), FileError> {
+        let read = self.file.read_exact_at(out, offset);
+        read.map_err(FileError::io(&self.path))
+    }
+
+    /// The first `N` bytes from `offset` on.
+    pub fn read_array<const N: usize>(&self, offset: u64) -> Result<[u8; N], FileError> {
+        let mut out = [0; N];
+        self.read(&mut out, offset)?;
+        Ok(out)
+    }
+
+    /// Calls `each` with all bytes of a range, in order.
+    pub fn pass(
+        &self,
+        offset: u64,
+        bytes: u64,
+        mut each: impl FnMut(&[u8]),
+    ) -> Result<(), FileError> {
+        let mut piece = vec![0; PIECE_BYTES];
+        let mut done = 0;
+        while done < bytes {
+            let count = (bytes - done).min(PIECE_BYTES as u64) as usize;
+            self.read(&mut piece[..count], offset + done)?;
+            each(&piece[..count]);
+            done += count as u64;
+        }
+        Ok(())
+    }
+
+    /// The underlying file.
+    #[cfg(feature = "parquet")]
+    pub fn file(&self) -> &File {
+        &self.file
+    }
+}
+
+/// An array of a file.
+#[derive(Debug, Clone)]
+pub(crate) struct Array {
+    /// Its name.
+    pub name: String,
+    /// What its elements are.
+    pub element: Element,
+    /// The same, as the format writes it.
+    pub written: String,
+    /// Lengths of the axes.
+    pub shape: Vec<u64>,
+    /// The first index runs fastest.
+    pub fortran: bool,
+    /// Big-endian in the file.
+    pub swap: bool,
+    /// Where its elements are.
+    pub source: Arc<Source>,
+    /// Where they start.
+    pub offset: u64,
+}
+
+impl Array {
+    /// `a 2-D array (3 x 4)`, for error lines.
+    pub fn axes(&self) -> String {
+        let lengths: Vec<String> = self.shape.iter().map(u64::to_string).collect();
+        format!("a {}-D array ({})", lengths.len(), lengths.join(" x "))
+    }
+
+    /// Reads the keys.
+    ///
+    /// # Errors
+    /// [`FileError::Unsuitable`] if these are none.
+    pub fn read_keys(&self) -> Result<RowKeys, FileError> {
+        if let (&[count], Element::Text { bytes, wide }) = (&self.shape[..], self.element) {
+            return self
+                .read_strings(count, bytes.into(), wide)
+                .map(RowKeys::of_strings);
+        }
+        let path = &self.source.path;
+        let (&[count], Some((bytes, signed))) = (&self.shape[..], self.element.integer()) else {
+            let (axes, written) = (self.axes(), &self.written);
+            let why = format!(
+                "keys are 1-D integers or strings, '{}' is {axes} of {written}",
+                self.name
+            );
+            return Err(FileError::unsuitable(path, why));
+        };
+        // The file has these bytes: its length was checked against its header.
+        let rows = usize::try_from(count)
+            .map_err(|_| FileError::unsuitable(path, "more keys than this machine can address"))?;
+        let mut keys = Vec::with_capacity(rows);
+        self.source
+            .pass(self.offset, count * u64::from(bytes), |piece| {
+                let words = piece.chunks_exact(bytes as usize);
+                keys.extend(words.map(|word| widen(word, signed, self.swap)));
+            })?;
+        Ok(keys.into())
+    }
+
+    fn read_strings(&self, count: u64, bytes: u64, wide: bool) -> Result<Vec<String>, FileError> {
+        let (mut ids, mut piece) = (Vec::new(), Vec::new());
+        let at_once = (PIECE_BYTES as u64 / bytes).max(1);
+        let letter = |word: &[u8]| char::from_u32(widen(word, false, self.swap) as u32);
+        for first in (0..count).step_by(at_once as usize) {
+            piece.resize((at_once.min(count - first) * bytes) as usize, 0);
+            self.source.read(&mut piece, self.offset + first * bytes)?;
+            for padded in piece.chunks_exact(bytes as usize) {
+                let id: Option<String> = match wide {
+                    true => padded.chunks_exact(4).map(letter).collect(),
+                    false => String::from_utf8(padded.to_vec()).ok(),
+                };
+                let Some(id) = id else {
+                    let why = format!("string {} of '{}' is not Unicode", ids.len(), self.name);
+                    return Err(FileError::unsuitable(&self.source.path, why));
+                };
+                ids.push(id.trim_end_matches('\0').to_owned());
+            }
+        }
+        Ok(ids)
+    }
+}
+
+/// A whole number of up to 8 bytes as a key; a negative one as its two's complement.
+fn widen(word: &[u8], signed: bool, swap: bool) -> u64 {
+    let mut bytes = [0; 8];
+    bytes[..word.len()].copy_from_slice(word);
+    if swap {
+        bytes[..word.len()].reverse();
+    }
+    let number = u64::from_le_bytes(bytes);
+    let unused = 64 - 8 * word.len() as u32;
+    match signed {
+        true => (number.cast_signed() << unused >> unused).cast_unsigned(),
+        false => number,
+    }
+}
+
+/// Bytes of rows that stand together in a file: one column group, or all of them.
+#[derive(Debug, Clone)]
+pub(crate) struct Part {
+    source: Arc<Source>,
+    offset: u64,
+    /// Elements per row.
+    width: usize,
+    /// Bytes of an element.
+    element: usize,
+    fortran: bool,
+    swap: bool,
+}
+
+impl Part {
+    /// The rows of a 2-D array of `width` elements a row, `element` bytes each.
+    pub fn of(array: &Array, width: u32, element: u32) -> Self {
+        Self {
+            source: Arc::clone(&array.source),
+            offset: array.offset,
+            width: width as usize,
+            element: element as usize,
+            fortran: array.fortran,
+            swap: array.swap,
+        }
+    }
+
+    /// Whole rows of `row_bytes`, one after the other.
+    pub fn whole_rows(source: &Arc<Source>, row_bytes: usize) -> Self {
+        Self {
+            source: Arc::clone(source),
+            offset: 0,
+            width: row_bytes,
+            element: 1,
+            fortran: false,
+            swap: false,
+        }
+    }
+
+    /// Bytes of this part in a row.
+    pub const fn row_bytes(&self) -> usize {
+        self.width * self.element
+    }
+
+    /// Reads the part of rows `first..` (of `rows` in the file) to byte `at` of each row of `out`,
+    /// rows being `stride` bytes.
+    pub fn read(
+        &self,
+        rows: u64,
+        first: u64,
+        at: usize,
+        stride: usize,
+        out: &mut [u8],
+    ) -> Result<(), FileError> {
+        let bytes = self.row_bytes();
+        if bytes == stride && !self.fortran {
+            self.source.read(out, self.offset + first * bytes as u64)?;
+            self.swap_elements(out);
+            return Ok(());
+        }
+        // Contiguous runs of so many elements, and the bytes that one has of a row.
+        let (runs, piece) = match self.fortran {
+            true => (self.width, self.element),
+            false => (1, bytes),
+        };
+        let mut run_bytes = vec![0; out.len() / stride * piece];
+        for run in 0..runs {
+            let row = run as u64 * rows + first;
+            self.source
+                .read(&mut run_bytes, self.offset + row * piece as u64)?;
+            self.swap_elements(&mut run_bytes);
+            let starts = (at + run * piece..).step_by(stride);
+            for (start, piece_bytes) in starts.zip(run_bytes.chunks_exact(piece)) {
+                out[start..start + piece].copy_from_slice(piece_bytes);
+            }
+        }
+        Ok(())
+    }
+
+    fn swap_elements(&self, bytes: &mut [u8]) {
+        if self.swap {
+            for element in bytes.chunks_exact_mut(self.element) {
+                element.reverse();
+            }
+        }
+    }
+}
+
+/// The arrays' names, for error lines.
+pub(crate) fn names<'a>(arrays: impl ExactSizeIterator<Item = &'a Array>) -> String {
+    listed(arrays.map(|array| array.name.as_str()))
+}

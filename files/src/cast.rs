@@ -1,0 +1,127 @@
+//! Rows that are converted to another dtype while they are read.
+
+use mneme_proto::numeric::{narrow, widen};
+use mneme_proto::schema::Dtype;
+
+use super::rows::{Body, Decoder};
+use super::{Column, FileError, Form, RowFile, read_ahead};
+
+/// The rows of a file, its planes in another dtype. Optimizer state stays as it is.
+#[derive(Debug)]
+struct Cast {
+    file: RowFile,
+    to: Dtype,
+    row_bytes: usize,
+}
+
+impl RowFile {
+    /// Rounds the planes to a dtype, to nearest even. All rows are read once: a finite value that
+    /// the dtype does not hold is refused before anybody has stored a row.
+    pub(crate) fn cast(mut self, to: Dtype) -> Result<Self, FileError> {
+        let cast = |column: &Column| match column.is_state() {
+            true => column.clone(),
+            false => Column {
+                dtype: to,
+                form: Form::Plain,
+                ..column.clone()
+            },
+        };
+        let columns: Vec<Column> = self.columns.iter().map(cast).collect();
+        if columns == self.columns {
+            return Ok(self);
+        }
+        let row_bytes = columns.iter().map(Column::bytes).sum();
+        let mut cast = Self {
+            path: self.path.clone(),
+            rows: self.rows,
+            columns,
+            keys: std::mem::take(&mut self.keys),
+            body: Body::Encoded(Box::new(Cast {
+                file: self,
+                to,
+                row_bytes,
+            })),
+        };
+        read_ahead(&mut cast, |_, _| Ok::<_, FileError>(()))?;
+        Ok(cast)
+    }
+}
+
+impl Decoder for Cast {
+    fn read(&mut self, first: u64, mut out: &mut [u8]) -> Result<(), FileError> {
+        let (to, stride) = (self.to, self.file.row_bytes());
+        let mut read = vec![0; out.len() / self.row_bytes * stride];
+        self.file.read(first, &mut read)?;
+        let mut room = Room::default();
+        for (mut row, number) in read.chunks_exact(stride).zip(first..) {
+            for column in &self.file.columns {
+                let (from, into);
+                (from, row) = row.split_at(column.bytes());
+                if column.is_state() {
+                    (into, out) = out.split_at_mut(from.len());
+                    into.copy_from_slice(from);
+                    continue;
+                }
+                (into, out) = out.split_at_mut(column.width as usize * to.bytes() as usize);
+                room.convert(column, from, to, into).map_err(|value| {
+                    let why = format!("row {number} has {value:?}, which {to} does not hold");
+                    FileError::unsuitable(&self.file.path, why)
+                })?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Memory for one plane of one row.
+#[derive(Default)]
+struct Room {
+    exact: Vec<f64>,
+    floats: Vec<f32>,
+}
+
+impl Room {
+    /// Converts one plane of a row. The error is a value that does not fit.
+    fn convert(&mut self, of: &Column, from: &[u8], to: Dtype, into: &mut [u8]) -> Result<(), f64> {
+        let Self { exact, floats } = self;
+        exact.clear();
+        floats.clear();
+        if of.form == Form::Double {
+            exact.extend(
+                from.as_chunks()
+                    .0
+                    .iter()
+                    .map(|bytes| f64::from_le_bytes(*bytes)),
+            );
+            floats.extend(exact.iter().map(|value| match to {
+                Dtype::F32 => *value as f32,
+                _ => round_to_odd(*value),
+            }));
+        } else {
+            floats.resize(of.width as usize, 0.0);
+            widen(of.dtype, from, floats);
+            exact.extend(floats.iter().copied().map(f64::from));
+        }
+        narrow(to, floats, into);
+        widen(to, into, floats);
+        let misfit = exact
+            .iter()
+            .zip(floats.iter())
+            .find(|(value, made)| match to.is_float() {
+                true => value.is_finite() && !made.is_finite(),
+                false => **value != f64::from(**made),
+            });
+        misfit.map_or(Ok(()), |(value, _)| Err(*value))
+    }
+}
+
+/// The f32 that rounds to a narrower float as `value` itself would: rounding to nearest twice would
+/// make ties of values that are none.
+fn round_to_odd(value: f64) -> f32 {
+    let nearest = value as f32;
+    if !nearest.is_finite() || f64::from(nearest) == value {
+        return nearest;
+    }
+    let truncated = nearest.to_bits() - u32::from(f64::from(nearest).abs() > value.abs());
+    f32::from_bits(truncated | 1)
+}

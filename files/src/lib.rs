@@ -1,0 +1,456 @@
+//! Files of rows: every format is read and written here, in bounded pieces.
+//!
+//! | format | read | written |
+//! |---|---|---|
+//! | safetensors, one file or several with an index | `safetensors`, `sharded` | `write` |
+//! | npy, npz | `npy`, `npz` in a `zip` container | `write` |
+//! | parquet (cargo feature) | `parquet` | `parquet` |
+//! | HugeCTR's folders | `hugectr` | |
+//! | raw rows with a manifest | `raw` | |
+//! | word2vec, GloVe, CSV, TSV | `text` | |
+//!
+//! Most formats are arrays (`array`) of elements (`element`) at known places; `rows` chooses those
+//! that make up the rows, `keys` the one that has their keys. A file is checked as a whole (header,
+//! shapes, dtypes, sizes, overlaps, holes, checksums) when it is opened, before anybody has stored
+//! a row of it; after that its rows are streamed. This crate knows nothing of clusters:
+//! `mneme_admin` and the command line call it. It holds the keys and one chunk of rows in memory.
+
+#![forbid(unsafe_code)]
+
+mod ahead;
+mod array;
+mod cast;
+mod duplicates;
+mod element;
+pub mod fuzz;
+mod hugectr;
+mod json;
+mod keys;
+pub mod limits;
+mod npy;
+mod npz;
+mod order;
+#[cfg(feature = "parquet")]
+mod parquet;
+mod parts;
+mod pending;
+mod raw;
+mod row_keys;
+mod rows;
+mod safetensors;
+mod sharded;
+mod state;
+mod text;
+mod write;
+mod zip;
+
+use std::path::{Path, PathBuf};
+
+use mneme_proto::schema::{Dtype, KeyType};
+
+pub use ahead::read_ahead;
+pub use duplicates::{DuplicateKeys, KeysError, OnDuplicate, keep_mask};
+pub use json::read_json;
+pub use keys::{KeysFrom, column_of_keys};
+pub use row_keys::{KeyColumn, RowKeys};
+pub use rows::{RowFile, Wanted};
+pub use write::RowWriter;
+
+use array::Source;
+
+/// Why a file is not read or written. One line: which file, what, what to do.
+#[derive(Debug, thiserror::Error)]
+pub enum FileError {
+    /// The operating system's word.
+    #[error("{}: {source}", path.display())]
+    Io {
+        /// The file.
+        path: PathBuf,
+        /// What the operating system said.
+        source: std::io::Error,
+    },
+    /// Not a file of its format, or a damaged one.
+    #[error("{} is no valid {format} file: {why}", path.display())]
+    Malformed {
+        /// The file.
+        path: PathBuf,
+        /// The format that it was taken for.
+        format: &'static str,
+        /// What is wrong with it.
+        why: String,
+    },
+    /// A valid file that holds something else than rows that a table takes.
+    #[error("{}: {why}", path.display())]
+    Unsuitable {
+        /// The file.
+        path: PathBuf,
+        /// What was found, what is wanted.
+        why: String,
+    },
+}
+
+impl FileError {
+    fn io(path: &Path) -> impl FnOnce(std::io::Error) -> Self + '_ {
+        move |source| Self::Io {
+            path: path.to_owned(),
+            source,
+        }
+    }
+
+    fn malformed(path: &Path, format: &'static str, why: impl Into<String>) -> Self {
+        Self::Malformed {
+            path: path.to_owned(),
+            format,
+            why: why.into(),
+        }
+    }
+
+    fn unsuitable(path: &Path, why: impl Into<String>) -> Self {
+        Self::Unsuitable {
+            path: path.to_owned(),
+            why: why.into(),
+        }
+    }
+}
+
+/// A file format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Format {
+    /// <https://huggingface.co/docs/safetensors>
+    Safetensors,
+    /// Several of them with an index.
+    SafetensorsIndex,
+    /// <https://numpy.org/doc/stable/reference/generated/numpy.lib.format.html>
+    Npy,
+    /// <https://numpy.org/doc/stable/reference/generated/numpy.savez.html>
+    Npz,
+    /// Apache Parquet.
+    Parquet,
+    /// A folder of HugeCTR.
+    HugeCtr,
+    /// A manifest beside raw rows.
+    Manifest,
+    /// A folder of parquet files.
+    Parts,
+    /// Word vectors as text.
+    Words,
+    /// Word vectors of word2vec's binary form.
+    WordsBinary,
+    /// CSV or TSV.
+    Delimited,
+}
+
+/// The manifest of a folder of raw rows.
+const MANIFEST: &str = "manifest.json";
+
+/// The index of a folder of safetensors files.
+const INDEX: &str = "model.safetensors.index.json";
+
+/// The only safetensors file of a folder.
+const MODEL: &str = "model.safetensors";
+
+impl Format {
+    /// The format that a file's name stands for.
+    ///
+    /// # Errors
+    /// [`FileError::Unsuitable`] naming the formats there are.
+    pub fn of(path: &Path) -> Result<Self, FileError> {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let of_name = [
+            (".safetensors", Self::Safetensors),
+            (".safetensors.index.json", Self::SafetensorsIndex),
+            (".npy", Self::Npy),
+            (".npz", Self::Npz),
+            (".parquet", Self::Parquet),
+            (".json", Self::Manifest),
+        ];
+        let streamed = [
+            (".txt", Self::Words),
+            (".vec", Self::Words),
+            (".bin", Self::WordsBinary),
+            (".csv", Self::Delimited),
+            (".tsv", Self::Delimited),
+        ];
+        let name = name.to_ascii_lowercase();
+        let unpacked = name.strip_suffix(".gz").unwrap_or(&name);
+        let found = of_name.into_iter().find(|(end, _)| name.ends_with(end));
+        let found = found.or_else(|| {
+            streamed
+                .into_iter()
+                .find(|(end, _)| unpacked.ends_with(end))
+        });
+        found.map(|(_, format)| format).ok_or_else(|| {
+            let why = "its name tells no known format: use FILE.safetensors, .npy, .npz, \
+                       .parquet, or to import also .csv, .tsv, .txt, .vec, .bin, a \
+                       .safetensors.index.json, a manifest FILE.json or a folder";
+            FileError::unsuitable(path, why)
+        })
+    }
+
+    /// The format of a file or folder that is there, and the file to open.
+    fn of_existing(path: &Path) -> Result<(Self, PathBuf), FileError> {
+        let about = std::fs::metadata(path).map_err(FileError::io(path))?;
+        if about.is_file() {
+            return Ok((Self::of(path)?, path.to_owned()));
+        }
+        if !about.is_dir() {
+            let why = "it is neither a file nor a folder: files are read at many places, so a \
+                       stream has to be saved first";
+            return Err(FileError::unsuitable(path, why));
+        }
+        let inside = [
+            (INDEX, Self::SafetensorsIndex),
+            (MODEL, Self::Safetensors),
+            (MANIFEST, Self::Manifest),
+        ];
+        for (name, format) in inside {
+            let file = path.join(name);
+            if file.is_file() {
+                return Ok((format, file));
+            }
+        }
+        if path.join(hugectr::KEY_FILE).is_file() {
+            return Ok((Self::HugeCtr, path.to_owned()));
+        }
+        if !parts::list(path)?.is_empty() {
+            return Ok((Self::Parts, path.to_owned()));
+        }
+        let why = format!(
+            "the folder has none of {INDEX}, {MODEL}, {MANIFEST}, *.parquet and HugeCTR's key"
+        );
+        Err(FileError::unsuitable(path, why))
+    }
+}
+
+/// Opens a file or folder, checks it as a whole, and chooses what makes up its rows.
+///
+/// # Errors
+/// [`FileError`] when the file is damaged, or does not hold the rows that are wanted.
+pub fn open(path: &Path, wanted: &Wanted<'_>) -> Result<RowFile, FileError> {
+    let (format, file) = Format::of_existing(path)?;
+    let rows = open_as(format, path, file, wanted)?;
+    if !wanted.state.is_empty() && !rows.columns.iter().any(Column::is_state) {
+        return Err(FileError::unsuitable(path, state::NONE));
+    }
+    let is_text = matches!(format, Format::Words | Format::Delimited);
+    match wanted
+        .cast
+        .or(wanted.dtype.or(wanted.text_dtype).filter(|_| is_text))
+    {
+        Some(dtype) => rows.cast(dtype),
+        None if rows
+            .columns
+            .iter()
+            .any(|column| column.form == Form::Double) =>
+        {
+            rows.cast(Dtype::F32)
+        }
+        None => Ok(rows),
+    }
+}
+
+fn open_as(
+    format: Format,
+    path: &Path,
+    file: PathBuf,
+    wanted: &Wanted<'_>,
+) -> Result<RowFile, FileError> {
+    let alone = |word: &str| match wanted.tensor {
+        Some(_) => {
+            let why = format!("{word} has no names to choose by: leave --tensor out");
+            Err(FileError::unsuitable(path, why))
+        }
+        None => Ok(()),
+    };
+    let named = |arrays: Vec<array::Array>| RowFile::of_arrays(path, &arrays, wanted);
+    let has_arrays = [Format::Safetensors, Format::SafetensorsIndex, Format::Npz];
+    if wanted.beside.is_some() && !has_arrays.contains(&format) {
+        let why = "rows of two tensors come as safetensors or npz";
+        return Err(FileError::unsuitable(path, why));
+    }
+    match format {
+        Format::Safetensors => named(safetensors::arrays(&file)?),
+        Format::SafetensorsIndex => named(sharded::arrays(&file, wanted)?),
+        Format::Npz => named(npz::arrays(&file)?),
+        Format::Npy => {
+            alone("an npy file")?;
+            named(vec![npy_array(&file)?])
+        }
+        Format::Parquet => open_parquet(&file, wanted),
+        Format::Parts => parts::join(path, open_parts(path, wanted)?),
+        Format::Delimited => text::delimited::open(path, wanted),
+        Format::Words => {
+            alone("a file of word vectors")?;
+            text::words::text(path, wanted.keys)?.checked(&Wanted {
+                dtype: None,
+                ..*wanted
+            })
+        }
+        Format::WordsBinary => {
+            alone("a file of word vectors")?;
+            text::words::binary(path, wanted.keys)?.checked(wanted)
+        }
+        Format::HugeCtr => {
+            alone("a HugeCTR folder")?;
+            hugectr::open(&file)?.checked(wanted)
+        }
+        Format::Manifest => {
+            alone("a manifest")?;
+            raw::open(&file)?.checked(wanted)
+        }
+    }
+}
+
+/// Reads the keys of a file, whatever else it holds: its array or column `keys`, an npy file's
+/// only array, or the lines of a text file or pipe.
+///
+/// # Errors
+/// [`FileError`] when the file is damaged or has no keys.
+pub fn keys_of(path: &Path) -> Result<RowKeys, FileError> {
+    if !path.is_dir() && Format::of(path).is_err() {
+        return text::keys(path);
+    }
+    let (format, file) = Format::of_existing(path)?;
+    let named = |arrays: Vec<array::Array>| {
+        let keys = arrays.into_iter().find(|array| array.name == rows::KEYS);
+        keys.map(|keys| keys.read_keys()).transpose()
+    };
+    let keys = match format {
+        Format::Safetensors => named(safetensors::arrays(&file)?),
+        Format::SafetensorsIndex => named(sharded::arrays(&file, &Wanted::default())?),
+        Format::Npz => named(npz::arrays(&file)?),
+        Format::Npy => npy_array(&file)?.read_keys().map(Some),
+        Format::Parquet => parquet_keys(&file),
+        Format::Words => text::keys(path).map(Some),
+        Format::Delimited => text::delimited::keys(path),
+        Format::Parts | Format::WordsBinary => open(path, &Wanted::default())?.take_keys(),
+        Format::HugeCtr => hugectr::open(&file)?.take_keys(),
+        Format::Manifest => raw::open(&file)?.take_keys(),
+    };
+    keys?.ok_or_else(|| FileError::unsuitable(path, "it has no `keys`"))
+}
+
+#[cfg(feature = "parquet")]
+fn parquet_keys(path: &Path) -> Result<Option<RowKeys>, FileError> {
+    parquet::keys(path)
+}
+
+#[cfg(not(feature = "parquet"))]
+fn parquet_keys(path: &Path) -> Result<Option<RowKeys>, FileError> {
+    Err(no_parquet(path))
+}
+
+#[cfg(feature = "parquet")]
+fn open_parquet(path: &Path, wanted: &Wanted<'_>) -> Result<RowFile, FileError> {
+    parquet::open(path, wanted)
+}
+
+#[cfg(not(feature = "parquet"))]
+fn open_parquet(path: &Path, _: &Wanted<'_>) -> Result<RowFile, FileError> {
+    Err(no_parquet(path))
+}
+
+#[cfg(not(feature = "parquet"))]
+fn no_parquet(path: &Path) -> FileError {
+    let why = "this mneme was built without parquet: build it with --features parquet";
+    FileError::unsuitable(path, why)
+}
+
+#[cfg(feature = "parquet")]
+fn open_parts(folder: &Path, wanted: &Wanted<'_>) -> Result<Vec<RowFile>, FileError> {
+    let mut opened = Vec::new();
+    for part in parts::list(folder)? {
+        // Spark writes files for partitions without rows, which cannot tell a row's length.
+        if parquet::has_rows(&part)? {
+            opened.push(parquet::open(&part, wanted)?);
+        }
+    }
+    Ok(opened)
+}
+
+#[cfg(not(feature = "parquet"))]
+fn open_parts(folder: &Path, _: &Wanted<'_>) -> Result<Vec<RowFile>, FileError> {
+    Err(no_parquet(folder))
+}
+
+fn npy_array(path: &Path) -> Result<array::Array, FileError> {
+    let source = Source::open(path)?;
+    npy::array(&source, 0, source.bytes)
+}
+
+/// Reads the keys of an npy file: 1-D integers, negative ones taken as their two's complement.
+///
+/// # Errors
+/// [`FileError`] when the file is damaged or holds something else.
+pub fn read_keys(path: &Path) -> Result<Vec<u64>, FileError> {
+    if Format::of(path)? != Format::Npy {
+        return Err(FileError::unsuitable(path, "keys come as FILE.npy"));
+    }
+    let keys = npy_array(path)?.read_keys()?.into_type(KeyType::U64);
+    keys.map(|keys| keys.numbers)
+        .map_err(|_| FileError::unsuitable(path, "it holds strings, and integers are wanted"))
+}
+
+/// A column group of a file's rows, or of rows to be written.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Column {
+    /// The tensor's or plane's name.
+    pub name: String,
+    /// Element type.
+    pub dtype: Dtype,
+    /// Elements per row.
+    pub width: u32,
+    /// What the elements are beside their dtype.
+    pub form: Form,
+}
+
+/// What the elements of a [`Column`] are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Form {
+    /// A plane of its dtype.
+    Plain,
+    /// A plane of f64, which is cast before anybody reads it.
+    Double,
+    /// Optimizer state of f32.
+    State,
+    /// Optimizer state of u32.
+    Count,
+}
+
+impl Column {
+    /// Whether it is optimizer state and no plane.
+    #[must_use]
+    pub const fn is_state(&self) -> bool {
+        matches!(self.form, Form::State | Form::Count)
+    }
+
+    fn element_bytes(&self) -> u32 {
+        if self.form == Form::Double {
+            8
+        } else {
+            self.dtype.bytes()
+        }
+    }
+
+    /// Bytes of one row's part.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.element_bytes() as usize * self.width as usize
+    }
+}
+
+/// The first names of a list and how many more there are, for error lines.
+#[must_use]
+pub fn listed<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
+    let rest = names.len().saturating_sub(crate::limits::NAMES_LISTED_MAX);
+    let first: Vec<&str> = names.take(crate::limits::NAMES_LISTED_MAX).collect();
+    let more = if rest > 0 {
+        format!(" and {rest} more")
+    } else {
+        String::new()
+    };
+    format!("{}{more}", first.join(", "))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,85 @@
+//! Rows in the order of their ids. A version of a dense table is loaded from its first row to its
+//! last, and files keep rows in any order: a temporary file without a name takes them as they come.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use super::array::{Part, Source};
+use super::rows::{Body, Keys};
+use super::{FileError, RowFile, read_ahead};
+
+impl RowFile {
+    /// Puts each row to the place that its id names. The ids are those of as many rows, none twice
+    /// among those that are kept; without `keep` that is all of them.
+    ///
+    /// # Errors
+    /// [`FileError::Io`], of the file or of the temporary one.
+    pub fn order(&mut self, ids: &[u64], keep: Option<&[bool]>) -> Result<(), FileError> {
+        let (stride, path) = (self.row_bytes(), self.path.clone());
+        let failed = |error: io::Error| {
+            let error = io::Error::new(error.kind(), format!("ordering its rows: {error}"));
+            FileError::io(&path)(error)
+        };
+        let ordered = tempfile::tempfile().map_err(failed)?;
+        read_ahead(self, |first, rows| {
+            let at = first as usize..first as usize + rows.len() / stride;
+            let keep = keep.map(|keep| &keep[at.clone()]);
+            write(&ordered, &ids[at], keep, &rows, stride).map_err(failed)
+        })?;
+        let source = Source::of(&path, ordered)?;
+        self.rows = source.bytes / stride as u64;
+        self.body = Body::Placed(vec![Part::whole_rows(&source, stride)]);
+        self.keys = Keys {
+            column: self.keys.column.take(),
+            left_out: std::mem::take(&mut self.keys.left_out),
+            ..Keys::default()
+        };
+        Ok(())
+    }
+}
+
+/// Writes rows to their places; neighbours that stay neighbours in one go.
+fn write(
+    to: &File,
+    ids: &[u64],
+    keep: Option<&[bool]>,
+    rows: &[u8],
+    stride: usize,
+) -> io::Result<()> {
+    let is_kept = |at: usize| keep.is_none_or(|keep| keep[at]);
+    let mut first = 0;
+    while first < ids.len() {
+        let follows = |at: &usize| is_kept(*at) && ids[*at] == ids[*at - 1].wrapping_add(1);
+        let end = first + 1 + (first + 1..ids.len()).take_while(follows).count();
+        if is_kept(first) {
+            let piece = &rows[first * stride..end * stride];
+            to.write_all_at(piece, ids[first] * stride as u64)?;
+            first = end;
+        } else {
+            first += 1;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Wanted, open};
+
+    #[test]
+    fn rows_go_to_the_places_of_their_ids() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = folder.path().join("rows.npy");
+        let header = crate::npy::write("|u1", &[5, 2]);
+        let rows = [30, 31, 40, 41, 99, 99, 10, 11, 0, 1];
+        std::fs::write(&path, [&header[..], &rows].concat()).expect("written");
+        let mut file = open(&path, &Wanted::default()).expect("rows");
+        let keep = [true, true, false, true, true];
+        file.order(&[2, 3, 1, 1, 0], Some(&keep)).expect("ordered");
+        let mut out = vec![0; 8];
+        assert_eq!(file.rows(), 4);
+        file.read(0, &mut out).expect("read");
+        assert_eq!(out, [0, 1, 10, 11, 30, 31, 40, 41]);
+    }
+}

@@ -1,0 +1,109 @@
+//! A file being written: under a temporary name, synced, then renamed. A failed export leaves
+//! nothing.
+
+use std::fs::{File, OpenOptions};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use super::FileError;
+use crate::limits::LINKS_MAX;
+
+/// A file under its temporary name; removed unless finished. Errors name the file that was asked
+/// for: the other name means nothing to anybody.
+#[derive(Debug)]
+pub(crate) struct Pending {
+    file: File,
+    temporary: PathBuf,
+    path: PathBuf,
+    /// What `path` leads to: a symbolic link stays one.
+    target: PathBuf,
+    finished: bool,
+}
+
+impl Pending {
+    /// Begins a file.
+    pub fn create(path: &Path, header: &[u8]) -> Result<Self, FileError> {
+        let target = behind_links(path).map_err(FileError::io(path))?;
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        // A name that nobody can guess, and no file that somebody made: rows are written into it.
+        let temporary =
+            target.with_file_name(format!(".{name}.{:016x}.tmp", rand::random::<u64>()));
+        let file = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .open(&temporary)
+            .map_err(FileError::io(path))?;
+        let pending = Self {
+            file,
+            temporary,
+            path: path.to_owned(),
+            target,
+            finished: false,
+        };
+        pending.write(0, header)?;
+        Ok(pending)
+    }
+
+    /// A second handle to the same file.
+    #[cfg(feature = "parquet")]
+    pub fn handle(&self) -> Result<File, FileError> {
+        self.file.try_clone().map_err(FileError::io(&self.path))
+    }
+
+    /// The name that was asked for.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Writes bytes at their place.
+    pub fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), FileError> {
+        self.file
+            .write_all_at(bytes, offset)
+            .map_err(FileError::io(&self.path))
+    }
+
+    /// Makes it durable under its name.
+    pub fn finish(mut self) -> Result<PathBuf, FileError> {
+        let io = FileError::io;
+        self.file.sync_all().map_err(io(&self.path))?;
+        std::fs::rename(&self.temporary, &self.target).map_err(io(&self.path))?;
+        self.finished = true;
+        let folder = match self.target.parent() {
+            Some(parent) if !parent.as_os_str().is_empty() => parent,
+            _ => Path::new("."),
+        };
+        File::open(folder)
+            .and_then(|folder| folder.sync_all())
+            .map_err(io(folder))?;
+        Ok(self.path.clone())
+    }
+}
+
+/// The file that a name leads to, whether it exists or not.
+fn behind_links(path: &Path) -> std::io::Result<PathBuf> {
+    // The kernel follows first: it refuses links that others planted in folders such as /tmp.
+    match std::fs::metadata(path) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
+        Ok(about) if !about.is_file() && !about.is_dir() => {
+            return Err(std::io::Error::other("it is no regular file"));
+        }
+        _ => (),
+    }
+    let mut target = path.to_owned();
+    for _ in 0..LINKS_MAX {
+        match std::fs::read_link(&target) {
+            Ok(next) => target.set_file_name(next),
+            Err(_) => return Ok(target),
+        }
+    }
+    Err(rustix::io::Errno::LOOP.into())
+}
+
+impl Drop for Pending {
+    fn drop(&mut self) {
+        if !self.finished {
+            // Nothing better can be done about a name that cannot be removed.
+            let _ = std::fs::remove_file(&self.temporary);
+        }
+    }
+}

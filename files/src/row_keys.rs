@@ -1,0 +1,126 @@
+//! The keys of some rows: integers, or string ids with their hashes.
+
+use mneme_proto::limits::ID_BYTES_MAX;
+use mneme_proto::string_ids::{KeyType, string_key};
+
+/// A key for each of some rows.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct RowKeys {
+    /// The keys; of string ids their hashes.
+    pub numbers: Vec<u64>,
+    /// The string ids, where the rows have them.
+    pub strings: Option<Vec<String>>,
+}
+
+impl From<Vec<u64>> for RowKeys {
+    fn from(numbers: Vec<u64>) -> Self {
+        Self {
+            numbers,
+            strings: None,
+        }
+    }
+}
+
+impl RowKeys {
+    /// Those of string ids.
+    #[must_use]
+    pub fn of_strings(ids: Vec<String>) -> Self {
+        Self {
+            numbers: ids.iter().map(|id| string_key(id)).collect(),
+            strings: Some(ids),
+        }
+    }
+
+    /// What they are.
+    #[must_use]
+    pub fn key_type(&self) -> KeyType {
+        self.strings
+            .as_ref()
+            .map_or(KeyType::U64, |_| KeyType::String)
+    }
+
+    /// One of them as its user wrote it.
+    #[must_use]
+    pub fn text(&self, at: usize) -> String {
+        match &self.strings {
+            Some(ids) => ids[at].clone(),
+            None => self.numbers[at].to_string(),
+        }
+    }
+
+    /// Those at these positions.
+    #[must_use]
+    pub fn select(&self, positions: impl Iterator<Item = usize> + Clone) -> Self {
+        Self {
+            numbers: positions.clone().map(|at| self.numbers[at]).collect(),
+            strings: self
+                .strings
+                .as_ref()
+                .map(|ids| positions.map(|at| ids[at].clone()).collect()),
+        }
+    }
+
+    /// The same for a table of this type: integers and their decimal digits stand for each other.
+    ///
+    /// # Errors
+    /// The first that such a table does not take, as part of an error line.
+    pub fn into_type(self, wanted: KeyType) -> Result<Self, String> {
+        match (&self.strings, wanted) {
+            (None, KeyType::U64) => Ok(self),
+            (None, KeyType::String) => Ok(Self::of_strings(
+                self.numbers.iter().map(u64::to_string).collect(),
+            )),
+            (Some(ids), KeyType::U64) => {
+                let key = |id: &String| {
+                    integer(id).ok_or_else(|| {
+                        format!(
+                            "id '{id:.40}' is no integer: make the table with --key-type string"
+                        )
+                    })
+                };
+                ids.iter()
+                    .map(key)
+                    .collect::<Result<Vec<_>, _>>()
+                    .map(Self::from)
+            }
+            (Some(ids), KeyType::String) => match ids.iter().position(|id| id.len() > ID_BYTES_MAX)
+            {
+                Some(at) => Err(format!(
+                    "the id at position {at} is longer than {ID_BYTES_MAX} B"
+                )),
+                None => Ok(self),
+            },
+        }
+    }
+}
+
+/// The keys of a file that is written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KeyColumn {
+    /// It has none.
+    None,
+    /// u64.
+    Integers,
+    /// String ids of at most so many bytes, at least 1.
+    Strings(usize),
+}
+
+impl KeyColumn {
+    /// The one that holds these keys.
+    #[must_use]
+    pub fn of(keys: &RowKeys) -> Self {
+        let longest = |ids: &Vec<String>| ids.iter().map(String::len).fold(1, usize::max);
+        keys.strings
+            .as_ref()
+            .map(longest)
+            .map_or(Self::Integers, Self::Strings)
+    }
+}
+
+/// The key that digits stand for; negative ones are their two's complement.
+pub(crate) fn integer(text: &str) -> Option<u64> {
+    let text = text.trim();
+    text.parse()
+        .or_else(|_| text.parse().map(i64::cast_unsigned))
+        .ok()
+}

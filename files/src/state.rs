@@ -1,0 +1,69 @@
+//! Optimizer state in files: a 2-D array or column for each of its parts, named `state_PART`.
+//! Spark and fastparquet would take a dot for a path.
+
+use mneme_proto::schema::{Dtype, StatePart};
+
+use super::{Column, Form, listed};
+
+const PREFIX: &str = "state_";
+
+/// The parts that optimizers have; `state_embedding` of a checkpoint is none.
+const PARTS: [&str; 7] = ["acc", "m", "v", "step", "n", "z", "master"];
+
+/// Whether an array of this name is optimizer state.
+pub(crate) fn is_state(name: &str) -> bool {
+    name.strip_prefix(PREFIX)
+        .is_some_and(|part| PARTS.contains(&part))
+}
+
+impl From<&StatePart> for Column {
+    fn from(part: &StatePart) -> Self {
+        Self {
+            name: format!("{PREFIX}{}", part.name),
+            dtype: Dtype::F32,
+            width: part.elements,
+            form: if part.count { Form::Count } else { Form::State },
+        }
+    }
+}
+
+/// Where each of `wanted` stands among a file's names. The file must have these parts and no
+/// others: Adam's `m` is not that of SGD.
+pub(crate) fn find(names: &[&str], wanted: &[Column]) -> Result<Vec<usize>, String> {
+    let at = |column: &Column| names.iter().position(|name| *name == column.name);
+    let found: Vec<usize> = wanted.iter().filter_map(at).collect();
+    let has: Vec<&str> = names
+        .iter()
+        .copied()
+        .filter(|name| is_state(name))
+        .collect();
+    if wanted.is_empty() || found.len() == wanted.len() && has.len() == wanted.len() {
+        return Ok(found);
+    }
+    if has.is_empty() {
+        return Err(NONE.into());
+    }
+    let (has, wanted) = (
+        listed(has.into_iter()),
+        listed(wanted.iter().map(|c| c.name.as_str())),
+    );
+    Err(format!(
+        "it has the optimizer state {has}, the table has {wanted}"
+    ))
+}
+
+/// What a file without state is refused with.
+pub(crate) const NONE: &str = "it has no optimizer state: export with --state, or leave that out";
+
+/// Why a part is not the table's.
+pub(crate) fn misfit(wanted: &Column) -> String {
+    let element = if wanted.form == Form::Count {
+        "u32"
+    } else {
+        "f32"
+    };
+    format!(
+        "'{}' is not {} x {element} for each row, as in the table",
+        wanted.name, wanted.width
+    )
+}

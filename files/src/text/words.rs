@@ -1,0 +1,145 @@
+//! Word vectors as word2vec, GloVe, fastText and gensim write them: a word and its numbers on each
+//! line, below an optional line `ROWS DIM`. The binary form has that line, and f32 for the numbers.
+
+use std::io::{BufRead, Read};
+use std::path::Path;
+
+use mneme_proto::limits::{ID_BYTES_MAX, ROW_BYTES_MAX};
+
+use super::{Lines, Spool, push_number};
+use crate::rows::{Keys, Place};
+use crate::{FileError, KeysFrom, RowFile, RowKeys};
+
+const FORMAT: &str = "word2vec";
+
+/// The numbers of a line `ROWS DIM`.
+fn header(line: &str) -> Option<(u64, usize)> {
+    let (rows, dim) = line.trim_ascii().split_once([' ', '\t'])?;
+    let dim = dim.trim_ascii().parse().ok();
+    Some((
+        rows.parse().ok()?,
+        dim.filter(|dim| (1..=ROW_BYTES_MAX as usize).contains(dim))?,
+    ))
+}
+
+fn fields(line: &str) -> impl DoubleEndedIterator<Item = &str> {
+    line.split([' ', '\t']).filter(|field| !field.is_empty())
+}
+
+fn is_number(field: &str) -> bool {
+    field.parse::<f32>().is_ok()
+}
+
+/// Puts the last `dim` fields of a line into `row`, and returns what stands before them. Some words
+/// of GloVe have blanks; one that ends in a number is taken for a row that is too long.
+fn split<'l>(
+    line: &'l str,
+    dim: usize,
+    worded: bool,
+    row: &mut Vec<u8>,
+) -> Result<&'l str, String> {
+    let all: Vec<&str> = fields(line).collect();
+    let (word, numbers) = all.split_at(all.len().saturating_sub(dim));
+    let fits = match word {
+        [] => !worded && numbers.len() == dim,
+        [_] => worded,
+        [.., last] => worded && !is_number(last),
+    };
+    if !fits {
+        let found = all.len().saturating_sub(worded.into());
+        return Err(format!(
+            "has {found} numbers, the rows of this file have {dim}"
+        ));
+    }
+    row.clear();
+    numbers
+        .iter()
+        .try_for_each(|number| push_number(row, number))?;
+    Ok(line[..numbers[0].as_ptr().addr() - line.as_ptr().addr()].trim_matches([' ', '\t']))
+}
+
+fn keys(words: Vec<String>) -> Keys {
+    Keys {
+        place: Place::Read(RowKeys::of_strings(words)),
+        column: Some("word".into()),
+        left_out: Vec::new(),
+    }
+}
+
+/// Opens the text form. Where no keys are wanted, lines may be numbers alone.
+pub(crate) fn text(path: &Path, from: KeysFrom<'_>) -> Result<RowFile, FileError> {
+    let mut lines = Lines::open(path)?;
+    let first = lines
+        .next()?
+        .ok_or_else(|| FileError::unsuitable(path, "it is empty"))?;
+    let header = header(&first);
+    let worded = header.is_some() || from != KeysFrom::Position || !fields(&first).all(is_number);
+    let dim = header.map_or_else(
+        || fields(&first).count() - usize::from(worded),
+        |(_, dim)| dim,
+    );
+    if dim == 0 {
+        return Err(lines.refuse("is no word followed by blanks and numbers; CSV is FILE.csv"));
+    }
+    let (mut spool, mut words, mut row) = (Spool::new(path)?, Vec::new(), Vec::new());
+    let mut next = if header.is_some() {
+        lines.next()?
+    } else {
+        Some(first)
+    };
+    while let Some(line) = next {
+        let word = split(&line, dim, worded, &mut row).map_err(|why| lines.refuse(&why))?;
+        words.push(word.to_owned());
+        spool.push(&row)?;
+        next = lines.next()?;
+    }
+    if let Some((rows, _)) = header.filter(|(rows, _)| *rows != spool.rows) {
+        let why = format!("its first line says {rows} rows, {} follow", spool.rows);
+        return Err(FileError::malformed(path, FORMAT, why));
+    }
+    let fractions = words.iter().all(|w| is_number(w)) && words.iter().any(|w| w.contains('.'));
+    if header.is_none() && fractions {
+        let why = "its lines have numbers and no words: say --no-keys, or --keys FILE";
+        return Err(FileError::unsuitable(path, why));
+    }
+    spool.finish(dim, keys(words))
+}
+
+/// Opens the binary form, or text under its name: gensim writes text unless told otherwise.
+pub(crate) fn binary(path: &Path, from: KeysFrom<'_>) -> Result<RowFile, FileError> {
+    let malformed = |why: String| FileError::malformed(path, FORMAT, why);
+    let mut lines = Lines::open(path)?;
+    let Some((rows, dim)) = lines.next().ok().flatten().as_deref().and_then(header) else {
+        let why =
+            "it has no first line `ROWS DIM`; of torch take safetensors, of fastText the .vec";
+        return Err(malformed(why.into()));
+    };
+    let second = lines.next().ok().flatten();
+    if second.is_some_and(|line| split(&line, dim, true, &mut Vec::new()).is_ok()) {
+        return text(path, from);
+    }
+    let mut lines = Lines::open(path)?;
+    lines.next()?;
+    let (mut spool, mut words, mut row) = (Spool::new(path)?, Vec::new(), vec![0; dim * 4]);
+    for at in 0..rows {
+        let mut word = Vec::new();
+        let read = lines
+            .reader
+            .by_ref()
+            .take(ID_BYTES_MAX as u64 + 2)
+            .read_until(b' ', &mut word);
+        read.map_err(FileError::io(path))?;
+        if word.pop() != Some(b' ') || lines.reader.read_exact(&mut row).is_err() {
+            return Err(malformed(format!("row {at} of {rows} is cut off")));
+        }
+        // The original tool ends each row with a line feed, gensim does not.
+        let word = str::from_utf8(word.strip_prefix(b"\n").unwrap_or(&word));
+        let word = word.map_err(|_| malformed(format!("the word of row {at} is not UTF-8")))?;
+        words.push(word.to_owned());
+        spool.push(&row)?;
+    }
+    if !matches!(lines.next(), Ok(None)) {
+        return Err(malformed(format!("it goes on after its {rows} rows")));
+    }
+    spool.finish(dim, keys(words))
+}

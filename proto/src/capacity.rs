@@ -1,0 +1,33 @@
+//! Free memory by tier, computed from the pools that nodes report. The catalogue places shards
+//! with it, and clients check with it that an import fits.
+
+use crate::control::PoolReport;
+use crate::schema::{SchemaError, TierChoice};
+
+/// What a node's pools of a tier have left; none if it has no such pool.
+#[must_use]
+pub fn free_bytes(pools: &[PoolReport], tier: TierChoice) -> Option<u64> {
+    let free = |pool: &PoolReport| pool.limit_bytes.saturating_sub(pool.used_bytes);
+    let of_tier = pools.iter().filter(|pool| tier.admits(pool.tier));
+    let sum = of_tier.map(free).reduce(u64::saturating_add);
+    sum.or((tier == TierChoice::Auto).then_some(0))
+}
+
+/// Refuses a tier that none of these nodes has, each given by its pools.
+///
+/// # Errors
+/// [`SchemaError`] with the remedy.
+pub fn check_tier<'a>(
+    tier: TierChoice,
+    mut nodes: impl Iterator<Item = &'a [PoolReport]>,
+) -> Result<(), SchemaError> {
+    if tier == TierChoice::Auto || nodes.any(|pools| free_bytes(pools, tier).is_some()) {
+        return Ok(());
+    }
+    let pool = match tier {
+        TierChoice::Cxl => "dax:DEVICE or numa:N,size=SIZE",
+        _ => "dram:SIZE",
+    };
+    let why = format!("no live node has a pool of tier {tier}: start one with --memory {pool}");
+    Err(SchemaError::new("tier", why))
+}
