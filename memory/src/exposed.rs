@@ -1,8 +1,9 @@
-//! Slots as a network card reads them: which memory may be pinned for it, and how a slot that it
-//! has brought is checked.
+//! Slots that are exposed to RDMA READs: which memory may be pinned for the network card, and how a
+//! client validates a slot that it has read.
 //!
-//! Pinning fills a hole, and after a hole is punched the card still reads the old pages. So only
-//! populated slots are given out, never an index or optimizer state, and they hold their shard.
+//! Pinning allocates the pages of a hole, and the card keeps reading the old pages after a hole is
+//! punched. So only populated slots are exposed, never an index or optimizer state, and exposed
+//! slots keep their shard alive.
 
 use std::ops::Range;
 
@@ -16,12 +17,12 @@ use crate::pool::PoolError;
 use crate::sealed::SealedShard;
 use crate::slab::Slab;
 
-/// The slab of a shard's rows. It keeps the shard's memory (I-6).
+/// The slab of a shard's rows. It keeps the shard's memory alive (I-6).
 #[derive(Debug, Clone)]
 pub enum ExposedSlab {
-    /// Of a sealed shard.
+    /// The slab of a sealed shard.
     Sealed(SealedShard),
-    /// Of a mutable one.
+    /// The slab of a mutable shard.
     Mutable(MutableReader),
 }
 
@@ -33,7 +34,7 @@ impl ExposedSlab {
         }
     }
 
-    /// Its region's header.
+    /// The header of the slab's region.
     #[must_use]
     pub fn header(&self) -> RegionHeader {
         match self {
@@ -42,7 +43,7 @@ impl ExposedSlab {
         }
     }
 
-    /// Whether its node still serves it.
+    /// Whether the node still serves the shard.
     #[must_use]
     pub fn is_served(&self) -> bool {
         matches!(
@@ -59,14 +60,15 @@ impl ExposedSlab {
             .is_none_or(|region| region.pool().can_be_pinned())
     }
 
-    /// Slots that have memory.
+    /// The number of populated slots.
     #[must_use]
     pub fn slots(&self) -> u64 {
         self.slab().slots()
     }
 
-    /// The slots from `first` on that stand together in this process: as many as fit `bytes_max`,
-    /// and one at least. Gathers huge pages first, which pinned pages cannot become.
+    /// Returns the slots from `first` on that are contiguous in this process: as many as fit into
+    /// `bytes_max`, but at least one. It first collapses small pages into huge pages, which is
+    /// impossible once they are pinned.
     #[must_use]
     pub fn run(&self, first: u64, bytes_max: u64) -> Option<SlotRun> {
         let (slab, stride) = (self.slab(), self.header().stride_bytes);
@@ -85,7 +87,7 @@ impl ExposedSlab {
     }
 }
 
-/// Populated slots, one after the other.
+/// A contiguous range of populated slots.
 #[derive(Debug)]
 pub struct SlotRun {
     of: ExposedSlab,
@@ -94,27 +96,27 @@ pub struct SlotRun {
 }
 
 impl SlotRun {
-    /// Checks by a sample that it is on its pool's NUMA node, if that has one.
+    /// Checks a sample of the pages against the pool's NUMA node, if the pool has one.
     ///
     /// # Errors
-    /// It is not: pinning moves pages out of a movable zone.
+    /// If a page is on another node. Pinning moves pages out of a movable zone.
     pub fn check_placement(&self) -> Result<(), PoolError> {
         self.of.slab().check_placement(&self.slots)
     }
 
-    /// The first slot after it.
+    /// The first slot after the run.
     #[must_use]
     pub const fn end(&self) -> u64 {
         self.slots.end
     }
 
-    /// Where it begins in its region.
+    /// The byte offset of the run in its region.
     #[must_use]
     pub const fn offset(&self) -> u64 {
         HEADER_PAGE_BYTES + self.slots.start * self.stride
     }
 
-    /// Its length.
+    /// The length of the run in bytes.
     #[must_use]
     pub const fn bytes(&self) -> u64 {
         (self.slots.end - self.slots.start) * self.stride
@@ -130,9 +132,11 @@ impl AsRef<[ExposedByte]> for SlotRun {
     }
 }
 
-/// Whether a copy of a slot holds `key`'s row, whole (I-5). `head` is what stands before the row:
-/// nothing of a sealed dense row, the key of a sealed hashed one, the header of a mutable one. A
-/// card copies bytes in any order, so of a mutable slot only the checksum proves anything.
+/// Whether a copy of a slot holds `key`'s row and is not torn (I-5).
+///
+/// `head` is the bytes before the row: empty for a sealed dense row, the key for a sealed hashed
+/// row, and the slot header for a mutable row. A network card copies bytes in any order, so only
+/// the checksum can validate a mutable slot.
 #[inline]
 #[must_use]
 pub fn is_row_of(key: u64, head: &[u8], row: &[u8]) -> bool {
@@ -164,7 +168,7 @@ mod tests {
         is_row_of(key, head, row)
     }
 
-    /// I-5.
+    /// I-5: only a complete copy of the key's live slot passes.
     #[test]
     fn a_slot_that_is_torn_at_any_byte_or_not_the_keys_is_rejected() {
         let (old, new) = (slot(7, 2, LIVE, 1), slot(7, 4, LIVE, 2));

@@ -9,8 +9,8 @@ use mneme_proto::string_ids::{self, IdList, string_key};
 use crate::limits::ID_OVERHEAD_BYTES;
 use crate::pool::{Pool, PoolError, Taken};
 
-/// String ids by their keys. A tree, so that no insert has to move all of them. The default one
-/// counts against no pool.
+/// Maps keys to their string ids. It is a tree, so that no insert has to move all entries. The
+/// `Default` value counts against no pool.
 #[derive(Debug, Default)]
 pub struct StringIds {
     ids: BTreeMap<u64, Box<str>>,
@@ -28,13 +28,13 @@ impl StringIds {
         }
     }
 
-    /// Bytes that an id counts.
+    /// The bytes that an id counts against the pool.
     #[must_use]
     pub const fn cost(id: &str) -> u64 {
         id.len() as u64 + ID_OVERHEAD_BYTES
     }
 
-    /// What the ids that are here count.
+    /// The total cost of the stored ids, in bytes.
     #[must_use]
     pub const fn used_bytes(&self) -> u64 {
         self.used_bytes
@@ -52,7 +52,7 @@ impl StringIds {
         self.ids.get(&key).map(|id| &**id)
     }
 
-    /// Appends the ids of those of `keys` that have one to a list.
+    /// Appends the id of each key to the encoded `list`. Keys without an id are skipped.
     pub fn list(&self, keys: &[u64], list: &mut Vec<u8>) {
         for id in keys.iter().filter_map(|key| self.get(*key)) {
             string_ids::append(list, id);
@@ -68,7 +68,7 @@ impl StringIds {
         list
     }
 
-    /// Makes sure that there is room for ids that cost `bytes`, beyond those that are here.
+    /// Reserves pool memory for further ids whose total cost is `bytes`.
     ///
     /// # Errors
     /// [`PoolError::Full`]; nothing is taken.
@@ -84,7 +84,7 @@ impl StringIds {
         Ok(())
     }
 
-    /// Sets the id of a key. Room for it was reserved.
+    /// Sets the id of a key. The caller must have reserved memory for it.
     pub fn set(&mut self, key: u64, id: &str) {
         if self.get(key) != Some(id) {
             let before = self.ids.insert(key, id.into());

@@ -1,11 +1,11 @@
-//! Where a batch read takes its keys from: native integers, or a frame's little-endian ones in
-//! place, so that nothing is copied between the wire and the lookup.
+//! The keys of a batch read: native integers, or little-endian integers that stay in their frame,
+//! so that nothing is copied between the wire and the lookup.
 
 use zerocopy::little_endian::U64;
 
 /// A batch of keys (hashed tables) or local rows (dense ones).
 pub trait KeySource {
-    /// How many.
+    /// The number of keys.
     fn count(&self) -> usize;
 
     /// The key at `index < count()`.

@@ -1,11 +1,12 @@
 //! A node's memory: pools, regions, slabs of rows and the index over them.
 //!
 //! *What it is for.* A [`Pool`] is memory that a node was given. A [`region::Region`] is one
-//! contiguous range of it that belongs to one replica of one shard. In a region stands a slab of
-//! fixed-stride slots and, for hashed tables, an index over it; a dense table is a slab without an
-//! index. Two stores are built of these: the mutable one ([`MutableWriter`], [`MutableReader`]),
-//! whose rows are pushed to while they are read, and the sealed one ([`SealedBuilder`],
-//! [`SealedShard`]), which is loaded once and then never changes.
+//! contiguous range of a pool and belongs to one replica of one shard. A region holds a slab of
+//! fixed-stride slots and, for hashed tables, an index over it. A dense table has no index.
+//!
+//! Two stores are built on regions. The mutable store ([`MutableWriter`], [`MutableReader`]) is
+//! written while it is read. The sealed store ([`SealedBuilder`], [`SealedShard`]) is loaded once
+//! and then never changes.
 //!
 //! *Who calls it.* `server`: the shard engine owns the one writer of a shard, every serving thread
 //! holds a clone of its reader. It is synchronous and knows no clock and no network.
@@ -14,14 +15,14 @@
 //!
 //! * A row that a reader returns is the asked key's and was written whole: slots are seqlocks, and
 //!   key, sequence and liveness are validated after the copy (I-5).
-//! * Readers take no lock and no reference count per row, and growth of slab and index goes on
-//!   beside them. The one exception: the few keys that found no room in the index are looked up
-//!   under a lock that the writer holds for one map operation.
-//! * Memory of a region serves nothing else while a read of it can complete: it is given back when
-//!   the last reader has let go, its headers made dead before (I-6).
+//! * Readers take no lock and no reference count per row, and the slab and the index grow
+//!   concurrently with them. The one exception is the few keys that did not fit into the index:
+//!   they are looked up under a lock that the writer holds for one map operation.
+//! * A region's memory is not reused while a read of it can complete. It is freed after the last
+//!   reader has dropped it, and its headers are marked dead first (I-6).
 //! * A sealed shard is complete before it can be read and is never written again (I-8).
-//! * What does not fit a pool's limit is refused by [`PoolError::Full`] and changes nothing; memory
-//!   for a push is taken by `reserve` before the push is acknowledged (I-12).
+//! * An allocation beyond a pool's limit fails with [`PoolError::Full`] and changes nothing.
+//!   `reserve` takes the memory for a push before the push is acknowledged (I-12).
 //!
 //! This is the one crate with mapped memory. Rows that somebody may be writing are touched only
 //! through [`words`], never through a slice.

@@ -1,8 +1,8 @@
 //! Slabs: slots of one stride in a region, which never move.
 //!
-//! In the file slot `n` stands at `4096 + n * stride`: one formula for every reader. In this
-//! process the slab is mapped in segments, each of which doubles it, so that growth moves nothing
-//! and an access takes no lock. Addresses are cheap; memory is taken in pieces as slots are needed.
+//! Slot `n` is at file offset `4096 + n * stride` for every reader. In this process the slab is
+//! mapped in segments, each of which doubles its size, so that growth moves nothing and an access
+//! takes no lock. Address space is reserved ahead, but memory is taken as slots are needed.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicPtr, Ordering};
@@ -25,17 +25,18 @@ pub(crate) struct Slab {
     stride: u64,
     /// Log2 of the first segment's slots.
     first_shift: u32,
-    /// Slots that there will ever be.
+    /// The maximum number of slots.
     slots_max: u64,
-    /// Whether slots come as they are needed, not all at once.
+    /// Whether slots are populated on demand rather than all at once.
     grows: bool,
-    /// Where each segment's slot 0 would stand, so that an address is one multiply and add.
+    /// For each segment, the address that the slab's slot 0 would have in that mapping. Computing
+    /// an address then takes one multiplication and one addition.
     bases: [AtomicPtr<u8>; SEGMENTS_MAX],
     region: OnceLock<Arc<Region>>,
     grown: Mutex<Grown>,
 }
 
-/// What growth keeps; readers never come here.
+/// The bookkeeping of growth. Reads of rows never access it.
 #[derive(Debug, Default)]
 struct Grown {
     segments: Vec<Segment>,
@@ -46,7 +47,7 @@ struct Grown {
 #[derive(Debug)]
 struct Segment {
     span: Arc<Span>,
-    /// From where to where in the file the span is populated.
+    /// The range of file offsets that is populated.
     populated_from: u64,
     populated_to: u64,
     gathered: Gathered,
@@ -95,7 +96,7 @@ impl Slab {
         self.region.get()
     }
 
-    /// Slots that have memory.
+    /// The number of populated slots.
     pub(crate) fn slots(&self) -> u64 {
         self.grown().slots
     }
@@ -131,8 +132,8 @@ impl Slab {
         Ok(pool.rounded(bytes).saturating_sub(has))
     }
 
-    /// Gives it memory for `slots` slots: `taken` is what [`Slab::asks`] asked for. A failure
-    /// leaves the slots that it had.
+    /// Populates at least `slots` slots. `taken` has the size that [`Slab::asks`] computed. After a
+    /// failure the slab keeps the slots that it had.
     pub(crate) fn grow(
         &self,
         region: &Arc<Region>,
@@ -155,7 +156,7 @@ impl Slab {
             let segment = self.map_segment(region, grown.segments.len())?;
             grown.segments.push(segment);
         }
-        // Slots beyond those that were asked for come when somebody asks, and so does their memory.
+        // A growing slab populates only up to the next step boundary; the rest follows on demand.
         let to = if self.grows {
             let step = POPULATE_BYTES.max(region.pool().page_bytes());
             let used = HEADER_PAGE_BYTES + slots * self.stride;
@@ -164,7 +165,7 @@ impl Slab {
             bytes
         };
         if let Err(error) = populate(&mut grown.segments, to, !self.grows) {
-            // What was not populated is not counted either.
+            // Return the bytes that could not be populated to the pool.
             drop(grown.taken.as_mut().map(|taken| taken.split(asked)));
             return Err(error);
         }
@@ -174,7 +175,7 @@ impl Slab {
         Ok(())
     }
 
-    /// Extents that grew full of small pages, `most` bytes at most; each is given once.
+    /// Returns up to `most` bytes of full extents that use small pages, each extent only once.
     pub(crate) fn small_pages(&self, most: u64) -> Option<SmallPages> {
         let mut grown = self.grown();
         grown.segments.iter_mut().find_map(|segment| {
@@ -183,13 +184,13 @@ impl Slab {
         })
     }
 
-    /// The end of the slots from `slot` on that have memory and stand together in this process.
+    /// The end of the populated slots from `slot` on that are contiguous in this process.
     pub(crate) fn contiguous_end(&self, slot: u64) -> u64 {
         let mut ends = (1..).map(|segments| self.segment_end(segments));
         ends.find(|end| *end > slot).unwrap_or(0).min(self.slots())
     }
 
-    /// Checks by a sample that slots which stand together are on their pool's NUMA node.
+    /// Checks by sampling that a contiguous range of slots is on the pool's NUMA node.
     pub(crate) fn check_placement(&self, slots: &Range<u64>) -> Result<(), PoolError> {
         let segment = (0..)
             .take_while(|at| self.segment_end(at + 1) <= slots.start)
@@ -218,9 +219,9 @@ impl Slab {
             0 => 0,
             _ => HEADER_PAGE_BYTES + first * self.stride,
         };
-        // Extents of the slab are whole extents of the mapping, so that they can be huge pages.
+        // Align the mapping to extents, so that they can become huge pages.
         let from = used_from - used_from % EXTENT_BYTES;
-        // All that the last slots take, so that what is counted is populated.
+        // Round up as the pool does, so that every counted byte can be populated.
         let to = region
             .pool()
             .rounded(HEADER_PAGE_BYTES + last * self.stride);
@@ -272,9 +273,9 @@ impl Slab {
     }
 }
 
-/// Populates segments up to `bytes` of the region, all of them or none. What is populated `at_once`
-/// is of huge pages from the start; else whole extents become huge when they are full, so that no
-/// push waits for it.
+/// Populates the segments up to the region's byte `bytes`; a failure undoes the whole call. With
+/// `at_once`, huge pages are used from the start. Otherwise extents are collapsed later, when they
+/// are full, so that no push waits for that.
 fn populate(segments: &mut [Segment], bytes: u64, at_once: bool) -> Result<(), PoolError> {
     let mut done: Vec<(usize, u64)> = Vec::new();
     for at in 0..segments.len() {
@@ -312,7 +313,7 @@ fn populate(segments: &mut [Segment], bytes: u64, at_once: bool) -> Result<(), P
 
 impl Drop for Slab {
     fn drop(&mut self) {
-        // Given back before it is uncounted: `taken` is dropped after this.
+        // Free the memory before the pool stops counting it: `taken` is dropped after this.
         let grown = self.grown.get_mut().unwrap_or_else(PoisonError::into_inner);
         for segment in &grown.segments {
             let offset = segment.span.offset();

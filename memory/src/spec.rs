@@ -1,4 +1,4 @@
-//! What a pool is made of, as its operator writes it: `dram:8GiB,huge=2M,numa=0`,
+//! Parses the operator's description of a pool: `dram:8GiB,huge=2M,numa=0`,
 //! `file:/dev/shm/mneme,size=8GiB`, `numa:2,size=256GiB` or `dax:/dev/dax0.0`.
 
 use std::fmt;
@@ -15,10 +15,10 @@ use crate::limits::EXTENT_BYTES;
 /// [`DeviceSpec`]. `SIZE` is bytes or a number with `KiB`, `MiB`, `GiB` or `TiB`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PoolSpec {
-    /// Limit of the pool: all regions together never take more. Of a device, how much of it is
-    /// used; 0 for all.
+    /// The most that all regions together may take. For a device it is the number of bytes to use,
+    /// and 0 means the whole device.
     pub limit_bytes: u64,
-    /// The folder whose files are the memory, so that sealed rows outlive the node's process.
+    /// The folder of a `file:` pool, in which sealed rows outlive the node's process.
     pub folder: Option<PathBuf>,
     /// Whether the memory is made of explicit 2 MiB pages (hugetlb).
     pub huge: bool,
@@ -26,11 +26,11 @@ pub struct PoolSpec {
     pub numa: Option<u32>,
     /// The kind of its memory.
     pub tier: Tier,
-    /// The device that is the memory.
+    /// The device of a `dax:` pool.
     pub device: Option<DeviceSpec>,
 }
 
-/// What `dax:` says beside `size=`.
+/// The options of a `dax:` pool other than `size=`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeviceSpec {
     /// A DAX device, or a regular file in its place.
@@ -38,18 +38,19 @@ pub struct DeviceSpec {
     /// `trust=shared`: the pool is one trust domain. Clients that may read one table of it map the
     /// device, and so can read all (I-13).
     pub shared: bool,
-    /// `coherence=`: what other hosts may map.
+    /// `coherence=`: which regions other hosts may map.
     pub coherence: Coherence,
-    /// `erase=`: the operator's word that what the device holds may be destroyed.
+    /// `erase=`: the operator's permission to destroy the device's contents.
     pub erase: Option<Erase>,
 }
 
-/// What may be formatted over. The new pool is neither, so the word can stay in a unit file.
+/// The contents that formatting may overwrite. The new pool matches neither variant, so the option
+/// can safely stay in a unit file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Erase {
-    /// Data that is no pool.
+    /// Data that is not a pool.
     Foreign,
-    /// This pool.
+    /// The pool with this id.
     Pool(PoolId),
 }
 
@@ -80,13 +81,13 @@ impl PoolSpec {
         }
     }
 
-    /// Whether its clients can read all of it.
+    /// Whether clients can read the whole pool (`trust=shared`).
     #[must_use]
     pub fn is_shared(&self) -> bool {
         self.device.as_ref().is_some_and(|device| device.shared)
     }
 
-    /// Which hosts see its stores.
+    /// Which hosts see the owner's stores to the pool.
     #[must_use]
     pub fn coherence(&self) -> Coherence {
         self.device
@@ -94,7 +95,7 @@ impl PoolSpec {
             .map_or(Coherence::Host, |device| device.coherence)
     }
 
-    /// The same pool for one of several nodes: a folder has one owner.
+    /// This pool for one of several nodes. A folder has one owner, so each node gets a subfolder.
     #[must_use]
     pub fn for_node(&self, name: &str) -> Self {
         Self {
@@ -264,7 +265,7 @@ impl fmt::Display for Erase {
     }
 }
 
-/// What [`parse_size`] reads back, in the largest unit that is exact.
+/// Formats a size in the largest exact unit, in a form that [`parse_size`] accepts.
 pub(crate) fn size_words(bytes: u64) -> String {
     let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
     let exact = units
@@ -277,7 +278,7 @@ pub(crate) fn size_words(bytes: u64) -> String {
 /// A number of bytes, as `4096` or `8GiB`.
 ///
 /// # Errors
-/// What is wrong with it.
+/// A message if the unit is unknown, or the number is malformed or does not fit 64 bits.
 pub fn parse_size(text: &str) -> Result<u64, String> {
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at(digits);

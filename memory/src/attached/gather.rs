@@ -1,5 +1,6 @@
-//! Reading a batch over many attached shards: prefetched, straight into the caller's buffer, every
-//! row validated (I-5), every region's header checked after the copies (I-6).
+//! Reads a batch of rows from many attached shards straight into the caller's buffer, with
+//! prefetching. Every row is validated (I-5), and every region's header is checked after the copies
+//! (I-6).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -13,8 +14,9 @@ use crate::layout::slot::{SLOT_HEADER_BYTES, SlotHeader, SlotRead};
 use crate::layout::words;
 use crate::limits::{ATTACHED_TRIES, PREFETCH_ROWS, READ_SPINS_MAX};
 
-/// The status of a key that must be asked of its node: in the spill map, moved, torn whenever it
-/// was read, of a shard that is not attached or not live.
+/// The status of a key that the client must request from the node. The key may be in the spill map
+/// or in a moved bucket, every read of it may have been torn, or its shard is not attached or not
+/// live.
 pub const UNSETTLED: u8 = 0;
 
 const _: () = assert!(Status::Found as u8 != UNSETTLED && Status::Missing as u8 != UNSETTLED);
@@ -22,12 +24,12 @@ const _: () = assert!(Status::Found as u8 != UNSETTLED && Status::Missing as u8 
 /// Bytes of the key before a sealed hashed row.
 const KEY_BYTES: usize = 8;
 
-/// Which shard and which key (hashed) or local row (dense) stands at a position of a batch.
+/// The rows of a batch. Each is a shard index with a key (hashed tables) or a local row (dense).
 pub trait Places {
-    /// How many.
+    /// The number of rows in the batch.
     fn count(&self) -> usize;
 
-    /// Shard and key at `index < count()`.
+    /// The shard index and the key at `index < count()`.
     fn place(&self, index: usize) -> (u32, u64);
 }
 
@@ -43,24 +45,25 @@ impl Places for [(u32, u64)] {
     }
 }
 
-/// What [`gather`] came to.
+/// The number of keys with each outcome of a [`gather`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Gathered {
     /// Keys whose row was copied.
     pub found: usize,
-    /// Keys that have none.
+    /// Keys that have no row.
     pub missing: usize,
     /// Keys to ask the node for.
     pub unsettled: usize,
 }
 
-/// Reads a whole batch into `out`, `row_bytes` each, in the order of `places`, and what became of
-/// each key into `status`: [`Status::Found`], [`Status::Missing`] or [`UNSETTLED`]. What `out`
-/// holds for keys that were not found does not count. `shards` are one table's, by index. A batch
-/// is not one atomic read: each row is.
+/// Reads a batch of rows into `out`, `row_bytes` each, in the order of `places`.
+///
+/// `status` receives one byte per key: [`Status::Found`], [`Status::Missing`] or [`UNSETTLED`]. For
+/// keys that were not found, the contents of `out` are unspecified. `shards` holds one table's
+/// shards by index. Each row is read atomically, but the batch as a whole is not.
 ///
 /// # Panics
-/// If a buffer has another size than `places` needs.
+/// If `out` or `status` does not have the size that `places` needs.
 pub fn gather<P: Places + ?Sized>(
     shards: &[Option<Attached>],
     places: &P,
@@ -115,7 +118,7 @@ pub fn gather<P: Places + ?Sized>(
     }
 }
 
-/// How a slot of a layout is read.
+/// Reads the slots of one layout.
 trait Slots {
     /// Bytes before the row.
     const ROW_AT: usize;
@@ -127,7 +130,7 @@ trait Slots {
     unsafe fn read(slot: *const u8, key: u64, out: &mut [u8]) -> SlotRead;
 }
 
-/// Dense rows of a sealed table: their place says whose they are.
+/// The layout of a sealed dense table. Slots hold no key, because the position identifies the row.
 struct Bare;
 
 impl Slots for Bare {
@@ -141,7 +144,7 @@ impl Slots for Bare {
     }
 }
 
-/// Hashed rows of a sealed table.
+/// The layout of a sealed hashed table: the key, then the row.
 struct Keyed;
 
 impl Slots for Keyed {
@@ -161,7 +164,7 @@ impl Slots for Keyed {
     }
 }
 
-/// Rows that are pushed to while they are read.
+/// The layout of a mutable table: a seqlock header, then the row.
 struct Sequenced;
 
 impl Slots for Sequenced {
@@ -178,7 +181,7 @@ impl Slots for Sequenced {
     }
 }
 
-/// Reads a slot until it is not being written, or for as long as a reader of another process waits.
+/// Reads a slot, and retries a bounded number of times while it is being written.
 #[inline(always)]
 fn read_settled<S: Slots>(slot: *const u8, key: u64, out: &mut [u8]) -> SlotRead {
     for _ in 0..ATTACHED_TRIES * READ_SPINS_MAX {
@@ -207,7 +210,8 @@ impl<'a, P: Places + ?Sized> Batch<'a, P> {
         (shard.inner.shape == self.shape).then_some(&*shard.inner)
     }
 
-    /// Copies rows that stand where their number says; returns how many it found.
+    /// Copies the rows of a dense table, where the key is the slot number. Returns how many it
+    /// found.
     fn dense<S: Slots>(&mut self) -> usize {
         let (count, row_bytes) = (self.places.count(), self.shape.row_bytes as usize);
         let mut ring = [(std::ptr::null(), 0); PREFETCH_ROWS];
@@ -237,8 +241,9 @@ impl<'a, P: Places + ?Sized> Batch<'a, P> {
         found
     }
 
-    /// Copies rows that an index leads to, in three stages, each [`PREFETCH_ROWS`] keys apart: ask
-    /// for the buckets, guess the slot and ask for it, copy. Returns how many it found.
+    /// Copies the rows of a hashed table and returns how many it found. The pipeline has three
+    /// stages, [`PREFETCH_ROWS`] keys apart: prefetch the buckets, prefetch the likely slot, copy
+    /// the row.
     fn hashed<S: Slots>(&mut self) -> usize {
         const RING: usize = 2 * PREFETCH_ROWS;
         let (count, row_bytes) = (self.places.count(), self.shape.row_bytes as usize);
@@ -268,7 +273,7 @@ impl<'a, P: Places + ?Sized> Batch<'a, P> {
         found
     }
 
-    /// Whether `holds` of all regions that rows may have come from.
+    /// Whether `holds` is true for every region that the batch may have read.
     #[inline(always)]
     fn all(&self, holds: impl Fn(&Attached) -> bool) -> bool {
         match self.places.count() {
@@ -277,7 +282,7 @@ impl<'a, P: Places + ?Sized> Batch<'a, P> {
         }
     }
 
-    /// All at once, so that a batch waits for the device once and not for each shard.
+    /// Refetches all headers together, so that a batch waits for the device once, not per shard.
     fn refetch_headers(&self) {
         match self.places.count() {
             few if few < self.shards.len() => {
@@ -293,7 +298,7 @@ impl<'a, P: Places + ?Sized> Batch<'a, P> {
             .as_ref()
     }
 
-    /// Takes back what came from regions that are not live.
+    /// Marks the keys of regions that are not live as unsettled.
     fn withdraw_dead(&mut self) {
         for index in 0..self.places.count() {
             if !self.shard(index).is_some_and(Attached::seems_live) {
@@ -310,7 +315,7 @@ impl Inner {
     }
 }
 
-/// A key on its way through the stages.
+/// The state of one key in the pipeline of a hashed read.
 struct Sought<'a> {
     region: &'a Inner,
     view: &'a View,
@@ -357,8 +362,8 @@ impl<'a> Sought<'a> {
 }
 
 impl Inner {
-    /// Reads a key that did not stand where it was guessed. *Missing* is said only if both buckets
-    /// held still, were neither moved nor spilled, and belong to an index that is one (DESIGN 6).
+    /// Looks up a key that was not in the guessed slot. The key is reported as missing only if both
+    /// buckets were stable, neither is flagged as moved or spilled, and the index is still live.
     #[inline(never)]
     fn look_up<S: Slots>(&self, key: u64, out: &mut [u8]) -> u8 {
         let mut spins = 0;
@@ -367,7 +372,7 @@ impl Inner {
             let Some(index) = &view.index else {
                 return UNSETTLED;
             };
-            // A slot that was torn, or is not mapped yet: the key may stand there.
+            // Set if a candidate slot was torn or is not mapped yet, and so may hold the key.
             let mut doubt = false;
             let mut check = |slot| {
                 let read = match self.slot(view, slot) {
@@ -379,7 +384,7 @@ impl Inner {
             };
             match index.buckets.probe(&index.buckets.place(key), &mut check) {
                 Probe::Hit(()) => return Status::Found as u8,
-                // An index that is gone may seem to change for ever.
+                // A freed index may look as if it were being changed for ever.
                 Probe::Changing if self.views.renew(view) => spins += READ_SPINS_MAX,
                 Probe::Changing => {
                     spins += 1;

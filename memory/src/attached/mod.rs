@@ -1,14 +1,15 @@
-//! Regions of another process, mapped read-only: how a client reads rows by load.
+//! Regions of another process, mapped read-only, from which a client reads rows directly.
 //!
-//! The node hands out a region's descriptor ([`crate::pool::region::Region::share`]);
-//! [`Attached::open`] checks the header page against what the client's map says and maps slab and
-//! index. [`gather`] reads a batch over many shards. What cannot be settled here (a key in the
-//! node's spill map, a row that is being written all the time, a region that is gone) is left to
-//! the node, by RPC.
+//! The node hands out a region's file descriptor ([`crate::pool::region::Region::share`]).
+//! [`Attached::open`] checks the header page against the client's table map, and maps the slab and
+//! the index. [`gather`] reads a batch from many shards. The client asks the node by RPC for keys
+//! that cannot be resolved here: those in the node's spill map, in a row that is being written
+//! continuously, or in a released region.
 //!
-//! Nothing here can be believed to stay: the owner writes, grows and releases the region meanwhile.
-//! So every row is validated as in the owner's process (I-5), a *missing* counts under DESIGN 6's
-//! rules only, and the headers of all regions read are checked after the copies (I-6).
+//! The owner may write, grow or release the region at any time. Every row is therefore validated as
+//! in the owner's process (I-5). A key counts as missing only if its buckets were stable and the
+//! index is still live. The headers of all regions that were read are checked after the copies
+//! (I-6).
 
 mod gather;
 mod source;
@@ -31,23 +32,23 @@ use crate::system::cache;
 use source::Source;
 use view::Views;
 
-/// One shard's region of another process. Cheap to clone, read from any thread; its
-/// mappings go with the last clone.
+/// A shard's region that belongs to another process. It is cheap to clone and can be read from any
+/// thread. Dropping the last clone unmaps it.
 #[derive(Debug, Clone)]
 pub struct Attached {
     inner: Arc<Inner>,
 }
 
-/// Whose rows a region must hold to be attached.
+/// The identity and row size that a region must have to be attached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AttachSpec {
     /// The cluster.
     pub cluster: ClusterId,
-    /// The table and which of its shards.
+    /// The table and the shard index.
     pub shard: ShardId,
     /// The region.
     pub region: RegionId,
-    /// Its generation.
+    /// The region's generation.
     pub generation: Generation,
     /// Bytes of a row.
     pub row_bytes: u32,
@@ -56,36 +57,36 @@ pub struct AttachSpec {
 /// Why a region was not attached. The node still answers for it by RPC.
 #[derive(Debug, thiserror::Error)]
 pub enum AttachError {
-    /// The system refused.
+    /// A system call failed.
     #[error("{call} a shared region: {source}")]
     System {
-        /// What was being done.
+        /// The operation that failed.
         call: &'static str,
         /// The system's error.
         source: io::Error,
     },
-    /// No region, or one that was released meanwhile.
+    /// The header page is invalid: the file is not a region, or the region was released.
     #[error("shared region: {0}")]
     Header(#[from] HeaderError),
-    /// Another region than the map names.
+    /// The region is not the one that the table map names.
     #[error("shared region: its {what} is {found}, {wanted} was asked; fetch the map again")]
     Other {
-        /// What differs.
+        /// The field that differs.
         what: &'static str,
-        /// What the header says.
+        /// The value in the header.
         found: String,
-        /// What was asked for.
+        /// The expected value.
         wanted: String,
     },
-    /// It is being loaded, drained or released.
+    /// The region is being loaded, drained or released.
     #[error("shared region: it is {0:?} and cannot be attached; fetch the map again")]
     State(RegionState),
-    /// The header names what the file does not hold.
+    /// The header describes a slab or an index that extends past the end of the file.
     #[error("shared region: {what} reaches to {end}, its file to {length}")]
     Short {
-        /// What the header names.
+        /// The part that does not fit: `slab` or `index`.
         what: &'static str,
-        /// Where it would end.
+        /// The offset at which that part would end.
         end: u64,
         /// Bytes of the file.
         length: u64,
@@ -100,12 +101,12 @@ fn system(call: &'static str) -> impl FnOnce(io::Error) -> AttachError {
 struct Inner {
     shape: Shape,
     stride: usize,
-    /// Whether this host's caches follow the owner's stores.
+    /// Whether this host's CPU caches are coherent with the owner's stores.
     coherent: bool,
     views: Views,
 }
 
-/// What all shards of one batch have in common.
+/// The layout that all shards of one batch must share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Shape {
     kind: LayoutKind,
@@ -113,20 +114,23 @@ struct Shape {
 }
 
 impl Attached {
-    /// Maps a region's file if it holds what `wanted` names.
+    /// Maps a region's file if its header matches `wanted`.
     ///
     /// # Errors
-    /// [`AttachError`]; nothing stays mapped.
+    /// [`AttachError`] if the header is invalid or does not match, the region is neither sealed nor
+    /// mutable, or it cannot be mapped. Nothing stays mapped.
     pub fn open(file: OwnedFd, wanted: &AttachSpec) -> Result<Self, AttachError> {
         Self::of(Source::File(File::from(file)), wanted, true)
     }
 
-    /// Maps an entry of a device if it holds what `wanted` names. Where this host's caches are not
-    /// `coherent` with the owner's, the region must be sealed. They may then hold lines of an
-    /// earlier region, so all of it is flushed once, which takes as long as reading it (I-5).
+    /// Maps an entry of a device if its header matches `wanted`.
+    ///
+    /// If this host's CPU caches are not `coherent` with the owner's, the region must be sealed.
+    /// The caches may then hold lines of an earlier region, so the whole region is flushed once,
+    /// which takes as long as reading it (I-5).
     ///
     /// # Errors
-    /// [`AttachError`]; nothing stays mapped.
+    /// As [`Attached::open`].
     pub fn on_device(
         device: &Arc<SharedDevice>,
         entry: u32,
@@ -163,8 +167,8 @@ impl Attached {
         })
     }
 
-    /// Whether the region is still what was attached, and may be read: what was copied before this
-    /// said yes counts (I-6).
+    /// Whether the region still has the identity that was attached and is readable. Rows that were
+    /// copied before this returned true are valid (I-6).
     #[inline(always)]
     #[must_use]
     pub fn is_live(&self) -> bool {
@@ -174,23 +178,25 @@ impl Attached {
         self.seems_live()
     }
 
-    /// The same by what this host's caches hold.
+    /// Like `is_live`, but accepts the header as this host's CPU caches hold it.
     #[inline(always)]
     fn seems_live(&self) -> bool {
-        // Pairs with nothing but the order of the node's release: header dead, then memory gone.
+        // Relies on the order in which the node releases a region: it marks the header dead before
+        // it frees the memory.
         fence(Ordering::Acquire);
         let views = &self.inner.views;
         views.page().standing().answers_for(&views.standing)
     }
 
-    /// Rows, as of the region's last growth or sealing; 0 once it is gone.
+    /// The number of rows as of the region's last growth or sealing; 0 once it is released.
     #[must_use]
     pub fn rows(&self) -> u64 {
         self.inner.views.page().rows()
     }
 }
 
-/// Makes the next looks at these regions' headers see the device, after all loads so far.
+/// Flushes these regions' headers from the CPU caches, so that the next reads of them come from the
+/// device and are ordered after all earlier loads.
 #[cold]
 fn refetch_headers<'a>(regions: impl IntoIterator<Item = &'a Attached>) {
     cache::fence();

@@ -1,4 +1,4 @@
-//! What an attached region is mapped from: a file of its own, or extents of a device.
+//! The backing store of an attached region: its own file, or extents of a device.
 
 use std::fs::File;
 use std::io;
@@ -11,7 +11,7 @@ use crate::layout::header::{HeaderError, RegionHeader};
 use crate::limits::{ATTACHED_TRIES, HEADER_PAGE_BYTES, READ_SPINS_MAX};
 use crate::system::mapping::{Access, Mapping};
 
-/// The memory of a region, by the region's offsets.
+/// The memory of a region, addressed by offsets into the region.
 #[derive(Debug)]
 pub(super) enum Source {
     File(File),
@@ -19,8 +19,8 @@ pub(super) enum Source {
 }
 
 impl Source {
-    /// The header page. Its owner rewrites it when the region grows, so that a damaged one is read
-    /// again.
+    /// Reads the header page. The owner rewrites the page when the region grows, so a CRC mismatch
+    /// is retried.
     pub(super) fn header(&self) -> Result<RegionHeader, AttachError> {
         let mut page = [0; HEADER_PAGE_BYTES as usize];
         let mut tries = 0;
@@ -40,7 +40,7 @@ impl Source {
         }
     }
 
-    /// Where the region ends.
+    /// The length of the region in bytes.
     pub(super) fn length(&self) -> io::Result<u64> {
         match self {
             Self::File(file) => Ok(file.metadata()?.len()),
@@ -48,7 +48,7 @@ impl Source {
         }
     }
 
-    /// Addresses for a part of the region. [`Source::back`] makes them readable.
+    /// Reserves addresses for a part of the region. [`Source::back`] makes them readable.
     pub(super) fn window(&self, offset: u64, bytes: u64) -> io::Result<Mapping> {
         match self {
             Self::File(file) => Mapping::of_file(file, offset, bytes, Access::Read),
@@ -56,7 +56,7 @@ impl Source {
         }
     }
 
-    /// Puts the region's memory behind a range of a window that begins at `origin`.
+    /// Maps the region's bytes `range` into `window`, which begins at the region's byte `origin`.
     pub(super) fn back(&self, window: &Mapping, origin: u64, range: &Range<u64>) -> io::Result<()> {
         match self {
             Self::File(_) => Ok(()),

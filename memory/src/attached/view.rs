@@ -1,8 +1,8 @@
-//! Where slab and index of an attached region are mapped, and how the mappings follow its growth.
+//! The mappings of an attached region's slab and index, which are extended as the region grows.
 //!
-//! Readers take no lock: they load one pointer to a [`View`] that never changes. What a region has
-//! outgrown stays mapped until it is detached. It reads as zeros then or, on a device, as
-//! whatever stands there next: an index entry is a hint, so that misleads no read (I-5).
+//! Readers take no lock: they load one pointer to an immutable [`View`]. Parts that the region has
+//! outgrown stay mapped until it is detached. They read as zeros or, on a device, as the data of
+//! the extents' next user. That is harmless, because an index entry is only a hint (I-5).
 
 use std::sync::atomic::{AtomicPtr, Ordering, fence};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,21 +20,21 @@ use crate::limits::{
 use crate::system::cache;
 use crate::system::mapping::Mapping;
 
-/// All views that a region had.
+/// The current view of a region and all earlier ones.
 #[derive(Debug)]
 pub(super) struct Views {
-    /// The newest; owned by `grown`, which drops none.
+    /// The newest view. `grown` owns it, and never drops a view.
     current: AtomicPtr<View>,
     page: MappedPage,
-    /// What the page said when the region was attached.
+    /// The region's identity and state at the time it was attached.
     pub(super) standing: Standing,
     grown: Mutex<Grown>,
 }
 
-/// What growth keeps; readers come here only to go on with it.
+/// The mappings and views made so far. Readers lock this only to follow the region's growth.
 #[derive(Debug, Default)]
 struct Grown {
-    /// Of a region that may grow, or whose header page it has mapped.
+    /// Kept only if the region may grow, or if the source owns the mapping of the header page.
     source: Option<Source>,
     slab: Vec<Part>,
     index: Vec<Part>,
@@ -47,11 +47,11 @@ struct Part {
     map: Mapping,
     offset: u64,
     bytes: u64,
-    /// Up to which offset of the region it was made readable.
+    /// The region offset up to which the part is readable.
     backed: u64,
 }
 
-/// Slab and index at one time.
+/// An immutable snapshot of where the slab and the index are mapped.
 #[derive(Debug)]
 pub(super) struct View {
     first_slot: *const u8,
@@ -68,8 +68,8 @@ pub(super) struct IndexView {
     offset: u64,
 }
 
-// SAFETY: addresses of mappings that live as long as `Views`; what stands there is only read, as
-// atomics or by `words`.
+// SAFETY: the pointers lead into mappings that live as long as `Views`. That memory is only read,
+// as atomics or through `words`.
 unsafe impl Send for View {}
 // SAFETY: as above.
 unsafe impl Sync for View {}
@@ -79,13 +79,13 @@ unsafe impl Send for Views {}
 unsafe impl Sync for Views {}
 
 impl Views {
-    /// Maps what `header` names.
+    /// Maps the slab and the index that `header` describes.
     pub(super) fn open(source: Source, header: &RegionHeader) -> Result<Self, AttachError> {
         let mut grown = Grown::default();
         let view = grown.map(&source, header)?;
         let slab = grown.slab.first().expect("a view has a slab");
         let (page, kept) = match &source {
-            // One descriptor less where nothing can grow: a process may have few.
+            // Close the file if the region cannot grow: a process may have few descriptors.
             Source::File(_) => (
                 slab.map.base().cast_const(),
                 header.kind == LayoutKind::MutableHashed,
@@ -104,11 +104,11 @@ impl Views {
         })
     }
 
-    /// Drops slab and index of a sealed region from this host's caches.
+    /// Flushes the slab and the index of a sealed region from this host's CPU caches.
     pub(super) fn flush(&self) {
         let grown = self.grown.lock().unwrap_or_else(PoisonError::into_inner);
         for part in grown.slab.iter().chain(&grown.index) {
-            // SAFETY: what does not grow is readable from its part's start.
+            // SAFETY: a sealed region does not grow, so each part is readable from its start.
             unsafe { cache::flush(part.map.base(), (part.backed - part.offset) as usize) };
         }
     }
@@ -122,11 +122,11 @@ impl Views {
     /// The newest view.
     #[inline(always)]
     pub(super) fn current(&self) -> &View {
-        // SAFETY: views are kept in `grown` until `self` goes.
+        // SAFETY: `grown` keeps every view until `self` is dropped.
         unsafe { &*self.current.load(Ordering::Acquire) }
     }
 
-    /// Follows the region where it has outgrown `seen`; false when there is nothing newer to see.
+    /// Maps a new view if the region has outgrown `seen`. Returns false if there is no newer view.
     #[cold]
     pub(super) fn renew(&self, seen: &View) -> bool {
         let index_offset = seen.index.as_ref().map_or(0, |index| index.offset);
@@ -140,7 +140,7 @@ impl Views {
         let Some(source) = grown.source.take() else {
             return false;
         };
-        // A region that is gone, or cannot be mapped, is left to the node.
+        // If the region was released or cannot be mapped, the node must answer for it.
         let view = source.header().and_then(|header| {
             match Standing::of(&header).answers_for(&self.standing) {
                 true => grown.map(&source, &header),
@@ -157,7 +157,7 @@ impl Views {
 }
 
 impl Grown {
-    /// Makes a view of what `header` names, with new mappings only where the old do not reach.
+    /// Makes a view of the slab and index in `header`, and reuses mappings that are large enough.
     fn map(&mut self, source: &Source, header: &RegionHeader) -> Result<Arc<View>, AttachError> {
         let length = source.length().map_err(system("reading"))?;
         let grows = header.kind == LayoutKind::MutableHashed;
@@ -171,7 +171,7 @@ impl Grown {
         let slab = reach(&mut self.slab, source, 0, slab_bytes, length, grows, "slab")?;
         let first_slot = slab.map.base().wrapping_add(HEADER_PAGE_BYTES as usize);
         let slots = if grows && matches!(source, Source::File(_)) {
-            // An index entry names a slot only when it has memory, so all that is mapped will do.
+            // Index entries point only to populated slots, so the whole mapping is a safe bound.
             (slab.bytes - HEADER_PAGE_BYTES) / stride
         } else {
             header.slots
@@ -238,8 +238,8 @@ impl Grown {
         })
     }
 
-    /// Maps the pages behind the first view, as far as that is a matter of milliseconds. Only what
-    /// has memory: a page of a hole would be made.
+    /// Prefaults the pages of the first view, up to a size that takes milliseconds. It touches only
+    /// populated ranges, because prefaulting a hole would allocate memory.
     fn populate(&self, header: &RegionHeader) {
         let slab_bytes = HEADER_PAGE_BYTES + header.slots * header.stride_bytes;
         let parts = self.slab.iter().map(|part| (part, slab_bytes));
@@ -254,8 +254,8 @@ impl Grown {
     }
 }
 
-/// The part that reaches from `offset` over `bytes` bytes, mapped now if none does: never over the
-/// file's end, behind which a read ends the process.
+/// Returns a part that covers `bytes` bytes from `offset`, and maps a new one if necessary. It
+/// never maps past the end of the file, where a read would kill the process.
 fn reach<'a>(
     parts: &'a mut Vec<Part>,
     source: &Source,
@@ -286,7 +286,7 @@ fn reach<'a>(
         });
     }
     let part = parts.last_mut().expect("one was mapped");
-    // Offsets only grow: what lies below `backed` is readable, or was skipped for good.
+    // Offsets only grow, so everything below `backed` is readable or will never be needed.
     if part.backed < end {
         let new = part.backed.max(offset)..end;
         source
@@ -306,8 +306,8 @@ impl View {
 }
 
 impl IndexView {
-    /// Whether the index is one still: asked after a key was not found, since memory that was given
-    /// back reads as an empty index or, on a device, as another shard's (I-6).
+    /// Whether this is still the region's index. Call it after a key was not found: freed memory
+    /// reads as an empty index or, on a device, as another shard's index (I-6).
     #[inline(always)]
     pub(super) fn is_live(&self, page: MappedPage) -> bool {
         // SAFETY: the line is mapped as long as the view, and only ever touched as atomics.

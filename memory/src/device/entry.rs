@@ -1,5 +1,5 @@
-//! One region's memory on a device. To its region it is what a sparse file is elsewhere: offsets
-//! get memory, which reads as zeros, and give it back. Ranges are whole extents, in bytes.
+//! One region's memory on a device. An entry behaves like a sparse file: ranges of offsets are
+//! allocated, read as zeros at first, and are freed. Ranges are in bytes and cover whole extents.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -16,12 +16,12 @@ use crate::layout::header::RegionHeader;
 use crate::limits::EXTENT_BYTES;
 use crate::system::mapping::{Access, Mapping};
 
-/// An entry of the directory. Unless it is released, it stays for the next process.
+/// An entry of the device's directory. It outlives the process unless it is released.
 #[derive(Debug)]
 pub(crate) struct Entry {
     device: Arc<OwnedDevice>,
     number: u32,
-    /// Its extents that still hold what an earlier region wrote.
+    /// The entry's extents that are not zeroed yet and still hold an earlier region's data.
     dirty: Mutex<BTreeSet<u32>>,
 }
 
@@ -31,7 +31,7 @@ impl Entry {
         Ok(Self::new(device, number))
     }
 
-    /// Takes the first sealed region of an earlier process that `wanted` wants.
+    /// Takes over the first sealed region of an earlier process whose header satisfies `wanted`.
     pub(crate) fn adopt(
         device: &Arc<OwnedDevice>,
         wanted: impl Fn(&RegionHeader) -> bool,
@@ -50,7 +50,7 @@ impl Entry {
         }
     }
 
-    /// Where readers find it.
+    /// The pool id and the entry number, by which readers find the region.
     pub(crate) fn place(&self) -> PoolEntry {
         PoolEntry {
             pool: self.device.id,
@@ -67,7 +67,7 @@ impl Entry {
         self.device.bytes_of(self.number)
     }
 
-    /// Takes the extents of a range that will not grow.
+    /// Allocates the extents of a range that will not grow.
     pub(crate) fn reserve(&self, range: &Range<u64>) -> Result<(), DeviceError> {
         self.grow(range, Fit::Exact)
     }
@@ -81,7 +81,7 @@ impl Entry {
         Ok(())
     }
 
-    /// Contiguous addresses for a range, with the extents that it has so far.
+    /// Reserves contiguous addresses for a range, and maps the extents that it has so far.
     pub(crate) fn window(&self, range: &Range<u64>) -> Result<Mapping, DeviceError> {
         let window = Mapping::window(range.end - range.start).map_err(DeviceError::Mapping)?;
         self.map((&window, range.start), range)?;
@@ -93,8 +93,8 @@ impl Entry {
         map_runs(self.file(), &runs, window, range, Access::Write).map_err(DeviceError::Mapping)
     }
 
-    /// Makes a range usable in a window that begins at `origin`. New extents are zeroed: old rows
-    /// have valid checksums (I-5), and may be another tenant's (I-13).
+    /// Allocates a range and maps it into `window`, which begins at the region's byte `origin`. New
+    /// extents are zeroed: old rows have valid checksums (I-5), and may be another tenant's (I-13).
     pub(crate) fn populate(
         &self,
         window: &Mapping,
@@ -117,7 +117,7 @@ impl Entry {
         Ok(())
     }
 
-    /// Frees a range for good. Its addresses lead to other regions' rows from then on.
+    /// Frees a range permanently. Existing mappings of it may then show other regions' rows.
     pub(crate) fn shrink(&self, range: &Range<u64>) {
         if let Ok(mut table) = self.device.table() {
             table.shrink(self.number, extents_of(range));
@@ -131,12 +131,13 @@ impl Entry {
         }
     }
 
-    /// Whether what was flushed from the caches lasts: a regular file has a page cache too.
+    /// Makes data that was flushed from the CPU caches durable, and returns whether that succeeded.
+    /// Only a regular file needs this, because it also has a page cache.
     pub(crate) fn sync(&self) -> bool {
         self.device.is_dax || self.file().sync_data().is_ok()
     }
 
-    /// Frees all of it.
+    /// Frees the entry and all its extents.
     pub(crate) fn release(&mut self) {
         self.device.release(self.number);
     }

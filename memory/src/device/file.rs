@@ -22,12 +22,12 @@ const REMEDY: &str = "`daxctl list` shows the devices, `daxctl reconfigure-devic
 pub(super) struct DeviceFile {
     pub(super) file: File,
     pub(super) bytes: u64,
-    /// None of a regular file.
+    /// `None` for a regular file.
     pub(super) dax: Option<DaxDevice>,
 }
 
 impl DeviceFile {
-    /// Opens nothing but a DAX device or a regular file. An error names its remedy.
+    /// Opens a DAX device or a regular file, and rejects anything else. Errors include a remedy.
     pub(super) fn open(path: &Path, access: Access) -> Result<Self, String> {
         let (sysfs, shown) = (Sysfs::default(), path.display());
         let about = path.metadata().map_err(|error| {
@@ -66,8 +66,8 @@ pub(super) const fn extents_of(bytes: &Range<u64>) -> Range<u32> {
     (bytes.start / EXTENT_BYTES) as u32..bytes.end.div_ceil(EXTENT_BYTES) as u32
 }
 
-/// Maps what `runs` have of a region's `range` into `window`, which begins at the region's byte
-/// `origin`. Returns whether they have all of it.
+/// Maps the parts of a region's `range` that `runs` cover into `window`, which begins at the
+/// region's byte `origin`. Returns whether they cover the whole range.
 pub(super) fn map_runs(
     file: &File,
     runs: &[Run],
@@ -84,8 +84,8 @@ pub(super) fn map_runs(
     Ok(mapped == wanted.len())
 }
 
-/// A mapped part of a directory. Every access goes past the caches, whatever the pool's coherence:
-/// the last owner, or the next one, may be another host.
+/// A mapped part of a device's directory. Every access flushes the CPU caches, whatever the pool's
+/// coherence, because the previous or the next owner may be another host.
 #[derive(Debug)]
 pub(super) struct MappedDirectory {
     map: Mapping,
@@ -94,7 +94,7 @@ pub(super) struct MappedDirectory {
 }
 
 impl MappedDirectory {
-    /// Maps at least these bytes, which the device has.
+    /// Maps the extents that contain `bytes`, which must lie within the device.
     pub(super) fn new(file: &File, bytes: Range<u64>, access: Access) -> io::Result<Self> {
         let extents = extents_of(&bytes);
         let bytes = bytes_of(extents.start)..bytes_of(extents.end);
@@ -102,7 +102,7 @@ impl MappedDirectory {
         Ok(Self { map, bytes, access })
     }
 
-    /// Where so many bytes of the device are mapped.
+    /// The address of the device's byte `offset`. The `bytes` bytes from there must be mapped.
     pub(super) fn address(&self, offset: u64, bytes: usize) -> *mut u8 {
         let inside = self.bytes.start <= offset && offset + bytes as u64 <= self.bytes.end;
         assert!(

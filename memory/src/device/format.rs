@@ -1,5 +1,5 @@
-//! The bytes of a device's superblock and directory (`docs/formats.md`). No I/O: they are read and
-//! written through [`Directory`]. Nothing that is read is believed before it is checked (I-12).
+//! The format of a device's superblock and directory (`docs/formats.md`). This module does no I/O:
+//! it reads and writes through [`Directory`]. Everything that it reads is validated (I-12).
 
 use std::ops::Range;
 
@@ -12,18 +12,19 @@ use crate::layout::header::RegionHeader;
 use crate::limits::{DEVICE_ENTRIES_MAX, EXTENT_BYTES, HEADER_PAGE_BYTES, RUNS_MAX};
 
 pub(super) const PAGE: usize = HEADER_PAGE_BYTES as usize;
-/// A header page and two records; at the device's start, two superblocks and the claim.
+/// The size of an entry: a header page and two copies of its record. The same space at the start of
+/// the device holds two superblocks and the claim.
 pub(super) const ENTRY_BYTES: u64 = 3 * HEADER_PAGE_BYTES;
-/// Where the number of the process stands that writes the device.
+/// The offset of the claim: a random number that identifies the process that writes the device.
 pub(super) const CLAIM_OFFSET: u64 = 2 * HEADER_PAGE_BYTES;
-/// A page of the directory that begins with this holds nothing.
+/// A directory page that begins with these bytes is empty.
 pub(super) const BLANK: [u8; 64] = [0; 64];
 
 const MAGIC: [u8; 8] = *b"mnemedax";
-/// In place of [`MAGIC`] while superblocks are written.
+/// Replaces [`MAGIC`] while the superblocks are being written.
 const FORMATTING: [u8; 8] = *b"mnemefmt";
 const VERSION: u32 = 1;
-/// What a record keeps of a header page; zeros follow.
+/// The number of bytes of a header page that a record stores. The rest of the page is zeros.
 const HEADER_BYTES: usize = 512;
 
 const _: () = assert!(size_of::<RawRecord>() + RUNS_MAX * size_of::<RawRun>() <= PAGE);
@@ -32,11 +33,11 @@ const _: () = assert!(size_of::<RawRecord>() + RUNS_MAX * size_of::<RawRun>() <=
 pub(super) trait Directory {
     fn read(&self, offset: u64, out: &mut [u8]);
 
-    /// The bytes are on the device when this returns. A crash leaves any of their words.
+    /// The bytes are on the device when this returns. A crash may persist any subset of the words.
     fn write(&mut self, offset: u64, bytes: &[u8]);
 }
 
-/// How a pool of so many extents is laid out.
+/// The layout of a pool with a given number of extents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Geometry {
     pub(super) extents: u32,
@@ -48,7 +49,7 @@ impl Geometry {
         self.extents.min(DEVICE_ENTRIES_MAX)
     }
 
-    /// The extents behind the directory.
+    /// The extents that follow the directory and hold the regions' data.
     pub(super) fn data(self) -> Range<u32> {
         entry_offset(self.entries()).div_ceil(EXTENT_BYTES) as u32..self.extents
     }
@@ -58,7 +59,7 @@ pub(super) const fn bytes_of(extents: u32) -> u64 {
     extents as u64 * EXTENT_BYTES
 }
 
-/// Where an entry's header page stands.
+/// The device offset of an entry's header page.
 pub(super) const fn entry_offset(entry: u32) -> u64 {
     (entry as u64 + 1) * ENTRY_BYTES
 }
@@ -70,16 +71,16 @@ const fn record_offset(entry: u32, sequence: u64) -> u64 {
 /// The node that writes a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owner {
-    /// Its cluster.
+    /// The node's cluster.
     pub cluster: ClusterId,
-    /// Its name, for messages.
+    /// The node's name, for error messages.
     pub name: String,
-    /// The random id of its data directory. Whoever has locked that directory knows that the last
-    /// owner has ended; a name would not show it.
+    /// The random id of the node's data directory. The lock on that directory proves that the
+    /// previous owner has ended, which an equal name would not.
     pub directory: u64,
 }
 
-/// What a pool is. It never changes.
+/// The identity, size and owner of a pool. They never change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Superblock {
     pub(super) pool: PoolId,
@@ -91,7 +92,7 @@ pub(super) struct Superblock {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Contents {
     Nothing,
-    /// Something else than a pool.
+    /// Data that is not a pool.
     Foreign,
     /// A pool that this build cannot read, with the id that it seems to have.
     Unreadable(PoolId, String),
@@ -144,8 +145,9 @@ impl RawSuperblock {
 }
 
 impl Contents {
-    /// As [`Contents::read`], for who would format an empty device: it takes a whole extent of
-    /// zeros. btrfs begins with more than two pages of them, and so may a matrix with padding.
+    /// Like [`Contents::read`], but for a caller that would format an empty device. The device
+    /// counts as empty only if its whole first extent is zeros: btrfs begins with more than two
+    /// pages of zeros, and so may a padded matrix.
     pub(super) fn read_to_claim(directory: &impl Directory) -> Self {
         let is_blank = || {
             let mut extent = vec![0; EXTENT_BYTES as usize];
@@ -174,9 +176,9 @@ impl Contents {
 }
 
 impl Superblock {
-    /// Makes an empty pool. `entries` entries are cleared first: readers of an earlier pool find
-    /// their regions gone before any extent is used again (I-6). A crash leaves the earlier
-    /// superblock, nothing, or this one.
+    /// Writes an empty pool. `entries` entries are cleared first, so that readers of an earlier
+    /// pool see that their regions are gone before any extent is reused (I-6). A crash leaves the
+    /// earlier superblock, none, or this one.
     pub(super) fn format(&self, directory: &mut impl Directory, entries: u32) {
         (0..entries).for_each(|entry| clear_entry(directory, entry));
         let mut raw = RawSuperblock {
@@ -209,9 +211,9 @@ pub(super) fn clear_entry(directory: &mut impl Directory, entry: u32) {
 /// Extents that follow each other both in a region and on the device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Run {
-    /// The first one's number in the region.
+    /// The number of the first extent within the region.
     pub(super) at: u32,
-    /// Its number on the device.
+    /// The number of the first extent on the device.
     pub(super) first: u32,
     pub(super) count: u32,
 }
@@ -225,7 +227,7 @@ impl Run {
         self.first..self.first + self.count
     }
 
-    /// Its part that lies within these extents of the region.
+    /// The part of the run that lies within `range`, in extents of the region.
     pub(super) fn within(self, range: &Range<u32>) -> Option<Self> {
         let (at, end) = (
             self.at.max(range.start),
@@ -239,25 +241,25 @@ impl Run {
     }
 }
 
-/// What an entry's extents hold. Only a sealed region outlives its process.
+/// The state of an entry. Only a sealed region outlives its process.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) enum State {
     #[default]
     Free,
     Loading,
-    /// With its header: the header page has one copy, which a crash may tear.
+    /// Includes the header, because a crash may tear the only copy of the header page.
     Sealed(Box<RegionHeader>),
     Mutable,
-    /// Released; its extents wait for its readers.
+    /// The region is released, but its extents stay allocated while it may have readers.
     Dead,
 }
 
-/// An entry's state and runs. Each change goes to the copy that does not hold the last one.
+/// An entry's state and runs. There are two copies, and each change overwrites the older one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Record {
     pub(super) sequence: u64,
     pub(super) state: State,
-    /// Ascending in the region.
+    /// Sorted by position in the region.
     pub(super) runs: Vec<Run>,
 }
 
@@ -275,7 +277,7 @@ struct RawRecord {
 
 type RawRun = [U32; 3];
 
-/// The CRC that the record in a page must have; none if the page cannot hold it.
+/// Computes the CRC of the record in `page`. Returns `None` if the record claims too many runs.
 pub(super) fn record_crc(page: &[u8]) -> Option<u32> {
     let runs = RawRecord::read_from_prefix(page).ok()?.0.runs.get() as usize;
     let end = size_of::<RawRecord>() + runs * size_of::<RawRun>();
@@ -285,7 +287,7 @@ pub(super) fn record_crc(page: &[u8]) -> Option<u32> {
 }
 
 impl Record {
-    /// Writes it as the next one.
+    /// Writes the record with the next sequence number.
     pub(super) fn commit(&mut self, directory: &mut impl Directory, entry: u32) {
         self.sequence += 1;
         let mut raw = RawRecord {
@@ -313,13 +315,13 @@ impl Record {
         let crc = record_crc(&bytes).expect("the table keeps to RUNS_MAX");
         bytes[..4].copy_from_slice(&crc.to_le_bytes());
         bytes.resize(bytes.len().next_multiple_of(8), 0);
-        // The checksum last. Else the next write, if it is torn too, could complete a torn one.
+        // Write the checksum last. Otherwise two torn writes could add up to a valid record.
         let offset = record_offset(entry, self.sequence);
         directory.write(offset + 8, &bytes[8..]);
         directory.write(offset, &bytes[..8]);
     }
 
-    /// The newer valid copy. A crash tears one at most: two that are not valid are damage.
+    /// Reads the newer valid copy. A crash tears at most one, so two invalid copies mean damage.
     pub(super) fn read(
         directory: &impl Directory,
         geometry: Geometry,
@@ -400,7 +402,7 @@ impl RawRecord {
     }
 }
 
-/// What a sealed region takes, if its index follows its slab.
+/// The size of a sealed region, or `None` if its index does not directly follow its slab.
 fn sealed_bytes(header: &RegionHeader) -> Option<u64> {
     let rows = header.slots.checked_mul(header.stride_bytes)?;
     let slab = rows

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-/// Ranges of extents; none touches another.
+/// Free ranges of extents. Adjacent ranges are merged.
 #[derive(Debug, Default)]
 pub(super) struct FreeList {
-    /// Ends by starts.
+    /// Maps the start of each range to its end.
     by_start: BTreeMap<u32, u32>,
-    /// Lengths and starts.
+    /// The length and the start of each range.
     by_length: BTreeSet<(u32, u32)>,
 }
 
@@ -37,7 +37,8 @@ impl FreeList {
         self.by_length.insert((end - start, start));
     }
 
-    /// `count` extents of the shortest range that has them, else the longest range.
+    /// Takes `count` extents from the shortest range that is long enough, or else the longest
+    /// range.
     pub(super) fn take(&mut self, count: u32) -> Option<Range<u32>> {
         let fit = self.by_length.range((count, 0)..).next();
         let &(length, start) = fit.or(self.by_length.last())?;

@@ -1,10 +1,10 @@
-//! The fuzz target of what is parsed from a device.
+//! The fuzz target for the parsers of a device's superblock and directory.
 
 use super::format::{Contents, Directory, Geometry, PAGE, entry_offset, record_crc};
 use super::table::{ExtentTable, Fit};
 use crate::layout::header::RegionHeader;
 
-/// What an input has of each page of the directory; zeros follow.
+/// The number of input bytes used for each directory page. The rest of the page is zeros.
 pub(super) const PAGE_START_BYTES: usize = 640;
 
 pub(super) const GEOMETRY: Geometry = Geometry { extents: 24 };
@@ -19,10 +19,10 @@ impl Directory for Vec<u8> {
     }
 }
 
-/// Recovers a directory as it is, and again with checksums that let its records pass.
+/// Recovers the directory in `input` twice: unchanged, and with valid checksums on its records.
 ///
 /// # Panics
-/// If an extent is lost or given twice afterwards.
+/// If an extent is lost or allocated twice after the recovery.
 pub fn directory(input: &[u8]) {
     let mut image = vec![0; entry_offset(GEOMETRY.entries()) as usize];
     for (page, start) in image

@@ -1,6 +1,7 @@
-//! Pools on a DAX device. A device has no holes and no files, so its first extents hold a
-//! superblock and a directory: for each region a header page, and the runs of extents that it has.
-//! Header pages never stand among rows, so that no row can pose as one.
+//! Pools on a DAX device. A device has no files and no holes, so its first extents hold a
+//! superblock and a directory. For each region, the directory has a header page and a list of runs
+//! (ranges of consecutive extents). Header pages are kept apart from rows, so that a row can never
+//! be mistaken for a header.
 //!
 //! ```text
 //! format, free <- table        bytes and allocation, without I/O

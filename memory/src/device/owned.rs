@@ -1,7 +1,8 @@
-//! A device as the node has it that writes it: whose it is, and what an earlier process left.
+//! A device as seen by the node that writes it: ownership, and regions left by an earlier process.
 //!
-//! Nothing is written before the device is known to be this node's, empty, or given up by its
-//! operator. A lock keeps other processes of this host away, the superblock other hosts.
+//! Nothing is written until the device is known to be this node's, empty, or released by the
+//! operator with `erase=`. A file lock excludes other processes of this host, and the owner in the
+//! superblock excludes other hosts.
 
 use std::fs::{File, TryLockError};
 use std::hash::{BuildHasher, RandomState};
@@ -35,26 +36,27 @@ pub(crate) struct OwnedDevice {
     pub(crate) id: PoolId,
     pub(super) file: File,
     pub(super) is_dax: bool,
-    /// What stands at [`CLAIM_OFFSET`] until another process takes the device.
+    /// The value at [`CLAIM_OFFSET`], until another process claims the device.
     claim: [u8; 8],
     table: Mutex<ExtentTable<MappedDirectory>>,
     /// Sealed regions of an earlier process that nobody has taken over yet.
     pub(super) kept: Mutex<Vec<(u32, RegionHeader)>>,
-    /// What was wrong with entries that were dropped at start.
+    /// A description of each damaged entry that was dropped at start.
     pub(crate) damaged: Vec<String>,
 }
 
-/// Why a device gave no memory.
+/// Why an allocation on a device failed.
 #[derive(Debug)]
 pub(crate) enum DeviceError {
     Lack(Lack),
-    /// Another process has claimed it.
+    /// Another process has claimed the device.
     Taken,
     Mapping(io::Error),
 }
 
 impl Device {
-    /// Opens the first `bytes` bytes, or with 0 all. Writes nothing. An error names its remedy.
+    /// Opens the first `bytes` bytes of the device, or all of it if `bytes` is 0. Writes nothing.
+    /// Errors include a remedy.
     pub(crate) fn open(spec: &DeviceSpec, bytes: u64) -> Result<Self, String> {
         if spec.coherence == Coherence::SealedOnly && !CAN_FLUSH {
             return Err("coherence=sealed-only needs the cache flushes of x86-64".into());
@@ -74,12 +76,12 @@ impl Device {
         })
     }
 
-    /// What regions can take.
+    /// The bytes that are available to regions.
     pub(crate) fn data_bytes(&self) -> u64 {
         bytes_of(self.geometry.data().len() as u32)
     }
 
-    /// Whether it is memory, with no disk behind it.
+    /// Whether the device is memory rather than a file on a disk.
     pub(crate) fn in_memory(&self) -> bool {
         let system = rustix::fs::fstatfs(&self.file.file);
         self.file.dax.is_some() || system.is_ok_and(|system| system.f_type == libc::TMPFS_MAGIC)
@@ -89,16 +91,16 @@ impl Device {
         self.file.dax.as_ref()?.numa
     }
 
-    /// Goes on with the pool of `owner`, or makes one. An error names its remedy.
+    /// Recovers the pool of `owner`, or formats a new one. Errors include a remedy.
     pub(crate) fn claim(&self, owner: &Owner) -> Result<Arc<OwnedDevice>, String> {
         let (file, geometry) = (&self.file.file, self.geometry);
         let refused = |error: io::Error| format!("cannot map it: {error}");
-        // An earlier pool may have had all of the device, and more entries than this one.
+        // An earlier pool may have used the whole device, and so more entries than this one.
         let whole = Geometry {
             extents: u32::try_from(self.file.bytes / EXTENT_BYTES).unwrap_or(u32::MAX),
         };
         if self.file.dax.is_none() {
-            // A page that finds its file system full would end the process.
+            // Allocate now: a page fault on a full file system would kill the process.
             rustix::fs::fallocate(
                 file,
                 FallocateFlags::KEEP_SIZE,
@@ -145,7 +147,7 @@ impl Device {
         }))
     }
 
-    /// The pool to go on with; none if the device may be formatted.
+    /// The id of the existing pool to recover, or `None` if the device may be formatted.
     fn own_pool(&self, contents: &Contents, owner: &Owner) -> Result<Option<PoolId>, String> {
         let word = match contents {
             Contents::Nothing => return Ok(None),
@@ -185,7 +187,8 @@ impl Device {
 }
 
 impl OwnedDevice {
-    /// The table, unless another process has claimed the device: then it is not written any more.
+    /// Locks the extent table. Fails if another process has claimed the device, so that this one
+    /// stops writing to it.
     pub(super) fn table(
         &self,
     ) -> Result<MutexGuard<'_, ExtentTable<MappedDirectory>>, DeviceError> {
@@ -213,7 +216,7 @@ impl OwnedDevice {
             .sum()
     }
 
-    /// Frees them, and returns their bytes.
+    /// Frees the regions that nobody has taken over, and returns their size in bytes.
     pub(crate) fn discard_kept(&self) -> u64 {
         let discard = |(entry, _)| {
             let bytes = self.bytes_of(entry);
@@ -234,7 +237,7 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The standard library seeds its hashers from the system.
+/// Returns a random number. The standard library seeds its hashers from the operating system.
 fn random() -> u64 {
     RandomState::new().hash_one(())
 }

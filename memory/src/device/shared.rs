@@ -1,5 +1,5 @@
-//! A device as a client has it, on its owner's host or on another one: read-only, and known by the
-//! pool that is written in it, since each host has its own name for it.
+//! A device as seen by a client, on the owner's host or on another one. It is read-only, and is
+//! identified by the pool id in its superblock, because its path differs from host to host.
 
 use std::fs::File;
 use std::io;
@@ -25,7 +25,8 @@ pub struct SharedDevice {
     file: File,
     pool: PoolId,
     geometry: Geometry,
-    /// Sealed regions of which this host's caches hold nothing older than their rows.
+    /// The sealed regions that were flushed, so that this host's caches hold no stale lines of
+    /// them.
     flushed: Mutex<FxHashSet<Generation>>,
 }
 
@@ -33,14 +34,14 @@ impl SharedDevice {
     /// Opens a device of this host, or a regular file in its place.
     ///
     /// # Errors
-    /// It cannot be read, or holds no whole pool.
+    /// If the device cannot be read or does not hold a complete pool.
     pub fn open(path: &Path) -> io::Result<Arc<Self>> {
         let device = DeviceFile::open(path, Access::Read).map_err(io::Error::other)?;
         Self::new(device.file, device.bytes)
     }
 
-    /// Takes the descriptor that a node has sent. The node has checked a device's size: a client
-    /// may have no sysfs.
+    /// Uses a descriptor that a node has sent. The size of a DAX device is not checked here: the
+    /// node has checked it, and a client may have no sysfs.
     ///
     /// # Errors
     /// As [`SharedDevice::open`].
@@ -57,7 +58,7 @@ impl SharedDevice {
         )
     }
 
-    /// Nothing beyond `bytes` is ever mapped: a load from there would end the process.
+    /// Nothing beyond `bytes` is ever mapped, because a load from there would kill the process.
     fn new(file: File, bytes: u64) -> io::Result<Arc<Self>> {
         if bytes >= DEVICE_BYTES_MIN
             && let start = MappedDirectory::new(&file, 0..ENTRY_BYTES, Access::Read)?
@@ -75,7 +76,7 @@ impl SharedDevice {
         Err(io::Error::other("it holds no whole pool"))
     }
 
-    /// The pool that it held when it was opened.
+    /// The id of the pool that the device held when it was opened.
     #[must_use]
     pub const fn pool(&self) -> PoolId {
         self.pool
@@ -88,7 +89,7 @@ impl SharedDevice {
         }
         flush();
         let mut flushed = lock(&self.flushed);
-        // Most of them are gone by then.
+        // Bound the set. At this size, most of the regions in it have been released.
         if flushed.len() >= 2 * DEVICE_ENTRIES_MAX as usize {
             flushed.clear();
         }
@@ -96,8 +97,8 @@ impl SharedDevice {
     }
 }
 
-/// An entry of such a pool. It may be another region's at any time: what is read through it counts
-/// only if its header page names the same region afterwards (I-6).
+/// An entry of a shared device. It may be reused for another region at any time, so data read
+/// through it is valid only if its header page names the same region afterwards (I-6).
 #[derive(Debug)]
 pub(crate) struct SharedEntry {
     device: Arc<SharedDevice>,

@@ -1,9 +1,10 @@
-//! The extent table: which region has which extents, kept so that a crash at any write loses no
-//! sealed region and leaks no extent. It touches the [`Directory`] alone, never an extent.
+//! The extent table records which region has which extents. A crash at any write loses no sealed
+//! region and leaks no extent. The table accesses only the [`Directory`], never a data extent.
 //!
-//! Two orders make it safe (I-6). A record lists an extent before the region uses it. An extent is
-//! free only after its record has dropped it and, if the whole region goes, after the header page
-//! was blanked: readers check that page after each copy, also those whose node has died.
+//! Two ordering rules make reuse safe (I-6). A record lists an extent before the region uses it. An
+//! extent becomes free only after it was removed from its record and, if the whole region is
+//! released, after the header page was blanked. Readers check that page after each copy, even if
+//! their node has died.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,24 +19,24 @@ use crate::limits::RUNS_MAX;
 pub(super) struct ExtentTable<D> {
     directory: D,
     records: Vec<Record>,
-    /// Free entries, the next one last.
+    /// A stack of free entry numbers.
     unused: Vec<u32>,
     free: FreeList,
-    /// By entry, what its last run has not used yet. Spare extents are in no record and count as
-    /// free: other regions take them when they find nothing better.
+    /// For each entry, the unused extents that follow its last run. They are in no record and count
+    /// as free: other regions take them if no better range is free.
     spare: BTreeMap<u32, Range<u32>>,
 }
 
-/// How a region gets extents.
+/// The allocation strategy for a region's new extents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fit {
-    /// Those that are asked for, in one run if there is one.
+    /// Exactly the requested extents, in one run if possible.
     Exact,
-    /// From a run as long as the region is, so that its runs stay few.
+    /// Sets aside a run as long as the region already is, so that the region has few runs.
     Doubling,
 }
 
-/// What a device has too little of. Nothing has changed.
+/// The resource that a device has run out of. The failed call has changed nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Lack {
     Extents {
@@ -48,8 +49,8 @@ pub(crate) enum Lack {
 }
 
 impl<D: Directory> ExtentTable<D> {
-    /// Reads what an earlier process left. Sealed regions stay, all others are freed. Also returns
-    /// the entries that were damaged, and how.
+    /// Reads the directory that an earlier process left. Sealed regions stay, and all others are
+    /// freed. Also returns the damaged entries, each with a description.
     pub(super) fn recover(mut directory: D, geometry: Geometry) -> (Self, BTreeMap<u32, String>) {
         let mut damaged = BTreeMap::new();
         let read = |entry| {
@@ -68,7 +69,7 @@ impl<D: Directory> ExtentTable<D> {
                     *record = Record::default();
                 }
                 State::Sealed(_) => continue,
-                // Damage to a newer copy may hide a region that has readers.
+                // If the record's newer copy is damaged, it may hide a region that has readers.
                 State::Free => directory.write(entry_offset(entry), &BLANK),
                 _ => drop(end(&mut directory, entry, record)),
             }
@@ -120,7 +121,7 @@ impl<D: Directory> ExtentTable<D> {
                 .sum::<u32>()
     }
 
-    /// An entry for a new region. It is written with its first extents.
+    /// Allocates an entry for a new region. Its record is first written when it gets extents.
     pub(super) fn create(&mut self) -> Result<u32, Lack> {
         let entry = self
             .unused
@@ -130,8 +131,8 @@ impl<D: Directory> ExtentTable<D> {
         Ok(entry)
     }
 
-    /// Gives a region the extents of `range`, of which it may have the first ones already. Returns
-    /// those that are new: they hold whatever stood there.
+    /// Allocates the extents of `range`, of which the region may have the first ones already.
+    /// Returns the new extents, which are not zeroed.
     pub(super) fn grow(
         &mut self,
         entry: u32,
@@ -171,7 +172,7 @@ impl<D: Directory> ExtentTable<D> {
         Ok(new)
     }
 
-    /// A run for the first extents of `range`; none if nothing is free.
+    /// Allocates a run for the first extents of `range`. Returns `None` if nothing is free.
     fn next_run(&mut self, entry: u32, range: Range<u32>, fit: Fit) -> Option<Run> {
         let (at, needed) = (range.start, range.len() as u32);
         let taken = match fit {
@@ -188,8 +189,8 @@ impl<D: Directory> ExtentTable<D> {
         Some(Run { at, first, count })
     }
 
-    /// Up to `wanted` extents in a row. Of a spare range only half is taken, unless more is
-    /// `needed`: regions that fill a pool together then do not take turns extent by extent.
+    /// Takes up to `wanted` consecutive extents. Only half of a spare range is taken unless more is
+    /// `needed`, so that regions which fill a pool together do not interleave extent by extent.
     fn take(&mut self, needed: u32, wanted: u32) -> Option<Range<u32>> {
         if self.free.longest() < wanted
             && let Some(spare) = self.spare.values_mut().max_by_key(|spare| spare.len())
@@ -205,8 +206,8 @@ impl<D: Directory> ExtentTable<D> {
         self.free.take(wanted)
     }
 
-    /// Frees a part of a region that nobody's read depends on any more. If that would split a run
-    /// for which the record has no room, the part stays until the region goes.
+    /// Frees a part of a region that no read depends on. If that would split a run and the record
+    /// has no space for another, the part stays allocated until the region is released.
     pub(super) fn shrink(&mut self, entry: u32, range: Range<u32>) {
         let part = |range: Range<u32>| {
             let runs = self.record(entry).runs.iter();
@@ -222,8 +223,8 @@ impl<D: Directory> ExtentTable<D> {
         }
     }
 
-    /// Writes a region's header page, and its record if that follows from it. The rows of a region
-    /// that says `sealed` must be on the device (I-8).
+    /// Writes a region's header page, and its record if the state has changed. If the header says
+    /// `sealed`, the rows must be on the device already (I-8).
     pub(super) fn publish(&mut self, entry: u32, header: &RegionHeader) {
         let state = match header.state {
             RegionState::Sealed if header.digest != 0 => State::Sealed(header.clone().into()),
@@ -262,8 +263,8 @@ impl<D: Directory> ExtentTable<D> {
     }
 }
 
-/// Ends a region on the device, and returns its runs. Neither copy says `sealed` afterwards, so
-/// that damage to the newer one cannot bring it back.
+/// Marks a region as free on the device, and returns its runs. Neither copy of the record says
+/// `sealed` afterwards, so that damage to the newer copy cannot bring the region back.
 fn end(directory: &mut impl Directory, entry: u32, record: &mut Record) -> Vec<Run> {
     directory.write(entry_offset(entry), &BLANK);
     if matches!(record.state, State::Sealed(_)) {
@@ -276,7 +277,7 @@ fn end(directory: &mut impl Directory, entry: u32, record: &mut Record) -> Vec<R
     runs
 }
 
-/// The same extents in ascending runs, as few as possible.
+/// Sorts the runs and merges adjacent ones.
 fn joined(mut runs: Vec<Run>) -> Vec<Run> {
     runs.sort_by_key(|run| run.at);
     runs.dedup_by(|next, run| {
@@ -299,7 +300,7 @@ fn in_device_order(records: &[Record]) -> Vec<(Range<u32>, u32)> {
     all
 }
 
-/// Entries that share an extent. Nothing says whose rows stand there, so all of them are damaged.
+/// Finds entries that share an extent. The extent's owner is unknown, so all count as damaged.
 fn overlaps(records: &[Record]) -> Vec<(u32, String)> {
     let (mut found, mut reached, mut by) = (Vec::new(), 0, 0);
     for (run, entry) in in_device_order(records) {

@@ -48,7 +48,7 @@ fn empty(geometry: Geometry) -> Table {
     Table::recover(logged(zeros(geometry)), geometry).0
 }
 
-/// What a crash leaves in each write: the words that `torn` chooses, and then all.
+/// Returns two crash images per write: one with only the words in the mask `torn`, one with all.
 fn crashes(mut image: Vec<u8>, writes: &[(u64, Vec<u8>)], torn: u64) -> Vec<Vec<u8>> {
     let mut left = Vec::new();
     for (offset, bytes) in writes {
@@ -119,7 +119,7 @@ fn extents(table: &Table, entry: u32) -> Vec<u32> {
         .collect()
 }
 
-/// By entry: the generation of a sealed region, and the extents of any.
+/// Maps each entry to its generation (if it is sealed) and its extents.
 type Model = BTreeMap<u32, (Option<u64>, Vec<u32>)>;
 
 fn sealed(model: &Model) -> Model {
@@ -162,7 +162,7 @@ fn restart(image: Vec<u8>) -> (Table, Model) {
     (table, model)
 }
 
-/// One thing that a node does.
+/// Applies one operation to both the table and the model.
 fn step(table: &mut Table, model: &mut Model, (kind, which, count): (u8, usize, u32), turn: u64) {
     let Some(&entry) = model.keys().nth(which) else {
         model.insert(table.create().unwrap(), (None, Vec::new()));
@@ -209,7 +209,7 @@ fn step(table: &mut Table, model: &mut Model, (kind, which, count): (u8, usize, 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 8))]
 
-    /// I-6, I-8: a step has happened or not, also after a second crash during the recovery.
+    /// I-6, I-8: each step is atomic, even with a second crash during the recovery.
     #[test]
     fn a_crash_at_any_write_loses_and_leaks_nothing(
         steps in prop::collection::vec(((0..9u8, 0..5usize, 1..7u32), any::<u64>()), 20..80),
@@ -231,7 +231,7 @@ proptest! {
                 }
                 next.get_or_insert((recovered, found));
             }
-            // Some histories go on from a torn write.
+            // Some histories continue from the state after a torn write.
             if let Some(next) = next.filter(|_| torn % 13 == 0) {
                 (table, model) = next;
             }
@@ -301,7 +301,7 @@ fn regions_that_grow_in_turn_fill_the_pool_with_few_runs() {
     );
 }
 
-/// I-12.
+/// I-12: an allocation that needs more runs than a record holds fails and changes nothing.
 #[test]
 fn scattered_extents_serve_as_far_as_a_record_reaches() {
     let mut table = empty(Geometry { extents: 800 });

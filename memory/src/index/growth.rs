@@ -1,11 +1,14 @@
 //! The index of one shard: its current table, the spill map, and growth in small steps.
 //!
-//! Growth goes through three phases, a bounded step of each with every insert: *populating* the
-//! next table's memory; *moving* bucket after bucket into it (an insert or delete first moves its
-//! own two buckets, so that a key of a moved bucket stands in the next table only); *respilling*,
-//! which tries the keys of the spill map again. Readers go through the old table until the new one
-//! is published; the old one's memory is given back, an extent at a time, when its last reader has
-//! let go (I-6).
+//! Growth has three phases, and inserts advance it in bounded steps:
+//!
+//! 1. *Populating* allocates the next table's memory.
+//! 2. *Moving* copies bucket after bucket into the next table. An insert or delete first moves its
+//!    own two buckets, so that a key of a moved bucket is in the next table only.
+//! 3. *Respilling* tries to enter the keys of the spill map into the next table.
+//!
+//! Readers start at the old table until the new one is published. The old table's memory is freed,
+//! an extent at a time, after its last reader has dropped it (I-6).
 
 use std::mem;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -30,7 +33,7 @@ use crate::pool::{Pool, PoolError, Taken};
 pub(crate) struct Index {
     /// `None` before the first row.
     table: ArcSwapOption<Table>,
-    /// Keys that found no room in either bucket. Only readers of a bucket with the flag come here.
+    /// Keys for which both buckets were full. Readers look here only if a bucket is flagged.
     spill: RwLock<FxHashMap<u64, u64>>,
 }
 
@@ -40,7 +43,7 @@ impl Index {
         self.table.load()
     }
 
-    /// Looks `key` up from `table` on; `check` as in [`Table::find`].
+    /// Looks `key` up, starting at `table`. `check` is as in [`Table::find`].
     pub(crate) fn find<T>(
         &self,
         table: &Table,
@@ -57,8 +60,8 @@ impl Index {
                 {
                     return Some(hit);
                 }
-                // It may have left the map for a table since we looked there; it does not leave
-                // a table for the map.
+                // The key may have moved from the map into a table since the first lookup. Keys
+                // never move in the other direction.
                 match table.find(key, check) {
                     Lookup::Hit(hit) => Some(hit),
                     Lookup::Missing | Lookup::Spilled => None,
@@ -68,12 +71,12 @@ impl Index {
     }
 }
 
-/// What growth asks of the slab: whose row stands in a slot that the index names.
+/// Gives the index access to the keys in the slab, which it needs to rehash them when it grows.
 pub(crate) trait SlotKeys {
     /// The key in a slot.
     fn key(&self, slot: u64) -> u64;
 
-    /// Asks the processor for it.
+    /// Prefetches the key in a slot.
     fn prefetch(&self, slot: u64);
 }
 
@@ -83,12 +86,12 @@ pub(crate) struct IndexWriter {
     shared: Arc<Index>,
     table: Option<Arc<Table>>,
     growth: Growth,
-    /// Tables that readers may still be in, or whose memory is being given back.
+    /// Old tables that may still have readers, or whose memory is being freed.
     retired: Vec<Arc<Table>>,
     gathered: Gathered,
     seed: u64,
     entries: u64,
-    /// Inserts ever: they set the pace of growth.
+    /// The total number of inserts, which paces the growth.
     inserts: u64,
     next_offset: u64,
 }
@@ -102,7 +105,7 @@ enum Growth {
 }
 
 impl IndexWriter {
-    /// An empty index without memory. `seed` makes the table's own hash.
+    /// Creates an empty index without memory. `seed` is the seed of its hash function.
     pub(crate) fn new(seed: u64) -> Self {
         Self {
             shared: Arc::default(),
@@ -126,7 +129,7 @@ impl IndexWriter {
         self.entries
     }
 
-    /// Bytes of its tables, those that are growing or not yet let go of included.
+    /// The size of all tables in bytes, including the next one and retired ones.
     pub(crate) fn bytes(&self) -> u64 {
         let table = |t: &Arc<Table>| t.extent().1;
         let growing = match &self.growth {
@@ -143,8 +146,8 @@ impl IndexWriter {
                 .sum::<u64>()
     }
 
-    /// Extents of an index that has grown, `most` bytes at most, which stand in small pages; each
-    /// is given once.
+    /// Returns up to `most` bytes of the current table that still use small pages. Each extent is
+    /// returned once, and none while the index grows.
     pub(crate) fn small_pages(&mut self, most: u64) -> Option<SmallPages> {
         match (&self.growth, &self.table) {
             (Growth::Resting, Some(table)) => table.small_pages(&mut self.gathered, most),
@@ -152,22 +155,22 @@ impl IndexWriter {
         }
     }
 
-    /// Whether a growth is under way or the memory of a table that grew is still there.
+    /// Whether growth is under way, or an old table still has memory.
     pub(crate) fn is_growing(&self) -> bool {
         !self.is_resting() || !self.retired.is_empty()
     }
 
-    /// Whether all that may be left of a growth is memory to be given back.
+    /// Whether no growth is under way. An old table may still have memory.
     pub(crate) const fn is_resting(&self) -> bool {
         matches!(self.growth, Growth::Resting)
     }
 
-    /// Where the current table stands in the region's file, and its bytes.
+    /// The offset of the current table in the region's file, and its size in bytes.
     pub(crate) fn extent(&self) -> (u64, u64) {
         self.table.as_ref().map_or((0, 0), |table| table.extent())
     }
 
-    /// Bytes that must be taken before `more` keys can be inserted; 0 if there is room.
+    /// The bytes to take from the pool before `more` keys can be inserted; 0 if they fit already.
     pub(crate) fn asks(&self, more: u64, pool: &Pool) -> Result<u64, PoolError> {
         let need = self.entries + more;
         let room = match (&self.table, &self.growth) {
@@ -194,7 +197,8 @@ impl IndexWriter {
         Ok(pool.rounded(plan::index_bytes(need)))
     }
 
-    /// Begins to grow into memory that [`IndexWriter::asks`] asked for. The last growth has ended.
+    /// Starts to grow into `taken`, whose size [`IndexWriter::asks`] computed. The previous growth
+    /// must have ended.
     pub(crate) fn grow(&mut self, region: &Arc<Region>, taken: Taken) -> Result<(), PoolError> {
         assert!(self.is_resting(), "one growth at a time");
         self.give_all_back();
@@ -269,7 +273,7 @@ impl IndexWriter {
                 Growth::Respilling { next, keys }
             }
             Growth::Respilling { next, .. } => {
-                // Every key stands in the next table or is flagged there.
+                // Every key is in the next table, or is flagged as spilled there.
                 self.shared.table.store(Some(Arc::clone(&next)));
                 self.retired.extend(self.table.replace(next));
                 self.gathered = Gathered::default();
@@ -278,8 +282,9 @@ impl IndexWriter {
         };
     }
 
-    /// Gives an extent back of a table that no reader is in any more; false when there is none. All
-    /// of it at once would take milliseconds, of the system's and of every reader's.
+    /// Frees one extent of a retired table without readers. Returns false if there is no such
+    /// table. Freeing a whole table at once would stall the system and every reader for
+    /// milliseconds.
     fn give_back(&mut self) -> bool {
         let left = self
             .retired
@@ -295,14 +300,14 @@ impl IndexWriter {
         true
     }
 
-    /// Gives back whatever readers have let go of; false when there was nothing.
+    /// Frees all retired tables without readers. Returns false if there were none.
     pub(crate) fn give_all_back(&mut self) -> bool {
         let any = self.give_back();
         while self.give_back() {}
         any
     }
 
-    /// Moves the keys of an old bucket into the next table, then sends its readers on.
+    /// Copies the keys of an old bucket into the next table, then flags the bucket as moved.
     fn move_bucket(&self, bucket: u64, keys: &impl SlotKeys) {
         let (Some(table), Growth::Moving { next, .. }) = (&self.table, &self.growth) else {
             return;
@@ -310,7 +315,7 @@ impl IndexWriter {
         if table.is_moved(bucket) {
             return;
         }
-        // A place is two cache misses: those of all keys are waited for together.
+        // Each key costs two cache misses. Prefetching lets those of all keys overlap.
         for slot in table.slots_of(bucket) {
             next.prefetch(&next.place(keys.key(slot)));
         }
@@ -332,7 +337,7 @@ impl IndexWriter {
         };
         let place = next.place(key);
         if next.put(&place, slot) {
-            // Entered before it is taken out, so that no reader finds it in neither.
+            // The key is in the table before it leaves the map, so readers always find it.
             spill.remove(&key);
         } else {
             next.mark_spilled(&place);
@@ -353,7 +358,7 @@ impl IndexWriter {
         }
     }
 
-    /// The table that holds `key` from now on, its buckets having been moved if they must.
+    /// The table that holds `key` from now on. Moves the key's buckets first if necessary.
     fn home(&self, key: u64, keys: &impl SlotKeys) -> Option<Arc<Table>> {
         let table = self.table.as_ref()?;
         match &self.growth {
@@ -368,7 +373,8 @@ impl IndexWriter {
         }
     }
 
-    /// Enters a key that is not in the index, and goes on with growth. Room was asked for.
+    /// Inserts a key that is not in the index, and advances the growth. The caller must have
+    /// reserved capacity.
     pub(crate) fn insert(&mut self, key: u64, slot: u64, keys: &impl SlotKeys) {
         let inserts_per_step = match &self.growth {
             Growth::Resting => GROWTH_INSERTS_PER_EXTENT,
@@ -381,9 +387,9 @@ impl IndexWriter {
         };
         self.inserts += 1;
         if self.inserts.is_multiple_of(inserts_per_step) {
-            // A step that fails leaves the growth where it was, to be tried again: the table that
-            // is there takes the key, or the spill map does, since the push may be acknowledged
-            // already.
+            // A failed step is retried by a later insert. This insert must not fail, because the
+            // push may be acknowledged already: the key goes into the current table or the spill
+            // map.
             let _ = self.step(keys);
         }
         self.enter(key, slot, keys);
@@ -393,11 +399,11 @@ impl IndexWriter {
     fn enter(&self, key: u64, slot: u64, keys: &impl SlotKeys) {
         if let (Growth::Moving { next, .. }, Some(table)) = (&self.growth, &self.table) {
             let place = table.place(key);
-            // One bucket that has moved sends readers on.
+            // If either bucket has moved, readers continue in the next table.
             if place.buckets.iter().any(|bucket| table.is_moved(*bucket)) {
                 return self.put(next, key, slot);
             }
-            // Else the key may stand in the old table until a bucket's turn comes.
+            // Otherwise the key can stay in the old table until its bucket is moved.
             if table.put(&place, slot) {
                 return;
             }
@@ -407,7 +413,7 @@ impl IndexWriter {
         self.put(&home, key, slot);
     }
 
-    /// Takes a key out of the index; it stands there with `slot`.
+    /// Removes a key, whose entry points to `slot`, from the index.
     pub(crate) fn remove(&mut self, key: u64, slot: u64, keys: &impl SlotKeys) {
         let Some(home) = self.home(key, keys) else {
             return;

@@ -1,7 +1,7 @@
 //! One index table: the buckets, their memory, and the table that their keys move to when it grows.
 //!
-//! One writer, lock-free readers. What stands in a bucket is the subject of `buckets`, how tables
-//! grow that of `growth`.
+//! A table has one writer and lock-free readers. `layout::buckets` defines the contents of a
+//! bucket, and `growth` makes tables grow.
 
 #[cfg(not(loom))]
 pub(crate) mod growth;
@@ -20,18 +20,18 @@ use crate::pool::huge::{Gathered, SmallPages};
 use crate::pool::span::Piece;
 use crate::sync::spin_loop;
 
-/// What a lookup in a table came to.
+/// The result of a lookup in a table.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Lookup<T> {
-    /// The key stands where the check was satisfied.
+    /// The key was found. Holds the value that `check` returned.
     Hit(T),
     /// The table does not hold the key.
     Missing,
-    /// If anywhere, the key stands in the spill map.
+    /// The key is not in the table, but may be in the spill map.
     Spilled,
 }
 
-/// A table of buckets; its memory and its place never change.
+/// A table of buckets. Its memory never moves.
 #[derive(Debug)]
 pub(crate) struct Table {
     buckets: Buckets,
@@ -83,7 +83,7 @@ impl Table {
         table
     }
 
-    /// A table on the heap, for the models that cannot map memory.
+    /// Creates a table on the heap, for tests and loom models that cannot map memory.
     #[cfg(any(loom, test))]
     pub(crate) fn heap(count: u64, seed: u64) -> Self {
         let memory: Box<[Bucket]> = (0..count).map(|_| Bucket::zeroed()).collect();
@@ -96,7 +96,8 @@ impl Table {
         }
     }
 
-    /// Its first line; none when its region outlives it as it is.
+    /// The header in the table's first cache line. Returns `None` if the region must stay
+    /// unchanged.
     #[cfg(not(loom))]
     fn header(&self) -> Option<&TableHeader> {
         match &self.memory {
@@ -109,13 +110,13 @@ impl Table {
         }
     }
 
-    /// Empties the table and gives it another hash. Its one owner only.
+    /// Empties the table and changes its hash seed.
     #[cfg(not(loom))]
     pub(crate) fn reseed(&mut self, seed: u64) {
         self.buckets.reseed(seed);
     }
 
-    /// All of it, when nothing is written any more.
+    /// The bytes of the whole table. Call this only when nothing writes to it any more.
     #[cfg(not(loom))]
     pub(crate) fn content(&self) -> &[u8] {
         match &self.memory {
@@ -130,7 +131,7 @@ impl Table {
         }
     }
 
-    /// Where the table stands in its region's file, and how many bytes it takes.
+    /// The offset of the table in its region's file, and its size in bytes.
     #[cfg(not(loom))]
     pub(crate) fn extent(&self) -> (u64, u64) {
         match &self.memory {
@@ -140,7 +141,7 @@ impl Table {
         }
     }
 
-    /// The next extents of it that `gathered` has not given out.
+    /// The next extents of small pages, up to `most` bytes, that `gathered` has not returned yet.
     #[cfg(not(loom))]
     pub(crate) fn small_pages(&self, gathered: &mut Gathered, most: u64) -> Option<SmallPages> {
         match &self.memory {
@@ -150,8 +151,8 @@ impl Table {
         }
     }
 
-    /// Looks `key` up from this table on, through the tables that it moved to. `check` is given
-    /// each slot that may be the key's and answers `Some` if it is.
+    /// Looks `key` up in this table and in the tables that its buckets have moved to. `check` is
+    /// called with each candidate slot and returns `Some` if the slot holds the key.
     pub(crate) fn find<T>(&self, key: u64, check: &mut impl FnMut(u64) -> Option<T>) -> Lookup<T> {
         let mut table = self;
         let mut spilled = false;
@@ -183,11 +184,11 @@ impl Table {
         }
     }
 
-    /// Gives the last `bytes` of its memory back, false when that would be all: its drop does the
-    /// rest. Nobody reads it any more, for which `&mut` stands.
+    /// Frees the last `bytes` of the table. Returns false without freeing if no more than that is
+    /// left; dropping the table frees the rest. `&mut self` proves that it has no readers.
     #[cfg(not(loom))]
     pub(crate) fn give_back_last(&mut self, bytes: u64) -> bool {
-        // Dead before its memory is given back (I-6).
+        // Mark the table dead before its memory is freed (I-6).
         if let Some(header) = self.header() {
             header.end();
         }
@@ -198,7 +199,7 @@ impl Table {
         }
     }
 
-    /// Names the table that this one's buckets move to. Once.
+    /// Sets the table that the buckets move to. It may be called only once.
     pub(crate) fn set_next(&self, next: Arc<Self>) {
         let fresh = self.next.set(next).is_ok();
         debug_assert!(fresh, "a table grows once");
@@ -208,7 +209,7 @@ impl Table {
 #[cfg(not(loom))]
 impl Drop for Table {
     fn drop(&mut self) {
-        // Dead before its memory is given back (I-6).
+        // Mark the table dead before its memory is freed (I-6).
         if let Some(header) = self.header() {
             header.end();
         }
@@ -287,12 +288,12 @@ mod loom_tests {
     use crate::sync::{AtomicU64, Ordering};
     use loom::thread;
 
-    /// The key in each slot, constant here: reuse of slots is the seqlock's model.
+    /// Slot `n` always holds key `n + 100` here. The seqlock's model covers the reuse of slots.
     fn find(table: &Table, key: u64) -> Lookup<u64> {
         table.find(key, &mut |slot| (slot + 100 == key).then_some(slot))
     }
 
-    /// A key that stands in the table all the time is found, whatever is put and removed beside.
+    /// A key that stays in the table is found while other keys are inserted and removed.
     #[test]
     fn loom_standing_key_is_never_missed() {
         loom::model(|| {
@@ -311,8 +312,8 @@ mod loom_tests {
         });
     }
 
-    /// Growth: a key that stood before is found at every moment of the move, and a key that was
-    /// put while the tables grow is found by whoever knows that it was put.
+    /// An existing key is found at every moment of a growth. A key that is inserted during the
+    /// growth is found by every reader that has observed the insert.
     #[test]
     fn loom_growth_misses_nothing() {
         loom::model(|| {

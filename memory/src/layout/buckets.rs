@@ -1,10 +1,9 @@
-//! The buckets of an index, as whoever maps them reads them: the process that owns them, or another
-//! on the same host.
+//! The buckets of an index. The owning process and other processes that map them share this code.
 //!
-//! A bucket is a header {version u32, odd while being written; flags moved, spilled} and seven
-//! entries {16-bit fingerprint, 48-bit slot}; a key may stand in either of two buckets. An entry is
-//! a hint: what it leads to is checked against the key in the slot. A *missing* counts only if both
-//! buckets' versions were even and did not change, and neither was moved or spilled (DESIGN 6).
+//! A bucket has a header (a u32 version that is odd during a write, and the flags moved and
+//! spilled) and seven entries (a 16-bit fingerprint and a 48-bit slot). A key may be in either of
+//! two buckets. An entry is only a hint: the reader compares the key in the slot. A key counts as
+//! missing only if both versions were even and unchanged, and neither bucket has a flag set.
 //!
 //! Loads are relaxed, with fences: other loads are not promised to work on memory that is mapped
 //! read-only.
@@ -16,7 +15,7 @@ use crate::sync::{AtomicU64, Ordering, fence};
 
 /// Header bit: the bucket's keys have moved to the next table.
 const MOVED: u64 = 1 << 32;
-/// Header bit: a key of this bucket stands in the spill map.
+/// Header bit: a key that hashes to this bucket is in the spill map.
 const SPILLED: u64 = 1 << 33;
 
 const SLOT_BITS: u32 = 48;
@@ -34,12 +33,12 @@ pub(crate) struct Bucket {
 pub(crate) const BUCKET_BYTES: u64 = 64;
 const _: () = assert!(cfg!(loom) || size_of::<Bucket>() as u64 == BUCKET_BYTES);
 
-/// Where a key may stand in a table.
+/// The two candidate buckets of a key, and its fingerprint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Place {
-    /// Its two buckets; never equal.
+    /// The indexes of the two buckets. They always differ.
     pub(crate) buckets: [u64; 2],
-    /// Its fingerprint in the entry's high bits; never zero, so that no entry is.
+    /// The fingerprint, in an entry's high bits. It is never zero, because zero is an empty entry.
     fingerprint: u64,
 }
 
@@ -50,23 +49,23 @@ impl Place {
     }
 }
 
-/// What one look into a key's two buckets came to.
+/// The result of one probe of a key's two buckets.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Probe<T> {
-    /// The key stands where the check was satisfied.
+    /// The key was found. Holds the value that `check` returned.
     Hit(T),
-    /// It does not stand in these buckets; where a flag is set it may stand elsewhere.
+    /// The key is not in these buckets. The flags say where else it may be.
     Absent {
-        /// In the next table.
+        /// The key may be in the next table.
         moved: bool,
-        /// In the spill map.
+        /// The key may be in the spill map.
         spilled: bool,
     },
-    /// A bucket was being changed: look again.
+    /// A bucket was being changed, and the caller must probe again.
     Changing,
 }
 
-/// Where buckets stand. Whoever makes one vouches that they stay there while it is used.
+/// A pointer to an array of buckets. Its creator guarantees that the array outlives it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Buckets {
     first: *const Bucket,
@@ -78,23 +77,23 @@ impl Buckets {
     /// `count` buckets from `first` on.
     ///
     /// # Safety
-    /// `count` is at least 2, and so many buckets are mapped, aligned and touched only as atomics
-    /// for as long as this or a copy of it is used.
+    /// `count` is at least 2, and that many buckets are mapped, aligned and accessed only as
+    /// atomics for as long as this value or a copy of it is used.
     pub(crate) const unsafe fn new(first: *const Bucket, count: u64, seed: u64) -> Self {
         Self { first, count, seed }
     }
 
-    /// How many.
+    /// The number of buckets.
     pub(crate) const fn count(&self) -> u64 {
         self.count
     }
 
-    /// Entries that they have room for.
+    /// The total number of entries in the buckets.
     pub(crate) const fn capacity(&self) -> u64 {
         self.count * BUCKET_ENTRIES as u64
     }
 
-    /// What makes their hash.
+    /// The seed of the hash function.
     pub(crate) const fn seed(&self) -> u64 {
         self.seed
     }
@@ -107,7 +106,7 @@ impl Buckets {
         unsafe { &*self.first.add(index as usize) }
     }
 
-    /// The places of `key`: two buckets and a fingerprint out of one hash with the table's seed.
+    /// Derives the two buckets and the fingerprint of `key` from one seeded hash.
     #[inline(always)]
     pub(crate) fn place(&self, key: u64) -> Place {
         let hash = mix64(key ^ self.seed);
@@ -128,7 +127,7 @@ impl Buckets {
         }
     }
 
-    /// Asks the processor for the buckets of a place.
+    /// Prefetches both buckets.
     #[cfg(not(loom))]
     #[inline(always)]
     pub(crate) fn prefetch(&self, place: &Place) {
@@ -154,8 +153,8 @@ impl Buckets {
         None
     }
 
-    /// Looks once into the buckets of a place. `check` is given each slot that may be the key's
-    /// and answers `Some` if it is.
+    /// Searches both buckets once. `check` is called with each candidate slot and returns `Some` if
+    /// the slot holds the key.
     #[inline(always)]
     pub(crate) fn probe<T>(
         &self,
@@ -178,7 +177,7 @@ impl Buckets {
                 }
             }
         }
-        // Pairs with the fence in `change`: entries of a change come with its odd version.
+        // Pairs with the fence in `change`: a reader that saw a changed entry sees a new version.
         fence(Ordering::Acquire);
         let after = pair.map(|bucket| bucket.header.load(Ordering::Relaxed));
         let flags = before[0] | before[1];
@@ -191,7 +190,7 @@ impl Buckets {
         }
     }
 
-    /// Enters a key's slot; false if both buckets are full. The one writer only.
+    /// Adds an entry for a key's slot. Returns false if both buckets are full. Writer only.
     pub(crate) fn put(&self, place: &Place, slot: u64) -> bool {
         debug_assert!(slot <= SLOT_MASK);
         let free = place.buckets.map(|index| self.bucket(index).free_entries());
@@ -208,8 +207,8 @@ impl Buckets {
         true
     }
 
-    /// Puts a key's slot in place of another that stands in one of its buckets, and returns that
-    /// one: the `turn`-th of the fourteen. The one writer only, while nobody reads.
+    /// Replaces one of the key's fourteen candidate entries, chosen by `turn`, and returns the
+    /// evicted slot. Only the writer may call this, and only while there are no readers.
     #[cfg(not(loom))]
     pub(crate) fn displace(&self, place: &Place, slot: u64, turn: u64) -> u64 {
         let bucket = self.bucket(place.buckets[turn as usize & 1]);
@@ -219,7 +218,7 @@ impl Buckets {
         before & SLOT_MASK
     }
 
-    /// Empties every bucket and gives them another hash. The one writer only, while nobody reads.
+    /// Empties every bucket and changes the hash seed. Writer only, while there are no readers.
     #[cfg(not(loom))]
     pub(crate) fn reseed(&mut self, seed: u64) {
         self.seed = seed;
@@ -233,7 +232,7 @@ impl Buckets {
         }
     }
 
-    /// Takes a key's entry out; false if it has none here. The one writer only.
+    /// Removes a key's entry. Returns false if it has none here. Writer only.
     pub(crate) fn remove(&self, place: &Place, slot: u64) -> bool {
         let wanted = place.fingerprint | slot;
         for index in place.buckets {
@@ -248,7 +247,7 @@ impl Buckets {
         false
     }
 
-    /// Makes readers of a place look into the spill map too. The one writer only.
+    /// Flags both buckets, so that their readers also search the spill map. Writer only.
     pub(crate) fn mark_spilled(&self, place: &Place) {
         // One bucket would do, but a reader may have passed it.
         for index in place.buckets {
@@ -256,7 +255,7 @@ impl Buckets {
         }
     }
 
-    /// Slots in a bucket. The one writer only.
+    /// The slots that a bucket's entries point to. Writer only.
     pub(crate) fn slots_of(&self, index: u64) -> impl Iterator<Item = u64> {
         let entries = &self.bucket(index).entries;
         entries
@@ -266,20 +265,20 @@ impl Buckets {
             .map(|entry| entry & SLOT_MASK)
     }
 
-    /// Whether a bucket's keys have moved. The one writer only.
+    /// Whether a bucket's keys have moved to the next table. Writer only.
     pub(crate) fn is_moved(&self, index: u64) -> bool {
         self.bucket(index).header.load(Ordering::Relaxed) & MOVED != 0
     }
 
-    /// Sends a bucket's readers on. Its keys stand in the next table already; its entries stay,
-    /// for readers that are in it now. The one writer only.
+    /// Flags a bucket as moved, which sends readers to the next table. Its keys must be there
+    /// already. Its entries stay, for readers that are searching it now. Writer only.
     pub(crate) fn mark_moved(&self, index: u64) {
         self.bucket(index).flag(MOVED);
     }
 }
 
 impl Bucket {
-    /// An empty one.
+    /// Creates an empty bucket.
     #[cfg(any(loom, test))]
     pub(crate) fn zeroed() -> Self {
         Self {
@@ -288,7 +287,7 @@ impl Bucket {
         }
     }
 
-    /// Its first free entry and how many are free.
+    /// The position of the first free entry, and the number of free entries.
     fn free_entries(&self) -> (Option<usize>, usize) {
         let mut first = None;
         let mut count = 0;
@@ -318,7 +317,7 @@ impl Bucket {
         );
     }
 
-    /// Sets a flag; a new version tells readers.
+    /// Sets a flag, and advances the version so that readers notice it.
     fn flag(&self, flag: u64) {
         let header = self.header.load(Ordering::Relaxed);
         if header & flag != 0 {
@@ -331,7 +330,7 @@ impl Bucket {
     }
 }
 
-/// First line of a table in mapped memory: whether what follows is an index at all.
+/// The first cache line of a mapped table. It tells readers whether a live index follows.
 #[cfg(not(loom))]
 #[derive(Debug)]
 #[repr(C, align(64))]
@@ -347,20 +346,20 @@ const TABLE_MAGIC: u64 = u64::from_le_bytes(*b"mnemeidx");
 
 #[cfg(not(loom))]
 impl TableHeader {
-    /// Says that `buckets` buckets follow.
+    /// Marks the table as live, with `buckets` buckets.
     pub(crate) fn announce(&self, buckets: u64) {
         self.magic.store(TABLE_MAGIC, Ordering::Relaxed);
         self.buckets.store(buckets, Ordering::Relaxed);
         self.live.store(1, Ordering::Release);
     }
 
-    /// Says that they are about to go (I-6).
+    /// Marks the table as dead. Call this before its memory is freed (I-6).
     pub(crate) fn end(&self) {
         self.live.store(0, Ordering::Release);
     }
 
-    /// Whether an index of `buckets` buckets follows still: asked after they were read, since
-    /// memory that was given back reads as an empty index.
+    /// Whether a live index of `buckets` buckets still follows. Call this after reading the
+    /// buckets, because freed memory reads as an empty index.
     #[inline(always)]
     pub(crate) fn is_live(&self, buckets: u64) -> bool {
         fence(Ordering::Acquire);

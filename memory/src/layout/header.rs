@@ -1,4 +1,4 @@
-//! The header page of a region: 4 KiB that say what the region is, enough to adopt it again.
+//! The 4 KiB header page of a region. It has all that a later process needs to adopt the region.
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
@@ -28,10 +28,9 @@
 //!
 //! All little-endian. In a memfd the page comes first.
 //!
-//! Regions outlive releases, in pools on disk and in sealed files. A new field takes the place of
-//! zeros, and 0 means in it what was so before. Anything else is a new layout version: it needs a
-//! reader for the old one, and clients that know only that one pull by frames
-//! (`proto/src/released.rs`).
+//! Regions outlive releases, in pools on disk and in sealed files. A new field replaces zeros, and
+//! its value 0 must mean the previous behaviour. Any other change needs a new layout version and a
+//! reader for the old one; older clients then pull by frames (`proto/src/released.rs`).
 
 use std::mem::offset_of;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -60,9 +59,9 @@ pub enum RegionState {
     Sealed = 2,
     /// Pushed to and read.
     Mutable = 3,
-    /// Still readable for those who are reading; nobody new is let in (I-6).
+    /// Readers that are attached may continue, but no new reader may attach (I-6).
     Draining = 4,
-    /// Not readable; its memory is about to be given back.
+    /// Not readable. The memory is about to be freed.
     Dead = 5,
 }
 
@@ -108,10 +107,10 @@ impl LayoutKind {
     }
 }
 
-/// Where a plane stands in a slot.
+/// The position of a plane within a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PlaneLayout {
-    /// Bytes from the row's first to the plane's.
+    /// The offset of the plane from the start of the row.
     pub offset_bytes: u32,
     /// Bytes from one row's plane to the next row's; the store fills it in.
     pub stride_bytes: u32,
@@ -143,27 +142,27 @@ impl PlaneLayout {
 /// A region's header, decoded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegionHeader {
-    /// The cluster that it belongs to.
+    /// The cluster that the region belongs to.
     pub cluster: ClusterId,
-    /// The shard whose rows it holds.
+    /// The shard whose rows the region holds.
     pub shard: ShardId,
     /// The region.
     pub region: RegionId,
-    /// Its generation, never reused (I-6).
+    /// The region's generation, which is never reused (I-6).
     pub generation: Generation,
-    /// What it may be used for.
+    /// The region's state.
     pub state: RegionState,
     /// The epoch in which this replica became primary; 0 when it is not.
     pub primary_since: Epoch,
-    /// How its slots are laid out.
+    /// The layout of the slots.
     pub kind: LayoutKind,
-    /// Slots that have memory.
+    /// The number of populated slots.
     pub slots: u64,
     /// Rows, as of the last growth or sealing.
     pub rows: u64,
     /// Bytes from one slot to the next.
     pub stride_bytes: u64,
-    /// Where the index stands in the file; 0: none.
+    /// The offset of the index in the file, or 0 if there is none.
     pub index_offset: u64,
     /// Bytes of the index.
     pub index_bytes: u64,
@@ -174,38 +173,38 @@ pub struct RegionHeader {
     pub digest: u64,
     /// CRC32C of the index of such a region; else 0.
     pub index_crc: u32,
-    /// At most [`PLANES_MAX`].
+    /// The planes of a row, at most [`PLANES_MAX`].
     pub planes: Vec<PlaneLayout>,
 }
 
-/// Why a page is no header.
+/// Why a page is not a valid region header.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderError {
-    /// Too short, or other bytes than a header begins with.
+    /// The page is too short or does not begin with the magic bytes.
     #[error("not a region header: it does not begin with 'mnemereg'")]
     Magic,
-    /// Written by another version.
+    /// The page has another layout version.
     #[error("region header of layout version {found}; this build reads version {known}")]
     Version {
-        /// The page's.
+        /// The version in the page.
         found: u32,
-        /// Ours.
+        /// The version that this build reads.
         known: u32,
     },
-    /// Damaged, or being written.
+    /// The page is damaged, or was being written.
     #[error("region header's CRC32C is {found:08x}, its bytes give {computed:08x}")]
     Crc {
-        /// The page's.
+        /// The CRC stored in the page.
         found: u32,
-        /// What its bytes give.
+        /// The CRC of the page's bytes.
         computed: u32,
     },
     /// A field has a value that no writer writes.
     #[error("region header's {field} is {value}")]
     Field {
-        /// Which.
+        /// The name of the field.
         field: &'static str,
-        /// What it holds.
+        /// The invalid value.
         value: u64,
     },
 }
@@ -273,7 +272,7 @@ fn page_crc(page: &[u8; PAGE]) -> u32 {
 }
 
 impl RegionHeader {
-    /// The page.
+    /// Encodes the header as a page, with its CRC.
     #[must_use]
     pub fn encode(&self) -> Box<[u8; PAGE]> {
         let mut planes = [RawPlane::new_zeroed(); PLANES_MAX];
@@ -316,10 +315,10 @@ impl RegionHeader {
         page
     }
 
-    /// Reads a page back. A page of zeros is no header.
+    /// Decodes a header page. A page of zeros is invalid.
     ///
     /// # Errors
-    /// [`HeaderError`]; version and magic come before the CRC, so that a newer page is named.
+    /// [`HeaderError`]. Magic and version are checked first, so a newer page is reported as such.
     pub fn decode(page: &[u8; PAGE]) -> Result<Self, HeaderError> {
         let (raw, _) = RawHeader::read_from_prefix(page).map_err(|_| HeaderError::Magic)?;
         if raw.magic.get() != MAGIC {
@@ -377,11 +376,11 @@ impl RegionHeader {
     }
 }
 
-/// A header page of another process, mapped and being written by its owner now and then.
+/// The mapped header page of another process, which may rewrite it at any time.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct MappedPage(*const u8);
 
-/// Who a region is and what it may be used for: from the first line of its header page.
+/// A region's identity and state, from the first cache line of its header page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Standing {
     /// Cluster, shard, region, generation and `primary_since`.
@@ -406,7 +405,7 @@ impl MappedPage {
         u64::from_le(word.load(Ordering::Relaxed))
     }
 
-    /// Who the region is now: cheap enough to ask after every batch.
+    /// Reads the region's identity and state. This is cheap enough to do after every batch.
     #[inline(always)]
     pub(crate) fn standing(self) -> Standing {
         const FIRST: usize = offset_of!(RawHeader, shard);
@@ -426,13 +425,13 @@ impl MappedPage {
         }
     }
 
-    /// Begins to drop the line of [`MappedPage::standing`] from this host's caches.
+    /// Starts to flush the cache line that [`MappedPage::standing`] reads.
     pub(crate) fn flush(self) {
         // SAFETY: the page is mapped (see `new`).
         unsafe { crate::system::cache::flush_line(self.0) };
     }
 
-    /// Slots that have memory.
+    /// The number of populated slots.
     pub(crate) fn slots(self) -> u64 {
         self.word(offset_of!(RawHeader, slots))
     }
@@ -442,14 +441,14 @@ impl MappedPage {
         self.word(offset_of!(RawHeader, rows))
     }
 
-    /// Where the index stands in the file.
+    /// The offset of the index in the file.
     pub(crate) fn index_offset(self) -> u64 {
         self.word(offset_of!(RawHeader, index_offset))
     }
 }
 
 impl Standing {
-    /// What the page of `header` says.
+    /// The identity and state in `header`.
     pub(crate) const fn of(header: &RegionHeader) -> Self {
         Self {
             identity: [
@@ -463,7 +462,8 @@ impl Standing {
         }
     }
 
-    /// Whether rows copied before this was read are still those of the region that `before` was.
+    /// Whether the region is readable and is the same as in `before`, so that copied rows are
+    /// valid.
     #[inline(always)]
     pub(crate) fn answers_for(&self, before: &Self) -> bool {
         self.identity == before.identity && is_readable(self.state)
@@ -478,12 +478,11 @@ const fn is_readable(state: u32) -> bool {
         || state == RegionState::Draining as u32
 }
 
-/// The header of a region that is in use: what this process knows, and the page that says it to
-/// others.
+/// The owner's in-memory copy of a region's header, from which the header page is written.
 #[derive(Debug)]
 pub(crate) struct LiveHeader {
     fields: Mutex<RegionHeader>,
-    /// The state again, for readers that check it after each batch.
+    /// A copy of the state, which readers check after each batch without the lock.
     state: AtomicU32,
 }
 
@@ -512,7 +511,7 @@ impl LiveHeader {
         is_readable(self.state.load(Ordering::Acquire))
     }
 
-    /// Changes the header and has it written, under its lock.
+    /// Applies `change` to the header and passes the result to `write`, both under the lock.
     pub(crate) fn update(
         &self,
         change: impl FnOnce(&mut RegionHeader),

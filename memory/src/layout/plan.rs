@@ -1,7 +1,7 @@
-//! How many bytes a shard takes, computed beforehand (DESIGN 6, *Space*).
+//! Computes in advance how many bytes a shard takes.
 //!
-//! The stores take exactly these sums, so what `table create --dry-run` prints is what is used; an
-//! index that is growing stands beside its successor for a while and is the one exception.
+//! The stores allocate exactly these sizes, so `table create --dry-run` prints the real usage. The
+//! one exception is a growing index, whose old and new tables coexist for a while.
 
 use mneme_proto::layout::KEY_BYTES;
 
@@ -12,8 +12,8 @@ use crate::limits::{
     BUCKET_ENTRIES, EXTENT_BYTES, HEADER_PAGE_BYTES, INDEX_LOAD_PERCENT, PIECE_BYTES,
 };
 
-/// Whole pieces up to one extent, whole extents above: what a part of a region takes, on ordinary
-/// pages.
+/// Rounds up to the size that is allocated on ordinary pages: a multiple of 64 KiB up to one extent
+/// (2 MiB), and whole extents above.
 #[must_use]
 pub const fn rounded(bytes: u64) -> u64 {
     if bytes > EXTENT_BYTES {
@@ -52,7 +52,7 @@ pub const fn index_bytes(rows: u64) -> u64 {
 pub const fn sealed_index_bytes(rows: u64) -> u64 {
     let entries = rows * 100 / INDEX_LOAD_PERCENT;
     let buckets = entries.div_ceil(BUCKET_ENTRIES as u64);
-    // Two buckets at least, so that a key has two places.
+    // At least two buckets, because each key needs two different ones.
     rounded((if buckets < 2 { 2 } else { buckets } + 1) * BUCKET_BYTES)
 }
 
@@ -73,7 +73,7 @@ pub const fn mutable_bytes(rows: u64, row_bytes: u32, state_bytes: u32, hashed: 
     mutable_bytes_on(1, rows, row_bytes, state_bytes, hashed)
 }
 
-/// The same in a pool whose pages have `page` bytes.
+/// Like [`mutable_bytes`], in a pool whose pages have `page` bytes.
 #[must_use]
 pub const fn mutable_bytes_on(
     page: u64,
@@ -101,7 +101,7 @@ pub const fn sealed_bytes(rows: u64, row_bytes: u32, keyed: bool) -> u64 {
     sealed_bytes_on(1, rows, row_bytes, keyed)
 }
 
-/// The same in a pool whose pages have `page` bytes.
+/// Like [`sealed_bytes`], in a pool whose pages have `page` bytes.
 #[must_use]
 pub const fn sealed_bytes_on(page: u64, rows: u64, row_bytes: u32, keyed: bool) -> u64 {
     if rows == 0 {
@@ -119,7 +119,7 @@ mod tests {
 
     use super::*;
 
-    /// DESIGN 6: index plus header are at most 48 B per key at a load of 0.8.
+    /// The index and the slot header take at most 48 B per key at a load of 0.8.
     #[test]
     fn overhead_is_at_most_48_bytes_at_load_0_8() {
         for row_bytes in [4, 8, 12, 264, 1024] {
@@ -131,7 +131,7 @@ mod tests {
         }
     }
 
-    /// Clients compute where a row stands from the table alone.
+    /// The strides match those that clients compute from the table's spec alone.
     #[test]
     fn slots_are_as_far_apart_as_everybody_computes() {
         for (kind, keyed) in [

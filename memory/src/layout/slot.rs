@@ -1,22 +1,22 @@
 //! The slot's header and its seqlock: how a row is written while others read it (I-5).
 //!
-//! One writer per slab. It makes `seq` odd, stores the rest, and makes `seq` even again; a reader
-//! copies and then looks whether `seq` is still what it was. `seq` is never restarted within a
-//! region, so a slot that was freed and taken again cannot pass for what it was.
+//! A slab has one writer. It makes `seq` odd, stores the rest, and makes `seq` even again. A reader
+//! copies the row and then checks that `seq` is unchanged. `seq` is never reset within a region, so
+//! a reader also notices when a slot was freed and reused.
 
 use crate::sync::{AtomicU64, Ordering, fence};
 
 /// Flag of a slot that holds a key's row. A slot of zeros holds none.
 pub(crate) const LIVE: u32 = 1;
 
-/// Flag of a slot that was written as free; its key field names the next free slot plus one.
+/// Flag of a freed slot. Its key field holds the number of the next free slot plus one.
 pub(crate) const FREE: u32 = 2;
 
 /// Bytes of the header before each row.
 pub(crate) const SLOT_HEADER_BYTES: usize = mneme_proto::layout::SLOT_HEADER_BYTES as usize;
 
-/// What stands before each row of a mutable slab: 24 bytes, little-endian. `check` is the CRC32C
-/// over key, seq, flags and row in its low half and the flags in its high one.
+/// The header before each row of a mutable slab: 24 bytes, little-endian. The low half of `check`
+/// is the CRC32C over key, seq, flags and row, and the high half holds the flags.
 #[derive(Debug)]
 #[repr(C)]
 pub(crate) struct SlotHeader {
@@ -28,11 +28,11 @@ pub(crate) struct SlotHeader {
 /// What a read of a slot saw.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SlotRead {
-    /// The asked key's row, whole.
+    /// The requested key's row was copied and is not torn.
     Whole,
-    /// Another key's, or none.
+    /// The slot holds another key's row, or no row.
     Other,
-    /// It was being written: try again.
+    /// The slot was being written, and the caller must try again.
     Torn,
 }
 
@@ -73,8 +73,8 @@ impl SlotHeader {
         }
     }
 
-    /// Rewrites the slot; `copy` stores the row. `seal` is given the sequence that the slot will
-    /// have, and returns the CRC over it. The one writer only.
+    /// Rewrites the slot; `copy` stores the row. `seal` is given the slot's new sequence number and
+    /// returns the slot's CRC. Only the writer may call this.
     #[inline(always)]
     pub(crate) fn write(
         &self,
@@ -95,25 +95,25 @@ impl SlotHeader {
         self.seq.store(seq + 2, Ordering::Release);
     }
 
-    /// The key, as its one writer knows it.
+    /// The key. The load is not validated, so only the writer may rely on it.
     #[inline(always)]
     pub(crate) fn key(&self) -> u64 {
         self.key.load(Ordering::Relaxed)
     }
 
-    /// The flags, as its one writer knows them.
+    /// The flags. The load is not validated, so only the writer may rely on it.
     #[inline(always)]
     pub(crate) fn flags(&self) -> u32 {
         flags_of(self.check.load(Ordering::Relaxed))
     }
 
-    /// The sequence, as its one writer knows it.
+    /// The sequence number, without validation.
     #[cfg(all(test, not(loom)))]
     pub(crate) fn seq(&self) -> u64 {
         self.seq.load(Ordering::Relaxed)
     }
 
-    /// The stored CRC32C, as its one writer knows it.
+    /// The stored CRC32C, without validation.
     #[cfg(all(test, not(loom)))]
     pub(crate) fn crc(&self) -> u32 {
         self.check.load(Ordering::Relaxed) as u32
@@ -124,8 +124,8 @@ const fn flags_of(check: u64) -> u32 {
     (check >> 32) as u32
 }
 
-/// CRC32C over key, seq, flags and row, in this order and little-endian: what proves a row that an
-/// RDMA READ brought, whose bytes may come in any order (DESIGN 6).
+/// The CRC32C over key, seq, flags and row, in this order and little-endian. It validates rows
+/// fetched by RDMA READ, whose bytes may be read in any order.
 #[cfg(not(loom))]
 #[inline]
 pub(crate) fn slot_crc(key: u64, seq: u64, flags: u32, row: &[u8]) -> u32 {
@@ -268,7 +268,7 @@ mod loom_tests {
         });
     }
 
-    /// I-5, B055: a slot that is freed and taken by another key never answers for the first.
+    /// I-5: a slot that was freed and reused never returns the new row for its old key.
     #[test]
     fn loom_reused_slot_never_answers_for_its_old_key() {
         check(|| {

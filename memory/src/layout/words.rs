@@ -1,8 +1,8 @@
 //! Copies of memory that another thread, process or NIC may be writing or reading meanwhile.
 //!
-//! Such memory is never seen through `&[u8]`. On x86_64 with AVX the copies are vector moves in
-//! inline assembly, which is no data race for the compiler and the fast way; elsewhere they are
-//! relaxed atomic words. Neither orders anything: that is the seqlock's part (`slot`).
+//! Such memory is never accessed through `&[u8]`. On x86_64 with AVX the copies are vector moves in
+//! inline assembly, which is fast and is not a data race for the compiler. Elsewhere they use
+//! relaxed atomic words. Neither orders any access: the seqlock in `slot` does that.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -12,8 +12,8 @@ pub const fn padded(bytes: usize) -> usize {
     bytes.next_multiple_of(8)
 }
 
-/// Copies `out.len()` bytes from `source`, which may be written meanwhile: the result is then any
-/// mixture, and the caller validates it.
+/// Copies `out.len()` bytes from `source`, which may be written concurrently. The result may then
+/// mix old and new bytes, so the caller must validate it.
 ///
 /// # Safety
 /// `source` is aligned to 8 and `padded(out.len())` bytes from it stay mapped and readable for the
@@ -49,7 +49,7 @@ pub unsafe fn copy_in(target: *mut u8, bytes: &[u8]) {
     unsafe { words_in(target, bytes) };
 }
 
-/// Asks the processor for the cache lines of `bytes` bytes from `address`. Never faults.
+/// Prefetches the cache lines of `bytes` bytes from `address`. Never faults.
 #[inline(always)]
 pub fn prefetch(address: *const u8, bytes: usize) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
@@ -69,7 +69,7 @@ pub fn prefetch(address: *const u8, bytes: usize) {
     let _ = (address, bytes);
 }
 
-/// Copies `len >= 32` bytes by 32-byte moves, 128 a turn; the last move overlaps the one before.
+/// Copies `len >= 32` bytes by 32-byte moves, four per iteration. The last two moves may overlap.
 ///
 /// # Safety
 /// The processor has AVX; `len >= 32` bytes are readable at `source` and writable at `target`; the

@@ -1,5 +1,5 @@
-//! Room for rows: taking memory before it is promised (I-12), and growing rows, state and index
-//! together.
+//! Reserves memory for rows before a push is acknowledged (I-12), and grows the row slab, the
+//! optimizer state and the index together.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,7 +15,8 @@ impl MutableWriter {
     /// push is acknowledged (I-12).
     ///
     /// # Errors
-    /// [`PoolError`]; nothing has changed then.
+    /// [`PoolError`] if the pool is full, the shard would become too large, or a system call fails.
+    /// Nothing has changed then.
     pub fn reserve(&mut self, new_rows: u64) -> Result<(), PoolError> {
         if matches!(self.shared.kind, MutableKind::Dense { .. }) || new_rows == 0 {
             return Ok(());
@@ -51,7 +52,7 @@ impl MutableWriter {
         }
         let asked = for_rows + for_state + for_index;
         let mut taken = match pool.take(asked) {
-            // What the index grew out of may be there still.
+            // A retired index table may still hold memory: free it and retry.
             Err(PoolError::Full { .. }) if self.index.give_all_back() => pool.take(asked)?,
             taken => taken?,
         };
@@ -75,8 +76,8 @@ impl MutableWriter {
             self.slots = shared.rows.slots().min(in_state);
         }
         if for_index > 0 {
-            // A push that is large against the table may come while it still grows: then it waits
-            // for the rest of a move that is as small as the table.
+            // A push that is large relative to the index may arrive during a growth. It then
+            // finishes that growth, which is cheap because the index is small.
             while !self.index.is_resting() {
                 self.index.step(&*self.shared)?;
             }
@@ -87,8 +88,8 @@ impl MutableWriter {
         Ok(())
     }
 
-    /// Names the index in the header page as soon as it is another: readers in other processes find
-    /// it there, and nothing in the old one. The old one's memory goes only afterwards (I-6).
+    /// Writes a new index's offset to the header page at once. Readers in other processes find the
+    /// index there, and miss new keys in the old one. The old one is freed only afterwards (I-6).
     #[inline(always)]
     pub(super) fn follow_index(&mut self) {
         if self.index.extent().0 != self.index_named {
@@ -114,18 +115,18 @@ impl MutableWriter {
         }
     }
 
-    /// Goes on with the growth of the index, if any, by `steps` bounded steps; false when there is
-    /// none left. For idle moments: inserts drive it too, but after the last one two indexes would
-    /// stand.
+    /// Advances the growth of the index by up to `steps` bounded steps, and returns whether work
+    /// remains. Call it when idle: inserts also advance the growth, but if they stop, both the old
+    /// and the new index would keep their memory.
     ///
     /// # Errors
-    /// [`PoolError::System`]; growth stands where it was.
+    /// [`PoolError::System`] if memory cannot be populated. The growth can be resumed.
     pub fn settle(&mut self, steps: u32) -> Result<bool, PoolError> {
         for _ in 0..steps {
             if !self.index.is_growing() {
                 break;
             }
-            // An extent given back takes as long as many other steps.
+            // Freeing an extent takes as long as many other steps, so stop after one.
             let gives_back = self.index.is_resting();
             self.index.step(&*self.shared)?;
             self.follow_index();
@@ -136,8 +137,9 @@ impl MutableWriter {
         Ok(self.index.is_growing())
     }
 
-    /// Extents of rows, state and index that grew full of small pages, `most` bytes at most: for
-    /// idle moments too, to be gathered when the writer is no longer held. Each is given once.
+    /// Returns up to `most` bytes of full extents of rows, state or index that use small pages.
+    /// Each extent is returned once. When idle, the caller can collapse them into huge pages
+    /// without holding the writer.
     pub fn small_pages(&mut self, most: u64) -> Option<SmallPages> {
         let state = self.state.as_ref();
         let of_rows = self.shared.rows.small_pages(most);
@@ -146,7 +148,8 @@ impl MutableWriter {
             .or_else(|| self.index.small_pages(most))
     }
 
-    /// All that is for idle moments, at once: where nobody pushes meanwhile.
+    /// Does all idle-time work at once: finishes the growth of the index and makes huge pages. Use
+    /// it when no push is waiting.
     ///
     /// # Errors
     /// As [`MutableWriter::settle`].

@@ -1,9 +1,9 @@
 //! The mutable store of one shard: slots that are pushed to while they are read.
 //!
-//! A hashed shard is a slab and an index, a dense one a slab alone whose slot numbers are its
-//! local rows. Optimizer state stands in a second, private slab with the same slot numbers; only
-//! the writer touches it. One [`MutableWriter`] exists per shard, [`MutableReader`]s are cloned at
-//! will.
+//! A hashed shard has a slab and an index. A dense shard has only a slab, whose slot numbers are
+//! its local rows. Optimizer state lives in a second, private slab with the same slot numbers,
+//! which only the writer accesses. A shard has one [`MutableWriter`] and any number of
+//! [`MutableReader`]s.
 
 mod capacity;
 mod reader;
@@ -26,18 +26,18 @@ use crate::layout::words::{self, padded};
 use crate::pool::{Pool, PoolError};
 use crate::slab::Slab;
 
-/// Where a row stands. Valid as long as its key is not deleted: slots never move.
+/// The position of a row in its slab. Rows never move, so it is valid until the key is deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Slot(pub(crate) u64);
 
 impl Slot {
-    /// Its number, `0..2^48`: what a slot hint carries.
+    /// The slot's number, in `0..2^48`. It can be stored or sent as a hint.
     #[must_use]
     pub const fn number(self) -> u64 {
         self.0
     }
 
-    /// The slot of a number that was kept or sent: a hint, which [`MutableWriter::set`] checks.
+    /// Makes a slot from a stored or received number. [`MutableWriter::set`] validates such a hint.
     #[must_use]
     pub const fn hint(number: u64) -> Self {
         Self(number)
@@ -56,18 +56,18 @@ pub enum MutableKind {
     },
 }
 
-/// What a mutable shard is made of.
+/// The parameters of a mutable shard.
 #[derive(Debug, Clone)]
 pub struct MutableSpec {
     /// The cluster.
     pub cluster: ClusterId,
-    /// The table and which of its shards.
+    /// The table and the shard index.
     pub shard: ShardId,
     /// The region of rows and index.
     pub region: RegionId,
     /// The region of optimizer state; unused when there is none.
     pub state_region: RegionId,
-    /// The generation of both, never reused (I-6).
+    /// The generation of both regions, which is never reused (I-6).
     pub generation: Generation,
     /// Hashed or dense.
     pub kind: MutableKind,
@@ -75,14 +75,14 @@ pub struct MutableSpec {
     pub row_bytes: u32,
     /// Bytes of optimizer state per row; 0 for none.
     pub state_bytes: u32,
-    /// Seed of the index, the table's own and drawn at random: who knows it can choose keys that
-    /// crowd one bucket.
+    /// The seed of the index's hash. It must be random for each table: anyone who knows it can
+    /// choose keys that collide in one bucket.
     pub seed: u64,
     /// Planes of a row.
     pub planes: Vec<PlaneLayout>,
 }
 
-/// What writer and readers share.
+/// The state that the writer and the readers share.
 #[derive(Debug)]
 pub(crate) struct Shared {
     header: LiveHeader,
@@ -93,10 +93,10 @@ pub(crate) struct Shared {
     len: AtomicU64,
 }
 
-/// Makes the store of one shard. A dense one's rows and state are zeros.
+/// Creates the store of one shard. The rows and the optimizer state of a dense shard are zeros.
 ///
 /// # Errors
-/// [`PoolError`]; nothing is taken then (I-12).
+/// [`PoolError`] if the rows of a dense shard cannot be allocated. No memory is kept (I-12).
 pub fn create(
     pool: &Arc<Pool>,
     spec: &MutableSpec,
@@ -104,14 +104,14 @@ pub fn create(
     create_filled(pool, spec, |_, _, _| {})
 }
 
-/// Makes the store of one shard; `fill` is given each local row of a dense one, with its row and
-/// state bytes, zeroed. A hashed one has no row to fill.
+/// Creates the store of one shard. For a dense shard, `fill` is called with each local row number
+/// and the zeroed bytes of that row and its state. For a hashed shard it is never called.
 ///
 /// # Errors
-/// [`PoolError`]; nothing is taken then (I-12).
+/// [`PoolError`] if the rows of a dense shard cannot be allocated. No memory is kept (I-12).
 ///
 /// # Panics
-/// If the spec has rows of no bytes: schemas are validated before.
+/// If `spec.row_bytes` is 0, which schema validation rules out.
 pub fn create_filled(
     pool: &Arc<Pool>,
     spec: &MutableSpec,
@@ -188,7 +188,7 @@ impl Shared {
         self.rows.address(slot).wrapping_add(SLOT_HEADER_BYTES)
     }
 
-    /// Bytes from the first of a slot to the last of its row.
+    /// The size of a slot's header and row, without padding.
     #[inline(always)]
     fn slot_bytes(&self) -> usize {
         SLOT_HEADER_BYTES + self.row_bytes
@@ -224,7 +224,8 @@ impl SlotKeys for Shared {
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        // Nobody reads here any more; a mapping elsewhere learns it before the memory goes (I-6).
+        // No local reader is left. Mark the region dead for other processes before it is freed
+        // (I-6).
         self.update_header(|header| header.state = RegionState::Dead);
     }
 }

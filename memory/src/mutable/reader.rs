@@ -23,18 +23,18 @@ pub struct MutableReader {
     shared: Arc<Shared>,
 }
 
-/// The region died while or before it was read: what was copied does not count (I-6).
+/// The region was marked dead before or during the read, so the copied rows are invalid (I-6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("generation {generation} of the region is gone")]
 pub struct Gone {
-    /// The dead region's.
+    /// The generation of the dead region.
     pub generation: Generation,
 }
 
 /// Why a read returned no rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// The region died.
+    /// The region was marked dead.
     #[error(transparent)]
     Gone(#[from] Gone),
     /// A dense shard has no such row.
@@ -45,24 +45,24 @@ pub enum ReadError {
         /// Rows of the shard.
         rows: u64,
     },
-    /// A buffer has another size than the keys need.
+    /// A buffer does not have the size that the keys need.
     #[error("{what} has {got} bytes, {expected} are needed")]
     Buffer {
         /// Which buffer.
         what: &'static str,
-        /// Its size.
+        /// The actual size in bytes.
         got: usize,
-        /// What it must be.
+        /// The required size in bytes.
         expected: usize,
     },
 }
 
-/// What a batch read came to.
+/// The number of keys with each outcome of a batch read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct BatchOutcome {
     /// Keys whose row was copied.
     pub found: usize,
-    /// Keys that have none.
+    /// Keys that have no row.
     pub missing: usize,
 }
 
@@ -96,7 +96,7 @@ impl MutableReader {
     /// A read-only descriptor of the region's file, for [`crate::attached`] in another process.
     ///
     /// # Errors
-    /// What the system says; `NotFound` for a shard that has no memory.
+    /// The operating system's error, or `NotFound` if the shard has no memory.
     pub fn share(&self) -> io::Result<OwnedFd> {
         match self.shared.rows.region() {
             Some(region) => region.share(),
@@ -104,12 +104,15 @@ impl MutableReader {
         }
     }
 
-    /// Reads the rows of `keys` (of a dense shard: local rows) into `out`, `row_bytes` each, in
-    /// the keys' order, and what became of each into `status`, one [`Status`] byte each. A missing
-    /// key's part of `out` keeps what it held. A batch is not one atomic read: each row is.
+    /// Reads the rows of `keys` into `out`, `row_bytes` each, in the order of the keys.
+    ///
+    /// The keys of a dense shard are local rows. `status` receives one [`Status`] byte per key. A
+    /// missing key leaves its part of `out` unchanged. Each row is read atomically, but the batch
+    /// as a whole is not.
     ///
     /// # Errors
-    /// [`ReadError`]; `out` and `status` then hold nothing that counts.
+    /// [`ReadError`] if the region is dead, a dense row is out of range, or a buffer has the wrong
+    /// size. The contents of `out` and `status` are then unspecified.
     pub fn read_batch<K: KeySource + ?Sized>(
         &self,
         keys: &K,
@@ -128,12 +131,12 @@ impl MutableReader {
     /// Reads one row into `out`; false when the key has none.
     ///
     /// # Errors
-    /// [`ReadError`]; `out` then holds nothing that counts.
+    /// As [`MutableReader::read_batch`].
     pub fn read_one(&self, key: u64, out: &mut [u8]) -> Result<bool, ReadError> {
         Ok(self.read_batch(&[key], out, &mut [0])?.found == 1)
     }
 
-    /// Where the key's row stands: a hint that may be stale at once.
+    /// The slot of the key's row. This is only a hint, which may be stale immediately.
     #[must_use]
     pub fn locate(&self, key: u64) -> Option<Slot> {
         let shared = &*self.shared;
@@ -205,8 +208,8 @@ impl MutableReader {
         })
     }
 
-    /// Three stages, each [`PREFETCH_ROWS`] keys apart: ask for the buckets, guess the slot and
-    /// ask for it, copy.
+    /// Reads through a pipeline of three stages, [`PREFETCH_ROWS`] keys apart: prefetch the
+    /// buckets, prefetch the likely slot, copy the row.
     fn read_hashed<K: KeySource + ?Sized>(
         &self,
         keys: &K,
@@ -298,7 +301,7 @@ pub(crate) const fn status_byte(found: bool) -> u8 {
     }
 }
 
-/// Sizes of a batch's buffers.
+/// Checks that `out` and `status` have the right sizes for a batch of `keys` keys.
 pub(crate) fn check_buffers(
     keys: usize,
     row_bytes: usize,

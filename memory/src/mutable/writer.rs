@@ -1,7 +1,7 @@
 //! Writing a mutable shard: the one writer, which also owns the private state.
 //!
-//! What it writes, it may read through slices: nobody else writes. Readers see each row change
-//! whole (I-5).
+//! The writer may read rows through slices, because nobody else writes them. Readers see each row
+//! change atomically (I-5).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -41,7 +41,7 @@ impl Drop for StateSlab {
 /// The one writer of a shard. Not cloned; moved to whichever thread runs the shard.
 #[derive(Debug)]
 pub struct MutableWriter {
-    /// The string ids of its rows, which whoever writes the rows keeps in step with them.
+    /// The string ids of the rows. The caller must update them together with the rows.
     pub ids: StringIds,
     pub(super) pool: Arc<Pool>,
     pub(super) shared: Arc<Shared>,
@@ -55,7 +55,7 @@ pub struct MutableWriter {
     pub(super) free: u64,
     pub(super) free_first: Option<u64>,
     pub(super) scratch: Vec<u8>,
-    /// Where the header page says that the index stands.
+    /// The index offset that was last written to the header page.
     pub(super) index_named: u64,
 }
 
@@ -122,13 +122,13 @@ impl MutableWriter {
         self.shared.rows.bytes() + state + self.index.bytes() + self.ids.bytes()
     }
 
-    /// The pool that it takes its memory from.
+    /// The pool that the shard takes its memory from.
     #[must_use]
     pub const fn pool(&self) -> &Arc<Pool> {
         &self.pool
     }
 
-    /// The region of rows and index, once it has memory; the state's is never handed out.
+    /// The region of rows and index, once it has memory. The state's region is never exposed.
     #[must_use]
     pub fn region(&self) -> Option<&Arc<Region>> {
         self.shared.rows.region()
@@ -140,7 +140,7 @@ impl MutableWriter {
         self.shared.header.get()
     }
 
-    /// Says in both headers what the regions may be used for. Readers of a dead one get `Gone`.
+    /// Sets the state in the headers of both regions. Readers of a dead region get `Gone`.
     pub fn set_state(&mut self, state: RegionState) {
         self.shared.update_header(|header| header.state = state);
         if let Some(slab) = &self.state {
@@ -148,13 +148,14 @@ impl MutableWriter {
         }
     }
 
-    /// Says in the header since which epoch this replica is primary; 0 when it is not.
+    /// Records in the header the epoch in which this replica became primary; 0 if it is not
+    /// primary.
     pub fn set_primary_since(&mut self, epoch: Epoch) {
         self.shared
             .update_header(|header| header.primary_since = epoch);
     }
 
-    /// Where the key's row stands.
+    /// The slot of the key's row.
     #[must_use]
     pub fn locate(&self, key: u64) -> Option<Slot> {
         match self.shared.kind {
@@ -172,9 +173,9 @@ impl MutableWriter {
         header.key() == key && header.flags() == LIVE
     }
 
-    /// [`MutableWriter::locate`] for a batch, with index and slot headers asked for ahead; `slots`
-    /// is cleared and gets one answer per key, in order. Whoever then goes through the rows calls
-    /// [`MutableWriter::prefetch`] some slots ahead.
+    /// [`MutableWriter::locate`] for a batch, with prefetching of buckets and slot headers. `slots`
+    /// is cleared and receives one result per key, in order. A caller that then visits the rows
+    /// should call [`MutableWriter::prefetch`] a few slots ahead.
     pub fn locate_batch(&self, keys: &[u64], slots: &mut Vec<Option<Slot>>) {
         use crate::limits::PREFETCH_ROWS as AHEAD;
         slots.clear();
@@ -200,7 +201,7 @@ impl MutableWriter {
         }
     }
 
-    /// Asks the processor for a slot's row and state.
+    /// Prefetches a slot's row and state.
     #[inline(always)]
     pub fn prefetch(&self, slot: Slot) {
         words::prefetch(self.shared.rows.address(slot.0), self.shared.slot_bytes());
@@ -237,14 +238,14 @@ impl MutableWriter {
     /// Copies a slot's row and state out.
     ///
     /// # Panics
-    /// If a buffer has another size.
+    /// If a buffer has the wrong size.
     pub fn read_into(&self, slot: Slot, row: &mut [u8], state: &mut [u8]) {
         row.copy_from_slice(self.row(slot));
         state.copy_from_slice(self.state(slot));
     }
 
-    /// Slots come from `locate` and `insert` of this writer; one of another shard must not become
-    /// a wild access.
+    /// Panics if the slot is out of bounds, so that a slot of another shard cannot cause an invalid
+    /// memory access.
     #[inline(always)]
     fn check(&self, slot: Slot) {
         assert!(slot.0 < self.slots, "a slot of another shard");
@@ -253,7 +254,7 @@ impl MutableWriter {
     /// Overwrites a slot's row and state; readers see the row before or after.
     ///
     /// # Panics
-    /// If the slot is no row's, or a buffer has another size.
+    /// If the slot holds no row, or a buffer has the wrong size.
     #[inline]
     pub fn write(&mut self, slot: Slot, row: &[u8], state: &[u8]) {
         self.check(slot);
@@ -265,7 +266,7 @@ impl MutableWriter {
     /// Changes a slot's row and state in place: `change` gets copies, which are then stored.
     ///
     /// # Panics
-    /// If the slot is no row's.
+    /// If the slot holds no row.
     #[inline]
     pub fn update(&mut self, slot: Slot, change: impl FnOnce(&mut [u8], &mut [u8])) {
         let mut row = std::mem::take(&mut self.scratch);
@@ -314,9 +315,8 @@ impl MutableWriter {
         );
     }
 
-    /// Sets a key's row and state, whether it has a row or not: setting the same again changes
-    /// nothing. `hint` is where the key's row stood when it was last located; any other slot costs
-    /// a lookup.
+    /// Inserts or overwrites a key's row and state. The call is idempotent. `hint` is the slot in
+    /// which the key was last located; a wrong or absent hint costs a lookup.
     ///
     /// # Errors
     /// As [`MutableWriter::insert`].
@@ -341,14 +341,15 @@ impl MutableWriter {
         self.insert(key, row, state)
     }
 
-    /// Gives a key its row and state, in a new slot or, if it has a row, in place of that. Uses
-    /// memory that [`MutableWriter::reserve`] took, or takes it.
+    /// Inserts a key's row and state into a new slot, or overwrites the existing row. Uses memory
+    /// that [`MutableWriter::reserve`] took, or else allocates it.
     ///
     /// # Errors
-    /// [`PoolError`], and nothing has changed; never after a `reserve` that covers it.
+    /// [`PoolError`] if the allocation fails; nothing has changed then. An insert that a `reserve`
+    /// covers never fails.
     ///
     /// # Panics
-    /// If the shard is dense and has no such row, or a buffer has another size.
+    /// If the shard is dense and has no such row, or a buffer has the wrong size.
     pub fn insert(&mut self, key: u64, row: &[u8], state: &[u8]) -> Result<Slot, PoolError> {
         if let Some(slot) = self.locate(key) {
             self.write(slot, row, state);
@@ -380,8 +381,8 @@ impl MutableWriter {
         Ok(Slot(slot))
     }
 
-    /// Takes a key's row away: its slot is rewritten as free and its bytes are zeroed before this
-    /// returns. False if it has none, as of every key of a dense shard.
+    /// Deletes a key's row. Its slot is marked free and zeroed before this returns. Returns false
+    /// if the key has no row, and always for a dense shard.
     pub fn delete(&mut self, key: u64) -> bool {
         if self.shared.kind != MutableKind::Hashed {
             return false;
@@ -412,8 +413,8 @@ impl MutableWriter {
         self.iter_from(0)
     }
 
-    /// The rows of slot number `slot` and after: a long scan goes on where it was, by
-    /// [`Rows::next_slot`], without keeping the writer.
+    /// The rows from slot number `slot` on. With [`Rows::next_slot`], a long scan can release the
+    /// writer and resume later.
     #[must_use]
     pub const fn iter_from(&self, slot: u64) -> Rows<'_> {
         Rows {
@@ -440,7 +441,7 @@ pub struct Rows<'a> {
 }
 
 impl Rows<'_> {
-    /// The number of the slot after the last row that was given.
+    /// The slot number at which the iteration continues.
     #[must_use]
     pub const fn next_slot(&self) -> u64 {
         self.next

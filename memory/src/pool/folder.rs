@@ -1,9 +1,9 @@
-//! The folder of a pool whose memory is files: one file a region, so that sealed rows are there
-//! still when the node's process is not.
+//! The folder of a `file:` pool. Each region is one file, so that sealed rows outlive the node's
+//! process.
 //!
-//! A region's file is laid out as its memfd would be, header page first. It keeps the name of its
-//! first life; the header says who it is. Whatever is no sealed region, and complete, is removed
-//! when the folder is opened. No other file than regions is touched.
+//! A region's file has the same layout as a memfd region, with the header page first. The file
+//! keeps its original name when it is adopted, so only the header identifies it. Opening the folder
+//! removes every region that is not sealed and complete. Other files are left alone.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
@@ -19,7 +19,7 @@ use crate::layout::plan;
 use crate::limits::HEADER_PAGE_BYTES;
 use crate::pool::PoolError;
 
-/// What names of regions end in.
+/// The suffix of the regions' file names.
 const SUFFIX: &str = ".mneme-region";
 
 /// `f_type` of file systems whose files are memory.
@@ -43,7 +43,7 @@ pub(crate) struct Folder {
 pub(crate) struct Named {
     folder: Arc<Path>,
     path: PathBuf,
-    /// Whether the folder's files are memory, with nothing behind it.
+    /// Whether the folder is on tmpfs rather than on a disk.
     pub(crate) in_memory: bool,
 }
 
@@ -57,10 +57,10 @@ pub(crate) struct Kept {
     pub(crate) length: u64,
 }
 
-/// A region that an earlier process left and nobody can use.
+/// A region of an earlier process that is damaged and cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damaged {
-    /// Its file, which is removed, or its device.
+    /// The region's file, which has been removed, or its device.
     pub path: PathBuf,
     /// What is wrong with it.
     pub why: String,
@@ -70,7 +70,7 @@ impl Folder {
     /// Opens and locks a folder, making it where it is not there.
     ///
     /// # Errors
-    /// Why it cannot be a pool of `limit_bytes`, with the remedy.
+    /// A message, with a remedy, that says why the folder cannot be a pool of `limit_bytes`.
     pub(crate) fn open(root: &Path, limit_bytes: u64) -> Result<Self, String> {
         let refused = |e: io::Error| format!("cannot use {}: {e}", root.display());
         DirBuilder::new()
@@ -103,7 +103,7 @@ impl Folder {
         Ok(folder)
     }
 
-    /// Whether its files are memory, with nothing behind it.
+    /// Whether the folder is on tmpfs rather than on a disk.
     pub(crate) const fn in_memory(&self) -> bool {
         self.in_memory
     }
@@ -128,7 +128,7 @@ impl Folder {
         }
     }
 
-    /// Sorts what an earlier process left: sealed regions are kept, all others removed.
+    /// Scans the regions that an earlier process left: keeps sealed ones and removes all others.
     fn look_through(&mut self) -> io::Result<()> {
         for entry in fs::read_dir(&self.root)? {
             let path = entry?.path();
@@ -157,7 +157,7 @@ impl Folder {
         Ok(())
     }
 
-    /// The pool's limit must be there to be taken, kept regions included.
+    /// Checks that the file system can hold the pool's limit, which includes the kept regions.
     fn check_room(&self, limit: u64) -> Result<(), String> {
         let system = room(&self.lock).map_err(|e| e.to_string())?;
         let total = system.f_blocks * system.f_frsize;
@@ -186,7 +186,7 @@ impl Folder {
         lock(&self.kept).iter().map(Kept::bytes).sum()
     }
 
-    /// Takes the first kept region that `wanted` wants.
+    /// Takes the first kept region whose header satisfies `wanted`.
     pub(crate) fn claim(&self, wanted: impl Fn(&RegionHeader) -> bool) -> Option<Kept> {
         let mut kept = lock(&self.kept);
         let at = kept.iter().position(|kept| wanted(&kept.header))?;
@@ -203,12 +203,12 @@ impl Folder {
         kept.into_iter().map(discard).sum()
     }
 
-    /// What was damaged when the folder was opened.
+    /// The damaged regions that were found when the folder was opened.
     pub(crate) fn damaged(&self) -> &[Damaged] {
         &self.damaged
     }
 
-    /// Another cluster than `cluster` that kept regions belong to.
+    /// Returns a cluster other than `cluster` that owns a kept region, if there is one.
     pub(crate) fn other(&self, cluster: ClusterId) -> Option<ClusterId> {
         let kept = lock(&self.kept);
         let mut clusters = kept.iter().map(|kept| kept.header.cluster);
@@ -235,7 +235,7 @@ fn room(file: &File) -> io::Result<StatVfs> {
     Ok(fstatvfs(file)?)
 }
 
-/// Regions are given back by punching holes: a file system must know how, and how to reserve.
+/// Checks that the file system can preallocate, and can punch the holes that free a region.
 fn check_holes(file: &File) -> io::Result<()> {
     let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     for flags in [FallocateFlags::KEEP_SIZE, punch] {
@@ -274,20 +274,20 @@ const fn kept_bytes(header: &RegionHeader) -> u64 {
 }
 
 impl Kept {
-    /// Bytes that it takes.
+    /// The size of the region in bytes.
     pub(crate) const fn bytes(&self) -> u64 {
         kept_bytes(&self.header)
     }
 }
 
 impl Named {
-    /// Takes the file's name away. A failure leaves a file that the next process removes.
+    /// Unlinks the file. If that fails, the next process removes it.
     pub(crate) fn remove(&self) {
         let _ = fs::remove_file(&self.path);
     }
 
-    /// Removes a region that nobody has mapped for writing: its header first, so that a reader who
-    /// still has it mapped finds it dead before its rows are gone (I-6).
+    /// Removes a region that nobody has mapped for writing. The header is zeroed first, so that a
+    /// reader that still maps the region sees it as dead before its rows disappear (I-6).
     fn discard(&self, file: &File) {
         let _ = file.write_all_at(&[0; HEADER_PAGE_BYTES as usize], 0);
         self.remove();
@@ -295,7 +295,7 @@ impl Named {
         if let Ok(metadata) = file.metadata()
             && metadata.len() > 0
         {
-            // Closing gives the rest back, unless a reader keeps it.
+            // If this fails, closing the file frees the space, unless a reader keeps it open.
             let _ = rustix::fs::fallocate(file, flags, 0, metadata.len());
         }
     }

@@ -1,17 +1,17 @@
 //! Huge pages for memory that grew page by page.
 //!
-//! A reader of random rows misses the TLB once where it would miss it, and the page tables below,
-//! twice. But to gather small pages into a huge one takes the system milliseconds, too long for a
-//! push; so a store that grows takes small pages as it needs them, and its owner has those that are
-//! full gathered in idle moments, beside readers and pushes. Whoever touches an extent while it is
-//! moved waits for the copy of 2 MiB.
+//! Random reads of rows miss the TLB, and with huge pages each miss is cheaper. But the kernel
+//! needs milliseconds to collapse small pages into a huge one, which is too long for a push. So a
+//! growing store takes small pages as it needs them, and its owner collapses full extents when it
+//! is idle, concurrently with readers and pushes. A thread that accesses an extent while it is
+//! being collapsed waits for the copy of 2 MiB.
 
 use std::sync::Arc;
 
 use crate::limits::EXTENT_BYTES;
 use crate::pool::span::Span;
 
-/// Full extents that stand in small pages.
+/// Fully populated extents that still use small pages.
 #[derive(Debug)]
 pub struct SmallPages {
     span: Arc<Span>,
@@ -20,30 +20,31 @@ pub struct SmallPages {
 }
 
 impl SmallPages {
-    /// Bytes of them.
+    /// The size of the extents in bytes.
     #[must_use]
     pub const fn bytes(&self) -> u64 {
         self.to - self.from
     }
 
-    /// Has the system make huge pages of them, unless their store is gone. Takes milliseconds; no
-    /// lock of the store is held meanwhile. Where the system refuses, they stay as they are.
+    /// Asks the kernel to collapse the extents into huge pages, unless their store was dropped.
+    /// This takes milliseconds and holds no lock of the store. If the kernel refuses, nothing
+    /// changes.
     pub fn gather(self) {
         self.span.gather(self.from, self.to);
     }
 }
 
-/// How far the extents of a span were given out to be gathered.
+/// The offset in a span up to which extents were handed out to be collapsed into huge pages.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Gathered(u64);
 
 impl Gathered {
-    /// All of the span up to `bytes` is as huge as it gets.
+    /// Records that the first `bytes` bytes of the span need no collapsing.
     pub(crate) const fn up_to(bytes: u64) -> Self {
         Self(bytes)
     }
 
-    /// The next extents of those that are populated, `most` bytes at most.
+    /// Returns up to `most` bytes of the next extents within the span's first `populated` bytes.
     pub(crate) fn next(
         &mut self,
         span: &Arc<Span>,

@@ -30,43 +30,43 @@ pub struct Pool {
     limit_bytes: u64,
     can_be_pinned: bool,
     used_bytes: AtomicU64,
-    /// Its regions, for `resident`; dead ones are dropped when the next comes.
+    /// The pool's regions, for `usage`. Dead entries are removed when a region is registered.
     regions: Mutex<Vec<Weak<Region>>>,
-    /// Where its regions are files.
+    /// The folder of a `file:` pool.
     folder: Option<Folder>,
-    /// Where its regions are extents, and the same once it is claimed.
+    /// The device of a `dax:` pool, and its claimed form once `claim` has succeeded.
     device: Option<(Device, OnceLock<Arc<OwnedDevice>>)>,
     /// Whether sealed regions stay in the folder or on the device when they are dropped.
     left: AtomicBool,
     damaged_regions: AtomicU32,
 }
 
-/// A pool in figures. All in bytes.
+/// The memory usage of a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PoolUsage {
-    /// What its regions may take together.
+    /// The most that all regions together may take.
     pub limit_bytes: u64,
-    /// What its regions have taken.
+    /// The bytes that the regions have taken.
     pub used_bytes: u64,
-    /// What the system says that their files hold: `used_bytes`, less what slabs that grow have
-    /// taken and not needed yet, two MiB each at most.
+    /// The resident size that the system reports. It is `used_bytes` less the memory that growing
+    /// slabs have taken but not populated yet, at most 2 MiB each.
     pub resident_bytes: u64,
     /// Regions of an earlier process that were damaged, and are not served.
     pub damaged_regions: u32,
 }
 
 impl PoolUsage {
-    /// What can still be taken.
+    /// The bytes that can still be taken.
     #[must_use]
     pub const fn free_bytes(&self) -> u64 {
         self.limit_bytes.saturating_sub(self.used_bytes)
     }
 }
 
-/// Why memory was not given.
+/// Why a pool could not be opened or could not provide memory.
 #[derive(Debug, thiserror::Error)]
 pub enum PoolError {
-    /// The limit would be passed. Nothing has changed.
+    /// The allocation would exceed the pool's limit. Nothing has changed.
     #[error(
         "pool is full: {asked} more bytes asked, {used} of {limit} in use; \
          raise the pool's size or free rows"
@@ -102,22 +102,22 @@ pub enum PoolError {
         /// What is missing, and the remedy.
         why: String,
     },
-    /// A slab or index would pass what its layout can address.
+    /// A slab or an index would exceed what its layout can address.
     #[error("{what} of {asked} is over the limit of {limit}")]
     TooLarge {
-        /// What was asked for.
+        /// The quantity that is limited.
         what: &'static str,
-        /// How much.
+        /// The requested amount.
         asked: u64,
-        /// The most there can be.
+        /// The largest possible amount.
         limit: u64,
     },
-    /// The system refused.
+    /// A system call failed.
     #[error("{call}: {source}")]
     System {
-        /// The call, and on what.
+        /// The call and its object.
         call: String,
-        /// Its error.
+        /// The operating system's error.
         source: io::Error,
     },
 }
@@ -153,7 +153,8 @@ impl Pool {
         if device.is_none() && folder.as_ref().is_none_or(Folder::in_memory) {
             check_machine(&spec).map_err(unfit)?;
         }
-        // A node with processors has other zones to move them to.
+        // Pinning moves pages out of a movable zone. A node with processors has other zones for
+        // them.
         let node = spec.numa.and_then(|node| Sysfs::default().numa_node(node));
         let would_move = node.is_some_and(|node| !node.has_cpus && node.movable_percent > Some(0));
         Ok(Arc::new(Self {
@@ -179,7 +180,7 @@ impl Pool {
         &self.spec
     }
 
-    /// The pool in figures; asks the system for the resident bytes.
+    /// Returns the pool's memory usage. It asks the system for the resident bytes.
     #[must_use]
     pub fn usage(&self) -> PoolUsage {
         let regions = self.regions.lock().unwrap_or_else(PoisonError::into_inner);
@@ -215,8 +216,8 @@ impl Pool {
         self.spec.numa.or_else(|| self.device.as_ref()?.0.numa())
     }
 
-    /// Whether its pages may be pinned for long, as RDMA does. Those of a file on a disk must not
-    /// be, and those of a movable zone would leave their NUMA node for good.
+    /// Whether the pool's pages may be pinned long-term, as RDMA does. Pages of a file on a disk
+    /// must not be, and pages of a movable zone would leave their NUMA node permanently.
     #[must_use]
     pub const fn can_be_pinned(&self) -> bool {
         self.can_be_pinned
@@ -228,8 +229,8 @@ impl Pool {
         self.used_bytes.load(Ordering::Relaxed)
     }
 
-    /// Bytes that a range of `bytes` occupies in this pool: whole pieces below one extent, whole
-    /// extents above, on huge pages and on a device.
+    /// Rounds `bytes` up to the size that this pool allocates: a multiple of 64 KiB up to one
+    /// extent (2 MiB), and whole extents above. Huge pages and devices always use whole extents.
     #[must_use]
     pub const fn rounded(&self, bytes: u64) -> u64 {
         let step = if self.page_bytes() == EXTENT_BYTES || bytes > EXTENT_BYTES {
@@ -268,8 +269,8 @@ impl Pool {
         device.damaged.iter().map(damaged).collect()
     }
 
-    /// How many regions of an earlier process were damaged, those included that were found so when
-    /// they were verified.
+    /// The number of damaged regions of an earlier process, including those that failed a later
+    /// verification.
     #[must_use]
     pub fn damaged_regions(&self) -> u32 {
         self.damaged_regions.load(Ordering::Relaxed)
@@ -279,10 +280,10 @@ impl Pool {
         self.damaged_regions.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Refuses a folder whose sealed rows are another cluster's: they would be removed.
+    /// Checks that the folder holds no sealed rows of another cluster, which would be removed.
     ///
     /// # Errors
-    /// [`PoolError::Unfit`].
+    /// [`PoolError::Unfit`] if it holds such rows.
     pub fn check_cluster(&self, cluster: ClusterId) -> Result<(), PoolError> {
         let other = self
             .folder
@@ -300,15 +301,15 @@ impl Pool {
         })
     }
 
-    /// Removes what an earlier process left and nobody took over ([`crate::SealedShard::adopt`]),
-    /// and gives its bytes back.
+    /// Removes the regions of an earlier process that [`crate::SealedShard::adopt`] has not taken
+    /// over, and returns their bytes to the pool.
     pub fn discard_kept(&self) {
         let bytes = self.folder().map_or(0, Folder::discard_kept)
             + self.device().map_or(0, |device| device.discard_kept());
         self.used_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// The account of a region that an earlier process left: its bytes are counted already.
+    /// Makes the `Taken` for an adopted region, whose bytes are already counted as used.
     pub(crate) fn counted(self: &Arc<Self>, bytes: u64) -> Taken {
         Taken {
             pool: Arc::clone(self),
@@ -352,11 +353,11 @@ impl Pool {
 
 /// Pools on a device.
 impl Pool {
-    /// Makes the device `owner`'s, before its first region. An empty one is formatted; on the
-    /// owner's own, sealed regions are kept and all others freed.
+    /// Claims the device for `owner`. Call this before creating a region. An empty device is
+    /// formatted. If `owner` owns it already, sealed regions are kept and all others are freed.
     ///
     /// # Errors
-    /// [`PoolError::Unfit`]: it holds something else, and was not written.
+    /// [`PoolError::Unfit`] if the device holds other data. Nothing was written then.
     pub fn claim(&self, owner: &Owner) -> Result<(), PoolError> {
         if let Some((device, owned)) = &self.device
             && owned.get().is_none()
@@ -373,7 +374,7 @@ impl Pool {
     /// Checks that no other host has claimed the device since.
     ///
     /// # Errors
-    /// [`PoolError::Unfit`]: its rows are gone, and the node must stop.
+    /// [`PoolError::Unfit`] if one has. The pool's rows are lost, and the node must stop.
     pub fn check_claim(&self) -> Result<(), PoolError> {
         match self.device() {
             Some(device) if device.is_taken() => Err(self.refusal(DeviceError::Taken)),
@@ -381,7 +382,7 @@ impl Pool {
         }
     }
 
-    /// What is written in its device.
+    /// The pool id in the device's superblock; `None` without a claimed device.
     #[must_use]
     pub fn id(&self) -> Option<PoolId> {
         self.device().map(|device| device.id)
@@ -434,10 +435,10 @@ pub(crate) struct Taken {
 }
 
 impl Taken {
-    /// Moves `bytes` of it into an account of their own.
+    /// Splits `bytes` off into a separate `Taken`.
     ///
     /// # Panics
-    /// If it holds less: callers split what they took as a sum.
+    /// If `bytes` is more than `self` holds.
     pub(crate) fn split(&mut self, bytes: u64) -> Self {
         assert!(bytes <= self.bytes, "splitting more than was taken");
         self.bytes -= bytes;
@@ -447,7 +448,7 @@ impl Taken {
         }
     }
 
-    /// Adds another account of the same pool to this one.
+    /// Merges another `Taken` of the same pool into this one.
     pub(crate) fn join(&mut self, mut other: Self) {
         debug_assert!(Arc::ptr_eq(&self.pool, &other.pool));
         self.bytes += std::mem::take(&mut other.bytes);
@@ -466,7 +467,7 @@ impl Drop for Taken {
     }
 }
 
-/// Bytes of memory of the machine, if it says.
+/// The machine's total memory in bytes, if `/proc/meminfo` reports it.
 #[must_use]
 pub fn machine_bytes() -> Option<u64> {
     let info = std::fs::read_to_string("/proc/meminfo").ok()?;

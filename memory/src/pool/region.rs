@@ -1,17 +1,16 @@
 //! Regions: one contiguous range of a node's memory each, taken from a pool in pieces.
 //!
 //! A region that may be shared with other processes is one file: a memfd, or a named file in a
-//! pool's folder. One that never is (optimizer state) is anonymous memory, which can have huge
-//! pages where shared memory is refused them; in a folder's pool it is a file as well, since the
-//! pool may be larger than the machine's memory. All are addressed alike, by offsets into the
-//! region.
+//! pool's folder. A private region (optimizer state) is anonymous memory, which can get huge pages
+//! on systems that deny them to shared memory. In a `file:` pool it is a file as well, because the
+//! pool may be larger than the machine's memory. All regions are addressed by offsets.
 //!
-//! The file is sparse and only ever grows: a part that was given back is a hole, and its offset
-//! never serves anything else, so a reader with a stale mapping reads zeros and never somebody
-//! else's rows (I-6). Nothing all zeros is valid anywhere in a region.
+//! The file is sparse and only grows. A freed part becomes a hole and its offsets are never reused,
+//! so a reader with a stale mapping reads zeros, never another shard's rows (I-6). No structure in
+//! a region is valid if it is all zeros.
 //!
-//! On a device a region is an entry of its directory instead. Its extents serve other regions
-//! after it, so there the header page alone fences a stale mapping ([`crate::device`]).
+//! On a device, a region is an entry of the directory instead. Its extents are reused by other
+//! regions, so there only the header page fences a stale mapping ([`crate::device`]).
 
 use std::fs::File;
 use std::io;
@@ -36,16 +35,16 @@ pub struct Region {
     pool: Arc<Pool>,
     name: String,
     pub(crate) backing: Backing,
-    /// Whether what stands in its file is worth a later process's while.
+    /// Whether the region is durable and sealed, so that a later process can adopt it.
     kept: AtomicBool,
 }
 
-/// What a region's memory is.
+/// The backing store of a region.
 #[derive(Debug)]
 pub(crate) enum Backing {
     /// A file that can be shared.
     Shared(Store),
-    /// A file that never is.
+    /// A file that is never shared.
     Own(Store),
     /// Anonymous memory, with the bytes of it that are populated.
     Anonymous { populated: AtomicU64 },
@@ -57,7 +56,7 @@ pub(crate) enum Backing {
 #[derive(Debug)]
 pub(crate) struct Store {
     pub(crate) file: File,
-    /// Its length; it only grows.
+    /// The file's length, which only grows.
     bytes: Mutex<u64>,
     /// Its name in the pool's folder; a memfd has none.
     pub(crate) named: Option<Named>,
@@ -85,7 +84,8 @@ impl Region {
     /// Makes an empty region. `name` is seen in `/proc/PID/maps`, or in the pool's folder.
     ///
     /// # Errors
-    /// [`PoolError::System`].
+    /// [`PoolError::System`] if the file cannot be created. On a device, another [`PoolError`] if
+    /// it is not claimed or has no free entry.
     pub fn create(pool: &Arc<Pool>, name: &str) -> Result<Arc<Self>, PoolError> {
         if pool.spec().device.is_some() {
             return Self::on_device(pool, name, pool.spec().is_shared());
@@ -104,7 +104,7 @@ impl Region {
     /// Makes an empty region that can never be shared.
     ///
     /// # Errors
-    /// [`PoolError::System`].
+    /// As [`Region::create`].
     pub fn create_private(pool: &Arc<Pool>, name: &str) -> Result<Arc<Self>, PoolError> {
         if pool.spec().device.is_some() {
             return Self::on_device(pool, name, false);
@@ -169,8 +169,8 @@ impl Region {
         region
     }
 
-    /// Makes what stands in the region durable, and leaves it to later processes from then on;
-    /// false if it cannot be, as in memory without a name.
+    /// Makes the region's contents durable and marks it to be kept for later processes. Returns
+    /// false if that is impossible, as for a memfd or anonymous memory.
     pub(crate) fn keep(&self) -> bool {
         let durable = match &self.backing {
             Backing::Shared(Store {
@@ -185,15 +185,15 @@ impl Region {
         durable
     }
 
-    /// Whether the region is left as it is when it is dropped: the process ends, its rows do not.
-    /// Or its device is another node's by now.
+    /// Whether dropping the region must leave it unchanged. That is the case if it is kept for a
+    /// later process, or if another node has claimed its device.
     pub(crate) fn stays(&self) -> bool {
         (self.kept.load(Ordering::Relaxed) && self.pool.is_left())
             || self.pool.check_claim().is_err()
     }
 
-    /// Says that a range will be populated, so that a device can give it one run. Its bytes were
-    /// counted before.
+    /// Announces that a range will be populated, so that a device can allocate it as one run. The
+    /// caller has already taken its bytes from the pool.
     pub(crate) fn reserve(&self, offset: u64, bytes: u64) -> Result<(), PoolError> {
         let reserved = self
             .backing
@@ -223,8 +223,8 @@ impl Region {
         Span::new(Arc::clone(self), map, offset, bytes)
     }
 
-    /// Whether clients may map it. The descriptor of a device opens all of it, so there it takes a
-    /// pool that is one trust domain (I-13).
+    /// Whether clients may map the region. A device's descriptor gives access to the whole device,
+    /// so there the pool must be configured as one trust domain (I-13).
     #[must_use]
     pub const fn is_shared(&self) -> bool {
         matches!(
@@ -233,7 +233,7 @@ impl Region {
         )
     }
 
-    /// Where it is, if it is on a device.
+    /// The region's pool id and entry number, if it is on a device.
     #[must_use]
     pub fn entry(&self) -> Option<PoolEntry> {
         self.backing.entry().map(Entry::place)
@@ -243,12 +243,12 @@ impl Region {
     /// it can neither map it writable nor reopen it for writing.
     ///
     /// # Errors
-    /// What the system says.
+    /// `PermissionDenied` if the region is private, or the operating system's error.
     pub fn share(&self) -> io::Result<OwnedFd> {
         let file = match &self.backing {
             Backing::Shared(Store { file, named, .. }) => {
                 if named.is_none() {
-                    // A named file is its owner's alone from the start, who must open it again.
+                    // Named files keep mode 0600, because their owner must open them again.
                     rustix::fs::fchmod(file, Mode::RUSR)?;
                 }
                 file
@@ -275,7 +275,7 @@ impl Region {
     /// Bytes that the system holds for the region.
     ///
     /// # Errors
-    /// What the system says.
+    /// If `fstat` of the region's file fails.
     pub fn resident_bytes(&self) -> io::Result<u64> {
         match &self.backing {
             Backing::Shared(store) | Backing::Own(store) => {
@@ -286,7 +286,7 @@ impl Region {
         }
     }
 
-    /// The pool that its memory is of.
+    /// The pool that the region belongs to.
     #[must_use]
     pub const fn pool(&self) -> &Arc<Pool> {
         &self.pool
@@ -304,8 +304,8 @@ fn memfd(pool: &Pool, name: &str) -> Result<File, PoolError> {
     }
     let fd = rustix::fs::memfd_create(name, flags)
         .map_err(|e| PoolError::system(format!("memfd_create {name}"), e))?;
-    // Nobody who gets a descriptor can take pages away under our mappings. Growing stays
-    // ours, and FUTURE_WRITE would forbid the hole that gives memory back.
+    // The seal stops holders of a descriptor from truncating the file under our mappings. There is
+    // no GROW seal because we grow the file, and FUTURE_WRITE would forbid punching holes.
     rustix::fs::fcntl_add_seals(&fd, SealFlags::SHRINK)
         .map_err(|e| PoolError::system(format!("sealing {name}"), e))?;
     Ok(File::from(fd))
@@ -320,12 +320,12 @@ impl Store {
         }
     }
 
-    /// Whether it takes memory, not room on a disk.
+    /// Whether the file takes memory rather than disk space.
     pub(crate) fn in_memory(&self) -> bool {
         self.named.as_ref().is_none_or(|named| named.in_memory)
     }
 
-    /// Makes the file reach to `end`.
+    /// Extends the file to at least `end` bytes.
     fn extend(&self, end: u64) -> io::Result<()> {
         let mut bytes = self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
         if end > *bytes {
@@ -355,14 +355,14 @@ impl Drop for Region {
         if let Some(named) = &store.named {
             named.remove();
         }
-        // Closing alone would leave the memory to whoever still holds a shared descriptor, though
-        // the pool no longer counts it.
+        // Punch a hole: after a plain close, holders of a shared descriptor would keep memory alive
+        // that the pool does not count.
         let bytes = *store
             .bytes
             .get_mut()
             .unwrap_or_else(PoisonError::into_inner);
         if bytes > 0 {
-            // A failure leaves what a plain close leaves: there is nobody to tell in a drop.
+            // A drop cannot report an error, and a failure is no worse than a plain close.
             let _ = store.punch(0, bytes);
         }
     }
@@ -398,8 +398,8 @@ mod tests {
         assert_eq!(pool.usage().used_bytes, 0);
     }
 
-    /// Whole extents become huge pages where the system allows it: what is counted and what stands
-    /// in them is the same either way, and a hole takes a part of one.
+    /// Whole extents become huge pages where the system allows it. Accounting and contents are the
+    /// same either way, and a hole can be punched into part of a huge page.
     #[test]
     fn extents_are_counted_alike_whatever_their_pages() {
         let pool = pool();
@@ -465,7 +465,7 @@ mod tests {
         );
     }
 
-    /// Optimizer state is never shared: there is nothing to share.
+    /// The region of optimizer state cannot be shared, but is counted like any other.
     #[test]
     fn private_region_has_no_descriptor_and_is_counted_alike() {
         let pool = pool();

@@ -1,4 +1,5 @@
-//! Mapped parts of regions: populated before anybody touches them, and given back.
+//! Mapped parts of regions. Their pages are populated before the first access, and freed
+//! explicitly.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -21,12 +22,12 @@ pub(crate) struct Span {
     map: Mapping,
     bytes: u64,
     offset: u64,
-    /// Whether its memory was given back for good; held while huge pages are made of it.
+    /// Whether the memory was freed permanently. The lock is held while huge pages are made.
     retired: Mutex<bool>,
 }
 
 impl Span {
-    /// `bytes` bytes of a region from `offset` on, that are mapped by `map`.
+    /// Wraps `map`, which maps `bytes` bytes of `region` from `offset` on.
     pub(crate) fn new(
         region: Arc<Region>,
         map: Mapping,
@@ -59,18 +60,18 @@ impl Span {
         self.bytes
     }
 
-    /// The page that its memory is made of, in bytes.
+    /// The page size of the span's memory, in bytes.
     pub(crate) fn page_bytes(&self) -> u64 {
         self.region.pool().page_bytes()
     }
 
-    /// Where in the region's file it starts.
+    /// The offset of the span in the region's file.
     pub(crate) const fn offset(&self) -> u64 {
         self.offset
     }
 
-    /// As [`Span::populate`], of huge pages where the system has them: for ranges that are not
-    /// waited for, since gathering them takes milliseconds.
+    /// Like [`Span::populate`], but with huge pages where the system has them. Use it only where no
+    /// request is waiting, because making huge pages takes milliseconds.
     pub(crate) fn populate_at_once(&self, from: u64, to: u64) -> Result<(), PoolError> {
         let extents = from.next_multiple_of(EXTENT_BYTES)..to - to % EXTENT_BYTES;
         if !extents.is_empty() && self.has_small_pages() {
@@ -106,15 +107,15 @@ impl Span {
         if let Backing::Anonymous { populated } = &self.region.backing {
             populated.fetch_add(to - from, Ordering::Relaxed);
         }
-        // What strayed goes with the region: the range may begin in a page that has rows.
+        // Misplaced pages are freed only with the region, because the first page may hold rows.
         self.check_placement(from, to)
     }
 
-    /// Makes sure that a file's range has room behind it, before a write finds none: that would end
-    /// the process.
+    /// Preallocates a range of a file on disk. Otherwise a store to the mapping would kill the
+    /// process if the disk is full.
     fn make_room(&self, store: &Store, from: u64, to: u64) -> Result<(), PoolError> {
         if store.in_memory() {
-            // Populating says what is missing.
+            // For a file in memory, populating reports any shortage.
             return Ok(());
         }
         let (offset, bytes) = (self.offset + from, to - from);
@@ -122,7 +123,7 @@ impl Span {
             .map_err(|e| self.unpopulated(from, to, e))
     }
 
-    /// The error of a range that could not be populated; what of it was is given back.
+    /// Frees the part of a range that was populated before a failure, and builds the error.
     fn unpopulated(&self, from: u64, to: u64, error: Errno) -> PoolError {
         let named = self.region.backing.store().and_then(|store| {
             // The region's own drop tries again.
@@ -130,7 +131,7 @@ impl Span {
             store.named.as_ref()
         });
         match named {
-            // A page that finds no room is a bad address to the call that asks for it.
+            // `madvise` reports a full file system as EFAULT.
             Some(named) if matches!(error, Errno::NOSPC | Errno::DQUOT | Errno::FAULT) => {
                 named.no_room(to - from)
             }
@@ -141,7 +142,7 @@ impl Span {
         }
     }
 
-    /// Gives the memory of `[from, to)` of the span back; the counting is the caller's.
+    /// Frees the memory of `[from, to)` of the span. The caller updates the pool's accounting.
     pub(crate) fn give_back(&self, from: u64, to: u64) -> io::Result<()> {
         if from == to {
             return Ok(());
@@ -153,13 +154,13 @@ impl Span {
             Backing::Shared(store) | Backing::Own(store) => {
                 store.punch(self.offset + from, to - from)
             }
-            // Segments of a slab share extents, and others may still hold its span: they are freed
-            // with the region (I-6).
+            // The segments of a slab share extents, and the span may have other holders. The
+            // extents are therefore freed with the region (I-6).
             Backing::Device { .. } => Ok(()),
             Backing::Anonymous { populated } => {
                 let address = self.base().wrapping_add(from as usize).cast();
-                // SAFETY: the range lies within this mapping; its owner calls this when it is
-                // done with what stands there, and zeros are as good to it.
+                // SAFETY: the range lies within this mapping. Its owner calls this only when it no
+                // longer needs the contents, which become zeros.
                 unsafe {
                     rustix::mm::madvise(address, (to - from) as usize, Advice::LinuxDontNeed)
                 }?;
@@ -169,16 +170,16 @@ impl Span {
         }
     }
 
-    /// Gives `[from, to)` back, for good: no huge page comes to stand there any more.
+    /// Frees `[from, to)` permanently, and stops `gather` from making huge pages in the span.
     pub(crate) fn retire(&self, from: u64, to: u64) {
         let mut retired = self.retired.lock().unwrap_or_else(PoisonError::into_inner);
         *retired = true;
-        // A failure can only make us use more than we count, and the region's own drop tries again.
+        // After a failure we use more memory than we count, until the region's drop tries again.
         let _ = self.give_back(from, to);
     }
 
-    /// Makes huge pages of `[from, to)`, whole extents that are populated, unless they were given
-    /// back meanwhile. Rows may stand there.
+    /// Collapses the populated extents `[from, to)` into huge pages, unless the span was retired.
+    /// The extents may hold rows.
     pub(crate) fn gather(&self, from: u64, to: u64) {
         let retired = self.retired.lock().unwrap_or_else(PoisonError::into_inner);
         if !*retired {
@@ -186,13 +187,13 @@ impl Span {
         }
     }
 
-    /// Whether pages can be gathered: not those of a file on a disk, nor those that are huge.
+    /// Whether the pages can be collapsed: they are small and do not belong to a file on a disk.
     pub(crate) fn has_small_pages(&self) -> bool {
         let store = self.region.backing.store();
         store.is_none_or(Store::in_memory) && self.page_bytes() < EXTENT_BYTES
     }
 
-    /// Has whole extents of anonymous memory made of huge pages when they are touched.
+    /// Asks the kernel to back whole extents of anonymous memory with huge pages on first access.
     fn advise_huge(&self, from: u64, to: u64) {
         let address = self.base().wrapping_add(from as usize).cast();
         // SAFETY: a range of a live mapping; the advice changes no byte. Systems that do not know
@@ -201,9 +202,9 @@ impl Span {
             unsafe { rustix::mm::madvise(address, (to - from) as usize, Advice::LinuxHugepage) };
     }
 
-    /// Makes whole extents of a file huge pages before anything stands in them. The system gives
-    /// files no huge pages by itself where it is not configured to; it gathers small ones on
-    /// request, if there is at least one. What it refuses is populated in small pages afterwards.
+    /// Backs whole extents of a file with huge pages before they hold data. Unless configured to,
+    /// the kernel gives files no huge pages, but on request it collapses an extent that has at
+    /// least one small page. Extents that it refuses are populated with small pages afterwards.
     fn populate_huge(&self, from: u64, to: u64) {
         for extent in (from..to).step_by(EXTENT_BYTES as usize) {
             let page = self.base().wrapping_add(extent as usize).cast();
@@ -254,7 +255,7 @@ impl Span {
     }
 }
 
-/// A part of a region that is populated from its start on, and counted.
+/// A part of a region that is counted against the pool and is populated from front to back.
 #[derive(Debug)]
 pub(crate) struct Piece {
     span: Arc<Span>,
@@ -286,7 +287,7 @@ impl Piece {
         Ok(piece)
     }
 
-    /// Populates up to `bytes` more; true when all of it is.
+    /// Populates up to `bytes` more bytes. Returns true when the whole piece is populated.
     pub(crate) fn populate_step(&mut self, bytes: u64) -> Result<bool, PoolError> {
         let to = self.populated.saturating_add(bytes).min(self.span.bytes());
         if to - self.populated < EXTENT_BYTES {
@@ -298,13 +299,14 @@ impl Piece {
         Ok(to == self.span.bytes())
     }
 
-    /// Gives the last `bytes` that are populated back, for good; false when those are all.
+    /// Permanently frees the last `bytes` populated bytes. Returns false without freeing if no more
+    /// than that is left.
     pub(crate) fn give_back_last(&mut self, bytes: u64) -> bool {
         if self.populated <= bytes {
             return false;
         }
         let left = self.populated - bytes;
-        // Given back before it is uncounted.
+        // Free the memory before the pool stops counting it.
         self.give_back_from(left);
         drop(self.taken.split(bytes));
         self.populated = left;
@@ -332,7 +334,7 @@ impl Piece {
 
 impl Drop for Piece {
     fn drop(&mut self) {
-        // Given back before it is uncounted.
+        // Free the memory before the pool stops counting it.
         self.give_back_from(0);
     }
 }

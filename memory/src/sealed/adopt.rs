@@ -1,9 +1,9 @@
 //! Sealed regions that outlive their process: leaving them in a pool's folder or on its device, and
 //! taking them over.
 //!
-//! Taking one over reads its header and maps it; rows and index are used in place. So it takes
-//! moments whatever the size, and [`SealedShard::verify`] must follow: until then the region is
-//! believed to hold what was sealed, as its process would have believed it.
+//! Adopting a region reads its header and maps it; the rows and the index are used in place. That
+//! is quick for any size, but [`SealedShard::verify`] must follow. Until then the contents are
+//! trusted, as the earlier process trusted them.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -21,9 +21,9 @@ use crate::pool::span::Piece;
 use crate::slab::Slab;
 
 impl Inner {
-    /// Makes the region durable, and returns the combined digest and the CRC of the index that tell
-    /// a later process what it holds: zeros where none will look for it, as for a shard without a
-    /// generation, which was made to try the pool.
+    /// Makes the region durable. Returns the combined digest and the CRC of the index, by which a
+    /// later process recognises it. Both are zero if the region will not be adopted, as for a shard
+    /// without a generation, which only probes the pool.
     pub(super) fn leave(&self) -> (u64, u32) {
         let wanted = self.header.get().generation != Generation(0);
         match self.slab.region() {
@@ -32,7 +32,7 @@ impl Inner {
         }
     }
 
-    /// Whether the region is left as it is when this is dropped.
+    /// Whether dropping the shard must leave its region unchanged.
     pub(super) fn stays(&self) -> bool {
         self.slab.region().is_some_and(|region| region.stays())
     }
@@ -46,9 +46,9 @@ impl Inner {
 }
 
 impl SealedShard {
-    /// Takes over the region with the contents of the file `path` ([`SealedShard::save`]) if an
-    /// earlier process left one in the pool, as a new region and generation. Of the rows
-    /// none is read: [`SealedShard::verify`] must follow.
+    /// Looks in the pool for a region of an earlier process with the same contents as the file
+    /// `path` ([`SealedShard::save`]), and adopts it with a new region id and generation. No row is
+    /// read, so [`SealedShard::verify`] must follow.
     ///
     /// # Errors
     /// [`SealedFileError`], if the file's head cannot be used or the region cannot be mapped.
@@ -93,15 +93,15 @@ impl SealedShard {
             ids,
             header: LiveHeader::new(header),
         };
-        // Whoever still has the region mapped as what it was finds another generation (I-6).
+        // Rewrite the header page, so that readers with an old mapping see a new generation (I-6).
         inner.update_header(|_| {});
         Ok(Some(Self {
             inner: Arc::new(inner),
         }))
     }
 
-    /// Computes the digests again, and that of an index that outlives its process, and says whether
-    /// they are what was sealed: a scrub.
+    /// Scrubs the shard: recomputes the digests of the rows, and the CRC of a persistent index, and
+    /// returns whether they match those from sealing.
     #[must_use]
     pub fn verify(&self) -> bool {
         let inner = &*self.inner;
@@ -111,8 +111,8 @@ impl SealedShard {
             && (header.digest == 0 || header.index_crc == inner.index_crc())
     }
 
-    /// Takes a shard that [`SealedShard::verify`] found damaged out of use: whoever reads it gets
-    /// [`crate::Gone`], and its pool counts it.
+    /// Takes a shard out of use after [`SealedShard::verify`] failed. Readers get [`crate::Gone`],
+    /// and the pool counts the region as damaged.
     pub fn condemn(&self) {
         self.set_state(RegionState::Dead);
         if let Some(region) = self.region() {

@@ -18,48 +18,48 @@ use crate::pool::span::Piece;
 use crate::pool::{Pool, PoolError};
 use crate::slab::Slab;
 
-/// Why rows were not taken, or a shard not sealed.
+/// Why rows were rejected, or a shard could not be sealed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
     /// Rows beyond the shard's end. None of them was written.
     #[error("rows {first}..{first}+{count} are out of range: the shard has rows 0..{rows}")]
     OutOfRange {
-        /// Index of the first.
+        /// The index of the first row given.
         first: u64,
-        /// How many.
+        /// The number of rows given.
         count: u64,
         /// Rows of the shard.
         rows: u64,
     },
-    /// Keys for a dense shard, none for a hashed one, or bytes that are no whole rows. None of
-    /// the rows was written.
+    /// The number of keys is wrong (a dense shard takes none, a hashed one takes one per row), or
+    /// the bytes are not whole rows. No row was written.
     #[error("{what}: {got} came, {expected} are needed")]
     Shape {
-        /// What does not fit.
+        /// The quantity that is wrong.
         what: &'static str,
-        /// How much came.
+        /// The amount given.
         got: usize,
-        /// How much is needed.
+        /// The amount required.
         expected: usize,
     },
     /// Rows are missing.
     #[error("{missing} of {rows} rows were not loaded, the first of them is row {first}")]
     Incomplete {
-        /// How many.
+        /// The number of missing rows.
         missing: u64,
         /// Rows of the shard.
         rows: u64,
-        /// The lowest.
+        /// The index of the first missing row.
         first: u64,
     },
-    /// A key came twice.
+    /// A key was loaded twice.
     #[error("key {key} was loaded twice: as rows {first} and {second} of the shard's load")]
     DuplicateKey {
         /// The key.
         key: u64,
-        /// Where it stands first.
+        /// The index of the first row with the key.
         first: u64,
-        /// Where it stands again.
+        /// The index of the second row with the key.
         second: u64,
     },
 }
@@ -69,7 +69,7 @@ pub enum SealError {
 pub struct SealedBuilder {
     inner: Inner,
     seed: u64,
-    /// Memory of the index, populated; taken at first so that sealing cannot find the pool full.
+    /// The index's memory. It is allocated up front, so that sealing cannot find the pool full.
     index: Option<Piece>,
     /// One bit per row that was written.
     written: Vec<u64>,
@@ -80,10 +80,10 @@ impl SealedBuilder {
     /// Takes all memory of the shard, index included (I-12).
     ///
     /// # Errors
-    /// [`PoolError`]; nothing is taken then.
+    /// [`PoolError`] if the shard is too large or cannot be allocated. No memory is kept.
     ///
     /// # Panics
-    /// If the spec has rows of no bytes: schemas are validated before.
+    /// If `spec.row_bytes` is 0, which schema validation rules out.
     pub fn new(pool: &Arc<Pool>, spec: &SealedSpec) -> Result<Self, PoolError> {
         assert!(spec.row_bytes > 0, "a row has at least one byte");
         if spec.rows > SLOTS_MAX {
@@ -154,9 +154,9 @@ impl SealedBuilder {
         self.inner.slab.bytes() + self.inner.index_bytes
     }
 
-    /// Writes rows `first..` of the load, in any order; the same index again overwrites. `rows` is
-    /// whole rows of `row_bytes`;
-    /// `keys` has one key per row of a hashed shard, none of a dense one.
+    /// Writes consecutive rows from index `first` on. Calls may come in any order, and a repeated
+    /// index is overwritten. `rows` holds whole rows of `row_bytes`. `keys` has one key per row for
+    /// a hashed shard, and is empty for a dense one.
     ///
     /// # Errors
     /// [`SealError::OutOfRange`] or [`SealError::Shape`], and nothing was written.
@@ -209,7 +209,7 @@ impl SealedBuilder {
         Ok(())
     }
 
-    /// The string ids of its rows, to be filled with them.
+    /// The string ids of the rows. The caller adds them together with the rows.
     pub const fn ids_mut(&mut self) -> &mut StringIds {
         &mut self.inner.ids
     }
@@ -223,7 +223,7 @@ impl SealedBuilder {
         }
     }
 
-    /// The whole slab, for a file that holds one; the caller fills all of it.
+    /// The whole slab, for loading from a sealed file. The caller must fill all of it.
     pub(super) fn content_mut(&mut self) -> &mut [u8] {
         self.mark_written(0, self.inner.rows);
         self.inner.content_mut()
@@ -253,8 +253,8 @@ impl SealedBuilder {
     /// then on it never changes (I-8).
     ///
     /// # Errors
-    /// [`SealError::Incomplete`] or [`SealError::DuplicateKey`]; the shard's memory is given back
-    /// ([`SealedBuilder::check_complete`] asks without that).
+    /// [`SealError::Incomplete`] or [`SealError::DuplicateKey`]. The shard's memory is then freed;
+    /// [`SealedBuilder::check_complete`] checks for missing rows without consuming the builder.
     pub fn finish(mut self) -> Result<SealedShard, SealError> {
         self.check_complete()?;
         if let Some(piece) = self.index.take() {
@@ -308,18 +308,18 @@ fn header_of(spec: &SealedSpec, stride: u64, slab: &Slab, index: Option<&Piece>)
     }
 }
 
-/// Enters every key of a loaded shard into `table`. None is left for a spill map: another process
-/// that has the region mapped, or this one after a restart, sees the region only. Nobody reads yet,
-/// so keys may be moved to their other bucket to make room.
+/// Enters every key of a loaded shard into `table`. There is no spill map, because another process,
+/// or this one after a restart, sees only the region. The shard has no readers yet, so keys can be
+/// displaced to their other bucket to make space.
 fn build_index(inner: &Inner, mut table: Table) -> Result<Table, SealError> {
     while !enter_all(inner, &table)? {
-        // Next to impossible at this load: another hash, then.
+        // Very unlikely at this load. Retry with another hash seed.
         table.reseed(mix64(table.seed() + 1));
     }
     Ok(table)
 }
 
-/// False if a key found no room.
+/// Enters all keys into `table`. Returns false if a key did not fit.
 fn enter_all(inner: &Inner, table: &Table) -> Result<bool, SealError> {
     for slot in 0..inner.rows {
         let ahead = slot + PREFETCH_ROWS as u64;
@@ -342,7 +342,7 @@ fn enter_all(inner: &Inner, table: &Table) -> Result<bool, SealError> {
     Ok(true)
 }
 
-/// Enters a slot, and whichever it drives out into its other bucket, and so on.
+/// Enters a slot by cuckoo insertion: an evicted slot is entered again, and may evict another.
 fn enter(inner: &Inner, table: &Table, mut slot: u64) -> bool {
     for turn in 0..DISPLACEMENTS_MAX {
         let place = table.place(inner.key(slot));

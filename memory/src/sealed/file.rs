@@ -10,12 +10,12 @@
 //!
 //! The head: magic `mnemesea` u64, version u32, CRC32C u32 over head (this field zero) and chunk
 //! digests, rows u64, row bytes u32, keyed u32, content bytes u64, combined digest u64, chunks u64,
-//! bytes of string ids u64. All little-endian. It may grow as the header page does: by fields
-//! in which 0 means nothing, or by a new version beside a reader for this one.
+//! bytes of string ids u64. All little-endian. Like the header page, it may be extended by fields
+//! in which 0 means absent, or by a new version if a reader for this one stays.
 //!
-//! A file is written under a temporary name, fsynced, renamed, and its directory
-//! fsynced, so that the name never shows a partial one. Loading believes nothing: length and
-//! digests are checked, and what does not fit is refused by file and chunk.
+//! A file is written under a temporary name, fsynced and renamed, and then its directory is
+//! fsynced, so that the final name never refers to a partial file. Loading checks the length and
+//! the digests, and its errors name the file and the chunk.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -59,12 +59,12 @@ struct Head {
 /// Why a sealed shard was not saved or loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum SealedFileError {
-    /// The system refused.
+    /// A system call failed.
     #[error("{call} {}: {source}", path.display())]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         call: &'static str,
-        /// To which file.
+        /// The file or directory concerned.
         path: PathBuf,
         /// The system's error.
         source: io::Error,
@@ -85,9 +85,9 @@ pub enum SealedFileError {
     Version {
         /// The file.
         path: PathBuf,
-        /// Its format.
+        /// The file's format version.
         found: u32,
-        /// Ours.
+        /// The newest version that this build reads.
         known: u32,
     },
     /// The head is damaged or contradicts itself.
@@ -98,7 +98,7 @@ pub enum SealedFileError {
         /// What is wrong.
         why: String,
     },
-    /// Bytes of the content are missing or follow its end.
+    /// The file is shorter or longer than its head says.
     #[error(
         "{}: has {found} bytes, {expected} are needed; chunk {chunk} is the first affected",
         path.display()
@@ -106,9 +106,9 @@ pub enum SealedFileError {
     Length {
         /// The file.
         path: PathBuf,
-        /// Its length.
+        /// The file's length in bytes.
         found: u64,
-        /// What its head says.
+        /// The length that the head implies.
         expected: u64,
         /// The first 64 MiB chunk that is not whole.
         chunk: u64,
@@ -123,9 +123,9 @@ pub enum SealedFileError {
         path: PathBuf,
         /// Which 64 MiB chunk, from 0.
         chunk: u64,
-        /// What was sealed.
+        /// The CRC recorded at sealing.
         expected: u32,
-        /// What its bytes give.
+        /// The CRC of the chunk's bytes.
         computed: u32,
     },
     /// The file is another shard's.
@@ -133,9 +133,9 @@ pub enum SealedFileError {
     OtherShard {
         /// The file.
         path: PathBuf,
-        /// Its shard.
+        /// The shard in the file.
         found: ShardId,
-        /// Its cluster.
+        /// The cluster in the file.
         cluster: ClusterId,
         /// The shard asked for.
         expected: ShardId,
@@ -143,26 +143,27 @@ pub enum SealedFileError {
     /// The pool has no room.
     #[error(transparent)]
     Pool(#[from] PoolError),
-    /// The contents are no sealed shard's.
+    /// The file's rows cannot be sealed.
     #[error("{}: {source}", path.display())]
     Seal {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The reason.
         source: SealError,
     },
 }
 
-/// Who a loaded shard will be: a region and generation of its own, since neither is reused (I-6).
+/// The identity of a shard that is loaded from a file. It gets a new region id and generation,
+/// because neither is ever reused (I-6).
 #[derive(Debug, Clone, Copy)]
 pub struct LoadAs {
-    /// The cluster that the file must be of.
+    /// The cluster that the file must belong to.
     pub cluster: ClusterId,
-    /// The shard that the file must be of.
+    /// The shard that the file must hold.
     pub shard: ShardId,
     /// The new region.
     pub region: RegionId,
-    /// Its generation.
+    /// The new region's generation.
     pub generation: Generation,
     /// Seed of the new index.
     pub seed: u64,
@@ -193,7 +194,7 @@ impl SealedShard {
     /// Writes the shard, header first, to `out`.
     ///
     /// # Errors
-    /// What `out` says.
+    /// If a write to `out` fails.
     pub fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
         let inner = &*self.inner;
         let digests: Vec<U32> = inner
@@ -229,8 +230,9 @@ impl SealedShard {
         out.write_all(&ids)
     }
 
-    /// Saves the shard as `path`: a temporary name beside it, fsync, rename, fsync of the
-    /// directory. The file is durable when this returns; a failure leaves what stood there.
+    /// Saves the shard as `path`: writes a temporary file beside it, fsyncs and renames that, and
+    /// fsyncs the directory. The file is durable when this returns. A failure before the rename
+    /// leaves an existing file unchanged.
     ///
     /// # Errors
     /// [`SealedFileError::Io`].
@@ -240,7 +242,7 @@ impl SealedShard {
         let partial = PathBuf::from(partial);
         let result = self.save_through(&partial, path);
         if result.is_err() {
-            // Already failing: what cannot be removed is overwritten by the next save.
+            // Ignore a second error: the next save overwrites a leftover file.
             let _ = fs::remove_file(&partial);
         }
         result
@@ -263,7 +265,7 @@ impl SealedShard {
             .map_err(io_at("fsync of", directory))
     }
 
-    /// The rows of a file that [`SealedShard::save`] wrote.
+    /// The number of rows in a file that [`SealedShard::save`] wrote.
     ///
     /// # Errors
     /// [`SealedFileError`], if its head cannot be used.
@@ -314,7 +316,7 @@ impl SealedShard {
     }
 }
 
-/// What stands before a file's content.
+/// The metadata that precedes a sealed file's content.
 #[derive(Debug)]
 pub(super) struct SealedInfo {
     pub(super) rows: u64,
@@ -322,12 +324,12 @@ pub(super) struct SealedInfo {
     pub(super) keyed: bool,
     pub(super) digests: Digests,
     planes: Vec<PlaneLayout>,
-    /// Where its string ids stand.
+    /// The byte range of the string ids in the file.
     ids: Range<u64>,
 }
 
 impl SealedInfo {
-    /// Reads and checks it; the file stands at its content then.
+    /// Reads and checks the metadata. The returned file is positioned at its content.
     pub(super) fn open(path: &Path, load: &LoadAs) -> Result<(Self, File), SealedFileError> {
         let mut file = File::open(path).map_err(io_at("opening", path))?;
         let length = file.metadata().map_err(io_at("reading", path))?.len();
@@ -352,7 +354,7 @@ impl SealedInfo {
         Ok((info, file))
     }
 
-    /// Reads and checks the file's string ids. Its length bears their size out (I-12).
+    /// Reads and checks the string ids. Their size was checked against the file's length (I-12).
     pub(super) fn read_ids(
         &self,
         file: &File,
@@ -392,8 +394,8 @@ fn read_header(file: &mut File, path: &Path, length: u64) -> Result<RegionHeader
     })
 }
 
-/// Reads head and digests and leaves `file` at its content. Nothing is allocated on a claim that
-/// the file's length does not bear out (I-12).
+/// Reads the head and the digests, and leaves `file` positioned at its content. Sizes in the head
+/// are checked against the file's length before anything is allocated (I-12).
 fn read_head(
     file: &mut File,
     path: &Path,
@@ -453,8 +455,8 @@ fn read_head(
     Ok((head, digests))
 }
 
-/// Reads the chunk digests and what pads them, and checks them and the head. The file's length
-/// bears the head's claims out: this allocates less than the file has.
+/// Reads the chunk digests with their padding, and checks them and the head. The caller has checked
+/// the head against the file's length, so the allocation is smaller than the file.
 fn read_digests(file: &mut File, path: &Path, head: Head) -> Result<Digests, SealedFileError> {
     let refuse = |why: String| SealedFileError::Head {
         path: path.to_owned(),

@@ -1,9 +1,9 @@
 //! The sealed store of one shard: loaded once, verified, then read and never written (I-8).
 //!
-//! A dense shard is bare rows at their stride, a hashed one key and row, with an index over them.
-//! [`SealedBuilder`] takes all memory first and is filled in any order; `finish` checks that every
-//! row came and no key twice, and makes a [`SealedShard`] of it. Files are the subject of
-//! [`mod@file`].
+//! A dense shard holds bare rows at a fixed stride. A hashed shard holds a key before each row, and
+//! an index. [`SealedBuilder`] allocates all memory first and is filled in any order. Its `finish`
+//! checks that no row is missing and no key is repeated, and returns a [`SealedShard`]. The
+//! [`mod@file`] module saves and loads sealed shards.
 
 mod adopt;
 mod builder;
@@ -35,16 +35,16 @@ use crate::system::cache;
 /// Bytes of the key before a hashed row.
 const KEY_BYTES: usize = 8;
 
-/// What a sealed shard is made of.
+/// The parameters of a sealed shard.
 #[derive(Debug, Clone)]
 pub struct SealedSpec {
     /// The cluster.
     pub cluster: ClusterId,
-    /// The table and which of its shards.
+    /// The table and the shard index.
     pub shard: ShardId,
     /// The region.
     pub region: RegionId,
-    /// Its generation, never reused (I-6).
+    /// The region's generation, which is never reused (I-6).
     pub generation: Generation,
     /// Bytes of a row; at least 1.
     pub row_bytes: u32,
@@ -52,7 +52,7 @@ pub struct SealedSpec {
     pub rows: u64,
     /// Whether rows have keys (hashed) or are found by local row (dense).
     pub keyed: bool,
-    /// Seed of the index, the table's own and drawn at random; unused when dense.
+    /// The seed of the index's hash, random for each table. A dense shard does not use it.
     pub seed: u64,
     /// Planes of a row.
     pub planes: Vec<PlaneLayout>,
@@ -63,7 +63,7 @@ pub struct SealedSpec {
 pub struct Digests {
     /// CRC32C of each 64 MiB of the slab, in order.
     pub chunks: Vec<u32>,
-    /// All of them and the shard's shape in one number.
+    /// One hash over all chunk digests, the number of rows, the stride and the kind.
     pub combined: u64,
 }
 
@@ -99,7 +99,7 @@ struct Inner {
     rows: u64,
     keyed: bool,
     slab: Slab,
-    /// Complete and never changed, as the rows are; none for dense rows.
+    /// The index, which is complete and immutable like the rows. A dense shard has none.
     index: Option<Table>,
     index_bytes: u64,
     digests: Digests,
@@ -126,8 +126,8 @@ impl Inner {
             return &[];
         }
         let bytes = self.rows as usize * self.stride;
-        // SAFETY: a fixed slab is one segment, so `rows` slots of `stride` bytes stand in a row,
-        // populated, for as long as `self` lives. Whoever writes holds `&mut Inner` (the builder);
+        // SAFETY: a fixed slab is one segment, so `rows` slots of `stride` bytes are contiguous and
+        // populated for as long as `self` lives. Only the builder writes, through `&mut Inner`;
         // after sealing nobody does (I-8).
         unsafe { std::slice::from_raw_parts(self.slab.address(0), bytes) }
     }
@@ -150,8 +150,8 @@ impl Inner {
         u64::from_le(unsafe { self.slot(slot).cast::<u64>().read() })
     }
 
-    /// Whether a slot that an index names is `key`'s. An index that an earlier process left may be
-    /// damaged, and name slots that are none.
+    /// Whether a slot from the index holds `key`. An adopted index may be damaged and point to
+    /// slots that do not exist.
     #[inline(always)]
     fn is_key(&self, slot: u64, key: u64) -> bool {
         slot < self.rows && self.key(slot) == key
@@ -176,7 +176,7 @@ impl Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        // Dead before its memory is given back (I-6).
+        // Mark the region dead before its memory is freed (I-6).
         if !self.stays() {
             self.update_header(|header| header.state = RegionState::Dead);
         }
@@ -226,7 +226,7 @@ impl SealedShard {
         &self.inner.pool
     }
 
-    /// Drops it from the processor's caches, so that the next reads show what its memory costs.
+    /// Flushes the shard from the CPU caches, so that the next reads measure the memory itself.
     pub fn evict(&self) {
         self.inner.flush();
     }
@@ -240,7 +240,7 @@ impl SealedShard {
     /// A read-only descriptor of the region's file, for [`crate::attached`] in another process.
     ///
     /// # Errors
-    /// What the system says; `NotFound` for a shard that has no memory.
+    /// The operating system's error, or `NotFound` if the shard has no memory.
     pub fn share(&self) -> io::Result<OwnedFd> {
         match self.region() {
             Some(region) => region.share(),
@@ -258,23 +258,25 @@ impl SealedShard {
         &self.inner.digests
     }
 
-    /// Says in the header what the region may be used for: draining, then dead. Readers of a dead
-    /// one get [`Gone`].
+    /// Sets the state in the header: draining, then dead. Readers of a dead region get [`Gone`].
     pub fn set_state(&self, state: RegionState) {
         self.inner.update_header(|header| {
-            // Dead is for good: nobody may read the rows again.
+            // The dead state is final: nobody may read the rows again.
             if header.state != RegionState::Dead {
                 header.state = state;
             }
         });
     }
 
-    /// Reads the rows of `keys` (of a dense shard: local rows) into `out`, `row_bytes` each, in
-    /// the keys' order, and what became of each into `status`, one byte of
-    /// [`mneme_proto::frame::Status`] each. A missing key's part of `out` keeps what it held.
+    /// Reads the rows of `keys` into `out`, `row_bytes` each, in the order of the keys.
+    ///
+    /// The keys of a dense shard are local rows. `status` receives one
+    /// [`mneme_proto::frame::Status`] byte per key. A missing key leaves its part of `out`
+    /// unchanged.
     ///
     /// # Errors
-    /// [`ReadError`]; `out` and `status` then hold nothing that counts.
+    /// [`ReadError`] if the region is dead, a dense row is out of range, or a buffer has the wrong
+    /// size. The contents of `out` and `status` are then unspecified.
     pub fn read_batch<K: KeySource + ?Sized>(
         &self,
         keys: &K,
@@ -300,7 +302,7 @@ impl SealedShard {
     /// Reads one row into `out`; false when the key has none.
     ///
     /// # Errors
-    /// [`ReadError`]; `out` then holds nothing that counts.
+    /// As [`SealedShard::read_batch`].
     pub fn read_one(&self, key: u64, out: &mut [u8]) -> Result<bool, ReadError> {
         Ok(self.read_batch(&[key], out, &mut [0])?.found == 1)
     }
@@ -367,8 +369,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Three stages, each [`PREFETCH_ROWS`] keys apart: ask for the buckets, guess the slot and
-    /// ask for it, copy.
+    /// Reads through a pipeline of three stages, [`PREFETCH_ROWS`] keys apart: prefetch the
+    /// buckets, prefetch the likely slot, copy the row.
     fn read_keyed<K: KeySource + ?Sized>(
         &self,
         keys: &K,
@@ -430,7 +432,7 @@ impl Inner {
         let mut check = |slot| self.is_key(slot, key).then_some(slot);
         match table.probe(&table.place(key), &mut check) {
             Probe::Hit(slot) => Some(slot),
-            // A bucket that seems to change is damaged.
+            // A sealed index never changes, so a bucket that seems to change is damaged.
             Probe::Absent { .. } | Probe::Changing => None,
         }
     }

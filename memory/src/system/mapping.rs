@@ -11,7 +11,7 @@ use crate::limits::EXTENT_BYTES;
 /// What a mapping may be used for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
-    /// Reading alone: the memory is another process's.
+    /// Reading only, for the memory of another process.
     Read,
     /// Reading and writing.
     Write,
@@ -25,7 +25,7 @@ impl Access {
         }
     }
 
-    /// Flags for a file: who only reads must not reserve explicit huge pages for what is a hole.
+    /// The flags for mapping a file. A reader must not reserve explicit huge pages for holes.
     fn shared(self) -> MapFlags {
         match self {
             Self::Read => MapFlags::SHARED | MapFlags::NORESERVE,
@@ -41,15 +41,14 @@ pub(crate) struct Mapping {
     bytes: usize,
 }
 
-// SAFETY: an address and a length; what stands there is shared by whoever uses it, with its own
-// reasons.
+// SAFETY: this is only an address and a length. Users of the memory justify their own accesses.
 unsafe impl Send for Mapping {}
 // SAFETY: as above.
 unsafe impl Sync for Mapping {}
 
 impl Mapping {
-    /// Maps a part of a file so that the file's extents are whole extents of addresses too: only
-    /// then can they be huge pages. `offset` and `bytes` are whole pages of the file.
+    /// Maps a part of a file so that its extents are at extent-aligned addresses, which huge pages
+    /// require. `offset` and `bytes` must be multiples of the file's page size.
     pub(crate) fn of_file(
         file: &File,
         offset: u64,
@@ -130,7 +129,7 @@ impl Mapping {
         Ok(Self { base, bytes }.not_dumped())
     }
 
-    /// Leaves the memory out of core files: rows are not for whoever debugs the process.
+    /// Excludes the memory from core dumps, so that they do not disclose rows.
     fn not_dumped(self) -> Self {
         // SAFETY: the advice changes nothing that the program can see. Where the system does not
         // take it, core files are larger.
@@ -160,7 +159,7 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: the range is this mapping's own; who used it held a borrow or a share of it.
+        // SAFETY: the range is this mapping's own, and its users held a borrow or an `Arc` of it.
         let _ = unsafe { munmap(self.base.cast(), self.bytes) };
     }
 }

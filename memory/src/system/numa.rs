@@ -19,8 +19,8 @@ pub(crate) fn bind(map: &Mapping, bytes: u64, node: u32) -> io::Result<()> {
     }
 }
 
-/// Another node than `node` that holds one of some pages, spread evenly over a range. Pages that
-/// are not present do not count, nor does a system that refuses to tell.
+/// Samples pages evenly over a range, and returns a NUMA node other than `node` that holds one.
+/// Pages that are not present are ignored, and so is a failure of the system call.
 pub(crate) fn stray(first: *const u8, bytes: u64, node: u32) -> Option<u32> {
     let step = bytes.checked_sub(1)? as usize / (PLACEMENT_SAMPLES - 1);
     let pages: [_; PLACEMENT_SAMPLES] = std::array::from_fn(|at| first.wrapping_add(at * step));

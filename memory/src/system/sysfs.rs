@@ -1,11 +1,11 @@
-//! What the kernel says of this host's DAX devices and NUMA nodes. It only reads.
+//! Reads this host's DAX devices and NUMA nodes from sysfs. It never writes.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::limits::EXTENT_BYTES;
 
-/// A host's `/sys`, and the zones of its `/proc`.
+/// Access to a host's `/sys` and `/proc/zoneinfo`.
 #[derive(Debug, Clone)]
 pub struct Sysfs(PathBuf);
 
@@ -16,36 +16,36 @@ pub enum DaxMode {
     Devdax,
     /// A NUMA node: for `numa:` pools.
     SystemRam,
-    /// Neither driver has it.
+    /// The device is bound to neither driver.
     Disabled,
 }
 
 /// A device of the DAX bus.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DaxDevice {
-    /// As `dax0.0`.
+    /// The device's name, such as `dax0.0`.
     pub name: String,
-    /// What it is used as.
+    /// The device's mode.
     pub mode: DaxMode,
-    /// Its size.
+    /// The device's size.
     pub bytes: u64,
-    /// What offsets and lengths of its mappings are multiples of.
+    /// The alignment that offsets and lengths of mappings must have.
     pub align_bytes: u64,
-    /// The NUMA node that its memory is, or would be as system RAM, if the firmware names one.
+    /// The NUMA node that the memory has or would have as system RAM, if the firmware names one.
     pub numa: Option<u32>,
 }
 
 /// A NUMA node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NumaNode {
-    /// Its number.
+    /// The node's number.
     pub node: u32,
-    /// Its memory that is online.
+    /// The node's online memory.
     pub bytes: u64,
-    /// CXL memory is a node without processors.
+    /// Whether the node has processors. CXL memory appears as a node without any.
     pub has_cpus: bool,
-    /// The part of its memory that is in the movable zone, which pages leave when they are pinned;
-    /// none if no zone has a page.
+    /// The share of the node's memory in the movable zone, from which pinning moves pages away. It
+    /// is `None` if no zone has a page.
     pub movable_percent: Option<u64>,
 }
 
@@ -56,7 +56,7 @@ impl Default for Sysfs {
 }
 
 impl Sysfs {
-    /// Those under `root`.
+    /// Reads `sys` and `proc` under `root`.
     pub fn at(root: impl Into<PathBuf>) -> Self {
         Self(root.into())
     }
@@ -68,7 +68,7 @@ impl Sysfs {
         folders.iter().filter_map(|at| dax_device(at)).collect()
     }
 
-    /// The DAX device with this number of a character device, whatever its file is called.
+    /// The DAX device with this character device number, whatever its file is called.
     pub(crate) fn dax_device(&self, number: u64) -> Option<DaxDevice> {
         let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
         let name = link_name(&self.0.join(format!("sys/dev/char/{major}:{minor}")))?;
@@ -88,7 +88,7 @@ impl Sysfs {
         nodes
     }
 
-    /// One of them.
+    /// The NUMA node with this number, if it exists.
     #[must_use]
     pub fn numa_node(&self, node: u32) -> Option<NumaNode> {
         let folder = self.0.join(format!("sys/devices/system/node/node{node}"));
@@ -104,16 +104,16 @@ impl Sysfs {
 }
 
 impl DaxDevice {
-    /// Its file, which exists in mode devdax.
+    /// The device file, which exists only in mode devdax.
     #[must_use]
     pub fn path(&self) -> PathBuf {
         Path::new("/dev").join(&self.name)
     }
 
-    /// Checks that it can be a `dax:` pool.
+    /// Checks that the device can be a `dax:` pool.
     ///
     /// # Errors
-    /// Why not, with the remedy.
+    /// A message with a remedy if the device is not in mode devdax or its alignment is too large.
     pub fn check(&self) -> Result<(), String> {
         let name = &self.name;
         let remedy = format!("run `daxctl reconfigure-device --mode=devdax --force {name}`");
@@ -194,7 +194,7 @@ fn children(folder: &Path) -> Vec<PathBuf> {
 mod tests {
     use super::*;
 
-    /// B066.
+    /// A device in the wrong mode or with the wrong alignment is refused with a `daxctl` command.
     #[test]
     fn misuse_of_a_device_is_named_with_its_remedy() {
         let root = tempfile::tempdir().unwrap();

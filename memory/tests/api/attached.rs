@@ -23,7 +23,7 @@ fn shard_at(shard: u32) -> ShardId {
     }
 }
 
-/// What the support's mutable spec makes.
+/// The `AttachSpec` that matches the shards made from `support::spec`.
 fn wanted(row_bytes: u32) -> AttachSpec {
     AttachSpec {
         cluster: ClusterId(1),
@@ -110,19 +110,19 @@ fn sealed_rows_of_many_shards_in_request_order() {
             })
             .collect();
         assert_eq!(read(&shards, &places, 20).0.found, 2000);
-        // One key past the end, one of a shard that is not attached, one of none at all.
+        // A key past the end, a shard that is not attached, and a shard that does not exist.
         shards[3] = None;
         let (_, status) = read(&shards, &[(0, 1 << 50), (3, 3), (9, 0), (1, 1)], 20);
         let absent = if keyed { MISSING } else { UNSETTLED };
         assert_eq!(status, [absent, UNSETTLED, UNSETTLED, FOUND]);
-        // Rows of another size than the table's are never touched.
+        // A read with the wrong row size copies nothing.
         let (gathered, _) = read(&shards, &[(0, 0), (1, 1)], 16);
         assert_eq!(gathered.unsettled, 2);
         assert_eq!(read(&shards, &[], 20).0, Gathered::default());
     }
 }
 
-/// Every key of a sealed table settles without its node: none is in a spill map.
+/// Every key of a sealed table resolves without its node, because none is in a spill map.
 #[test]
 fn sealed_index_spills_nothing() {
     let pool = pool(256 << 20);
@@ -203,7 +203,7 @@ fn another_region_is_refused_by_what_differs() {
     ));
 }
 
-/// I-6: rows of a region that is gone do not count, whatever its addresses read.
+/// I-6: a released region returns no rows, whatever its mapping reads as.
 #[test]
 fn a_dropped_region_answers_nothing() {
     let pool = pool(64 << 20);
@@ -229,7 +229,7 @@ fn a_dropped_region_answers_nothing() {
     }
 }
 
-/// I-3: a region whose replica became primary again is another one.
+/// I-3: a change of `primary_since` invalidates existing attachments.
 #[test]
 fn a_new_epoch_ends_what_was_attached() {
     let pool = pool(64 << 20);
@@ -247,8 +247,8 @@ fn a_new_epoch_ends_what_was_attached() {
     assert_eq!(read(&shards, &places, 20).0.unsettled, 50);
 }
 
-/// I-5, B054: rows of one repeated value under a writer at full speed, while the shard grows from
-/// one piece over several indexes and mappings. What stood before the reads is never missed.
+/// I-5: readers never see a torn row or miss an existing key while a writer runs at full speed and
+/// the shard grows through several indexes and mappings. Each row repeats one byte value.
 #[test]
 fn standing_keys_are_found_whole_while_the_region_grows() {
     const ROW: usize = 264;
@@ -294,7 +294,7 @@ fn standing_keys_are_found_whole_while_the_region_grows() {
     );
     while writer.settle(1000).unwrap() {}
     drop(reader);
-    // At rest whatever is in the index is found, up to the few keys in the spill map.
+    // Once growth has ended, every key is found except the few in the spill map.
     let places: Vec<(u32, u64)> = (0..400_000).map(|turn| (0, 1 << 60 | turn)).collect();
     let (mut out, mut status) = (vec![0; ROW * places.len()], vec![0; places.len()]);
     let seen = gather(&attached, &places[..], ROW, &mut out, &mut status);
@@ -302,7 +302,7 @@ fn standing_keys_are_found_whole_while_the_region_grows() {
     assert!(seen.unsettled < 4000, "{seen:?}");
 }
 
-/// What a writer does between two reads.
+/// Generates the writer's operations between reads.
 fn steps() -> impl Strategy<Value = Vec<(u8, u64, u16)>> {
     let key = prop_oneof![0u64..60, (0u64..8).prop_map(|i| u64::MAX - i)];
     prop::collection::vec((0u8..8, key, any::<u16>()), 1..120)
@@ -311,8 +311,8 @@ fn steps() -> impl Strategy<Value = Vec<(u8, u64, u16)>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
-    /// Whatever is inserted, written, deleted and grown: a second mapping says what a map would, or
-    /// leaves it to the node.
+    /// After any inserts, writes, deletes and growth, a second mapping either agrees with a
+    /// `HashMap` or reports the key as unsettled.
     #[test]
     fn a_second_mapping_equals_a_map(steps in steps(), row in 1usize..70) {
         let pool = pool(256 << 20);
@@ -352,7 +352,7 @@ proptest! {
             }
         }
         while writer.settle(100).unwrap() {}
-        // At rest nearly all is settled.
+        // Once growth has ended, almost no key is unsettled.
         let places: Vec<(u32, u64)> = model.keys().map(|key| (0, *key)).collect();
         let (mut out, mut status) = (vec![0; row * places.len()], vec![0; places.len()]);
         let seen = gather(&attached, &places[..], row, &mut out, &mut status);

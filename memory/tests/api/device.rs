@@ -92,7 +92,7 @@ fn attach(region: Option<&Arc<Region>>, number: u64, coherent: bool) -> Attached
     Attached::on_device(&device, region.entry().unwrap().entry, &wanted, coherent).unwrap()
 }
 
-/// What becomes of a key; a row that is found is its own.
+/// Returns the status of a key, and checks that a found row is the right one.
 fn read(reader: &Attached, key: u64) -> u8 {
     let (mut out, mut status) = ([0; ROW], [9]);
     gather(
@@ -106,7 +106,7 @@ fn read(reader: &Attached, key: u64) -> u8 {
     status[0]
 }
 
-/// I-5, I-13, B066.
+/// I-5, I-13: a new region shows neither the device's old bytes nor an earlier region's rows.
 #[test]
 fn nothing_of_earlier_contents_shows() {
     let device = device(6);
@@ -126,7 +126,7 @@ fn nothing_of_earlier_contents_shows() {
     }
 }
 
-/// I-6: the same entry and the same extents serve the next region, also under the next owner.
+/// I-6: a stale reader gets nothing when its entry and extents are reused, even by a new owner.
 #[test]
 fn a_stale_reader_gets_nothing_of_the_next_region() {
     let device = device(6);
@@ -159,8 +159,8 @@ fn a_stale_reader_gets_nothing_of_the_next_region() {
     }
 }
 
-/// I-5, I-6: an outgrown index is freed while its region lives, and another shard's takes its
-/// place.
+/// I-5, I-6: an outgrown index is freed while its region lives, and another shard's index reuses
+/// the extent.
 #[test]
 fn a_reader_does_not_believe_the_index_of_another_shard() {
     let device = device(32);
@@ -204,7 +204,7 @@ fn growing_shards_fill_the_device_and_give_all_back() {
     assert_eq!(pool.used_bytes(), 0);
 }
 
-/// I-8.
+/// I-8: only the device's owner can adopt its sealed regions.
 #[test]
 fn sealed_rows_are_taken_over_by_their_owner_alone() {
     let (device, file) = (device(12), NamedTempFile::new().unwrap());

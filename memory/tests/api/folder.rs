@@ -19,7 +19,7 @@ use crate::support::{row_of, shard, spec};
 
 const ROWS: u64 = 60_000;
 
-/// A file system of each kind: of a disk, or what stands for one here, and of memory.
+/// Two folders: one in the default temporary directory, usually on a disk, and one on tmpfs.
 fn folders() -> Vec<tempfile::TempDir> {
     let on_disk = tempfile::tempdir().unwrap();
     let in_memory = tempfile::tempdir_in("/dev/shm").unwrap();
@@ -93,16 +93,16 @@ fn regions(folder: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Ends a pool's use as `kill -9` would: nothing is dropped, and the lock goes.
+/// Simulates `kill -9`: no destructor of `held` runs, and the folder's lock is released.
 fn kill(folder: &Path, held: impl Send + 'static) {
-    // Kept where the leak checker finds it.
+    // A static keeps the values reachable, so that the leak checker does not report them.
     static KILLED: Mutex<Vec<Box<dyn Any + Send>>> = Mutex::new(Vec::new());
     KILLED.lock().unwrap().push(Box::new(held));
     fs::remove_file(folder.join("lock")).unwrap();
 }
 
-/// What stays is taken over in place, bit for bit, as another region (I-6), whether the process was
-/// killed or ended; and what nobody wants is removed.
+/// A later process adopts sealed regions in place, bit for bit and under a new identity (I-6),
+/// whether the earlier one was killed or exited. Regions that nobody adopts are removed.
 #[test]
 fn sealed_regions_are_taken_over() {
     for folder in folders() {
@@ -194,7 +194,7 @@ fn what_is_no_complete_sealed_region_is_removed() {
         planes: Vec::new(),
     };
     let builder = SealedBuilder::new(&pool, &loading).unwrap();
-    // Without a generation nobody would ever claim it.
+    // A shard without a generation is never adopted.
     let trial = SealedSpec {
         region: RegionId(0),
         generation: Generation(0),
@@ -219,7 +219,7 @@ fn what_is_no_complete_sealed_region_is_removed() {
     assert_eq!(fs::read(strange).unwrap(), b"of somebody else");
 }
 
-/// Damage of the header is found at once, of rows and index by the check that follows.
+/// A damaged header is found when the pool opens, and damaged rows or indexes by `verify`.
 #[test]
 fn damage_is_found() {
     let folder = tempfile::tempdir_in("/dev/shm").unwrap();
@@ -240,7 +240,7 @@ fn damage_is_found() {
             "header" => file.write_all_at(&[7], 100).unwrap(),
             "length" => file.set_len(100_000).unwrap(),
             "row" => file.write_all_at(&[7], 4096 + 5000).unwrap(),
-            // Entries that lead nowhere.
+            // Index entries that point to slots which do not exist.
             _ => file
                 .write_all_at(&[0xFF; 4096], header.index_offset + 64)
                 .unwrap(),
@@ -258,7 +258,7 @@ fn damage_is_found() {
         let after = after.unwrap();
         assert!(!after.verify(), "{part}");
         assert_eq!((damaged.len(), pool.damaged_regions()), (0, 0));
-        // Whatever an index says, nothing beyond the rows is touched.
+        // A damaged index never causes an access beyond the rows.
         let keys: Vec<u64> = (0..ROWS).map(mix64).collect();
         let (mut out, mut status) = (vec![0; keys.len() * 40], vec![0; keys.len()]);
         after.read_batch(&keys, &mut out, &mut status).unwrap();
@@ -270,9 +270,9 @@ fn damage_is_found() {
     }
 }
 
-/// Memory that the pool's limit allows and its file system does not have is refused by name, never
-/// a SIGBUS; rows stay, and when there is room again the pool goes on. On a small file system of
-/// its own, in a namespace where the test may mount one.
+/// If the file system fills up below the pool's limit, allocations fail with `NoRoom` rather than
+/// SIGBUS. Existing rows stay, and allocations succeed again once space is freed. The test mounts a
+/// small file system in its own namespace.
 #[test]
 fn a_full_file_system_is_an_error() {
     const SMALL: &str = "MNEME_SMALL_FOLDER";
@@ -342,7 +342,7 @@ fn fill(folder: &Path) {
     SealedBuilder::new(&pool, &load).unwrap();
 }
 
-/// What cannot be a pool is refused in one line, which names the folder and the remedy.
+/// An unusable folder is refused with a one-line error that names it.
 #[test]
 fn folders_that_cannot_be_pools_are_refused() {
     let folder = tempfile::tempdir().unwrap();
@@ -357,7 +357,7 @@ fn folders_that_cannot_be_pools_are_refused() {
         assert!(error.contains(part) && !error.contains('\n'), "{error}");
         assert!(error.contains(&*path.to_string_lossy()), "{error}");
     }
-    // Less than it holds.
+    // A limit below the size of the sealed rows that the folder holds.
     let pool = open(folder.path());
     let before = sealed(&pool, false);
     pool.leave();

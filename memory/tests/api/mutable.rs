@@ -111,13 +111,13 @@ fn dead_region_answers_gone_and_gives_its_memory_back() {
         (pool.usage().used_bytes, pool.usage().resident_bytes),
         (0, 0)
     );
-    // Whoever still holds the file sees zeros, and no header.
+    // A process that still has the file open reads zeros, which are not a valid header.
     let mut page = [1; 4096];
     std::os::unix::fs::FileExt::read_exact_at(&shared, &mut page, 0).unwrap();
     assert!(mneme_memory::RegionHeader::decode(&page).is_err());
 }
 
-/// The header page in the file is what the process says.
+/// The header page in the file equals the writer's in-memory header.
 #[test]
 fn header_page_can_be_adopted() {
     let pool = pool(64 << 20);
@@ -180,8 +180,8 @@ fn full_pool_refuses_and_changes_nothing() {
     assert!(PoolSpec::dram(1).to_string().starts_with("dram:"));
 }
 
-/// B059, with figures for one shard: from an empty index to one key past a power of two under four
-/// readers of standing keys. No miss; bytes as planned.
+/// One shard grows from an empty index to one key past a power of two, while four readers read
+/// existing keys. No key is missed, and the memory used is as planned.
 #[test]
 fn growth_under_readers_misses_nothing() {
     const KEYS: u64 = 262_145;
@@ -224,12 +224,12 @@ fn growth_under_readers_misses_nothing() {
     assert_eq!(writer.iter().count() as u64, KEYS);
     let planned = plan::mutable_bytes(KEYS, 32, 0, true);
     let used = writer.bytes();
-    // The index may be growing still: then both stand.
+    // The index may still be growing, in which case the old and the new table both take memory.
     assert!(
         used >= planned && used <= planned * 13 / 10,
         "{used} used, {planned} planned"
     );
-    // An idle moment ends the growth; then it is what was planned.
+    // Once `settle` has finished the growth, the size is exactly as planned.
     while writer.settle(1000).unwrap() {}
     assert_eq!(writer.bytes(), planned);
     assert_eq!(pool.usage().used_bytes, planned);
@@ -251,7 +251,7 @@ fn an_outgrown_index_gives_its_memory_back_in_pieces() {
         let mut writer = made.unwrap().0;
         let mut used = 0;
         for key in 0.. {
-            // Small ones went back whole.
+            // Ignore small indexes, which are freed in one piece.
             if writer.len() > 600_000 && pool.used_bytes() < used {
                 break;
             }
@@ -277,8 +277,8 @@ fn an_outgrown_index_gives_its_memory_back_in_pieces() {
     assert!(pool.used_bytes() <= needed);
 }
 
-/// I-5: a row of one repeated value never mixes two, though its writer changes it all the time;
-/// and what a reader sees never goes back (I-4 where it touches memory).
+/// I-4, I-5: while a writer keeps rewriting a row with one repeated value, readers never see a mix
+/// of two values, and never an older value after a newer one.
 #[test]
 fn rows_are_never_torn() {
     const ROW: usize = 4096;
@@ -315,8 +315,8 @@ fn rows_are_never_torn() {
     assert!(reads.load(Ordering::Relaxed) > 2);
 }
 
-/// I-5, I-6: rows are found whole while their pages are gathered beside a reader and pushes; a
-/// shard that is gone has no memory, whoever still holds pages of it.
+/// I-5, I-6: rows are never torn while their pages are collapsed during reads and writes. A dropped
+/// shard has no memory, even if somebody still holds `SmallPages` of it.
 #[test]
 fn pages_are_gathered_beside_reads_and_pushes() {
     const KEYS: u64 = 60_000;
@@ -373,7 +373,7 @@ fn pages_are_gathered_beside_reads_and_pushes() {
     assert_eq!((usage.used_bytes, usage.resident_bytes), (0, 0));
 }
 
-/// B055: slots that are freed and taken again under readers never answer with another key's row.
+/// Slots that are freed and reused during reads never return another key's row.
 #[test]
 fn reused_slots_never_answer_for_another_key() {
     let pool = pool(64 << 20);
@@ -417,7 +417,7 @@ enum Step {
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    // Few keys, so that they meet again; some far apart.
+    // Use few keys, so that steps hit the same ones, and include some with extreme values.
     let key = prop_oneof![
         0u64..40,
         (0u64..8).prop_map(|i| u64::MAX - i),
@@ -432,7 +432,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..200)
 }
 
-/// Takes a step on both sides: a row of one value, a state of its complement.
+/// Applies a step to the store and the model. A row repeats one byte, and its state the complement.
 fn apply(
     step: Step,
     writer: &mut MutableWriter,
@@ -468,8 +468,8 @@ fn apply(
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
-    /// Whatever is inserted, written and deleted: the store holds what a map would, with readers
-    /// about that check each row to be one value and one that was written.
+    /// After any inserts, writes and deletes, the store equals a `HashMap`. A concurrent reader
+    /// checks that no row is torn.
     #[test]
     fn store_equals_a_map(steps in steps(), row_bytes in 1u32..80) {
         let pool = pool(64 << 20);

@@ -237,8 +237,8 @@ fn load(path: &Path, pool: &Arc<Pool>) -> Result<SealedShard, SealedFileError> {
     SealedShard::load(path, pool, &load_as())
 }
 
-/// B083: a saved shard comes back bit for bit as a new region; a file that is truncated, extended,
-/// damaged anywhere, or another shard's is refused by name, and no memory is kept.
+/// A saved shard loads bit for bit as a new region. A file that is truncated, extended, damaged or
+/// another shard's is refused with an error that names it, and no memory is kept.
 #[test]
 fn files_come_back_or_are_refused_by_name() {
     let pool = pool(16 << 20);
@@ -312,8 +312,7 @@ fn files_come_back_or_are_refused_by_name() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
-    /// Whatever parts a load is cut into, in whatever order and however often they come: what is
-    /// sealed is the rows.
+    /// The sealed rows do not depend on how a load is split, ordered or repeated.
     #[test]
     fn any_order_of_parts_seals_the_same(
         rows in 1u64..300, row_bytes in 1u32..40, keyed: bool,
