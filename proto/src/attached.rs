@@ -1,4 +1,4 @@
-//! What a node tells a client of regions that it may read in place.
+//! The node's description of the regions that a client may map and read in place.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -8,22 +8,22 @@ use crate::map::Descriptor;
 /// A shard that a client may read in place, under its session's lease.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
 pub struct AttachedShard {
-    /// Which.
+    /// The shard's index.
     pub shard: ShardIndex,
-    /// Its epoch.
+    /// The shard's epoch.
     pub epoch: Epoch,
-    /// Its region.
+    /// The shard's region.
     pub region: Descriptor,
-    /// Whether the region's file came along. A shard that holds no memory yet has none.
+    /// Whether a file descriptor was sent for the region. A shard without memory has none.
     pub has_file: bool,
-    /// Where the region is, if it is on a device. A file that comes along is that device.
+    /// The region's entry, if it is on a device. The file descriptor is then the device's.
     pub entry: Option<PoolEntry>,
 }
 
 /// A region's place in the directory of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PoolEntry {
-    /// The pool that is written in the device.
+    /// The pool id in the device's superblock.
     pub pool: PoolId,
     /// The entry's number.
     pub entry: u32,

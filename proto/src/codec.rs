@@ -1,6 +1,6 @@
 //! Control messages and maps as rkyv archives: written aligned, validated before access.
 //!
-//! bytecheck proves structure, not meaning: whoever decodes still checks what the values say.
+//! bytecheck validates only the structure. The caller must still check the decoded values.
 
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
 use rkyv::bytecheck::CheckBytes;
@@ -19,7 +19,7 @@ pub struct CodecError {
     pub why: String,
 }
 
-/// What can be archived, and read back from bytes that anybody sent.
+/// A type that can be archived, and decoded safely from untrusted bytes.
 pub trait Message:
     Sized
     + for<'a> Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Error>>
@@ -72,8 +72,8 @@ where
     bytes::Bytes::from_owner(encode(value))
 }
 
-/// Validates `bytes` as an archive of `T` and makes the owned value. The bytes may stand at
-/// any alignment (a QUIC slice does): they are copied to an aligned buffer where they must be.
+/// Validates `bytes` as an archive of `T` and deserialises it. The bytes may have any alignment, as
+/// slices from QUIC do, because they are copied to an aligned buffer first.
 ///
 /// # Errors
 /// [`CodecError`] naming the message.
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
     use crate::schema::{Dtype, RowSchema};
 
-    /// B084: an archive decodes from any alignment.
+    /// An archive decodes from any alignment.
     #[test]
     fn decodes_at_every_offset() {
         let schema = RowSchema::single(Dtype::F32, 64);

@@ -37,7 +37,7 @@ pub enum Dtype {
 }
 
 impl Dtype {
-    /// All of them, in the order of the documentation.
+    /// All element types, in the order of the documentation.
     pub const ALL: [Self; 7] = [
         Self::F32,
         Self::F16,
@@ -48,7 +48,7 @@ impl Dtype {
         Self::U8,
     ];
 
-    /// Their words, for messages.
+    /// The names of all element types, for error messages.
     pub const WORDS: &str = "f32, f16, bf16, f8e4m3, f8e5m2, i8, u8";
 
     /// Bytes of one element.
@@ -61,7 +61,7 @@ impl Dtype {
         }
     }
 
-    /// Its word on the command line and in JSON.
+    /// The type's name on the command line and in JSON.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -75,7 +75,7 @@ impl Dtype {
         }
     }
 
-    /// Whether gradients and sums make sense on it.
+    /// Whether this is a floating-point type. Only those take gradients and sums.
     #[must_use]
     pub const fn is_float(self) -> bool {
         !matches!(self, Self::I8 | Self::U8)

@@ -32,10 +32,10 @@ pub enum Durability {
 }
 
 impl Durability {
-    /// Its name among the options that change a table.
+    /// The name of the table option that sets the durability.
     pub const OPTION: &str = "durability";
 
-    /// Its word on the command line and in JSON.
+    /// The value's name on the command line and in JSON.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -44,7 +44,7 @@ impl Durability {
         }
     }
 
-    /// The option that gives it to a table.
+    /// The `(name, value)` option that sets a table to this durability.
     #[must_use]
     pub fn option(self) -> (String, String) {
         (Self::OPTION.into(), self.word().into())

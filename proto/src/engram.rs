@@ -1,4 +1,4 @@
-//! What makes a dense table one of Engram rows: how the last tokens of a text become row ids.
+//! The spec of an Engram table: a dense table whose row ids are hashes of a text's last tokens.
 //!
 //! An Engram layer hashes the n-grams that end in a token, with several heads for each length n.
 //! With `t[0]` the token, `t[1]` the one before it and so on,
@@ -8,17 +8,17 @@
 //! row = mix mod primes[n][head] + offsets[n][head]
 //! ```
 //!
-//! in wrapping 64-bit arithmetic and with the remainder that is never negative. Where the text has
-//! no token, the pad id stands: before its start, and for a negative id and all ids before it. A
-//! negative id marks a position without a token, such as an image's, and no n-gram reaches over it.
+//! The arithmetic wraps at 64 bits, and the remainder is never negative. The pad id replaces tokens
+//! before the start of the text. A negative id marks a position without a token, such as an image.
+//! No n-gram crosses it: the pad id replaces it and all ids before it.
 //!
-//! A table holds the rows of one layer, or of several, one layer after the other. The numbers are
-//! part of the table's spec (some hundred bytes), so that no reader can use others than the rows
-//! were trained with. `golden/engram.json` pins all of it.
+//! A table holds the rows of one layer, or of several layers one after the other. The hash
+//! parameters (a few hundred bytes) are part of the table's spec, so that readers always use those
+//! that the rows were trained with. `golden/engram.json` pins the computation.
 //!
-//! The **vocabulary map** that compresses a tokenizer's ids before they are hashed is not here: it
-//! has half a megabyte and would travel with every map message, while whoever has the tokenizer has
-//! it already. The spec holds its digest, and a client that is given another one is refused.
+//! The **vocabulary map**, which compresses a tokenizer's ids before they are hashed, is not in the
+//! spec: it takes half a megabyte and would be sent with every table map, and whoever has the
+//! tokenizer has it already. The spec holds its digest, so a client rejects a different map.
 
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
@@ -47,15 +47,15 @@ use crate::schema_error::SchemaError;
     serde::Deserialize,
 )]
 pub struct EngramSpec {
-    /// Ids that are hashed are below this (compressed ones, where there is a vocabulary map).
+    /// The exclusive upper bound of hashed ids (after compression, if there is a vocabulary map).
     pub vocab: u64,
     /// Lengths of the n-grams, ascending.
     pub orders: Vec<u32>,
-    /// Heads of each order.
+    /// The number of hash heads for each order.
     pub heads: u32,
-    /// The id (a compressed one) that stands before the first token. It is one of the vocabulary.
+    /// The (compressed) id that is used before the first token. It must be below `vocab`.
     pub pad: i64,
-    /// What the multipliers were drawn from.
+    /// The seed from which the multipliers were drawn.
     pub seed: u64,
     /// The map that a tokenizer's ids are compressed by; without one they are hashed as they are.
     pub vocabulary: Option<VocabularyDigest>,
@@ -63,7 +63,7 @@ pub struct EngramSpec {
     pub layers: Vec<EngramLayer>,
 }
 
-/// One layer's numbers.
+/// The hash parameters of one layer.
 #[derive(
     Debug,
     Clone,
@@ -76,7 +76,7 @@ pub struct EngramSpec {
     serde::Deserialize,
 )]
 pub struct EngramLayer {
-    /// Which layer of the model.
+    /// The layer's number in the model.
     pub layer: u32,
     /// One for each token of the longest n-gram, the newest token's first.
     pub multipliers: Vec<i64>,
@@ -88,7 +88,7 @@ pub struct EngramLayer {
     pub rows: u64,
 }
 
-/// Which vocabulary map a table was made with.
+/// Identifies the vocabulary map that a table was made with.
 #[derive(
     Debug,
     Clone,
@@ -109,8 +109,8 @@ pub struct VocabularyDigest {
 }
 
 impl VocabularyDigest {
-    /// The digest of a map: entry `i` is what the tokenizer's id `i` is compressed to. Every entry
-    /// is mixed into what the ones before it made.
+    /// Computes the digest of a map, in which entry `i` is the compressed id of the tokenizer's id
+    /// `i`. The digest depends on the order of the entries.
     #[must_use]
     pub fn of(map: &[u64]) -> Self {
         let tokens = map.len() as u64;
@@ -122,7 +122,7 @@ impl VocabularyDigest {
 }
 
 impl EngramSpec {
-    /// Heads of a token in one layer: its rows there.
+    /// The number of heads in one layer, which is the number of rows that a token reads there.
     #[must_use]
     pub fn heads_per_layer(&self) -> usize {
         self.orders.len() * self.heads as usize

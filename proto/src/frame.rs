@@ -27,7 +27,7 @@ pub const FRAME_MAGIC: [u8; 4] = *b"MNEM";
 /// Bytes of a [`FrameHeader`].
 pub const FRAME_HEADER_BYTES: usize = size_of::<FrameHeader>();
 
-/// What a frame is.
+/// The kind of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum FrameKind {
@@ -45,7 +45,7 @@ pub enum FrameKind {
     Control = 6,
     /// A refusal of the whole request (rkyv `Refusal`).
     Refused = 7,
-    /// Between members of the catalogue: a letter of Raft's, or the reply to one.
+    /// Between members of the catalogue: a Raft message, or the reply to one.
     Member = 8,
 }
 
@@ -80,13 +80,13 @@ impl FrameKind {
 pub struct FrameHeader {
     /// [`FRAME_MAGIC`].
     pub magic: [u8; 4],
-    /// Of the protocol; an answer has that of its request.
+    /// The protocol version. An answer has the version of its request.
     pub version: U16,
     /// A [`FrameKind`].
     pub kind: u8,
     /// Reserved, 0.
     pub flags: u8,
-    /// Echoed by the answer.
+    /// The request's number, which the answer echoes.
     pub request: U64,
     /// Bytes after this header.
     pub body_bytes: U32,
@@ -116,9 +116,9 @@ pub enum FrameError {
     TooLarge {
         /// The frame's kind.
         kind: FrameKind,
-        /// What its header claims.
+        /// The body size that the header claims.
         claimed: u32,
-        /// What is allowed.
+        /// The largest body size allowed.
         limit: u32,
     },
     /// Sections and body length disagree, or a count is over its limit.
@@ -165,7 +165,7 @@ impl FrameHeader {
     /// Checks magic, version, kind and claimed length, in this order, without allocating.
     ///
     /// # Errors
-    /// [`FrameError`]; the stream that carried it is of no further use.
+    /// [`FrameError`] for the first check that fails. The stream cannot be used any further.
     pub fn parse(bytes: &[u8; FRAME_HEADER_BYTES]) -> Result<(Self, FrameKind), FrameError> {
         let header = Self::read_from_bytes(bytes).expect("the array has the header's size");
         if header.magic != FRAME_MAGIC {
@@ -218,7 +218,7 @@ pub enum Missing {
 }
 
 impl Missing {
-    /// The word for it on the command line.
+    /// The policy's name on the command line.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -248,7 +248,7 @@ pub enum Status {
     Found = 1,
     /// The table's default row: the key has none.
     Default = 2,
-    /// No row, and none was made up.
+    /// The key has no row, and no default row was returned.
     Missing = 3,
 }
 
@@ -264,7 +264,7 @@ impl Status {
         }
     }
 
-    /// The word for it in JSON and tables.
+    /// The status's name in JSON and in printed tables.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -302,7 +302,7 @@ impl PushMode {
         }
     }
 
-    /// The word for it on the command line.
+    /// The mode's name on the command line.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -314,17 +314,17 @@ impl PushMode {
     }
 }
 
-/// What the payload of an `assign` is.
+/// The contents of the payload of an `assign` push.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(u8)]
 pub enum Assigned {
-    /// Rows; their optimizer state stays.
+    /// Rows only. Their optimizer state is kept.
     #[default]
     Rows = 0,
-    /// Each row with its optimizer state behind it.
+    /// Each row followed by its optimizer state.
     RowsAndState = 1,
-    /// Nothing: keys without a row get their initial one. This is `missing = init` of string ids,
-    /// which pulls do not carry.
+    /// No payload: keys without a row get their initial row. This implements `missing = init` for
+    /// string ids, because pull frames do not carry the ids.
     Initial = 2,
 }
 
@@ -332,11 +332,11 @@ pub enum Assigned {
 /// rows that are not found, zeros).
 pub const PULL_WITH_STATE: u8 = 1;
 
-/// Set in [`PullHeader::flags`]: the answer ends with slot hints, all u64. Each group has the
-/// generation of its region, then the slot of each of its keys or [`NO_SLOT`].
+/// Set in [`PullHeader::flags`]: the answer ends with slot hints, all u64. For each group they are
+/// the generation of its region, then the slot of each of its keys or [`NO_SLOT`].
 pub const PULL_WITH_SLOTS: u8 = 2;
 
-/// The hint of a key without a row, of a dense row, and in a refused group.
+/// The slot hint for a key without a row, for a dense row, and for the keys of a refused group.
 pub const NO_SLOT: u64 = u64::MAX;
 
 /// Start of a `Pull` body.
@@ -385,7 +385,7 @@ pub struct PulledHeader {
     pub refusals_bytes: U32,
 }
 
-/// What became of one group: `code` 0, or the index + 1 of its refusal.
+/// The outcome of one group: served or refused.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub struct GroupOutcome {
@@ -444,7 +444,7 @@ pub struct PushedHeader {
     pub refusals_bytes: U32,
 }
 
-/// What became of one part. The same bytes answer a repeat of it (I-2).
+/// The outcome of one part. A repeat of the part gets the same outcome (I-2).
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub struct PartOutcome {
@@ -460,8 +460,8 @@ pub struct PartOutcome {
     pub index: U64,
 }
 
-/// Start of a `Load` body: rows for one shard of a generation being loaded. Loading is
-/// idempotent: `first` says where the rows stand in the load, so a repeat rewrites the same.
+/// Start of a `Load` body: rows for one shard of a generation being loaded. Loading is idempotent:
+/// `first` gives the position of the rows, so a repeat rewrites the same ones.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub struct LoadHeader {
@@ -484,7 +484,7 @@ pub struct LoadHeader {
 /// A parsed pull request: views into the body.
 #[derive(Debug, Clone, Copy)]
 pub struct PullView<'a> {
-    /// The fixed start.
+    /// The fixed header.
     pub header: &'a PullHeader,
     /// What to do with missing keys.
     pub missing: Missing,
@@ -497,9 +497,9 @@ pub struct PullView<'a> {
 /// A parsed push request: views into the body.
 #[derive(Debug, Clone, Copy)]
 pub struct PushView<'a> {
-    /// The fixed start.
+    /// The fixed header.
     pub header: &'a PushHeader,
-    /// What to do.
+    /// How the payload is applied.
     pub mode: PushMode,
     /// One per shard.
     pub parts: &'a [PushPart],
@@ -516,7 +516,7 @@ pub struct PushView<'a> {
 /// A parsed answer to a pull.
 #[derive(Debug, Clone, Copy)]
 pub struct PulledView<'a> {
-    /// The fixed start.
+    /// The fixed header.
     pub header: &'a PulledHeader,
     /// One per group of the request.
     pub outcomes: &'a [GroupOutcome],
@@ -540,7 +540,7 @@ pub struct PushedView<'a> {
 /// Parsed rows of a load.
 #[derive(Debug, Clone, Copy)]
 pub struct LoadView<'a> {
-    /// The fixed start.
+    /// The fixed header.
     pub header: &'a LoadHeader,
     /// Keys, empty for dense tables.
     pub keys: &'a [U64],

@@ -1,37 +1,38 @@
-//! Types as an older version of the wire has them, and their ways to and from today's.
+//! Frozen copies of the types of older wire versions, and conversions to and from the current
+//! types.
 //!
-//! A frozen type never changes: peers of its version have its bytes. Today's types may change at
-//! any time, and then `frozen!` does not compile until it says what the change means to them:
+//! A frozen type never changes, because peers of its version depend on its bytes. A current type
+//! may change at any time, and `frozen!` then does not compile until it is told how to convert:
 //!
-//! * a field that was added: behind a `;` in the list of fields, with the value that a message
-//!   without it has;
-//! * a variant that was added: an arm in the enumeration's `else`, with the nearest that the older
-//!   version has, or `None` if there is nothing like it;
-//! * whatever else changed: write [`Frozen`] out for the type, and list it as it was.
+//! * For a new field, add it after a `;` in the list of fields, with the value that it has in a
+//!   message of the older version.
+//! * For a new variant, add an arm to the enum's `else`, with the closest variant of the older
+//!   version, or `None` if there is none.
+//! * For any other change, declare the type as it was and implement [`Frozen`] for it by hand.
 
 /// A type of an older version.
 pub(crate) trait Frozen: Sized {
-    /// The same today.
+    /// The corresponding current type.
     type Today;
 
-    /// As the older version has it; none if it has nothing like it.
+    /// Converts a current value to the older version. Returns `None` if that cannot express it.
     fn freeze(today: Self::Today) -> Option<Self>;
 
-    /// As it is today; none if nobody may say it in the older version.
+    /// Converts to the current type. Returns `None` if older peers may not send this value.
     fn today(self) -> Option<Self::Today>;
 
-    /// [`Frozen::freeze`] for many.
+    /// [`Frozen::freeze`] for each element.
     fn freeze_all(today: Vec<Self::Today>) -> Option<Vec<Self>> {
         today.into_iter().map(Self::freeze).collect()
     }
 
-    /// [`Frozen::today`] for many.
+    /// [`Frozen::today`] for each element.
     fn all_today(frozen: Vec<Self>) -> Option<Vec<Self::Today>> {
         frozen.into_iter().map(Self::today).collect()
     }
 }
 
-/// Types that are the same in every version: numbers, texts and ids.
+/// Implements `Frozen` for types that are the same in every version: numbers, strings and ids.
 macro_rules! same {
     ($($type:ty),* $(,)?) => {$(
         impl Frozen for $type {
@@ -128,7 +129,7 @@ impl<A: Frozen, B: Frozen> Frozen for (A, B) {
     }
 }
 
-/// Declares frozen types, each with the type that it is today.
+/// Declares frozen types, each with its corresponding current type.
 ///
 /// ```text
 /// struct Name = today's type { field: Type, ..; added: value, .. }
@@ -252,7 +253,7 @@ macro_rules! frozen {
     (@open $whose:ident; $message:expr) => { None };
 }
 
-/// Declares `ArchivedMap`: the bytes of a map inside an answer, whose frozen type is `$map`.
+/// Declares `ArchivedMap`: an encoded table map inside an answer. `$map` is the map's frozen type.
 macro_rules! archived_map {
     ($map:ty) => {
         #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]

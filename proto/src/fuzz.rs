@@ -1,5 +1,5 @@
-//! What fuzzers call: every decoder of this crate over any bytes. A decoder refuses or reads them;
-//! it never panics, and allocates no more than the bytes justify (I-12).
+//! Entry points for fuzzers, which run every decoder of this crate on arbitrary bytes. A decoder
+//! must never panic, and must not allocate more than the input's size justifies (I-12).
 //!
 //! `fuzz/` has a libFuzzer target for each, and the tests run all of them over the kept corpora
 //! with seeded mutations.
@@ -13,13 +13,13 @@ use crate::limits::ROW_BYTES_MAX;
 use crate::map::TableMap;
 use crate::refusal::Refusal;
 
-/// A target: its name, and what it does with any bytes.
+/// A fuzz target: its name and its function.
 pub type Target = (&'static str, fn(&[u8]));
 
-/// The targets by name, which is also that of the corpus.
+/// All targets. Each name is also that of the target's corpus.
 pub const TARGETS: &[Target] = &[("frame", frame), ("control", control)];
 
-/// A frame: its header, then its body as each of the views.
+/// Parses a frame header, and the body as each kind of view.
 pub fn frame(data: &[u8]) {
     if let Some((start, body)) = data.split_first_chunk::<FRAME_HEADER_BYTES>()
         && let Ok((header, _)) = FrameHeader::parse(start)
@@ -27,11 +27,11 @@ pub fn frame(data: &[u8]) {
         let _ = header.check_crc(body);
         views(body);
     }
-    // Bodies come from authenticated peers only, but nothing hangs on their headers.
+    // Also parse the input as a bare body: the body parsers must not rely on a valid header.
     views(data);
 }
 
-/// Every view of a body; what one lends is touched to its end.
+/// Parses a body as every kind of view, and formats each view so that all its bytes are read.
 fn views(body: &[u8]) {
     if let Ok(view) = PullView::parse(body) {
         std::hint::black_box(format!("{view:?}").len());
@@ -52,8 +52,8 @@ fn views(body: &[u8]) {
     }
 }
 
-/// A control message: the first byte chooses the type, the others are its archive. What a table is
-/// said to be is checked, as the catalogue checks it.
+/// Decodes a control message: the first byte chooses the type, and the rest is its archive. A table
+/// spec is also validated, as the catalogue would.
 pub fn control(data: &[u8]) {
     let Some((&kind, archive)) = data.split_first() else {
         return;

@@ -42,7 +42,7 @@ id! {
     NodeId(u64)
 }
 id! {
-    /// One life of a node's process. Never reused in a cluster (I-6).
+    /// One run of a node's process, from start to exit. Never reused in a cluster (I-6).
     Incarnation(u64)
 }
 id! {
@@ -66,9 +66,9 @@ id! {
     Epoch(u64)
 }
 id! {
-    /// A shard's copy, told from all others that its node had or will have of the shard: the epoch
-    /// in which the catalogue began it, or a number that the primary drew when it began to copy. 0
-    /// is none's.
+    /// Distinguishes a copy of a shard from all earlier and later copies on the same node. It is
+    /// the epoch in which the catalogue created the copy, or a number that the primary drew when it
+    /// began to copy. No copy has the id 0.
     CopyId(u64)
 }
 id! {
@@ -80,7 +80,7 @@ id! {
     LogIndex(u64)
 }
 id! {
-    /// A push session on one shard: a random number that the entry which opened it carries (I-2).
+    /// A push session on one shard: a random number, stored in the log entry that opened it (I-2).
     SessionId(u64)
 }
 id! {
@@ -111,7 +111,7 @@ id! {
 pub struct ShardId {
     /// The table.
     pub table: TableId,
-    /// Which of its shards.
+    /// The shard's index within the table.
     pub shard: ShardIndex,
 }
 
@@ -122,7 +122,7 @@ impl std::fmt::Display for ShardId {
 }
 
 impl Generation {
-    /// No catalogue gives generations from here on. A node that loads sealed shards before it can
-    /// register draws theirs at random among these (I-6).
+    /// The first generation that the catalogue never assigns. A node that loads sealed shards
+    /// before it can register draws their generations at random from here upwards (I-6).
     pub const SELF_DRAWN: Self = Self(1 << 63);
 }

@@ -7,7 +7,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::schema_error::SchemaError;
 
-/// How a new row is made: a pure function of seed, table id and key (B041).
+/// The initial value of a new row: a pure function of the seed, the table id and the key.
 #[derive(
     Debug,
     Clone,
@@ -90,15 +90,16 @@ impl std::str::FromStr for Initializer {
 }
 
 impl Initializer {
-    /// Checks what cannot come from the command line.
+    /// Applies the checks of the command-line parser to a value that was built in another way.
     ///
     /// # Errors
-    /// [`SchemaError`]: numbers that are not finite, bounds in the wrong order.
+    /// [`SchemaError`] if a number is not finite, the bounds are not ascending, or the deviation is
+    /// negative.
     pub fn validate(&self) -> Result<(), SchemaError> {
         self.to_string().parse::<Self>().map(|_| ())
     }
 
-    /// The largest magnitude that a row made by it can have.
+    /// The largest magnitude that an element of a new row can have.
     #[must_use]
     pub fn magnitude(&self) -> f32 {
         /// A normal quantile of the smallest probability that is drawn, 2^-54, is below 8.3.

@@ -1,5 +1,5 @@
-//! How the rows of a region stand in it (DESIGN 6): a function of the table and of whether its rows
-//! can change, so that no descriptor has to repeat it.
+//! The layout of the rows in a region. It follows from the table's spec and from whether the rows
+//! are sealed, so region descriptors do not repeat it.
 
 use crate::dtype::Dtype;
 use crate::schema::{TableKind, TableSpec};
@@ -13,7 +13,7 @@ pub const SLOT_HEADER_BYTES: u32 = 24;
 /// Bytes of the key before the row in a sealed slot of a hashed table.
 pub const KEY_BYTES: u32 = 8;
 
-/// How a reader knows that a row is whole (I-5).
+/// How a reader verifies that a row is not torn (I-5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Integrity {
     /// Sealed: rows never change; a digest covers the region.
@@ -45,7 +45,7 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// The slots of a table's regions: those that hold a sealed generation, or the mutable ones.
+    /// The layout of a table's sealed regions if `sealed`, and otherwise of its mutable ones.
     #[must_use]
     pub fn of(spec: &TableSpec, sealed: bool) -> Self {
         let before_row = match spec.kind {

@@ -1,5 +1,5 @@
-//! What crosses a boundary in mneme: ids, table schemas, maps, frames, refusals and the
-//! arithmetic that every party must agree on (`mix64`, dense addressing, number formats).
+//! The types that mneme's processes exchange (ids, table schemas, maps, frames, refusals) and the
+//! arithmetic that they must all agree on (`mix64`, dense addressing, number formats).
 //!
 //! Called by every other crate. It does no I/O, has no async and no unsafe code, and reads no
 //! clock. What it promises: decoding checks every length against [`limits`] before anything is

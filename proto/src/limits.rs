@@ -14,19 +14,20 @@ pub const FRAME_GROUPS_MAX: u32 = SHARDS_MAX;
 /// The largest control message; a map of 4096 shards is well below it.
 pub const CONTROL_BODY_BYTES_MAX: u32 = 8 << 20;
 
-/// Shards of one table (DESIGN 5).
+/// The most shards of one table.
 pub const SHARDS_MAX: u32 = 4096;
 
-/// Shards per node that a large table gets when its creator names no number (DESIGN 5).
+/// The shards per node that a large table gets if its creator does not give a number.
 pub const SHARDS_PER_NODE_DEFAULT: u32 = 16;
 
 /// Bytes of one row. A row must fit a frame many times over.
 pub const ROW_BYTES_MAX: u32 = 64 << 10;
 
-/// Bytes of a string id: as long as the key of an object store, and the longest word of GloVe.
+/// The longest string id. It fits the key of an object store, and the longest word of GloVe.
 pub const ID_BYTES_MAX: usize = 1024;
 
-/// Payload of a push for one key: a row of fp8 with a master copy, Adam's two moments and its step.
+/// The largest push payload for one key: an fp8 row with a master copy, Adam's two moments and
+/// step.
 pub const PUSH_VALUE_BYTES_MAX: u32 = ROW_BYTES_MAX * 13 + 4;
 
 /// Planes of one row.
@@ -38,30 +39,30 @@ pub const DENSE_ROWS_MAX: u64 = 1 << 48;
 /// Length of a table's, tenant's, plane's or node's name.
 pub const NAME_BYTES_MAX: usize = 128;
 
-/// A dense block holds the power of two of rows that comes closest to this from below.
+/// The size limit of a dense block, which holds the largest power of two of rows that fits.
 pub const DENSE_BLOCK_BYTES: u64 = 2 << 20;
 
-/// Pushes of one session and shard in flight; the outcomes of as many are kept (DESIGN 8).
+/// The most pushes in flight for one session and shard. A node remembers as many outcomes.
 pub const SESSION_WINDOW: u64 = 64;
 
-/// Files in one answer over a local socket: Linux passes 253 at a time.
+/// The most file descriptors in one answer over a local socket. Linux passes 253 at a time.
 pub const LOCAL_FILES_MAX: usize = 250;
 
 /// Queue pairs of one RDMA session: one for each I/O thread of its client.
 pub const RDMA_SESSION_PAIRS_MAX: usize = 64;
 
-/// Shards whose windows one request asks for: hundreds of windows each fit the answer.
+/// The most shards in one RDMA `Attach` request. The answer has space for hundreds of windows each.
 pub const RDMA_ATTACH_SHARDS_MAX: usize = 256;
 
-/// What a hashed row counts beyond itself and its state towards `--max-bytes`: its header and its
-/// place in the index take no more (DESIGN 6).
+/// The bytes that a hashed row counts towards `--max-bytes` in addition to its values and state.
+/// This is an upper bound for its slot header and its index entry.
 pub const HASHED_ROW_OVERHEAD_BYTES: u64 = 48;
 
-/// The same of a dense row, which has a header only.
+/// The bytes that a dense row counts in addition to its values and state: only its slot header.
 pub const DENSE_ROW_OVERHEAD_BYTES: u64 = 24;
 
-/// By how many standard deviations of hashing a node may hold more than its share of a limit: at
-/// four of them one table in tens of thousands meets its limit a little early.
+/// The number of standard deviations by which a node may exceed its share of a table's limit, since
+/// hashing is uneven. With four, one table in tens of thousands reaches its limit a little early.
 pub const SHARE_DEVIATIONS: f64 = 4.0;
 
 /// Digest granularity of a sealed region.
@@ -70,12 +71,12 @@ pub const DIGEST_CHUNK_BYTES: u64 = 64 << 20;
 /// Tokens of the longest n-gram of an Engram table: models use three or four.
 pub const ENGRAM_ORDER_MAX: u32 = 16;
 
-/// Heads of an Engram table, all layers together: 16 B each, and they travel with every map. Enough
-/// for 24 heads in each of 80 layers.
+/// The most heads of an Engram table, over all layers. Each adds 16 B to every table map. This is
+/// enough for 24 heads in each of 80 layers.
 pub const ENGRAM_HEADS_MAX: u32 = 2048;
 
-/// Ids that an Engram table hashes. Far above any vocabulary; multipliers are then drawn from more
-/// than 32 bits, and have some.
+/// The largest vocabulary of an Engram table, far above any real one. It keeps the range from which
+/// the multipliers are drawn above 32 bits.
 pub const ENGRAM_VOCAB_MAX: u64 = 1 << 28;
 
 /// Keys that an error message names before it says "and N more".

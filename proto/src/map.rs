@@ -1,9 +1,9 @@
-//! Maps and descriptors: what the catalogue says of a table, its shards and their regions.
+//! Table maps and region descriptors: the catalogue's description of a table and its shards.
 //!
-//! A bare (address, length, device) does not say what a row costs to reach, how it is laid out
-//! or how long the address is good; a [`Descriptor`] does, with its node's [`Medium`] and its
-//! table's [`Layout`](crate::layout::Layout). What many regions share is said once, and the long
-//! lists are [`Packed`]: a cluster has a million shards.
+//! A bare (address, length, device) does not say what a row costs to reach, how it is laid out or
+//! how long the address is valid. A [`Descriptor`] does, together with its node's [`Medium`] and
+//! its table's [`Layout`](crate::layout::Layout). Because a cluster can have a million shards,
+//! facts that many regions share are stored once, and long lists are [`Packed`].
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -19,7 +19,7 @@ pub use crate::medium::{
     Coherence, CostOrigin, Medium, PathCost, PathEntry, PathKind, Tier, TierChoice,
 };
 
-/// What a table's rows are doing.
+/// The state of a table.
 #[derive(
     Debug,
     Clone,
@@ -41,7 +41,7 @@ pub enum TableState {
     Mutable,
     /// A published generation is served and never changes (I-8).
     Sealed,
-    /// Rows went with their node's memory; nothing is served until import or reset.
+    /// Rows were lost with their node's memory. Nothing is served until an import or a reset.
     Lost,
     /// Made without rows, to be loaded: nothing is served until a generation is published.
     Loading,
@@ -52,7 +52,7 @@ pub const LOADING_REMEDY: &str =
     "nothing is published yet: load it (import --seal), or make it mutable (table reset)";
 
 impl TableState {
-    /// Its word in JSON and tables.
+    /// The state's name in JSON and in printed tables.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -93,8 +93,8 @@ pub enum RegionState {
     Dead,
 }
 
-/// What the catalogue says of a region. Its memory and the paths to it are said once for all
-/// regions of its node's pool, in a [`Medium`]; how its slots are laid out follows from the table:
+/// The catalogue's description of a region. The kind of memory and the paths to it are in the
+/// [`Medium`] of the node's pool. The layout of the slots follows from the table:
 /// [`Layout::of`](crate::layout::Layout::of).
 #[derive(
     Debug,
@@ -114,7 +114,7 @@ pub struct Descriptor {
     pub generation: Generation,
     /// Its state when reported.
     pub state: RegionState,
-    /// Where it stands: index into its node's [`NodeEntry::media`].
+    /// The region's pool, as an index into its node's [`NodeEntry::media`].
     pub medium: u16,
     /// Rows held when reported.
     pub rows: u64,
@@ -147,13 +147,13 @@ pub struct NodeEntry {
     pub address: String,
     /// Failure domain.
     pub domain: String,
-    /// Its lease ended and it did not come back: its mutable rows are out of reach until it does.
+    /// Whether the node's lease has expired. Its mutable rows are unreachable until it returns.
     pub dead: bool,
-    /// Its pools, as readers find them.
+    /// One entry for each of the node's pools.
     pub media: Vec<Medium>,
 }
 
-/// What a member of a replica set is.
+/// The role of a member of a replica set.
 #[derive(
     Debug,
     Clone,
@@ -190,13 +190,13 @@ pub enum ReplicaRole {
 pub struct ReplicaEntry {
     /// Index into [`TableMap::nodes`].
     pub node: u32,
-    /// The life of the node that is a member of the set.
+    /// The incarnation of the node that is a member of the replica set.
     pub incarnation: Incarnation,
     /// Its role.
     pub role: ReplicaRole,
     /// Its region, once reported.
     pub region: Option<Descriptor>,
-    /// The contents went with an earlier incarnation's memory.
+    /// Whether the contents were lost with the memory of an earlier incarnation.
     pub lost: bool,
     /// Digest of what was published; 0 for mutable contents.
     pub digest: u64,
@@ -219,9 +219,9 @@ pub struct ShardEntry {
     pub epoch: Epoch,
     /// Primary first.
     pub replicas: Vec<ReplicaEntry>,
-    /// The [`CopyId`](crate::ids::CopyId) of its mutable rows on the node that the map is for, else
-    /// of the first replica: the epoch in which they began, unless they were copied. The same rows
-    /// live on through later epochs.
+    /// The [`CopyId`](crate::ids::CopyId) of the shard's mutable rows on the node that receives the
+    /// map, or else on the first replica. Unless the rows were copied, it is the epoch in which
+    /// they were created. It stays the same in later epochs.
     pub began: Epoch,
 }
 
@@ -236,9 +236,9 @@ pub struct TableMap {
     pub table: TableId,
     /// The catalogue's revision when the map was made.
     pub revision: Revision,
-    /// What the table is.
+    /// The table's spec.
     pub spec: TableSpec,
-    /// What its rows are doing.
+    /// The table's state.
     pub state: TableState,
     /// The published generation; 0 while mutable.
     pub generation: TableGeneration,
@@ -250,11 +250,11 @@ pub struct TableMap {
     /// One entry per shard, in index order.
     #[rkyv(with = Packed)]
     pub shards: Vec<ShardEntry>,
-    /// Who may do what, by principal; told to nodes alone, which check it.
+    /// The grants of each principal. They are sent only to nodes, which enforce them.
     pub grants: Vec<Grant>,
-    /// Generations that may still be published; told to nodes alone, which drop others.
+    /// The generations that may still be published. They are sent only to nodes, which drop others.
     pub loads: Vec<TableGeneration>,
-    /// The last generation that was allocated: a node may hear of later ones from their loaders.
+    /// The last generation allocated so far. A loader may name a later one that is not in this map.
     pub allocated: TableGeneration,
     /// The table's settings beside its spec.
     #[serde(default)]

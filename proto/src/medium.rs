@@ -1,4 +1,4 @@
-//! What memory is, and the ways to it: said once of each pool of a node, not of each region in it.
+//! Kinds of memory and the paths to it. They are described once per pool, not per region.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -26,7 +26,7 @@ pub enum Tier {
     Cxl,
 }
 
-/// The memory that a table's rows may lie in.
+/// The tiers in which a table's rows may be placed.
 #[derive(
     Debug,
     Clone,
@@ -43,7 +43,7 @@ pub enum Tier {
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum TierChoice {
-    /// Any.
+    /// Any tier.
     #[default]
     Auto,
     /// [`Tier::Dram`] alone.
@@ -53,7 +53,7 @@ pub enum TierChoice {
 }
 
 impl TierChoice {
-    /// Its word on the command line and in JSON.
+    /// The choice's name on the command line and in JSON.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -98,7 +98,7 @@ pub enum Coherence {
 }
 
 impl Coherence {
-    /// Its word in a pool's description.
+    /// The value's name in a pool's description.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -108,7 +108,7 @@ impl Coherence {
         }
     }
 
-    /// Whether other hosts may map a region that is sealed, or one that is not.
+    /// Whether other hosts may map a region, given whether it is `sealed`.
     #[must_use]
     pub const fn reaches_hosts(self, sealed: bool) -> bool {
         matches!(
@@ -143,7 +143,7 @@ pub enum PathKind {
 }
 
 impl PathKind {
-    /// Its word on the command line.
+    /// The path's name on the command line.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -228,15 +228,15 @@ impl PathCost {
 pub struct PathEntry {
     /// Which path.
     pub kind: PathKind,
-    /// Where: `host:port` (quic), the boot id of the node's host or `pool:ID` of a pool that other
-    /// hosts map (local), the device (rdma).
+    /// The path's address: `host:port` for QUIC, and the device for RDMA. For a local path it is
+    /// the boot id of the node's host, or `pool:ID` for a pool that other hosts map.
     pub locator: String,
     /// Predicted cost.
     pub cost: PathCost,
 }
 
 impl PathEntry {
-    /// Loads from a shared pool, by any host that has its device.
+    /// Creates the local path to a shared pool, which any host with the pool's device can map.
     #[must_use]
     pub fn of_pool(pool: PoolId, cost: PathCost) -> Self {
         Self {
@@ -246,7 +246,7 @@ impl PathEntry {
         }
     }
 
-    /// The pool of such a path.
+    /// The pool's id, if this is the path to a shared pool.
     #[must_use]
     pub fn pool(&self) -> Option<PoolId> {
         let id = self
@@ -257,7 +257,7 @@ impl PathEntry {
     }
 }
 
-/// What all regions of a node's pool share: the memory that they stand in, and every path to it
+/// The properties that all regions of a node's pool share: the kind of memory, and every path to it
 /// with its cost.
 #[derive(
     Debug,
@@ -273,7 +273,7 @@ impl PathEntry {
 pub struct Medium {
     /// Kind of memory.
     pub tier: Tier,
-    /// Who sees whose stores.
+    /// Which hosts see each other's stores.
     pub coherence: Coherence,
     /// Page size of the mapping.
     pub page_bytes: u32,

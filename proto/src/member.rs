@@ -1,25 +1,25 @@
-//! Members of the catalogue, as its leader tells of them.
+//! The status of the catalogue's members, as its leader reports it.
 
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// What a member of the catalogue does in the group.
+/// The role of a member in the catalogue's Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum MemberRole {
-    /// It votes, and leads.
+    /// The member votes and is the leader.
     Leader,
-    /// It votes.
+    /// The member votes.
     Voter,
-    /// It has a copy and no vote: votes are an odd number.
+    /// The member has a copy of the state but no vote, so that the number of voters stays odd.
     Standby,
-    /// It wants to be let in, on another disk than the member of its number had.
+    /// The member waits to be admitted. Its disk is not the one that its member number had before.
     Waiting,
 }
 
 impl MemberRole {
-    /// The role's word.
+    /// The role's name.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -34,12 +34,12 @@ impl MemberRole {
 /// A member of the catalogue.
 #[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct MemberStatus {
-    /// Its number.
+    /// The member's number.
     pub member: u64,
-    /// Where it is.
+    /// The member's network address.
     pub address: String,
-    /// What it does.
+    /// The member's role.
     pub role: MemberRole,
-    /// Whether it answered the leader just now.
+    /// Whether the member answered the leader just now.
     pub answers: bool,
 }

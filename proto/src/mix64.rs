@@ -48,7 +48,7 @@ mod tests {
         }
     }
 
-    /// B033: sequential, strided and shifted keys load shards evenly.
+    /// Sequential, strided and shifted keys load the shards evenly.
     #[test]
     fn structured_keys_spread_evenly() {
         for keys in [|i: u64| i, |i: u64| 64 * i, |i: u64| i << 40] {

@@ -1,9 +1,10 @@
-//! Numbers of the stored dtypes and f32, both ways, the same bits on every machine.
+//! Conversions between the stored dtypes and f32, which give the same bits on every machine.
 //!
-//! To f32 is exact. From f32 is rounded to nearest even, subnormals kept, a NaN quieted with its
-//! sign and the upper bits of its payload, and what is too large becomes an infinity, or NaN in
-//! f8e4m3, which has none (DESIGN 16). Stochastic rounding is by choice of the table. Integer
-//! arithmetic alone: neither the rounding mode nor flush-to-zero of a caller's thread matters.
+//! Conversion to f32 is exact. Conversion from f32 rounds to nearest even and keeps subnormals. A
+//! NaN becomes quiet, and keeps its sign and the upper bits of its payload. Overflow gives an
+//! infinity, or NaN in f8e4m3, which has no infinity. A table can choose stochastic rounding
+//! instead. Only integer arithmetic is used, so a thread's rounding mode and flush-to-zero setting
+//! do not matter.
 //!
 //! ```text
 //!          sign exponent mantissa  bias  overflow
@@ -80,8 +81,8 @@ impl Layout {
         }
     }
 
-    /// The significand of a finite f32 magnitude, how many of its low bits are dropped, and what
-    /// to add to the rest: the exponent without the implicit bit.
+    /// Splits a finite f32 magnitude into its significand, the number of low bits to drop, and the
+    /// exponent bits (less the implicit bit) to add to the rounded significand.
     #[inline(always)]
     const fn split(self, magnitude: u32) -> (u64, u32, u32) {
         let exponent = magnitude >> F32_MANTISSA;
@@ -134,8 +135,8 @@ impl Layout {
         }
     }
 
-    /// One of the two neighbours, the nearer the likelier: up where the dropped bits plus `noise`
-    /// carry. What nearest even brings into range stays there.
+    /// Rounds stochastically: up if adding `noise` to the dropped bits carries, so the nearer
+    /// neighbour is the likelier. A value that nearest-even rounding keeps finite stays finite.
     #[inline(always)]
     const fn stochastic(self, bits: u32, noise: u64) -> u32 {
         let nearest = self.nearest(bits);
@@ -176,7 +177,7 @@ impl Layout {
         if magnitude == 0 || rebias == 0 {
             return sign | magnitude << shift;
         }
-        // A subnormal, normal as f32.
+        // The value is subnormal in this layout, but normal as an f32.
         let lead = 31 - magnitude.leading_zeros();
         let exponent = rebias + 1 + lead - self.mantissa;
         sign | exponent << F32_MANTISSA | (magnitude << (F32_MANTISSA - lead) & 0x007F_FFFF)
@@ -208,7 +209,7 @@ pub const fn f16_of(value: f32) -> u16 {
 #[inline]
 pub const fn bf16_of(value: f32) -> u16 {
     let bits = value.to_bits();
-    // An f32 without its lower half: no exponent to change, no subnormals of its own.
+    // bf16 is the upper half of an f32, so exponents and subnormals need no special handling.
     let rounded = bits.wrapping_add(0x7FFF + (bits >> 16 & 1)) >> 16;
     let nan = bits >> 16 | 0x40;
     (if bits & 0x7FFF_FFFF > F32_INFINITY {
@@ -254,7 +255,7 @@ pub fn of_f8e5m2(bits: u8) -> f32 {
     E5M2[bits as usize]
 }
 
-/// Values of `dtype`, little-endian, as f32: exact.
+/// Converts little-endian values of `dtype` to f32, exactly.
 ///
 /// # Panics
 /// If `from` does not have `to.len()` elements.
@@ -277,8 +278,9 @@ fn each<const N: usize>(from: &[u8], to: &mut [f32], value: impl Fn([u8; N]) -> 
     }
 }
 
-/// f32 as values of `dtype`, little-endian, by nearest even. For i8 and u8 the nearest whole
-/// number in range (NaN is 0); callers that must not round check before.
+/// Converts f32 to little-endian values of `dtype`, rounding to nearest even. For i8 and u8 the
+/// result is the nearest integer in range, and NaN becomes 0. Callers that must not round check the
+/// values first.
 ///
 /// # Panics
 /// If `to` does not have `from.len()` elements.
@@ -302,20 +304,21 @@ fn fill<const N: usize>(from: &[f32], to: &mut [u8], bytes: impl Fn(usize, f32) 
     }
 }
 
-/// Noise for stochastic rounding: a pure function of what it was made of and of the lane, so that
-/// replicas and repeats agree (I-10), and lanes of a row are not all rounded the same way.
+/// Random bits for stochastic rounding. They are a pure function of the seed words and of the lane
+/// (the element's index in its row), so replicas and repeats agree (I-10), while the elements of a
+/// row are not all rounded the same way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Noise(u64);
 
 impl Noise {
-    /// The noise of these words, in this order.
+    /// Creates noise from seed words. Their order matters.
     #[must_use]
     pub fn of(words: &[u64]) -> Self {
         let mix = |stream: u64, word: &u64| mix64(stream ^ word.wrapping_add(WEYL));
         Self(words.iter().fold(WEYL, mix))
     }
 
-    /// The noise of this and one word more.
+    /// Mixes one more seed word in.
     #[must_use]
     pub fn with(self, word: u64) -> Self {
         Self(mix64(self.0 ^ word.wrapping_add(WEYL)))

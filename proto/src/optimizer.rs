@@ -1,8 +1,7 @@
 //! Optimizers and their options: names, defaults, bounds, and what state each keeps per row.
 //!
-//! The rules themselves are the node's. Options are f64 as written; a node rounds what a formula
-//! takes to f32 where the formula says so (DESIGN 16): `1 - beta2` of an f32 beta is off by
-//! hundreds of ulps.
+//! The node implements the update rules. Options are stored as f64, and the node rounds to f32 only
+//! where a formula says so: `1 - beta2` computed from an f32 beta is off by hundreds of ulps.
 
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
@@ -11,7 +10,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::schema_error::SchemaError;
 
-/// Derives what every type of a table's description has.
+/// Adds the derives that all types in a table's spec share.
 macro_rules! described {
     ($($(#[$meta:meta])* pub enum $name:ident { $($body:tt)* })*) => {$(
         $(#[$meta])*
@@ -25,15 +24,15 @@ macro_rules! described {
 }
 
 described! {
-    /// Whose count an Adam step's number is.
+    /// The source of Adam's step number.
     pub enum StepBy {
-        /// Each row's own, kept in its state.
+        /// Each row counts its own steps, in its state.
         Row,
-        /// The caller's: it comes with the push.
+        /// The caller sends the step number with each push.
         Caller,
     }
 
-    /// Where Adam's eps stands.
+    /// The position of eps in Adam's formula.
     pub enum EpsForm {
         /// `lr * m^ / (sqrt(v^) + eps)`.
         Standard,
@@ -65,21 +64,21 @@ described! {
 pub struct Adam {
     /// Learning rate.
     pub lr: f64,
-    /// Share of the first moment that stays.
+    /// The decay rate of the first moment.
     pub beta1: f64,
-    /// Share of the second moment that stays.
+    /// The decay rate of the second moment.
     pub beta2: f64,
-    /// Added to the root.
+    /// Added to the square root in the denominator.
     pub eps: f64,
     /// Weight decay, on rows in the push only.
     pub weight_decay: f64,
-    /// Whose step number.
+    /// The source of the step number.
     pub step: StepBy,
-    /// Where eps stands.
+    /// The position of eps in the formula.
     pub eps_form: EpsForm,
 }
 
-/// The optimizer that a node runs on pushed gradients. Arithmetic is f32 (DESIGN 16).
+/// The optimizer that a node runs on pushed gradients. Its arithmetic is f32.
 #[derive(
     Debug,
     Clone,
@@ -109,7 +108,7 @@ pub enum Optimizer {
     Adagrad {
         /// Learning rate.
         lr: f64,
-        /// Added to the root.
+        /// Added to the square root in the denominator.
         eps: f64,
         /// The accumulator of a new row.
         acc0: f64,
@@ -118,13 +117,13 @@ pub enum Optimizer {
     RowwiseAdagrad {
         /// Learning rate.
         lr: f64,
-        /// Added to the root.
+        /// Added to the square root in the denominator.
         eps: f64,
         /// The accumulator of a new row.
         acc0: f64,
         /// Weight decay, on rows in the push only.
         weight_decay: f64,
-        /// What it acts on.
+        /// Whether the weight decay is L2 or decoupled.
         decay: Decay,
     },
     /// Kingma and Ba 2015, with L2 weight decay.
@@ -140,7 +139,7 @@ pub enum Optimizer {
         l1: f64,
         /// L2 regularisation.
         l2: f64,
-        /// Added to the root.
+        /// Added to the square root of the accumulator.
         beta: f64,
         /// The accumulator of a new row.
         n0: f64,
@@ -169,14 +168,14 @@ impl std::fmt::Display for OptionValue {
     }
 }
 
-/// What a row's state holds, in slab order: 4 B an element.
+/// One part of a row's optimizer state. Parts are stored in order, with 4 B per element.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StatePart {
     /// Its name in JSON.
     pub name: &'static str,
-    /// How many there are.
+    /// The number of elements.
     pub elements: u32,
-    /// Whether they are u32 counts instead of f32.
+    /// Whether the elements are u32 counts instead of f32.
     pub count: bool,
 }
 
@@ -189,7 +188,7 @@ enum Field<'a> {
 }
 
 impl Optimizer {
-    /// All of them with the defaults of `CLI.md`.
+    /// Every optimizer with its default options.
     pub const DEFAULTS: [Self; 7] = [
         Self::None,
         Self::sgd(0.01),
@@ -257,7 +256,7 @@ impl Optimizer {
         }
     }
 
-    /// Its word on the command line; `none` without one.
+    /// The optimizer's name on the command line, or `none`.
     #[must_use]
     pub const fn word(&self) -> &'static str {
         match self {
@@ -271,7 +270,7 @@ impl Optimizer {
         }
     }
 
-    /// What it keeps per row of `dim` elements.
+    /// The parts of the state that the optimizer keeps for a row of `dim` elements.
     #[must_use]
     pub fn state_parts(&self, dim: u32) -> Vec<StatePart> {
         let part = |name, elements, count| StatePart {
@@ -301,7 +300,7 @@ impl Optimizer {
         matches!(self, Self::Adam(a) | Self::AdamW(a) if a.step == StepBy::Caller)
     }
 
-    /// Builds an optimizer from its word and `k=v` options over the defaults of `CLI.md`.
+    /// Builds an optimizer from its name and `k=v` options. Other options keep their defaults.
     ///
     /// # Errors
     /// [`SchemaError`] naming the option that is unknown, given twice or out of range.
@@ -322,11 +321,10 @@ impl Optimizer {
         Ok(made)
     }
 
-    /// Sets one option. What it may be is checked by [`Optimizer::validate`].
+    /// Sets one option. [`Optimizer::validate`] checks the value's range.
     ///
     /// # Errors
-    /// [`SchemaError`] naming the option: there is none of this name, or the value is no number
-    /// or word of it.
+    /// [`SchemaError`] if the optimizer has no such option, or the value cannot be parsed.
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), SchemaError> {
         let word = self.word();
         let known = self.options();
@@ -431,8 +429,8 @@ impl Optimizer {
         options
     }
 
-    /// Checks the hyper-parameters (B014). `lr = 0` is legal except for ftrl, which divides by
-    /// it: a push then changes no weight.
+    /// Checks the hyper-parameters. `lr = 0` is legal and makes a push change no weight, except for
+    /// ftrl, which divides by it.
     ///
     /// # Errors
     /// [`SchemaError`] naming the option.
@@ -441,7 +439,7 @@ impl Optimizer {
             let OptionValue::Number(value) = value else {
                 continue;
             };
-            // Formulas take f32: what is checked is what they will see.
+            // The formulas use f32, so check the value as they will see it.
             let seen = value as f32;
             let below_one = matches!(name, "momentum" | "beta1" | "beta2");
             let positive = name == "lr" && matches!(self, Self::Ftrl { .. });

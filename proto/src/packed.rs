@@ -1,5 +1,5 @@
-//! Lists of a million small things within an archive. rkyv gives each number its full width, which
-//! is right for what is read in place; a map's shards are read once, from front to back, and
+//! Compact encoding of long lists within an archive. rkyv gives each number its full width, which
+//! suits data that is read in place. A map's shards are read only once, from front to back, and
 //! postcard writes most of their numbers in one to three bytes.
 
 use rkyv::Place;
@@ -10,11 +10,11 @@ use rkyv::with::{ArchiveWith, DeserializeWith, SerializeWith};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Archives a field as the bytes that postcard makes of it: `#[rkyv(with = Packed)]`. Access proves
-/// that there are bytes, and only deserialising them that they are a value.
+/// Archives a field as postcard bytes: `#[rkyv(with = Packed)]`. Validating the archive checks only
+/// that the bytes exist; their contents are checked when they are deserialised.
 pub struct Packed;
 
-/// Where the bytes were written, and how many.
+/// The length and the position of the written bytes.
 pub struct PackedResolver(usize, VecResolver);
 
 impl<T: Serialize> ArchiveWith<T> for Packed {

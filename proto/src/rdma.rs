@@ -1,4 +1,4 @@
-//! What a client and a node tell each other, over QUIC, to talk over RDMA.
+//! The messages that a client and a node exchange over QUIC to set up and maintain RDMA sessions.
 
 #![allow(missing_docs, reason = "of the fields that rkyv makes for variants")]
 
@@ -21,19 +21,19 @@ pub struct PairAddress {
     pub number: u32,
     /// The sequence number of its first packet, drawn at random.
     pub first_packet: u32,
-    /// READs that its device has under way on one pair (`max_rd_atomic`).
+    /// The most outstanding READs that its device allows on one pair (`max_rd_atomic`).
     pub reads_max: u8,
 }
 
 /// Whole slots of a region that are registered for READs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Window {
-    /// Of its first byte in the region.
+    /// The offset of the window's first byte in the region.
     pub offset: u64,
-    /// Its length.
+    /// The window's length.
     pub bytes: u64,
-    /// What a READ calls its first byte. A device reuses keys, but a node's process never reuses
-    /// an address: a READ of a window that is gone fails, whatever has its key by then (I-6).
+    /// The remote address of the window's first byte. A device reuses rkeys, but a node's process
+    /// never reuses an address, so a READ of a removed window always fails (I-6).
     pub address: u64,
     /// The remote key.
     pub rkey: u32,
@@ -42,11 +42,11 @@ pub struct Window {
 /// The windows of one shard, in the order of their offsets.
 #[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ShardWindows {
-    /// Which shard.
+    /// The shard's index.
     pub shard: ShardIndex,
-    /// Of its region.
+    /// The generation of the shard's region.
     pub generation: Generation,
-    /// A shard that grows has slots beyond them.
+    /// The windows. A growing shard may have slots beyond the last one.
     pub windows: Vec<Window>,
 }
 
@@ -63,17 +63,17 @@ impl ShardWindows {
     }
 }
 
-/// Asked of a node. A session is a set of queue pairs, all for frames or all for READs.
+/// A request to a node. A session is a set of queue pairs, either all for frames or all for READs.
 #[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum RdmaRequest {
     /// Open a session.
     Connect {
         /// The client's ends, at most `RDMA_SESSION_PAIRS_MAX`.
         pairs: Vec<PairAddress>,
-        /// With a table the pairs are for READs, in the protection domain of its tenant.
+        /// If set, the pairs are for READs, in the protection domain of this table's tenant.
         reads: Option<TableId>,
     },
-    /// The windows of shards, which are registered if they are not yet.
+    /// Get the windows of shards. The node registers their memory if it has not yet.
     Attach {
         /// A session for READs.
         session: u64,
@@ -81,43 +81,43 @@ pub enum RdmaRequest {
         table: TableId,
         /// A sealed generation, or 0 for the mutable rows.
         generation: TableGeneration,
-        /// With their epochs in the client's map; at most `RDMA_ATTACH_SHARDS_MAX`.
+        /// The shards, each with its epoch in the client's map; at most `RDMA_ATTACH_SHARDS_MAX`.
         shards: Vec<(ShardIndex, Epoch)>,
     },
     /// Keep a session, and renew the lease on what it has attached.
     Renew {
-        /// Which.
+        /// The session's id.
         session: u64,
     },
     /// End a session.
     Close {
-        /// Which.
+        /// The session's id.
         session: u64,
     },
 }
 
-/// Answered by a node.
+/// A node's answer to an RDMA request.
 #[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum RdmaResponse {
     /// To `Connect`.
     Connected {
-        /// Random, and valid for the same principal only.
+        /// The session's id. It is random, and valid only for the same principal.
         session: u64,
         /// The node's ends, in request order.
         pairs: Vec<PairAddress>,
     },
     /// To `Attach`.
     Attached {
-        /// Without the shards whose memory is never registered.
+        /// The windows of each shard. Shards whose memory is never registered are left out.
         shards: Vec<ShardWindows>,
         /// Why some memory could not be registered, and what to do.
         fault: Option<String>,
     },
-    /// To `Renew`: for how long READs count, from when the request was sent (I-7).
+    /// To `Renew`: how long READs are valid, counted from when the request was sent (I-7).
     Lease {
-        /// Those of sealed rows.
+        /// The lease for sealed rows.
         sealed_ms: u32,
-        /// Those of mutable rows.
+        /// The lease for mutable rows.
         mutable_ms: u32,
     },
     /// To `Close`, and to any request of a session that has ended.
@@ -129,8 +129,8 @@ pub enum RdmaResponse {
     },
 }
 
-/// A byte that a network card reads while its owner may write it. Safe code can do neither: a
-/// slice of these only says where the memory is, and for how long it stays.
+/// A byte that a network card may read while its owner writes it. Safe code can neither read nor
+/// write it: a slice of these only conveys the memory's address and lifetime.
 #[derive(Debug, Default)]
 #[repr(transparent)]
 pub struct ExposedByte(AtomicU8);

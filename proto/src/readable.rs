@@ -1,4 +1,4 @@
-//! Sizes for people. They are rounded, so a message that scripts may read has the exact one too.
+//! Human-readable sizes. They are rounded, so messages that scripts may read add the exact size.
 
 /// Bytes as people read them: `1.5 GiB`.
 #[must_use]

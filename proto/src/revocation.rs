@@ -1,10 +1,10 @@
-//! Certificates that were revoked: as the catalogue keeps them, and nodes remember them.
+//! Revoked certificates, as the catalogue and the nodes store them.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::ids::Revision;
 
-/// Revokes the certificates of one name that were issued up to a time. A later one is good.
+/// Revokes the certificates of one name that were issued up to a given time. Later ones stay valid.
 #[derive(
     Debug,
     Clone,
@@ -19,9 +19,9 @@ use crate::ids::Revision;
 pub struct Revocation {
     /// The name in the certificates.
     pub name: String,
-    /// The word of their role; without one they are revoked in every role.
+    /// The name of the certificates' role. `None` revokes them in every role.
     pub role: Option<String>,
-    /// The time in ms since 1970.
+    /// The latest issue time that is revoked, in ms since 1970.
     pub issued_until_ms: u64,
 }
 
@@ -41,6 +41,6 @@ pub struct Revocation {
 pub struct Revocations {
     /// The catalogue's revision when the list was last changed; 0 if it never was.
     pub changed: Revision,
-    /// By name, then by role.
+    /// The revocations, sorted by name and then by role.
     pub list: Vec<Revocation>,
 }

@@ -1,7 +1,7 @@
 //! Tables as their creator describes them: kind, row schema, optimizer, initializer, rounding.
 //!
-//! Everything effective is stored, defaults included, and shown by `table describe`. `validate`
-//! is run by whoever makes a schema and again by the catalogue.
+//! A spec stores every effective setting, defaults included, and `table describe` shows them. The
+//! creator of a spec runs `validate`, and the catalogue runs it again.
 
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
@@ -101,20 +101,20 @@ impl RowSchema {
         same.then_some(first)
     }
 
-    /// Whether every plane is f32: rows are then stored as they are reckoned with.
+    /// Whether every plane is f32, so that rows are stored in the type used for arithmetic.
     #[must_use]
     pub fn is_f32(&self) -> bool {
         self.dtype() == Some(Dtype::F32)
     }
 
-    /// The planes for people: `codes:u8:256 scale:f32:2`.
+    /// Formats the planes for display: `codes:u8:256 scale:f32:2`.
     #[must_use]
     pub fn words(&self) -> String {
         let word = |p: &Plane| format!("{}:{}:{}", p.name, p.dtype, p.width);
         self.planes.iter().map(word).collect::<Vec<_>>().join(" ")
     }
 
-    /// A row's bytes as f32, planes concatenated: exact.
+    /// Converts a row's bytes to f32, exactly, with the planes concatenated.
     ///
     /// # Panics
     /// If `row` is not `row_bytes` long or `to` not `dim`.
@@ -128,7 +128,7 @@ impl RowSchema {
         }
     }
 
-    /// f32 as a row's bytes, by nearest even.
+    /// Converts f32 values to a row's bytes, rounding to nearest even.
     ///
     /// # Panics
     /// As [`RowSchema::widen_row`].
@@ -144,7 +144,7 @@ impl RowSchema {
 }
 
 impl Plane {
-    /// Bytes of it in one row.
+    /// The size of the plane in one row, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.dtype.bytes() as usize * self.width as usize
@@ -175,7 +175,7 @@ pub enum TableKind {
     },
 }
 
-/// How what gradients and sums make is rounded to a dtype narrower than f32.
+/// How the results of gradients and sums are rounded to a dtype narrower than f32.
 #[derive(
     Debug,
     Clone,
@@ -200,7 +200,7 @@ pub enum Rounding {
 }
 
 impl Rounding {
-    /// Its word on the command line and in JSON.
+    /// The mode's name on the command line and in JSON.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -210,22 +210,22 @@ impl Rounding {
     }
 }
 
-/// What a table is, everything effective included.
+/// The definition of a table, with all effective settings.
 #[derive(
     Debug, Clone, PartialEq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
 )]
 pub struct TableSpec {
     /// Its name, unique within the tenant.
     pub name: String,
-    /// The tenant that owns it; empty in a client's request for its own.
+    /// The tenant that owns the table. A client leaves it empty to mean its own tenant.
     pub tenant: String,
     /// Hashed or dense.
     pub kind: TableKind,
     /// Columns.
     pub schema: RowSchema,
-    /// Shards, a power of two; 0 in a create request asks for the default, stored effective.
+    /// The number of shards, a power of two. In a create request, 0 asks for the default.
     pub shards: u32,
-    /// What gradients do.
+    /// The optimizer that applies pushed gradients.
     pub optimizer: Optimizer,
     /// How new rows are made.
     pub init: Initializer,
@@ -237,20 +237,20 @@ pub struct TableSpec {
     pub padding_key: Option<u64>,
     /// How results are rounded to the planes' dtypes.
     pub rounding: Rounding,
-    /// Whether an f32 copy of each row is kept beside its state: gradients and sums act on it,
-    /// and the row is what it rounds to.
+    /// Whether an f32 copy of each row is kept with its state. Gradients and sums then update the
+    /// copy, and the row is the rounded copy.
     pub master: bool,
     /// How token ids become row ids, where the rows are those of Engram layers.
     pub engram: Option<Box<EngramSpec>>,
-    /// What it may grow to.
+    /// The limits on the table's rows and bytes.
     pub limits: TableLimits,
     /// What an acknowledged push survives.
     #[serde(default)]
     pub durability: Durability,
-    /// What callers name rows by.
+    /// Whether keys are integers or strings.
     #[serde(default)]
     pub key_type: KeyType,
-    /// The memory that its rows may lie in.
+    /// The memory tiers in which the rows may be placed.
     #[serde(default)]
     pub tier: TierChoice,
     /// Whether clients may fetch rows by one-sided RDMA READ, which no grant is checked for.
@@ -343,7 +343,7 @@ impl TableSpec {
         Err(SchemaError::new("key-type", why))
     }
 
-    /// Optimizer, rounding and master copy against the planes.
+    /// Checks that the optimizer, the rounding and the master copy suit the planes' dtypes.
     fn validate_arithmetic(&self) -> Result<(), SchemaError> {
         self.optimizer.validate()?;
         self.init.validate()?;
@@ -411,8 +411,8 @@ impl TableSpec {
         }
     }
 
-    /// Default and initial rows must be values of every plane: whole numbers in range for i8 and
-    /// u8, where nothing is rounded in silence, and finite ones for floats.
+    /// Checks that default and initial values fit every plane. Floats must stay finite. For i8 and
+    /// u8 they must be integers in range, so that nothing is rounded silently.
     fn validate_values(&self) -> Result<(), SchemaError> {
         if !self.default_value.is_finite() {
             return Err(SchemaError::new("default", "it must be finite"));
@@ -464,7 +464,7 @@ impl TableSpec {
         self.schema.row_bytes()
     }
 
-    /// What stands behind a row: the optimizer's state, then the master copy.
+    /// The parts of a row's state: the optimizer's state, then the master copy.
     #[must_use]
     pub fn state_parts(&self) -> Vec<StatePart> {
         let dim = self.schema.dim();

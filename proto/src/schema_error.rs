@@ -1,4 +1,4 @@
-//! The error of everything that a table's schema is made of.
+//! The error type for all parts of a table's schema.
 
 /// Why a schema is refused: the field and the reason.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -1,27 +1,27 @@
 //! Fields that older records on disk do not have.
 //!
-//! The catalogue keeps its records in postcard, which writes fields one after the other, without
-//! names or lengths: whoever reads a record must know which fields its version had. A field that
-//! was added says so, at any depth of a record, and is its type's default in older ones:
+//! The catalogue stores its records in postcard, which writes fields in order, without names or
+//! lengths. A reader must therefore know which fields a record's version had. A new field, at any
+//! depth of a record, is marked as follows and gets its type's default in older records:
 //!
 //! ```ignore
 //! #[serde(deserialize_with = "mneme_proto::since::version::<2, _, _>")]
 //! added: Option<Added>,
 //! ```
 //!
-//! serde hands a field nothing but the bytes to come, so the version is kept for the thread while
-//! it reads one record.
+//! serde passes no context to a field's deserialiser, so the record's version is kept in a
+//! thread-local while the record is read.
 
 use std::cell::Cell;
 
 use serde::{Deserialize, Deserializer};
 
 thread_local! {
-    /// The version of the record that is being read; the newest where none is.
+    /// The version of the record that is being read, or `u32::MAX` outside of `reading`.
     static READING: Cell<u32> = const { Cell::new(u32::MAX) };
 }
 
-/// Ends what [`reading`] began, also where `read` panics.
+/// Restores the previous version when [`reading`] ends, even if `read` panics.
 struct Reading {
     before: u32,
 }
@@ -43,7 +43,7 @@ pub fn reading<T>(version: u32, read: impl FnOnce() -> T) -> T {
 /// Deserialises a field that records have since version `SINCE`.
 ///
 /// # Errors
-/// Those of the field.
+/// If the field cannot be deserialised.
 pub fn version<'de, const SINCE: u32, T, D>(from: D) -> Result<T, D::Error>
 where
     T: Default + Deserialize<'de>,
@@ -52,10 +52,11 @@ where
     version_or::<SINCE, T, D>(from, T::default())
 }
 
-/// The same for a field that is `before` in older records.
+/// Deserialises a field that records have since version `SINCE`, and that is `before` in older
+/// ones.
 ///
 /// # Errors
-/// Those of the field.
+/// If the field cannot be deserialised.
 pub fn version_or<'de, const SINCE: u32, T, D>(from: D, before: T) -> Result<T, D::Error>
 where
     T: Deserialize<'de>,
@@ -89,7 +90,7 @@ mod tests {
         third: Vec<u8>,
     }
 
-    /// Within lists, where every byte counts for the ones behind it.
+    /// The records are in a list, so that reading one byte too many would corrupt the next one.
     #[test]
     fn a_field_is_looked_for_where_it_was_written() {
         let first = |number| First {

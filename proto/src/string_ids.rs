@@ -8,7 +8,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use crate::limits::ID_BYTES_MAX;
 use crate::refusal::Refusal;
 
-/// What callers name the rows of a hashed table by.
+/// The type of the keys by which callers address the rows of a hashed table.
 #[derive(
     Debug,
     Clone,
@@ -27,7 +27,7 @@ pub enum KeyType {
     /// Integers of 64 bits.
     #[default]
     U64,
-    /// Strings. Nodes keep each beside its row.
+    /// Strings. Nodes store each string with its row.
     String,
 }
 
@@ -47,7 +47,7 @@ impl KeyType {
         })
     }
 
-    /// Its word on the command line and in JSON.
+    /// The type's name on the command line and in JSON.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -120,7 +120,7 @@ impl<'a> Iterator for IdList<'a> {
 mod tests {
     use super::*;
 
-    /// B034. The reference implementation of XXH3 made the file.
+    /// The keys match a file made by the reference implementation of XXH3.
     #[test]
     fn keys_are_frozen() {
         let golden = include_str!("../golden/string_ids.json");

@@ -1,11 +1,11 @@
 //! Limits of one table: what `--max-rows` and `--max-bytes` mean, and how nodes share them.
 //!
-//! Both come down to a number of rows, so that what a limit allows depends on the table alone,
-//! not on how memory is handed out. Keys fall on nodes as they hash. A node that holds all shards
-//! keeps to the limit exactly; of several, each keeps to its share and [`SHARE_DEVIATIONS`]
-//! standard deviations of what hashing makes of it: then no node refuses while the table is below
-//! its limit (but for once in thousands of tables), and the table goes over it by those deviations
-//! at most.
+//! Both limits are converted to a number of rows, so that they depend only on the table and not on
+//! how memory is allocated. A node that holds all shards enforces the limit exactly. With several
+//! nodes, hashing spreads the keys unevenly, so each node allows its share plus
+//! [`SHARE_DEVIATIONS`] standard deviations. Except for one table in thousands, no node then
+//! refuses a row while the table is below its limit, and the table exceeds it by at most that
+//! margin.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -15,7 +15,7 @@ use crate::limits::{
 use crate::refusal::Refusal;
 use crate::schema::{SchemaError, TableKind, TableSpec};
 
-/// What a table may grow to; nothing stands for no limit.
+/// The limits on a table's size. `None` means no limit.
 #[derive(
     Debug,
     Clone,
@@ -30,9 +30,9 @@ use crate::schema::{SchemaError, TableKind, TableSpec};
     serde::Deserialize,
 )]
 pub struct TableLimits {
-    /// Rows.
+    /// The maximum number of rows.
     pub max_rows: Option<u64>,
-    /// Bytes of memory: of a row, its state, and the most that its place takes.
+    /// The maximum bytes of memory. Each row counts its values, its state and a fixed overhead.
     pub max_bytes: Option<u64>,
 }
 
@@ -41,7 +41,8 @@ const MAX_ROWS: &str = "max-rows";
 pub(crate) const MAX_BYTES: &str = "max-bytes";
 
 impl TableLimits {
-    /// Changes a limit by its option's name; false if it is none. `none` lifts it.
+    /// Sets the limit that the option `name` stands for; the value `none` removes it. Returns false
+    /// if `name` is not the option of a limit.
     ///
     /// # Errors
     /// [`SchemaError`] for a value that is no number.
@@ -61,7 +62,7 @@ impl TableLimits {
         Ok(true)
     }
 
-    /// As options of [`TableLimits::set`].
+    /// Builds an option for [`TableLimits::set`]: the row limit if `rows`, else the byte limit.
     #[must_use]
     pub fn option(rows: bool, limit: Option<u64>) -> (String, String) {
         let name = if rows { MAX_ROWS } else { MAX_BYTES };
@@ -80,7 +81,7 @@ pub struct RowsMax {
 }
 
 impl RowsMax {
-    /// What a node may hold of them that has `shards` of the table's `all` shards.
+    /// The rows that a node may hold if it has `shards` of the table's `all` shards.
     #[must_use]
     pub fn share(&self, shards: u32, all: u32) -> u64 {
         debug_assert!(shards <= all && all <= SHARDS_MAX);
@@ -94,8 +95,8 @@ impl RowsMax {
         ((mean + SHARE_DEVIATIONS * deviation).ceil() as u64).min(self.rows)
     }
 
-    /// The refusal of `asked` more rows where `used` are there, and `share` of the table's rows
-    /// may be.
+    /// Builds the refusal of `asked` more rows on a node that holds `used` rows and may hold
+    /// `share`.
     #[must_use]
     pub fn refusal(&self, table: &str, asked: u64, used: u64, share: u64) -> Refusal {
         let unit = self.row_bytes.unwrap_or(1);
@@ -180,7 +181,7 @@ mod tests {
         let max = |rows, bytes| spec(TableKind::Hashed, limits(rows, bytes)).rows_max();
         assert_eq!(max(None, None), None);
         assert_eq!(max(Some(100), None).map(|m| m.rows), Some(100));
-        // A row of 16 B and 48 B for its place.
+        // A row counts its 16 B and 48 B of overhead.
         assert_eq!(max(None, Some(6_463)).map(|m| m.rows), Some(100));
         assert_eq!(max(Some(99), Some(6_464)).map(|m| m.row_bytes), Some(None));
         let refusal = max(Some(101), Some(6_400))

@@ -13,7 +13,7 @@ use crate::records::TableRecord;
 use crate::refusal::Refusal;
 use crate::version::WIRE_VERSION;
 
-/// Who answers on a link: control frames carry its messages.
+/// The kind of server on a link, which determines the type of the messages in control frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Server {
     /// A member of the catalogue.

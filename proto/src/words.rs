@@ -8,10 +8,10 @@ use crate::grant::Level;
 use crate::map::{Coherence, PathKind, TableState, TierChoice};
 use crate::schema::{KeyType, Rounding, SchemaError};
 
-/// The one of `all` that is displayed as `word`.
+/// Returns the element of `all` that is displayed as `word`.
 ///
 /// # Errors
-/// [`SchemaError`] about `field`, with the words that there are.
+/// [`SchemaError`] about `field`, which lists the valid words.
 pub fn parse<T: Copy + fmt::Display>(field: &str, word: &str, all: &[T]) -> Result<T, SchemaError> {
     let words: Vec<String> = all.iter().map(T::to_string).collect();
     let found = words.iter().position(|known| known == word);

@@ -28,7 +28,7 @@ impl Draw {
         draw
     }
 
-    /// `integers(0, bound)`, for bounds above 2^32: numpy draws smaller ones from half words.
+    /// `integers(0, bound)`, for bounds above 2^32 only: numpy uses 32-bit words for smaller ones.
     pub fn below(&mut self, bound: u64) -> u64 {
         debug_assert!(bound > 1 << 32);
         loop {
@@ -51,7 +51,7 @@ impl Draw {
     }
 }
 
-/// A running constant of the seed's hash.
+/// The state of `SeedSequence`'s hash, whose constant changes with each value.
 struct Hash {
     constant: u32,
     factor: u32,

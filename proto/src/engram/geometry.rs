@@ -1,4 +1,4 @@
-//! Engram numbers from the parameters that a model was configured with, as its trainer makes them.
+//! Derives the Engram hash parameters from a model's configuration, exactly as its trainer does.
 
 use std::collections::BTreeSet;
 
@@ -10,31 +10,32 @@ use crate::schema_error::SchemaError;
 /// Seeds of two layers are this far apart.
 const LAYER_SEEDS: u128 = 10_007;
 
-/// What an Engram model's configuration says.
+/// The Engram settings in a model's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngramGeometry {
-    /// Ids that are hashed are below this.
+    /// The exclusive upper bound of the ids that are hashed.
     pub vocab: u64,
     /// Lengths of the n-grams, ascending.
     pub orders: Vec<u32>,
-    /// Heads of each order.
+    /// The number of hash heads for each order.
     pub heads: u32,
-    /// Rows of a head, for each order: it gets the next prime that no head has yet.
+    /// The minimum rows per head, for each order. A head gets the next prime that no other head
+    /// has.
     pub sizes: Vec<u64>,
-    /// Layers of the model.
+    /// The numbers of the model's layers that have Engram rows.
     pub layers: Vec<u32>,
-    /// The id that stands before the first token.
+    /// The id that is used before the first token.
     pub pad: i64,
-    /// What the multipliers are drawn from.
+    /// The seed from which the multipliers are drawn.
     pub seed: u64,
     /// The map that a tokenizer's ids are compressed by.
     pub vocabulary: Option<VocabularyDigest>,
 }
 
 impl EngramGeometry {
-    /// A model with `heads` for the n-grams of two tokens, of three and so on, as many as there are
-    /// `sizes`; its seed is 0, and its ids are hashed as they are. Set other fields afterwards, or
-    /// take the rest from here: `EngramGeometry { seed: 7, ..EngramGeometry::new(..) }`.
+    /// Creates a geometry with one order for each entry of `sizes`, starting at n-grams of two
+    /// tokens, with seed 0 and no vocabulary map. Set other fields afterwards, or write
+    /// `EngramGeometry { seed: 7, ..EngramGeometry::new(..) }`.
     #[must_use]
     pub fn new(vocab: u64, heads: u32, sizes: Vec<u64>, layers: Vec<u32>, pad: i64) -> Self {
         Self {
@@ -95,7 +96,7 @@ impl EngramGeometry {
         Ok(spec)
     }
 
-    /// What must hold before anything is drawn or searched; the made spec is checked as a whole.
+    /// Checks the bounds that must hold before the search for primes. `validate` checks the result.
     fn check(&self) -> Result<(), SchemaError> {
         let wrong = |field: &str, why: String| Err(SchemaError::new(field, why));
         if !(1..=ENGRAM_VOCAB_MAX).contains(&self.vocab) {
@@ -129,7 +130,7 @@ impl EngramGeometry {
     }
 }
 
-/// The next `count` primes from `size` on that are not taken; takes them.
+/// Returns the first `count` primes from `size` on that are not in `taken`, and adds them to it.
 fn primes_from(size: u64, count: u32, taken: &mut BTreeSet<u64>) -> Vec<u64> {
     let free = (size..).filter(|&n| !taken.contains(&n) && is_prime(n));
     let found: Vec<u64> = free.take(count as usize).collect();
@@ -137,7 +138,7 @@ fn primes_from(size: u64, count: u32, taken: &mut BTreeSet<u64>) -> Vec<u64> {
     found
 }
 
-/// By trial division: a table's heads are small enough, and few.
+/// Tests by trial division, which suffices because a table's heads are small and few.
 fn is_prime(n: u64) -> bool {
     if n < 4 {
         return n > 1;

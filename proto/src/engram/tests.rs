@@ -16,8 +16,8 @@ fn list<T: serde::de::DeserializeOwned>(value: &Value) -> T {
     serde_json::from_value(value.clone()).expect("the wanted numbers")
 }
 
-/// B035: parameters make the multipliers, primes and offsets of the reference, and its file reads
-/// as a spec.
+/// The parameters yield the reference's multipliers, primes and offsets, and the reference's file
+/// parses as a spec.
 #[test]
 fn parameters_make_the_golden_numbers() {
     for which in ["demo", "v41"] {
@@ -44,7 +44,7 @@ fn demo() -> EngramSpec {
     spec
 }
 
-/// B116: numbers that do not belong together are refused, by name.
+/// Inconsistent numbers are refused with an error that names the field.
 #[test]
 fn every_refusal_names_its_field() {
     let refused = |change: fn(&mut EngramSpec), rows: u64, says: &str| {
@@ -158,7 +158,7 @@ fn vocabulary_digests_tell_maps_apart() {
     digests.sort_unstable();
     digests.dedup();
     assert_eq!(digests.len(), maps.len());
-    // Specs on disk hold it: it must never change.
+    // Stored specs contain this digest, so it must never change.
     assert_eq!(
         VocabularyDigest::of(&[0, 1, 2]).digest,
         0xCA60_2276_8FD4_B106
@@ -188,8 +188,8 @@ prop_compose! {
 }
 
 proptest! {
-    /// Whatever the geometry: heads lie side by side, no prime serves two of them, a token times a
-    /// multiplier fits an i64, and the spec survives its archive and its JSON.
+    /// For any geometry, the heads are adjacent and have distinct primes, a token times a
+    /// multiplier fits an i64, and the spec round-trips through rkyv and JSON.
     #[test]
     fn any_geometry_makes_a_valid_spec(geometry in geometries()) {
         let spec = geometry.spec().expect("within bounds");
@@ -209,7 +209,7 @@ proptest! {
         prop_assert_eq!(serde_json::from_str::<EngramSpec>(&json).expect("its own"), spec);
     }
 
-    /// One number changed by one is noticed, wherever it stands.
+    /// Changing any prime, offset or row count by one makes validation fail.
     #[test]
     fn one_wrong_number_is_refused(
         geometry in geometries(),

@@ -28,7 +28,7 @@ fn widen_one(dtype: Dtype, bits: u32) -> f32 {
     value[0]
 }
 
-/// B020, B022, B026: the reference's conversions, bit for bit.
+/// The conversions match the reference bit for bit.
 #[test]
 fn golden_formats() {
     let golden: Value =
@@ -91,7 +91,7 @@ fn values_are_those_of_the_definition() {
     }
 }
 
-/// B026 and its neighbours: ties, overflow, subnormals, NaN.
+/// Edge cases: ties, overflow, subnormals and NaN.
 #[test]
 fn edges() {
     for (value, bits) in [
@@ -124,12 +124,12 @@ fn edges() {
     assert_eq!((f8e5m2_of(f32::NAN), f8e5m2_of(61440.0)), (0x7E, 0x7C));
 }
 
-/// The value that is nearest by definition: found among neighbours in f64.
+/// A reference rounding, which finds the nearer of the two neighbours in f64.
 fn model(dtype: Dtype, layout: Layout, value: f32) -> u32 {
     let sign = u32::from(value.is_sign_negative()) << (layout.exponent + layout.mantissa);
     let wide = f64::from(value.abs());
     let distance = |m: u32| (f64::from(widen_one(dtype, m)) - wide).abs();
-    // The largest magnitude that is not above the value, by halves.
+    // Bisect for the largest magnitude that is not above the value.
     let (mut low, mut high) = (0, layout.overflow());
     while high - low > 1 {
         let middle = (low + high) / 2;
@@ -140,7 +140,7 @@ fn model(dtype: Dtype, layout: Layout, value: f32) -> u32 {
         }
     }
     if high == layout.overflow() {
-        // One step above the largest value stands where the exponents would go on.
+        // Round as if the exponents went on, with one more step above the largest value.
         let largest = f64::from(widen_one(dtype, low));
         let step = largest - f64::from(widen_one(dtype, low - 1));
         let even_wins = low % 2 == 1;
@@ -199,7 +199,7 @@ proptest! {
     }
 }
 
-/// B024: 65,536 rows at `1 - 1e-3` in bf16: up to 1 with probability .744003.
+/// 65,536 values of `1 - 1e-3` in bf16 keep their mean: each rounds to 1 with probability 0.744003.
 #[test]
 fn stochastic_means_are_right() {
     let value = f32::from_bits(0x3F7F_BE77);

@@ -10,7 +10,7 @@ fn made(word: &str, options: &str) -> Result<Optimizer, String> {
     Optimizer::from_options(word, &pairs.collect::<Vec<_>>()).map_err(|e| e.to_string())
 }
 
-/// The defaults of `CLI.md`, by name.
+/// Every optimizer has the documented defaults.
 #[test]
 fn defaults() {
     let shown = |word: &str| {
@@ -46,7 +46,7 @@ fn constructors_leave_all_options_but_the_learning_rate_at_their_defaults() {
     }
 }
 
-/// B014 and its neighbours: the message names the option and what it must be.
+/// The error names the option and its valid values.
 #[test]
 fn bad_values_are_refused_by_name() {
     for (word, options, says) in [

@@ -29,8 +29,8 @@ fn archives(wire: &Translation, name: &str) -> Vec<Bytes> {
     archives
 }
 
-/// Both ways over every golden archive, beside today's sample of the same. Returns how many of them
-/// are closed to clients.
+/// Converts every golden request in both directions and compares it with the current sample.
+/// Returns the number of requests that clients may not send.
 fn requests<T: Message>(wire: &Translation, server: Server, name: &str, samples: &[T]) -> usize {
     let golden = archives(wire, name);
     assert!(
@@ -64,7 +64,7 @@ fn requests<T: Message>(wire: &Translation, server: Server, name: &str, samples:
     closed
 }
 
-/// The same for answers.
+/// Like `requests`, but for answers.
 fn answers<T: Message>(
     wire: &Translation,
     server: Server,
@@ -150,7 +150,7 @@ fn clients_are_answered_as_they_were() {
     }
 }
 
-/// Rows travel as they did; only the refusals behind them are archives.
+/// Data frames are the same in all versions. Only the refusals at their end need translation.
 #[test]
 fn data_frames_are_as_they_were() {
     for wire in RELEASED {

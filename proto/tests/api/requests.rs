@@ -64,7 +64,7 @@ fn every_request_to_a_node_has_its_row() {
     );
 }
 
-/// The samples from which the rows are made have every kind.
+/// The samples, from which the page's rows are made, cover every variant of the requests.
 #[test]
 fn no_request_is_without_a_sample() {
     let source = include_str!("../../src/control.rs");
