@@ -1,7 +1,7 @@
-//! Rows of nodes on this host, read in place: no node is asked for what is mapped here.
+//! Reads rows in place from the mapped memory of nodes on this host, without a request to the node.
 //!
-//! The shards of a table are mapped when its pulls are worth it, and read under a lease that pulls
-//! renew.
+//! A table's shards are mapped once its pulls justify the cost. They are read under a lease, which
+//! the pulls renew.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -19,18 +19,18 @@ use crate::paths::rows::attach_policy::AttachDecision;
 use crate::paths::rows::mapped::MappedShards;
 use crate::router::Router;
 
-/// How far a pull came without asking anybody.
+/// The outcome of trying a pull on mapped memory alone.
 pub(crate) enum Now {
-    /// To its end, at this time of the leases' clock.
+    /// The pull is complete. The number is its end time on the lease clock, in ns.
     Done(Result<(), ClientError>, u64),
-    /// These rows are read; the others are to be asked of their nodes.
+    /// Some rows were read. The others must be requested from their nodes.
     Begun(Begun),
-    /// Nothing of it counts.
+    /// No row was read validly, and the pull must take the ordinary path.
     Ask,
 }
 
-/// Whether a pull can be answered from mapped memory: state is private to its node, and only a
-/// node makes rows.
+/// Whether mapped memory can answer a pull. It cannot if the pull needs optimizer state, which is
+/// private to the node, or may create rows, which only a node does.
 #[inline]
 pub(crate) fn can_read(ask: Ask) -> bool {
     matches!(ask.path, PathChoice::Auto | PathChoice::Local)
@@ -39,8 +39,8 @@ pub(crate) fn can_read(ask: Ask) -> bool {
 }
 
 impl Puller {
-    /// A pull that asks nobody: of rows that are mapped here under a lease that is good for a
-    /// while. No system call, no allocation, no other task.
+    /// The fast path: reads rows that are already mapped, under a lease that needs no renewal yet.
+    /// It makes no system call or allocation, and involves no other task.
     pub(crate) fn pull_now(
         &self,
         keys: &[u64],
@@ -67,9 +67,9 @@ impl Puller {
             row_bytes,
         };
         let Ok(rest) = mapped.read(keys, ask.missing, &mut out) else {
-            return Now::Ask; // it finds the same, and says so
+            return Now::Ask; // the ordinary path reports the same error
         };
-        // I-7: what was read counts only if all this holds now.
+        // I-7: the rows are valid only if the lease and the map are still valid after the read.
         let ended_ns = now_ns();
         if !mapped.is_valid(ended_ns) || !self.map.is_current(&mapped.router) {
             return Now::Ask;
@@ -79,13 +79,13 @@ impl Puller {
             return Now::Done(check_missing(keys, statuses, ask.missing), ended_ns);
         }
         if mapped.is_partial {
-            return Now::Ask; // more of it may be worth mapping
+            return Now::Ask; // more of the table may be worth mapping
         }
         Now::Begun((mapped.router.clone(), Some(rest)))
     }
 
-    /// Reads what is mapped of a pull, mapping it first where that is worth it. Returns the
-    /// positions that are to be asked of their nodes; `None` for all.
+    /// Reads the mapped rows of a pull, and first maps the table if that pays off. Returns the
+    /// positions that must be requested from their nodes, or `None` for all positions.
     ///
     /// # Errors
     /// [`Refusal::RowOutOfRange`].
@@ -114,7 +114,8 @@ impl Puller {
         Ok(None)
     }
 
-    /// What is mapped of the table under a valid lease; `None` where nothing is, or should be.
+    /// The table's mapped shards under a valid lease, after attaching or renewing if necessary.
+    /// Returns `None` if nothing is mapped or the lease is not valid.
     async fn ready(
         &self,
         router: &Arc<Router>,
@@ -135,7 +136,7 @@ impl Puller {
                 .decide_attach(&self.cluster.nodes, router, keys, path, by)
             {
                 AttachDecision::Skip => {}
-                // This pull has no time for it, later ones are spared the wait.
+                // This pull cannot wait, so attach in the background for later pulls.
                 AttachDecision::InBackground => {
                     drop(self.mapped.attaching.begin(background, attach))
                 }
@@ -149,7 +150,7 @@ impl Puller {
         if found.is_due(now_ns()) {
             self.mapped.renew_leases(found, by).await;
         }
-        // A renewal may have taken regions out.
+        // The renewal may have removed regions.
         let found = self.mapped.of(router)?;
         found.is_valid(now_ns()).then_some(found)
     }

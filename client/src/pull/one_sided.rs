@@ -1,5 +1,6 @@
-//! Rows of other hosts by RDMA READ: one for each row, at the address that arithmetic or a slot
-//! hint gives. What has no address, does not arrive or fails its check is left to frames.
+//! Reads rows of other hosts by RDMA READ, one per row. The address is computed for dense tables
+//! and comes from a slot hint for hashed ones. Rows that have no address, do not arrive or fail
+//! validation are pulled by frames instead.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -29,15 +30,15 @@ use crate::router::Router;
 struct Source<'a> {
     node: &'a Arc<NodeWindows>,
     attached: Arc<Attached>,
-    /// Its keys in the plan.
+    /// The node's groups of keys in the plan.
     groups: &'a [Group],
-    /// Which of the pull's READs are its own.
+    /// The range of the pull's READs that go to this node.
     reads: Range<usize>,
 }
 
 impl Puller {
-    /// The table's shards, if this pull may READ any. State is private to its node, and only a node
-    /// knows who may make rows.
+    /// The table's shards, if this pull may READ any. It may not if it needs optimizer state, which
+    /// is private to the node, or may create rows, which only a node can authorise.
     pub(super) fn remote_shards(
         &self,
         router: &Arc<Router>,
@@ -58,11 +59,12 @@ impl Puller {
             .then_some(shards)
     }
 
-    /// READs what it can of `keys`, or of those at `pending`, and leaves the others there. Returns
-    /// where the frames for these are to put slot hints.
+    /// READs as many rows as possible of `keys`, or only of the positions in `pending`, and leaves
+    /// the remaining positions in `pending`. Returns the cache into which the frames for those are
+    /// to put slot hints.
     ///
     /// # Errors
-    /// A row out of range; the call insists on RDMA, and a node cannot register its rows.
+    /// If a row is out of range, or if the call requires RDMA and a node cannot register its rows.
     pub(super) async fn read_remote(
         &self,
         shards: &RemoteShards,
@@ -104,7 +106,8 @@ impl Puller {
         Ok(hints)
     }
 
-    /// Makes the READs, and marks the rows that pass their check as found. False if none counts.
+    /// Performs the READs, and marks the rows that pass validation as found. Returns false if all
+    /// must be discarded, because a lease has expired or the map has changed.
     async fn fetch(
         &self,
         shards: &RemoteShards,
@@ -129,7 +132,7 @@ impl Puller {
         let (mut found, mut rejected, begun_ns) = (0, 0, now_ns());
         let landed = |position: u32, head: &[u8], row: &[u8]| {
             let key = keys[position as usize];
-            // A dense shard knows its rows by their place in it.
+            // The slots of a dense shard hold the local row as their key.
             let local = shards.router.dense().and_then(|layout| layout.locate(key));
             if is_row_of(local.map_or(key, |(_, local)| local), head, row) {
                 out.statuses[position as usize] = Status::Found;
@@ -139,7 +142,7 @@ impl Puller {
             }
         };
         Reader::read(&chains, to, by, landed).await;
-        // I-7: what was read counts only if all this holds now.
+        // I-7: the rows are valid only if the leases and the map are still valid after the READs.
         let (ended_ns, rows) = (now_ns(), reads.len() as u64);
         let is_leased = |source: &Source<'_>| {
             source
@@ -275,7 +278,7 @@ impl Source<'_> {
     }
 }
 
-/// Marks the keys of a plan as not found yet. The padding key reads as zeros and is found (B037).
+/// Marks the keys of a plan as not found yet. The padding key reads as zeros and counts as found.
 fn mark_unread(router: &Router, plan: &Plan, out: &mut Out<'_>) {
     for (key, &position) in plan.keys.iter().zip(&plan.positions) {
         out.statuses[position as usize] = if Some(key.get()) == router.spec.padding_key {

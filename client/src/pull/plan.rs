@@ -1,7 +1,7 @@
 //! The plan of a pull: its keys without duplicates, grouped by shard and node, cut into frames.
 //!
-//! Pure and reusable: the vectors of a [`Plan`] are kept from call to call, so that grouping
-//! allocates nothing per row. Positions are those of the caller's keys.
+//! Planning does no I/O. The vectors of a [`Plan`] are reused from call to call, so that grouping
+//! allocates nothing per row. A position is an index into the caller's keys.
 
 use std::ops::{Deref, DerefMut, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,12 +18,12 @@ use crate::limits::{PLAN_KEYS_KEPT, PLANS_KEPT, pull_frame_keys};
 use crate::options::PathChoice;
 use crate::router::{OutOfRange, Router};
 
-/// What all frames of a pull say.
+/// The options that all frames of a pull share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Ask {
     pub(crate) missing: Missing,
     pub(crate) with_state: bool,
-    /// The path that they take.
+    /// The path that the frames take.
     pub(crate) path: PathChoice,
 }
 
@@ -52,7 +52,7 @@ pub(crate) struct Group {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Cut {
     pub(crate) node: u32,
-    /// Which groups; the first and the last may be cut by `keys`.
+    /// The range of groups. `keys` may cover only a part of the first and the last one.
     pub(crate) groups: Range<usize>,
     pub(crate) keys: Range<usize>,
 }
@@ -62,19 +62,19 @@ pub(crate) struct Cut {
 pub(crate) struct Plan {
     /// Keys without duplicates, by node, then shard, then request order.
     pub(crate) keys: Vec<U64>,
-    /// Where each of `keys` stands in the request.
+    /// The position of each of `keys` in the request.
     pub(crate) positions: Vec<u32>,
     /// Positions that repeat an earlier one: `(position, the first position of its key)`.
     pub(crate) duplicates: Vec<(u32, u32)>,
     pub(crate) groups: Vec<Group>,
     pub(crate) cuts: Vec<Cut>,
-    /// Room for the READs that are made of it.
+    /// A reusable buffer for the pull's RDMA READs.
     pub(crate) reads: Vec<Read>,
     /// Open addressing over keys: position + 1 of a key's first occurrence, 0 is free.
     firsts: Vec<u32>,
-    /// Rank of the shard, per wanted key; [`DUPLICATE`] for those that are not sent.
+    /// For each requested key, the rank of its shard in frame order, or [`DUPLICATE`].
     ranks: Vec<u32>,
-    /// Per rank: first its number of keys, then where its next one goes.
+    /// For each rank, its number of keys. `lay_groups` turns that into the index for its next key.
     counts: Vec<u32>,
 }
 
@@ -223,7 +223,7 @@ impl Plan {
         }
     }
 
-    /// The groups of a frame as they stand in it.
+    /// The groups of a frame, trimmed to the frame's keys.
     pub(crate) fn groups_of<'a>(&'a self, cut: &'a Cut) -> impl Iterator<Item = Group> + 'a {
         self.groups[cut.groups.clone()].iter().map(|group| Group {
             keys: group.keys.start.max(cut.keys.start)..group.keys.end.min(cut.keys.end),
@@ -265,12 +265,12 @@ impl Plan {
     }
 }
 
-/// Plans of a client's earlier calls: the next ones use their room.
+/// The plans of a client's earlier calls, kept so that later calls reuse their allocations.
 #[derive(Debug, Default)]
 pub(crate) struct PlanPool(Mutex<Vec<Plan>>);
 
 impl PlanPool {
-    /// A plan with the room of an earlier one.
+    /// Takes a plan from the pool, or creates one if the pool is empty.
     pub(crate) fn take(self: &Arc<Self>) -> KeptPlan {
         let plan = self.plans().pop().unwrap_or_default();
         KeptPlan {
@@ -313,7 +313,7 @@ impl Drop for KeptPlan {
     }
 }
 
-/// Orders frames by their turn within their node.
+/// Orders frames round-robin: the first frame of each node, then the second of each, and so on.
 fn interleave(cuts: &mut Vec<Cut>) {
     let mut turns: Vec<(usize, Cut)> = Vec::with_capacity(cuts.len());
     for cut in cuts.drain(..) {

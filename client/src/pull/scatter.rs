@@ -1,4 +1,5 @@
-//! From an answer's chunks into the caller's buffer, in request order, with one copy per row.
+//! Copies an answer's rows from its chunks into the caller's buffer, in request order and only
+//! once.
 
 use std::ops::Range;
 
@@ -16,12 +17,12 @@ use crate::error::NodeFault;
 use crate::options::Out;
 use crate::paths::remote::hints::SlotHints;
 
-/// Why an answer is not one to the frame that was sent.
+/// Why an answer does not match the frame that was sent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("its answer is malformed: {0}")]
 pub(crate) struct Malformed(pub(crate) String);
 
-/// Keys that a try did not get.
+/// Keys that an attempt failed to pull.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Failed {
     /// Index into the router's nodes.
@@ -37,8 +38,8 @@ pub(crate) struct RefusedGroup {
     pub(crate) refusal: Refusal,
 }
 
-/// Checks an answer against its frame and copies what it brings. Rows of refused groups are
-/// left as they are. With `hints` the frame has asked for slots, which go there.
+/// Checks an answer against its frame and copies its rows to `out`. The rows of refused groups stay
+/// unchanged. If `hints` is given, the frame asked for slot hints, which are stored there.
 ///
 /// # Errors
 /// [`Malformed`]; some rows may have been written.
@@ -108,7 +109,7 @@ fn take_hints(plan: &Plan, cut: &Cut, mut section: Body, hints: &SlotHints) {
     }
 }
 
-/// Takes the fixed start off `body`; returns the bytes of its refusals.
+/// Removes the header from `body` and checks it. Returns the size of the refusals section.
 fn check_header(
     body: &mut Body,
     groups: usize,
@@ -194,7 +195,7 @@ pub(super) fn fill_duplicates(duplicates: &[(u32, u32)], out: &mut Out<'_>) {
     }
 }
 
-/// Fills the repeats of keys that came, and adds those of keys that did not to `failed`.
+/// Fills the duplicates of keys that were served, and adds duplicates of failed keys to `failed`.
 pub(crate) fn fill_duplicates_but(
     duplicates: &[(u32, u32)],
     failed: &mut [Failed],
@@ -203,7 +204,7 @@ pub(crate) fn fill_duplicates_but(
     for failed in failed.iter_mut() {
         failed.positions.sort_unstable();
     }
-    // Kept apart until the end: the searches need sorted positions.
+    // Collect them separately, because the binary searches need the positions to stay sorted.
     let mut repeats = Vec::new();
     for duplicate in duplicates {
         let (position, first) = *duplicate;

@@ -1,4 +1,4 @@
-//! Rows as f32, whatever their dtypes.
+//! Converts pulled rows of any dtype to f32.
 
 use std::sync::Arc;
 
@@ -13,12 +13,13 @@ pub(crate) struct Widening {
     keys: usize,
     /// Bytes of a row as pulled, with its state.
     row_bytes: usize,
-    /// Numbers of a row.
+    /// The number of f32 values per row, with its state.
     width: usize,
 }
 
 impl Widening {
-    /// How a pull of `keys` keys fills `numbers` f32; `None` where rows are such already.
+    /// Prepares the conversion of `keys` rows into a buffer of `numbers` f32 values. Returns `None`
+    /// if the rows and their state are f32 already.
     ///
     /// # Errors
     /// [`mneme_proto::refusal::Refusal::Shape`].
@@ -54,7 +55,7 @@ impl Widening {
         vec![0; self.keys * self.row_bytes]
     }
 
-    /// Widens what was pulled.
+    /// Converts the pulled `rows` into `out`.
     pub(crate) fn widen(&self, rows: &[u8], out: &mut [f32]) {
         let parts = self.spec.state_parts();
         let rows = rows.chunks_exact(self.row_bytes);
@@ -69,7 +70,7 @@ impl Widening {
     }
 }
 
-/// The state behind a row as f32: counts as numbers.
+/// Converts a row's optimizer state to f32. Step counts are converted by value from u32.
 fn widen_state(parts: &[StatePart], state: &[u8], out: &mut [f32]) {
     widen(Dtype::F32, state, out);
     let mut first = 0;

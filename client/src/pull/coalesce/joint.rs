@@ -1,8 +1,8 @@
-//! A joint frame: small pulls that travel together, and how each gets its rows.
+//! A joint frame: one pull frame that several small pulls share, and how each gets its rows.
 //!
-//! What one pull adds is all that it has to cost: its keys in one list, its waker in another, and a
-//! copy of its rows at the end. The frame's deadline is kept once, by the task that carries it;
-//! callers set an alarm of their own only when the frame is slow.
+//! Each pull costs only an entry for its keys, an entry for its waker, and a copy of its rows at
+//! the end. The task that sends the frame watches the deadline once for all. A caller starts its
+//! own timer only if its deadline is near or the frame is slow.
 
 use std::ops::Range;
 use std::pin::Pin;
@@ -19,10 +19,10 @@ use crate::limits::JOINT_SLOW_AFTER;
 use crate::options::Out;
 use crate::pull::scatter::Failed;
 
-/// A frame from its first caller to its answer.
+/// The shared state of a joint frame, from its first caller until its answer.
 #[derive(Debug, Default)]
 pub(crate) struct Joint {
-    /// It is to be sent.
+    /// Notified when the frame is to be sent.
     pub(crate) go: Notify,
     seats: Mutex<Seats>,
     answer: OnceLock<Result<JointRows, NodeFault>>,
@@ -32,31 +32,31 @@ pub(crate) struct Joint {
 struct Seats {
     keys: Vec<u64>,
     callers: Vec<Caller>,
-    /// The last of their deadlines.
+    /// The latest deadline of any caller.
     until: Option<Instant>,
-    /// Callers look after their deadlines themselves.
+    /// Whether the frame is slow, so that each caller watches its own deadline.
     slow: bool,
 }
 
 #[derive(Debug)]
 struct Caller {
-    /// The end of its keys; they begin where those of the caller before it end.
+    /// The end of the caller's keys in `Seats::keys`. They begin where the previous caller's end.
     end: u32,
-    /// None: it gave up.
+    /// `None` if the caller has cancelled its pull.
     waker: Option<Waker>,
 }
 
-/// What a frame is to bring.
+/// The keys that a joint frame requests.
 #[derive(Debug, PartialEq)]
 pub(crate) struct JointKeys {
     pub(crate) keys: Vec<u64>,
-    /// Which of them, where some callers gave up.
+    /// The positions in `keys` that are still wanted, if some callers have cancelled.
     pub(crate) wanted: Option<Vec<u32>>,
-    /// Until when somebody waits for it.
+    /// The latest deadline of any caller.
     pub(crate) until: Instant,
 }
 
-/// What came for all keys of a frame.
+/// The answer for all keys of a joint frame.
 #[derive(Debug)]
 pub(crate) struct JointRows {
     pub(crate) rows: Vec<u8>,
@@ -66,7 +66,7 @@ pub(crate) struct JointRows {
 }
 
 impl Joint {
-    /// A pull takes part. `waker` is that of the task which then awaits the seat at once.
+    /// Adds a pull to the frame. The task of `waker` must await the returned seat immediately.
     pub(crate) fn sit(
         self: &Arc<Self>,
         keys: impl Iterator<Item = u64>,
@@ -97,7 +97,7 @@ impl Joint {
         }
     }
 
-    /// Nobody joins any more: what is to be sent, unless all callers gave up.
+    /// Closes the frame to new pulls and returns its keys, or `None` if all callers have cancelled.
     pub(crate) fn close(&self) -> Option<JointKeys> {
         let mut seats = self.seats();
         let keys = std::mem::take(&mut seats.keys);
@@ -119,7 +119,7 @@ impl Joint {
         })
     }
 
-    /// It takes long: from now on callers look after their own deadlines.
+    /// Marks the frame as slow, and wakes the callers so that each watches its own deadline.
     pub(crate) fn mark_slow(&self) {
         let mut seats = self.seats();
         seats.slow = true;
@@ -128,7 +128,7 @@ impl Joint {
         }
     }
 
-    /// Hands out what came. Only the first answer counts.
+    /// Stores the answer and wakes the callers. Only the first call has an effect.
     pub(crate) fn deliver(&self, answer: Result<JointRows, NodeFault>) {
         if self.answer.set(answer).is_err() {
             return;
@@ -144,15 +144,15 @@ impl Joint {
     }
 }
 
-/// One pull's part in a frame. Dropped before the answer is there, it takes the pull out.
+/// A future for one pull's part of a joint frame. Dropping it before the answer cancels the pull.
 pub(crate) struct Seat {
     frame: Arc<Joint>,
     place: usize,
-    /// Which of the frame's keys are its own.
+    /// The range of this pull's keys in the frame.
     keys: Range<usize>,
     until: Instant,
     alarm: Option<Pin<Box<Sleep>>>,
-    /// The frame knows the waker of the poll to come.
+    /// Whether the frame already has the waker for the next poll.
     noted: bool,
     done: bool,
 }
@@ -165,7 +165,7 @@ impl Future for Seat {
         if !std::mem::take(&mut seat.noted) && seat.frame.answer.get().is_none() {
             seat.note(cx.waker());
         }
-        // After the waker was noted: an answer that comes later finds it.
+        // Check after registering the waker, so that a later answer wakes this task.
         if let Some(answer) = seat.frame.answer.get() {
             seat.done = true;
             let served = answer.as_ref().map(|_| Served {
@@ -218,7 +218,7 @@ pub(crate) struct Served {
 }
 
 impl Served {
-    /// Copies its rows to `positions`, one for each of its keys. Returns what was not served.
+    /// Copies the pull's rows into `out` at `positions`, one per key. Returns the keys that failed.
     pub(crate) fn take(
         &self,
         positions: impl Iterator<Item = u32> + Clone,

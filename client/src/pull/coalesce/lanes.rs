@@ -1,7 +1,7 @@
 //! The shell around the coalescer: a lane carries the small pulls of one kind to one node.
 //!
-//! A pull that goes alone is driven by its own caller. A joint frame is driven by a task of its
-//! own, so that no caller who gives up takes its neighbours' rows away.
+//! A pull that is sent alone is driven by its caller. A joint frame is driven by a separate task,
+//! so that a caller that cancels does not cancel the other pulls in the frame.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::task::Waker;
@@ -17,23 +17,23 @@ use crate::limits::{COALESCED_FRAME_KEYS, JOINT_SLOW_AFTER};
 use crate::pull::plan::Ask;
 use crate::router::Router;
 
-/// The lanes of one table. They are those of one map, the newest that a pull came with: all pulls
-/// of a frame are planned with the same one.
+/// The lanes of one table. They belong to the newest table map that a pull has used, because all
+/// pulls in a frame must be planned with the same map.
 #[derive(Debug)]
 pub(crate) struct Lanes(ArcSwap<MapLanes>);
 
 #[derive(Debug)]
 struct MapLanes {
     map: Arc<Router>,
-    /// By the map's nodes.
+    /// Indexed like the map's nodes.
     nodes: Arc<[NodeLanes]>,
 }
 
-/// The lanes to one node, by what their pulls ask for.
+/// The lanes to one node, one for each set of pull options.
 #[derive(Debug, Default)]
 struct NodeLanes(RwLock<Vec<(Ask, Arc<Lane>)>>);
 
-/// Pulls that may share frames.
+/// The queue of pulls that may share frames: same table, node and options.
 #[derive(Debug)]
 pub(crate) struct Lane(Mutex<LaneState>);
 
@@ -45,9 +45,9 @@ struct LaneState {
 
 /// How a small pull travels.
 pub(crate) enum Admission {
-    /// Alone: hold the flight until its answer is there.
+    /// The pull is sent alone. The caller holds the `Flight` until the answer arrives.
     Alone(Flight),
-    /// With others.
+    /// The pull has joined a shared frame.
     Joined(Seat),
 }
 
@@ -56,7 +56,7 @@ impl Lanes {
         Self(ArcSwap::from_pointee(MapLanes::new(map)))
     }
 
-    /// The lane to a node of `map`, of pulls that ask for the same.
+    /// The lane to a node of `map`, for pulls with the options `ask`.
     pub(crate) fn lane(&self, map: &Arc<Router>, node: u32, ask: Ask) -> Arc<Lane> {
         let lanes = self.0.load();
         if Arc::ptr_eq(&lanes.map, map) {
@@ -64,7 +64,7 @@ impl Lanes {
         }
         let made = Arc::new(lanes.followed_by(map));
         if map.revision >= lanes.map.revision {
-            // Of two pulls that do this at once, one may travel alone.
+            // If two pulls race here, one of them may be sent without being coalesced.
             self.0.store(made.clone());
         }
         made.nodes[node as usize].lane(ask)
@@ -79,7 +79,7 @@ impl MapLanes {
         }
     }
 
-    /// The lanes of another map; the same ones if it is another reading of this map.
+    /// The lanes for `map`. The existing ones are reused if its revision and nodes are the same.
     fn followed_by(&self, map: &Arc<Router>) -> Self {
         if (map.revision, &map.nodes) != (self.map.revision, &self.map.nodes) {
             return Self::new(map.clone());
@@ -123,9 +123,9 @@ impl Lane {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A pull of a few keys enters at `now`, to be answered `by` then. `waker` is that of the task
-    /// which awaits the seat at once. A pull that opens a joint frame, which waits for others at
-    /// most for `bound`, gets what carries it: that is to be run.
+    /// Admits a small pull that arrives at `now` and has the deadline `by`. The task of `waker`
+    /// must await the seat immediately. A pull that opens a joint frame also gets a `Carrier`,
+    /// which it must run. `bound` limits how long that frame waits for other pulls.
     pub(crate) fn enter(
         self: &Arc<Self>,
         keys: impl ExactSizeIterator<Item = u64>,
@@ -166,7 +166,7 @@ impl LaneState {
     }
 }
 
-/// A frame under way. Its end, in whatever way, is reported when this is dropped.
+/// A guard for a frame in flight. Dropping it reports the frame's end to the coalescer.
 pub(crate) struct Flight(Arc<Lane>);
 
 impl Drop for Flight {
@@ -178,16 +178,16 @@ impl Drop for Flight {
     }
 }
 
-/// Carries a joint frame from its first caller to its last.
+/// The task that sends a joint frame and delivers the answer to its callers.
 pub(crate) struct Carrier {
-    /// When its first caller has waited for the bound.
+    /// The time at which the frame's first caller has waited for the bound.
     due: Instant,
     lane: Arc<Lane>,
     frame: Arc<Joint>,
 }
 
 impl Carrier {
-    /// Waits until the frame is to be sent, has its keys fetched, and hands out what came.
+    /// Waits until the frame is to be sent, calls `fetch` with its keys, and delivers the answer.
     pub(crate) async fn run<F>(self, fetch: impl FnOnce(JointKeys) -> F)
     where
         F: Future<Output = Option<JointRows>>,
@@ -211,7 +211,7 @@ impl Carrier {
         let Some(rows) = fetch(keys).await else {
             return;
         };
-        // The link is idle before the rows are handed out: who waits is sent first.
+        // End the flight before delivering the rows, so that waiting pulls are sent first.
         drop(flight);
         self.frame.deliver(Ok(rows));
     }
@@ -228,7 +228,7 @@ impl Carrier {
         }
     }
 
-    /// Its bound has passed: whether it is to be sent now.
+    /// Tells the coalescer that the bound has passed. Returns whether to send the frame now.
     fn is_due(&self) -> bool {
         let mut state = self.lane.state();
         let is_open = matches!(&state.open, Some(open) if Arc::ptr_eq(open, &self.frame));
@@ -242,14 +242,14 @@ impl Carrier {
 
 impl Drop for Carrier {
     fn drop(&mut self) {
-        // Of no effect after an answer. Without one, its runtime has ended.
+        // This has no effect after an answer. Without an answer, the runtime has shut down.
         let why = "the client is shutting down".into();
         self.frame.deliver(Err(NodeFault::Lost(why)));
     }
 }
 
-/// The runtime's timer has steps of a millisecond; what is shorter is spent yielding, so that
-/// answers are still read meanwhile.
+/// Sleeps until `at`. The runtime's timer has millisecond steps, so the last part is spent
+/// yielding, which lets other tasks read answers meanwhile.
 async fn sleep_precisely(at: Instant) {
     const TIMER_STEP: Duration = Duration::from_millis(2);
     let left = at.saturating_duration_since(Instant::now());

@@ -1,14 +1,14 @@
-//! The coalescer: decides when small pulls to one node share a frame (DESIGN 7). [`lanes`] drives
-//! it, [`joint`] is the frame that they share.
+//! The coalescer decides when small pulls to one node share a frame. [`lanes`] drives it, and
+//! [`joint`] is the shared frame.
 //!
-//! A state machine without I/O: pulls arrive, frames end, the open frame's bound passes; it says
-//! what to send. A pull that finds the link idle goes at once; others gather in the open frame
-//! until the link is idle, the frame is full, or its first pull has waited for the bound. The bound
-//! opens a second way past a slow frame, not a third, so that frames stay full where many pull at
-//! once.
+//! It is a state machine without I/O. Its events are the arrival of a pull, the end of a frame, and
+//! the expiry of the open frame's *bound* (its maximum wait); it answers what to send. A pull that
+//! finds the link idle is sent at once. Others collect in the open frame until the link is idle,
+//! the frame is full, or the bound expires. An expired bound lets a second frame overtake a slow
+//! one, but not a third, so that frames stay full under heavy load.
 //!
-//! Whoever drives it must report the end of every frame, however it ended, exactly once. Callers
-//! who give up are no matter of its: their frame goes without them.
+//! The driver must report the end of every frame exactly once, however it ended. The coalescer does
+//! not track cancelled callers: their frame is sent without them.
 
 pub(super) mod joint;
 pub(super) mod lanes;
@@ -18,14 +18,14 @@ use crate::limits::COALESCED_IN_FLIGHT;
 /// What to do with a pull that has arrived.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Arrival {
-    /// Send it as a frame of its own, now.
+    /// Send the pull now, as a frame of its own.
     Straight,
-    /// It joins the open frame.
+    /// The pull joins the open frame.
     Joins {
-        /// It is that frame's first: call [`Coalescer::handle_due`] when the bound has passed,
-        /// unless the frame was sent before.
+        /// The pull is the first in the frame. Call [`Coalescer::handle_due`] when the bound has
+        /// passed, unless the frame has been sent by then.
         opens: bool,
-        /// It makes the frame full: send it now.
+        /// The pull has filled the frame, which must be sent now.
         fills: bool,
     },
 }
@@ -38,13 +38,13 @@ pub(crate) struct Coalescer {
     in_flight: u32,
     /// Keys of the open frame, while there is one.
     gathered: Option<usize>,
-    /// The open frame has waited for the bound and found all ways taken: the next frame that ends
-    /// sends it.
+    /// Whether the open frame's bound expired while the limit of frames in flight was reached. It
+    /// is then sent as soon as any frame ends.
     late: bool,
 }
 
 impl Coalescer {
-    /// `frame_keys` makes a frame full.
+    /// Creates a coalescer whose frames are full at `frame_keys` keys.
     pub(crate) fn new(frame_keys: usize) -> Self {
         Self {
             frame_keys,
@@ -116,7 +116,7 @@ mod tests {
         assert_eq!(c.handle_arrival(10), OPENS);
         assert_eq!(c.handle_arrival(10), JOINS);
         assert!(c.handle_end());
-        // That one is under way now: the next pull opens another.
+        // The joint frame is now in flight, so the next pull opens another one.
         assert_eq!(c.handle_arrival(10), OPENS);
     }
 
@@ -158,8 +158,8 @@ mod tests {
     }
 
     proptest! {
-        /// Every frame is sent exactly once, none waits on an idle link, and none longer than the
-        /// bound while there is a way.
+        /// Every frame is sent exactly once. None waits on an idle link, and none waits past the
+        /// bound unless the limit of frames in flight is reached.
         #[test]
         fn nobody_is_lost_or_late(steps in prop::collection::vec((0u8..4, 1usize..60), 1..200)) {
             let mut c = Coalescer::new(100);

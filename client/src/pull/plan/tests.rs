@@ -133,7 +133,7 @@ proptest! {
         prop_assert!(statuses.iter().all(|s| *s == Status::Found));
     }
 
-    /// A refused shard takes nothing from the others, and all repeats of its keys are retried.
+    /// A refused shard does not affect the others, and all duplicates of its keys are retried.
     #[test]
     fn refused_shards_leave_the_rest(
         keys in prop::collection::vec(prop_oneof![0u64..10, 0u64..500], 1..200),
@@ -188,7 +188,7 @@ proptest! {
     }
 }
 
-/// B047: a batch just over a frame's limit is split.
+/// A batch just over a frame's limit is split.
 #[test]
 fn batches_around_the_limit_of_a_frame() {
     let router = router(TableKind::Hashed, 1, 1, 1);
@@ -220,7 +220,7 @@ fn nodes_take_turns() {
     assert_eq!(&nodes[..4], &[0, 1, 0, 1]);
 }
 
-/// B114: a row beyond the end is an error that names both numbers.
+/// A row beyond the end is an error that names the row and the table's size.
 #[test]
 fn rows_out_of_range_stop_the_whole_plan() {
     let router = router(TableKind::Dense { rows: 100 }, 1, 4, 1);

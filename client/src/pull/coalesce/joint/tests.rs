@@ -1,4 +1,4 @@
-//! Callers of one frame: rows, faults, deadlines and wakers are each one's own.
+//! Each caller of a joint frame gets its own rows, faults, deadline and wake-up.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -118,11 +118,11 @@ async fn deadlines_hold_in_slow_frames() {
     let is_late = |ended: Result<Served, NodeFault>| ended.is_err_and(|why| why.is_deadline());
     // A near deadline is watched from the start.
     assert!(is_late(enter(Instant::now()).await.await));
-    // A far one only once the frame is slow: this caller entered an hour ago.
+    // A far deadline is watched only once the frame is slow. This caller entered an hour ago.
     let mut seat = enter(Instant::now() - LONG).await;
     assert!(poll_fn(|cx| Poll::Ready(Pin::new(&mut seat).poll(cx).is_pending())).await);
     frame.mark_slow();
     assert!(is_late(seat.await));
-    // In a frame that is slow already, at once.
+    // A caller that joins a slow frame watches its deadline at once.
     assert!(is_late(enter(Instant::now() - LONG).await.await));
 }
