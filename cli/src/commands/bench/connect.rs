@@ -1,8 +1,8 @@
-//! `mneme bench connect`: what the way to a row costs, and how often it is paid.
+//! `mneme bench connect`: measures the setup costs before a pull, and how often each is paid.
 //!
 //! A client asks the catalogue for a table's map once, and connects to a node once for all tables.
-//! Beside the first, second and thousandth pull stands what a client would pay that had to ask
-//! where the row is every time.
+//! The report compares the first, second and thousandth pull with a pull that fetches the map each
+//! time.
 
 use std::time::Instant;
 
@@ -67,7 +67,7 @@ struct Report {
     /// The path of the last pulls.
     path: &'static str,
     steps: Vec<Step>,
-    /// Median pull with a cold map over the median thousandth pull.
+    /// The median time of a pull that fetches the map, divided by that of the thousandth pull.
     cold_to_warm: f64,
 }
 
@@ -94,7 +94,7 @@ impl Times {
 /// Runs the command.
 ///
 /// # Errors
-/// One line.
+/// If the configuration is invalid, or connecting, creating a table, pulling or printing fails.
 pub fn run(args: &ConnectArgs, session: &Session) -> anyhow::Result<()> {
     let mut config = session.client_config()?;
     config.path = args.path.map_or(config.path, PathChoice::from);
@@ -104,7 +104,7 @@ pub fn run(args: &ConnectArgs, session: &Session) -> anyhow::Result<()> {
         .map(|n| format!("bench-connect-{run:08x}-{n}"))
         .collect();
     let measured = make(&owner, &names).and_then(|()| measure(&config, args, &names));
-    // Also after a failure: nothing of it shall stay.
+    // Drop the tables even after a failure.
     for name in &names {
         let _ = owner.drop_table(name);
     }
@@ -125,7 +125,7 @@ fn make(owner: &blocking::Client, names: &[String]) -> Result<(), ClientError> {
     Ok(())
 }
 
-/// One client after the other; all stay connected until the end.
+/// Measures one client after the other. All stay connected until the end.
 fn measure(
     config: &ClientConfig,
     args: &ConnectArgs,

@@ -8,7 +8,7 @@ use rand::distr::Distribution as _;
 pub enum KeySpace {
     /// `0..n`.
     Below(u64),
-    /// These; not empty.
+    /// The listed keys. The list must not be empty.
     These(Vec<u64>),
 }
 
@@ -84,8 +84,8 @@ impl Distribution {
     }
 }
 
-/// A permutation of `0..n` that lays neighbours far apart: without it the hot ranks would be
-/// neighbours, in one block of one shard.
+/// A permutation of `0..n` that moves neighbours far apart. Without it, the hot keys would all be
+/// in one block of one shard.
 #[derive(Debug, Clone, Copy)]
 struct Spread {
     n: u64,

@@ -1,4 +1,4 @@
-//! `mneme bench`: how fast a table's rows are pulled and pushed from here, and what the way to them
+//! `mneme bench`: measures how fast this host pulls and pushes a table's rows, and what connecting
 //! costs.
 
 mod connect;
@@ -111,9 +111,9 @@ pub struct Figures {
     pub p50_us: f64,
     /// Its 99th percentile, µs.
     pub p99_us: f64,
-    /// Calls that did what they should.
+    /// Calls that succeeded.
     pub calls: u64,
-    /// Calls that failed; they count for nothing else.
+    /// Calls that failed. The other figures do not include them.
     pub errors: u64,
     /// The path that was taken.
     pub path: String,
@@ -159,7 +159,8 @@ impl Figures {
 /// Runs the command.
 ///
 /// # Errors
-/// One line, also when no call succeeded.
+/// If the table cannot be opened or is an empty dense table, a client cannot connect, any call
+/// failed, or no call finished in time.
 pub fn run(args: &BenchArgs, session: &Session) -> anyhow::Result<()> {
     let (load, pushes) = match &args.command {
         BenchCommand::Pull(load) => (load, false),

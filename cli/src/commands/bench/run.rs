@@ -1,4 +1,4 @@
-//! The threads of a bench: with a client each or one for all, measuring over the same time.
+//! The threads of a bench. They have a client each or share one, and measure over the same period.
 
 use std::sync::Barrier;
 use std::time::{Duration, Instant};
@@ -27,7 +27,7 @@ pub enum Work {
 }
 
 impl Work {
-    /// The push that a table takes.
+    /// The kind of push for a table: gradients if it has an optimizer, and otherwise assignments.
     #[must_use]
     pub fn push_to(spec: &TableSpec) -> Self {
         match spec.optimizer {
@@ -46,7 +46,7 @@ impl Work {
     }
 }
 
-/// A bench.
+/// The parameters of a bench.
 #[derive(Debug)]
 pub struct Job {
     /// How threads reach the cluster.
@@ -65,7 +65,7 @@ pub struct Job {
     pub time: Duration,
 }
 
-/// What the threads saw.
+/// The results of the threads.
 #[derive(Debug)]
 pub struct Measured {
     /// Times of calls that succeeded, ns.
@@ -102,7 +102,7 @@ impl Job {
     /// Runs all threads and sums up.
     ///
     /// # Errors
-    /// A client that does not connect.
+    /// If a client cannot connect or open the table.
     pub fn run(&self, space: &KeySpace, keys: Distribution) -> anyhow::Result<Measured> {
         let start = Barrier::new(self.threads);
         let connect = || Client::connect(self.config.clone());
@@ -118,7 +118,8 @@ impl Job {
                         .clone()
                         .map_or_else(connect, Ok)
                         .and_then(|client| client.table(&self.table).map(|table| (client, table)));
-                    // All wait here, also those that failed: nobody waits for them for ever.
+                    // Threads that failed must reach the barrier too, or the others would wait for
+                    // ever.
                     start.wait();
                     let (client, table) = opened?;
                     let measured = self.measure(&client, &table, &keys);
@@ -152,7 +153,7 @@ impl Job {
         let mut next = || batches.next().expect("at least one batch was drawn");
         let warm = Instant::now();
         while warm.elapsed() < BENCH_WARM_UP {
-            // An error here comes again below, where it counts.
+            // Ignore errors of the warm-up: they recur below, where they are counted.
             let _ = call.run(table, next());
         }
         let mut measured = Measured::new();
@@ -175,7 +176,7 @@ impl Job {
         if let Ok(place) = table.where_key(keys[0])
             && let Some(path) = place.paths.iter().find(|path| path.chosen)
         {
-            // Between RDMA and QUIC the choice depends on the size of a call: most calls decide.
+            // The choice between RDMA and QUIC depends on a call's size: report the majority.
             let path = match path.path {
                 _ if 2 * over_rdma > measured.times.len() => PathKind::Rdma,
                 PathKind::Rdma => PathKind::Quic,

@@ -21,7 +21,7 @@ const ROW_BYTES: usize = 264;
 /// Token ids of the text.
 const VOCAB: u64 = 99_092;
 
-/// Rows of a load's piece.
+/// The number of rows in each `put` of the load.
 const PIECE_ROWS: u64 = 20_000;
 
 /// Tokens that are served one by one.
@@ -106,7 +106,7 @@ fn row(id: u64) -> [u8; ROW_BYTES] {
     row
 }
 
-/// Looks the next `tokens` tokens of a text up, `calls` times; every row is checked outside the
+/// Looks up the next `tokens` tokens of a text, `calls` times. Every row is checked outside the
 /// measured time.
 fn serve(engram: &Engram, tokens: usize, calls: u64) -> anyhow::Result<Timed> {
     let mut text = vec![0; tokens + 3];

@@ -48,7 +48,7 @@ pub struct DemoArgs {
     path: Option<PathWord>,
 }
 
-/// A line of the table at the end.
+/// A line of the final table of figures.
 #[derive(Debug, Serialize)]
 struct Line {
     what: String,
@@ -89,7 +89,7 @@ impl Timed {
     }
 }
 
-/// A directory that goes when the demo ends, however it ends.
+/// A temporary directory that is removed on drop.
 struct Temporary(PathBuf);
 
 impl Temporary {
@@ -119,10 +119,11 @@ struct Report {
 /// Runs the command.
 ///
 /// # Errors
-/// One line, also when a row differs or training does not learn.
+/// If the cluster cannot start, the file cannot be imported, a call fails, a pulled row differs
+/// from its source, or the training loss does not fall.
 pub fn run(args: &DemoArgs, session: &Session) -> anyhow::Result<()> {
     let path = args.path.map_or(PathChoice::Auto, PathChoice::from);
-    // On one host it is never the cheapest.
+    // Enable RDMA only on request: on one host it is never the cheapest path.
     let rdma = match path {
         PathChoice::Rdma => Rdma::Open(Rdma::default().open()?),
         _ => Rdma::Off,
@@ -209,7 +210,7 @@ fn tour(
     })
 }
 
-/// Tells people how it goes; with `--json` only the report is printed.
+/// Prints a progress line, unless `--json` is given, which prints only the report.
 fn say(session: &Session, line: String) {
     if !session.output.json {
         println!("{line}");

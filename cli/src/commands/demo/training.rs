@@ -1,8 +1,8 @@
-//! The demo's third part: a recommender in small, trained with adagrad on the nodes.
+//! The demo's third part: a small recommender, trained with adagrad on the nodes.
 //!
-//! Users and items have hidden factors; what is seen is how much a user likes an item, their
-//! product. The table learns factors of its own that explain it (matrix factorisation): pull the
-//! rows of a batch, push their gradients, and the nodes take the optimizer's steps.
+//! Users and items have hidden factors, whose dot product is the observed rating. The table learns
+//! factors that reproduce the ratings (matrix factorisation). Each step pulls the rows of a batch
+//! and pushes their gradients, and the nodes run the optimizer.
 
 use anyhow::bail;
 use mneme_client::blocking::Client;
@@ -21,14 +21,14 @@ const DIM: usize = 8;
 const USERS: u64 = 500;
 const ITEMS: u64 = 200;
 
-/// Pairs of a step.
+/// The number of (user, item) pairs in a step.
 const BATCH: usize = 1024;
 const STEPS: usize = 300;
 
-/// How often the loss is told.
+/// The number of steps between printed losses.
 const SHOWN_EVERY: usize = 60;
 
-/// Training learns if the loss falls below this part of what it was at first.
+/// Training succeeds if the loss falls below this fraction of the first loss.
 const LEARNT: f64 = 0.1;
 
 pub(super) struct Trained {
@@ -116,8 +116,8 @@ fn hidden(key: u64, at: usize) -> f32 {
     bits as f32 / (1u64 << 23) as f32 - 1.0
 }
 
-/// The gradients of half the squared error of every pair, divided by what a key may expect of a
-/// batch; the mean squared error.
+/// Writes the gradients of half the squared error of every pair, and returns the mean squared
+/// error.
 fn backward(pairs: &[(u64, u64)], rows: &[f32], gradients: &mut [f32]) -> f64 {
     let (users, items) = rows.split_at(pairs.len() * DIM);
     let (user_gradients, item_gradients) = gradients.split_at_mut(pairs.len() * DIM);

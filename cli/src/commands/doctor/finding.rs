@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-/// One setting or device, judged.
+/// The result of checking one setting or device.
 #[derive(Debug, Serialize)]
 pub(super) struct Finding {
     /// The name by which scripts select it.
@@ -25,19 +25,19 @@ impl Finding {
         }
     }
 
-    /// The warning of a check whose facts are hidden, as they are in some containers.
+    /// The warning of a check that cannot read `path`, as happens in some containers.
     pub(super) fn unreadable(check: &'static str, path: &str) -> Self {
         let remedy = "run `mneme doctor` on the host itself, with /proc and /sys mounted";
         Self::ok(check, "unknown").warn(format!("{path} cannot be read"), remedy)
     }
 
-    /// The same with one more line below the summary.
+    /// Adds a line below the summary.
     pub(super) fn detail(mut self, line: impl Into<String>) -> Self {
         self.details.push(line.into());
         self
     }
 
-    /// The same as a warning: why it matters, and what to do.
+    /// Turns the finding into a warning, with the reason and the remedy.
     pub(super) fn warn(self, why: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self {
             status: "warning",
@@ -46,7 +46,7 @@ impl Finding {
         }
     }
 
-    /// Its lines for people, in two columns.
+    /// The finding's lines for the text output, in two columns.
     pub(super) fn lines(&self) -> impl Iterator<Item = (&'static str, String)> {
         let head = (self.status, format!("{}: {}", self.check, self.summary));
         let remedy = self.remedy.iter().map(|remedy| format!("remedy: {remedy}"));

@@ -1,5 +1,4 @@
-//! The facts that checks judge: `/proc`, `/sys` and `/dev` under a root that tests replace. It
-//! only reads.
+//! Read-only access to `/proc`, `/sys` and `/dev` for the checks, under a root that tests replace.
 
 use std::path::PathBuf;
 use std::{fs, io};

@@ -55,7 +55,7 @@ impl Report {
 /// Runs the command. Warnings are its result, not a failure.
 ///
 /// # Errors
-/// Stdout's.
+/// If writing to stdout fails.
 pub fn run(rdma: &Rdma, session: &Session) -> anyhow::Result<()> {
     let report = Report::of(&Host::at("/"), rdma);
     session.output.print(&report, || report.text())?;

@@ -28,7 +28,8 @@ pub(super) fn check(host: &Host) -> Vec<Finding> {
     findings
 }
 
-/// Nothing for a node that has neither memory nor devices: firmware declares such nodes in advance.
+/// Checks a node without CPUs. Returns `None` if it has neither memory nor devices, because
+/// firmware declares such nodes in advance.
 fn judge(memory: &NumaNode, devices: &[String]) -> Option<Finding> {
     let found = Finding::ok(
         CHECK,

@@ -7,7 +7,7 @@ use crate::output::{bytes, count};
 
 const LIMITS: &str = "/proc/self/limits";
 const UNLIMITED: u64 = u64::MAX;
-/// Its bit in a set of capabilities: see capabilities(7).
+/// The bit of `CAP_IPC_LOCK` in a set of capabilities: see capabilities(7).
 const CAP_IPC_LOCK: u64 = 1 << 14;
 
 pub(super) fn check(host: &Host) -> Vec<Finding> {
@@ -24,7 +24,8 @@ fn limit(host: &Host, label: &str) -> Option<(u64, u64)> {
     Some((values.next()??, values.next()??))
 }
 
-/// The capability counts only in the first user namespace, so not in a rootless container.
+/// Whether the process has `CAP_IPC_LOCK` in the initial user namespace. In any other, as in a
+/// rootless container, the capability has no effect.
 fn has_ipc_lock(host: &Host) -> bool {
     let effective = host.field("/proc/self/status", "CapEff:");
     let effective = effective.and_then(|hex| u64::from_str_radix(&hex, 16).ok());

@@ -53,7 +53,7 @@ fn judge(ports: &[PortFacts], choice: &DeviceChoice) -> Vec<Finding> {
         .collect()
 }
 
-/// `gid` is the index of the chosen one, and why it is.
+/// Describes a port. `gid` is the index of the chosen GID, with the reason for the choice.
 fn describe(port: &PortFacts, role: &str, gid: Option<(u8, &str)>) -> Finding {
     let (limits, state) = (port.limits, if port.is_active { "active" } else { "down" });
     let size = match limits.region_bytes_max {

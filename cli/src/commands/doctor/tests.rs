@@ -51,7 +51,7 @@ const SOUND: Files = &[
     (ZONES, "Node 0, zone  Movable\n  managed  512"),
 ];
 
-/// The warnings about the sound host after `changes`, as `check: remedy`.
+/// The warnings, as `check: remedy`, about the well-configured host after `changes`.
 fn warnings(changes: Files) -> Vec<String> {
     let root = TempDir::new().unwrap();
     for (path, contents) in SOUND.iter().chain(changes) {
