@@ -33,7 +33,7 @@ fn refused(memory: &str, words: &[&str]) {
     Mneme::new().refused(1, &arguments, words);
 }
 
-/// I-1, I-6, I-8.
+/// I-1, I-6, I-8: a pool on a real DAX device survives kills of its node.
 #[test]
 fn a_device_survives_kills() {
     Guest::new().cxl(256).run(|| {
@@ -44,7 +44,7 @@ fn a_device_survives_kills() {
     });
 }
 
-/// I-5, I-8. The reader's configuration names neither a path nor a device.
+/// I-5, I-8: another host maps the shared device, though its configuration names no path or device.
 #[test]
 fn another_host_reads_a_shared_device_by_load() {
     Guest::new().cxl(256).run_pair(
@@ -61,7 +61,7 @@ fn another_host_reads_a_shared_device_by_load() {
         },
         |peer| {
             let config = peer.receive_cluster();
-            // A first pull waits for the pool for a part of its deadline, and guests are slow.
+            // A first pull waits only part of its deadline for the mapping, and guests are slow.
             let patient = ClientConfig {
                 deadline: SOON,
                 ..ClientConfig::load(&config).unwrap()
@@ -79,7 +79,7 @@ fn another_host_reads_a_shared_device_by_load() {
     );
 }
 
-/// B065, B066.
+/// Every page of a `numa:` pool is on its node, and a device in mode system-ram is refused.
 #[test]
 fn pages_of_a_numa_pool_are_on_its_node() {
     Guest::new().cxl(256).dax(Dax::SystemRam).run(|| {

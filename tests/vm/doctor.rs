@@ -11,7 +11,7 @@ fn finding(wrapper: &str, check: &str) -> Value {
     findings.find(|f| f["check"] == check).expect(check).clone()
 }
 
-/// Runs the first command that a text quotes.
+/// Runs the first command that is quoted in backticks in `text`.
 fn follow(text: &Value) {
     let mut quoted = text.as_str().expect("a text").split('`').skip(1).step_by(2);
     shell(quoted.find(|words| words.contains(' ')).expect("a command"));

@@ -23,7 +23,7 @@ fn clients_on_another_host_push_and_pull() {
         |peer| {
             let config = peer.receive_cluster();
             let client = Client::connect(ClientConfig::load(&config).unwrap()).unwrap();
-            // The cluster's network does not depend on the other one.
+            // The cluster's network must keep working when the RDMA network (eth0) is down.
             shell("ping -c 1 10.77.0.1; ip link set eth0 down");
             Rows::open(&client, "t").gradient(&[7], &[1.0, 2.0]);
             assert_eq!(python(&config, PULL), "[[4.0, 4.0]]\n");

@@ -16,7 +16,7 @@ use mneme_tests::{Dev, Mneme, Process, http, wait_until};
 
 const NODE: [&str; 5] = ["--no-local", "--memory", "dram:512MiB", "--threads", "1"];
 
-/// A client with time for an emulated processor.
+/// A client whose timeouts are long enough for an emulated processor.
 fn client(config: &Path, path: PathChoice, rdma: &str) -> Client {
     let config = ClientConfig {
         path,
@@ -62,7 +62,7 @@ fn rows_are_served_and_trained_over_rdma() {
     });
 }
 
-/// B049: also through a send queue of 16.
+/// Sealed rows come by READ alone, even through a send queue of depth 16.
 fn sealed_rows_come_by_read(dev: &mut Dev) {
     const ROWS: u64 = 100_000;
     let file = dev.data().join("words.safetensors");
@@ -183,7 +183,7 @@ fn a_link_that_goes_down_fails_no_call() {
                 clients.each_ref().map(|client| Rows::open(client, "t")),
                 0.0,
             );
-            // Until each client has made a step wholly over RDMA, or wholly without.
+            // Trains until each client has made one step entirely over RDMA, or entirely without.
             let mut train_until = |over_rdma: bool| {
                 for (client, table) in clients.iter().zip(&tables) {
                     wait_until(SOON, &format!("over RDMA: {over_rdma}"), || {
@@ -202,7 +202,7 @@ fn a_link_that_goes_down_fails_no_call() {
                 }
             };
             train_until(true);
-            // The node's port, of which the client's device hears nothing; then its own.
+            // Toggle the node's port first, which the client's device cannot see, then its own.
             for (state, over_rdma) in [("down", false), ("up", true)] {
                 peer.mark(state);
                 train_until(over_rdma);
@@ -220,7 +220,7 @@ fn a_link_that_goes_down_fails_no_call() {
     );
 }
 
-/// B099, B101.
+/// Killed clients leak no RDMA resources, and a small memlock limit causes a fallback to QUIC.
 #[test]
 fn killed_clients_and_a_small_memlock_do_no_harm() {
     Guest::new().rdma().run(|| {
@@ -242,7 +242,7 @@ fn killed_clients_leave_nothing(dev: &mut Dev) {
     let config = changed_config(dev, "busy_poll_us = 1000", "busy_poll_us = 0");
     let config = config.to_str().expect("UTF-8");
     let node = &*dev.process();
-    // Each is listed with the name of the thread that has made it.
+    // Each resource is listed with the name of the thread that created it.
     let count = |kind| {
         shell(&format!("rdma resource show {kind}"))
             .matches("comm mneme-")
@@ -310,7 +310,8 @@ fn a_small_memlock_ends_in_quic(dev: &Dev) {
     says_it_once(refused.expect_err("it insists").to_string());
 }
 
-/// B066: the same memory as a device, in a movable zone, and in a zone that can be pinned.
+/// The same CXL memory as a device, in a movable zone and in a zone that can be pinned. Only the
+/// movable zone is not read by RDMA.
 #[test]
 fn cxl_memory_is_read_where_it_stays_in_place() {
     Guest::new().rdma().cxl(256).run(|| {

@@ -1,4 +1,4 @@
-"""B103: forks beside registered memory. Element j of row i of `words` is 16 i + j."""
+"""Forks beside registered memory. Element j of row i of `words` is 16 i + j."""
 
 import os
 import subprocess

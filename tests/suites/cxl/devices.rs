@@ -1,4 +1,4 @@
-//! A node and its device: restarts, misuse, and whose it is.
+//! A node and its device: restarts, misconfiguration and ownership.
 
 use std::os::unix::fs::FileExt;
 
@@ -10,7 +10,7 @@ use mneme_tests::{Dev, Mneme};
 
 use super::{device, pool};
 
-/// The line with which a new cluster refuses a pool.
+/// Starts a cluster with a pool that must be refused, and returns the error message.
 fn refused(memory: &str, words: &[&str]) -> String {
     let data = tempfile::tempdir().unwrap();
     let arguments = Dev::arguments(
@@ -20,13 +20,13 @@ fn refused(memory: &str, words: &[&str]) -> String {
     Mneme::new().refused(1, &arguments, words).stderr
 }
 
-/// I-1, I-6, I-8.
+/// I-1, I-6, I-8: a pool on a device survives kills of its node.
 #[test]
 fn kills_leave_nothing_wrong_and_leak_nothing() {
     survives_kills(device(32 << 20).path());
 }
 
-/// B066.
+/// An invalid size, device or NUMA node is refused with a message that gives the remedy.
 #[test]
 fn misuse_is_named_with_its_remedy() {
     let (odd, folder) = (device(9 << 20), tempfile::tempdir().unwrap());
@@ -72,13 +72,13 @@ fn nothing_is_formatted_over_without_the_operators_word() {
         .unwrap();
     let mut second = Dev::start_with(&["--memory", &pool(&device, word)]);
     assert_eq!(metric(&mut second, "pool_used_bytes"), 0);
-    // Another host takes the device: no lock keeps that away.
+    // Simulate another host claiming the device, which a file lock cannot prevent.
     device.as_file().write_all_at(&[7; 8], 8192).unwrap();
     assert_eq!(second.process().wait(SOON).code(), Some(1));
     assert!(second.process().stderr().contains("has taken the device"));
 }
 
-/// I-13.
+/// I-13: without `trust=shared`, clients cannot map the device and pull by frames.
 #[test]
 fn clients_get_no_device_that_is_not_one_trust_domain() {
     let device = device(16 << 20);

@@ -61,7 +61,7 @@ fn answers(rows: &Rows) -> bool {
     rows.table.pull(&[7], &mut [0; 32], &options).is_ok()
 }
 
-/// I-5, I-6, I-8: the pool holds four versions, so later ones lie in the extents of earlier ones.
+/// I-5, I-6, I-8: the pool fits four versions, so later ones reuse the extents of earlier ones.
 #[test]
 fn readers_see_whole_versions_by_load() {
     let mut shared = Shared::start("sealed-only");
@@ -93,7 +93,7 @@ fn readers_see_whole_versions_by_load() {
     assert!(!shared.is_by_load(|| assert_eq!(version(&without), 8)));
 }
 
-/// I-4.
+/// I-4: the pool's coherence decides whether other hosts map sealed rows, mutable rows or none.
 #[test]
 fn coherence_decides_what_is_mapped() {
     for (coherence, sealed, mutable) in [
@@ -119,7 +119,7 @@ fn coherence_decides_what_is_mapped() {
     }
 }
 
-/// I-7: the rows are still on the device, but nobody vouches for them.
+/// I-7: after the node dies its rows are still on the device, but reads end with the lease.
 #[test]
 fn a_reader_outlives_the_owners_process() {
     let mut shared = Shared::start("sealed-only");
@@ -139,7 +139,7 @@ fn a_reader_outlives_the_owners_process() {
     });
 }
 
-/// I-13.
+/// I-13: reads of mapped rows end when the grant is revoked.
 #[test]
 fn loads_end_with_the_grant() {
     let mut shared = Shared::start("sealed-only");

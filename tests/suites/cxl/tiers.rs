@@ -1,4 +1,4 @@
-//! Tables lie in the tier that they name.
+//! Tables are placed in the tier that their spec names.
 
 use std::collections::BTreeSet;
 
@@ -87,7 +87,7 @@ fn a_restart_puts_shards_back_into_their_pools() {
     }
 }
 
-/// I-13.
+/// I-13: a table of tier `dram` moves off a device that all clients can map.
 #[test]
 fn a_table_of_tier_dram_leaves_a_device_that_becomes_shared() {
     let (mut dev, device) = (
@@ -119,7 +119,7 @@ fn dev_takes_a_pool_of_each_tier() {
     }
 }
 
-/// B065.
+/// A table that spans two pools takes at most 5 % more than the size of its rows.
 #[test]
 fn a_table_larger_than_one_pool_takes_its_size_once() {
     let mut fleet = Fleet::start(&[]);

@@ -13,7 +13,7 @@ pub fn golden(which: &str) -> Value {
     all[which].clone()
 }
 
-/// B035's parameters, for these layers.
+/// The command-line parameters of a small model (420 rows in its first layer), for these layers.
 pub fn parameters(layers: &'static str) -> Vec<&'static str> {
     let fixed = "--vocab 1000 --heads 2 --sizes 100,100 --pad 2 --layers";
     fixed.split(' ').chain([layers]).collect()

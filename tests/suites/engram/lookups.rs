@@ -1,4 +1,4 @@
-//! What is looked up is what the reference says.
+//! Engram lookups return the row ids and rows of the reference implementation.
 
 use mneme_client::{Tokens, Vocabulary};
 use mneme_tests::Dev;
@@ -7,12 +7,12 @@ use serde_json::{Value, json};
 
 use super::files::{bytes, golden, halves, parameters, write};
 
-/// The command's words, with more behind them.
+/// Concatenates two lists of command-line arguments.
 fn words<'a>(start: &[&'a str], rest: &[&'a str]) -> Vec<&'a str> {
     [start, rest].concat()
 }
 
-/// B035: `create` prints the reference's numbers and stores them.
+/// `create` prints and stores the same hash parameters as the reference.
 #[test]
 fn parameters_make_the_numbers_of_the_reference() {
     let dev = Dev::start();
@@ -41,7 +41,7 @@ fn parameters_make_the_numbers_of_the_reference() {
         (&json!(928), &json!("loading"))
     );
 
-    // Without rows yet there are their ids: every vector of the reference.
+    // Row ids can be looked up before any rows are loaded. Check every reference vector.
     let sequences = golden["sequences"].as_array().expect("a list");
     for (at, tokens) in sequences.iter().enumerate() {
         let text = tokens.to_string().replace(['[', ']'], "");
@@ -52,7 +52,7 @@ fn parameters_make_the_numbers_of_the_reference() {
             assert_eq!(found["layers"][layer]["values"], Value::Null);
         }
     }
-    // Behind an image a text begins anew.
+    // After an image (a negative id), n-grams start anew.
     let lookup = |text| mneme.json(&["engram", "lookup", "t", "--tokens", text])["layers"].clone();
     let (parted, alone) = (lookup("5,-1,9"), lookup("9"));
     for layer in 0..2 {
@@ -60,12 +60,12 @@ fn parameters_make_the_numbers_of_the_reference() {
         assert_eq!(&parted[layer]["row_ids"][2], first, "{parted:#}");
     }
     assert_eq!(parted[0]["row_ids"][1], json!([94, 195, 248, 419]));
-    // Every other id has rows that were trained for it.
+    // An id outside the vocabulary is refused: its hashes would lead to other ids' rows.
     let strange = ["engram", "lookup", "t", "--tokens", "5,999,1000"];
     mneme.refused(1, &strange, &["token 2", "id 1000", "ids below 1000"]);
 }
 
-/// B117: rows stand by token and head, and are those of the file.
+/// Rows are ordered by token and head, and equal those of the file.
 #[test]
 fn rows_come_by_token_and_head() {
     let dev = Dev::start();
@@ -150,7 +150,7 @@ fn codes_and_scales_become_one_row() {
         assert!(rows == wanted.concat(), "table '{table}': rows differ");
         client.close();
     }
-    // The rows go out as they came, for a table of two planes as two tensors.
+    // An export returns the imported bytes, as one tensor for each plane.
     let out = dev.data().join("out.safetensors");
     mneme.ok(&["export", "two", out.to_str().expect("UTF-8")]);
     let codes = [&tensors[0].bytes[..], &tensors[2].bytes].concat();
@@ -211,7 +211,7 @@ fn a_vocabulary_map_belongs_to_its_table() {
         write_npy(&path, "<i8", &[entries.len()], &bytes);
         path.to_str().expect("UTF-8").to_owned()
     };
-    // Raw ids 0, 1 and 2 are 5, 9 and 2 to the table.
+    // The map compresses the raw ids 0, 1 and 2 to 5, 9 and 2.
     let (own, other) = (map("own.npy", &[5, 9, 2]), map("other.npy", &[5, 2, 9]));
     let row = ["--dtype", "f32", "--dim", "2", "--vocabulary", &own];
     let create = words(&["engram", "create", "t"], &row);

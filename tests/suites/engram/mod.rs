@@ -1,5 +1,5 @@
-//! Engram tables through a running cluster and the command line: made, loaded, looked up, and
-//! refused where their numbers do not belong together.
+//! Engram tables through a running cluster and the command line: creation, loading, lookups, and
+//! the refusal of inconsistent hash parameters.
 
 mod files;
 mod lookups;

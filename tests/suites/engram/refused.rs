@@ -1,4 +1,4 @@
-//! Numbers that are missing or wrong, and rows that find no room: refused, with nothing made.
+//! Missing or wrong hash parameters, and tables that do not fit, are refused and create nothing.
 
 use mneme_tests::{Dev, Mneme};
 use serde_json::{Value, json};
@@ -13,7 +13,7 @@ fn without(layer: &mut Value, field: &str) {
     layer.as_object_mut().expect("a map").remove(field);
 }
 
-/// B116: rows without numbers, or with numbers that are not theirs, are no Engram table.
+/// An import is refused if its hash parameters are missing or do not match its rows.
 #[test]
 fn missing_and_wrong_numbers_are_refused_by_name() {
     let dev = Dev::start();
@@ -53,13 +53,13 @@ fn missing_and_wrong_numbers_are_refused_by_name() {
     refused(|l| without(l, "offsets"), &["offsets"]);
     no_tables(&mneme);
 
-    // Such rows can still be had by their ids.
+    // With `--raw-index` the rows are imported as a plain table, and pulled by row id.
     mneme.ok(&[&import[..], &["--raw-index"]].concat());
     let rows = mneme.json(&["pull", "t", "--keys", "419"]);
     assert_eq!(rows["rows"][0]["values"], json!([419.0, 419.5]));
     let lookup = ["engram", "lookup", "t", "--tokens", "5"];
     mneme.refused(1, &lookup, &["no multipliers, primes and offsets"]);
-    // Nor can they be given numbers later on.
+    // Such a table cannot be given hash parameters later.
     mneme.refused(
         1,
         &[&import[..], &parameters("1")].concat(),
@@ -67,8 +67,8 @@ fn missing_and_wrong_numbers_are_refused_by_name() {
     );
 }
 
-/// B114: a table larger than the cluster is refused before anything is made, with both numbers.
-/// The real model's table is 101 GB; what is made here and read to its end has 420 rows.
+/// A table larger than the cluster is refused before anything is created, and the error gives the
+/// needed and the free bytes. The real model's table is 101 GB; a table of 420 rows then works.
 #[test]
 fn what_finds_no_room_is_refused_with_both_numbers() {
     let dev = Dev::start();
@@ -95,7 +95,7 @@ fn what_finds_no_room_is_refused_with_both_numbers() {
     mneme.refused(1, &["pull", "t", "--keys", "420"], &["420"]);
 }
 
-/// What was left out or does not fit together is named.
+/// The error names the parameter that is missing or inconsistent.
 #[test]
 fn wrong_parameters_are_named() {
     let dev = Dev::start();

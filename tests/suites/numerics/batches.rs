@@ -1,4 +1,4 @@
-//! Batches of any size, buffers of the wrong one, and bits that must not change.
+//! Batches of any size, buffers of the wrong size, and bits that must not change.
 
 use mneme_client::{ClientError, PullOptions, PushOptions};
 use mneme_proto::frame::{Missing, PushMode};
@@ -7,7 +7,7 @@ use mneme_tests::files::{Tensor, write_safetensors};
 use mneme_tests::rows::{Rows, bits, dense, hashed, sgd};
 use mneme_tests::{Dev, rows};
 
-/// B047: batches over every limit of a frame are split; order and statuses hold.
+/// Batches over every limit of a frame are split; order and statuses hold.
 #[test]
 fn batches_over_the_limit_are_split() {
     let dev = Dev::start();
@@ -28,7 +28,7 @@ fn batches_over_the_limit_are_split() {
     assert_eq!(rows.count(), most);
 }
 
-/// B047: wide rows fill frames by bytes long before they fill them by keys.
+/// Wide rows fill frames by bytes long before they fill them by keys.
 #[test]
 fn wide_rows_are_split_by_bytes() {
     let dev = Dev::start_with(&["--nodes", "2", "--memory", "dram:2GiB"]);
@@ -43,7 +43,7 @@ fn wide_rows_are_split_by_bytes() {
     assert_eq!(rows.pull(&[1])[..3], [0.0; 3]);
 }
 
-/// B050: buffers and values of the wrong size are refused before anything is sent, naming both.
+/// Buffers and values of the wrong size are refused, and nothing changes.
 #[test]
 fn shapes_that_do_not_fit_are_refused() {
     let dev = Dev::start();
@@ -68,7 +68,7 @@ fn shapes_that_do_not_fit_are_refused() {
     assert_eq!(rows.pull(&[1, 2]), [1.0; 8]);
 }
 
-/// B050: byte tables take bytes, and nothing that needs arithmetic.
+/// Byte tables accept assigned bytes, but no operation that needs arithmetic.
 #[test]
 fn byte_tables_take_assign_and_delete_only() {
     let dev = Dev::start();
@@ -104,7 +104,7 @@ fn byte_tables_take_assign_and_delete_only() {
     assert!(error.to_string().contains("optimizer"), "{error}");
 }
 
-/// B022: sealed rows are served bit for bit: subnormals, signed zero, NaN payloads.
+/// Sealed rows are served bit for bit: subnormals, signed zero, NaN payloads.
 #[test]
 fn sealed_bits_are_served_as_they_are() {
     let odd = [

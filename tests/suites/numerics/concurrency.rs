@@ -20,7 +20,7 @@ fn storm(rows: &Rows, dim: usize, threads: usize, times: usize) {
     });
 }
 
-/// The figure: 8 threads, 10,000 pushes each, one key: exactly 80000 (I-2).
+/// 8 threads push 10,000 times each to one key, and the sum is exactly 80000 (I-2).
 #[test]
 fn eight_threads_make_exactly_eighty_thousand() {
     let dev = Dev::start();
@@ -29,7 +29,7 @@ fn eight_threads_make_exactly_eighty_thousand() {
     assert_eq!(rows.lane(1).to_bits(), 80_000_f32.to_bits());
 }
 
-/// B052: no update is lost, in any lane, nor in the optimizer's state.
+/// No update is lost, in any lane, nor in the optimizer's state.
 #[test]
 fn no_update_is_lost() {
     let dev = Dev::start();
@@ -45,7 +45,7 @@ fn no_update_is_lost() {
     assert_eq!(squares.row_and_state(1).1, [16_000.0]);
 }
 
-/// B053: a client reads its own acknowledged pushes (I-4).
+/// A client reads its own acknowledged pushes (I-4).
 #[test]
 fn a_client_reads_its_own_writes() {
     let dev = Dev::start();
@@ -83,7 +83,7 @@ fn reads_never_go_back() {
     assert_eq!(writer.lane(1), 5000.0);
 }
 
-/// B054: rows are never torn (I-5).
+/// Rows are never torn (I-5).
 #[test]
 fn rows_are_never_torn() {
     const DIM: usize = 1024;
@@ -108,7 +108,7 @@ fn rows_are_never_torn() {
     });
 }
 
-/// B058: many threads make the same new keys: each is made once, and all see the same row.
+/// When many threads create the same keys, each row is created once and all see the same values.
 #[test]
 fn first_touch_by_many_makes_one_row() {
     const THREADS: usize = 64;
@@ -147,7 +147,7 @@ fn first_touch_by_many_makes_one_row() {
     assert_eq!(rows.count(), 1000);
 }
 
-/// B058: first touches by pushes: as many steps as pushes, from the one initial row.
+/// When concurrent pushes create a key, every push makes one step from the one initial row.
 #[test]
 fn first_touch_by_pushes_loses_no_step() {
     const THREADS: usize = 16;

@@ -13,7 +13,8 @@ fn narrow(name: &str, dtype: Dtype, dim: u32, optimizer: Optimizer) -> TableSpec
     }
 }
 
-/// B023: by nearest even a small update is lost for ever; a master copy keeps it; and the edges.
+/// Rounding to nearest even loses a small update every time, while a master copy accumulates it.
+/// The test also checks ties.
 #[test]
 fn small_updates_are_lost_without_a_master_copy() {
     let dev = Dev::start();
@@ -51,7 +52,8 @@ fn small_updates_are_lost_without_a_master_copy() {
     }
 }
 
-/// B024: stochastic rounding is right on average, keeps what is representable, rounds lanes apart.
+/// Stochastic rounding is unbiased, keeps representable values, and rounds the elements of a row
+/// independently.
 #[test]
 fn stochastic_rounding_is_right_on_average() {
     const ROWS: u64 = 8192;
@@ -106,14 +108,14 @@ fn results_that_do_not_fit_are_refused() {
             );
             assert_eq!(rows.lane(7), largest, "{dtype}");
         }
-        // A value that is not finite is stored where it is assigned.
+        // An assign stores even a value that is not finite.
         rows.assign(&[8], &[f32::NAN]);
         assert!(rows.lane(8).is_nan());
     }
 }
 
-/// B050: another dtype, dim or size than the table's is refused, naming both sides; nothing of it
-/// is applied.
+/// Values whose dtype, dim or size differs from the table's are refused with an error that gives
+/// both the found and the expected one. Nothing is applied.
 #[test]
 fn values_of_another_dtype_name_both_sides() {
     let dev = Dev::start();
@@ -155,7 +157,7 @@ fn values_of_another_dtype_name_both_sides() {
     );
 }
 
-/// i8 and u8 hold whole numbers: assigned, deleted and served as f32, never reckoned with.
+/// i8 and u8 rows can be assigned and served as f32, but take no arithmetic.
 #[test]
 fn bytes_take_no_arithmetic() {
     let dev = Dev::start();

@@ -10,7 +10,7 @@ use serde_json::Value;
 /// Reference steps: made by numpy in f32, one lane.
 const OPTIMIZERS: &str = include_str!("../../../server/golden/optimizers.json");
 
-/// f32 bits and those of every narrower float, by nearest even.
+/// f32 bit patterns, each with its nearest-even rounding to every narrower float.
 const FORMATS: &str = include_str!("../../../proto/golden/formats.json");
 
 /// Keys, their mix64, their shard of 16.
@@ -49,7 +49,7 @@ fn replay(dev: &Dev, name: &str, entry: &Value) {
     let steps = entry["steps"].as_array().expect("a list").iter();
     let after = entry["after"].as_array().expect("a list").iter();
     for (i, (step, after)) in steps.zip(after).enumerate() {
-        // A null is a push that the row is not in.
+        // A null step is a push that does not include the row.
         let key = if step.is_null() { 10 } else { 9 };
         let number_of = if optimizer.wants_step() {
             i as u64 + 1
@@ -112,7 +112,7 @@ fn rowwise_adagrad_makes_the_steps_of_the_reference() {
     }
 }
 
-/// B020, B022, B026: f32 rows assigned to, and sums made in, tables of every float dtype.
+/// Assigned f32 values and pushed gradients round as in the reference, for every float dtype.
 #[test]
 fn every_format_is_rounded_as_the_reference_rounds() {
     let dev = Dev::start();
@@ -139,11 +139,11 @@ fn every_format_is_rounded_as_the_reference_rounds() {
             .collect();
         rows.assign(&keys, &values);
         assert_eq!(rows.stored(&keys), wanted, "{dtype}");
-        // As f32 they are what was stored, and go back to the same bits.
+        // Pulling the rows as f32 is exact, so assigning them again gives the same bits.
         let widened = rows.pull(&keys);
         rows.assign(&keys, &widened);
         assert_eq!(rows.stored(&keys), wanted, "{dtype}");
-        // The node rounds the same way; what is too large it refuses.
+        // The node rounds in the same way, and refuses results that are too large.
         for (at, value) in values.iter().enumerate() {
             let fresh = 1000 + at as u64;
             let pushed = rows.push(PushMode::Gradient, &[fresh], &[-value]);
@@ -164,7 +164,7 @@ fn every_format_is_rounded_as_the_reference_rounds() {
     }
 }
 
-/// DESIGN 5: a key's shard is the upper bits of its mix64, on the node as in the reference.
+/// A key's shard is the upper bits of its mix64, on the node as in the reference.
 #[test]
 fn keys_are_placed_as_the_reference_places_them() {
     let dev = Dev::start();

@@ -9,7 +9,7 @@ use mneme_tests::Dev;
 use mneme_tests::rows::{Rows, adagrad, hashed};
 
 const DIM: usize = 16;
-/// Row and state.
+/// The bytes of a row and its optimizer state.
 const PAYLOAD_BYTES: u64 = 2 * 4 * DIM as u64;
 /// Keys of a push.
 const BATCH: u64 = 4096;
@@ -29,7 +29,7 @@ fn delete(rows: &Rows, keys: std::ops::Range<u64>) {
     rows.push(PushMode::Delete, &keys, &[]).expect("a push");
 }
 
-/// Reads keys that are there from the start until told to stop; none is ever missed, nor another's.
+/// Reads existing keys until `stop` is set, and checks that each is found with its own row.
 fn read_hot(dev: &Dev, stop: &AtomicBool) -> u64 {
     let client = dev.client();
     let (rows, hot) = (Rows::open(&client, "t"), (0..1000).collect::<Vec<u64>>());
@@ -45,9 +45,9 @@ fn read_hot(dev: &Dev, stop: &AtomicBool) -> u64 {
     batches
 }
 
-/// B059, B060: from a thousand rows to one past a power of two under readers; the memory is what
-/// `--dry-run` says, at most 48 B a key over row and state, and what the process has; half deleted
-/// and as many inserted take no more.
+/// A table grows under readers from a thousand rows to one past a power of two. Its memory matches
+/// `--dry-run` and the process's resident size, with at most 48 B of overhead per key. Deleting
+/// half of the rows and inserting as many takes no more memory.
 #[test]
 fn a_table_grows_under_readers_by_what_was_planned() {
     const ROWS: u64 = (1 << 18) + 1;
@@ -93,7 +93,7 @@ fn a_table_grows_under_readers_by_what_was_planned() {
         grown.abs_diff(planned) * 10 <= planned,
         "{grown} B, not {planned}"
     );
-    // A shard takes memory in pieces of up to 2 MiB, each of its parts for itself.
+    // A shard's slab, state and index each round up by as much as 2 MiB.
     let over = grown - ROWS * PAYLOAD_BYTES;
     assert!(
         over <= ROWS * 48 + 16 * (2 << 20),
@@ -115,8 +115,8 @@ fn a_table_grows_under_readers_by_what_was_planned() {
     );
 }
 
-/// B061: at the pool's limit a push gets a typed error, nothing else suffers, and what is deleted
-/// makes room again.
+/// At the pool's limit a push gets a typed error, existing rows stay usable, and deleting rows
+/// frees space again.
 #[test]
 fn a_full_pool_refuses_and_goes_on() {
     let mut dev = Dev::start_with(&["--nodes", "1", "--memory", "dram:32MiB"]);

@@ -31,7 +31,7 @@ fn every_key_is_a_key() {
     assert_eq!(rows.count(), 7);
 }
 
-/// B033: one key on eight nodes is served at once, and common key patterns load nodes evenly.
+/// One key on eight nodes is served at once, and common key patterns load nodes evenly.
 #[test]
 fn few_keys_and_patterns_spread_over_eight_nodes() {
     let dev = Dev::start_with(&["--nodes", "8", "--memory", "dram:512MiB"]);

@@ -1,4 +1,4 @@
-//! Keys without a row: what a pull answers, and what it never does.
+//! Pulls of keys that have no row.
 
 use mneme_client::{ClientError, PullOptions};
 use mneme_proto::frame::{Missing, PushMode, Status};
@@ -7,7 +7,7 @@ use mneme_proto::schema::{Initializer, Optimizer, TableSpec};
 use mneme_tests::Dev;
 use mneme_tests::rows::{Rows, bits, dense, hashed, sgd};
 
-/// B040: the default row and a status, or an error that names the keys.
+/// An absent key yields the default row with its status, or an error that names the key.
 #[test]
 fn absent_keys_answer_the_default_or_an_error() {
     let dev = Dev::start();
@@ -30,7 +30,7 @@ fn absent_keys_answer_the_default_or_an_error() {
     assert_eq!(rows.count(), 1);
 }
 
-/// B041: what an absent key answers never changes, and asking stores nothing.
+/// The answer for an absent key never changes, and the pull stores nothing.
 #[test]
 fn absent_keys_answer_the_same_for_ever() {
     let mut dev = Dev::start();
@@ -84,7 +84,7 @@ fn absent_keys_answer_the_same_for_ever() {
         );
     }
     assert_eq!(bits(&first), bits(&second));
-    // The same after a restart: seed, table and key make the row, not the process.
+    // The row is the same after a restart, because it depends only on seed, table and key.
     dev.stop();
     dev.restart();
     let client = dev.client();
@@ -96,7 +96,7 @@ fn absent_keys_answer_the_same_for_ever() {
     assert_eq!(bits(&first), bits(&third));
 }
 
-/// B042: a row of zeros that is there is found, not absent.
+/// A stored row of zeros is reported as found, not as absent.
 #[test]
 fn zeros_that_are_there_are_found() {
     let dev = Dev::start();
@@ -136,7 +136,7 @@ fn dense_ids_out_of_range_are_an_error() {
     assert_eq!(rows.pull(&[0]), [2.0, 2.0]);
 }
 
-/// B037: the padding key reads as zeros and takes no push; without one, key 0 is a key.
+/// The padding key reads as zeros and takes no push; without one, key 0 is a key.
 #[test]
 fn the_padding_key_is_zeros_and_ignores_pushes() {
     let dev = Dev::start();
@@ -173,7 +173,7 @@ fn the_padding_key_is_zeros_and_ignores_pushes() {
     assert_eq!(seen, [(0, row(3.0)), (1, row(0.0)), (2, row(3.0))]);
 }
 
-/// B045: no keys are no work and no step.
+/// Empty pulls and pushes succeed and do nothing.
 #[test]
 fn empty_batches_are_fine() {
     let dev = Dev::start();

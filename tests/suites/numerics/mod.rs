@@ -1,5 +1,5 @@
-//! The exact cases (`B001` ...) through a running server and the public client. Each names the
-//! fault that users of other systems met; the values are computed independently of this code.
+//! Exact numerical cases, through a running server and the public client. Each covers a fault that
+//! users of other systems have met. The expected values are computed independently of this code.
 
 mod batches;
 mod concurrency;

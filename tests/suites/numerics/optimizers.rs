@@ -6,7 +6,7 @@ use mneme_proto::schema::Optimizer;
 use mneme_tests::rows::{Rows, adagrad, bits, hashed, optimizer, sgd, within_ulps};
 use mneme_tests::{Dev, http};
 
-/// B001: duplicates of a key are summed in request order, then one step is made.
+/// Duplicates of a key are summed in request order, then one step is made.
 #[test]
 fn duplicates_are_one_sgd_step() {
     let dev = Dev::start();
@@ -23,7 +23,7 @@ fn duplicates_are_one_sgd_step() {
     assert_eq!(large.lane(7).to_bits(), 0);
 }
 
-/// B001, I-10: the order of the sum is the request's, whatever else is in the batch.
+/// I-10: the order of the sum is the request's, whatever else is in the batch.
 #[test]
 fn sums_follow_the_request_order() {
     let dev = Dev::start();
@@ -36,7 +36,7 @@ fn sums_follow_the_request_order() {
     assert_eq!(rows.lane(6), -1.0);
 }
 
-/// B002: adagrad sees the sum, not its parts.
+/// Adagrad sees the sum of a key's duplicates, not each of them.
 #[test]
 fn duplicates_are_one_adagrad_step() {
     let dev = Dev::start();
@@ -48,7 +48,7 @@ fn duplicates_are_one_adagrad_step() {
     assert!(within_ulps(row[0], 0.925, 4), "{row:?}");
 }
 
-/// B004: two pushes of one key are two steps, in either order.
+/// Two pushes of one key are two steps, in either order.
 #[test]
 fn two_clients_are_two_steps() {
     let dev = Dev::start();
@@ -67,7 +67,7 @@ fn two_clients_are_two_steps() {
     }
 }
 
-/// B004: no push of two clients is lost.
+/// No push of two clients is lost.
 #[test]
 fn two_clients_lose_nothing() {
     let dev = Dev::start();
@@ -85,7 +85,7 @@ fn two_clients_lose_nothing() {
     assert_eq!(first.lane(1).to_bits(), 20_000_f32.to_bits());
 }
 
-/// B005: `sqrt(acc) + eps`, as torch has it; eps and acc0 are the schema's.
+/// Adagrad divides by `sqrt(acc) + eps`, as torch does, with the table's eps and acc0.
 #[test]
 fn adagrad_adds_eps_to_the_root() {
     let dev = Dev::start();
@@ -109,7 +109,7 @@ fn adagrad_adds_eps_to_the_root() {
     }
 }
 
-/// B010: rows that are not in a push keep their bits, row and state.
+/// Rows that are not in a push keep their bits, row and state.
 #[test]
 fn untouched_rows_do_not_move() {
     let dev = Dev::start();
@@ -141,7 +141,7 @@ fn untouched_rows_do_not_move() {
     }
 }
 
-/// B014: bad hyper-parameters are refused at creation, by name; lr 0 is legal.
+/// Bad hyper-parameters are refused at creation, by name; lr 0 is legal.
 #[test]
 fn bad_hyper_parameters_are_refused_by_name() {
     let dev = Dev::start();
@@ -181,8 +181,8 @@ fn bad_hyper_parameters_are_refused_by_name() {
     assert_eq!(rows.lane(1), 3.0);
 }
 
-/// B017: a gradient, or a sum of duplicates, that is not finite refuses the whole push before
-/// anything is sent.
+/// A gradient, or a sum of duplicates, that is not finite refuses the whole push before anything is
+/// sent.
 #[test]
 fn gradients_that_are_not_finite_change_nothing() {
     let dev = Dev::start();
@@ -209,7 +209,7 @@ fn gradients_that_are_not_finite_change_nothing() {
     assert_eq!([1, 2, 3].map(|key| rows.row_and_state(key)), before);
 }
 
-/// B017: a resulting row or state that is not finite refuses that shard's part, and is counted.
+/// A resulting row or state that is not finite refuses that shard's part, and is counted.
 #[test]
 fn results_that_are_not_finite_change_nothing() {
     let dev = Dev::start();
@@ -233,7 +233,7 @@ fn results_that_are_not_finite_change_nothing() {
     assert_eq!(counted, 2.0);
 }
 
-/// B019: tables of mixed widths in one server do not step on each other, whatever state they keep.
+/// Tables of different widths on one server do not affect each other, with any optimizer state.
 #[test]
 fn tables_of_mixed_widths_agree_lane_by_lane() {
     let dev = Dev::start();

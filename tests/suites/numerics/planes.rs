@@ -17,7 +17,7 @@ fn planes(planes: &[(&str, Dtype, u32)]) -> RowSchema {
     }
 }
 
-/// The Engram row of DESIGN 5 as two planes: 256 codes and 8 scales, 264 B, bit for bit.
+/// An Engram row of two planes (256 codes and 8 scales, 264 B) is stored bit for bit.
 #[test]
 fn an_engram_row_of_two_planes_is_264_bytes() {
     let dev = Dev::start();

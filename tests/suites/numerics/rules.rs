@@ -1,4 +1,4 @@
-//! Rowwise adagrad, adam, adamw and ftrl: the values of `cases.md`, through a server.
+//! Rowwise adagrad, adam, adamw and ftrl on a server, compared with precomputed values.
 
 use mneme_client::PushOptions;
 use mneme_proto::frame::{Missing, PushMode};
@@ -17,7 +17,7 @@ fn close(found: &[f32], wanted: &[f64]) {
     }
 }
 
-/// B007: one accumulator per row; L2 and decoupled weight decay named apart.
+/// Rowwise adagrad keeps one accumulator per row, with no, L2 or decoupled weight decay.
 #[test]
 fn rowwise_adagrad_with_weight_decay() {
     let dev = Dev::start();
@@ -52,7 +52,7 @@ fn rowwise_adagrad_with_weight_decay() {
     }
 }
 
-/// B009, B016: where eps stands; L2 and decoupled decay.
+/// Adam with both positions of eps, and with L2 and decoupled weight decay.
 #[test]
 fn adam_forms() {
     let dev = Dev::start();
@@ -72,8 +72,8 @@ fn adam_forms() {
     }
 }
 
-/// B010, B011: rows count their own steps; rows that are not in a push do not move; an explicit
-/// zero moves. Assign and add keep state and step, delete drops them.
+/// Rows count their own steps; rows that are not in a push do not move; an explicit zero moves.
+/// Assign and add keep state and step, delete drops them.
 #[test]
 fn adam_steps_are_the_rows_own() {
     let dev = Dev::start();
@@ -110,7 +110,7 @@ fn adam_steps_are_the_rows_own() {
     assert_eq!(rows.row_and_state(3).1, [0.0; 3]);
 }
 
-/// The caller's step: kept nowhere, wanted with every gradient and with nothing else.
+/// With `step=caller` no step is stored and every gradient needs one. Other tables refuse a step.
 #[test]
 fn adam_steps_by_the_caller() {
     let dev = Dev::start();
@@ -137,7 +137,7 @@ fn adam_steps_by_the_caller() {
     assert!(pushed.expect_err("a step").to_string().contains("step 3"));
 }
 
-/// B012: the paper's form; TF's numbers by its parameters; duplicates are one step.
+/// FTRL matches the paper, and TensorFlow given equivalent parameters. Duplicates make one step.
 #[test]
 fn ftrl_forms() {
     let dev = Dev::start();
@@ -172,8 +172,8 @@ fn ftrl_forms() {
     close(&[row[0], state[0], state[1]], &[-0.154_415_59, 2.0, 1.0]);
 }
 
-/// However a row came by its value, the next zero gradient keeps it: assigned, added to, made by
-/// the initializer, dense or hashed.
+/// A zero gradient keeps a row's value, whether that was assigned, added or initialised, in dense
+/// and in hashed tables.
 #[test]
 fn ftrl_keeps_rows_that_were_set() {
     let dev = Dev::start();
@@ -196,7 +196,7 @@ fn ftrl_keeps_rows_that_were_set() {
         let made = rows.pull_with(&[1], Missing::Init).expect("a row").0;
         assert!(made.iter().all(|v| *v != 0.0));
         rows.gradient(&[1], &[0.0; 3]);
-        // z is an f32: not every weight has one whose weight it is to the bit.
+        // z is an f32, so the weight derived from it may differ by one ulp.
         for (kept, made) in rows.pull(&[1]).into_iter().zip(made) {
             assert!(within_ulps(kept, made, 1), "{name}: {made} became {kept}");
         }
@@ -209,7 +209,7 @@ fn ftrl_keeps_rows_that_were_set() {
     }
 }
 
-/// B014: by name, through the catalogue as well.
+/// The catalogue also refuses invalid options, and names them.
 #[test]
 fn bad_options_are_refused_by_name() {
     let dev = Dev::start();

@@ -79,7 +79,8 @@ fn hashed_tables_answer_the_same_by_all_paths() {
     }
 }
 
-/// The same of dense tables, with rows whose size is no multiple of a word, and ids out of range.
+/// Dense tables also answer the same on all paths, with a row size that is not a multiple of a
+/// word, and with ids out of range.
 #[test]
 fn dense_tables_answer_the_same_by_all_paths() {
     const ROWS: u64 = 100_000;
@@ -116,7 +117,7 @@ fn dense_tables_answer_the_same_by_all_paths() {
     }
 }
 
-/// A path that the caller insists on and that is not there is an error that says so.
+/// Requiring a path that is not available gives an error that says so.
 #[test]
 fn a_forced_path_is_taken_or_refused() {
     let dev = Dev::start_with(&["--nodes", "1", "--no-local"]);

@@ -1,4 +1,4 @@
-//! Leases and fences: who may not read any more does not, whatever stopped him.
+//! Leases and fences: a client whose right to read has ended gets no more rows.
 
 use std::time::{Duration, Instant};
 
@@ -20,14 +20,14 @@ fn make(client: &Client, name: &str, mib: u64, value: f32) -> bool {
         ..dense(name, mib << 10, DIM, Optimizer::None)
     };
     match client.create_table(spec) {
-        // A try that ran into its deadline may have made it.
+        // An earlier attempt that timed out may have created the table.
         Ok(_) | Err(ClientError::Refused(Refusal::TableExists { .. })) => true,
         Err(_) => false,
     }
 }
 
-/// I-6, I-7, B054: a client is stopped for longer than its lease, its table dropped, and the memory
-/// given to another. When it goes on it gets an error, never the other table's rows.
+/// I-6, I-7: a client is paused for longer than its lease, its table is dropped, and the memory
+/// goes to another table. When it resumes it gets an error, never the other table's rows.
 #[test]
 fn a_stopped_client_never_reads_another_tables_rows() {
     let dev = Dev::start_with(&["--nodes", "1", "--memory", "dram:256MiB"]);
@@ -59,7 +59,7 @@ fn a_stopped_client_never_reads_another_tables_rows() {
             reader.pause();
         }
         client.drop_table("old").expect("dropped");
-        // 192 MiB in whole extents: it does not fit beside the old one's 82.
+        // The new table takes 192 MiB in whole extents, which does not fit beside the old 82 MiB.
         wait_until(limits::SOON, "the old table's memory", || {
             make(&client, "new", 160, 2.0)
         });

@@ -10,5 +10,5 @@ mod writers;
 
 use mneme_client::PathChoice;
 
-/// All that can be asked for.
+/// The path choices that are available without RDMA.
 const PATHS: [PathChoice; 3] = [PathChoice::Local, PathChoice::Quic, PathChoice::Auto];

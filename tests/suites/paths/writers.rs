@@ -8,7 +8,7 @@ use mneme_tests::rows::{Rows, dense, hashed, sgd};
 
 use super::PATHS;
 
-/// B053: a client reads its own acknowledged pushes (I-4), wherever it reads them.
+/// A client reads its own acknowledged pushes (I-4), wherever it reads them.
 #[test]
 fn a_client_reads_its_own_writes() {
     let dev = Dev::start();
@@ -24,8 +24,8 @@ fn a_client_reads_its_own_writes() {
     }
 }
 
-/// B054: rows are never torn (I-5), with a writer at full speed; pulled alone and in batches that
-/// hold other rows too.
+/// Rows are never torn (I-5), with a writer at full speed; pulled alone and in batches that hold
+/// other rows too.
 #[test]
 fn rows_are_never_torn() {
     const DIM: usize = 1024;

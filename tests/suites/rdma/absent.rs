@@ -1,4 +1,4 @@
-//! The binary that can do RDMA, where it cannot.
+//! The RDMA-capable binary on a host without an RDMA device.
 
 use std::process::Command;
 

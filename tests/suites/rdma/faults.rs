@@ -1,4 +1,4 @@
-//! Cards that misbehave: no wrong row, no lost call, nothing leaked.
+//! Faulty network cards must cause no wrong row, no lost call and no leak.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use mneme_tests::wait_until;
 
 use super::rig::{PATIENCE, Rig, scattered, values};
 
-/// B049: the fabric fails the test if more is posted than the queue holds.
+/// A large pull fits through a short queue. The fake fabric panics if the queue overflows.
 #[test]
 fn a_short_queue_that_cuts_chains_brings_every_row() {
     let mut rig = Rig::new(1);
@@ -88,7 +88,7 @@ fn a_silent_node_leaves_staging_memory_for_the_others() {
     });
 }
 
-/// I-2, I-4, I-5: each thread counts its own rows up, and must read every count, whole.
+/// I-2, I-4, I-5: each thread increments its own rows, and must read every value back untorn.
 #[test]
 fn torn_rows_and_dying_pairs_cost_no_call_and_no_step() {
     const DIM: usize = 300;
@@ -137,7 +137,8 @@ fn torn_rows_and_dying_pairs_cost_no_call_and_no_step() {
     });
 }
 
-/// I-2, I-5: what is held back arrives after its call has gone on by QUIC.
+/// I-2, I-5: delayed READs and pushes that arrive after their call fell back to QUIC change
+/// nothing.
 #[test]
 fn late_reads_and_late_pushes_change_nothing() {
     let rig = Rig::new(1);
@@ -221,7 +222,7 @@ fn a_port_that_goes_down_fails_no_call_and_is_used_again() {
     }
 }
 
-/// B101.
+/// If a node cannot register memory, `auto` falls back to frames and `rdma` reports the reason.
 #[test]
 fn rows_that_cannot_be_registered_come_by_frame() {
     let rig = Rig::new(1);
@@ -256,7 +257,7 @@ fn rows_that_cannot_be_registered_come_by_frame() {
     assert_eq!(rig.read(&table, &[1]), values(&[1], 4));
 }
 
-/// B099: a third close, a third vanish, a third never finish their handshake.
+/// Of the clients, a third close, a third vanish and a third never finish their handshake.
 #[test]
 fn clients_that_come_and_go_leave_nothing() {
     let clients = std::env::var("MNEME_RDMA_CLIENTS").map_or(1000, |n| n.parse().unwrap());
@@ -304,7 +305,7 @@ fn clients_that_come_and_go_leave_nothing() {
     assert!(rig.fabric.usage().pairs > 0);
     wait_until(Duration::from_secs(15), "the baseline", || {
         let usage = rig.fabric.usage();
-        // Windows, and the receive queues.
+        // Only the windows and the two receive queues stay registered.
         usage.pairs == 0 && usage.regions == baseline.windows + 2
     });
 }

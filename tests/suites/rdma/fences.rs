@@ -1,4 +1,5 @@
-//! A card looks at no header and no grant: what keeps its READs from rows that are not theirs.
+//! A network card checks no header and no grant. These tests cover the fences that keep its READs
+//! away from rows that the client must not read.
 
 use mneme_client::blocking::Client;
 use mneme_client::{
@@ -19,7 +20,7 @@ fn small(name: &str) -> TableSpec {
     }
 }
 
-/// What a pull of key 1 comes to, whose READ is held back while `meanwhile` runs.
+/// Pulls key 1, and delays its READ while `meanwhile` runs.
 fn pull_across(
     rig: &mut Rig,
     table: &Rows,
@@ -63,7 +64,7 @@ fn attach(session: u64, of: &Rows) -> RdmaRequest {
     }
 }
 
-/// Has a table registered, without a READ.
+/// Makes the node register a table's memory, without a READ, and returns the first window.
 fn window(rig: &Rig, of: &Rows) -> Window {
     match rig.ask("admin", attach(session(rig, "admin", of), of)) {
         Ok(RdmaResponse::Attached { shards, .. }) => shards[0].windows[0],
@@ -105,7 +106,7 @@ fn a_read_that_is_delayed_past_deregistration_finds_no_other_rows() {
     );
 }
 
-/// I-6.
+/// I-6: a delayed READ gets no wrong row when a restarted node has reused its rkey.
 #[test]
 fn a_key_of_an_earlier_life_opens_nothing() {
     let mut rig = Rig::new(1);
@@ -121,7 +122,8 @@ fn a_key_of_an_earlier_life_opens_nothing() {
     assert_eq!(rig.read(&table, &[2]), values(&[2], 4));
 }
 
-/// I-3, I-7, I-9: the node may have a successor by then; sealed rows cannot.
+/// I-3, I-7, I-9: after its lease a node may have a successor, so mutable rows are discarded.
+/// Sealed rows cannot change and stay readable.
 #[test]
 fn mutable_rows_that_arrive_after_the_lease_do_not_count() {
     let mut rig = Rig::new(1);
@@ -137,7 +139,7 @@ fn mutable_rows_that_arrive_after_the_lease_do_not_count() {
     assert_eq!(rig.read(&sealed, &[2]), values(&[2], 4));
 }
 
-/// I-4, I-6.
+/// I-4, I-6: memory that cannot be deregistered is never freed, and pulls do not read its old rows.
 #[test]
 fn memory_is_given_back_only_when_it_is_deregistered() {
     let rig = Rig::new(1);
@@ -173,7 +175,7 @@ fn memory_is_given_back_only_when_it_is_deregistered() {
     }
 }
 
-/// I-13.
+/// I-13: READs end when the grant is revoked, or when the table sets `rdma_reads=false`.
 #[test]
 fn a_lost_grant_and_a_tables_ban_end_reads() {
     let rig = Rig::new(1);
@@ -214,7 +216,7 @@ fn a_lost_grant_and_a_tables_ban_end_reads() {
     );
 }
 
-/// I-13.
+/// I-13: a session cannot attach another tenant's table, and another principal cannot use it.
 #[test]
 fn a_session_is_of_one_principal_and_one_tenant() {
     let rig = Rig::new(1);

@@ -19,7 +19,7 @@ use mneme_tests::wait_until;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-/// For calls and conditions that must not fail.
+/// The timeout for calls and conditions that must succeed.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
 pub struct Rig {
@@ -27,12 +27,12 @@ pub struct Rig {
     catalogue: Option<Catalogue>,
     address: HostPort,
     runtime: Runtime,
-    /// Of the cards that are made from here on.
+    /// The limits of the cards that are created from now on.
     pub limits: DeviceLimits,
-    /// Of the nodes that are started from here on.
+    /// The pool of the nodes that are started from now on.
     pub pool: String,
     dir: TempDir,
-    /// Last: it judges how all others have ended.
+    /// Dropped last, because it checks how all other resources were released.
     pub fabric: Fabric,
 }
 
@@ -116,7 +116,7 @@ impl Rig {
         }
     }
 
-    /// Of an admin if that is the name, else of a client.
+    /// A client configuration for `name`, with the admin role if the name is `admin`.
     pub fn config(&self, name: &str, path: PathChoice) -> ClientConfig {
         identity(
             &self.dir,
@@ -167,7 +167,7 @@ impl Rig {
         })
     }
 
-    /// Asks the first node as a client that does not keep to the rules would.
+    /// Sends a raw RDMA request to the first node, bypassing the client's own checks.
     pub fn ask(&self, name: &str, request: RdmaRequest) -> Result<RdmaResponse, Refusal> {
         let (identity, by) = (
             identity(&self.dir, Role::Client, name),

@@ -1,4 +1,4 @@
-//! Which rows come by READ and which by frame, and that they are those of QUIC.
+//! Which rows come by READ and which by frame. They must equal the rows that QUIC returns.
 
 use mneme_client::blocking::Client;
 use mneme_client::{
@@ -9,7 +9,7 @@ use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd};
 
 use super::rig::{Rig, scattered, values};
 
-/// I-5.
+/// I-5: READs return the same rows as QUIC for dense, hashed, sealed and mutable tables.
 #[test]
 fn every_kind_of_table_is_read_as_quic_answers_it() {
     let rig = Rig::new(2);
@@ -66,7 +66,7 @@ fn every_kind_of_table_is_read_as_quic_answers_it() {
     assert_eq!((stats.rows_rejected, stats.fallbacks), (0, 0));
 }
 
-/// I-4, I-5.
+/// I-4, I-5: READs by slot hint see every push, reject a reused slot and follow the shard's growth.
 #[test]
 fn a_hint_follows_pushes_deletes_and_growth() {
     let rig = Rig::new(1);
@@ -96,7 +96,7 @@ fn a_hint_follows_pushes_deletes_and_growth() {
     table.assign(&[8], &[8.0; 4096]);
     assert_eq!([table.lane(7), table.lane(7)], [0.0; 2]);
     assert_eq!(client.rdma_stats().rows_rejected, 1);
-    // Into the slab's second segment, then by little.
+    // Grow into the slab's second segment, and then by a few rows.
     for keys in [100..2300, 2300..2350].map(Vec::from_iter) {
         table.assign(&keys, &values(&keys, 4096));
         let some = Vec::from_iter(keys.into_iter().step_by(7));

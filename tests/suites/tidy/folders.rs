@@ -1,10 +1,10 @@
 //! Folders of one crate do not import each other in a circle.
 //!
-//! At each level of a crate, its modules are the rooms: a folder `x/` with its `x.rs` is one. An
-//! import is a path that begins with `crate::` or `super::`, in code that is not a test. A chain of
-//! imports that leaves a folder must not return to it, by way of single files neither. The file
-//! that stands above a level (`lib.rs`, `mod.rs`) puts its rooms together and is none of them; a
-//! name that it re-exports counts as an import of the room where the name comes from.
+//! At each level of a crate, the modules are the nodes of an import graph; a folder `x/` and its
+//! `x.rs` are one node. An import is a path that begins with `crate::` or `super::` outside of
+//! tests. A chain of imports that leaves a folder must not return to it, not even through single
+//! files. The level's parent file (`lib.rs`, `mod.rs`) is not a node. A name that it re-exports
+//! counts as an import of the module that defines the name.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -18,7 +18,7 @@ type Names = Vec<String>;
 struct File {
     module: Names,
     paths: Vec<Names>,
-    /// Re-exports, where the file stands above a level: the names under which they are found there.
+    /// The file's re-exports: each name with the path that it refers to.
     exports: Vec<(String, Names)>,
 }
 
@@ -29,13 +29,13 @@ struct Crate {
     exports: BTreeMap<Names, Names>,
 }
 
-/// The code of a file without its tests, comments and texts.
+/// The code of a file without its tests, comments and string literals.
 fn code(source: &Source) -> String {
     let lines = source.text.lines().enumerate();
     let kept = lines.take_while(|(at, _)| !source.is_test(*at));
     let bare = kept.map(|(_, line)| {
         let line = line.split("//").next().unwrap_or_default();
-        // Every second part stands between quotation marks.
+        // Every second part is inside a string literal.
         line.split('"').step_by(2).collect::<Vec<_>>().join(" ")
     });
     bare.collect::<Vec<_>>().join("\n")
@@ -139,7 +139,7 @@ impl Crate {
         }
     }
 
-    /// The room below `level` that a path leads to, if it does.
+    /// The child module of `level` that a path leads to, if there is one.
     fn room(&self, level: &[String], path: &[String]) -> Option<String> {
         let mut path = path.to_vec();
         // A re-export may lead to another one.
@@ -156,7 +156,7 @@ impl Crate {
         None
     }
 
-    /// Chains that leave a folder of `level` and return to it, the shortest of each folder.
+    /// For each folder of `level`, the shortest chain of imports that leaves it and returns to it.
     fn chains(&self, level: &[String]) -> Vec<String> {
         let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for file in &self.files {
@@ -195,7 +195,7 @@ fn shortest(imports: &BTreeMap<String, BTreeSet<String>>, folder: &String) -> Op
     None
 }
 
-/// Chains of all levels of the crate whose sources stand in `folder`.
+/// The import cycles at all levels of the crate whose sources are in `folder`.
 fn circles(folder: &str, sources: &[Source]) -> Vec<String> {
     let code = sources.iter().filter(|s| !s.is_test(0));
     let all = Crate::new(code.filter_map(|s| File::read(folder, s)).collect());

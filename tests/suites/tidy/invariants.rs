@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use crate::report;
 use crate::sources::{Source, read, rust_sources};
 
-/// Invariants of the design.
+/// The number of invariants in ARCHITECTURE.md.
 const INVARIANTS: usize = 13;
 
 struct Row {
@@ -37,7 +37,7 @@ fn cited(text: &str) -> impl Iterator<Item = usize> + '_ {
     })
 }
 
-/// The tests of a file: their names, and their text with what stands directly above.
+/// The tests of a file: each name, with the test's comments, attributes and body.
 fn tests(source: &Source) -> Vec<(String, String)> {
     let lines: Vec<&str> = source.text.lines().collect();
     let mut found = Vec::new();

@@ -1,7 +1,7 @@
 //! The house rules that a machine can check. A rule that fails names the file and the line.
 //!
-//! What the compiler and clippy check already (unwraps, undocumented unsafe blocks, missing
-//! docs) is not checked again here; that no crate switches it off is.
+//! The compiler and clippy already check unwraps, undocumented unsafe blocks and missing docs. This
+//! test only checks that no crate switches those lints off.
 
 mod folders;
 mod invariants;
@@ -259,8 +259,8 @@ fn every_crate_states_its_bounds() {
 
 #[test]
 fn tests_wait_for_conditions() {
-    // These wait in short steps inside a loop with a deadline; everything else calls them. The
-    // simulation's time is virtual: it passes when nobody has anything to do.
+    // These files sleep in short steps inside a loop with a deadline, and all other tests call
+    // them. The simulation's time is virtual and advances only when every task is idle.
     let waits = |s: &Source| {
         s.path == "tests/src/wait.rs"
             || s.path.starts_with("tests/simulation/")
