@@ -11,6 +11,7 @@ use anyhow::{Context, bail};
 use clap::builder::FalseyValueParser;
 use clap::{Arg, ArgAction, Command};
 use mneme_client::ClientConfig;
+use mneme_client::discovery::{last_dev, last_dev_record, user_dir};
 
 /// Keys of the file that configure clients rather than stand for an option.
 const CLIENT_KEYS: [&str; 13] = [
@@ -136,31 +137,10 @@ pub fn default_client_config(file: Option<&Path>) -> anyhow::Result<ClientConfig
     client_config(named.as_ref())
 }
 
-/// The directory of the user's state: `$XDG_STATE_HOME/mneme` or `~/.local/state/mneme`.
-fn state_dir() -> Option<PathBuf> {
-    user_dir("XDG_STATE_HOME", ".local/state")
-}
-
 /// The directory of the user's data: `$XDG_DATA_HOME/mneme` or `~/.local/share/mneme`.
 #[must_use]
 pub fn data_dir() -> Option<PathBuf> {
     user_dir("XDG_DATA_HOME", ".local/share")
-}
-
-fn user_dir(variable: &str, under_home: &str) -> Option<PathBuf> {
-    let absolute = |name: &str| {
-        std::env::var_os(name)
-            .map(PathBuf::from)
-            .filter(|path| path.is_absolute())
-    };
-    let base = absolute(variable).or_else(|| Some(absolute("HOME")?.join(under_home)))?;
-    Some(base.join("mneme"))
-}
-
-/// The `client.toml` of the last `mneme dev`, as `last-dev` in the user's state remembers it.
-fn last_dev() -> Option<PathBuf> {
-    let text = std::fs::read_to_string(state_dir()?.join("last-dev")).ok()?;
-    Some(PathBuf::from(text.trim_end_matches('\n')))
 }
 
 /// Remembers the `client.toml` of a `mneme dev` for later clients.
@@ -170,10 +150,11 @@ fn last_dev() -> Option<PathBuf> {
 pub fn remember_dev(config: &Path) -> anyhow::Result<()> {
     use std::os::unix::ffi::OsStrExt;
     let config = std::path::absolute(config).with_context(|| config.display().to_string())?;
-    let dir = state_dir().context("neither XDG_STATE_HOME nor HOME names a directory")?;
-    std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
-    let path = dir.join("last-dev");
-    let temporary = dir.join(format!("last-dev.{}", std::process::id()));
+    let path = last_dev_record().context("neither XDG_STATE_HOME nor HOME names a directory")?;
+    if let Some(dir) = path.parent() {
+        std::fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
+    }
+    let temporary = path.with_extension(std::process::id().to_string());
     let line = [config.as_os_str().as_bytes(), b"\n"].concat();
     std::fs::write(&temporary, line)
         .and_then(|()| std::fs::rename(&temporary, &path))

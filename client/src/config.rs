@@ -11,6 +11,7 @@ use mneme_net::addr::AddrError;
 use mneme_net::rdma::Rdma;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::discovery;
 use crate::interrupt::{Interrupt, SharedInterrupt};
 use crate::limits::{
     BUSY_POLL_US_DEFAULT, COALESCE_US_DEFAULT, CONFIG_BYTES_MAX, CONNECT_TIMEOUT, DEADLINE_DEFAULT,
@@ -102,6 +103,9 @@ pub enum ConfigError {
     /// No file was named.
     #[error("no configuration: set {CONFIG_VARIABLE} to a client.toml (`mneme dev` writes one)")]
     NotNamed,
+    /// No file was named, and this user has not run `mneme dev`.
+    #[error("no cluster is known: set {CONFIG_VARIABLE} to a client.toml, or run `mneme dev`")]
+    NotFound,
     /// The file cannot be read.
     #[error("cannot read '{path}': {source}")]
     Read {
@@ -190,6 +194,20 @@ impl ClientConfig {
     pub fn from_env() -> Result<Self, ConfigError> {
         let path = std::env::var_os(CONFIG_VARIABLE).ok_or(ConfigError::NotNamed)?;
         Self::load(Path::new(&path))
+    }
+
+    /// Reads the file that `MNEME_CONFIG` names, or else the `client.toml` of this user's last
+    /// `mneme dev`. The command line and Python look in the same places.
+    ///
+    /// A service should use [`ClientConfig::from_env`] or [`ClientConfig::load`], so that a missing
+    /// variable is an error and does not lead to a development cluster.
+    ///
+    /// # Errors
+    /// [`ConfigError::NotFound`] if there is neither, or the errors of [`ClientConfig::load`].
+    pub fn discover() -> Result<Self, ConfigError> {
+        let named = std::env::var_os(CONFIG_VARIABLE).map(PathBuf::from);
+        let path = named.or_else(discovery::last_dev);
+        Self::load(&path.ok_or(ConfigError::NotFound)?)
     }
 
     /// The TOML text that [`ClientConfig::load`] reads back.

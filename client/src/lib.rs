@@ -4,7 +4,7 @@
 //! use mneme_client::{ClientConfig, PullOptions, PushMode, PushOptions, blocking::Client};
 //!
 //! # fn main() -> Result<(), mneme_client::ClientError> {
-//! let client = Client::connect(ClientConfig::from_env()?)?; // MNEME_CONFIG names a client.toml
+//! let client = Client::connect(ClientConfig::discover()?)?; // MNEME_CONFIG, or `mneme dev`
 //! let items = client.table("items")?;
 //! let keys = [7, 42, 7];
 //! let mut rows = vec![0.0; keys.len() * items.spec().schema.dim() as usize];
@@ -59,6 +59,8 @@ mod client;
 mod clock;
 mod cluster;
 mod config;
+#[doc(hidden)] // shared with the command line
+pub mod discovery;
 mod engram;
 mod error;
 mod in_flight;

@@ -6,12 +6,13 @@ import dataclasses
 import json
 import pathlib
 import re
+import shlex
 import socket
 from collections.abc import Iterator
 
 import numpy as np
 import pytest
-from pages import ROOT, Block, Terminal, blocks, shows
+from pages import BUILT, ROOT, Block, Terminal, blocks, shows
 
 
 @pytest.fixture
@@ -39,6 +40,10 @@ def follow(terminal: Terminal, block: Block) -> None:
     elif block.directive == "run by CI":
         for words in block.commands():
             assert f"\n{' '.join(words)}" in (ROOT / ".ci/run").read_text(), block.place
+    elif block.directive.startswith("example "):
+        name = block.directive.removeprefix("example ")
+        assert text(f"client/examples/{name}.rs").endswith(block.code), block.place
+        assert terminal.run(shlex.quote(str(BUILT / "examples" / name)), block.place)
     elif block.directive != "demo" and not block.directive.startswith("needs "):
         terminal.follow(block)
 
@@ -47,8 +52,7 @@ def follow(terminal: Terminal, block: Block) -> None:
 def test_a_newcomer_can_follow(terminal: Terminal, page: str) -> None:
     for block in blocks(page):
         assert not block.directive.startswith("needs "), f"{block.place} must be run"
-        if block.language != "rust":
-            follow(terminal, block)
+        follow(terminal, block)
 
 
 @pytest.mark.parametrize("page", ["docs/tables.md", "docs/engram.md"])

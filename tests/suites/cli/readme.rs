@@ -2,8 +2,11 @@
 //! options that the binary has.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use mneme_tests::Mneme;
+use mneme_tests::dev::Dev;
+use mneme_tests::process::example;
 
 /// The README, and the pages that it leads to.
 fn documents() -> Vec<PathBuf> {
@@ -94,4 +97,35 @@ fn every_key_of_the_deployment_exists() {
             assert!(help.contains(&option), "{file}: no {option} in\n{help}");
         }
     }
+}
+
+/// The README's Rust program calls `ClientConfig::discover`.
+#[test]
+fn a_rust_program_finds_the_named_cluster_or_else_the_last_dev() {
+    let dev = Dev::start();
+    let create = "table create items --kind hashed --dtype f32 --dim 4 --optimizer sgd";
+    dev.mneme().ok(&create.split(' ').collect::<Vec<_>>());
+    let state = tempfile::tempdir().expect("a folder");
+    let run = |named: Option<&Path>| {
+        let mut command = Command::new(example("quickstart"));
+        command.env("XDG_STATE_HOME", state.path());
+        match named {
+            Some(path) => command.env("MNEME_CONFIG", path),
+            None => command.env_remove("MNEME_CONFIG"),
+        };
+        let output = command.output().expect("it starts");
+        let error = String::from_utf8_lossy(&output.stderr).into_owned();
+        output.status.success().then_some(()).ok_or(error)
+    };
+    let error = run(None).expect_err("no cluster is known");
+    assert!(error.contains("NotFound"), "{error}");
+    run(Some(dev.config())).expect("the variable names the cluster");
+
+    let folder = state.path().join("mneme");
+    std::fs::create_dir(&folder).expect("a folder");
+    let record = format!("{}\n", dev.config().display());
+    std::fs::write(folder.join("last-dev"), record).expect("written");
+    run(None).expect("the last `mneme dev` is found");
+    let error = run(Some(&folder.join("typo.toml"))).expect_err("the variable comes first");
+    assert!(error.contains("typo.toml"), "{error}");
 }

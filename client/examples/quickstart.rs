@@ -1,0 +1,15 @@
+//! The Rust program of the README. It needs a `mneme dev` with the table `items` made there.
+
+use mneme_client::{ClientConfig, PullOptions, PushMode, PushOptions, blocking::Client};
+
+fn main() -> Result<(), mneme_client::ClientError> {
+    let client = Client::connect(ClientConfig::discover()?)?;
+    let items = client.table("items")?;
+    let (keys, gradients) = ([7, 42], [0.5_f32; 8]);
+    let options = PushOptions::default();
+    items.push(PushMode::Gradient, &keys, &gradients, &options)?;
+    let mut rows = [0.0; 8];
+    items.pull_f32(&keys, &mut rows, &PullOptions::default())?;
+    println!("{rows:?}");
+    Ok(())
+}
