@@ -119,3 +119,8 @@ pub use table::Table;
 pub use table::describe::{ShardReport, TableReport};
 pub use table::scan::{Scan, ScanRows};
 pub use versions::load::{LoadAt, LoadRows, Loader};
+
+/// The doc tests compile the Rust blocks of the manual's page on this crate.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/rust.md")]
+struct RustGuide;
