@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use mneme_proto::limits::{FRAME_BODY_BYTES_MAX, FRAME_KEYS_MAX, ROW_BYTES_MAX};
 
+/// How often a rollback to the mutable table asks whether the nodes have written or read its rows.
+pub(crate) const REPLACED_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// Deadline of a call whose caller names none.
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
 

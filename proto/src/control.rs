@@ -20,7 +20,7 @@ use crate::records::{NodeRecords, RebuildPlan};
 use crate::refusal::Refusal;
 use crate::revocation::{Revocation, Revocations};
 use crate::schema::TableSpec;
-use crate::table_options::TableOptions;
+use crate::table_options::{ReplacedShard, TableOptions};
 
 pub use crate::attached::{AttachedShard, PoolEntry};
 pub use crate::member::{MemberRole, MemberStatus};
@@ -301,6 +301,11 @@ pub enum CatalogueRequest {
     ReleasePrevious { table: TableRef },
     /// Forget a dead node, and the rows that only it held.
     RemoveNode { name: String },
+    /// Make a sealed table the mutable table again that it replaced. The published version becomes
+    /// a staged one. Answered with the map.
+    RestoreMutable { table: TableRef },
+    /// Delete the mutable rows that a sealed version replaced.
+    ReleaseMutable { table: TableRef },
 }
 
 /// A table's sealed generations.
@@ -511,6 +516,8 @@ pub enum NodeRequest {
     },
     /// About queue pairs and registered memory.
     Rdma(RdmaRequest),
+    /// What the node has of the mutable table that a sealed version replaced.
+    Replaced { table: TableId },
 }
 
 /// Answered by a node.
@@ -558,4 +565,6 @@ pub enum NodeResponse {
     PoolSession { session: u64 },
     /// To `Rdma`.
     Rdma(RdmaResponse),
+    /// To `Replaced`: every shard of the table on this node.
+    Replaced(Vec<(ShardIndex, ReplacedShard)>),
 }

@@ -98,6 +98,7 @@ impl NodeRequest {
         let (table, level) = match self {
             Self::Scan { table, .. }
             | Self::Describe { table }
+            | Self::Replaced { table }
             | Self::Attach { table, .. }
             | Self::PoolAttach { table, .. } => (table, Level::Read),
             Self::OpenSessions { table, .. }

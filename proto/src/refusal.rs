@@ -262,7 +262,8 @@ fn limit_line(what: &str, asked: u64, used: u64, limit: u64) -> String {
         line += &in_units(asked, used, limit);
     }
     if what == POOL_BYTES {
-        line += ": free rows, or raise --memory";
+        line += ": drop, reset or empty a table, or raise --memory; deleted rows make room in \
+                 their own table only";
     }
     line
 }
@@ -323,7 +324,7 @@ mod tests {
         assert_eq!(line("rows"), format!("rows: {exact}"));
         let both = format!("{exact} (2.0 MiB asked, 1.0 MiB of 1.0 GiB free)");
         assert!(line("memory").ends_with(&both));
-        assert!(line(POOL_BYTES).contains(&format!("{both}: free rows")));
+        assert!(line(POOL_BYTES).contains(&format!("{both}: drop, reset or empty a table")));
 
         let line = |option| table_limit_line("t", option, 1024, 2048, 2560, 5120);
         let both = "may hold 2560 (1.0 KiB asked, 512 B of 2.5 KiB free): delete";

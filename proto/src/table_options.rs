@@ -11,7 +11,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::ids::TableId;
-use crate::schema::{SchemaError, TableSpec};
+use crate::schema::{SchemaError, TableKind, TableSpec};
 
 /// The settings of a table beside its [`TableSpec`].
 ///
@@ -35,6 +35,9 @@ pub struct TableOptions {
     /// What initial rows are computed from. A table of release 0.2.0 or older has none; see
     /// [`TableOptions::row_seed_of`].
     pub row_seed: Option<RowSeed>,
+    /// Present while nodes keep the mutable rows that a sealed version replaced. Only the
+    /// catalogue sets it.
+    pub replaced: Option<ReplacedTable>,
 }
 
 impl TableOptions {
@@ -67,6 +70,36 @@ impl TableOptions {
         }
         Ok(true)
     }
+}
+
+/// The mutable table that a sealed version replaced. Its nodes keep its rows and optimizer state on
+/// disk until a rollback restores them or they are released.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub struct ReplacedTable {
+    /// The mutable table's kind. A sealed version of a dense table may have another number of rows.
+    pub kind: TableKind,
+}
+
+/// What a node has of one shard of a [`ReplacedTable`].
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum ReplacedShard {
+    /// The shard can be restored, with this many rows. A shard that took no push has none.
+    Kept(u64),
+    /// The shard is still being written to disk.
+    Writing,
+    /// The shard cannot be restored, for this reason.
+    Missing(String),
 }
 
 /// The two numbers that a table's initializer and its stochastic rounding are computed from.
@@ -129,7 +162,7 @@ impl FromStr for RowSeed {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schema::{Dtype, RowSchema, TableKind};
+    use crate::schema::{Dtype, RowSchema};
 
     fn spec(name: &str) -> TableSpec {
         TableSpec::new(name, TableKind::Hashed, RowSchema::single(Dtype::F32, 1))

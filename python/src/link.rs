@@ -224,12 +224,13 @@ impl Link {
         }
     }
 
-    fn create_table(&self, py: Python<'_>, wanted: &str) -> PyResult<()> {
+    fn create_table(&self, py: Python<'_>, wanted: &str, protect: bool) -> PyResult<()> {
         let wanted = Wanted::from_json(wanted).and_then(Wanted::into_spec);
         let spec = wanted.map_err(|error| errors::of_client(py, None, &error.into()))?;
         let name = spec.name.clone();
         self.call(py, Some(&name), |client| {
-            client.create_table(spec).map(drop)
+            let options = mneme_client::CreateOptions::default().protected(protect);
+            client.create_table_with(spec, options).map(drop)
         })
     }
 
@@ -254,6 +255,30 @@ impl Link {
     #[pyo3(signature = (name, deadline))]
     fn rollback_table(&self, py: Python<'_>, name: &str, deadline: Option<f64>) -> PyResult<u64> {
         self.switch(py, name, deadline, blocking::Table::rollback)
+    }
+
+    #[pyo3(signature = (name, deadline))]
+    fn rollback_to_mutable(
+        &self,
+        py: Python<'_>,
+        name: &str,
+        deadline: Option<f64>,
+    ) -> PyResult<u64> {
+        self.switch(py, name, deadline, |table, deadline| {
+            table
+                .rollback_to_mutable(deadline)
+                .map(|_| TableGeneration(0))
+        })
+    }
+
+    fn release(&self, py: Python<'_>, name: &str, what: (bool, bool, bool)) -> PyResult<()> {
+        let (mutable, previous, staged) = what;
+        self.call(py, Some(name), |client| {
+            let table = client.table(name)?;
+            mutable.then(|| table.release_mutable()).transpose()?;
+            previous.then(|| table.release_previous()).transpose()?;
+            staged.then(|| table.release_staged()).transpose().map(drop)
+        })
     }
 
     fn set_table(

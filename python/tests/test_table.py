@@ -122,3 +122,23 @@ def test_the_package_has_a_version() -> None:
     """And its module for Engram tables without a second import."""
     assert mneme.__version__.count(".") == 2
     assert mneme.engram.Geometry([1000], 1, [1], 0, 10).numbers()
+
+
+def test_a_sealed_table_goes_back_to_its_mutable_rows(cluster):
+    table = cluster.create_table("replaced", dim=1, optimizer="sgd", options={"lr": 1.0})
+    table.push([1], [[-2.0]])
+    table.seal()
+    assert table.rollback(to_mutable=True) == 0
+    table.push([1], [[-1.0]])
+    assert table.pull([1]).tolist() == [[3.0]]
+    table.release(staged=True)
+    with pytest.raises(mneme.TableStateError):
+        table.publish()
+
+
+def test_a_protected_table_is_not_dropped(cluster):
+    table = cluster.create_table("protected", protect=True)
+    with pytest.raises(mneme.TableStateError, match="protected"):
+        cluster.drop_table("protected")
+    table.set(protect=False)
+    cluster.drop_table("protected")

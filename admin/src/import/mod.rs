@@ -13,6 +13,7 @@ use std::ops::ControlFlow;
 
 use mneme_client::blocking::Client;
 use mneme_proto::control::TableSummary;
+use mneme_proto::map::TableState;
 
 pub use options::Import;
 pub use report::Imported;
@@ -76,6 +77,13 @@ impl CheckedImport<'_> {
             mut source,
         } = self;
         let table = target::open(import, client, existing.as_ref(), &source)?;
+        let replaces = import.seal && !import.no_publish && table.state() == TableState::Mutable;
+        // The catalogue's count is as old as a heartbeat, so it only serves if a node is silent.
+        let counted = || match table.describe() {
+            Ok(report) => report.rows,
+            Err(_) => existing.as_ref().map_or(0, |table| table.rows),
+        };
+        let replaced_rows = replaces.then(counted).filter(|rows| *rows > 0);
         let stored = target::fits_nodes(import, client, &source, &table)
             .map_err(|error| error.about(import.file.display()))
             .and_then(|()| store::store(import, &mut source, &table, progress));
@@ -90,6 +98,7 @@ impl CheckedImport<'_> {
         };
         let (rows, row_bytes) = (source.rows(), source.file.row_bytes() as u64);
         Ok(Imported {
+            replaced_rows,
             key_column: source.file.key_column().map(str::to_owned),
             left_out: source.left_out(),
             ..Imported::new(&import.name, rows, rows * row_bytes, state, stored?)

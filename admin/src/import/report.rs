@@ -19,6 +19,10 @@ pub struct Imported {
     pub state: &'static str,
     /// The number of the version; 0 for a mutable table.
     pub generation: u64,
+    /// The rows of the mutable table that the version replaced, if it had any. They are kept for a
+    /// rollback.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replaced_rows: Option<u64>,
     /// The column of the file that the keys were taken from.
     pub key_column: Option<String>,
     /// Columns of the file that are neither keys nor values.
@@ -35,6 +39,7 @@ impl Imported {
             bytes,
             state,
             generation,
+            replaced_rows: None,
             key_column: None,
             left_out: Vec::new(),
         }
@@ -49,10 +54,22 @@ impl Imported {
             generation => format!("{} as generation {generation}", self.state),
         };
         format!(
-            "table '{}': {rows}, {size}, {how}{}",
+            "table '{}': {rows}, {size}, {how}{}{}",
             self.table,
-            self.keys_text()
+            self.keys_text(),
+            self.replaced_text()
         )
+    }
+
+    fn replaced_text(&self) -> String {
+        self.replaced_rows.map_or_else(String::new, |rows| {
+            let (rows, name) = (of(rows, "row"), &self.table);
+            format!(
+                "\nit replaced a mutable table of {rows}, which is kept on disk with its optimizer \
+                 state: `mneme table rollback {name}` brings it back, `mneme table release {name} \
+                 --mutable` deletes it"
+            )
+        })
     }
 
     /// Which columns were taken for keys and which were not, where the file had any.

@@ -1,9 +1,10 @@
 //! A table's effective settings and placement, as `mneme table describe` prints them.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientError, Grant, Level, TableReport};
+use mneme_client::{ClientError, Grant, Level, RowSeed, TableMap, TableReport};
 use mneme_proto::engram::{EngramLayer, EngramSpec};
 use mneme_proto::map::{Tier, TierChoice};
 use mneme_proto::refusal::Refusal;
@@ -23,6 +24,7 @@ pub struct Description {
     kind: &'static str,
     key_type: &'static str,
     rdma_reads: bool,
+    protected: bool,
     state: &'static str,
     rows: u64,
     bytes: u64,
@@ -37,6 +39,8 @@ pub struct Description {
     #[serde(serialize_with = "as_text")]
     init: Initializer,
     seed: u64,
+    #[serde(serialize_with = "as_text")]
+    row_seed: RowSeed,
     default: f32,
     padding_key: Option<String>,
     max_rows: Option<u64>,
@@ -46,6 +50,8 @@ pub struct Description {
     engram: Option<Box<EngramSpec>>,
     generation: u64,
     previous_generation: u64,
+    /// Whether the mutable table that a sealed version replaced is kept for a rollback.
+    keeps_mutable: bool,
     /// Of whom is told to admins alone.
     #[serde(skip_serializing_if = "Option::is_none")]
     grants: Option<BTreeMap<String, Level>>,
@@ -73,8 +79,8 @@ struct ShardLine {
     bytes: u64,
 }
 
-fn as_text<S: serde::Serializer>(init: &Initializer, to: S) -> Result<S::Ok, S::Error> {
-    to.collect_str(init)
+fn as_text<S: serde::Serializer>(value: &impl Display, to: S) -> Result<S::Ok, S::Error> {
+    to.collect_str(value)
 }
 
 impl From<&Optimizer> for OptimizerLine {
@@ -98,11 +104,12 @@ impl Description {
             Err(ClientError::Refused(Refusal::NotPermitted { .. })) => None,
             Err(error) => return Err(error),
         };
-        Ok(Self::new(&report, grants, Outage::of(&table.map())))
+        Ok(Self::new(&report, grants, &table.map()))
     }
 
-    fn new(report: &TableReport, grants: Option<Vec<Grant>>, outage: Option<Outage>) -> Self {
+    fn new(report: &TableReport, grants: Option<Vec<Grant>>, map: &TableMap) -> Self {
         let spec = &report.spec;
+        let row_seed = map.options.row_seed_of(map.table, spec);
         let placement = report.shards.iter().map(|shard| ShardLine {
             shard: shard.shard.0,
             node: shard.node_name.clone(),
@@ -131,7 +138,10 @@ impl Description {
             tier: spec.tier,
             optimizer: (&spec.optimizer).into(),
             init: spec.init,
-            seed: spec.seed,
+            seed: row_seed.seed,
+            row_seed,
+            protected: map.options.protected,
+            keeps_mutable: map.options.replaced.is_some(),
             default: spec.default_value,
             padding_key: spec.padding_key.map(|key| key.to_string()),
             max_rows: spec.limits.max_rows,
@@ -143,7 +153,7 @@ impl Description {
             previous_generation: report.previous.0,
             grants: grants.map(|all| all.into_iter().map(|g| (g.principal, g.level)).collect()),
             placement: placement.collect(),
-            outage,
+            outage: Outage::of(map),
             lost_shards: report.lost.iter().map(|shard| shard.0).collect(),
         }
     }
@@ -205,6 +215,9 @@ impl Description {
             ("shards", self.shards.to_string()),
             ("generation", self.generation.to_string()),
         ];
+        lines.extend(self.protected.then(|| ("protected", "yes".into())));
+        let kept = "kept on disk until `mneme table release --mutable`";
+        lines.extend(self.keeps_mutable.then(|| ("mutable rows", kept.into())));
         lines.extend(self.engram.as_deref().into_iter().flat_map(engram_lines));
         if let Some(grants) = &self.grants {
             let grants: Vec<String> = grants

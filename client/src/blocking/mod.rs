@@ -468,6 +468,30 @@ impl Table {
         self.drive(self.inner.rollback(deadline))
     }
 
+    /// See [`crate::Table::rollback_to_mutable`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn rollback_to_mutable(&self, deadline: Option<Duration>) -> Result<u64, ClientError> {
+        self.drive(self.inner.rollback_to_mutable(deadline))
+    }
+
+    /// See [`crate::Table::release_mutable`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn release_mutable(&self) -> Result<(), ClientError> {
+        self.drive(self.inner.release_mutable())
+    }
+
+    /// See [`crate::Table::release_staged`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn release_staged(&self) -> Result<(), ClientError> {
+        self.drive(self.inner.release_staged())
+    }
+
     /// See [`crate::Table::release_previous`].
     ///
     /// # Errors

@@ -4,6 +4,7 @@
 //! ([`seal`]), published by one command of the catalogue, and can be rolled back (I-8).
 
 pub(crate) mod load;
+mod replaced;
 pub(crate) mod seal;
 
 use std::time::{Duration, Instant};
@@ -12,6 +13,7 @@ use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, SealedVersion, TableRef, TableVersions,
 };
 use mneme_proto::ids::TableGeneration;
+#[cfg(doc)]
 use mneme_proto::refusal::Refusal;
 
 use crate::cluster::unexpected;
@@ -62,6 +64,9 @@ impl Table {
 
     /// Goes back to the version before the published one; a second call goes forth again.
     ///
+    /// If no sealed version came before, but a mutable table with rows did, it goes back to that
+    /// one as [`Table::rollback_to_mutable`] does, and returns generation 0.
+    ///
     /// # Errors
     /// [`Refusal::TableState`] if there is none; [`Refusal::Conflict`] if a replica of it changed.
     #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
@@ -71,6 +76,12 @@ impl Table {
     ) -> Result<TableGeneration, ClientError> {
         let until = self.cluster().deadline(deadline);
         let previous = self.versions_until(until).await?.previous;
+        if previous.is_none()
+            && let Some(rows @ 1..) = self.replaced_rows(until).await?
+        {
+            self.restore_mutable(rows, deadline).await?;
+            return Ok(TableGeneration(0));
+        }
         let previous = previous.ok_or_else(|| {
             self.no_version(
                 "to go back to: none came before, or that was released, or lost with a node",
@@ -99,13 +110,26 @@ impl Table {
         }
     }
 
-    fn no_version(&self, why: &str) -> ClientError {
-        Refusal::TableState {
-            table: self.spec().name.clone(),
-            state: self.state().word().into(),
-            remedy: format!("it has no version {why}"),
+    /// Deletes the versions that are loaded and not published, and frees their memory.
+    ///
+    /// # Errors
+    /// [`Refusal::TableState`] if a version is still staged afterwards, because no node took the
+    /// order; [`ClientError::Catalogue`].
+    pub async fn release_staged(&self) -> Result<(), ClientError> {
+        let staged = self.versions().await?.staged;
+        self.forget_versions(staged.clone()).await;
+        let left = self.versions().await?.staged;
+        match left.iter().any(|version| staged.contains(version)) {
+            true => Err(self.refused(
+                "its staged versions were not released: that takes the grant write, and a node \
+                 that answers",
+            )),
+            false => Ok(()),
         }
-        .into()
+    }
+
+    fn no_version(&self, why: &str) -> ClientError {
+        self.refused(&format!("it has no version {why}"))
     }
 
     /// Forgets the versions that waited before `generation` did.

@@ -502,6 +502,7 @@ impl State {
             | NodeRequest::PoolRenew { .. }
             | NodeRequest::PoolAttach { .. }
             | NodeRequest::Rdma(_)
+            | NodeRequest::Replaced { .. }
             | NodeRequest::Persist { .. } => NodeResponse::Done,
             NodeRequest::FinishLoad { table, generation } => {
                 lock(&self.held).insert(generation.0);

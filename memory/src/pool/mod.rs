@@ -69,7 +69,7 @@ pub enum PoolError {
     /// The allocation would exceed the pool's limit. Nothing has changed.
     #[error(
         "pool is full: {asked} more bytes asked, {used} of {limit} in use; \
-         raise the pool's size or free rows"
+         raise the pool's size, or drop, reset or empty a table"
     )]
     Full {
         /// Bytes asked for.

@@ -45,6 +45,8 @@ pub(super) fn word(request: &CatalogueRequest) -> &'static str {
         CatalogueRequest::Unrevoke { .. } => "unrevoke_certificates",
         CatalogueRequest::Revocations => "list_revoked_certificates",
         CatalogueRequest::ReleasePrevious { .. } => "release_previous",
+        CatalogueRequest::RestoreMutable { .. } => "restore_mutable",
+        CatalogueRequest::ReleaseMutable { .. } => "release_mutable",
         CatalogueRequest::RemoveNode { .. } => "remove_node",
     }
 }
@@ -61,6 +63,8 @@ pub(super) const fn takes_effect_once(request: &CatalogueRequest) -> bool {
             | CatalogueRequest::Grant { .. }
             | CatalogueRequest::Rebuild { .. }
             | CatalogueRequest::ReleasePrevious { .. }
+            | CatalogueRequest::RestoreMutable { .. }
+            | CatalogueRequest::ReleaseMutable { .. }
             | CatalogueRequest::RemoveNode { .. }
             | CatalogueRequest::Revoke(_)
             | CatalogueRequest::Unrevoke { .. }
@@ -118,6 +122,8 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         Ask::Publish { table, .. } => Rule::Publish(*table),
         Ask::DropTable { table }
         | Ask::ResetTable { table }
+        | Ask::RestoreMutable { table }
+        | Ask::ReleaseMutable { table }
         | Ask::SetTable { table, .. }
         | Ask::Grant { table, .. }
         | Ask::Grants { table } => Rule::Table(table, Level::Admin),

@@ -276,6 +276,8 @@ impl Member {
                 Command::BeginLoad { table, stand_ins }
             }
             Ask::ReleasePrevious { table } => Command::ReleasePrevious { table },
+            Ask::RestoreMutable { table } => Command::RestoreMutable { table },
+            Ask::ReleaseMutable { table } => Command::ReleaseMutable { table },
             Ask::RemoveNode { name } => Command::RemoveNode { name },
             Ask::Publish {
                 table,
@@ -285,6 +287,7 @@ impl Member {
                 table,
                 generation,
                 replicas,
+                keep_mutable: true,
             },
             Ask::SetTable { table, options } => Command::SetTable { table, options },
             Ask::Grant {

@@ -27,6 +27,7 @@ impl Member {
         spec.validate().map_err(Refusal::from)?;
         let name = (spec.tenant.clone(), spec.name.clone());
         let tier = spec.tier;
+        options.replaced = None;
         options.row_seed.get_or_insert(RowSeed::of_new_table(&spec));
         let turn = self.placing.lock().await;
         let placed = {

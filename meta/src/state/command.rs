@@ -111,6 +111,9 @@ pub enum Command {
         generation: TableGeneration,
         /// Every replica of every shard.
         replicas: Vec<SealedReplica>,
+        /// Whether mutable rows that the version replaces are kept. Formats before 4 dropped them.
+        #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
+        keep_mutable: bool,
     },
     /// Changes options of a table's optimizer.
     SetTable {
@@ -183,6 +186,16 @@ pub enum Command {
     RemoveNode {
         /// Its name.
         name: String,
+    },
+    /// Makes a sealed table the mutable table again that it replaced.
+    RestoreMutable {
+        /// The table.
+        table: TableRef,
+    },
+    /// Deletes the mutable rows that a sealed version replaced.
+    ReleaseMutable {
+        /// The table.
+        table: TableRef,
     },
 }
 

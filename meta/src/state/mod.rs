@@ -16,6 +16,7 @@ pub(crate) mod nodes;
 mod publish;
 pub mod rebuild;
 pub mod record;
+mod replaced;
 pub mod replica_set;
 mod report;
 mod revocations;
@@ -130,7 +131,10 @@ impl State {
                 table,
                 generation,
                 replicas,
-            } => self.publish(table, generation, replicas),
+                keep_mutable,
+            } => self.publish(table, generation, replicas, keep_mutable),
+            Command::RestoreMutable { table } => self.restore_mutable(&table),
+            Command::ReleaseMutable { table } => self.release_mutable(&table),
             Command::SetTable { table, options } => self.set_table(&table, &options),
             Command::Grant {
                 table,

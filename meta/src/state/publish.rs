@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use mneme_proto::control::{SealedReplica, SealedVersion, TableVersions};
 use mneme_proto::ids::{NodeId, ShardIndex, TableGeneration, TableId};
-use mneme_proto::map::RegionState;
+use mneme_proto::map::{RegionState, TableState};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableKind, TableSpec};
+use mneme_proto::table_options::ReplacedTable;
 
 use crate::state::State;
 use crate::state::command::Outcome;
@@ -30,6 +31,7 @@ impl State {
         table: TableId,
         generation: TableGeneration,
         replicas: Vec<SealedReplica>,
+        keep_mutable: bool,
     ) -> Result<Outcome, Refusal> {
         let named = by_replica(replicas)?;
         let record = self
@@ -52,6 +54,10 @@ impl State {
 
         self.advance();
         self.reshape(table, |record| {
+            if keep_mutable && record.state() == TableState::Mutable {
+                let kind = record.spec.kind;
+                record.options.replaced = Some(ReplacedTable { kind });
+            }
             record.spec = spec;
             record.flip(generation, named);
         });

@@ -192,6 +192,7 @@ impl State {
             (record.made, record.loading) = (false, false);
             (record.generation, record.previous) = (MUTABLE, MUTABLE);
             record.loads.clear();
+            record.options.replaced = None;
             record.shards.iter_mut().for_each(ShardRecord::begin);
         });
         Ok(self.table_outcome(id))

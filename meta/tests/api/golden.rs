@@ -170,6 +170,7 @@ fn commands() -> Vec<Command> {
             stand_ins: vec![],
         },
         Command::Publish {
+            keep_mutable: false,
             table: id,
             generation,
             replicas: cluster.sealed(served, &mut nodes),

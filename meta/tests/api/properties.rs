@@ -284,6 +284,7 @@ impl World {
             None => {}
         }
         let outcome = self.apply(Command::Publish {
+            keep_mutable: true,
             table,
             generation,
             replicas: replicas.clone(),

@@ -52,6 +52,7 @@ frozen! {
     } else {
         Today::Revoke(_) | Today::Unrevoke { .. } | Today::Revocations => None,
         Today::ReleasePrevious { .. } | Today::RemoveNode { .. } => None,
+        Today::RestoreMutable { .. } | Today::ReleaseMutable { .. } => None,
     }
 
     enum CatalogueResponse = control::CatalogueResponse {
@@ -203,6 +204,7 @@ frozen! {
         Attach { table: TableId, generation: TableGeneration, shards: Vec<ShardIndex> },
     } else {
         Today::Persist { .. } | Today::Rdma(_) => None,
+        Today::Replaced { .. } => None,
         Today::PoolAccess | Today::PoolRenew { .. } | Today::PoolAttach { .. } => None,
     }
 
@@ -219,7 +221,7 @@ frozen! {
         Attached { drained: u64, shards: Vec<AttachedShard> },
     } else {
         Today::PoolSession { .. } => None,
-        Today::Rdma(_) => None,
+        Today::Rdma(_) | Today::Replaced(_) => None,
     }
     struct AttachedShard = control::AttachedShard {
         shard: ShardIndex,

@@ -58,6 +58,8 @@ frozen! {
         Revocations,
         ReleasePrevious { table: TableRef },
         RemoveNode { name: String },
+    } else {
+        Today::RestoreMutable { .. } | Today::ReleaseMutable { .. } => None,
     }
 
     enum CatalogueResponse = control::CatalogueResponse {
@@ -168,6 +170,8 @@ frozen! {
             shards: Vec<ShardIndex>,
         },
         Rdma(request: RdmaRequest),
+    } else {
+        Today::Replaced { .. } => None,
     }
 
     enum NodeResponse = control::NodeResponse {
@@ -183,6 +187,8 @@ frozen! {
         Attached { drained: u64, shards: Vec<AttachedShard> },
         PoolSession { session: u64 },
         Rdma(response: RdmaResponse),
+    } else {
+        Today::Replaced(_) => None,
     }
     struct AttachedShard = control::AttachedShard {
         shard: ShardIndex,

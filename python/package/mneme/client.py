@@ -169,6 +169,7 @@ class Client:
         durability: Literal["memory", "disk"] = "disk",
         tier: Literal["auto", "dram", "cxl"] = "auto",
         rdma_reads: bool = True,
+        protect: bool = False,
     ) -> Table:
         """Makes a table and opens it.
 
@@ -188,7 +189,8 @@ class Client:
         more than `max_bytes` of memory are refused. `engram` is for `mneme.engram.create_table`.
         With `durability="memory"` pushes wait for no disk, and rows end with their node's process.
         `tier` is the memory that the rows lie in.
-        `rdma_reads=False` forbids one-sided RDMA READs. `describe` tells all that is effective.
+        `rdma_reads=False` forbids one-sided RDMA READs. With `protect=True` the table cannot be
+        dropped, reset or sealed. `describe` tells all that is effective.
 
         Raises `InvalidError` naming what is wrong, `TableExistsError`, `LimitError`.
         """
@@ -220,7 +222,7 @@ class Client:
             "max_bytes": max_bytes,
         }
         plain = {key: words.number(value) for key, value in wanted.items()}
-        self._link.create_table(json.dumps(plain, default=words.in_json))
+        self._link.create_table(json.dumps(plain, default=words.in_json), bool(protect))
         return self.table(name)
 
     def import_file(

@@ -206,7 +206,8 @@ class Table(_mneme.Table):
 
         `max_rows` and `max_bytes` (of memory) refuse pushes that would add more; `None` lifts them.
         `durability` is "memory" or "disk"; with "disk" the call returns when all rows are on disk.
-        `rdma_reads=False` forbids one-sided RDMA READs.
+        `rdma_reads=False` forbids one-sided RDMA READs. With `protect=True` the table cannot be
+        dropped, reset, sealed or replaced by another version.
         """
         limits = {"max_rows": "max-rows", "max_bytes": "max-bytes"}
         wanted = [
@@ -283,12 +284,30 @@ class Table(_mneme.Table):
         """
         return self._client._link.publish_table(self.name, deadline)
 
-    def rollback(self, *, deadline: Optional[float] = None) -> int:
-        """Switches to the version that was published before; again switches back.
+    def rollback(self, *, deadline: Optional[float] = None, to_mutable: bool = False) -> int:
+        """Switches to the version that was published before; a second call switches back.
 
-        Returns its number. Raises `TableStateError` if there is none.
+        If there is none, or with `to_mutable=True`, it goes back to the mutable table that the
+        first version replaced, with its rows and optimizer state. That needs the grant `admin`.
+
+        Returns the version's number, 0 for the mutable table. Raises `TableStateError` if there is
+        nothing to go back to.
         """
+        if to_mutable:
+            return self._client._link.rollback_to_mutable(self.name, deadline)
         return self._client._link.rollback_table(self.name, deadline)
+
+    def release(
+        self, *, mutable: bool = False, previous: bool = False, staged: bool = False
+    ) -> None:
+        """Deletes rows that the table keeps beside those that it serves.
+
+        `mutable` is the mutable table that a sealed version replaced, `previous` the version before
+        the published one, and `staged` the versions that are loaded and not published.
+        """
+        if not (mutable or previous or staged):
+            raise ValueError("say what to release: mutable=True, previous=True or staged=True")
+        self._client._link.release(self.name, (mutable, previous, staged))
 
     def reset(self) -> None:
         """Removes all rows of a mutable table, or of one that is lost, which can be used again."""

@@ -4,7 +4,7 @@
 //! are exact once the log is replayed from its head, because an entry says what rows become. The
 //! index is not stored: it is built again as the rows are read.
 
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard};
 
 use crc32c::crc32c;
 use mneme_memory::MutableWriter;
@@ -83,15 +83,27 @@ fn copy(
         let shard = Some(lock(shard)).filter(|shard| shard.writes_to(journal));
         shard.ok_or(LogError::Interrupted)
     };
-    let (mut work, mut record) = (Work::default(), Vec::new());
-    let (index, rows, row_bytes) = {
-        let mut shard = locked()?;
-        shard.commit(&mut work);
-        journal.state().begin_checkpoint();
-        shard.copy_head(&mut record);
-        let rows = shard.rows().len();
-        (shard.last(), rows, shard.copy_bytes() / rows.max(1))
-    };
+    let (mut shard, mut head) = (locked()?, Vec::new());
+    shard.commit(&mut Work::default());
+    journal.state().begin_checkpoint();
+    shard.copy_head(&mut head);
+    let index = shard.last();
+    drop(shard);
+    Ok((index, write_copy(file, journal.id, head, locked, between)?))
+}
+
+/// Writes a copy's head and then all rows, a piece for each call of `locked`. Returns the file's
+/// length.
+pub(super) fn write_copy<'a>(
+    file: &dyn DiskFile,
+    journal: JournalId,
+    head: Vec<u8>,
+    locked: impl Fn() -> Result<MutexGuard<'a, Primary>>,
+    between: &mut Between<'_>,
+) -> Result<u64> {
+    let (mut work, mut record) = (Work::default(), head);
+    let (rows, bytes) = locked().map(|shard| (shard.rows().len(), shard.copy_bytes()))?;
+    let row_bytes = bytes / rows.max(1);
     let at_once = (CHECKPOINT_PIECE_BYTES / row_bytes.max(1)).clamp(1, FRAME_KEYS_MAX.into());
     let (mut offset, mut synced) = (size_of::<Header>() as u64, 0);
     let (mut cursor, mut rows) = ((rows > 0).then_some(0), 0);
@@ -114,7 +126,7 @@ fn copy(
     let mut header = Header {
         magic: MAGIC,
         version: LOG_VERSION.into(),
-        journal: journal.id.0.into(),
+        journal: journal.0.into(),
         rows: rows.into(),
         bytes: offset.into(),
         crc: 0.into(),
@@ -122,7 +134,7 @@ fn copy(
     header.crc = header.own_crc().into();
     file.write(0, &[header.as_bytes()])?;
     file.sync()?;
-    Ok((index, offset))
+    Ok(offset)
 }
 
 /// Reads a checkpoint into a shard that has had no entry. Answers the last entry that any of its

@@ -28,6 +28,7 @@ mod recovery;
 mod scan;
 mod schedule;
 mod segments;
+mod standalone;
 mod writer;
 
 use std::io;

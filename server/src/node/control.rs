@@ -41,6 +41,7 @@ impl Node {
                 rows_max,
             } => self.scan(table, shard, generation, cursor, rows_max).await,
             NodeRequest::Describe { table } => self.describe(table).await,
+            NodeRequest::Replaced { table } => self.holdings.describe_replaced(table).await,
             NodeRequest::Persist { table } => self.holdings.persist(table).await,
             NodeRequest::OpenSessions { .. }
             | NodeRequest::VoidSequence { .. }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use mneme_memory::PoolError;
 use mneme_proto::heartbeat::TableCount;
+use rustc_hash::FxHashSet;
 use tokio::task::block_in_place;
 use tokio::time::MissedTickBehavior;
 
@@ -20,6 +21,29 @@ impl Node {
                 return self.catalogue.stop.request(error.into());
             }
             tokio::time::sleep(CLAIM_INTERVAL).await;
+        }
+    }
+
+    /// At each tick, frees memory that no table needs: that of empty shards, and that of mutable
+    /// shards which a sealed version replaced. It may take long, so it runs beside `housekeeping`.
+    pub(crate) async fn free_memory(self: Arc<Self>) {
+        let mut failing = FxHashSet::default();
+        loop {
+            tokio::time::sleep(TICK_INTERVAL).await;
+            for table in self.engine().tables.all() {
+                let freed = match table.is_sealed() {
+                    true => self.holdings.move_replaced_to_disk(table.id).await,
+                    false => self.holdings.release_empty_shards(&table).await,
+                };
+                match freed {
+                    Ok(()) => drop(failing.remove(&table.id)),
+                    Err(refusal) if failing.insert(table.id) => tracing::warn!(
+                        table = %table.spec.name, %refusal,
+                        "unused memory is not freed yet; the node keeps trying"
+                    ),
+                    Err(_) => {}
+                }
+            }
         }
     }
 

@@ -160,6 +160,7 @@ impl Node {
             Box::pin(Arc::clone(self).watch()),
             Box::pin(Arc::clone(&self.recovery).run()),
             Box::pin(Arc::clone(self).housekeeping()),
+            Box::pin(Arc::clone(self).free_memory()),
             Box::pin(Arc::clone(self).watch_for_rebuild()),
         ];
         for task in of_registered {

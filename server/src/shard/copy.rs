@@ -166,6 +166,23 @@ impl<R: Rows> Shard<R> {
         self.applied.encode(out);
     }
 
+    /// Appends the head of a copy that starts without push sessions and without seals.
+    pub fn copy_head_without_sessions(&self, out: &mut Vec<u8>) {
+        let Applied {
+            epoch,
+            index,
+            time_ms,
+            ..
+        } = self.applied;
+        Applied {
+            epoch,
+            index,
+            time_ms,
+            ..Applied::default()
+        }
+        .encode(out);
+    }
+
     /// Makes `work.entry` the next piece of a copy: `most` rows at most, from `cursor` on, which is
     /// 0 first. Answers the next cursor; none behind the last row.
     pub fn copy_rows(&self, cursor: u64, most: usize, work: &mut Work) -> Option<u64> {

@@ -45,6 +45,28 @@ impl Shard<MutableWriter> {
         Rows::reserve(&mut self.rows, rows)
     }
 
+    /// Returns whether the shard holds memory although it has no row and is about to get none.
+    pub fn holds_unused_memory(&self) -> bool {
+        self.rows.is_empty() && self.waiting.is_empty() && self.rows.bytes() > 0
+    }
+
+    /// Continues in the empty store `rows`, and returns the store that the shard had, which must be
+    /// empty too. Its region is marked dead, so that no reader takes it for the shard any more.
+    pub fn exchange_empty(&mut self, mut rows: MutableWriter) -> MutableWriter {
+        assert!(
+            self.rows.is_empty() && rows.is_empty(),
+            "rows would be lost"
+        );
+        rows.set_primary_since(self.epoch);
+        self.rows.set_state(RegionState::Dead);
+        std::mem::replace(&mut self.rows, rows)
+    }
+
+    /// Returns whether [`Shard::replace`] was called.
+    pub const fn is_replaced(&self) -> bool {
+        self.replaced.is_some()
+    }
+
     /// Goes on as primary at a later epoch, with its rows, its log and its sessions.
     pub fn enter(&mut self, epoch: Epoch) {
         self.epoch = epoch;

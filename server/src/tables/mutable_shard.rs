@@ -4,10 +4,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use mneme_memory::{MutableReader, MutableWriter};
-use mneme_proto::ids::{Epoch, Generation};
+use mneme_proto::ids::{Epoch, Generation, ShardIndex};
 
 use crate::log::Primary;
 use crate::shard::Shard;
+use crate::shard::rules::TableRules;
 
 /// One mutable shard: lock-free reads, and pushes one at a time.
 #[derive(Debug)]
@@ -55,6 +56,12 @@ impl MutableShard {
         self.touched.load(Ordering::Acquire)
     }
 
+    /// Returns whether any entry was applied, so that the shard may differ from a new one.
+    #[must_use]
+    pub fn has_changed(&self) -> bool {
+        self.core().last().0 > 0
+    }
+
     /// The data directory says so now.
     pub fn set_touched(&self) {
         self.touched.store(true, Ordering::Release);
@@ -66,6 +73,30 @@ impl MutableShard {
         if core.epoch() < epoch {
             core.unlogged().enter(epoch);
         }
+    }
+
+    /// Moves the shard into the empty store `rows` if it holds unused memory. Returns the shard to
+    /// serve from then on, which has the same log and sessions, and one that owns the old memory.
+    pub fn move_if_empty(
+        &self,
+        rows: MutableWriter,
+        rules: &Arc<TableRules>,
+        index: ShardIndex,
+    ) -> Option<(Self, Self)> {
+        let mut core = self.core();
+        if !core.holds_unused_memory() || core.is_replaced() {
+            return None;
+        }
+        let moved = Self {
+            began: self.began,
+            reader: rows.reader(),
+            generation: rows.header().generation,
+            core: Arc::clone(&self.core),
+            touched: self.is_touched().into(),
+        };
+        let old = core.unlogged().exchange_empty(rows);
+        let old = Shard::new(Arc::clone(rules), index.0, core.epoch(), old);
+        Some((moved, Self::new(old, self.began, self.generation)))
     }
 
     /// Refuses pushes from now on: the shard is at another epoch. Clients that read its region in

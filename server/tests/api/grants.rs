@@ -102,6 +102,7 @@ const fn name_of(request: &NodeRequest) -> &'static str {
         NodeRequest::FinishLoad { .. } => "finish a load",
         NodeRequest::AbandonLoad { .. } => "abandon a load",
         NodeRequest::Persist { .. } => "persist",
+        NodeRequest::Replaced { .. } => "ask for replaced rows",
         NodeRequest::PoolAccess => "ask for shared pools",
         NodeRequest::PoolRenew { .. } => "renew a lease on them",
         NodeRequest::PoolAttach { .. } => "attach their regions",

@@ -135,6 +135,12 @@ options: Default::default(),
     CatalogueRequest::ReleasePrevious { .. } => CatalogueRequest::ReleasePrevious {
         table: of.table.clone(),
     },
+    CatalogueRequest::RestoreMutable { .. } => CatalogueRequest::RestoreMutable {
+        table: of.table.clone(),
+    },
+    CatalogueRequest::ReleaseMutable { .. } => CatalogueRequest::ReleaseMutable {
+        table: of.table.clone(),
+    },
     CatalogueRequest::Members => CatalogueRequest::Members,
     CatalogueRequest::Answering => CatalogueRequest::Answering,
     CatalogueRequest::Remember(_) => CatalogueRequest::Remember(NodeRecords {
@@ -196,6 +202,7 @@ every!(node_requests(of: &Target) -> NodeRequest {
         generation: GENERATION,
     },
     NodeRequest::Persist { .. } => NodeRequest::Persist { table: of.id },
+    NodeRequest::Replaced { .. } => NodeRequest::Replaced { table: of.id },
     NodeRequest::PoolAccess => NodeRequest::PoolAccess,
     NodeRequest::PoolRenew { .. } => NodeRequest::PoolRenew { session: 1, applied: 0 },
     NodeRequest::PoolAttach { .. } => NodeRequest::PoolAttach {

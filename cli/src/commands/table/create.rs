@@ -55,6 +55,9 @@ pub struct CreateArgs {
     /// of every pull.
     #[arg(long, value_name = "true|false", action = clap::ArgAction::Set, default_value_t = true)]
     rdma_reads: bool,
+    /// Refuse to drop, reset or seal the table until `table set --no-protect`.
+    #[arg(long)]
+    protect: bool,
     /// The optimizer that applies gradients: sgd, adagrad, rowwise_adagrad, adam, adamw or ftrl.
     /// Without one, gradients are refused.
     #[arg(long, value_name = "NAME")]
@@ -227,7 +230,9 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
         session.output.print(&plan, || plan.text())?;
         return Ok(());
     }
-    let options = CreateOptions::default().expected_rows(args.expected_rows);
+    let options = CreateOptions::default()
+        .expected_rows(args.expected_rows)
+        .protected(args.protect);
     let table = client.create_table_with(spec, options)?;
     let made = Description::of(&client, &table)?;
     client.close();

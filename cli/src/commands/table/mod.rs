@@ -4,6 +4,7 @@ pub mod create;
 pub mod describe;
 pub mod plan;
 mod scan;
+mod versions;
 
 use anyhow::bail;
 use clap::{ArgGroup, Args, Subcommand};
@@ -11,6 +12,7 @@ use mneme_admin::reports::{TableLine, list_text};
 use mneme_memory::parse_size;
 use mneme_proto::schema::Durability;
 use mneme_proto::table_limits::TableLimits;
+use mneme_proto::table_options::TableOptions;
 use serde::Serialize;
 
 use super::{Session, parse_assignment};
@@ -38,8 +40,8 @@ enum TableCommand {
     Set(SetArgs),
     /// Publish the staged version of `import --no-publish`, at once for all readers.
     Publish(Named),
-    /// Switch to the previously published version. Repeat it to switch back.
-    Rollback(Named),
+    Rollback(versions::RollbackArgs),
+    Release(versions::ReleaseArgs),
     Scan(scan::ScanArgs),
 }
 
@@ -50,7 +52,7 @@ struct Named {
     name: String,
 }
 
-/// Change a table's learning rate, limits, durability or RDMA READs while pushes run.
+/// Change a table's learning rate, limits, durability, RDMA READs or protection while pushes run.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("change").required(true).multiple(true))]
 struct SetArgs {
@@ -73,6 +75,13 @@ struct SetArgs {
     /// of every pull.
     #[arg(long, value_name = "true|false", group = "change")]
     rdma_reads: Option<bool>,
+    /// Refuse to drop, reset or seal the table, or to replace its rows by another version. Pushes
+    /// go on.
+    #[arg(long, group = "change", conflicts_with = "no_protect")]
+    protect: bool,
+    /// End the protection.
+    #[arg(long, group = "change")]
+    no_protect: bool,
 }
 
 /// A new limit, or that there shall be none.
@@ -110,9 +119,12 @@ impl SetArgs {
         let reads = self
             .rdma_reads
             .map(|reads| ("rdma_reads".into(), reads.to_string()));
+        let protect = (self.protect || self.no_protect)
+            .then(|| (TableOptions::PROTECT.into(), self.protect.to_string()));
         let others = limits
             .chain(self.durability.map(Durability::option))
-            .chain(reads);
+            .chain(reads)
+            .chain(protect);
         Ok(self.opt.iter().cloned().chain(others).collect())
     }
 }
@@ -171,12 +183,8 @@ pub fn run(args: &TableArgs, session: &Session) -> anyhow::Result<()> {
             client.close();
             did(session, &args.name, "published", Some(generation.0))
         }
-        TableCommand::Rollback(args) => {
-            let (client, table) = session.table(&args.name)?;
-            let generation = table.rollback(session.step_deadline())?;
-            client.close();
-            did(session, &args.name, "rolled back", Some(generation.0))
-        }
+        TableCommand::Rollback(args) => versions::rollback(args, session),
+        TableCommand::Release(args) => versions::release(args, session),
         TableCommand::Scan(args) => scan::run(args, session),
     }
 }

@@ -383,6 +383,8 @@ pub fn catalogue_requests() -> Vec<CatalogueRequest> {
         CatalogueRequest::Revocations,
         CatalogueRequest::ReleasePrevious { table: by_name() },
         CatalogueRequest::RemoveNode { name: text("n1") },
+        CatalogueRequest::RestoreMutable { table: by_name() },
+        CatalogueRequest::ReleaseMutable { table: by_name() },
     ]
 }
 

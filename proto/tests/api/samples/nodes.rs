@@ -4,6 +4,7 @@ use mneme_proto::control::{AttachedShard, NodeRequest, NodeResponse};
 use mneme_proto::ids::{RegionId, SessionId};
 use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::table_options::ReplacedShard;
 
 use super::{EPOCH, GENERATION, SHARD, TABLE, descriptor, sealed, text};
 
@@ -69,6 +70,7 @@ pub fn node_requests() -> Vec<NodeRequest> {
             pairs: vec![pair()],
             reads: None,
         }),
+        NodeRequest::Replaced { table: TABLE },
     ]
 }
 
@@ -112,6 +114,7 @@ pub fn node_responses() -> Vec<NodeResponse> {
             session: 51,
             pairs: vec![pair()],
         }),
+        NodeResponse::Replaced(vec![(SHARD, ReplacedShard::Kept(55))]),
     ]
 }
 

@@ -10,6 +10,7 @@
 //! DIR/tables/ID/mutable                     mutable shards held: pushed to or not, and journals
 //! DIR/tables/ID/pools                       each shard's pool, where the node has several
 //! DIR/tables/ID/sealed/GENERATION/SHARD.DIGEST   a sealed shard's rows
+//! DIR/tables/ID/replaced/SHARD.COPY.ROWS    a mutable shard that a sealed version replaced
 //! DIR/wal/                                  the write-ahead log and checkpoints: see `log`
 //! DIR/aside/ID                              a table that a rebuilt catalogue does not know
 //! ```
@@ -19,6 +20,7 @@
 mod error;
 mod files;
 mod records;
+mod replaced;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
@@ -38,6 +40,7 @@ use records::{mutable_records, read_record, read_record_as, table_record, write_
 
 pub use error::DataError;
 pub use records::{IncarnationRecord, IncarnationRecord as Life, MutableRecord};
+pub use replaced::ReplacedFile;
 
 /// What a data directory holds.
 const OWN_NAMES: [&str; 12] = [
@@ -69,6 +72,8 @@ pub struct FoundTable {
     pub mutable: MutableRecords,
     /// The pools that its shards were in.
     pub(crate) pools: PoolRecord,
+    /// Files of the mutable shards that a sealed version replaced.
+    pub(crate) replaced: BTreeMap<ShardIndex, ReplacedFile>,
     /// Files of its sealed shards.
     pub sealed: BTreeMap<TableGeneration, BTreeMap<ShardIndex, SealedFile>>,
 }
@@ -239,6 +244,7 @@ impl DataDir {
                     .ok()
                     .flatten()
                     .unwrap_or_default(),
+                replaced: replaced::list(&path)?,
                 sealed,
             });
         }

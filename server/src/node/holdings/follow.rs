@@ -46,6 +46,9 @@ impl Holdings {
             held.revision = map.revision;
             return Ok(Arc::new(table));
         }
+        if map.options.replaced.is_none() {
+            self.end_replacing(&table, &mut held).await?;
+        }
         self.storage
             .wait_for_memory(&table, bytes_needed(&table, &held))
             .await;
@@ -76,6 +79,7 @@ impl Holdings {
             // started waits for the readers of the one before it.
             sleep(self.engine.lease.begins_in(now_ms())).await;
         }
+        self.delete_replaced(&table, &mut held).await?;
         self.report(&table, &mut held, &failures).await?;
         held.revision = map.revision;
         Ok(self.catalogue.serve(Arc::new(table), map.revision))

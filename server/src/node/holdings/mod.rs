@@ -3,11 +3,13 @@
 //! background, and makes one change of a table at a time.
 
 mod durability;
+mod empty_shards;
 mod follow;
 mod on_record;
 mod open_loads;
 mod recovering;
 mod refresh;
+mod replaced;
 mod report;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,6 +39,8 @@ pub(crate) struct Holdings {
     pub(super) open_loads: Arc<OpenLoads>,
     pub(super) recovering: RecoveringTables,
     lookups: Lookups,
+    /// Held while the file of a replaced shard is written.
+    writing_replaced: tokio::sync::Mutex<()>,
     /// Whether all tables' maps were followed once.
     pub(super) followed: watch::Sender<bool>,
     /// Whether the catalogue was rebuilt since the node last followed it. It may then have
@@ -64,6 +68,7 @@ impl Holdings {
             open_loads: Arc::default(),
             recovering,
             lookups: Lookups::default(),
+            writing_replaced: tokio::sync::Mutex::default(),
             followed: watch::Sender::new(false),
             after_rebuild: rebuilt.into(),
         }

@@ -100,7 +100,9 @@ impl Recovery {
         let Some(record) = &held.record else {
             return Ok(Vec::new());
         };
-        let (spec, options) = (record.spec.clone(), record.options.clone());
+        let (mut spec, options) = (record.spec.clone(), record.options.clone());
+        // The journals of a sealed table are those of the mutable table that it replaced.
+        spec.kind = options.replaced.map_or(spec.kind, |replaced| replaced.kind);
         let wanted = held.outages.keys().filter_map(|index| {
             let record = held.records.get(index)?;
             Some((*index, record.began, record.journal?.id))

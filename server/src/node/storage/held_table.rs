@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use mneme_memory::SealedShard;
 use mneme_proto::control::{Held as HeldContents, HeldShard, ShardReport};
-use mneme_proto::ids::{Revision, ShardId, ShardIndex, TableGeneration, TableId};
+use mneme_proto::ids::{Epoch, Revision, ShardId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::records::{RememberedTable, TableRecord};
 
 use crate::log::{JournalRecord, Log};
-use crate::node::directory::{FoundTable, MutableRecords, SealedFile};
+use crate::node::directory::{FoundTable, MutableRecords, ReplacedFile, SealedFile};
 use crate::pools::PoolRecord;
 use crate::tables::{MutableShard, Outage, SealedSet};
 
@@ -31,6 +31,8 @@ pub(crate) struct HeldTable {
     pub(crate) outages: BTreeMap<ShardIndex, Outage>,
     /// Its mutable shards.
     pub(crate) mutable: BTreeMap<ShardIndex, Arc<MutableShard>>,
+    /// The files of its mutable shards that a sealed version replaced.
+    pub(crate) replaced: BTreeMap<ShardIndex, ReplacedFile>,
     /// Sealed files found at start that are not in memory yet.
     pub(crate) files: BTreeMap<TableGeneration, BTreeMap<ShardIndex, SealedFile>>,
     /// Sealed generations in memory, published or not.
@@ -56,6 +58,7 @@ impl HeldTable {
             pools: found.pools.clone(),
             outages,
             files: found.sealed.clone(),
+            replaced: found.replaced.clone(),
             ..Self::default()
         }
     }
@@ -81,7 +84,8 @@ impl HeldTable {
     pub(crate) fn whole(&self) -> Vec<(ShardIndex, HeldContents)> {
         let mutable = self.records.iter().filter_map(|(shard, record)| {
             let began = record.began;
-            match self.mutable.contains_key(shard) || record.journal.is_some() {
+            let on_disk = record.journal.is_some() || self.replaced_file(*shard, began).is_some();
+            match self.mutable.contains_key(shard) || on_disk {
                 true => Some((*shard, HeldContents::Rows { began })),
                 false => (!record.touched).then_some((*shard, HeldContents::Untouched)),
             }
@@ -108,6 +112,25 @@ impl HeldTable {
         let files = self.files.iter();
         let whole = files.filter(|(load, files)| loads.contains(load) && files.len() == shards);
         self.staged.extend(whole.map(|(load, _)| *load));
+        // A rollback to the mutable table turns the published version into a staged one.
+        let sets = self.sealed.iter();
+        let whole = sets.filter(|(load, set)| loads.contains(load) && set.len() == shards);
+        self.staged.extend(whole.map(|(load, _)| *load));
+    }
+
+    /// Returns the file of a replaced shard, if it is of the copy that began in this epoch.
+    pub(crate) fn replaced_file(&self, shard: ShardIndex, began: Epoch) -> Option<ReplacedFile> {
+        self.replaced
+            .get(&shard)
+            .copied()
+            .filter(|file| file.began == began)
+    }
+
+    /// Returns whether the table is sealed and the mutable rows that it replaced are to be kept.
+    pub(crate) fn keeps_replaced(&self) -> bool {
+        self.record
+            .as_ref()
+            .is_some_and(|record| record.options.replaced.is_some())
     }
 
     /// What the node remembers of it.

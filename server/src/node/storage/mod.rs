@@ -4,6 +4,7 @@
 
 mod held_table;
 mod mutable;
+mod replaced;
 mod sealed;
 mod shard_maker;
 mod unverified;
@@ -55,6 +56,8 @@ impl Storage {
         self.drop_superseded(table, held);
         if table.is_mutable() {
             self.make_mutable(table, held, &mut numbers, &mut failures);
+        } else if held.keeps_replaced() {
+            self.close_mutable(table, held);
         } else {
             self.drop_mutable(table, held);
         }

@@ -58,20 +58,22 @@ impl Storage {
                 failures.insert((TableGeneration(0), shard), error.to_string());
                 continue;
             }
-            match maker.mutable(shard, (place.epoch, place.began), numbers) {
-                Ok(made) => {
+            let made = maker.mutable(shard, (place.epoch, place.began), numbers);
+            let made = made.map_err(|error| error.to_string());
+            match made
+                .and_then(|made| Ok((self.restore_replaced(table.id, held, shard, &made)?, made)))
+            {
+                Ok((touched, made)) => {
                     let record = MutableRecord {
                         began: place.began,
-                        touched: false,
+                        touched,
                         journal: None,
                     };
                     held.records.insert(shard, record);
                     held.mutable.insert(shard, Arc::clone(&made));
                     place.mutable = Some(made);
                 }
-                Err(error) => {
-                    failures.insert((TableGeneration(0), shard), error.to_string());
-                }
+                Err(why) => drop(failures.insert((TableGeneration(0), shard), why)),
             }
         }
     }
@@ -100,11 +102,13 @@ impl Storage {
                 continue;
             };
             match record.journal {
-                None if on_disk && self.log.failure().is_none() => {
+                None if on_disk && table.is_mutable() && self.log.failure().is_none() => {
                     record.journal = Some(self.log.begin(shard.primary()));
                     record.touched = true;
                 }
-                Some(journal) if !on_disk => ending.push((*index, journal.id, shard)),
+                Some(journal) if !on_disk && table.is_mutable() => {
+                    ending.push((*index, journal.id, shard))
+                }
                 _ => {}
             }
         }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use mneme_memory::mutable::create_filled;
 use mneme_memory::{
-    LoadAs, MutableKind, MutableSpec, PlaneLayout, Pool, PoolError, SealedBuilder, SealedFileError,
-    SealedShard, SealedSpec, plan,
+    LoadAs, MutableKind, MutableSpec, MutableWriter, PlaneLayout, Pool, PoolError, SealedBuilder,
+    SealedFileError, SealedShard, SealedSpec, plan,
 };
 use mneme_proto::ids::{ClusterId, Epoch, ShardIndex, TableGeneration};
 use mneme_proto::layout::HEADER_PAGE_BYTES;
@@ -63,6 +63,20 @@ impl ShardMaker<'_> {
         (epoch, began): (Epoch, Epoch),
         numbers: &mut NumberBlock,
     ) -> Result<Arc<MutableShard>, PoolError> {
+        let mut writer = self.mutable_store(shard, numbers)?;
+        writer.set_primary_since(epoch);
+        let generation = writer.header().generation;
+        let core = Shard::new(Arc::clone(self.rules), shard.0, epoch, writer);
+        Ok(Arc::new(MutableShard::new(core, began, generation)))
+    }
+
+    /// Creates the store of such a shard. That of a hashed table takes no memory until its first
+    /// row.
+    pub(crate) fn mutable_store(
+        &self,
+        shard: ShardIndex,
+        numbers: &mut NumberBlock,
+    ) -> Result<MutableWriter, PoolError> {
         let rules = self.rules;
         let (region, generation) = numbers.draw();
         let (state_region, _) = numbers.draw();
@@ -91,10 +105,7 @@ impl ShardMaker<'_> {
                 .expect("only a dense shard's rows are filled");
             rules.fresh(layout.row_of(shard.0, local), row, state, &mut words);
         };
-        let (mut writer, _) = create_filled(self.mutable_pool(&spec)?, &spec, fill)?;
-        writer.set_primary_since(epoch);
-        let core = Shard::new(Arc::clone(rules), shard.0, epoch, writer);
-        Ok(Arc::new(MutableShard::new(core, began, generation)))
+        Ok(create_filled(self.mutable_pool(&spec)?, &spec, fill)?.0)
     }
 
     /// What a sealed shard of `rows` rows is made of.

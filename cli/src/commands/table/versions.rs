@@ -1,0 +1,79 @@
+//! `mneme table rollback` and `mneme table release`: going back to what a version replaced, and
+//! deleting it.
+
+use clap::{ArgGroup, Args};
+
+use super::{Did, did};
+use crate::commands::Session;
+
+/// Switch to the previously published version. Repeat it to switch back.
+///
+/// If the published version replaced a mutable table, and there is no other version to go back to,
+/// that table comes back with its rows and optimizer state. This needs the grant admin.
+#[derive(Debug, Args)]
+pub struct RollbackArgs {
+    /// The table.
+    name: String,
+    /// Go back to the mutable table although there is a previous version, which is deleted.
+    #[arg(long)]
+    to_mutable: bool,
+}
+
+/// Delete rows that a table keeps beside those that it serves.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("what").required(true).multiple(true))]
+pub struct ReleaseArgs {
+    /// The table.
+    name: String,
+    /// The mutable table that a sealed version replaced. It takes disk space.
+    #[arg(long, group = "what")]
+    mutable: bool,
+    /// The version before the published one. It takes memory and disk space.
+    #[arg(long, group = "what")]
+    previous: bool,
+    /// Versions that are loaded and not published. They take memory and disk space.
+    #[arg(long, group = "what")]
+    staged: bool,
+}
+
+/// Runs `table rollback`.
+pub(super) fn rollback(args: &RollbackArgs, session: &Session) -> anyhow::Result<()> {
+    let (name, deadline) = (&args.name, session.step_deadline());
+    let (client, table) = session.table(name)?;
+    let published = table.map().generation;
+    let generation = match args.to_mutable {
+        true => table.rollback_to_mutable(deadline).map(|_| 0)?,
+        false => table.rollback(deadline)?.0,
+    };
+    client.close();
+    if generation != 0 {
+        return did(session, name, "rolled back", Some(generation));
+    }
+    let done = Did {
+        table: name,
+        did: "rolled back",
+        generation: Some(generation),
+    };
+    Ok(session.output.print(&done, || {
+        format!(
+            "table '{name}' rolled back to its mutable rows; generation {published} stays staged \
+             until `mneme table publish {name}` or `mneme table release {name} --staged`"
+        )
+    })?)
+}
+
+/// Runs `table release`.
+pub(super) fn release(args: &ReleaseArgs, session: &Session) -> anyhow::Result<()> {
+    let (client, table) = session.table(&args.name)?;
+    if args.mutable {
+        table.release_mutable()?;
+    }
+    if args.previous {
+        table.release_previous()?;
+    }
+    if args.staged {
+        table.release_staged()?;
+    }
+    client.close();
+    did(session, &args.name, "released", None)
+}

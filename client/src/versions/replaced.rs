@@ -1,0 +1,144 @@
+//! The mutable table that a sealed version replaced. Its nodes keep its rows and optimizer state on
+//! disk until a rollback restores them or they are released.
+
+use std::time::{Duration, Instant};
+
+use mneme_proto::control::{
+    CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse, TableRef,
+};
+use mneme_proto::map::TableState;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::table_options::ReplacedShard;
+
+use crate::cluster::unexpected;
+use crate::error::ClientError;
+use crate::limits::{REPLACED_POLL_INTERVAL, made_within};
+use crate::maps;
+use crate::table::Table;
+
+impl Table {
+    /// Makes a sealed table the mutable table again that it was before its first version, with the
+    /// rows and optimizer state that it had then. Returns the number of rows that were restored.
+    ///
+    /// The published version becomes a staged one, which [`Table::publish`] brings back. A version
+    /// before it is released. Push sessions of the mutable table have ended. Needs the grant
+    /// `admin`.
+    ///
+    /// # Errors
+    /// [`Refusal::TableState`] if the rows were released or a shard of them is missing, and
+    /// [`ClientError::Unavailable`] if a node does not answer. The table then stays sealed.
+    #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
+    pub async fn rollback_to_mutable(
+        &self,
+        deadline: Option<Duration>,
+    ) -> Result<u64, ClientError> {
+        let until = self.cluster().deadline(deadline);
+        let rows = self.replaced_rows(until).await?.ok_or_else(|| {
+            self.refused("it has no mutable rows to go back to: it had none, or they were released")
+        })?;
+        self.restore_mutable(rows, deadline).await?;
+        Ok(rows)
+    }
+
+    /// Deletes the mutable rows that a sealed version replaced, if they are still kept. Needs the
+    /// grant `admin`.
+    ///
+    /// # Errors
+    /// [`Refusal::NotPermitted`]; [`Refusal::TableState`] if the table is protected.
+    pub async fn release_mutable(&self) -> Result<(), ClientError> {
+        let table = TableRef::Id(self.id());
+        let (request, until) = (
+            CatalogueRequest::ReleaseMutable { table },
+            self.cluster().deadline(None),
+        );
+        match self.cached().ask(request, until).await? {
+            CatalogueResponse::Done { .. } => Ok(()),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Returns how many rows a rollback would restore, once all nodes have written them; `None` if
+    /// no mutable table is kept.
+    pub(super) async fn replaced_rows(&self, until: Instant) -> Result<Option<u64>, ClientError> {
+        let cached = self.cached();
+        cached.fetch(until).await?;
+        let router = cached.router();
+        if self.map().options.replaced.is_none() {
+            return Ok(None);
+        }
+        let request = NodeRequest::Replaced { table: self.id() };
+        loop {
+            let requests = router
+                .routes()
+                .into_iter()
+                .map(|node| (node, request.clone()));
+            let (mut rows, mut is_written) = (0, true);
+            for (node, answer) in cached.ask_nodes(requests.collect(), until).await? {
+                let NodeResponse::Replaced(shards) = answer else {
+                    return Err(maps::nodes::unexpected(&node, &answer));
+                };
+                for (shard, state) in shards {
+                    match state {
+                        ReplacedShard::Kept(of_shard) => rows += of_shard,
+                        ReplacedShard::Writing => is_written = false,
+                        ReplacedShard::Missing(why) => {
+                            return Err(self.refused(&format!(
+                                "shard {shard} of its mutable rows on node '{}' cannot be \
+                                 restored: {why}",
+                                node.name
+                            )));
+                        }
+                    }
+                }
+            }
+            if is_written {
+                return Ok(Some(rows));
+            }
+            if Instant::now() + 2 * REPLACED_POLL_INTERVAL >= until {
+                return Err(self.refused(
+                    "its nodes are still writing its mutable rows to disk: try again later",
+                ));
+            }
+            tokio::time::sleep(REPLACED_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Has the catalogue restore the mutable table, and waits until all its shards are served.
+    pub(super) async fn restore_mutable(
+        &self,
+        rows: u64,
+        deadline: Option<Duration>,
+    ) -> Result<(), ClientError> {
+        let (cached, spec) = (self.cached(), self.spec());
+        let bytes = rows.saturating_mul(u64::from(spec.row_bytes() + spec.state_bytes()));
+        // The nodes read all rows, and write them again as checkpoints.
+        let until = self.cluster().deadline(deadline) + 4 * made_within(bytes);
+        let table = TableRef::Id(self.id());
+        cached
+            .ask(CatalogueRequest::RestoreMutable { table }, until)
+            .await?;
+        loop {
+            cached.fetch(until).await?;
+            let map = self.map();
+            let mut replicas = map.shards.iter().filter_map(|shard| shard.replicas.first());
+            if map.state != TableState::Mutable || replicas.all(|r| r.region.is_some()) {
+                return Ok(cached.router().check_served()?);
+            }
+            if Instant::now() + 2 * REPLACED_POLL_INTERVAL >= until {
+                return Err(
+                    self.refused("its nodes are still reading its rows: see `mneme status`")
+                );
+            }
+            tokio::time::sleep(REPLACED_POLL_INTERVAL).await;
+        }
+    }
+
+    pub(super) fn refused(&self, remedy: &str) -> ClientError {
+        Refusal::TableState {
+            table: self.spec().name.clone(),
+            state: self.state().word().into(),
+            remedy: remedy.into(),
+        }
+        .into()
+    }
+}

@@ -1,0 +1,77 @@
+//! The mutable table that a sealed version replaced: going back to it, and giving it up.
+//!
+//! Publishing leaves the ids of the mutable copies in the replica sets. Each node keeps the rows of
+//! its copy under that id for as long as `TableOptions::replaced` is set.
+
+use mneme_proto::control::{Change, TableRef};
+use mneme_proto::refusal::Refusal;
+
+use crate::state::State;
+use crate::state::command::Outcome;
+use crate::state::record::{Contents, MUTABLE, TableRecord};
+
+impl State {
+    /// Makes the table mutable again under new epochs. The published version becomes a staged one,
+    /// so that it can be published again.
+    pub(super) fn restore_mutable(&mut self, table: &TableRef) -> Result<Outcome, Refusal> {
+        let record = self.table(table)?;
+        let Some(replaced) = record.options.replaced else {
+            return Err(Refusal::TableState {
+                table: record.spec.name.clone(),
+                state: record.state().word().into(),
+                remedy: "it has no mutable rows to go back to".into(),
+            });
+        };
+        record.check_replaceable()?;
+        let (id, mut spec) = (record.id, record.spec.clone());
+        spec.kind = replaced.kind;
+        spec.validate()?;
+        let revision = self.advance();
+        self.reshape(id, |record| {
+            record.spec = spec;
+            record.unseal();
+        });
+        Ok(Outcome::Table {
+            table: id,
+            revision,
+        })
+    }
+
+    pub(super) fn release_mutable(&mut self, table: &TableRef) -> Result<Outcome, Refusal> {
+        let record = self.table(table)?;
+        if record.options.replaced.is_some() {
+            record.check_unprotected("left without its mutable rows")?;
+            let id = record.id;
+            self.advance();
+            let record = self.tables.get_mut(&id).expect("it was found above");
+            record.options.replaced = None;
+            self.note(Change::Table(id));
+        }
+        Ok(self.done())
+    }
+}
+
+impl TableRecord {
+    fn unseal(&mut self) {
+        self.options.replaced = None;
+        self.forget_previous();
+        let is_whole = self.tally.lost == 0;
+        let published = std::mem::replace(&mut self.generation, MUTABLE);
+        self.loads.insert(published);
+        if !is_whole {
+            self.forget_load(published);
+        }
+        self.made = true;
+        for shard in &mut self.shards {
+            shard.epoch.0 += 1;
+            for replica in shard.replicas.iter_mut().filter(|r| !r.stand_in) {
+                // The copy has rows from here on: a node that restarts without them has lost them.
+                let (region, digest) = (None, 0);
+                replica
+                    .contents
+                    .insert(MUTABLE, Contents { region, digest });
+                replica.gone = false;
+            }
+        }
+    }
+}

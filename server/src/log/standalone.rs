@@ -1,0 +1,49 @@
+//! A checkpoint that belongs to no journal: all rows of a shard that takes no more pushes. It needs
+//! no record of the log, so it can be kept for any time.
+
+use std::path::Path;
+use std::sync::Mutex;
+
+use super::disk::{Disk, Folder, Result};
+use super::{JournalId, Log, LogError, Primary, checkpoint, lock};
+
+/// The journal that the header of such a checkpoint names.
+const NO_JOURNAL: JournalId = JournalId(0);
+
+impl Log {
+    /// Writes a shard's rows and optimizer state to the file `name` in `folder`, whole or not at
+    /// all. The shard must have no entry that waits for its commit. Push sessions are left out.
+    ///
+    /// # Errors
+    /// [`LogError`]: the disk is full or fails, or the node stops.
+    pub fn write_standalone(
+        &self,
+        folder: &Path,
+        name: &str,
+        shard: &Mutex<Primary>,
+    ) -> Result<()> {
+        let (disk, mut head) = (Folder::at(folder.to_owned())?, Vec::new());
+        disk.check_room(lock(shard).copy_bytes())?;
+        lock(shard).copy_head_without_sessions(&mut head);
+        let temporary = format!("{name}.tmp");
+        let mut between = |_| match self.is_closed() {
+            true => Err(LogError::Interrupted),
+            false => Ok(()),
+        };
+        let file = disk.create(&temporary)?;
+        checkpoint::write_copy(&*file, NO_JOURNAL, head, || Ok(lock(shard)), &mut between)
+            .inspect_err(|_| drop(disk.remove(&temporary)))?;
+        disk.rename(&temporary, name)?;
+        disk.sync()
+    }
+
+    /// Reads such a file into a shard that has had no entry.
+    ///
+    /// # Errors
+    /// [`LogError`]: the file is missing or damaged, or memory is short. Drop the shard then.
+    pub fn read_standalone(folder: &Path, name: &str, shard: &Mutex<Primary>) -> Result<()> {
+        let file = Folder::at(folder.to_owned())?.expect(name)?;
+        let mut shard = lock(shard);
+        checkpoint::read(&*file, NO_JOURNAL, shard.unlogged(), |_| 0, &mut |_| Ok(())).map(drop)
+    }
+}

@@ -1,0 +1,79 @@
+//! The files of mutable shards that a sealed version replaced:
+//! `tables/ID/replaced/SHARD.COPY.ROWS`.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use mneme_proto::ids::{Epoch, ShardIndex, TableId};
+
+use super::files::{entries, make_dir, remove_dir};
+use super::{DataDir, DataError};
+
+const FOLDER: &str = "replaced";
+
+/// The checkpoint of a mutable shard that a sealed version replaced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReplacedFile {
+    /// The epoch in which the shard's rows began, which identifies the copy.
+    pub began: Epoch,
+    /// How many rows it holds.
+    pub rows: u64,
+}
+
+impl ReplacedFile {
+    /// Returns the file's name.
+    pub(crate) fn name(self, shard: ShardIndex) -> String {
+        format!("{shard}.{}.{}", self.began.0, self.rows)
+    }
+
+    fn parse(name: &str) -> Option<(ShardIndex, Self)> {
+        let (shard, rest) = name.split_once('.')?;
+        let (began, rows) = rest.split_once('.')?;
+        let (began, rows) = (Epoch(began.parse().ok()?), rows.parse().ok()?);
+        Some((ShardIndex(shard.parse().ok()?), Self { began, rows }))
+    }
+}
+
+/// Lists the replaced shards in a table's folder; of several files of a shard, the newest copy.
+pub(super) fn list(table: &Path) -> Result<BTreeMap<ShardIndex, ReplacedFile>, DataError> {
+    let entries = entries(&table.join(FOLDER))?;
+    let mut files: Vec<_> = entries
+        .iter()
+        .filter_map(|(name, _)| ReplacedFile::parse(name))
+        .collect();
+    files.sort_by_key(|(_, file)| file.began);
+    Ok(files.into_iter().collect())
+}
+
+impl DataDir {
+    /// Lists a table's replaced shards.
+    pub(crate) fn replaced_files(
+        &self,
+        table: TableId,
+    ) -> Result<BTreeMap<ShardIndex, ReplacedFile>, DataError> {
+        list(&self.table_dir(table))
+    }
+
+    /// Returns the folder of a table's replaced shards, and creates it.
+    pub(crate) fn replaced_folder(&self, table: TableId) -> Result<PathBuf, DataError> {
+        let folder = self.table_dir(table).join(FOLDER);
+        make_dir(&folder).map(|()| folder)
+    }
+
+    /// Deletes the file of one replaced shard durably.
+    pub(crate) fn remove_replaced(&self, table: TableId, name: &str) -> Result<(), DataError> {
+        let folder = self.table_dir(table).join(FOLDER);
+        match std::fs::remove_file(folder.join(name)) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                Err(DataError::file(&folder.join(name), error))
+            }
+            _ => super::files::sync_dir(&folder),
+        }
+    }
+
+    /// Deletes the folder of a table's replaced shards, with what interrupted writes left there.
+    pub(crate) fn remove_all_replaced(&self, table: TableId) -> Result<(), DataError> {
+        remove_dir(&self.table_dir(table).join(FOLDER))?;
+        super::files::sync_dir(&self.table_dir(table))
+    }
+}

@@ -1,0 +1,73 @@
+//! Gives back the memory of shards whose rows were all deleted.
+//!
+//! Slots never move and a region never shrinks, because readers in other processes and RDMA cards
+//! address it directly. An empty shard therefore moves to a new region that has no memory yet. The
+//! old region is drained like that of a dropped shard before its memory is released (I-6).
+
+use std::sync::Arc;
+
+use mneme_proto::ids::ShardIndex;
+use mneme_proto::refusal::Refusal;
+use tokio::task::block_in_place;
+
+use super::Holdings;
+use crate::node::storage::Failures;
+use crate::shard::refusal_of;
+use crate::sharing::Dropped;
+use crate::tables::Table;
+
+impl Holdings {
+    /// Releases the memory of a table's empty shards.
+    ///
+    /// # Errors
+    /// The catalogue cannot be reached. The next call continues.
+    pub(crate) async fn release_empty_shards(&self, table: &Table) -> Result<(), Refusal> {
+        let unused = table
+            .shards()
+            .filter(|(_, shard)| shard.core().holds_unused_memory());
+        let empty: Vec<ShardIndex> = unused.map(|(index, _)| index).collect();
+        if empty.is_empty() || table.rules.dense.is_some() {
+            return Ok(());
+        }
+        let mut numbers = self.catalogue.numbers(2 * empty.len() as u64).await?;
+        let cell = self.table_cell(table.id);
+        let mut held = cell.lock().await;
+        let Some(served) = self.engine.tables.get(table.id) else {
+            return Ok(());
+        };
+        let maker = self.storage.shard_maker(&served.spec, &served.rules);
+        let maker = maker.by_record(&held.pools);
+        let stores = empty
+            .into_iter()
+            .map(|index| Ok((index, maker.mutable_store(index, &mut numbers)?)));
+        let stores: Vec<_> = stores
+            .collect::<Result<_, _>>()
+            .map_err(|error| refusal_of(&error))?;
+        let (mut table, mut drained) = (Table::clone(&served), Vec::new());
+        for (index, store) in stores {
+            let Some(shard) = &mut table.places[index.0 as usize].mutable else {
+                continue;
+            };
+            // A map that could not be followed to its end may have replaced the served shard.
+            let is_held = held
+                .mutable
+                .get(&index)
+                .is_some_and(|held| Arc::ptr_eq(held, shard));
+            if is_held && let Some((moved, old)) = shard.move_if_empty(store, &served.rules, index)
+            {
+                *shard = Arc::new(moved);
+                held.mutable.insert(index, Arc::clone(shard));
+                drained.push(Dropped::Mutable(Arc::new(old)));
+            }
+        }
+        // Until here pulls of the moved shards are refused, and their clients try again.
+        let table = self.catalogue.serve(Arc::new(table), held.revision);
+        block_in_place(|| {
+            for old in drained {
+                self.storage.sharing.retire(table.id, old);
+            }
+            self.storage.record_pools(table.id, &mut held);
+        });
+        self.report(&table, &mut held, &Failures::new()).await
+    }
+}

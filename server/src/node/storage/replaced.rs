@@ -1,0 +1,141 @@
+//! The mutable shards of a table that a sealed version replaced.
+//!
+//! When the version is published they stop taking pushes. Each is then written to a file of its
+//! own, and gives up its memory and its journal. A rollback reads the file back. The file is
+//! deleted before the restored shard takes a push, so that a later start cannot bring back older
+//! rows.
+
+use std::sync::Arc;
+
+use mneme_proto::ids::{ShardIndex, TableId};
+use mneme_proto::refusal::Refusal;
+
+use super::{HeldTable, Storage};
+use crate::log::Log;
+use crate::node::directory::ReplacedFile;
+use crate::node::error::internal;
+use crate::tables::{MutableShard, Table};
+
+impl Storage {
+    /// Stops the pushes to the mutable shards of a sealed table, and keeps their rows.
+    pub(super) fn close_mutable(&self, table: &Table, held: &HeldTable) {
+        for (index, shard) in &held.mutable {
+            shard.replace(table.places[index.0 as usize].epoch);
+            self.sharing
+                .rdma()
+                .deregister(table.id, shard.reader.header().region);
+        }
+    }
+
+    /// Writes a closed shard, whose entries are all applied, to its file. A shard that never took a
+    /// push needs none.
+    pub(crate) fn write_replaced(
+        &self,
+        table: TableId,
+        index: ShardIndex,
+        shard: &MutableShard,
+    ) -> Result<Option<ReplacedFile>, Refusal> {
+        if !shard.has_changed() {
+            return Ok(None);
+        }
+        let (began, rows) = (shard.began, shard.core().rows().len());
+        let file = ReplacedFile { began, rows };
+        let folder = self.directory.replaced_folder(table).map_err(internal)?;
+        self.log
+            .write_standalone(&folder, &file.name(index), shard.primary())?;
+        Ok(Some(file))
+    }
+
+    /// Frees the memory and the journal of a shard that [`Storage::write_replaced`] has written.
+    pub(crate) fn finish_replaced(
+        &self,
+        table: TableId,
+        held: &mut HeldTable,
+        index: ShardIndex,
+        file: Option<ReplacedFile>,
+    ) -> Result<(), Refusal> {
+        if let Some(file) = file
+            && let Some(older) = held
+                .replaced
+                .insert(index, file)
+                .filter(|older| *older != file)
+        {
+            self.directory
+                .remove_replaced(table, &older.name(index))
+                .map_err(internal)?;
+        }
+        let (mut records, mut journal) = (held.records.clone(), None);
+        if let Some(record) = records.get_mut(&index) {
+            (journal, record.touched) = (record.journal.take(), file.is_some());
+        }
+        self.directory
+            .put_mutable(table, &records)
+            .map_err(internal)?;
+        held.recorded.clone_from(&records);
+        held.records = records;
+        if let Some(shard) = held.mutable.remove(&index) {
+            self.drop_shard(table, shard, None);
+        }
+        journal.inspect(|journal| self.log.discard(journal.id));
+        Ok(())
+    }
+
+    /// Reads again which files there are: one may have been completed that `held` does not list.
+    pub(crate) fn list_replaced(
+        &self,
+        table: TableId,
+        held: &mut HeldTable,
+    ) -> Result<(), Refusal> {
+        held.replaced = self.directory.replaced_files(table).map_err(internal)?;
+        Ok(())
+    }
+
+    /// Fills a new shard with the rows that were kept of its copy. Returns whether there were any.
+    pub(super) fn restore_replaced(
+        &self,
+        table: TableId,
+        held: &HeldTable,
+        index: ShardIndex,
+        shard: &Arc<MutableShard>,
+    ) -> Result<bool, String> {
+        let Some(file) = held.replaced_file(index, shard.began) else {
+            return Ok(false);
+        };
+        let folder = self
+            .directory
+            .replaced_folder(table)
+            .map_err(|error| error.to_string())?;
+        Log::read_standalone(&folder, &file.name(index), shard.primary())
+            .map_err(|error| error.to_string())?;
+        Ok(true)
+    }
+
+    /// Deletes the files of copies that were restored, and those that the catalogue has given up.
+    pub(crate) fn delete_replaced(
+        &self,
+        table: &Table,
+        held: &mut HeldTable,
+    ) -> Result<(), Refusal> {
+        if held.replaced.is_empty() || held.keeps_replaced() {
+            return Ok(());
+        }
+        for (index, file) in held.replaced.clone() {
+            let place = &table.places[index.0 as usize];
+            let is_wanted =
+                table.is_mutable() && place.began == file.began && place.mutable.is_none();
+            if !is_wanted {
+                self.directory
+                    .remove_replaced(table.id, &file.name(index))
+                    .map_err(internal)?;
+                held.replaced.remove(&index);
+            }
+        }
+        match held.replaced.is_empty() {
+            true => self
+                .directory
+                .remove_all_replaced(table.id)
+                .map_err(internal),
+            false => Ok(()),
+        }
+    }
+}
