@@ -13,6 +13,7 @@ use mneme_proto::ids::{
     ClusterId, Epoch, Generation, RegionId, SessionId, ShardId, ShardIndex, TableId,
 };
 use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableKind, TableSpec};
+use mneme_server::replica::Replica;
 use mneme_server::shard::Shard;
 use mneme_server::shard::rules::TableRules;
 use mneme_server::shard::work::{PartData, Work};
@@ -209,7 +210,7 @@ pub fn empty(spec: &TableSpec, rows: u64) -> Result<MutableWriter> {
 /// One session that pushes to a shard's core: order, optimizer, apply.
 #[derive(Debug)]
 pub struct Pusher {
-    shard: Shard<MutableWriter>,
+    shard: Replica<MutableWriter>,
     session: SessionId,
     sequence: u64,
     work: Work,
@@ -221,7 +222,8 @@ impl Pusher {
     ///
     /// # Errors
     /// When the shard refuses it.
-    pub fn new(mut shard: Shard<MutableWriter>) -> Result<Self> {
+    pub fn new(shard: Shard<MutableWriter>) -> Result<Self> {
+        let mut shard = Replica::new(shard);
         let session = shard.open_session(EPOCH, 0, rand::random)?;
         Ok(Self {
             shard,
@@ -243,7 +245,7 @@ impl Pusher {
     /// # Errors
     /// If the memory for it cannot be allocated.
     pub fn rest(&mut self) -> Result<()> {
-        Ok(self.shard.rest()?)
+        Ok(self.shard.unlogged().rest()?)
     }
 
     /// Pushes `keys`, ascending and distinct as the client sends them.

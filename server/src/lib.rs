@@ -4,6 +4,7 @@
 //!
 //! * [`optimizer`] is the arithmetic, [`shard`] the core of one shard, sans-io: pushes become
 //!   entries of a log that carry effects, entries are committed and applied (I-1, I-2, I-10).
+//! * [`replica`] drives a shard's log, also sans-io: it decides when an entry is committed.
 //! * [`log`] keeps entries and checkpoints on disk, and recovers shards from them.
 //! * [`tables`] is what a request finds: immutable views of tables, with their grants and limits.
 //! * [`engine`] turns a frame into its answer.
@@ -44,6 +45,7 @@ pub mod metrics;
 pub mod node;
 pub mod optimizer;
 pub mod pools;
+pub mod replica;
 mod resources;
 mod service;
 pub mod shard;

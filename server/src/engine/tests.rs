@@ -9,6 +9,7 @@ use mneme_proto::frame::{Missing, PULL_WITH_STATE, PulledView, PushMode, PushedV
 use mneme_proto::schema::{Dtype, Initializer, Optimizer, RowSchema, TableKind, TableSpec};
 use proptest::prelude::*;
 
+use crate::replica::Replica;
 use crate::shard::rows::Rows;
 use crate::shard::work::PartData;
 use crate::shard::{PlainRows, Shard};
@@ -417,7 +418,7 @@ proptest! {
         let made = table(1, TableSpec { init, ..hashed(3, optimizer) });
         let mutable = made.places[0].mutable.clone().expect("made");
         let mut plain =
-            Shard::new(Arc::clone(&made.rules), 0, EPOCH, PlainRows::default());
+            Replica::<_>::new(Shard::new(Arc::clone(&made.rules), 0, EPOCH, PlainRows::default()));
         let opened = plain.open_session(EPOCH, 0, || 3).expect("room");
         let real = mutable.core().open_session(EPOCH, 0, || 3);
         prop_assert_eq!(real.expect("room"), opened);

@@ -51,7 +51,7 @@ use writer::Writer;
 
 pub use error::LogError;
 pub use journal::{JournalId, JournalRecord};
-pub use primary::{Flush, Primary};
+pub use primary::{Flush, JournalStore, Primary};
 
 /// The version of manifest, segments and checkpoint files. Entries and copies have their own.
 pub const LOG_VERSION: u32 = 1;

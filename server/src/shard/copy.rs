@@ -247,7 +247,7 @@ impl<R: Rows> Shard<R> {
             return Err(Unfit::Order { expected, found });
         }
         self.admit(work)?;
-        self.commit_alone(work);
+        self.apply_ordered(work);
         Ok(())
     }
 

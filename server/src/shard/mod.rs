@@ -1,6 +1,6 @@
 //! The core of a shard, without I/O and without a clock: pushes are ordered into the shard's log
 //! as entries that carry effects, entries are committed, committed entries are applied, applied
-//! ones acknowledged (DESIGN 8).
+//! ones acknowledged.
 //!
 //! ```text
 //! push part --order--> Entry --commit--> --apply--> rows, sessions --> outcome
@@ -11,7 +11,6 @@
 //! Whoever orders the next entry sees it on top of all that wait for their commit. Only a commit
 //! changes rows and sessions, so that every replica that commits the log has both, bit for bit.
 
-mod alone;
 pub mod copy;
 pub mod effects;
 pub mod entry;
@@ -45,7 +44,7 @@ use rules::TableRules;
 use session::{Outcome, Sessions, Settled, Standing};
 use time::ShardTime;
 use waiting::Waiting;
-use work::{Ground, PartData, Work};
+use work::{PartData, ShardView, Work};
 
 /// What the ordering of a sequence came to (I-2).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -101,9 +100,8 @@ struct Applied {
 ///
 /// `order_*` makes an entry and changes nothing that anybody sees. It is then either forgotten, or
 /// given to [`Shard::hold`]; nothing else may be ordered before. [`Shard::commit`] applies what
-/// every replica holds. Other replicas [`Shard::receive`] the entry instead and commit it too. In
-/// a replica set of one whatever is ordered is held by every member: [`Shard::push`] and its like
-/// order and apply in one step.
+/// every replica holds. Other replicas [`Shard::receive`] the entry instead and commit it too.
+/// [`Replica`](crate::replica::Replica) makes these calls in the right order.
 #[derive(Debug)]
 pub struct Shard<R> {
     rules: Arc<TableRules>,
@@ -163,7 +161,8 @@ impl<R: Rows> Shard<R> {
         self.rules = rules;
     }
 
-    /// Takes no push any more: the shard is at this epoch now. At its own it is gone, or sealed.
+    /// Refuses all later pushes, because the shard has moved to epoch `current`. An unchanged epoch
+    /// means that the shard was dropped or sealed.
     pub fn replace(&mut self, current: Epoch) {
         self.replaced = Some(current);
     }
@@ -221,7 +220,7 @@ impl<R: Rows> Shard<R> {
             0 => Salt(session.0, sequence),
             step => Salt(0, step),
         };
-        let worked = check.and_then(|()| work.of_push(&mut self.ground(), data, salt));
+        let worked = check.and_then(|()| work.of_push(&mut self.view(), data, salt));
         let settled = match worked {
             Ok(missing) => Settled::Applied { missing },
             Err(refusal) => {
@@ -261,12 +260,12 @@ impl<R: Rows> Shard<R> {
         Ok(Ordered::Entry)
     }
 
-    /// Orders what must come before a new session: the expiry of idle ones, where all places are
-    /// taken. False if there is room.
+    /// Orders the expiry of idle sessions if the shard has as many as it may have. Returns false if
+    /// a new session fits without that.
     ///
     /// # Errors
-    /// [`Refusal::Limit`] when all places are in use.
-    pub fn order_room(&mut self, now_ms: u64, work: &mut Work) -> Result<bool, Refusal> {
+    /// [`Refusal::Limit`] when no session is idle.
+    pub fn order_eviction(&mut self, now_ms: u64, work: &mut Work) -> Result<bool, Refusal> {
         let time_ms = self.time.at(now_ms, self.last_ms());
         let Some(until_ms) = self.applied.sessions.to_expire(time_ms)? else {
             return Ok(false);
@@ -320,7 +319,7 @@ impl<R: Rows> Shard<R> {
     ) -> Result<bool, Refusal> {
         self.check_open(epoch)?;
         self.waiting.map();
-        work.of_init(&mut self.ground(), keys)?;
+        work.of_init(&mut self.view(), keys)?;
         if work.entry.effects.is_empty() {
             return Ok(false);
         }
@@ -398,6 +397,12 @@ impl<R: Rows> Shard<R> {
         }
     }
 
+    /// Applies the entry that was just ordered, without holding it. No other entry may be waiting.
+    pub fn apply_ordered(&mut self, work: &Work) {
+        debug_assert!(self.waiting.is_empty());
+        self.apply(&work.entry);
+    }
+
     /// Forgets what waits: a new epoch begins, whose primary sends again what counts.
     pub fn drop_waiting(&mut self) {
         self.waiting = Waiting::default();
@@ -414,7 +419,7 @@ impl<R: Rows> Shard<R> {
         if is_set && effects.shape() != shape || effects.places.iter().any(is_out) {
             return Err(Unfit::Shape(work.entry.index));
         }
-        Ok(work.admit(&mut self.ground())?)
+        Ok(work.admit(&mut self.view())?)
     }
 
     /// Applies an entry. To do so again changes nothing.
@@ -459,8 +464,8 @@ impl<R: Rows> Shard<R> {
         last.map_or(self.applied.time_ms, |entry| entry.time_ms)
     }
 
-    fn ground(&mut self) -> Ground<'_, R> {
-        Ground {
+    fn view(&mut self) -> ShardView<'_, R> {
+        ShardView {
             rules: &self.rules,
             shard: self.shard,
             rows: &mut self.rows,
@@ -522,13 +527,27 @@ impl<R: Rows> Shard<R> {
 
     /// What the client of a push that was just ordered is told, once all that waits is committed.
     pub fn outcome_of(&self, ordered: &Ordered, work: &Work, keys: &[U64]) -> Outcome {
+        let (settled, index) = self.settled_by(ordered, work);
+        self.outcome(settled, index, keys)
+    }
+
+    /// The outcome of a sequence that was just ordered, and the index of the entry that must be
+    /// committed before it is told.
+    ///
+    /// # Panics
+    /// If the shard or `work` has changed since `ordered` was returned.
+    pub fn settled_by<'a>(
+        &'a self,
+        ordered: &'a Ordered,
+        work: &'a Work,
+    ) -> (&'a Settled, LogIndex) {
         let entry = match ordered {
-            Ordered::Settled(settled) => return self.outcome(settled, self.last(), keys),
+            Ordered::Settled(settled) => return (settled, self.last()),
             Ordered::Entry => &work.entry,
             Ordered::InFlight(index) => self.waiting.entry(index.0).expect("it waits"),
         };
         match &entry.body {
-            Body::Settle { settled, .. } => self.outcome(settled, entry.index, keys),
+            Body::Settle { settled, .. } => (settled, entry.index),
             _ => unreachable!("a sequence is ordered as a settling entry"),
         }
     }

@@ -1,6 +1,7 @@
 //! The shard core against plain models: numbers of `cases.md`, and exactly-once delivery.
 
 use super::*;
+use crate::replica::Replica;
 use crate::testing::{bytes, spec};
 use mneme_proto::frame::PushMode;
 use mneme_proto::ids::TableId;
@@ -14,8 +15,15 @@ mod log;
 mod narrow;
 mod replicas;
 
+/// These tests also order and receive entries by hand.
+impl<R: Rows> std::ops::DerefMut for Replica<R> {
+    fn deref_mut(&mut self) -> &mut Shard<R> {
+        self.unlogged()
+    }
+}
+
 struct Bench {
-    shard: Shard<PlainRows>,
+    shard: Replica<PlainRows>,
     rules: Arc<TableRules>,
     work: Work,
     session: SessionId,
@@ -36,7 +44,7 @@ impl Bench {
                 rows.set(id, None, &row, &state);
             }
         }
-        let mut shard = Shard::new(Arc::clone(&rules), 0, EPOCH, rows);
+        let mut shard = Replica::new(Shard::new(Arc::clone(&rules), 0, EPOCH, rows));
         let session = shard.open_session(EPOCH, 0, || 11).expect("room");
         Self {
             shard,

@@ -40,9 +40,9 @@ pub struct Extras<'a> {
     pub ids: IdList<'a>,
 }
 
-/// What a part is worked out on: the rows that are applied, below the entries that wait.
+/// The state that a part is computed on: the applied rows, overlaid by the uncommitted entries.
 #[derive(Debug)]
-pub(super) struct Ground<'a, R> {
+pub(super) struct ShardView<'a, R> {
     pub(super) rules: &'a TableRules,
     pub(super) shard: u32,
     pub(super) rows: &'a mut R,
@@ -110,26 +110,26 @@ impl Work {
     /// or a result is not finite (B017), or memory is short. Nothing of it is applied.
     pub(super) fn of_push<R: Rows>(
         &mut self,
-        ground: &mut Ground<'_, R>,
+        view: &mut ShardView<'_, R>,
         part: PartData<'_>,
         salt: Salt,
     ) -> Result<u32, Refusal> {
-        self.begin(ground.rules);
-        self.locate(ground, part.keys)?;
-        self.check_ids(ground, part.extras.ids)?;
+        self.begin(view.rules);
+        self.locate(view, part.keys)?;
+        self.check_ids(view, part.extras.ids)?;
         let asked = self.entry.effects.len();
         match part.mode {
-            PushMode::Gradient => self.step(ground, part, salt)?,
-            PushMode::Add => self.add(ground, part, salt)?,
+            PushMode::Gradient => self.step(view, part, salt)?,
+            PushMode::Add => self.add(view, part, salt)?,
             PushMode::Assign => match part.extras.assigned {
-                Assigned::Rows => self.assign(ground, part.payload),
-                Assigned::RowsAndState => self.restore(ground.rules, part.payload),
-                Assigned::Initial => self.initialize(ground.rules),
+                Assigned::Rows => self.assign(view, part.payload),
+                Assigned::RowsAndState => self.restore(view.rules, part.payload),
+                Assigned::Initial => self.initialize(view.rules),
             },
-            PushMode::Delete => self.delete(ground.rules),
+            PushMode::Delete => self.delete(view.rules),
         }
         self.keep_ids(part);
-        self.reserve(ground)?;
+        self.reserve(view)?;
         Ok((asked - self.entry.effects.len()) as u32)
     }
 
@@ -140,24 +140,24 @@ impl Work {
     /// [`Refusal::Limit`] when memory is short, or a key that is not this shard's.
     pub(super) fn of_init<R: Rows>(
         &mut self,
-        ground: &mut Ground<'_, R>,
+        view: &mut ShardView<'_, R>,
         keys: &[U64],
     ) -> Result<(), Refusal> {
-        let rules = ground.rules;
+        let rules = view.rules;
         rules.check_ids(false)?;
         self.begin(rules);
         let places = &mut self.entry.effects.places;
         for key in keys.iter().map(|k| k.get()) {
-            rules.place(key, ground.shard)?;
+            rules.place(key, view.shard)?;
             if rules.padding_key != Some(key) && rules.dense.is_none() {
                 places.push(key);
             }
         }
         places.sort_unstable();
         places.dedup();
-        self.look_up(ground);
+        self.look_up(view);
         self.initialize(rules);
-        self.reserve(ground)
+        self.reserve(view)
     }
 
     /// Keeps the places without a row, and gives each its initial one.
@@ -183,13 +183,13 @@ impl Work {
 
     /// Refuses a string id whose key is another id's once everything that waits is applied. Tables
     /// of string ids have no padding key, so there is a place for each id.
-    fn check_ids<R: Rows>(&self, ground: &Ground<'_, R>, ids: IdList<'_>) -> Result<(), Refusal> {
+    fn check_ids<R: Rows>(&self, view: &ShardView<'_, R>, ids: IdList<'_>) -> Result<(), Refusal> {
         for (at, (pushed, key)) in ids.zip(&self.entry.effects.places).enumerate() {
             let stored = match self.earlier.get(at) {
-                None | Some(Earlier::Untouched) => ground.rows.ids().get(*key),
+                None | Some(Earlier::Untouched) => view.rows.ids().get(*key),
                 Some(Earlier::Removed) => None,
                 Some(Earlier::Set { index, effect }) => {
-                    let entry = ground.waiting.entry(*index);
+                    let entry = view.waiting.entry(*index);
                     entry.and_then(|entry| entry.effects.id(*effect as usize))
                 }
             };
@@ -214,11 +214,11 @@ impl Work {
     }
 
     /// Looks the places up: in the store, and in what waits.
-    fn look_up<R: Rows>(&mut self, ground: &Ground<'_, R>) {
+    fn look_up<R: Rows>(&mut self, view: &ShardView<'_, R>) {
         let effects = &mut self.entry.effects;
-        ground.rows.locate_each(&effects.places, &mut effects.slots);
-        if !ground.waiting.is_empty() {
-            let earlier = |place: &u64| ground.waiting.row(*place);
+        view.rows.locate_each(&effects.places, &mut effects.slots);
+        if !view.waiting.is_empty() {
+            let earlier = |place: &u64| view.waiting.row(*place);
             self.earlier.extend(effects.places.iter().map(earlier));
         }
     }
@@ -228,12 +228,12 @@ impl Work {
     ///
     /// # Errors
     /// [`Refusal::Limit`] when memory is short.
-    pub(super) fn admit<R: Rows>(&mut self, ground: &mut Ground<'_, R>) -> Result<(), Refusal> {
+    pub(super) fn admit<R: Rows>(&mut self, view: &mut ShardView<'_, R>) -> Result<(), Refusal> {
         self.inserts = 0;
         self.earlier.clear();
         let effects = &mut self.entry.effects;
-        ground.rows.locate_each(&effects.places, &mut effects.slots);
-        self.reserve(ground)
+        view.rows.locate_each(&effects.places, &mut effects.slots);
+        self.reserve(view)
     }
 
     /// Whether the place of effect `at` has a row once everything that waits is applied.
@@ -265,8 +265,8 @@ impl Work {
         self.earlier.truncate(kept);
     }
 
-    fn locate<R: Rows>(&mut self, ground: &Ground<'_, R>, keys: &[U64]) -> Result<(), Refusal> {
-        let rules = ground.rules;
+    fn locate<R: Rows>(&mut self, view: &ShardView<'_, R>, keys: &[U64]) -> Result<(), Refusal> {
+        let rules = view.rules;
         let mut last = None;
         for (at, key) in keys.iter().map(|k| k.get()).enumerate() {
             if last.is_some_and(|last| last >= key) {
@@ -274,7 +274,7 @@ impl Work {
                 return Err(Refusal::Malformed { why });
             }
             last = Some(key);
-            let local = rules.place(key, ground.shard)?;
+            let local = rules.place(key, view.shard)?;
             if rules.padding_key == Some(key) {
                 continue;
             }
@@ -286,7 +286,7 @@ impl Work {
             }
             self.sources.push(at as u32);
         }
-        self.look_up(ground);
+        self.look_up(view);
         Ok(())
     }
 
@@ -298,11 +298,11 @@ impl Work {
 
     fn step<R: Rows>(
         &mut self,
-        ground: &Ground<'_, R>,
+        view: &ShardView<'_, R>,
         part: PartData<'_>,
         salt: Salt,
     ) -> Result<(), Refusal> {
-        let rules = ground.rules;
+        let rules = view.rules;
         let gradients = floats(part.payload);
         let gradient = |at: u32| &gradients[at as usize * rules.dim..][..rules.dim];
         if !all_finite_le(gradients)
@@ -313,7 +313,7 @@ impl Work {
         self.entry.effects.make_words();
         let mut steps = rules.rule.steps(part.step);
         for at in 0..self.entry.effects.len() {
-            self.current(ground, at);
+            self.current(view, at);
             let source = self.sources[at];
             let finite = self.change(rules, at, salt, |row, state| {
                 steps.step(row, state, gradient(source));
@@ -327,11 +327,11 @@ impl Work {
 
     fn add<R: Rows>(
         &mut self,
-        ground: &Ground<'_, R>,
+        view: &ShardView<'_, R>,
         part: PartData<'_>,
         salt: Salt,
     ) -> Result<(), Refusal> {
-        let rules = ground.rules;
+        let rules = view.rules;
         let values = floats(part.payload);
         self.entry.effects.make_words();
         for at in 0..self.entry.effects.len() {
@@ -339,7 +339,7 @@ impl Work {
             if !all_finite_le(value) {
                 return Err(not_finite("the value to add", self.key(at)));
             }
-            self.current(ground, at);
+            self.current(view, at);
             let finite = self.change(rules, at, salt, |row, _| add(row, value));
             if !(finite && self.agree(rules, at)) {
                 return Err(not_finite("the resulting row or state", self.key(at)));
@@ -389,12 +389,12 @@ impl Work {
     }
 
     /// A value that is not finite is stored as it is.
-    fn assign<R: Rows>(&mut self, ground: &Ground<'_, R>, payload: &[u8]) {
-        let rules = ground.rules;
+    fn assign<R: Rows>(&mut self, view: &ShardView<'_, R>, payload: &[u8]) {
+        let rules = view.rules;
         self.entry.effects.make_words();
         for at in 0..self.entry.effects.len() {
             if rules.state_bytes > 0 {
-                self.current(ground, at);
+                self.current(view, at);
             }
             let source = self.sources[at] as usize * rules.row_bytes;
             let (row, _) = self.entry.effects.get_mut(at);
@@ -433,7 +433,7 @@ impl Work {
 
     /// Reserves memory for the places without a row, beyond what those that wait were promised: a
     /// row that one of them removes gives its memory back too late.
-    fn reserve<R: Rows>(&mut self, ground: &mut Ground<'_, R>) -> Result<(), Refusal> {
+    fn reserve<R: Rows>(&mut self, view: &mut ShardView<'_, R>) -> Result<(), Refusal> {
         let effects = &self.entry.effects;
         let slots = effects.slots.iter().enumerate();
         let is_new = |(at, slot): &(usize, &Option<_>)| {
@@ -444,27 +444,26 @@ impl Work {
             return Ok(());
         }
         self.inserts = inserts;
-        let id_bytes = ground.waiting.promised_id_bytes() + effects.new_id_bytes();
-        ground
-            .rows
+        let id_bytes = view.waiting.promised_id_bytes() + effects.new_id_bytes();
+        view.rows
             .ids_mut()
             .reserve(id_bytes)
             .map_err(|error| refusal_of(&error))?;
-        ground.rows.reserve(ground.waiting.promised() + inserts)
+        view.rows.reserve(view.waiting.promised() + inserts)
     }
 
     /// Loads what `at` holds when everything before is applied: its row and state, or those of a
     /// new row.
-    fn current<R: Rows>(&mut self, ground: &Ground<'_, R>, at: usize) {
+    fn current<R: Rows>(&mut self, view: &ShardView<'_, R>, at: usize) {
         let effects = &mut self.entry.effects;
         if let Some(Some(slot)) = effects.slots.get(at + EFFECTS_AHEAD) {
-            ground.rows.prefetch(*slot);
+            view.rows.prefetch(*slot);
         }
         let slot = match self.earlier.get(at) {
             None | Some(Earlier::Untouched) => effects.slots[at],
             Some(Earlier::Removed) => None,
             Some(Earlier::Set { index, effect }) => {
-                let (from_row, from_state) = ground.waiting.set_by(*index, *effect);
+                let (from_row, from_state) = view.waiting.set_by(*index, *effect);
                 let (row, state) = effects.get_mut(at);
                 row.copy_from_slice(from_row);
                 state.copy_from_slice(from_state);
@@ -472,10 +471,10 @@ impl Work {
             }
         };
         let Some(slot) = slot else {
-            return self.fresh(ground.rules, at);
+            return self.fresh(view.rules, at);
         };
         let (row, state) = effects.get_mut(at);
-        ground.rows.read(slot, row, state);
+        view.rows.read(slot, row, state);
     }
 
     fn fresh(&mut self, rules: &TableRules, at: usize) {

@@ -109,8 +109,8 @@ impl Client {
             },
             loading: false,
             expected_rows: None,
-options: Default::default(),
-};
+            options: Default::default(),
+        };
         match self.caller.ask(create, PATIENCE).await {
             Some(CatalogueResponse::Map(map)) => {
                 let table = codec::decode::<TableMap>(&map).ok()?.table;

@@ -1,19 +1,20 @@
-//! The logs of a node's mutable shards: the product's own shard core over rows in a map. An entry
-//! waits for its commit as it does for other replicas.
+//! The logs of a node's mutable shards: the same [`Replica`] as a node runs, over rows in a map and
+//! a store whose entries become durable when the simulation says so.
 //!
 //! Each push adds 1 to a key of its own, so that a row tells how often its push took effect, and to
 //! a key that all pushes to a shard share, so that it tells whether any was left out.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mneme_proto::frame::{PushMode, PushPart};
 use mneme_proto::ids::{Epoch, LogIndex, SessionId, ShardId};
 use mneme_proto::mix64::shard_of_key;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
+use mneme_server::replica::{LogStore, Replica};
 use mneme_server::shard::entry::Entry;
 use mneme_server::shard::rules::TableRules;
-use mneme_server::shard::session::Settled;
+use mneme_server::shard::session::Outcome;
 use mneme_server::shard::work::{PartData, Work};
 use mneme_server::shard::{Ordered, PlainRows, Shard};
 use zerocopy::IntoBytes;
@@ -43,10 +44,38 @@ pub struct Found {
     pub pushes: usize,
 }
 
+/// The store of a replica. Clones share it.
+#[derive(Debug, Clone, Default)]
+struct Store(Arc<Mutex<Indexes>>);
+
+#[derive(Debug, Default)]
+struct Indexes {
+    appended: LogIndex,
+    /// The last entry that has become durable since the replica asked.
+    durable: Option<LogIndex>,
+}
+
+impl Store {
+    fn indexes(&self) -> MutexGuard<'_, Indexes> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl LogStore<PlainRows> for Store {
+    fn append(&mut self, work: &Work, _: &Shard<PlainRows>) {
+        self.indexes().appended = work.entry.index;
+    }
+
+    fn take_durable(&mut self) -> Option<LogIndex> {
+        self.indexes().durable.take()
+    }
+}
+
 /// The log of one mutable shard, from its first entry on.
 #[derive(Debug)]
 pub struct Log {
-    core: Shard<PlainRows>,
+    core: Replica<PlainRows, Store>,
+    store: Store,
     work: Work,
     shard: ShardId,
     rules: Arc<TableRules>,
@@ -66,8 +95,12 @@ impl Log {
         let rules = Arc::new(TableRules::new(shard.table, spec));
         let rows = PlainRows::default();
         let is_here = |key: &u64| shard_of_key(*key, spec.shards) == shard.shard.0;
+        let mut core = Replica::new(Shard::new(Arc::clone(&rules), shard.shard.0, epoch, rows));
+        let store = Store::default();
+        core.set_store(store.clone());
         Self {
-            core: Shard::new(Arc::clone(&rules), shard.shard.0, epoch, rows),
+            core,
+            store,
             work: Work::default(),
             shard,
             rules,
@@ -91,40 +124,46 @@ impl Log {
     /// Opens a session.
     ///
     /// # Errors
-    /// As [`Shard::open_session`].
+    /// As [`Replica::open_session`].
     pub fn open(&mut self, now_ms: u64, draw: impl FnMut() -> u64) -> Result<SessionId, Refusal> {
-        self.core.open_session(self.core.epoch(), now_ms, draw)
+        let session = self.core.open_session(self.core.epoch(), now_ms, draw)?;
+        self.sync();
+        Ok(session)
     }
 
     /// Takes a push, or its repeat. With the outcome comes what stands in the rows then; none while
     /// the push waits for its commit.
     ///
     /// # Errors
-    /// As [`Shard::order_push`].
+    /// As [`Replica::push`].
     pub fn push(
         &mut self,
         push: Push,
         now_ms: u64,
         fault: Option<Fault>,
-    ) -> Result<Option<(Settled, Found)>, Refusal> {
-        match self.order(push, now_ms)? {
-            Ordered::Settled(settled) => return Ok(Some((settled, self.found(push.key)))),
-            Ordered::InFlight(_) if fault == Some(Fault::RepeatOrdered) => {
-                let sequence = push.sequence + 1;
-                if self.order(Push { sequence, ..push }, now_ms)? == Ordered::Entry {
-                    self.core.hold(&mut self.work);
-                }
-            }
-            Ordered::InFlight(_) => {}
-            Ordered::Entry if fault == Some(Fault::GroupUnseen) => {
-                self.unseen.push(std::mem::take(&mut self.work.entry));
-            }
-            Ordered::Entry => self.core.hold(&mut self.work),
+    ) -> Result<Option<(Outcome, Found)>, Refusal> {
+        let appended = self.store.indexes().appended;
+        let Some(outcome) = self.order(push, now_ms, fault)? else {
+            return Ok(None);
+        };
+        if !matches!(outcome, Outcome::Applied { index, .. } if index > self.entries()) {
+            return Ok(Some((outcome, self.found(push.key))));
+        }
+        let is_repeat = self.store.indexes().appended == appended;
+        if is_repeat && fault == Some(Fault::RepeatOrdered) {
+            let sequence = push.sequence + 1;
+            self.order(Push { sequence, ..push }, now_ms, None)?;
         }
         Ok(None)
     }
 
-    fn order(&mut self, push: Push, now_ms: u64) -> Result<Ordered, Refusal> {
+    /// Gives a push to the replica. `None` if the planted fault has hidden its entry.
+    fn order(
+        &mut self,
+        push: Push,
+        now_ms: u64,
+        fault: Option<Fault>,
+    ) -> Result<Option<Outcome>, Refusal> {
         let mut keys = [U64::new(push.key), U64::new(self.shared)];
         keys.sort_unstable_by_key(|key| key.get());
         let part = PushPart {
@@ -142,8 +181,18 @@ impl Log {
             payload: ones.as_bytes(),
             step: 0,
         };
-        self.core
-            .order_push(&part, Ok(()), data, now_ms, &mut self.work)
+        let work = &mut self.work;
+        if fault == Some(Fault::GroupUnseen) {
+            let ordered = self
+                .core
+                .unlogged()
+                .order_push(&part, Ok(()), data, now_ms, work)?;
+            if ordered == Ordered::Entry {
+                self.unseen.push(std::mem::take(&mut work.entry));
+                return Ok(None);
+            }
+        }
+        self.core.push(&part, Ok(()), data, now_ms, work).map(Some)
     }
 
     fn found(&self, key: u64) -> Found {
@@ -158,21 +207,29 @@ impl Log {
 
     /// Ends sessions that were not used for so long.
     pub fn expire(&mut self, idle_ms: u64, now_ms: u64) {
-        self.core.order_expire(idle_ms, now_ms, &mut self.work);
-        self.core.hold(&mut self.work);
+        self.core.expire_sessions(idle_ms, now_ms);
     }
 
-    /// All that waits is held by every replica.
+    /// Makes the appended entries durable, so that the replica commits them.
+    fn sync(&mut self) {
+        let mut indexes = self.store.indexes();
+        indexes.durable = Some(indexes.appended);
+        drop(indexes);
+        self.core.commit(&mut self.work);
+    }
+
+    /// Commits every entry that waits.
     ///
     /// # Panics
     /// Never: what waits unseen is renumbered.
     pub fn commit(&mut self) {
-        self.core.commit(LogIndex(u64::MAX), &mut self.work);
+        self.sync();
         for entry in self.unseen.drain(..) {
             let index = LogIndex(self.core.last().0 + 1);
             self.work.entry = Entry { index, ..entry };
-            self.core.receive(&mut self.work).expect("the next entry");
-            self.core.commit(index, &mut self.work);
+            let shard = self.core.unlogged();
+            shard.receive(&mut self.work).expect("the next entry");
+            shard.commit(index, &mut self.work);
         }
     }
 }

@@ -5,8 +5,8 @@ use crate::testing::store;
 use mneme_memory::{MutableWriter, Pool, PoolSpec};
 
 /// One replica, and what it works with.
-pub(super) struct Replica<R> {
-    pub(super) shard: Shard<R>,
+pub(super) struct Member<R> {
+    pub(super) shard: Replica<R>,
     pub(super) work: Work,
 }
 
@@ -31,10 +31,10 @@ pub(super) fn keys_of(keys: &[u64]) -> Vec<U64> {
 
 type Content = BTreeMap<u64, (Vec<u8>, Vec<u8>)>;
 
-impl<R: Rows> Replica<R> {
+impl<R: Rows> Member<R> {
     pub(super) fn new(rules: &Arc<TableRules>, rows: R) -> Self {
         Self {
-            shard: Shard::new(Arc::clone(rules), 0, EPOCH, rows),
+            shard: Replica::new(Shard::new(Arc::clone(rules), 0, EPOCH, rows)),
             work: Work::default(),
         }
     }
@@ -68,7 +68,7 @@ impl<R: Rows> Replica<R> {
     }
 
     pub(super) fn commit(&mut self, to: LogIndex) {
-        self.shard.commit(to, &mut self.work);
+        self.shard.unlogged().commit(to, &mut self.work);
     }
 
     /// Applies an entry as often as this, without a look at its index.
@@ -144,7 +144,7 @@ fn add(session: SessionId, sequence: u64, keys: &[u64]) -> Push {
     }
 }
 
-fn opened<R: Rows>(replica: &mut Replica<R>, id: u64) -> SessionId {
+fn opened<R: Rows>(replica: &mut Member<R>, id: u64) -> SessionId {
     replica.shard.open_session(EPOCH, 0, || id).expect("room")
 }
 
@@ -156,7 +156,7 @@ fn counter() -> Arc<TableRules> {
 /// answered when the entry is applied; so is the giving up of its sequence.
 #[test]
 fn a_repeat_of_a_push_in_flight_waits_for_it() {
-    let mut t = Replica::new(&counter(), PlainRows::default());
+    let mut t = Member::new(&counter(), PlainRows::default());
     let session = opened(&mut t, 3);
     let push = add(session, 1, &[5]);
     assert_eq!(t.order(&push, 0), Ok(Ordered::Entry));
@@ -179,7 +179,7 @@ fn a_repeat_of_a_push_in_flight_waits_for_it() {
 /// I-2: each part of a group is worked out on the results of the parts before it.
 #[test]
 fn parts_of_one_group_build_on_each_other() {
-    let mut t = Replica::new(&counter(), PlainRows::default());
+    let mut t = Member::new(&counter(), PlainRows::default());
     let session = opened(&mut t, 3);
     let delete = Push {
         mode: PushMode::Delete,
@@ -208,7 +208,7 @@ fn parts_of_one_group_build_on_each_other() {
 /// outcome does not end.
 #[test]
 fn a_session_that_ends_takes_no_push() {
-    let mut t = Replica::new(&counter(), PlainRows::default());
+    let mut t = Member::new(&counter(), PlainRows::default());
     let (idle, busy) = (opened(&mut t, 3), opened(&mut t, 4));
     assert_eq!(t.order(&add(busy, 1, &[5]), 100_000), Ok(Ordered::Entry));
     t.hold();
@@ -233,9 +233,9 @@ fn a_session_that_ends_takes_no_push() {
 #[test]
 fn entries_that_wait_do_not_share_their_room() {
     let wide = Arc::new(TableRules::new(TableId(7), &table(64, sgd(1.0))));
-    let mut primary = Replica::new(&wide, memory(&wide));
+    let mut primary = Member::new(&wide, memory(&wide));
     let pool = Pool::open(PoolSpec::dram(1 << 20)).expect("a pool");
-    let mut backup = Replica::new(&wide, store(&wide, 0, &pool));
+    let mut backup = Member::new(&wide, store(&wide, 0, &pool));
     let session = primary.shard.order_open(0, || 3, &mut primary.work);
     let open = primary.hold();
     backup.receive(&open).expect("the first");
@@ -263,7 +263,7 @@ fn entries_that_wait_do_not_share_their_room() {
     backup.commit(LogIndex(u64::MAX));
     assert_eq!(backup.shard.rows().len(), held);
     // The same of a primary: the part is refused, what waits is applied.
-    let mut full = Replica::new(&counter(), PlainRows::default());
+    let mut full = Member::new(&counter(), PlainRows::default());
     let session = opened(&mut full, 3);
     full.shard.rows.room = Some(3);
     for (sequence, keys) in [(1, [1, 2]), (2, [3, 4]), (3, [2, 3])] {
@@ -282,9 +282,9 @@ fn entries_that_wait_do_not_share_their_room() {
 #[test]
 fn a_later_epoch_replaces_what_waits() {
     let rules = counter();
-    let mut old = Replica::new(&rules, PlainRows::default());
-    let mut new = Replica::new(&rules, PlainRows::default());
-    let mut backup = Replica::new(&rules, PlainRows::default());
+    let mut old = Member::new(&rules, PlainRows::default());
+    let mut new = Member::new(&rules, PlainRows::default());
+    let mut backup = Member::new(&rules, PlainRows::default());
     let session = old.shard.order_open(0, || 3, &mut old.work);
     let open = old.hold();
     for replica in [&mut new, &mut backup] {
@@ -344,7 +344,7 @@ fn a_later_epoch_replaces_what_waits() {
 /// 40,000 clients push to one shard. More than fit are let in when others were idle for long.
 #[test]
 fn many_clients_push_to_one_shard() {
-    let mut t = Replica::new(&counter(), PlainRows::default());
+    let mut t = Member::new(&counter(), PlainRows::default());
     let mut ids = 1..;
     for _ in 0..40_000 {
         let session = opened(&mut t, ids.next().expect("endless"));
@@ -372,8 +372,8 @@ fn rows_of_another_shape_are_refused() {
         ..table(1, sgd(1.0))
     };
     let rules = Arc::new(TableRules::new(TableId(7), &dense));
-    let mut t = Replica::new(&rules, memory(&rules));
-    let mut other = Replica::new(&counter(), PlainRows::default());
+    let mut t = Member::new(&rules, memory(&rules));
+    let mut other = Member::new(&counter(), PlainRows::default());
     other
         .shard
         .init(EPOCH, &keys_of(&[4]), 0, &mut other.work)
@@ -381,7 +381,7 @@ fn rows_of_another_shape_are_refused() {
     let mut entry = Vec::new();
     other.work.entry.encode(&mut entry);
     assert_eq!(t.receive(&entry), Err(Unfit::Shape(LogIndex(1))));
-    let mut wide = Replica::new(&counter(), PlainRows::default());
+    let mut wide = Member::new(&counter(), PlainRows::default());
     wide.shard.rules = Arc::new(TableRules::new(TableId(7), &table(2, sgd(1.0))));
     wide.shard
         .init(EPOCH, &keys_of(&[3]), 0, &mut wide.work)

@@ -1,6 +1,6 @@
 //! Any history of a log, on replicas that get its entries in different ways.
 
-use super::log::{Push, Replica, keys_of, memory, plain};
+use super::log::{Member, Push, keys_of, memory, plain};
 use super::*;
 use mneme_memory::MutableWriter;
 use mneme_proto::schema::Rounding;
@@ -83,11 +83,11 @@ fn tables() -> [TableSpec; 4] {
 
 /// A primary with its replicas, and beside it a shard that applies each part at once.
 struct Group {
-    primary: Replica<MutableWriter>,
-    alone: Replica<PlainRows>,
-    backup: Replica<PlainRows>,
-    twice: Replica<MutableWriter>,
-    joiner: Option<(Replica<MutableWriter>, Option<u64>)>,
+    primary: Member<MutableWriter>,
+    alone: Member<PlainRows>,
+    backup: Member<PlainRows>,
+    twice: Member<MutableWriter>,
+    joiner: Option<(Member<MutableWriter>, Option<u64>)>,
     /// Entries since the last commit.
     sent: Vec<Vec<u8>>,
     sessions: Vec<(SessionId, u64)>,
@@ -99,10 +99,10 @@ impl Group {
     fn new(spec: &TableSpec) -> Self {
         let rules = Arc::new(TableRules::new(TableId(7), spec));
         Self {
-            primary: Replica::new(&rules, memory(&rules)),
-            alone: Replica::new(&rules, plain(&rules)),
-            backup: Replica::new(&rules, plain(&rules)),
-            twice: Replica::new(&rules, memory(&rules)),
+            primary: Member::new(&rules, memory(&rules)),
+            alone: Member::new(&rules, plain(&rules)),
+            backup: Member::new(&rules, plain(&rules)),
+            twice: Member::new(&rules, memory(&rules)),
             joiner: None,
             sent: Vec::new(),
             sessions: Vec::new(),
@@ -204,8 +204,8 @@ impl Group {
         let (rules, mut head) = (&self.primary.shard.rules, Vec::new());
         self.primary.shard.copy_head(&mut head);
         let shard = Shard::of_copy(Arc::clone(rules), 0, &head, memory(rules));
-        let joiner = Replica {
-            shard: shard.expect("a head"),
+        let joiner = Member {
+            shard: Replica::new(shard.expect("a head")),
             work: Work::default(),
         };
         self.joiner = Some((joiner, Some(0)));
@@ -213,7 +213,7 @@ impl Group {
 
     fn step(&mut self, step: &Step) {
         let now_ms = self.now_ms;
-        let Replica { shard, work } = &mut self.primary;
+        let Member { shard, work } = &mut self.primary;
         let ordered = match step {
             Step::Push {
                 session,
@@ -245,14 +245,14 @@ impl Group {
                 let keys = keys_of(keys);
                 let ordered = shard.order_init(EPOCH, &keys, now_ms, work) == Ok(true);
                 if ordered {
-                    let Replica { shard, work } = &mut self.alone;
+                    let Member { shard, work } = &mut self.alone;
                     shard.init(EPOCH, &keys, now_ms, work).expect("room");
                 }
                 ordered
             }
             Step::Open => {
                 let id = shard.order_open(now_ms, || 100 + now_ms + work_id(&self.sessions), work);
-                let Replica { shard, work } = &mut self.alone;
+                let Member { shard, work } = &mut self.alone;
                 shard.order(work, now_ms, Body::Open(id));
                 shard.apply(&work.entry);
                 self.sessions.insert(0, (id, 1));
@@ -265,7 +265,7 @@ impl Group {
                     .saturating_sub(*ago)
                     .min(first.saturating_sub(1));
                 shard.order(work, now_ms, Body::Expire { until_ms });
-                let Replica { shard, work } = &mut self.alone;
+                let Member { shard, work } = &mut self.alone;
                 shard.order(work, now_ms, Body::Expire { until_ms });
                 shard.apply(&work.entry);
                 true
@@ -275,7 +275,7 @@ impl Group {
                 let ordered = shard.order_seal(load, *seals, now_ms, work);
                 if ordered {
                     let body = work.entry.body.clone();
-                    let Replica { shard, work } = &mut self.alone;
+                    let Member { shard, work } = &mut self.alone;
                     shard.order(work, now_ms, body);
                     shard.apply(&work.entry);
                 }

@@ -2,7 +2,7 @@
 
 use mneme_proto::ids::{Epoch, SessionId, ShardId};
 use mneme_proto::refusal::Refusal;
-use mneme_server::shard::session::Settled;
+use mneme_server::shard::session::Outcome;
 
 use super::{Registered, lock};
 use crate::Fault;
@@ -80,7 +80,7 @@ impl Registered {
             None => Answer::NotServed,
             Some(Err(Refusal::UnknownSession { .. })) => Answer::UnknownSession,
             Some(Ok(None) | Err(Refusal::Unavailable { .. })) => Answer::Waits,
-            Some(Ok(Some((Settled::Applied { .. }, found)))) => {
+            Some(Ok(Some((Outcome::Applied { .. }, found)))) => {
                 oracle.pushed(shard, push.key, found);
                 Answer::Applied
             }
