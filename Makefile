@@ -112,6 +112,7 @@ soak: ## Long runs, not in CI: property tests with many cases, deeper loom, proc
 	$(CARGO) build --locked --workspace --all-features --bins --examples
 	for round in {1..20}; do $(CARGO) test --locked -p mneme-tests || exit 1; done
 	MNEME_LOG_SEEDS=200 $(CARGO) test --locked --release -p mneme-server --lib log::
+	MNEME_PUSH_SEEDS=10000 $(CARGO) test --locked --release -p mneme-client --lib dispatcher::
 	MNEME_RDMA_CLIENTS=10000 $(CARGO) test --locked -p mneme-tests --test rdma
 	MNEME_KILLS=100 $(CARGO) test --locked -p mneme-tests --test durability
 	MNEME_KILLS=20 $(CARGO) test --locked -p mneme-tests --test members --test retries --test storm

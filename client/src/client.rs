@@ -16,6 +16,8 @@ use crate::cluster::{ClusterLinks, unexpected};
 use crate::config::ClientConfig;
 use crate::error::ClientError;
 use crate::limits::made_within;
+use crate::options::ChangeReport;
+use crate::push::PushOrder;
 use crate::table::Table;
 use crate::table::open::Tables;
 
@@ -100,6 +102,17 @@ impl Client {
     #[must_use]
     pub fn config(&self) -> &ClientConfig {
         &self.0.cluster.config
+    }
+
+    /// Keeps the pushes of this client and of another one from overtaking a push that the other has
+    /// given up. It is for bindings that present two clients as one, and works for one such pair.
+    #[doc(hidden)]
+    pub fn share_push_order(&self, other: &PushOrder) {
+        self.0.pushers.share_order(other);
+    }
+
+    pub(crate) fn push_order(&self) -> PushOrder {
+        self.0.pushers.order()
     }
 
     /// A table of the client's tenant, by name.
@@ -230,61 +243,110 @@ impl Client {
     }
 
     /// Changes options of a table while pushes run: of its optimizer's `lr`, and `max-rows` and
-    /// `max-bytes`, which `none` lifts. The nodes follow within a message of the catalogue.
+    /// `max-bytes`, which `none` lifts.
+    ///
+    /// It returns when each node of the table has confirmed the change or has lost its lease, so
+    /// every later push uses the new options. Nodes that were not reached are logged as a warning;
+    /// [`Client::set_table_with_report`] returns them.
     ///
     /// `durability` is `memory` or `disk`. With `disk` the call returns when all rows are on disk.
     /// The nodes go on writing them beyond its deadline, and the same call waits again.
     ///
     /// # Errors
-    /// [`Refusal::UnknownTable`], [`Refusal::Schema`]; [`ClientError::Catalogue`].
-    #[tracing::instrument(level = "debug", skip_all, fields(table = name))]
+    /// [`Refusal::UnknownTable`], [`Refusal::Schema`]; [`ClientError::Catalogue`];
+    /// [`ClientError::Unavailable`] if the change is stored, but a node that still has its lease
+    /// has not confirmed it by the deadline.
     pub async fn set_table(
         &self,
         name: &str,
         options: &[(String, String)],
     ) -> Result<(), ClientError> {
+        let report = self.set_table_with_report(name, options).await?;
+        warn_of_unreached(name, &report);
+        Ok(())
+    }
+
+    /// [`Client::set_table`], and which nodes have confirmed the change.
+    ///
+    /// # Errors
+    /// As [`Client::set_table`].
+    #[tracing::instrument(name = "set_table", level = "debug", skip_all, fields(table = name))]
+    pub async fn set_table_with_report(
+        &self,
+        name: &str,
+        options: &[(String, String)],
+    ) -> Result<ChangeReport, ClientError> {
         let request = CatalogueRequest::SetTable {
             table: self.named(name),
             options: options.to_vec(),
         };
         let deadline = self.0.cluster.deadline(None);
+        self.store_change(request, deadline).await?;
+        let table = self.table(name).await?;
+        let report = table.cached().confirm(deadline).await?;
+        if options.contains(&Durability::Disk.option()) {
+            table.persisted(deadline).await?;
+        }
+        Ok(report)
+    }
+
+    async fn store_change(
+        &self,
+        request: CatalogueRequest,
+        deadline: Instant,
+    ) -> Result<(), ClientError> {
         match self.0.cluster.ask(request, deadline).await? {
-            CatalogueResponse::Done { .. } if options.contains(&Durability::Disk.option()) => {
-                self.table(name).await?.persisted(deadline).await
-            }
             CatalogueResponse::Done { .. } => Ok(()),
             other => Err(unexpected(&other)),
         }
     }
 
-    /// Says what another client may do with a table, by the name in its certificate; nothing
-    /// without a level. Nodes follow within a message of the catalogue.
+    /// Says what another client may do with a table, by the name in its certificate. Without a
+    /// level the grant is taken back. It waits for the table's nodes as [`Client::set_table`] does.
     ///
     /// # Errors
     /// [`Refusal::NotPermitted`] unless this client is an admin of the table or of the cluster;
     /// [`Refusal::UnknownTable`], [`Refusal::Schema`], [`Refusal::Limit`];
-    /// [`ClientError::Catalogue`].
-    #[tracing::instrument(level = "debug", skip_all, fields(table = name))]
+    /// [`ClientError::Catalogue`]; [`ClientError::Unavailable`] as [`Client::set_table`].
     pub async fn grant(
         &self,
         name: &str,
         principal: &str,
         level: Option<Level>,
     ) -> Result<(), ClientError> {
+        let report = self.grant_with_report(name, principal, level).await?;
+        warn_of_unreached(name, &report);
+        Ok(())
+    }
+
+    /// [`Client::grant`], and which nodes have confirmed the change.
+    ///
+    /// # Errors
+    /// As [`Client::grant`].
+    #[tracing::instrument(name = "grant", level = "debug", skip_all, fields(table = name))]
+    pub async fn grant_with_report(
+        &self,
+        name: &str,
+        principal: &str,
+        level: Option<Level>,
+    ) -> Result<ChangeReport, ClientError> {
+        // A client that takes back its own grant gets no map afterwards.
+        let before = match level {
+            None => self.table(name).await.ok(),
+            Some(_) => None,
+        };
         let request = CatalogueRequest::Grant {
             table: self.named(name),
             principal: principal.into(),
             level,
         };
-        match self
-            .0
-            .cluster
-            .ask(request, self.0.cluster.deadline(None))
-            .await?
-        {
-            CatalogueResponse::Done { .. } => Ok(()),
-            other => Err(unexpected(&other)),
-        }
+        let deadline = self.0.cluster.deadline(None);
+        self.store_change(request, deadline).await?;
+        let table = self
+            .table(name)
+            .await
+            .or_else(|error| before.ok_or(error))?;
+        table.cached().confirm(deadline).await
     }
 
     /// What clients may do with a table, by their names.
@@ -354,6 +416,13 @@ impl Client {
             tenant: self.0.cluster.config.tenant.clone(),
             name: name.into(),
         }
+    }
+}
+
+fn warn_of_unreached(table: &str, report: &ChangeReport) {
+    if !report.unreached.is_empty() {
+        let nodes = report.unreached.join(", ");
+        tracing::warn!(table, nodes, "dead nodes get the change when they return");
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! All that is done for a table is done over these. It knows no tables.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -28,6 +29,7 @@ pub(crate) struct ClusterLinks {
     pub(crate) budget: Budget,
     /// Where work that outlives a call is done.
     pub(crate) runtime: Handle,
+    is_closed: AtomicBool,
 }
 
 impl ClusterLinks {
@@ -49,6 +51,7 @@ impl ClusterLinks {
             nodes: NodeLinks::new(ports, endpoint.background().clone(), &config),
             budget: Budget::new(Instant::now()),
             runtime: Handle::current(),
+            is_closed: AtomicBool::new(false),
             endpoint,
             config,
         })
@@ -56,9 +59,15 @@ impl ClusterLinks {
 
     /// Closes all links, and waits until the peers were told or `deadline`.
     pub(crate) async fn close(&self, deadline: Instant) {
+        self.is_closed.store(true, Ordering::Relaxed);
         self.nodes.close_rdma(halfway(deadline)).await;
         let all = self.nodes.of_io_threads().chain([&self.endpoint]);
         join_all(all.map(|endpoint| endpoint.close("the client closed", deadline))).await;
+    }
+
+    /// Whether [`ClusterLinks::close`] was called. No retry can succeed after that.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
     }
 
     /// When a call with this option has to end.

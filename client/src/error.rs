@@ -1,6 +1,9 @@
 //! What a call can end with. One line each: what, where, what to do.
 
+use std::any::Any;
 use std::fmt;
+use std::panic::{RefUnwindSafe, UnwindSafe};
+use std::sync::Arc;
 
 use mneme_net::{CatalogueError, CertError, NetError};
 use mneme_proto::codec::kind_of;
@@ -56,7 +59,8 @@ pub enum ClientError {
     /// Some parts of a push may or may not have taken effect.
     #[error(transparent)]
     InDoubt(PushFailure),
-    /// Some shards refused their part of a push; the others applied theirs.
+    /// Some parts of a push were refused or not delivered, and none is in doubt. The others were
+    /// applied.
     #[error(transparent)]
     PartlyRefused(PushFailure),
     /// The caller ended the call while it waited ([`crate::Interrupt`]): a pull brought nothing,
@@ -102,6 +106,17 @@ impl ClientError {
     pub fn refusal(&self) -> Option<&Refusal> {
         match self {
             Self::Refused(refusal) => Some(refusal),
+            _ => None,
+        }
+    }
+
+    /// What became of each part, if this is the error of a push that may be resumed
+    /// ([`Table::resume`](crate::Table::resume)). That is any push that was not refused as a whole.
+    #[must_use]
+    pub fn push_failure(&self) -> Option<&PushFailure> {
+        match self {
+            Self::InDoubt(failure) | Self::PartlyRefused(failure) => Some(failure),
+            Self::Unavailable(unavailable) => unavailable.push.as_deref(),
             _ => None,
         }
     }
@@ -180,16 +195,34 @@ pub enum NodeFault {
     /// It refused for a reason that a new map or a little time may cure, and they did not.
     #[error("{0}")]
     Refused(Refusal),
+    /// The handshake failed because of a certificate or a version. Waiting does not mend that.
+    #[error("{0}")]
+    Rejected(String),
+    /// The shard cannot tell whether it applied a part of a push: its push session has expired, or
+    /// the node is of a release that does not report outcomes.
+    #[error(
+        "the node no longer knows whether it applied this part: pull the keys to find out, or \
+         assign them"
+    )]
+    Forgotten,
+    /// It holds its lease, and did not confirm a change of options or grants for this reason.
+    #[error(
+        "the change is stored, but the node has not confirmed it ({0}): repeat the call to wait"
+    )]
+    Unconfirmed(Box<Self>),
 }
 
 impl NodeFault {
     /// Whether a deadline passed.
     #[must_use]
     pub const fn is_deadline(&self) -> bool {
-        matches!(self, Self::Deadline(_))
+        match self {
+            Self::Unconfirmed(why) => why.is_deadline(),
+            other => matches!(other, Self::Deadline(_)),
+        }
     }
 
-    /// Whether no retry cures it.
+    /// Whether the path that the caller insists on does not exist.
     pub(crate) const fn is_final(&self) -> bool {
         matches!(self, Self::NoPath { .. })
     }
@@ -217,6 +250,19 @@ pub struct Unavailable {
     pub table: String,
     /// By node and reason.
     pub faults: Vec<UnavailableKeys>,
+    /// The parts, if the call was a push.
+    pub(crate) push: Option<Box<PushFailure>>,
+}
+
+impl Unavailable {
+    pub(crate) const fn new(table: String, faults: Vec<UnavailableKeys>) -> Self {
+        let push = None;
+        Self {
+            table,
+            faults,
+            push,
+        }
+    }
 }
 
 impl fmt::Display for Unavailable {
@@ -247,13 +293,22 @@ pub enum Fate {
     },
     /// Refused; nothing of it was applied.
     Refused(Refusal),
-    /// Never sent; nothing of it was applied.
+    /// Never sent, or voided before it arrived; nothing of it was applied.
     NotSent(NodeFault),
-    /// Sent without an answer: it was applied once or not at all, and will not be later.
+    /// Sent without an answer: it is applied once or not at all, and never after a later push of
+    /// this client to one of its keys.
     InDoubt(NodeFault),
 }
 
 impl Fate {
+    const fn is_not_applied(&self) -> bool {
+        matches!(self, Self::Refused(_) | Self::NotSent(_))
+    }
+
+    const fn is_in_doubt(&self) -> bool {
+        matches!(self, Self::InDoubt(_))
+    }
+
     /// Its word in reports: `applied`, `refused`, `not sent` or `in doubt`.
     #[must_use]
     pub const fn word(&self) -> &'static str {
@@ -289,6 +344,9 @@ pub struct PartFate {
 }
 
 /// A push that was not applied as a whole: what became of every part.
+///
+/// [`Table::resume`](crate::Table::resume) finishes the push. For that the failure and its clones
+/// keep the push's keys and values in memory.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct PushFailure {
@@ -296,7 +354,36 @@ pub struct PushFailure {
     pub table: String,
     /// In order of shards.
     pub parts: Vec<PartFate>,
+    source: Source,
 }
+
+/// The push behind a [`PushFailure`].
+pub(crate) trait PushSource: Any + Send + Sync {
+    /// The keys of the part with this index.
+    fn keys(&self, part: usize) -> Vec<u64>;
+    /// Their string ids, if the table has such.
+    fn ids(&self, part: usize) -> Vec<String>;
+}
+
+/// It takes no part in comparing or printing a failure.
+#[derive(Clone)]
+struct Source(Option<Arc<dyn PushSource>>);
+
+impl PartialEq for Source {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl fmt::Debug for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("..")
+    }
+}
+
+// The shared state is behind locks, so errors may cross `catch_unwind`.
+impl UnwindSafe for Source {}
+impl RefUnwindSafe for Source {}
 
 impl PartFate {
     /// What became of `keys` keys of a shard.
@@ -310,7 +397,57 @@ impl PushFailure {
     /// A push to this table whose parts, in order of shards, ended like this.
     #[must_use]
     pub const fn new(table: String, parts: Vec<PartFate>) -> Self {
-        Self { table, parts }
+        let source = Source(None);
+        Self {
+            table,
+            parts,
+            source,
+        }
+    }
+
+    pub(crate) fn with_source(mut self, source: Arc<dyn PushSource>) -> Self {
+        self.source = Source(Some(source));
+        self
+    }
+
+    pub(crate) const fn push_source(&self) -> Option<&Arc<dyn PushSource>> {
+        self.source.0.as_ref()
+    }
+
+    /// The keys that are known not to be applied, each once, ordered by shard and key.
+    #[must_use]
+    pub fn keys_not_applied(&self) -> Vec<u64> {
+        self.collect(Fate::is_not_applied, |push, part| push.keys(part))
+    }
+
+    /// The keys that may or may not be applied, each once, ordered by shard and key.
+    #[must_use]
+    pub fn keys_in_doubt(&self) -> Vec<u64> {
+        self.collect(Fate::is_in_doubt, |push, part| push.keys(part))
+    }
+
+    /// The string ids of [`PushFailure::keys_not_applied`]; none if the table has integer keys.
+    #[must_use]
+    pub fn ids_not_applied(&self) -> Vec<String> {
+        self.collect(Fate::is_not_applied, |push, part| push.ids(part))
+    }
+
+    /// The string ids of [`PushFailure::keys_in_doubt`]; none if the table has integer keys.
+    #[must_use]
+    pub fn ids_in_doubt(&self) -> Vec<String> {
+        self.collect(Fate::is_in_doubt, |push, part| push.ids(part))
+    }
+
+    fn collect<T>(
+        &self,
+        wanted: fn(&Fate) -> bool,
+        of: fn(&dyn PushSource, usize) -> Vec<T>,
+    ) -> Vec<T> {
+        let Some(push) = self.push_source() else {
+            return Vec::new();
+        };
+        let parts = (0..self.parts.len()).filter(|&part| wanted(&self.parts[part].fate));
+        parts.flat_map(|part| of(&**push, part)).collect()
     }
 
     /// Why shards refused their parts.
@@ -332,7 +469,7 @@ impl fmt::Display for PushFailure {
             count(|fate| matches!(fate, Fate::Applied { .. })),
             count(|fate| matches!(fate, Fate::Refused(_))),
             count(|fate| matches!(fate, Fate::NotSent(_))),
-            count(|fate| matches!(fate, Fate::InDoubt(_))),
+            count(Fate::is_in_doubt),
         )?;
         // A node says the same of all its shards: each reason stands once.
         let mut reasons: Vec<(String, Vec<u32>)> = Vec::new();

@@ -25,9 +25,11 @@
 //! * A warm pull asks nothing of the catalogue; a node's refusal, or the catalogue's watch, makes
 //!   the map be refreshed (I-9). A pull of a sealed table sees one generation (I-8).
 //! * A push is checked whole before anything is sent, and takes effect exactly once, whatever is
-//!   retried (I-2). Where that cannot be known any more the error says so.
-//! * Every call has a deadline; an error says what was waited for, and where. Futures may be
-//!   dropped at any time: no other call notices, and no session keeps a gap.
+//!   retried (I-2). A push that fails at its deadline names the keys that were not applied or are
+//!   in doubt, and [`Table::resume`] finishes it.
+//! * Every call has a deadline, until which pulls and pushes are retried. An error says what was
+//!   waited for, and where. Futures may be dropped at any time: no other call notices, and no
+//!   session keeps a gap.
 //!
 //! Rows of Engram layers are also had by the tokens of a text: [`Table::engram`].
 //!
@@ -46,7 +48,7 @@
 //! * `cluster`: links to the catalogue and to nodes.
 //!
 //! Each imports only what stands below it. The state machines do no I/O: `pull::plan`,
-//! `pull::coalesce`, `push::merge`, `push::order`, `push::session::Window`, `maps::follow`,
+//! `pull::coalesce`, `push::merge`, `push::dispatcher`, `maps::follow`,
 //! `retry`, `paths::choice`, `paths::lease`.
 
 #![forbid(unsafe_code)]
@@ -108,11 +110,13 @@ pub use mneme_proto::string_ids::{KeyType, string_key};
 pub use mneme_proto::table_limits::TableLimits;
 pub use mneme_proto::table_options::{RowSeed, TableOptions};
 pub use options::{
-    PartialPull, PathChoice, PathReport, PullOptions, PushOptions, PushReport, Values, WhereReport,
+    ChangeReport, PartialPull, PathChoice, PathReport, PullOptions, PushOptions, PushReport,
+    Values, WhereReport,
 };
 pub use paths::adapter::RdmaStats;
 #[doc(hidden)] // the simulation counts leases with it
 pub use paths::lease;
+pub use push::PushOrder;
 pub use registered::Registered;
 pub use router::MapError;
 pub use table::Table;

@@ -27,13 +27,14 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// What the catalogue's link gets beyond a deadline to say why it did not answer.
 pub const LAST_WORD: Duration = Duration::from_millis(50);
 
-/// Tries of one call, the first included (DESIGN 11).
+/// Tries of a load, a scan or a control request, the first included. Pulls and pushes try until
+/// their deadline, and this often only after faults that waiting is unlikely to mend.
 pub const TRIES_MAX: u32 = 3;
 
-/// Retries that traffic earns: one for ten calls (DESIGN 11).
+/// Retries that traffic earns: one for ten calls.
 pub const RETRY_SHARE: f64 = 0.1;
 
-/// Retries saved up at most, and at the start: a short outage does not find the purse empty.
+/// Retries saved up at most, and at the start: enough for a short outage.
 pub const RETRY_RESERVE: f64 = 20.0;
 
 /// Retries a second that even an idle client may make: after a quiet hour a lost link must not
@@ -94,6 +95,21 @@ pub const PAUSE_FIRST: Duration = Duration::from_millis(4);
 
 /// Longest pause before a retry.
 pub const PAUSE_MAX: Duration = Duration::from_millis(250);
+
+/// Pause before a retry that the budget cannot pay for; it is jittered. A call then sends a few
+/// requests a second, and still notices soon that its node is back.
+pub(crate) const PAUSE_OVER_BUDGET: Duration = Duration::from_millis(500);
+
+/// A retry is made only with this much time left, or with as much as its pause took. One that is
+/// cut short by the deadline would put a part of a push in doubt that was known not to be applied.
+pub(crate) const RETRY_TIME_MIN: Duration = Duration::from_millis(100);
+
+/// With more time than this left, a try takes at most half of it, so that another can follow.
+pub(crate) const TRY_HALVED_ABOVE: Duration = Duration::from_secs(2);
+
+/// How often a call that waits for a node's confirmation looks whether its cached map has that node
+/// as dead. It is short against a node's lease.
+pub(crate) const DEAD_CHECKED_EVERY: Duration = Duration::from_millis(50);
 
 /// Default bound of the coalescer: how long a small pull waits for others to join (DESIGN 7).
 pub const COALESCE_US_DEFAULT: u64 = 20;
@@ -165,9 +181,12 @@ pub(crate) const SEAL_RENEWED_EVERY: Duration = Duration::from_secs(5);
 /// Bytes of rows asked of a node in one scan answer: half a control frame.
 pub const SCAN_BYTES: usize = 4 << 20;
 
-/// How long a sequence that was given up is tried to be voided. A session that cannot be put in
-/// order within it is dropped and a new one opened.
+/// How long the client retries to void a sequence that no push waits for. The next push to that
+/// shard makes it try again.
 pub const VOID_WITHIN: Duration = Duration::from_secs(30);
+
+/// Timeout of one request to void a sequence: a connection and one fsync.
+pub(crate) const VOID_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Keys and payload of one push part. Parts are atomic, so they are as large as frames allow.
 pub const PART_BYTES_MAX: usize = FRAME_BODY_BYTES_MAX as usize - (64 << 10);

@@ -159,6 +159,18 @@ pub struct PushReport {
     pub parts: u32,
 }
 
+/// Which nodes have taken over a change of a table's options or grants.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct ChangeReport {
+    /// The names of the nodes that have confirmed it.
+    pub confirmed: Vec<String>,
+    /// The names of the nodes whose lease has ended instead. Such a node serves mutable rows again
+    /// only with the change. If it is cut off from the catalogue, it may still serve sealed rows by
+    /// the old grants.
+    pub unreached: Vec<String>,
+}
+
 /// A pull that delivered what it could.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]

@@ -1,7 +1,9 @@
-//! Retries: whether a call that failed is tried again, and when. At most three tries, jittered,
-//! inside the deadline, from a budget of 10 % of traffic (DESIGN 11).
+//! Retries: whether a call that failed is tried again, and when.
 //!
-//! Pure: time and randomness are handed in. Pulls, pushes, loads and scans do the waiting.
+//! Pulls and pushes try until their deadline, with a jittered exponential [`Backoff`]. Loads, scans
+//! and control requests make a few [`Tries`]. All draw on one [`Budget`] of 10 % of the calls.
+//!
+//! This module does not wait and reads no clock: time and randomness are passed in.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -10,22 +12,23 @@ use mneme_proto::refusal::Refusal;
 
 use crate::error::NodeFault;
 use crate::limits::{
-    PAUSE_FIRST, PAUSE_MAX, RETRY_FLOOR_PER_S, RETRY_RESERVE, RETRY_SHARE, TRIES_MAX,
+    PAUSE_FIRST, PAUSE_MAX, PAUSE_OVER_BUDGET, RETRY_FLOOR_PER_S, RETRY_RESERVE, RETRY_SHARE,
+    RETRY_TIME_MIN, TRIES_MAX, TRY_HALVED_ABOVE,
 };
 
-/// Retries that all calls of a client share, so that an outage does not multiply its load (B077).
+/// Retries that all calls of a client share, so that an outage does not multiply its load.
 #[derive(Debug)]
-pub(crate) struct Budget(Mutex<Purse>);
+pub(crate) struct Budget(Mutex<TokenBucket>);
 
 #[derive(Debug)]
-struct Purse {
+struct TokenBucket {
     tokens: f64,
     seen: Instant,
 }
 
 impl Budget {
     pub(crate) fn new(now: Instant) -> Self {
-        Self(Mutex::new(Purse {
+        Self(Mutex::new(TokenBucket {
             tokens: RETRY_RESERVE,
             seen: now,
         }))
@@ -33,46 +36,135 @@ impl Budget {
 
     /// A call earns its share.
     pub(crate) fn earn(&self) {
-        let mut purse = self.purse();
-        purse.tokens = (purse.tokens + RETRY_SHARE).min(RETRY_RESERVE);
+        let mut bucket = self.bucket();
+        bucket.tokens = (bucket.tokens + RETRY_SHARE).min(RETRY_RESERVE);
     }
 
     /// Whether a retry may be made; takes it from the budget.
     pub(crate) fn spend(&self, now: Instant) -> bool {
-        let mut purse = self.purse();
-        let idle_s = now.saturating_duration_since(purse.seen).as_secs_f64();
-        purse.seen = now;
-        purse.tokens = (purse.tokens + idle_s * RETRY_FLOOR_PER_S).min(RETRY_RESERVE);
-        if purse.tokens < 1.0 {
+        let mut bucket = self.bucket();
+        let idle_s = now.saturating_duration_since(bucket.seen).as_secs_f64();
+        bucket.seen = now;
+        bucket.tokens = (bucket.tokens + idle_s * RETRY_FLOOR_PER_S).min(RETRY_RESERVE);
+        if bucket.tokens < 1.0 {
             return false;
         }
-        purse.tokens -= 1.0;
+        bucket.tokens -= 1.0;
         true
     }
 
-    fn purse(&self) -> std::sync::MutexGuard<'_, Purse> {
+    fn bucket(&self) -> std::sync::MutexGuard<'_, TokenBucket> {
         self.0
             .lock()
             .unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 }
 
-/// The tries of one call.
+/// How long a pull or a push is retried after a fault.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Retry {
+    /// The same request would fail in the same way.
+    Never,
+    /// [`TRIES_MAX`] tries: a fresh map, link or session may mend the fault, but waiting does not.
+    Briefly,
+    /// The node may come back, catch up, or get a successor.
+    UntilDeadline,
+}
+
+impl Retry {
+    pub(crate) fn of(fault: &NodeFault) -> Self {
+        match fault {
+            NodeFault::Deadline(_)
+            | NodeFault::Unreachable(_)
+            | NodeFault::Lost(_)
+            | NodeFault::Dead => Self::UntilDeadline,
+            NodeFault::Malformed(_) | NodeFault::Rejected(_) => Self::Briefly,
+            NodeFault::NoPath { .. } | NodeFault::Forgotten | NodeFault::Unconfirmed(_) => {
+                Self::Never
+            }
+            NodeFault::Refused(refusal) => match refusal {
+                Refusal::TableState { .. }
+                | Refusal::UnknownTable { .. }
+                | Refusal::UnknownSession { .. } => Self::Briefly,
+                _ if refusal.is_out_of_service() => Self::Briefly,
+                _ if refusal.wants_new_map() || refusal.is_transient() => Self::UntilDeadline,
+                _ => Self::Never,
+            },
+        }
+    }
+}
+
+/// The retries of a pull, or of one part of a push.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Backoff {
+    failures: u32,
+    /// The failures of kind [`Retry::Briefly`].
+    lasting_failures: u32,
+}
+
+impl Backoff {
+    /// When a try that begins now times out. It leaves time for another one, so that a silent link
+    /// does not use up the deadline, except at the very end.
+    pub(crate) fn timeout(self, now: Instant, deadline: Instant) -> Instant {
+        let left = deadline.saturating_duration_since(now);
+        match self.failures + 1 < TRIES_MAX || left > TRY_HALVED_ABOVE {
+            true => now + left / 2,
+            false => deadline,
+        }
+    }
+
+    /// Counts a failed try. Returns whether another one may follow.
+    pub(crate) fn failed(&mut self, retry: Retry) -> bool {
+        self.failures = self.failures.saturating_add(1);
+        self.lasting_failures += u32::from(retry == Retry::Briefly);
+        retry != Retry::Never && self.lasting_failures < TRIES_MAX
+    }
+
+    /// The pause before the next try. A retry that the [`Budget`] has not paid for waits longer.
+    /// `chance` is uniform in `[0, 1)`.
+    pub(crate) fn pause(self, is_paid: bool, chance: f64) -> Duration {
+        match is_paid {
+            true => jittered(exponential(self.failures), chance),
+            false => jittered(PAUSE_OVER_BUDGET, chance),
+        }
+    }
+}
+
+/// When a retry after `pause` begins. It is `deadline` if too little time would be left for it.
+pub(crate) fn retry_at(now: Instant, pause: Duration, deadline: Instant) -> Instant {
+    match now + pause + pause.min(RETRY_TIME_MIN) < deadline {
+        true => now + pause,
+        false => deadline,
+    }
+}
+
+fn exponential(failures: u32) -> Duration {
+    PAUSE_FIRST
+        .saturating_mul(1 << failures.min(16))
+        .min(PAUSE_MAX)
+}
+
+/// The fault to report after two tries. The last try before a deadline is often too short to learn
+/// anything, so its timeout does not replace a known cause.
+pub(crate) fn more_telling(earlier: Option<NodeFault>, later: NodeFault) -> NodeFault {
+    match earlier {
+        Some(
+            cause @ (NodeFault::Unreachable(_) | NodeFault::Refused(Refusal::Unavailable { .. })),
+        ) if later.is_deadline() => cause,
+        _ => later,
+    }
+}
+
+/// The tries of a load, a scan or a control request.
 #[derive(Debug, Clone)]
 pub(crate) struct Tries {
     made: u32,
-    /// Whether a try was left uncounted.
-    redirected: bool,
     deadline: Instant,
 }
 
 impl Tries {
     pub(crate) fn new(deadline: Instant) -> Self {
-        Self {
-            made: 0,
-            redirected: false,
-            deadline,
-        }
+        Self { made: 0, deadline }
     }
 
     /// Begins a try and says until when it may take: half of what is left while others may
@@ -85,22 +177,10 @@ impl Tries {
         now + self.deadline.saturating_duration_since(now) / 2
     }
 
-    /// Notes what a try came to. Once, a last try does not count if a node has answered it with a
-    /// newer epoch: the tries before were spent on that node's restart, and it serves again.
-    pub(crate) fn ended<'a>(&mut self, mut faults: impl Iterator<Item = &'a NodeFault>) {
-        let moved = |f: &NodeFault| matches!(f, NodeFault::Refused(Refusal::WrongEpoch { .. }));
-        if self.made == TRIES_MAX && !self.redirected && faults.any(moved) {
-            (self.made, self.redirected) = (self.made - 1, true);
-        }
-    }
-
     /// The pause before the next try, or `None` if there shall be none. `chance` is uniform in
     /// `[0, 1)`.
     pub(crate) fn pause(&self, now: Instant, budget: &Budget, chance: f64) -> Option<Duration> {
-        let full = PAUSE_FIRST
-            .saturating_mul(1 << self.made.min(16))
-            .min(PAUSE_MAX);
-        let pause = jittered(full, chance);
+        let pause = jittered(exponential(self.made), chance);
         let inside = now + pause < self.deadline;
         (self.made < TRIES_MAX && inside && budget.spend(now)).then_some(pause)
     }
@@ -120,6 +200,8 @@ pub(crate) fn wants_new_map(fault: &NodeFault) -> bool {
         NodeFault::Malformed(_) => true,
         // It may be back.
         NodeFault::Dead => true,
+        // Another node may have taken over its address.
+        NodeFault::Rejected(_) => true,
         _ => false,
     }
 }
@@ -142,6 +224,36 @@ mod tests {
     }
 
     #[test]
+    fn only_faults_that_waiting_mends_are_retried_without_bound() {
+        let tries = |fault: NodeFault| {
+            let mut backoff = Backoff::default();
+            (1..1000).find(|_| !backoff.failed(Retry::of(&fault)))
+        };
+        let unavailable = |why: &str| NodeFault::Refused(Refusal::Unavailable { why: why.into() });
+        assert_eq!(tries(NodeFault::Dead), None);
+        assert_eq!(tries(unavailable("no lease")), None);
+        assert_eq!(tries(unavailable("shard 1 is out of service")), Some(3));
+        assert_eq!(tries(NodeFault::Rejected("revoked".into())), Some(3));
+        assert_eq!(tries(NodeFault::Refused(Refusal::NoNodes)), Some(1));
+    }
+
+    #[test]
+    fn no_retry_begins_just_before_the_deadline() {
+        let (now, ms) = (Instant::now(), Duration::from_millis);
+        assert_eq!(retry_at(now, ms(200), now + ms(400)), now + ms(200));
+        assert_eq!(retry_at(now, ms(200), now + ms(210)), now + ms(210));
+        assert_eq!(retry_at(now, ms(4), now + ms(10)), now + ms(4));
+    }
+
+    #[test]
+    fn an_empty_budget_makes_the_pause_longer() {
+        let mut backoff = Backoff::default();
+        (0..100).for_each(|_| assert!(backoff.failed(Retry::UntilDeadline)));
+        assert!(backoff.pause(true, 0.999) < PAUSE_MAX);
+        assert!(backoff.pause(false, 0.0) >= PAUSE_MAX);
+    }
+
+    #[test]
     fn no_pause_crosses_the_deadline() {
         let start = Instant::now();
         let budget = Budget::new(start);
@@ -150,7 +262,7 @@ mod tests {
         assert!(tries.pause(start, &budget, 0.0).is_none());
     }
 
-    /// B077: under a total outage retries are a tenth of the calls.
+    /// Under a total outage retries are a tenth of the calls.
     #[test]
     fn retries_stay_within_a_tenth_of_traffic() {
         let start = Instant::now();

@@ -286,6 +286,21 @@ impl Router {
         all
     }
 
+    /// Refuses pushes to a table that is sealed or lost. Other states may end by themselves.
+    pub(crate) fn check_pushable(&self) -> Result<(), Refusal> {
+        match self.state {
+            TableState::Lost => self.check_served(),
+            TableState::Sealed => Err(Refusal::TableState {
+                table: self.spec.name.clone(),
+                state: self.state.word().into(),
+                remedy:
+                    "a sealed table never changes; `mneme import --seal` publishes a new version"
+                        .into(),
+            }),
+            TableState::Creating | TableState::Loading | TableState::Mutable => Ok(()),
+        }
+    }
+
     /// Checks that the table is in a state that is served. `sealed` passes; writers must check for
     /// it themselves.
     pub(crate) fn check_served(&self) -> Result<(), Refusal> {

@@ -518,6 +518,16 @@ pub enum NodeRequest {
     Rdma(RdmaRequest),
     /// What the node has of the mutable table that a sealed version replaced.
     Replaced { table: TableId },
+    /// `VoidSequence` at the shard's epoch, answered with the sequence's final outcome.
+    ResolveSequence {
+        table: TableId,
+        shard: ShardIndex,
+        epoch: Epoch,
+        session: SessionId,
+        sequence: u64,
+    },
+    /// Fetch the table's map, and answer when the node serves by it.
+    RefreshTable { table: TableId },
 }
 
 /// Answered by a node.
@@ -567,4 +577,6 @@ pub enum NodeResponse {
     Rdma(RdmaResponse),
     /// To `Replaced`: every shard of the table on this node.
     Replaced(Vec<(ShardIndex, ReplacedShard)>),
+    /// To `ResolveSequence`. `missing` counts the keys of an applied delete that had no row.
+    Resolved { applied: bool, missing: u32 },
 }

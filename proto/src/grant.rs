@@ -103,10 +103,13 @@ impl NodeRequest {
             | Self::PoolAttach { table, .. } => (table, Level::Read),
             Self::OpenSessions { table, .. }
             | Self::VoidSequence { table, .. }
+            | Self::ResolveSequence { table, .. }
             | Self::BeginLoad { table, .. }
             | Self::FinishLoad { table, .. }
             | Self::AbandonLoad { table, .. } => (table, Level::Write),
-            Self::SealShards { table, .. } | Self::Persist { table } => (table, Level::Admin),
+            Self::SealShards { table, .. }
+            | Self::Persist { table }
+            | Self::RefreshTable { table } => (table, Level::Admin),
             Self::Rdma(
                 RdmaRequest::Connect {
                     reads: Some(table), ..

@@ -225,6 +225,12 @@ impl Refusal {
     pub const fn is_transient(&self) -> bool {
         matches!(self, Self::Unavailable { .. })
     }
+
+    /// Whether rows are unavailable until an operator acts, so that a call need not wait for them.
+    #[must_use]
+    pub fn is_out_of_service(&self) -> bool {
+        matches!(self, Self::Unavailable { why } if why.contains(OUT_OF_SERVICE))
+    }
 }
 
 impl From<SchemaError> for Refusal {
@@ -251,6 +257,10 @@ fn missing_keys_line(keys: &[u64], total: u64) -> String {
     let have = if total == 1 { "key has" } else { "keys have" };
     format!("{total} {have} no row: {}{more}", named.join(", "))
 }
+
+/// Part of `why` in the [`Refusal::Unavailable`] of a shard that needs an operator. Nodes of all
+/// releases use these words.
+pub const OUT_OF_SERVICE: &str = "out of service";
 
 /// `what` of the [`Refusal::Limit`] of a full pool.
 pub const POOL_BYTES: &str = "bytes of the node's pool";

@@ -12,8 +12,8 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use mneme_client::{
-    Client, ClientConfig, ClientError, PullOptions, PushMode, PushOptions, PushReport, Status,
-    Table, Values, blocking,
+    Client, ClientConfig, ClientError, PullOptions, PushMode, PushOptions, PushOrder, PushReport,
+    Status, Table, Values, blocking,
 };
 use mneme_proto::ids::{Revision, TableGeneration, TableId};
 use mneme_proto::schema::Dtype;
@@ -28,6 +28,7 @@ use crate::errors;
 use crate::keys::Keys;
 use crate::limits::SIGNALS_EVERY;
 use crate::own::Own;
+use crate::resume::Origin;
 use crate::table::Pushed;
 
 /// The thread of a client's background calls.
@@ -36,6 +37,8 @@ pub struct Background {
     runtime: Arc<Thread>,
     client: Arc<OnceCell<Client>>,
     config: ClientConfig,
+    /// The pushes of the foreground client. Neither client overtakes one that the other gave up.
+    order: PushOrder,
 }
 
 /// A runtime that ends with the last who needs it: its client, or a push that is under way.
@@ -96,34 +99,34 @@ struct Seen {
     version: (Revision, TableGeneration),
 }
 
-type Place = Pin<Box<dyn Future<Output = OwnedMutexGuard<()>> + Send>>;
+type Admission = Pin<Box<dyn Future<Output = OwnedMutexGuard<()>> + Send>>;
 
-/// A push's place in the order of the table's pushes, taken where Python asks for it.
-struct Turn {
+/// A push in the queue of its table's background pushes. It joins the queue on Python's thread.
+struct QueuedPush {
     table: Arc<BackgroundTable>,
-    place: Place,
+    admission: Admission,
     /// Goes on until the push has ended, also without its client.
     _thread: Arc<Thread>,
 }
 
-impl Turn {
-    fn take(table: &Arc<BackgroundTable>, thread: &Arc<Thread>) -> Self {
+impl QueuedPush {
+    fn new(table: &Arc<BackgroundTable>, thread: &Arc<Thread>) -> Self {
         table.pushes.fetch_add(1, Ordering::AcqRel);
-        let mut place = Box::pin(Arc::clone(&table.beginning).lock_owned());
+        let mut admission = Box::pin(Arc::clone(&table.beginning).lock_owned());
         // The first poll queues up.
-        let place: Place = match first_poll(place.as_mut()) {
+        let admission: Admission = match first_poll(admission.as_mut()) {
             Poll::Ready(held) => Box::pin(std::future::ready(held)),
-            Poll::Pending => place,
+            Poll::Pending => admission,
         };
         Self {
             table: Arc::clone(table),
-            place,
+            admission,
             _thread: Arc::clone(thread),
         }
     }
 }
 
-impl Drop for Turn {
+impl Drop for QueuedPush {
     fn drop(&mut self) {
         self.table.pushes.fetch_sub(1, Ordering::AcqRel);
     }
@@ -232,7 +235,7 @@ impl Call {
 impl Background {
     /// # Errors
     /// The system gives no thread.
-    pub fn new(config: ClientConfig) -> io::Result<Self> {
+    pub fn new(config: ClientConfig, order: PushOrder) -> io::Result<Self> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("mneme")
@@ -242,6 +245,7 @@ impl Background {
             runtime: Arc::new(Thread(Some(runtime))),
             client: Arc::default(),
             config,
+            order,
         })
     }
 
@@ -250,10 +254,10 @@ impl Background {
         runtime.expect("it is taken when this is dropped")
     }
 
-    /// Begins a call on the table that the caller's own client has as `own`.
+    /// Begins a call on the table that the foreground client has as `own`.
     pub fn begin(
         &self,
-        name: &str,
+        origin: Origin,
         own: &blocking::Table,
         table: &Arc<BackgroundTable>,
         call: Call,
@@ -261,34 +265,40 @@ impl Background {
         let ending = Ending(Arc::default());
         let state = ending.0.clone();
         let (client, config) = (self.client.clone(), self.config.clone());
-        let turn = match &call {
-            Call::Push { .. } => Some(Turn::take(table, &self.runtime)),
+        let order = self.order.clone();
+        let queued = match &call {
+            Call::Push { .. } => Some(QueuedPush::new(table, &self.runtime)),
             Call::Pull { .. } => None,
         };
         let table = Arc::clone(table);
         let seen = Seen {
             id: own.id(),
-            name: name.to_owned(),
+            name: origin.table.clone(),
             version: own.cached_version(),
         };
         let task = async move {
-            let mut turn = turn;
+            let mut queued = queued;
             let made = async {
-                let begun = match &mut turn {
-                    Some(turn) => Some(turn.place.as_mut().await),
+                let begun = match &mut queued {
+                    Some(queued) => Some(queued.admission.as_mut().await),
                     None => None,
                 };
-                let client = client.get_or_try_init(|| Client::connect(config)).await?;
+                let connect = || async {
+                    let client = Client::connect(config).await?;
+                    client.share_push_order(&order);
+                    Ok::<_, ClientError>(client)
+                };
+                let client = client.get_or_try_init(connect).await?;
                 call.make(table.open(client, &seen).await?, begun).await
             };
             let outcome = made.await;
-            drop(turn);
+            drop(queued);
             ending.0.end(Some(outcome));
         };
         let abort = self.runtime().spawn(task).abort_handle();
         Job {
             own: Own::new((state, abort)),
-            table: name.to_owned(),
+            origin,
         }
     }
 
@@ -353,7 +363,7 @@ impl Drop for Ending {
 #[derive(Debug)]
 pub struct Job {
     own: Own<(Arc<State>, AbortHandle)>,
-    table: String,
+    origin: Origin,
 }
 
 impl Job {
@@ -386,11 +396,11 @@ impl Job {
         let outcome = self.state(py)?.lock().outcome.take();
         match outcome {
             Some(Ok(brought)) => Ok(brought),
-            Some(Err(error)) => Err(errors::of_client(py, Some(&self.table), &error)),
+            Some(Err(error)) => Err(self.origin.exception(py, &error)),
             None => {
                 let line = format!(
                     "the call on table '{}' was given up: it was cancelled, or its client closed",
-                    self.table
+                    self.origin.table
                 );
                 Err(errors::plain(py, "MnemeError", line))
             }

@@ -4,7 +4,8 @@
 //! * `table`: pulls and pushes of numpy arrays. `arrays`: their memory, the only unsafe code.
 //! * `jobs`, `bell`: calls that go on in the background, and how an event loop hears of them.
 //! * `engram`: rows by the tokens of texts. `files`: files of rows into tables and back.
-//! * `errors`: the client's errors as the package's exceptions. `spec`: tables to be made.
+//! * `errors`: the client's errors as the package's exceptions. `resume`: failed pushes.
+//! * `spec`: tables to be made.
 //!
 //! The package around it (`package/mneme`) has all that is not in the way of a row: types,
 //! conversions of unusual arrays, asyncio, the embedded cluster.
@@ -26,6 +27,7 @@ mod link;
 mod normalize;
 mod own;
 mod registered;
+mod resume;
 mod scan;
 mod spec;
 mod table;
@@ -55,6 +57,8 @@ mod _mneme {
     use crate::own::reseed;
     #[pymodule_export]
     use crate::registered::Registration;
+    #[pymodule_export]
+    use crate::resume::FailedPush;
     #[pymodule_export]
     use crate::scan::Scan;
     #[pymodule_export]

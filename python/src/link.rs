@@ -62,7 +62,7 @@ impl Links {
         if let Some(there) = self.background.get() {
             return Ok(there);
         }
-        let made = Background::new(self.config.clone())?;
+        let made = Background::new(self.config.clone(), self.client.push_order())?;
         Ok(self.background.get_or_init(|| made))
     }
 
@@ -286,8 +286,10 @@ impl Link {
         py: Python<'_>,
         name: &str,
         options: Vec<(String, String)>,
-    ) -> PyResult<()> {
-        self.call(py, Some(name), |client| client.set_table(name, &options))
+    ) -> PyResult<Vec<String>> {
+        self.call(py, Some(name), |client| {
+            Ok(client.set_table_with_report(name, &options)?.unreached)
+        })
     }
 
     #[pyo3(signature = (name, principal, level))]
@@ -297,7 +299,7 @@ impl Link {
         name: &str,
         principal: &str,
         level: Option<&str>,
-    ) -> PyResult<()> {
+    ) -> PyResult<Vec<String>> {
         let known = |word: &str| Level::ALL.into_iter().find(|level| level.word() == word);
         if let Some(word) = level.filter(|word| known(word).is_none()) {
             let line = format!("level: '{word}' is none of read, write, admin");
@@ -305,7 +307,7 @@ impl Link {
         }
         let level = level.and_then(known);
         self.call(py, Some(name), |client| {
-            client.grant(name, principal, level)
+            Ok(client.grant_with_report(name, principal, level)?.unreached)
         })
     }
 

@@ -20,24 +20,26 @@ use crate::keys::Keys;
 use crate::limits::{DEADLINE_MAX_S, KEYS_KEPT};
 use crate::link::{Link, Links, Live};
 use crate::own::Own;
+use crate::resume::Origin;
 use crate::scan::Scan;
 
 thread_local! {
-    /// Room of this thread's calls. Taken out while one runs: a signal's handler may make another.
-    static ROOM: Cell<Room> = const { Cell::new(Room { keys: Keys::NONE, statuses: Vec::new() }) };
+    /// This thread's buffers. Taken out while one runs: a signal's handler may make another.
+    static BUFFERS: Cell<Buffers> =
+        const { Cell::new(Buffers { keys: Keys::NONE, statuses: Vec::new() }) };
 }
 
 /// What a call needs beside the caller's arrays.
 #[derive(Debug, Default)]
-struct Room {
+struct Buffers {
     keys: Keys,
     statuses: Vec<Status>,
 }
 
-impl Room {
+impl Buffers {
     fn give_back(self) {
         if self.keys.strings.is_none() && self.keys.numbers.capacity() <= KEYS_KEPT {
-            ROOM.set(self);
+            BUFFERS.set(self);
         }
     }
 }
@@ -278,7 +280,15 @@ impl Table {
         let (own, table) = of_this_process(py, opened.own.get())?;
         Ok(self
             .background(py, links)?
-            .begin(&self.name, own, table, call))
+            .begin(self.origin(opened), own, table, call))
+    }
+
+    fn origin(&self, opened: &Opened) -> Origin {
+        Origin {
+            live: Arc::downgrade(&opened.live),
+            table: self.name.clone(),
+            key_type: opened.key_type,
+        }
     }
 }
 
@@ -425,16 +435,16 @@ impl Table {
         let opened = self.opened(py)?;
         let table = opened.table(py)?;
         let options = pull_options(py, missing, deadline)?;
-        let mut room = ROOM.take();
-        let shape = room.keys.read(keys, opened.key_type)?;
+        let mut buffers = BUFFERS.take();
+        let shape = buffers.keys.read(keys, opened.key_type)?;
         let mut rows = self.rows_for(py, out, &opened.rows, &shape)?;
-        room.statuses.resize(room.keys.len(), Status::Missing);
-        let (keys, statuses) = (&room.keys, &mut room.statuses);
+        buffers.statuses.resize(buffers.keys.len(), Status::Missing);
+        let (keys, statuses) = (&buffers.keys, &mut buffers.statuses);
         let done = if rows.bytes().len() == keys.len() * opened.rows.row_bytes {
             let bytes = rows.bytes_mut();
             py.detach(|| keys.pull(table, bytes, statuses, &options))
         } else {
-            // `rows_for` lets nothing but f32 take more room than rows have.
+            // `rows_for` lets nothing but f32 take more space than rows have.
             let numbers = rows.floats_mut().unwrap_or_default();
             let pulled = py.detach(|| keys.pull_f32(table, numbers, &options));
             pulled.map(|found| *statuses = found)
@@ -443,10 +453,10 @@ impl Table {
         let rows = rows.into_array();
         let made_up = default.is_some() || default_rows.is_some();
         let status = match return_status || made_up {
-            true => Some(status_array(py, &room.statuses, &shape)?),
+            true => Some(status_array(py, &buffers.statuses, &shape)?),
             false => None,
         };
-        room.give_back();
+        buffers.give_back();
         if made_up {
             let arrays = py.import("mneme.arrays")?;
             arrays.call_method1("fill_defaults", (&rows, &status, default, default_rows))?;
@@ -469,7 +479,8 @@ impl Table {
     /// Returns how many rows were changed and how many keys ignored. It takes effect exactly once,
     /// or an error says otherwise. Raises `TypeError` and `InvalidError` (a `ValueError`) for
     /// values that do not fit, `NotFiniteError`, `OutOfRangeError`, `LimitError`, `DeadlineError`;
-    /// `PushError` where only some parts were applied.
+    /// `PushError` where only some parts were applied. A node that does not answer is retried until
+    /// the deadline; after that, the error's `resume()` finishes the push.
     #[pyo3(
         signature = (keys, values=None, mode=None, step=None, deadline=None),
         text_signature = "($self, keys, values=None, mode='gradient', step=None, deadline=None)"
@@ -488,11 +499,11 @@ impl Table {
         let table = opened.table(py)?;
         let mode = push_mode(py, mode)?;
         let options = push_options(py, step, deadline)?;
-        let mut room = ROOM.take();
-        let shape = room.keys.read(keys, opened.key_type)?;
+        let mut buffers = BUFFERS.take();
+        let shape = buffers.keys.read(keys, opened.key_type)?;
         let plain = values.map(|values| self.values_for(py, values, &opened.rows, &shape));
         let plain = plain.transpose()?;
-        let (keys, lent) = (&room.keys, lend(plain.as_ref(), &opened.rows));
+        let (keys, lent) = (&buffers.keys, lend(plain.as_ref(), &opened.rows));
         if opened.has_background_pushes() {
             let call = Call::Push {
                 mode,
@@ -503,9 +514,9 @@ impl Table {
             return self.begin(py, &opened, call)?.pushed(py);
         }
         let done = py.detach(|| keys.push(table, mode, lent, &options));
-        room.give_back();
+        buffers.give_back();
         done.map(Pushed::from)
-            .map_err(|error| self.error(py, &error))
+            .map_err(|error| self.origin(&opened).exception(py, &error))
     }
 
     /// Begins a pull in the background.

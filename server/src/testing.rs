@@ -122,6 +122,7 @@ pub fn table(id: u64, spec: TableSpec) -> Table {
             mine: true,
             lost: false,
             outage: None,
+            is_ahead_of_map: false,
             mutable,
         }
     };

@@ -225,18 +225,17 @@ fn a_dead_node_is_named_and_returns_with_its_rows() {
     assert_eq!(state("n1"), "alive");
     let described = mneme.json(&["table", "describe", "t"]);
     assert_eq!(described["unavailable"], json!(["n2"]));
-    // Its keys fail at once, whatever the deadline, and the error names it.
+    // A partial pull does not wait for it, whatever the deadline, and names it.
     wait_until(limits::SOON, "a map that says so", || {
-        let (start, mut row) = (Instant::now(), [0.0; 4]);
-        let options = PullOptions {
-            deadline: Some(Duration::from_secs(20)),
+        let (start, mut row) = (Instant::now(), [0; 16]);
+        let within = |ms| PullOptions {
+            deadline: Some(Duration::from_millis(ms)),
             ..PullOptions::default()
         };
-        let error = rows
-            .table
-            .pull_f32(&[key], &mut row, &options)
-            .expect_err("it is dead");
-        let error = error.to_string();
+        let partial = rows.table.pull_partial(&[key], &mut row, &within(20_000));
+        assert_eq!(partial.expect("no row").unavailable[0].node, "n2");
+        let error = rows.table.pull(&[key], &mut row, &within(50));
+        let error = error.expect_err("it is dead").to_string();
         assert!(error.contains("'n2'"), "{error}");
         // Nobody knows yet whether its process ended.
         assert!(

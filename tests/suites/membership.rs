@@ -3,6 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use mneme_net::{CatalogueLink, Endpoint, Identity, LinkOptions};
+use mneme_proto::control::{CatalogueRequest, TableRef};
 use mneme_proto::schema::TableSpec;
 use mneme_tests::group::Group;
 use mneme_tests::rows::{hashed, sgd};
@@ -26,17 +28,28 @@ fn votes(group: &Group) -> Vec<u64> {
     votes.filter_map(|member| member["id"].as_u64()).collect()
 }
 
+/// Sends the commands to the catalogue alone: `set_table` would also wait for the nodes each time.
 fn fill_log(group: &Group) {
+    let config = group.client().config().clone();
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let _entered = runtime.enter();
+    let identity = Identity::load(&config.identity).expect("the client's");
+    let endpoint = Endpoint::dialer(identity, LinkOptions::default()).expect("a socket");
+    let catalogue = CatalogueLink::new(endpoint, config.catalogue);
+    let set = |round: usize| {
+        let request = CatalogueRequest::SetTable {
+            table: TableRef::Name {
+                tenant: config.tenant.clone(),
+                name: "t".into(),
+            },
+            options: vec![("lr".into(), format!("0.{}", round + 1))],
+        };
+        let asked = catalogue.ask(request, Instant::now() + limits::SOON);
+        runtime.block_on(asked).expect("a command");
+    };
     std::thread::scope(|scope| {
         for _ in 0..CALLERS {
-            scope.spawn(|| {
-                let client = group.client();
-                for round in 0..=COMMANDS / CALLERS {
-                    let lr = format!("0.{}", round + 1);
-                    let set = client.set_table("t", &[("lr".into(), lr)]);
-                    set.expect("a command");
-                }
-            });
+            scope.spawn(|| (0..=COMMANDS / CALLERS).for_each(set));
         }
     });
 }

@@ -4,12 +4,13 @@ use clap::{Args, ValueEnum};
 use mneme_client::Level;
 use serde::Serialize;
 
-use super::Session;
+use super::{Session, unreached};
 
 /// Grant a client access to a table, or revoke it.
 ///
 /// Admins of the table, its creator among them, and principals with the certificate role admin may
-/// do this. It takes effect with the next request. `table describe` lists a table's grants.
+/// do this. The command ends when each node of the table has confirmed the change or has lost its
+/// lease, and names the nodes that were not reached. `table describe` lists a table's grants.
 #[derive(Debug, Args)]
 pub struct GrantArgs {
     /// The table.
@@ -49,31 +50,36 @@ struct Granted<'a> {
     table: &'a str,
     principal: &'a str,
     level: &'static str,
+    /// Dead nodes, which did not confirm.
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    unreached: &'a [String],
 }
 
 /// Runs the command.
 ///
 /// # Errors
-/// One line.
+/// The catalogue's refusal, or the nodes that did not confirm within the deadline.
 pub fn run(args: &GrantArgs, session: &Session) -> anyhow::Result<()> {
     let level = args.level.level();
     let client = session.client()?;
-    client.grant(&args.table, &args.principal, level)?;
+    let report = client.grant_with_report(&args.table, &args.principal, level)?;
     client.close();
     let granted = Granted {
         table: &args.table,
         principal: &args.principal,
         level: level.map_or("none", Level::word),
+        unreached: &report.unreached,
     };
+    let note = unreached::note(&report);
     session.output.print(&granted, || match level {
         Some(level) => format!(
-            "client '{}' may {} table '{}'",
+            "client '{}' may {} table '{}'{note}",
             args.principal,
             level.verb(),
             args.table
         ),
         None => format!(
-            "client '{}' has no grant on table '{}'",
+            "client '{}' has no grant on table '{}'{note}",
             args.principal, args.table
         ),
     })?;

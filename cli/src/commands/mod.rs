@@ -19,6 +19,7 @@ pub mod revoke;
 pub mod serve;
 pub mod status;
 pub mod table;
+mod unreached;
 pub mod whereabouts;
 
 use std::time::{Duration, Instant};

@@ -6,6 +6,7 @@ use anyhow::{Context, bail};
 use clap::{Args, ValueEnum};
 use mneme_client::{ClientError, Fate, PartFate, PushFailure, PushOptions, Values};
 use mneme_proto::frame::PushMode;
+use mneme_proto::limits::ERROR_KEYS_NAMED_MAX;
 use mneme_proto::schema::{Dtype, RowSchema, TableSpec};
 use serde::Serialize;
 
@@ -80,6 +81,39 @@ struct Failed<'a> {
     table: &'a str,
     mode: &'static str,
     parts: Vec<FailedPart>,
+    /// The keys that are known not to be applied, as strings.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    not_applied: Vec<String>,
+    /// The keys that may or may not be applied.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    in_doubt: Vec<String>,
+}
+
+impl Failed<'_> {
+    /// Names the first keys that were not applied or are in doubt, and says what to do about them.
+    fn advice(&self) -> String {
+        let named = |keys: &[String], what: &str, remedy: &str| {
+            let first = keys[..keys.len().min(ERROR_KEYS_NAMED_MAX)].join(",");
+            let more = if keys.len() > ERROR_KEYS_NAMED_MAX {
+                ",..."
+            } else {
+                ""
+            };
+            let count = of(keys.len() as u64, "key");
+            (!keys.is_empty()).then(|| format!("{count} {what} ({first}{more}): {remedy}; "))
+        };
+        let not_applied = named(&self.not_applied, "not applied", "push only these again");
+        let in_doubt = named(
+            &self.in_doubt,
+            "in doubt",
+            "pull these before you push them again",
+        );
+        let (not_applied, in_doubt) = (
+            not_applied.unwrap_or_default(),
+            in_doubt.unwrap_or_default(),
+        );
+        format!("{not_applied}{in_doubt}--json lists the keys")
+    }
 }
 
 #[derive(Serialize)]
@@ -96,7 +130,8 @@ struct FailedPart {
 /// Runs the command.
 ///
 /// # Errors
-/// One line; with `--json` the parts applied and refused stand on stdout.
+/// Bad keys or values, a refusal, or nodes that did not answer by the deadline. If some parts were
+/// applied or are in doubt, `--json` prints every part and the keys that remain.
 pub fn run(args: &PushArgs, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(&args.name)?;
     let batch = Batch::of(args, &table.spec())?;
@@ -119,13 +154,15 @@ pub fn run(args: &PushArgs, session: &Session) -> anyhow::Result<()> {
     let report = match pushed {
         Ok(report) => report,
         Err(error) => {
-            if let ClientError::PartlyRefused(failure) | ClientError::InDoubt(failure) = &error
-                && session.output.json
-            {
-                let failed = failed(failure, mode);
+            let (ClientError::PartlyRefused(failure) | ClientError::InDoubt(failure)) = &error
+            else {
+                return Err(error.into());
+            };
+            let failed = failed(failure, mode);
+            if session.output.json {
                 session.output.print(&failed, String::new)?;
             }
-            return Err(error.into());
+            bail!("{error}; {}", failed.advice());
         }
     };
     let pushed = Pushed {
@@ -257,7 +294,13 @@ fn failed(failure: &PushFailure, mode: PushMode) -> Failed<'_> {
         },
         why: part.fate.why(),
     };
+    let named = |ids: Vec<String>, keys: Vec<u64>| match ids.is_empty() {
+        true => keys.iter().map(u64::to_string).collect(),
+        false => ids,
+    };
     Failed {
+        not_applied: named(failure.ids_not_applied(), failure.keys_not_applied()),
+        in_doubt: named(failure.ids_in_doubt(), failure.keys_in_doubt()),
         table: &failure.table,
         mode: mode.word(),
         parts: failure.parts.iter().map(part).collect(),

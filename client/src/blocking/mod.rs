@@ -8,8 +8,10 @@
 //! they move more rows than one core decrypts, set [`ClientConfig::io_threads`]. Not to be used,
 //! nor dropped, within an async runtime.
 
+mod changes;
 mod drive;
 mod engram;
+mod resume;
 mod scan;
 mod strings;
 

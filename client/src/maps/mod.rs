@@ -3,11 +3,13 @@
 //!
 //! * [`follow`]: decides when to request a map after a change was announced.
 //! * [`watch`]: receives the catalogue's announcements.
+//! * [`confirm`]: waits until the nodes have taken over a change.
 //! * [`nodes`]: control requests to the nodes of a table.
 //!
 //! A node's answer takes precedence over the map: calls use the cached map, and a node's refusal
 //! triggers a refresh (I-9).
 
+mod confirm;
 mod follow;
 pub(crate) mod nodes;
 pub(crate) mod watch;
@@ -197,9 +199,8 @@ impl CachedMap {
         Ok(fresh)
     }
 
-    /// Returns the map to retry with after a failed attempt. If a new map may cure one of the
-    /// faults, this waits for the refresh. Otherwise, as for a silent node, it refreshes in the
-    /// background (I-9).
+    /// Refreshes the map after a failed try. The call waits for that only if a newer map may mend a
+    /// fault; after other faults the map is refreshed in the background (I-9).
     ///
     /// # Errors
     /// A refusal that makes retries useless: the table is gone, or its rows are lost.
@@ -208,11 +209,16 @@ impl CachedMap {
         router: &Arc<Router>,
         mut faults: impl Iterator<Item = &'a NodeFault>,
         by: Instant,
-    ) -> Result<Arc<Router>, Refusal> {
+    ) -> Result<(), Refusal> {
         let fresh = if faults.any(wants_new_map) {
-            match self.refresh(router, by).await {
+            match self
+                .refresh(router, by.min(Instant::now() + CONNECT_TIMEOUT))
+                .await
+            {
                 Ok(fresh) => fresh,
-                Err(ClientError::Refused(refusal)) => return Err(refusal),
+                Err(ClientError::Refused(refusal)) if !refusal.is_transient() => {
+                    return Err(refusal);
+                }
                 Err(error) => {
                     tracing::debug!(table = %router.spec.name, %error, "no newer map");
                     self.router()
@@ -225,7 +231,7 @@ impl CachedMap {
         if fresh.state == TableState::Lost {
             fresh.check_served()?;
         }
-        Ok(fresh)
+        Ok(())
     }
 }
 

@@ -29,15 +29,15 @@ impl CachedMap {
     pub(crate) fn node_error(&self, route: &NodeRoute, fault: ControlFault) -> ClientError {
         match fault {
             ControlFault::Refused(refusal) => refusal.of_table(&self.router().spec.name).into(),
-            ControlFault::Node(why) => ClientError::Unavailable(Unavailable {
-                table: self.router().spec.name.clone(),
-                faults: vec![UnavailableKeys {
+            ControlFault::Node(why) => ClientError::Unavailable(Unavailable::new(
+                self.router().spec.name.clone(),
+                vec![UnavailableKeys {
                     node: route.name.to_string(),
                     address: route.address.to_string(),
                     positions: Vec::new(),
                     why,
                 }],
-            }),
+            )),
         }
     }
 

@@ -36,7 +36,7 @@ use crate::maps::CachedMap;
 use crate::options::Out;
 use crate::paths::remote::RemoteTable;
 use crate::paths::rows::{MappedTable, MappedTables};
-use crate::retry::Tries;
+use crate::retry::{Backoff, Retry, more_telling, retry_at};
 use crate::router::Router;
 use attempt::Try;
 use coalesce::lanes::Lanes;
@@ -62,6 +62,41 @@ pub(crate) struct Puller {
 /// where nothing was.
 pub(crate) type Begun = (Arc<Router>, Option<Vec<u32>>);
 
+/// How long a pull waits for nodes that do not answer.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RetryLimit {
+    /// The time until its deadline.
+    pub(crate) within: Duration,
+    /// Whether it also waits for a node that the catalogue has declared dead.
+    pub(crate) waits_for_dead: bool,
+}
+
+impl RetryLimit {
+    /// How long a pull with these failures goes on.
+    fn retry(self, router: &Router, failed: &[Failed]) -> Retry {
+        let of = |failed: &Failed| {
+            let is_dead = router
+                .nodes
+                .get(failed.node as usize)
+                .is_some_and(|n| n.dead);
+            match Retry::of(&failed.why) {
+                // A fresh map may show that the node is back.
+                _ if !self.waits_for_dead && failed.why == NodeFault::Dead => Retry::Briefly,
+                _ if !self.waits_for_dead && is_dead => Retry::Never,
+                retry => retry,
+            }
+        };
+        // A partial pull goes on for any row that may still come. A whole one needs them all.
+        let retries = failed.iter().map(of);
+        let retry = if self.waits_for_dead {
+            retries.min()
+        } else {
+            retries.max()
+        };
+        retry.unwrap_or(Retry::Never)
+    }
+}
+
 impl Puller {
     pub(crate) fn new(
         map: &Arc<CachedMap>,
@@ -78,8 +113,8 @@ impl Puller {
         }
     }
 
-    /// Pulls `keys` into `out`, for as long as `within`. Returns what could not be had because
-    /// nodes did not serve it.
+    /// Pulls `keys` into `out`, and retries within `limit`. Returns the keys that nodes did not
+    /// serve.
     ///
     /// # Errors
     /// Refusals that no retry cures.
@@ -89,19 +124,20 @@ impl Puller {
         ask: Ask,
         out: &mut Out<'_>,
         (mut router, mut pending): Begun,
-        within: Duration,
+        limit: RetryLimit,
     ) -> Result<Vec<UnavailableKeys>, ClientError> {
         let budget = &self.cluster.budget;
         budget.earn();
         let coalesce = self.cluster.config.coalesce_us > 0 && keys.len() <= COALESCE_KEYS_MAX;
         let mut now = Instant::now();
-        let mut tries = Tries::new(now + within);
+        let (deadline, mut backoff) = (now + limit.within, Backoff::default());
+        let mut causes = Vec::new();
         if pending.is_none() && router.check_served().is_err() {
-            router = Box::pin(self.map.served(router, now + within)).await?;
+            router = Box::pin(self.map.served(router, deadline)).await?;
         }
         loop {
             check_shape(&router, ask, out)?;
-            let by = tries.begin(now);
+            let by = backoff.timeout(now, deadline);
             if pending.is_none() && can_read(ask) {
                 pending = Box::pin(self.read(&router, keys, ask, out, by)).await?;
             }
@@ -123,27 +159,60 @@ impl Puller {
                 now,
                 by,
             };
-            let failed = call.make(keys, pending.as_deref(), out).await?;
+            let mut failed = call.make(keys, pending.as_deref(), out).await?;
             if failed.is_empty() {
                 return Ok(Vec::new());
             }
             if let Some(refusal) = failed.iter().find_map(permanent) {
                 return Err(refusal.clone().of_table(&router.spec.name).into());
             }
-            let stuck = failed.iter().any(|f| f.why.is_final());
-            tries.ended(failed.iter().map(|f| &f.why));
-            let pause = tries.pause(Instant::now(), budget, rand::random());
-            let Some(pause) = pause.filter(|_| !stuck) else {
+            keep_causes(&mut causes, &mut failed);
+            let retries =
+                backoff.failed(limit.retry(&router, &failed)) && !self.cluster.is_closed();
+            let fresh = match retries {
+                true => Box::pin(self.back_off(&router, &failed, backoff, deadline)).await?,
+                false => None,
+            };
+            let Some(fresh) = fresh else {
                 return Ok(failed.into_iter().map(|f| named(&router, f)).collect());
             };
-            let faults = failed.iter().map(|f| &f.why);
-            let fresh = Box::pin(self.map.after_faults(&router, faults, by)).await?;
-            tokio::time::sleep(pause).await;
             let whole = fresh.generation != router.generation || failed.iter().any(is_gone);
             pending = (!whole).then(|| positions_of(failed));
             (router, now) = (fresh, Instant::now());
         }
     }
+
+    /// Waits before the next try, and returns the map for it. `None` if the deadline has passed.
+    async fn back_off(
+        &self,
+        router: &Arc<Router>,
+        failed: &[Failed],
+        backoff: Backoff,
+        deadline: Instant,
+    ) -> Result<Option<Arc<Router>>, Refusal> {
+        let now = Instant::now();
+        let pause = backoff.pause(self.cluster.budget.spend(now), rand::random());
+        let at = retry_at(now, pause, deadline);
+        if at < deadline {
+            let (faults, by) = (
+                failed.iter().map(|f| &f.why),
+                backoff.timeout(now, deadline),
+            );
+            self.map.after_faults(router, faults, by).await?;
+        }
+        tokio::time::sleep_until(at.into()).await;
+        Ok((Instant::now() < deadline).then(|| self.map.router()))
+    }
+}
+
+/// Replaces each timeout by the cause that an earlier try found at that node. `causes` has the
+/// faults of the last try, by node.
+fn keep_causes(causes: &mut Vec<(u32, NodeFault)>, failed: &mut [Failed]) {
+    for failed in &mut *failed {
+        let cause = causes.iter().find(|(node, _)| *node == failed.node);
+        failed.why = more_telling(cause.map(|(_, why)| why.clone()), failed.why.clone());
+    }
+    *causes = failed.iter().map(|f| (f.node, f.why.clone())).collect();
 }
 
 /// The buffer was sized by an older map: a table that was sealed meanwhile has no state to send.
@@ -188,7 +257,7 @@ fn named(router: &Router, failed: Failed) -> UnavailableKeys {
     }
 }
 
-/// B040: names up to ten of the keys without a row, each once.
+/// Names up to ten of the keys without a row, each once.
 ///
 /// # Errors
 /// [`Refusal::MissingKeys`], if that is what `missing` asks for.

@@ -224,7 +224,7 @@ async fn sources<'a>(
                     why: no_path(why),
                 };
                 let (table, faults) = (router.spec.name.clone(), vec![named(router, failed)]);
-                return Err(ClientError::Unavailable(Unavailable { table, faults }));
+                return Err(ClientError::Unavailable(Unavailable::new(table, faults)));
             }
         } else if !attached.shards.is_empty() {
             sources.push(Source {

@@ -1,58 +1,60 @@
-//! A push: a sequence for every part, frames to the nodes, and the same sequence again where an
-//! answer stayed out (I-2).
+//! Pushes: every part takes effect once, and parts of one key in the order of their pushes (I-2).
 //!
-//! * [`merge`]: what is done to a push before anything is sent.
-//! * [`order`]: which pushes must wait for which; [`turn`] has them wait.
-//! * [`session`]: numbers the parts, so that each takes effect once.
-//! * [`attempt`]: opens sessions, and sends the frames of one try.
-//! * [`parts`]: what became of each part, and what the caller is told.
+//! Without I/O:
 //!
-//! A part whose answer never came is reported as in doubt and its sequence voided: it took
-//! effect once or not at all, and will not later. It is never sent under a second sequence.
+//! * [`merge`]: checks a push, merges repeated keys, and splits it into [`part`]s.
+//! * [`dispatcher`]: owns all unfinished parts and decides what is sent and retried. [`order`]
+//!   tells it which parts wait for which, and a [`window`] numbers the parts of a session.
+//! * [`report`]: the result that the caller gets.
+//!
+//! With I/O:
+//!
+//! * [`driver`]: runs a dispatcher. [`transport`] makes each [`request`] of it.
+//! * [`pushers`]: the drivers of one client.
+//!
+//! A part whose answer never came is in doubt. Its sequence is voided, which tells whether it was
+//! applied. Only a part that is known not to be applied is ever sent under a second sequence.
 
-mod attempt;
+mod dispatcher;
+mod driver;
 pub(crate) mod merge;
 mod order;
-pub(crate) mod parts;
-mod session;
-mod turn;
+mod part;
+mod pushers;
+mod report;
+mod request;
+mod transport;
+mod window;
 
+use std::any::Any;
 use std::sync::Arc;
 use std::time::Instant;
 
-use futures::future::join;
 use mneme_proto::frame::PushMode;
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::string_ids::IdList;
 use mneme_proto::table_limits::RowsMax;
 use tracing::Instrument;
 
-use crate::error::{ClientError, NodeFault};
+use crate::error::{ClientError, PushFailure, PushSource};
 use crate::maps::CachedMap;
 use crate::options::PushReport;
-use crate::retry::Tries;
 use crate::router::Router;
 use crate::task::OwnTask;
-use attempt::attempt;
-use merge::Merged;
-use parts::{Outcome, PendingPart, Push, report};
-use session::PushSessions;
-use turn::{Turns, parts_of, submit};
+use dispatcher::{Context, Dispatcher, PushId};
+use driver::Completion;
+pub(crate) use driver::Pusher;
+pub(crate) use part::Push;
+use part::{Outcome, Part};
+pub use pushers::PushOrder;
+pub(crate) use pushers::Pushers;
 
-/// Pushes to one table, in their order.
-#[derive(Debug)]
-pub(crate) struct Pusher {
-    map: Arc<CachedMap>,
-    sessions: PushSessions,
-    /// The order of its pushes.
-    turns: Turns,
-}
-
-/// Why a push was not made as a whole.
+/// Why a push was not applied as a whole.
 #[derive(Debug)]
 pub(crate) enum NotPushed {
     Failed(ClientError),
-    /// Nothing was sent: the push alone would give the table so many rows.
+    /// Nothing was sent, because the push alone would give the table this many rows.
     OverLimit(RowsMax, u64),
 }
 
@@ -62,163 +64,214 @@ impl<E: Into<ClientError>> From<E> for NotPushed {
     }
 }
 
-impl Pusher {
-    pub(crate) fn new(map: &Arc<CachedMap>) -> Arc<Self> {
-        Arc::new(Self {
-            map: map.clone(),
-            sessions: PushSessions::default(),
-            turns: Turns::new(map.router().spec.padding_key),
-        })
-    }
-}
-
-/// Sends a push. It is made, and takes its place in the order of pushes, before anything is waited
-/// for. From then on a task drives it, so that no push waits for one whose future is not polled.
+/// Sends a push. It takes its place in the order of pushes at the first poll, and goes on without
+/// further polls until the future is dropped.
 ///
 /// # Errors
 /// [`ClientError::Refused`] and [`ClientError::Unavailable`] if nothing was applied;
 /// [`ClientError::PartlyRefused`]; [`ClientError::InDoubt`]; [`NotPushed::OverLimit`].
-pub(crate) async fn push(pusher: &Arc<Pusher>, push: Push) -> Result<PushReport, NotPushed> {
-    let push = Arc::new(push);
-    let parts = parts_of(pusher, &push);
-    pusher.map.cluster.budget.earn();
-    let whole = whole(pusher.clone(), push, parts).in_current_span();
-    let task = OwnTask(pusher.map.cluster.endpoint.background().spawn(whole));
-    task.ended()
-        .await
-        .unwrap_or(Err(NotPushed::Failed(ClientError::Interrupted)))
-}
-
-async fn whole(
-    pusher: Arc<Pusher>,
-    push: Arc<Push>,
-    parts: Vec<PendingPart>,
+pub(crate) async fn push(
+    pushers: &Arc<Pushers>,
+    pusher: &Arc<Pusher>,
+    push: Push,
+    deadline: Instant,
 ) -> Result<PushReport, NotPushed> {
-    let mut router = pusher
-        .map
-        .served(pusher.map.router(), push.deadline)
-        .await?;
-    if router.state == TableState::Sealed {
-        // The map at hand may be old: nothing is refused on its word alone.
-        router = pusher.map.refresh(&router, push.deadline).await?;
-        check_mutable(&router)?;
-    }
-    if push.mode != PushMode::Delete && over_limit(&router, &push.merged).is_some() {
-        router = pusher.map.refresh(&router, push.deadline).await?;
-        if let Some((max, rows)) = over_limit(&router, &push.merged) {
-            return Err(NotPushed::OverLimit(max, rows));
+    let (push, router) = (Arc::new(push), pusher.map.router());
+    pusher.map.cluster.budget.earn();
+    let peer = pushers.peer(router.table);
+    let peer = peer.filter(|peer| peer.has_voids_before(&push, deadline));
+    let is_ready = peer.is_none() && is_admitted(&router, &push);
+    let (id, completion) = pusher.subscribe(|dispatcher, cx| {
+        let id = dispatcher.submit(push.clone(), cx);
+        if is_ready {
+            dispatcher.start(id, deadline);
         }
-    }
-    let outcomes = deliver(&pusher, parts, Tries::new(push.deadline), push.deadline).await;
-    Ok(report(&pusher.map.router(), &push, outcomes)?)
-}
-
-/// Brings parts of one push to their shards: those that may go here, those that must wait for their
-/// turn together with others.
-async fn deliver(
-    pusher: &Arc<Pusher>,
-    parts: Vec<PendingPart>,
-    tries: Tries,
-    deadline: Instant,
-) -> Vec<Outcome> {
-    let (free, away) = submit(pusher, parts);
-    let Some(away) = away else {
-        return send_all(pusher, free, tries).await;
-    };
-    let again = tries.clone();
-    let rest = async {
-        let (returned, mut outcomes) = away.returned(deadline).await;
-        outcomes.extend(deliver_again(pusher, returned, again, deadline).await);
-        outcomes
-    };
-    let (mut outcomes, rest) = join(send_all(pusher, free, tries), rest).await;
-    outcomes.extend(rest);
-    outcomes
-}
-
-/// Goes on with parts that were sent once together with those of other pushes.
-async fn deliver_again(
-    pusher: &Arc<Pusher>,
-    parts: Vec<PendingPart>,
-    mut tries: Tries,
-    deadline: Instant,
-) -> Vec<Outcome> {
-    let stuck = |part: &PendingPart| part.problem.as_ref().is_some_and(NodeFault::is_final);
-    let (open, mut done): (Vec<PendingPart>, Vec<PendingPart>) = parts
-        .into_iter()
-        .partition(|part| part.is_open() && !stuck(part));
-    let mut outcomes = Vec::new();
-    if !open.is_empty() {
-        let now = Instant::now();
-        tries.begin(now);
-        match tries.pause(now, &pusher.map.cluster.budget, rand::random()) {
-            Some(pause) => {
-                tokio::time::sleep(pause).await;
-                outcomes = Box::pin(deliver(pusher, open, tries, deadline)).await;
-            }
-            None => done.extend(open),
-        }
-    }
-    outcomes.extend(done.into_iter().map(PendingPart::into_outcome));
-    outcomes
-}
-
-/// Sends parts that nothing is in the way of, and tries again where that may help.
-async fn send_all(
-    pusher: &Arc<Pusher>,
-    mut parts: Vec<PendingPart>,
-    mut tries: Tries,
-) -> Vec<Outcome> {
-    let mut router = pusher.map.router();
-    while parts.iter().any(PendingPart::is_open) {
-        let by = tries.begin(Instant::now());
-        attempt(pusher, &router, &mut parts, by).await;
-        let stuck = |part: &PendingPart| part.problem.as_ref().is_some_and(NodeFault::is_final);
-        if !parts.iter().any(PendingPart::is_open) || parts.iter().any(stuck) {
-            break;
-        }
-        tries.ended(parts.iter().filter_map(|part| part.problem.as_ref()));
-        let Some(pause) = tries.pause(Instant::now(), &pusher.map.cluster.budget, rand::random())
-        else {
-            break;
+        id
+    });
+    let mut owner = OnDrop::new(pusher, id, Dispatcher::release);
+    if !is_ready {
+        let (map, push) = (pusher.map.clone(), push.clone());
+        let admission = async move {
+            admit(&map, &push, deadline).await?;
+            Ok::<_, NotPushed>(wait_for_peer(peer, &push, deadline).await)
         };
-        let faults = parts.iter().filter_map(|part| part.problem.as_ref());
-        let fresh = pusher.map.after_faults(&router, faults, by).await;
-        match fresh.and_then(|fresh| check_mutable(&fresh).map(|()| fresh)) {
-            Ok(fresh) => router = fresh,
-            Err(refusal) => {
-                for part in parts.iter_mut().filter(|part| part.is_open()) {
-                    part.problem = Some(NodeFault::Refused(refusal.clone()));
-                }
-                break;
-            }
-        }
-        tokio::time::sleep(pause).await;
+        start_after(pusher, id, deadline, admission).await?;
     }
-    parts.into_iter().map(PendingPart::into_outcome).collect()
+    let outcomes = outcomes(completion).await?;
+    if let Some(report) = report::success(&outcomes) {
+        owner.disarm(); // The dispatcher has forgotten the push.
+        return Ok(report);
+    }
+    let failed = FailedPush {
+        owner,
+        push: push.clone(),
+        pushers: pushers.clone(),
+        resuming: tokio::sync::Mutex::new(()),
+    };
+    Err(report::failure(&pusher.map.router(), &push, outcomes, Arc::new(failed)).into())
 }
 
-/// A push of more keys than the table may have rows: some parts of it would fit, so none is sent.
-/// With the limit, and the rows that the push would have.
-fn over_limit(router: &Router, merged: &Merged) -> Option<(RowsMax, u64)> {
-    let max = router
-        .spec
-        .rows_max()
-        .filter(|_| router.dense().is_none())?;
-    let keys = merged.keys.len() as u64 / 8;
+/// Finishes a push that has failed: learns the outcome of every part in doubt, then sends the parts
+/// that were not applied. `table` is the table that the caller takes it to be a push to.
+///
+/// # Errors
+/// As [`push`], with the outcomes of all parts of the push. [`Refusal::Mode`] if `failure` is not
+/// that of a push to this table.
+pub(crate) async fn resume(
+    failure: &PushFailure,
+    table: Option<&Router>,
+    deadline: Instant,
+) -> Result<PushReport, ClientError> {
+    let failed = FailedPush::of(failure, table)?;
+    let (pusher, id) = (&failed.owner.pusher, failed.owner.id);
+    let _resuming = failed.resuming.lock().await;
+    let _running = OnDrop::new(pusher, id, Dispatcher::cancel);
+    let (_, resolved) = pusher.subscribe(|dispatcher, _| {
+        dispatcher.resolve(id, deadline);
+        id
+    });
+    let mut parts = outcomes(resolved).await?;
+    if !parts.iter().any(Outcome::is_in_doubt) && !parts.iter().all(Outcome::is_applied) {
+        let (_, sent) = pusher.subscribe(|dispatcher, cx| {
+            dispatcher.resubmit(id, cx);
+            id
+        });
+        let peer = failed.pushers.peer(pusher.map.router().table);
+        let push = failed.push.clone();
+        let admission =
+            async move { Ok::<_, ClientError>(wait_for_peer(peer, &push, deadline).await) };
+        start_after(pusher, id, deadline, admission).await?;
+        parts = outcomes(sent).await?;
+    }
+    report::success(&parts)
+        .ok_or_else(|| report::failure(&pusher.map.router(), &failed.push, parts, failed.clone()))
+}
+
+/// Starts a submitted push if `admission` returns true, and cancels it otherwise. A task does that,
+/// so that later pushes do not depend on a future that nobody polls.
+async fn start_after<E: From<ClientError> + Send + 'static>(
+    pusher: &Arc<Pusher>,
+    id: PushId,
+    deadline: Instant,
+    admission: impl Future<Output = Result<bool, E>> + Send + 'static,
+) -> Result<(), E> {
+    let own = pusher.clone();
+    let task = async move {
+        let admitted = admission.await;
+        own.update(|dispatcher, cx| match admitted {
+            Ok(true) => dispatcher.start(id, deadline),
+            Ok(false) | Err(_) => dispatcher.cancel(id, cx),
+        });
+        admitted.map(drop)
+    };
+    let background = pusher.map.cluster.endpoint.background();
+    let ended = OwnTask(background.spawn(task.in_current_span())).ended();
+    ended.await.unwrap_or(Err(ClientError::Interrupted.into()))
+}
+
+async fn outcomes(completion: Completion) -> Result<Vec<Outcome>, ClientError> {
+    completion.await.map_err(|_| ClientError::Interrupted)
+}
+
+/// Whether the second client's voids on the shards of `push` have ended by `deadline`.
+async fn wait_for_peer(peer: Option<Arc<Pusher>>, push: &Push, deadline: Instant) -> bool {
+    match peer {
+        Some(peer) => peer.wait_for_voids(push, deadline).await,
+        None => true,
+    }
+}
+
+/// Whether this map has no objection to a push.
+fn is_admitted(router: &Router, push: &Push) -> bool {
+    router.state == TableState::Mutable && over_limit(router, push).is_none()
+}
+
+/// Checks a push against the table's state and limit. The cached map may be old, so only a fresh
+/// one refuses.
+async fn admit(map: &CachedMap, push: &Push, deadline: Instant) -> Result<(), NotPushed> {
+    let mut router = map.served(map.router(), deadline).await?;
+    if !is_admitted(&router, push) {
+        router = map.refresh(&router, deadline).await?;
+    }
+    router.check_pushable()?;
+    over_limit(&router, push).map_or(Ok(()), Err)
+}
+
+/// Refuses a push of more keys than the table may have rows. Some of its parts would fit, and
+/// would be applied if it were sent.
+fn over_limit(router: &Router, push: &Push) -> Option<NotPushed> {
+    let is_limited = router.dense().is_none() && push.mode != PushMode::Delete;
+    let max = router.spec.rows_max().filter(|_| is_limited)?;
+    let keys = push.merged.keys.len() as u64 / 8;
     let rows = keys - u64::from(router.spec.padding_key.is_some()).min(keys);
-    (rows > max.rows).then_some((max, rows))
+    (rows > max.rows).then_some(NotPushed::OverLimit(max, rows))
 }
 
-/// A sealed table takes no push.
-fn check_mutable(router: &Router) -> Result<(), Refusal> {
-    if router.state != TableState::Sealed {
-        return Ok(());
+type Input = fn(&mut Dispatcher, PushId, &Context<'_>);
+
+/// Tells the dispatcher when a caller loses interest in a push.
+struct OnDrop {
+    pusher: Arc<Pusher>,
+    id: PushId,
+    input: Option<Input>,
+}
+
+impl OnDrop {
+    fn new(pusher: &Arc<Pusher>, id: PushId, input: Input) -> Self {
+        let (pusher, input) = (pusher.clone(), Some(input));
+        Self { pusher, id, input }
     }
-    Err(Refusal::TableState {
-        table: router.spec.name.clone(),
-        state: router.state.word().into(),
-        remedy: "a sealed table never changes; `mneme import --seal` publishes a new version"
-            .into(),
-    })
+
+    const fn disarm(&mut self) {
+        self.input = None;
+    }
+}
+
+impl Drop for OnDrop {
+    fn drop(&mut self) {
+        if let Some(input) = self.input {
+            self.pusher.update(|own, cx| input(own, self.id, cx));
+        }
+    }
+}
+
+/// A push that has failed. The dispatcher keeps its outcomes for as long as an error refers to it.
+struct FailedPush {
+    owner: OnDrop,
+    push: Arc<Push>,
+    pushers: Arc<Pushers>,
+    /// Held by [`resume`], so that concurrent calls run one after the other.
+    resuming: tokio::sync::Mutex<()>,
+}
+
+impl FailedPush {
+    fn of(failure: &PushFailure, table: Option<&Router>) -> Result<Arc<Self>, Refusal> {
+        let source = failure.push_source().cloned();
+        let failed = source.and_then(|s| (s as Arc<dyn Any + Send + Sync>).downcast::<Self>().ok());
+        let is_of_table = |failed: &Arc<Self>| {
+            let own = failed.owner.pusher.map.router();
+            table.is_none_or(|table| (own.cluster, own.table) == (table.cluster, table.table))
+        };
+        failed.filter(is_of_table).ok_or_else(|| Refusal::Mode {
+            mode: "resume".into(),
+            why: "the failure is not that of a push to this table".into(),
+        })
+    }
+
+    fn part(&self, index: usize) -> Option<Part> {
+        let push = self.push.clone();
+        (index < push.merged.parts.len()).then_some(Part { push, index })
+    }
+}
+
+impl PushSource for FailedPush {
+    fn keys(&self, part: usize) -> Vec<u64> {
+        let part = self.part(part);
+        part.iter().flat_map(Part::key_values).collect()
+    }
+
+    fn ids(&self, part: usize) -> Vec<String> {
+        let ids = self.part(part).map(|part| part.id_bytes());
+        IdList(&ids.unwrap_or_default()).map(String::from).collect()
+    }
 }

@@ -1,13 +1,11 @@
 //! The order of pushes: parts with a key in common take effect in the order in which they were
-//! made, parts without one never wait for each other (DESIGN 8).
+//! made, and other parts never wait for each other.
 //!
-//! A part depends on the unfinished ones before it that have a key of its own. It may be sent when
-//! these are finished, or behind them in the same frame, since a node applies a frame's parts in
-//! order. So pushes of one popular key travel in groups, and not one per round trip.
+//! A part depends on the earlier, unfinished parts that share a key with it. It may be sent when
+//! these are finished, or behind them in the same frame, because a node applies a frame's parts in
+//! order. Pushes of a popular key therefore travel in groups instead of one per round trip.
 //!
-//! Pure: what is kept for a part that waits is the caller's.
-
-use std::collections::BTreeSet;
+//! This module only keeps the dependency graph. It knows parts by their numbers.
 
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
@@ -16,36 +14,34 @@ use zerocopy::little_endian::U64;
 
 use crate::limits::{ORDER_KEYS_KEPT, ORDER_KEYS_SLACK};
 
-/// The unfinished parts of all pushes to one table, and `P` for each that waits.
+/// The dependencies between the unfinished parts of all pushes to one table.
 #[derive(Debug)]
-pub(crate) struct Order<P> {
+pub(crate) struct Order {
     /// Parts added so far: the number of the next one.
     added: u64,
-    unfinished: FxHashMap<u64, Unfinished<P>>,
+    unfinished: FxHashMap<u64, Unfinished>,
     /// The last part that has a key.
     last: FxHashMap<u64, u64>,
     /// Keys of unfinished parts.
     keys: usize,
     /// Parts whose keys are not in `last`: while one push is alone nothing can depend on it.
     alone: Vec<(u64, Bytes)>,
-    /// Parts that wait although they depend on nothing any more.
-    ready: BTreeSet<u64>,
-    /// Every push may have it, and a node ignores it.
+    /// Creates no dependency, because nodes ignore it.
     padding_key: Option<u64>,
 }
 
 #[derive(Debug)]
-struct Unfinished<P> {
+struct Unfinished {
     /// Unfinished parts that it depends on.
     depends_on: usize,
     dependents: Vec<u64>,
-    waiting: Option<P>,
     keys: usize,
-    /// It was given up, but what depends on it still depends on what it depended on.
-    given_up: bool,
+    /// It finished before its dependencies did. It stays in the graph so that its dependents keep
+    /// waiting for those.
+    finished_early: bool,
 }
 
-impl<P> Order<P> {
+impl Order {
     pub(crate) fn new(padding_key: Option<u64>) -> Self {
         Self {
             added: 0,
@@ -53,13 +49,12 @@ impl<P> Order<P> {
             last: FxHashMap::default(),
             keys: 0,
             alone: Vec::new(),
-            ready: BTreeSet::new(),
             padding_key,
         }
     }
 
-    /// Adds the parts of one push by their keys, of which none is in two of them. Returns the first
-    /// part's number; the others follow.
+    /// Adds the parts of one push, given by their disjoint keys. Returns the first part's number;
+    /// the others are numbered consecutively.
     pub(crate) fn add(&mut self, parts: impl IntoIterator<Item = Bytes>) -> u64 {
         let (first, alone) = (self.added, self.unfinished.is_empty());
         if !alone {
@@ -74,9 +69,8 @@ impl<P> Order<P> {
             let entry = Unfinished {
                 depends_on: 0,
                 dependents: Vec::new(),
-                waiting: None,
                 keys: keys.len() / size_of::<U64>(),
-                given_up: false,
+                finished_early: false,
             };
             self.unfinished.insert(number, entry);
             if alone {
@@ -88,7 +82,7 @@ impl<P> Order<P> {
         first
     }
 
-    /// Finds what a part depends on, and lets later ones find it.
+    /// Records the dependencies of a part, and makes it the last part of each of its keys.
     fn index(&mut self, number: u64, keys: &[u8]) {
         let keys = <[U64]>::ref_from_bytes(keys).expect("keys are whole");
         if self.last.len() > 2 * self.keys + ORDER_KEYS_SLACK {
@@ -125,30 +119,17 @@ impl<P> Order<P> {
             .is_some_and(|entry| entry.depends_on > 0)
     }
 
-    /// Keeps a part that must wait, until it is taken out by [`Order::take_ready`] or
-    /// [`Order::withdraw`].
-    pub(crate) fn wait(&mut self, number: u64, part: P) {
-        if let Some(entry) = self.unfinished.get_mut(&number) {
-            debug_assert!(entry.depends_on > 0, "nobody would look at it again");
-            entry.waiting = Some(part);
-        }
-    }
-
-    /// Takes a part back that still waits.
-    pub(crate) fn withdraw(&mut self, number: u64) -> Option<P> {
-        self.ready.remove(&number);
-        self.unfinished.get_mut(&number)?.waiting.take()
-    }
-
-    /// A part was applied, refused or given up, and does not wait. Returns whether others may go.
-    pub(crate) fn finish(&mut self, number: u64) -> bool {
-        let mut finished = vec![number];
-        while let Some(number) = finished.pop() {
+    /// Removes a part that can no longer take effect. Returns the parts that it was the last
+    /// dependency of.
+    pub(crate) fn finish(&mut self, number: u64) -> Vec<u64> {
+        let (mut unblocked, mut finished) = (Vec::new(), Vec::new());
+        let mut first = Some(number);
+        while let Some(number) = first.take().or_else(|| finished.pop()) {
             let Some(entry) = self.unfinished.get_mut(&number) else {
                 continue;
             };
             if entry.depends_on > 0 {
-                entry.given_up = true;
+                entry.finished_early = true;
                 continue;
             }
             self.keys -= entry.keys;
@@ -159,10 +140,10 @@ impl<P> Order<P> {
                 let entry = entry.expect("a part that depends on others is kept");
                 entry.depends_on -= 1;
                 if entry.depends_on == 0 {
-                    if entry.given_up {
+                    if entry.finished_early {
                         finished.push(dependent);
-                    } else if entry.waiting.is_some() {
-                        self.ready.insert(dependent);
+                    } else {
+                        unblocked.push(dependent);
                     }
                 }
             }
@@ -170,7 +151,7 @@ impl<P> Order<P> {
         if self.unfinished.is_empty() {
             self.forget_keys();
         }
-        !self.ready.is_empty()
+        unblocked
     }
 
     fn forget_keys(&mut self) {
@@ -182,53 +163,24 @@ impl<P> Order<P> {
         }
     }
 
-    /// Takes out the parts that may be sent, in groups: each for one frame, whose parts a node
-    /// applies in order. `fits` says whether a part may join a group, and notes it there; the first
-    /// one of a group always does.
-    pub(crate) fn take_ready<G: Default>(
-        &mut self,
-        mut fits: impl FnMut(&mut G, &P) -> bool,
-    ) -> Vec<Vec<P>> {
-        let mut groups: Vec<(G, Vec<P>)> = Vec::new();
-        // Of parts that depend on some in a group: on how many, and which group.
-        let mut behind: FxHashMap<u64, (usize, usize)> = FxHashMap::default();
-        let mut ready = std::mem::take(&mut self.ready);
-        while let Some(number) = ready.pop_first() {
-            let Some(entry) = self.unfinished.get_mut(&number) else {
-                continue;
-            };
-            let Some(part) = entry.waiting.take() else {
-                continue;
-            };
-            let group = match behind.get(&number) {
-                Some(&(_, group)) if fits(&mut groups[group].0, &part) => group,
-                Some(_) => {
-                    entry.waiting = Some(part); // for the next frame
-                    continue;
-                }
-                None => match groups.iter_mut().position(|(room, _)| fits(room, &part)) {
-                    Some(group) => group,
-                    None => {
-                        let mut room = G::default();
-                        fits(&mut room, &part);
-                        groups.push((room, Vec::new()));
-                        groups.len() - 1
-                    }
-                },
-            };
-            groups[group].1.push(part);
-            for &dependent in &self.unfinished[&number].dependents {
-                let (count, of) = behind.entry(dependent).or_insert((0, group));
-                *count += usize::from(*of == group);
-                let entry = &self.unfinished[&dependent];
-                if *count == entry.depends_on && entry.waiting.is_some() {
-                    ready.insert(dependent);
-                }
-            }
-        }
-        groups.into_iter().map(|(_, parts)| parts).collect()
+    /// Notes that a part was put into `frame`. Returns the parts that may follow it there: those
+    /// whose dependencies are now all in the frame.
+    pub(crate) fn followers(&self, number: u64, frame: &mut FrameDependents) -> Vec<u64> {
+        let mut is_complete = |dependent: &u64| {
+            let count = frame.0.entry(*dependent).or_default();
+            *count += 1;
+            *count == self.unfinished[dependent].depends_on
+        };
+        let dependents = self.unfinished[&number].dependents.iter().copied();
+        dependents
+            .filter(|dependent| is_complete(dependent))
+            .collect()
     }
 }
+
+/// For each dependent of a frame's parts, how many of its dependencies are in that frame.
+#[derive(Debug, Default)]
+pub(crate) struct FrameDependents(FxHashMap<u64, usize>);
 
 #[cfg(test)]
 mod tests;

@@ -11,7 +11,7 @@ pub(crate) mod strings;
 mod whereabouts;
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mneme_proto::frame::{Assigned, PushMode, Status};
 use mneme_proto::ids::{Revision, TableGeneration, TableId};
@@ -22,17 +22,16 @@ use tracing::{Instrument, Span};
 use zerocopy::IntoBytes;
 
 use crate::cluster::ClusterLinks;
-use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
+use crate::error::{ClientError, NodeFault, PushFailure, Unavailable, UnavailableKeys};
 use crate::limits::{CALL_KEYS_MAX, NEWER_VERSION_WAIT};
 use crate::maps::CachedMap;
 use crate::options::{Out, PartialPull, PullOptions, PushOptions, PushReport, Values};
 use crate::pull::in_place::Now;
 use crate::pull::plan::Ask;
 use crate::pull::widen::Widening;
-use crate::pull::{Begun, check_missing};
+use crate::pull::{Begun, RetryLimit, check_missing};
 use crate::push::merge::{Extras, merge};
-use crate::push::parts::Push;
-use crate::push::{NotPushed, push};
+use crate::push::{NotPushed, Push, push, resume};
 use open::TableShared;
 
 /// A handle to one table. Clones are cheap and share the cached map, the push sessions and the
@@ -95,7 +94,9 @@ impl Table {
 
     /// Pulls the rows of `keys` into `out`, in request order, and returns one status per key. A
     /// repeated key fills every position and travels once. `out` takes `row_bytes` per key (see
-    /// [`PullOptions::with_state`]); no key is fine.
+    /// [`PullOptions::with_state`]); `keys` may be empty.
+    ///
+    /// A node that does not answer is retried, with back-off, until the deadline.
     ///
     /// Dropping the future takes the pull back; no other call notices.
     ///
@@ -170,7 +171,7 @@ impl Table {
         begun: Option<Begun>,
     ) -> Result<(), ClientError> {
         let faults = self
-            .pull_what_can_be(keys, out, statuses, options, begun)
+            .pull_what_can_be(keys, out, statuses, options, begun, true)
             .await?;
         if faults.is_empty() {
             return check_missing(keys, statuses, options.missing);
@@ -199,7 +200,8 @@ impl Table {
         Ok(statuses)
     }
 
-    /// Pulls what can be had: rows whose nodes do not answer are reported, not an error.
+    /// Pulls the rows that are available, and reports the others instead of failing. It waits until
+    /// the deadline for a node that does not answer, unless the catalogue has declared it dead.
     ///
     /// # Errors
     /// As [`Table::pull`], without [`ClientError::Unavailable`]. Keys that were not reached are
@@ -212,7 +214,7 @@ impl Table {
     ) -> Result<PartialPull, ClientError> {
         let mut statuses = vec![Status::Found; keys.len()];
         let unavailable = self
-            .pull_what_can_be(keys, out, &mut statuses, options, None)
+            .pull_what_can_be(keys, out, &mut statuses, options, None, false)
             .instrument(self.pull_span(keys))
             .await?;
         let mut known: Vec<Option<Status>> = statuses.iter().copied().map(Some).collect();
@@ -255,6 +257,7 @@ impl Table {
         statuses: &mut [Status],
         options: &PullOptions,
         begun: Option<Begun>,
+        waits_for_dead: bool,
     ) -> Result<Vec<UnavailableKeys>, ClientError> {
         let ask = self.ask_of(options);
         let begun = begun.unwrap_or_else(|| (self.0.map.router(), None));
@@ -286,7 +289,11 @@ impl Table {
         let within = options.deadline.unwrap_or(self.cluster().config.deadline);
         let puller = &self.0.puller;
         let seen = Arc::clone(&begun.0);
-        let pulled = puller.pull(keys, ask, &mut out, begun, within).await;
+        let limit = |within| RetryLimit {
+            within,
+            waits_for_dead,
+        };
+        let pulled = puller.pull(keys, ask, &mut out, begun, limit(within)).await;
         let beyond = matches!(
             pulled,
             Err(ClientError::Refused(Refusal::RowOutOfRange { .. }))
@@ -302,7 +309,7 @@ impl Table {
             .refresh(&seen, asked + within.min(NEWER_VERSION_WAIT));
         match Box::pin(fresh).await {
             Ok(fresh) if fresh.generation != seen.generation => {
-                let left = within.saturating_sub(asked.elapsed());
+                let left = limit(within.saturating_sub(asked.elapsed()));
                 Box::pin(puller.pull(keys, ask, &mut out, (fresh, None), left)).await
             }
             _ => pulled,
@@ -314,9 +321,11 @@ impl Table {
     ///
     /// The whole push is checked before anything is sent. What is sent is split by shard and
     /// size; each part is atomic and takes effect exactly once. Dropping the future leaves each
-    /// part applied once or not at all.
+    /// part applied once or not at all. A part whose node does not answer is retried, with
+    /// back-off, until the deadline. If the push fails all the same, [`Table::resume`] finishes it.
     ///
-    /// Pushes of one client to the same key take effect in the order in which they were made. A
+    /// Pushes of one client to the same key take effect in the order in which they were made, also
+    /// after one has timed out or was dropped. A
     /// push is made when its future is polled for the first time: `join!` polls in the order of its
     /// arguments, tasks of their own run in no order that is known. From then on the push goes on,
     /// whether its future is polled or not, until that is dropped.
@@ -337,6 +346,39 @@ impl Table {
             .await
     }
 
+    /// Finishes a push to this table that has failed, so that each of its keys is applied exactly
+    /// once. `deadline` is the client's without one.
+    ///
+    /// The shards are asked first whether they applied the parts in doubt. Then the parts that are
+    /// known not to be applied are sent again; they take effect after the pushes that were made
+    /// meanwhile. The report counts the whole push. It is safe to call this again with the same
+    /// failure, or a later one of the same push: no part is repeated.
+    ///
+    /// ```no_run
+    /// # use mneme_client::{ClientError, PushMode, PushOptions, Table};
+    /// # async fn step(table: &Table, keys: &[u64], gradients: &[f32]) -> Result<(), ClientError> {
+    /// let options = PushOptions::default();
+    /// if let Err(error) = table.push(PushMode::Gradient, keys, gradients, &options).await {
+    ///     let Some(failure) = error.push_failure() else { return Err(error) };
+    ///     table.resume(failure, None).await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Table::push`], about the whole push. [`ClientError::InDoubt`] with
+    /// [`NodeFault::Forgotten`] if a shard no longer knows the outcome of a part; nothing is sent
+    /// then. [`Refusal::Mode`] if `failure` is not that of a push to this table.
+    pub async fn resume(
+        &self,
+        failure: &PushFailure,
+        deadline: Option<Duration>,
+    ) -> Result<PushReport, ClientError> {
+        let deadline = self.cluster().deadline(deadline);
+        resume(failure, Some(&self.0.map.router()), deadline).await
+    }
+
     async fn push_with(
         &self,
         mode: PushMode,
@@ -355,10 +397,10 @@ impl Table {
             mode,
             step: options.step,
             path: options.path.unwrap_or(self.cluster().config.path),
-            deadline,
         };
         let span = tracing::debug_span!("push", table = self.spec().name, %mode, keys = keys.len());
-        match push(&self.0.pusher, prepared).instrument(span).await {
+        let pushing = push(&self.0.all.pushers, &self.0.pusher, prepared, deadline);
+        match pushing.instrument(span).await {
             Ok(report) => Ok(report),
             Err(NotPushed::Failed(error)) => Err(error),
             Err(NotPushed::OverLimit(max, rows)) => {
@@ -391,6 +433,6 @@ fn unavailable(table: String, faults: Vec<UnavailableKeys>) -> ClientError {
     let refusals: Option<Vec<Refusal>> = faults.iter().map(refusal).collect();
     match refusals.and_then(|all| all.into_iter().next()) {
         Some(refusal) => ClientError::Refused(refusal),
-        None => ClientError::Unavailable(Unavailable { table, faults }),
+        None => ClientError::Unavailable(Unavailable::new(table, faults)),
     }
 }

@@ -17,7 +17,7 @@ use crate::maps::watch::{Announcement, watch};
 use crate::paths::rows::MappedTables;
 use crate::pull::Puller;
 use crate::pull::plan::PlanPool;
-use crate::push::Pusher;
+use crate::push::{Pusher, Pushers};
 use crate::router::Router;
 
 /// What all handles to a table share.
@@ -27,13 +27,20 @@ pub(crate) struct TableShared {
     pub(super) puller: Puller,
     pub(super) pusher: Arc<Pusher>,
     /// While a table is in use its map follows the catalogue, also without a client's handle.
-    _all: Arc<Tables>,
+    pub(super) all: Arc<Tables>,
+}
+
+impl Drop for TableShared {
+    fn drop(&mut self) {
+        self.all.pushers.close(self.map.router().table);
+    }
 }
 
 /// What all handles of a client share.
 #[derive(Debug)]
 pub(crate) struct Tables {
     pub(crate) cluster: Arc<ClusterLinks>,
+    pub(crate) pushers: Arc<Pushers>,
     by_id: DashMap<TableId, Weak<TableShared>>,
     mapped: Arc<MappedTables>,
     plans: Arc<PlanPool>,
@@ -47,6 +54,7 @@ impl Tables {
     pub(crate) fn new(cluster: ClusterLinks, revision: Revision) -> Arc<Self> {
         let tables = Arc::new(Self {
             cluster: Arc::new(cluster),
+            pushers: Arc::default(),
             by_id: DashMap::new(),
             mapped: Arc::default(),
             plans: Arc::default(),
@@ -76,12 +84,13 @@ impl Tables {
             shared.map.store(router);
             return Ok(Table::new(shared));
         }
-        let map = Arc::new(CachedMap::new(self.cluster.clone(), router));
+        let pusher = self.pushers.open(&self.cluster, router);
+        let map = pusher.map.clone();
         let shared = Arc::new(TableShared {
             puller: Puller::new(&map, &self.mapped, &self.plans),
-            pusher: Pusher::new(&map),
+            pusher,
             map,
-            _all: self.clone(),
+            all: self.clone(),
         });
         *entry = Arc::downgrade(&shared);
         drop(entry);
@@ -117,6 +126,7 @@ impl Tables {
     }
 
     fn in_use(&self) -> Vec<Arc<TableShared>> {
+        self.pushers.prune();
         self.by_id.retain(|_, table| table.strong_count() > 0);
         let tables = self.by_id.iter();
         tables.filter_map(|entry| entry.upgrade()).collect()

@@ -226,9 +226,9 @@ async fn a_node_that_is_down_takes_only_its_own_keys() {
     assert!(matches!(error, ClientError::Unavailable(_)), "{error}");
 }
 
-/// B077: refusals that stay are not repeated, passing ones at most twice.
+/// A refusal that waiting cannot mend is not retried. A passing one is, until the deadline.
 #[tokio::test]
-async fn three_tries_and_no_more() {
+async fn only_passing_refusals_are_waited_out() {
     let cluster = Cluster::start(1).await;
     cluster.table(TableKind::Hashed, 1, 1);
     let table = cluster.client().await.table("t").await.expect("there");
@@ -247,15 +247,85 @@ async fn three_tries_and_no_more() {
     let busy = Refusal::Unavailable {
         why: "starting".into(),
     };
-    node.fail(vec![Fault::Refuse(busy); 5]);
-    let error = table
-        .pull_f32(&[1], &mut [0.0], &PullOptions::default())
-        .await;
+    node.fail(vec![Fault::Refuse(busy.clone()); 5]);
+    let (options, mut row) = (within(30_000), [0.0]);
+    table
+        .pull_f32(&[1], &mut row, &options)
+        .await
+        .expect("the sixth try");
+    assert_eq!(node.pulls().len(), 1 + 6);
+
+    let why = "shard 0 of 't' is out of service: restore the file".into();
+    node.fail(vec![Fault::Refuse(Refusal::Unavailable { why }); 3]);
+    let error = table.pull_f32(&[1], &mut row, &options).await;
     assert!(
         matches!(error, Err(ClientError::Unavailable(_))),
         "{error:?}"
     );
-    assert_eq!(node.pulls().len(), 1 + 3);
+    assert_eq!(node.pulls().len(), 1 + 6 + 3);
+
+    node.fail(vec![Fault::Refuse(busy); 100]);
+    let begun = Instant::now();
+    let error = table.pull_f32(&[1], &mut [0.0], &within(200)).await;
+    assert!(
+        matches!(error, Err(ClientError::Unavailable(_))),
+        "{error:?}"
+    );
+    assert!(begun.elapsed() >= Duration::from_millis(200));
+    assert!(node.pulls().len() < 10 + 10, "the pauses grow");
+}
+
+/// An empty retry budget makes a call wait, and does not fail it.
+#[tokio::test]
+async fn more_failures_than_the_budget_fail_no_call() {
+    let cluster = Cluster::start(1).await;
+    cluster.table(TableKind::Hashed, 1, 1);
+    let mut config = cluster.config();
+    (config.coalesce_us, config.deadline) = (0, Duration::from_secs(30));
+    let client = mneme_client::Client::connect(config)
+        .await
+        .expect("connected");
+    let table = client.table("t").await.expect("there");
+    let why = "starting".into();
+    cluster.nodes[0].fail(vec![Fault::Refuse(Refusal::Unavailable { why }); 60]);
+    let calls = (0..30).map(async |key| {
+        let (keys, mut row) = ([key], [0.0]);
+        table
+            .pull_f32(&keys, &mut row, &PullOptions::default())
+            .await?;
+        table
+            .push(PushMode::Add, &keys, &[1.0], &PushOptions::default())
+            .await
+    });
+    futures::future::try_join_all(calls)
+        .await
+        .expect("all are retried");
+}
+
+/// A dead node holds up a pull until its deadline, because it may return. A partial pull goes on.
+#[tokio::test]
+async fn only_a_whole_pull_waits_for_a_dead_node() {
+    let cluster = Cluster::start(2).await;
+    let id = cluster.table(TableKind::Hashed, 1, 2);
+    cluster.world.change(id, |map| map.nodes[1].dead = true);
+    let table = cluster.client().await.table("t").await.expect("there");
+    let (keys, mut out): (Vec<u64>, _) = ((0..16).collect(), [0; 64]);
+    let (options, begun) = (within(60_000), Instant::now());
+    let partial = table.pull_partial(&keys, &mut out, &options).await;
+    assert_eq!(
+        partial.expect("partial").unavailable[0].why,
+        NodeFault::Dead
+    );
+    assert!(begun.elapsed() < Duration::from_secs(10));
+
+    let asked = || cluster.world.maps_asked.load(Ordering::SeqCst);
+    let before = asked();
+    let revive = async {
+        until("more than three tries", || asked() > before + 4).await;
+        cluster.world.change(id, |map| map.nodes[1].dead = false);
+    };
+    let (pulled, ()) = tokio::join!(table.pull(&keys, &mut out, &options), revive);
+    pulled.expect("the node has returned");
 }
 
 /// B092: nobody there is an error within the timeout, and says what was tried.

@@ -11,4 +11,5 @@ mod node;
 mod order;
 mod pulls;
 mod pushes;
+mod resume;
 mod sealed;

@@ -197,7 +197,7 @@ impl State {
             let _ = held.wait_for(|held| !held).await;
         }
         if kind == FrameKind::Control
-            && let Ok(NodeRequest::VoidSequence { .. }) = decode(&body)
+            && let Ok(NodeRequest::ResolveSequence { .. }) = decode(&body)
         {
             let mut held = self.hold_voids.subscribe();
             let _ = held.wait_for(|held| !held).await;
@@ -479,7 +479,7 @@ impl State {
                 lock(&self.seen).push(Seen::Open(shards));
                 NodeResponse::Sessions(opened)
             }
-            NodeRequest::VoidSequence {
+            NodeRequest::ResolveSequence {
                 shard,
                 session,
                 sequence,
@@ -488,16 +488,17 @@ impl State {
                 lock(&self.seen).push(Seen::Void(shard.0, session.0, sequence));
                 match lock(&self.sessions).get_mut(&(shard.0, session.0)) {
                     Some(found) => {
-                        if !found.settled.contains_key(&sequence) {
-                            found.voided.insert(sequence);
-                        }
-                        NodeResponse::Done
+                        let (applied, missing) = (found.settled.contains_key(&sequence), 0);
+                        found.voided.extend((!applied).then_some(sequence));
+                        NodeResponse::Resolved { applied, missing }
                     }
                     None => NodeResponse::Refused(Refusal::UnknownSession { shard }),
                 }
             }
             NodeRequest::BeginLoad { .. }
             | NodeRequest::AbandonLoad { .. }
+            | NodeRequest::VoidSequence { .. }
+            | NodeRequest::RefreshTable { .. }
             | NodeRequest::PoolAccess
             | NodeRequest::PoolRenew { .. }
             | NodeRequest::PoolAttach { .. }

@@ -205,6 +205,7 @@ frozen! {
     } else {
         Today::Persist { .. } | Today::Rdma(_) => None,
         Today::Replaced { .. } => None,
+        Today::ResolveSequence { .. } | Today::RefreshTable { .. } => None,
         Today::PoolAccess | Today::PoolRenew { .. } | Today::PoolAttach { .. } => None,
     }
 
@@ -222,6 +223,7 @@ frozen! {
     } else {
         Today::PoolSession { .. } => None,
         Today::Rdma(_) | Today::Replaced(_) => None,
+        Today::Resolved { .. } => None,
     }
     struct AttachedShard = control::AttachedShard {
         shard: ShardIndex,

@@ -172,6 +172,9 @@ frozen! {
         Rdma(request: RdmaRequest),
     } else {
         Today::Replaced { .. } => None,
+        // A node of this version fetches the map before it waits for its disk.
+        Today::RefreshTable { table } => Some(Self::Persist { table }),
+        Today::ResolveSequence { .. } => None,
     }
 
     enum NodeResponse = control::NodeResponse {
@@ -189,6 +192,7 @@ frozen! {
         Rdma(response: RdmaResponse),
     } else {
         Today::Replaced(_) => None,
+        Today::Resolved { .. } => None,
     }
     struct AttachedShard = control::AttachedShard {
         shard: ShardIndex,

@@ -143,6 +143,7 @@ class Pushes:
                     errors.append(error)
         self.is_empty()
         if errors:
+            errors[0].others = errors[1:]
             raise errors[0]
         if running:
             raise DeadlineError(f"{running} of the pushes have not ended within {timeout} s")

@@ -304,12 +304,13 @@ class Client:
         """Removes a table and its rows. Raises `NoTableError`."""
         self._link.drop_table(name)
 
-    def grant(self, name: str, principal: str, level: Optional[Level]) -> None:
+    def grant(self, name: str, principal: str, level: Optional[Level]) -> list[str]:
         """Lets another client "read", "write" or "admin" a table, by the name in its certificate.
 
-        `None` takes the grant away. Raises `NotPermittedError` unless this client may.
+        `None` takes the grant away. Raises `NotPermittedError` unless this client may. It waits
+        for the table's nodes as `Table.set` does, and returns those that were not reached.
         """
-        self._link.grant(name, principal, level)
+        return self._link.grant(name, principal, level)
 
     def _abandon(self) -> None:
         """Ends without a goodbye to peers that do not answer."""

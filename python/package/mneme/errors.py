@@ -6,7 +6,14 @@ Arguments that are wrong whatever the table is raise plain `TypeError` and `Over
 
 from __future__ import annotations
 
+import typing
+from collections.abc import Sequence
 from typing import Any, Optional
+
+if typing.TYPE_CHECKING:
+    import numpy.typing as npt
+
+    from mneme._mneme import FailedPush, Pushed
 
 
 class MnemeError(Exception):
@@ -18,6 +25,36 @@ class MnemeError(Exception):
     key: Any = None
     #: The limit that was reached, or the number of rows that a key is beyond.
     limit: Optional[int] = None
+    #: The keys of a push that are known not to be applied: an array of uint64, or of strings. It is
+    #: `None` unless this is the error of a push that can be resumed.
+    not_applied: Optional[npt.NDArray[Any]] = None
+    #: The keys of such a push that may or may not be applied.
+    in_doubt: Optional[npt.NDArray[Any]] = None
+    #: The errors of the other background pushes that the same `flush` found.
+    others: Sequence[MnemeError] = ()
+
+    _push: Optional[FailedPush] = None
+
+    def resume(self, deadline: Optional[float] = None) -> Pushed:
+        """Finishes the push that raised this error, so that each key is applied exactly once.
+
+        The nodes are asked first whether they applied the keys `in_doubt`. Then only the keys that
+        are known not to be applied are sent again. Calling it twice repeats nothing. `deadline` is
+        in seconds. Returns what the whole push did.
+
+        Raises what `push` raises, and such an error can be resumed in turn. Raises `PushError` and
+        sends nothing if a node no longer knows the outcome of its part.
+        """
+        if self._push is None:
+            raise MnemeError(
+                "there is no push to resume: this error is of another call, of a push that was "
+                "refused as a whole, or of a client that is gone or in another process"
+            ) from self
+        try:
+            return self._push.resume(deadline)
+        except MnemeError as error:
+            error._push = self._push  # also where every node has refused it
+            raise
 
 
 class ConfigError(MnemeError, ValueError):
@@ -85,7 +122,8 @@ class DeadlineError(UnavailableError, TimeoutError):
 
 
 class PushError(MnemeError):
-    """A push that was not applied as a whole. Nothing of it will be applied later."""
+    """A push that was not applied as a whole. `not_applied` and `in_doubt` have the keys, and
+    `resume()` finishes it. Pushing the same values again would apply some of them twice."""
 
     #: What became of each part: dicts of `shard`, `keys`, `fate` ("applied", "refused",
     #: "not sent" or "in doubt") and `why`.

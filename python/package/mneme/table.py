@@ -201,20 +201,23 @@ class Table(_mneme.Table):
         """Everything effective about the table: see `Client.describe`."""
         return self._client.describe(self.name)
 
-    def set(self, **options: Union[float, str, None]) -> None:
+    def set(self, **options: Union[float, str, None]) -> list[str]:
         """Changes the learning rate or limits while pushes run: `table.set(lr=0.01)`.
 
         `max_rows` and `max_bytes` (of memory) refuse pushes that would add more; `None` lifts them.
         `durability` is "memory" or "disk"; with "disk" the call returns when all rows are on disk.
         `rdma_reads=False` forbids one-sided RDMA READs. With `protect=True` the table cannot be
         dropped, reset, sealed or replaced by another version.
+
+        It returns when each node has confirmed the change or has lost its lease, so every later
+        push uses it. The result names the nodes that were not reached; usually it is empty.
         """
         limits = {"max_rows": "max-rows", "max_bytes": "max-bytes"}
         wanted = [
             (limits.get(name, name), "none" if value is None else str(words.number(value)))
             for name, value in options.items()
         ]
-        self._client._link.set_table(self.name, wanted)
+        return self._client._link.set_table(self.name, wanted)
 
     def export_file(
         self,

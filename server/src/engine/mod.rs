@@ -13,10 +13,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mneme_memory::Slot;
-use mneme_proto::control::DiskReport;
+use mneme_proto::control::{DiskReport, NodeResponse};
 use mneme_proto::frame::{LoadHeader, Missing, PULL_WITH_SLOTS, PullView, PushView};
 use mneme_proto::ids::{Epoch, SessionId, ShardIndex, TableGeneration, TableId};
-use mneme_proto::refusal::Refusal;
+use mneme_proto::refusal::{OUT_OF_SERVICE, Refusal};
 use mneme_proto::schema::Durability;
 use zerocopy::FromBytes;
 
@@ -24,7 +24,7 @@ use crate::clock::{Lease, Moment, now_ms};
 use crate::limits::DISK_RESERVE_BYTES;
 use crate::log::Log;
 use crate::metrics::Metrics;
-use crate::shard::session::Outcome;
+use crate::shard::session::{Outcome, Settled};
 use crate::shard::work::Work;
 use crate::tables::row_limit::keys_by_shard;
 use crate::tables::{Commit, Outage, Table, Tables};
@@ -233,7 +233,7 @@ impl Engine {
         scratch: &RefCell<Scratch>,
     ) -> Vec<Bytes> {
         let settled = match self.room_in_log(table).await {
-            Ok(()) => self.settle(table, view, scratch).await,
+            Ok(()) => self.order_and_commit(table, view, scratch).await,
             Err(refusal) => vec![Err(refusal); view.parts.len()],
         };
         let pushed = Pushed::of(view, settled);
@@ -247,7 +247,7 @@ impl Engine {
     }
 
     /// Orders and commits the parts of a push.
-    async fn settle(
+    async fn order_and_commit(
         &self,
         table: &Table,
         view: &PushView<'_>,
@@ -256,7 +256,7 @@ impl Engine {
         let admission = push::admit(table, view).await;
         let check = admission.as_ref().map(drop).map_err(Refusal::clone);
         let (moment, mut commit) = (self.moment(), Commit::default());
-        let settled = push::settle(
+        let settled = push::order_parts(
             table,
             view,
             &check,
@@ -302,10 +302,10 @@ impl Engine {
         sessions
     }
 
-    /// Gives a sequence up (I-2).
+    /// Voids a sequence for a client of release 0.2.0 or earlier, which names no epoch (I-2).
     ///
     /// # Errors
-    /// As of a push.
+    /// As [`Engine::resolve_sequence`].
     pub async fn void_sequence(
         &self,
         table: &Table,
@@ -313,14 +313,7 @@ impl Engine {
         session: SessionId,
         sequence: u64,
     ) -> Result<(), Refusal> {
-        let moment = self.moment();
-        moment.check_lease()?;
-        table.check_mutable()?;
-        let epoch = table
-            .places
-            .get(shard.0 as usize)
-            .map_or(Epoch(0), |place| place.epoch);
-        // A final refusal: its client ends the session, instead of holding later pushes back.
+        // A final refusal: such a client ends the session, instead of holding later pushes back.
         if let Some(log) = self.log_of(table).filter(|log| log.fault().is_some()) {
             return Err(Refusal::Limit {
                 what: "bytes of the node's disk".into(),
@@ -329,9 +322,41 @@ impl Engine {
                 limit: log.figures().free_bytes,
             });
         }
+        let place = table.places.get(shard.0 as usize);
+        let epoch = place.map_or(Epoch(0), |place| place.epoch);
+        let resolving = self.resolve_sequence(table, shard, epoch, session, sequence);
+        resolving.await.map(drop)
+    }
+
+    /// Voids a sequence unless it has an outcome, and answers whether its push was applied. The
+    /// answer is committed, so it never changes (I-2).
+    ///
+    /// # Errors
+    /// [`Refusal::UnknownSession`] or [`Refusal::Sequence`] if the outcome is no longer kept;
+    /// [`Refusal::Unavailable`] without a lease or a working log; those of [`Table::mutable`].
+    pub async fn resolve_sequence(
+        &self,
+        table: &Table,
+        shard: ShardIndex,
+        epoch: Epoch,
+        session: SessionId,
+        sequence: u64,
+    ) -> Result<NodeResponse, Refusal> {
+        let moment = self.moment();
+        moment.check_lease()?;
+        table.check_mutable()?;
+        if let Some(fault) = self.log_of(table).and_then(Log::fault) {
+            let why = format!("the node's log is {OUT_OF_SERVICE}: {fault}");
+            return Err(Refusal::Unavailable { why });
+        }
         let (shard, mut commit) = (table.mutable(shard.0, epoch)?, Commit::default());
-        commit.order(shard, |core| core.void(session, sequence, moment.now_ms))?;
-        Ok(commit.finish().await?)
+        let settled = commit.order(shard, |core| core.void(session, sequence, moment.now_ms))?;
+        commit.finish().await?;
+        let (applied, missing) = match settled {
+            Settled::Applied { missing } => (true, missing),
+            Settled::Refused(_) | Settled::Voided => (false, 0),
+        };
+        Ok(NodeResponse::Resolved { applied, missing })
     }
 }
 

@@ -24,7 +24,7 @@ pub struct Pushed {
 }
 
 /// Shards of the push that have not yet let a push in: the data directory must say that they do
-/// before [`settle`] is called.
+/// before [`order_parts`] is called.
 #[must_use]
 pub fn untouched(table: &Table, view: &PushView<'_>) -> Vec<ShardIndex> {
     let shards = view.parts.iter().map(|part| part.shard.get());
@@ -55,10 +55,10 @@ pub async fn admit<'t>(table: &'t Table, view: &PushView<'_>) -> Result<Admissio
     }
 }
 
-/// Settles every part with its shard, in the order of the frame. One whose sequence is left open
-/// will come again: later parts of its shard in this frame must not overtake it.
+/// Orders every part on its shard, in the order of the frame. A part that is refused without using
+/// its sequence will be sent again, so the later parts of its shard in this frame are refused too.
 /// The outcomes count when `commit` has succeeded.
-pub fn settle<'t>(
+pub fn order_parts<'t>(
     table: &'t Table,
     view: &PushView<'_>,
     check: &Result<(), Refusal>,

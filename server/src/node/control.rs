@@ -45,6 +45,8 @@ impl Node {
             NodeRequest::Persist { table } => self.holdings.persist(table).await,
             NodeRequest::OpenSessions { .. }
             | NodeRequest::VoidSequence { .. }
+            | NodeRequest::ResolveSequence { .. }
+            | NodeRequest::RefreshTable { .. }
             | NodeRequest::PoolAccess
             | NodeRequest::PoolRenew { .. }
             | NodeRequest::PoolAttach { .. }

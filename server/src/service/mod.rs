@@ -248,6 +248,19 @@ impl<B: Background> Service<B> {
                     .await?;
                 NodeResponse::Done
             }
+            NodeRequest::ResolveSequence {
+                shard,
+                epoch,
+                session,
+                sequence,
+                ..
+            } => {
+                let resolving = self
+                    .engine
+                    .resolve_sequence(&table, shard, epoch, session, sequence);
+                resolving.await?
+            }
+            NodeRequest::RefreshTable { .. } => self.newer(id).await.map(|_| NodeResponse::Done)?,
             NodeRequest::Attach {
                 generation, shards, ..
             } => {
@@ -386,6 +399,7 @@ fn knows_map(table: &Table, request: &NodeRequest) -> bool {
         NodeRequest::OpenSessions { shards, .. } => shards
             .iter()
             .all(|(shard, epoch)| table.knows_epoch(shard.0, epoch.0)),
+        NodeRequest::ResolveSequence { shard, epoch, .. } => table.knows_epoch(shard.0, epoch.0),
         NodeRequest::Attach { generation, .. } | NodeRequest::PoolAttach { generation, .. } => {
             table.knows_generation(*generation)
         }

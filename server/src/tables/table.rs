@@ -21,6 +21,9 @@ use crate::shard::rules::TableRules;
 pub struct LocalShard {
     /// The shard's epoch in the newest map that the node has seen.
     pub epoch: Epoch,
+    /// Whether a lease renewal has raised `epoch` ahead of the map. The node may have been dead and
+    /// missed a change of options or grants, so it fetches the map before it serves the shard.
+    pub is_ahead_of_map: bool,
     /// The epoch in which its mutable rows began.
     pub began: Epoch,
     /// Whether a replica of it belongs here.
@@ -105,7 +108,8 @@ impl Table {
     #[must_use]
     pub fn knows_epoch(&self, shard: u32, epoch: u64) -> bool {
         self.places.get(shard as usize).is_none_or(|p| {
-            p.mine && epoch <= p.epoch.0 && !matches!(p.outage, Some(Outage::Recovering))
+            let is_recovering = matches!(p.outage, Some(Outage::Recovering));
+            p.mine && epoch <= p.epoch.0 && !p.is_ahead_of_map && !is_recovering
         })
     }
 

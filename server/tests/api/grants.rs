@@ -57,6 +57,14 @@ fn frames(client: &Client, session: SessionId) -> Vec<(Level, &'static str, Resu
             session,
             sequence: 1,
         }),
+        control(NodeRequest::ResolveSequence {
+            table,
+            shard: SHARD,
+            epoch: 1.into(),
+            session,
+            sequence: 1,
+        }),
+        control(NodeRequest::RefreshTable { table }),
         control(NodeRequest::BeginLoad {
             table,
             generation,
@@ -98,6 +106,8 @@ const fn name_of(request: &NodeRequest) -> &'static str {
     match request {
         NodeRequest::OpenSessions { .. } => "open sessions",
         NodeRequest::VoidSequence { .. } => "void a sequence",
+        NodeRequest::ResolveSequence { .. } => "resolve a sequence",
+        NodeRequest::RefreshTable { .. } => "refresh a table",
         NodeRequest::BeginLoad { .. } => "begin a load",
         NodeRequest::FinishLoad { .. } => "finish a load",
         NodeRequest::AbandonLoad { .. } => "abandon a load",

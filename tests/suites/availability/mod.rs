@@ -2,6 +2,7 @@
 
 mod capacity;
 mod dead_nodes;
+mod paused_nodes;
 mod restarts;
 mod room;
 

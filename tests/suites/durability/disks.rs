@@ -1,8 +1,9 @@
 //! Disks that are full, files that are damaged, memory that is too small for what is on disk.
 
 use std::fs;
+use std::time::Duration;
 
-use mneme_client::ClientError;
+use mneme_client::{ClientError, PushOptions};
 use mneme_proto::frame::PushMode;
 use mneme_proto::schema::TableSpec;
 use mneme_tests::hosts::SmallDisk;
@@ -30,13 +31,24 @@ fn a_full_disk_refuses_pushes_and_loses_nothing() {
     other.assign(&[1], &[1.0]);
     let (keys, ones): (Vec<u64>, _) = ((0..256).collect(), vec![1.0; 256 * 256]);
     let mut done = 0.0;
-    let mut push = || rows.push(PushMode::Add, &keys, &ones).map(|_| done += 1.0);
+    let mut push_within = |deadline| {
+        let options = PushOptions {
+            deadline,
+            ..PushOptions::default()
+        };
+        let pushed = rows.table.push(PushMode::Add, &keys, &ones, &options);
+        pushed.map(|_| done += 1.0)
+    };
     // More than the disk holds: the log is cut in time.
-    (0..150).for_each(|_| push().expect("room"));
+    (0..150).for_each(|_| push_within(None).expect("room"));
     let filler = disk.fill();
-    assert!((0..150).any(|_| push().is_err()), "the disk is full");
+    assert!(
+        (0..150).any(|_| push_within(None).is_err()),
+        "the disk is full"
+    );
     for _ in 0..3 {
-        let error = push().expect_err("it stays full");
+        // A push waits for room until its deadline.
+        let error = push_within(Some(Duration::from_secs(1))).expect_err("it stays full");
         assert!(matches!(error, ClientError::Refused(_)), "{error}");
         assert!(error.to_string().contains("wal is full"), "{error}");
     }
@@ -44,7 +56,7 @@ fn a_full_disk_refuses_pushes_and_loses_nothing() {
     other.assign(&[1], &[2.0]);
     assert!(rows.lane(0) >= 150.0, "pulls go on");
     fs::remove_file(filler).expect("it is there");
-    wait_until(limits::SOON, "a push", || push().is_ok());
+    wait_until(limits::SOON, "a push", || push_within(None).is_ok());
     dev.process().kill();
     dev.restart();
     let after = Rows::open(&dev.client(), "t").pull(&keys);

@@ -188,6 +188,14 @@ every!(node_requests(of: &Target) -> NodeRequest {
         session: SessionId(1),
         sequence: 1,
     },
+    NodeRequest::ResolveSequence { .. } => NodeRequest::ResolveSequence {
+        table: of.id,
+        shard: SHARD,
+        epoch: Epoch(1),
+        session: SessionId(1),
+        sequence: 1,
+    },
+    NodeRequest::RefreshTable { .. } => NodeRequest::RefreshTable { table: of.id },
     NodeRequest::BeginLoad { .. } => NodeRequest::BeginLoad {
         table: of.id,
         generation: GENERATION,

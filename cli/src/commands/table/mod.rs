@@ -9,6 +9,7 @@ mod versions;
 use anyhow::bail;
 use clap::{ArgGroup, Args, Subcommand};
 use mneme_admin::reports::{TableLine, list_text};
+use mneme_client::ChangeReport;
 use mneme_memory::parse_size;
 use mneme_proto::schema::Durability;
 use mneme_proto::table_limits::TableLimits;
@@ -173,9 +174,9 @@ pub fn run(args: &TableArgs, session: &Session) -> anyhow::Result<()> {
         TableCommand::Set(args) => {
             let options = args.options()?;
             let client = session.client()?;
-            client.set_table(&args.name, &options)?;
+            let report = client.set_table_with_report(&args.name, &options)?;
             client.close();
-            did(session, &args.name, "changed", None)
+            changed(session, &args.name, &report)
         }
         TableCommand::Publish(args) => {
             let (client, table) = session.table(&args.name)?;
@@ -198,6 +199,26 @@ fn list(session: &Session) -> anyhow::Result<()> {
         .output
         .print(&listed, || list_text(&listed.tables))?;
     Ok(())
+}
+
+/// What `table set` did.
+#[derive(Serialize)]
+struct Changed<'a> {
+    table: &'a str,
+    did: &'static str,
+    /// Dead nodes, which did not confirm.
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    unreached: &'a [String],
+}
+
+fn changed(session: &Session, table: &str, report: &ChangeReport) -> anyhow::Result<()> {
+    let changed = Changed {
+        table,
+        did: "changed",
+        unreached: &report.unreached,
+    };
+    let text = || format!("table '{table}' changed{}", super::unreached::note(report));
+    Ok(session.output.print(&changed, text)?)
 }
 
 fn did(

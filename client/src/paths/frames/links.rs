@@ -260,6 +260,7 @@ impl NodeLink {
             if !error.is_busy() || Instant::now() + pause >= until {
                 return Err(match error {
                     NetError::Deadline { waiting_for } => NodeFault::Deadline(waiting_for),
+                    other if other.is_rejection() => NodeFault::Rejected(other.to_string()),
                     other => unreachable(other.to_string()),
                 });
             }
@@ -298,8 +299,8 @@ impl NodeLink {
         }
     }
 
-    /// Drops `link`, unless it was already replaced. The links of the other ports are dropped too,
-    /// because a call may have fewer attempts than there are dead links to a partitioned node.
+    /// Drops `link`, unless it was replaced already, and those of the other ports with it: a node
+    /// that was cut off would otherwise cost a call one timeout for each link.
     pub(crate) fn forget(&self, link: &Link) {
         let found: Vec<_> = self.links.iter().map(|l| l.current.load_full()).collect();
         if found.iter().flatten().any(|found| found.is_same(link)) {

@@ -1,6 +1,6 @@
 //! What depends on what, and that nothing waits for ever.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use zerocopy::IntoBytes;
@@ -12,87 +12,119 @@ fn keys(keys: &[u64]) -> Bytes {
     Bytes::copy_from_slice(keys.as_bytes())
 }
 
-/// Adds a push of one part and submits it: whether it waits.
-fn push(order: &mut Order<u64>, of: &[u64]) -> (u64, bool) {
-    let number = order.add([keys(of)]);
-    let waits = order.must_wait(number);
-    if waits {
-        order.wait(number, number);
+/// An order, and the parts that wait in it, as a dispatcher keeps them.
+struct Queue {
+    order: Order,
+    waiting: BTreeSet<u64>,
+    unblocked: BTreeSet<u64>,
+}
+
+impl Queue {
+    fn new(padding_key: Option<u64>) -> Self {
+        Self {
+            order: Order::new(padding_key),
+            waiting: BTreeSet::new(),
+            unblocked: BTreeSet::new(),
+        }
     }
+
+    /// Finishes a part. Returns whether others may be sent.
+    fn finish(&mut self, number: u64) -> bool {
+        self.waiting.remove(&number);
+        let unblocked = self.order.finish(number).into_iter();
+        self.unblocked
+            .extend(unblocked.filter(|part| self.waiting.contains(part)));
+        !self.unblocked.is_empty()
+    }
+
+    /// Takes the parts that may be sent, as one frame of at most `parts_max` parts.
+    fn frames(&mut self, parts_max: usize) -> Vec<Vec<u64>> {
+        let (mut frame, mut dependents) = (Vec::new(), FrameDependents::default());
+        let mut next = std::mem::take(&mut self.unblocked);
+        while let Some(part) = next.pop_first() {
+            if frame.len() < parts_max && self.waiting.remove(&part) {
+                frame.push(part);
+                next.extend(self.order.followers(part, &mut dependents));
+            }
+        }
+        Vec::from_iter((!frame.is_empty()).then_some(frame))
+    }
+}
+
+/// Adds a push of one part. Returns its number, and whether it waits.
+fn push(queue: &mut Queue, of: &[u64]) -> (u64, bool) {
+    let number = queue.order.add([keys(of)]);
+    let waits = queue.order.must_wait(number);
+    queue.waiting.extend(waits.then_some(number));
     (number, waits)
 }
 
-/// Groups without a bound.
-fn ready(order: &mut Order<u64>) -> Vec<Vec<u64>> {
-    order.take_ready(|(): &mut (), _| true)
+fn ready(queue: &mut Queue) -> Vec<Vec<u64>> {
+    queue.frames(usize::MAX)
 }
 
 #[test]
 fn only_parts_with_a_key_in_common_wait() {
-    let mut order = Order::new(Some(0));
-    let (first, waits) = push(&mut order, &[0, 1, 2]);
+    let mut queue = Queue::new(Some(0));
+    let (first, waits) = push(&mut queue, &[0, 1, 2]);
     assert!(!waits);
-    assert!(!push(&mut order, &[0, 3, 4]).1, "all have the padding key");
-    let (second, waits) = push(&mut order, &[2, 9]);
+    assert!(!push(&mut queue, &[0, 3, 4]).1, "all have the padding key");
+    let (second, waits) = push(&mut queue, &[2, 9]);
     assert!(waits);
-    assert!(ready(&mut order).is_empty());
-    assert!(order.finish(first));
-    assert_eq!(ready(&mut order), [[second]]);
+    assert!(ready(&mut queue).is_empty());
+    assert!(queue.finish(first));
+    assert_eq!(ready(&mut queue), [[second]]);
 }
 
 #[test]
 fn a_chain_travels_in_one_group() {
-    let mut order = Order::new(None);
-    let (first, _) = push(&mut order, &[7]);
-    let chain: Vec<u64> = (0..10).map(|n| push(&mut order, &[7, 100 + n]).0).collect();
-    order.finish(first);
-    let fits = |count: &mut usize, _: &u64| {
-        *count += 1;
-        *count <= 4
-    };
-    assert_eq!(order.take_ready(fits), [&chain[..4]], "no more has room");
+    let mut queue = Queue::new(None);
+    let (first, _) = push(&mut queue, &[7]);
+    let chain: Vec<u64> = (0..10).map(|n| push(&mut queue, &[7, 100 + n]).0).collect();
+    queue.finish(first);
+    assert_eq!(queue.frames(4), [&chain[..4]], "no more has room");
     for &part in &chain[..3] {
-        assert!(!order.finish(part), "what is next depends on the last one");
+        assert!(!queue.finish(part), "what is next depends on the last one");
     }
-    assert!(order.finish(chain[3]));
-    assert_eq!(ready(&mut order), [&chain[4..]]);
+    assert!(queue.finish(chain[3]));
+    assert_eq!(ready(&mut queue), [&chain[4..]]);
 }
 
 /// A part that is given up while it waits does not let others past those before it.
 #[test]
 fn what_is_given_up_still_stands_between() {
-    let mut order = Order::new(None);
-    let (first, _) = push(&mut order, &[1]);
-    let (second, _) = push(&mut order, &[1, 2]);
-    let (third, waits) = push(&mut order, &[2]);
+    let mut queue = Queue::new(None);
+    let (first, _) = push(&mut queue, &[1]);
+    let (second, _) = push(&mut queue, &[1, 2]);
+    let (third, waits) = push(&mut queue, &[2]);
     assert!(waits);
-    assert_eq!(order.withdraw(second), Some(second));
-    assert!(!order.finish(second));
-    assert!(ready(&mut order).is_empty());
-    assert!(order.finish(first));
-    assert_eq!(ready(&mut order), [[third]]);
+    assert!(queue.waiting.contains(&second));
+    assert!(!queue.finish(second));
+    assert!(ready(&mut queue).is_empty());
+    assert!(queue.finish(first));
+    assert_eq!(ready(&mut queue), [[third]]);
 }
 
 /// Keys of finished pushes are forgotten, also while there is always another one.
 #[test]
 fn a_busy_table_does_not_grow() {
-    let mut order = Order::new(None);
-    let mut before = push(&mut order, &[u64::MAX]).0;
+    let mut queue = Queue::new(None);
+    let mut before = push(&mut queue, &[u64::MAX]).0;
     for round in 0..1000 {
         let new: Vec<u64> = (round * 100..round * 100 + 100).collect();
-        let (part, waits) = push(&mut order, &new);
+        let (part, waits) = push(&mut queue, &new);
         assert!(!waits);
-        order.finish(before);
+        queue.finish(before);
         before = part;
     }
     assert!(
-        order.last.len() <= 2 * ORDER_KEYS_SLACK,
+        queue.order.last.len() <= 2 * ORDER_KEYS_SLACK,
         "{}",
-        order.last.len()
+        queue.order.last.len()
     );
-    order.finish(before);
-    assert!(order.last.is_empty() && order.unfinished.is_empty());
-    assert_eq!(order.keys, 0);
+    queue.finish(before);
+    assert!(queue.order.last.is_empty() && queue.order.unfinished.is_empty());
+    assert_eq!(queue.order.keys, 0);
 }
 
 #[derive(Debug, Clone)]
@@ -149,7 +181,7 @@ proptest! {
     /// whatever is answered, sent again or dropped; and in the end none waits.
     #[test]
     fn nothing_overtakes_and_nothing_is_forgotten(steps in steps()) {
-        let mut order = Order::new(None);
+        let mut queue = Queue::new(None);
         let mut world = World::default();
         let last = steps.len();
         let rest = (0..).map(|_| Step::Answer(0, true));
@@ -159,7 +191,7 @@ proptest! {
             }
             match step {
                 Step::Push(keys) => {
-                    let (number, waits) = push(&mut order, &keys);
+                    let (number, waits) = push(&mut queue, &keys);
                     world.keys.insert(number, keys);
                     match waits {
                         true => world.waiting.push(number),
@@ -171,10 +203,10 @@ proptest! {
                     for part in world.sent.swap_remove(pick) {
                         if applied {
                             world.over.push(part);
-                            order.finish(part);
-                        } else if order.must_wait(part) {
+                            queue.finish(part);
+                        } else if queue.order.must_wait(part) {
                             world.waiting.push(part);
-                            order.wait(part, part);
+                            queue.waiting.insert(part);
                         } else {
                             world.send(vec![vec![part]]);
                         }
@@ -182,15 +214,15 @@ proptest! {
                 }
                 Step::Drop(pick) if !world.waiting.is_empty() => {
                     let part = world.waiting.swap_remove(pick % world.waiting.len());
-                    prop_assert_eq!(order.withdraw(part), Some(part));
+                    prop_assert!(queue.waiting.contains(&part));
                     world.over.push(part);
-                    order.finish(part);
+                    queue.finish(part);
                 }
                 _ => {}
             }
-            world.send(ready(&mut order));
+            world.send(ready(&mut queue));
         }
         prop_assert!(world.waiting.is_empty(), "{:?} wait for ever", world.waiting);
-        prop_assert!(order.unfinished.is_empty());
+        prop_assert!(queue.order.unfinished.is_empty());
     }
 }

@@ -71,6 +71,14 @@ pub fn node_requests() -> Vec<NodeRequest> {
             reads: None,
         }),
         NodeRequest::Replaced { table: TABLE },
+        NodeRequest::ResolveSequence {
+            table: TABLE,
+            shard: SHARD,
+            epoch: EPOCH,
+            session: SessionId(56),
+            sequence: 57,
+        },
+        NodeRequest::RefreshTable { table: TABLE },
     ]
 }
 
@@ -115,6 +123,10 @@ pub fn node_responses() -> Vec<NodeResponse> {
             pairs: vec![pair()],
         }),
         NodeResponse::Replaced(vec![(SHARD, ReplacedShard::Kept(55))]),
+        NodeResponse::Resolved {
+            applied: true,
+            missing: 58,
+        },
     ]
 }
 

@@ -60,6 +60,7 @@ fn keep_only(table: &Table, kept: &[AssignedShard]) -> Option<Table> {
             None => place.mine = false,
         }
         if place.mine && place.began == before.began {
+            place.is_ahead_of_map = true;
             place
                 .mutable
                 .iter()

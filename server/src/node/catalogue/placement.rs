@@ -30,6 +30,7 @@ impl Registration {
                 lost: replica.is_some_and(|r| r.lost),
                 mutable: None,
                 outage: None,
+                is_ahead_of_map: false,
             })
         };
         map.shards.iter().map(place).collect()

@@ -1,0 +1,104 @@
+//! Waits until the nodes of a table have taken over a change of its options or grants.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures::future::{Either, join_all, select};
+use mneme_proto::control::NodeRequest;
+use mneme_proto::ids::NodeId;
+use mneme_proto::refusal::Refusal;
+
+use super::CachedMap;
+use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
+use crate::limits::DEAD_CHECKED_EVERY;
+use crate::options::{ChangeReport, PathChoice};
+use crate::paths::frames::control::{ControlFault, control};
+use crate::retry::{Backoff, Retry, more_telling, retry_at};
+use crate::router::NodeRoute;
+
+impl CachedMap {
+    /// Waits until each node has confirmed what the catalogue had stored before this call, or has
+    /// been declared dead. A dead node serves mutable rows again only by a newer map.
+    ///
+    /// # Errors
+    /// [`ClientError::Unavailable`] with the nodes that did neither by `deadline`.
+    pub(crate) async fn confirm(&self, deadline: Instant) -> Result<ChangeReport, ClientError> {
+        let router = self.router();
+        let confirm = |node| self.confirm_at(node, deadline);
+        let results = join_all(router.nodes.iter().map(|node| confirm(node.id))).await;
+        let (mut report, mut faults) = (ChangeReport::default(), Vec::new());
+        for (node, result) in router.nodes.iter().zip(results) {
+            match result {
+                Ok(()) => report.confirmed.push(node.name.to_string()),
+                Err(NodeFault::Dead) => report.unreached.push(node.name.to_string()),
+                Err(why) => faults.push(UnavailableKeys {
+                    node: node.name.to_string(),
+                    address: node.address.to_string(),
+                    positions: Vec::new(),
+                    why: NodeFault::Unconfirmed(Box::new(why)),
+                }),
+            }
+        }
+        if faults.is_empty() {
+            return Ok(report);
+        }
+        let table = router.spec.name.clone();
+        Err(ClientError::Unavailable(Unavailable::new(table, faults)))
+    }
+
+    async fn confirm_at(&self, node: NodeId, deadline: Instant) -> Result<(), NodeFault> {
+        // The watch of the catalogue keeps the cached map current.
+        let dead = async {
+            while self.live_route(node).is_some() {
+                tokio::time::sleep(DEAD_CHECKED_EVERY).await;
+            }
+        };
+        match select(pin!(dead), pin!(self.ask_to_refresh(node, deadline))).await {
+            Either::Left(_) => Err(NodeFault::Dead),
+            Either::Right((result, _)) => result,
+        }
+    }
+
+    async fn ask_to_refresh(&self, node: NodeId, deadline: Instant) -> Result<(), NodeFault> {
+        let (cluster, table) = (&self.cluster, self.router().table);
+        let request = NodeRequest::RefreshTable { table };
+        let (mut backoff, mut cause) = (Backoff::default(), None);
+        loop {
+            let route = self.live_route(node).ok_or(NodeFault::Dead)?;
+            let (link, by) = (
+                cluster.nodes.to(&route),
+                backoff.timeout(Instant::now(), deadline),
+            );
+            // The client's own choice of path may not lead to every node.
+            let fault = match control(&link, PathChoice::Quic, &request, by).await {
+                Ok(_) => return Ok(()),
+                // A node refuses in these ways only after it has asked the catalogue.
+                Err(ControlFault::Refused(
+                    Refusal::NotPermitted { .. } | Refusal::UnknownTable { .. },
+                )) => return Ok(()),
+                Err(ControlFault::Refused(refusal)) => NodeFault::Refused(refusal),
+                Err(ControlFault::Node(fault)) => fault,
+            };
+            let retries = backoff.failed(Retry::of(&fault)) && !cluster.is_closed();
+            let fault = more_telling(cause, fault);
+            let now = Instant::now();
+            let pause = backoff.pause(cluster.budget.spend(now), rand::random());
+            let at = retry_at(now, pause, deadline);
+            if retries {
+                tokio::time::sleep_until(at.into()).await;
+            }
+            if !retries || at >= deadline {
+                return Err(fault);
+            }
+            cause = Some(fault);
+        }
+    }
+
+    /// The current route to a node, unless it is dead or holds no part of the table any more.
+    fn live_route(&self, node: NodeId) -> Option<Arc<NodeRoute>> {
+        let router = self.router();
+        let route = router.nodes.iter().find(|route| route.id == node);
+        route.filter(|route| !route.dead).cloned()
+    }
+}

@@ -1,0 +1,125 @@
+//! How parts and pushes end: with an outcome, at their deadline, or by being given up.
+
+use std::time::Instant;
+
+use super::state::{PushId, Slot, Stage};
+use super::{Action, Context, Dispatcher};
+use crate::error::NodeFault;
+use crate::limits::VOID_WITHIN;
+use crate::push::part::Outcome;
+use crate::retry::Backoff;
+
+impl Dispatcher {
+    /// Gives up the parts of a push whose deadline has passed. A request that times out by then is
+    /// waited for: its reply is imminent, and tells whether it was sent at all.
+    pub(super) fn expire(&mut self, id: PushId, deadline: Instant, cx: &Context<'_>) {
+        for number in self.awaited_parts(id) {
+            let part = &self.parts[&number];
+            let is_imminent = match part.stage {
+                Stage::InFlight(request) => self.requests[&request].timeout <= deadline,
+                _ => false,
+            };
+            if part.is_voiding || !is_imminent {
+                self.give_up(number, cx);
+            }
+        }
+    }
+
+    /// Reports a part to its push as it stands, and stops trying to apply it.
+    pub(super) fn give_up(&mut self, number: u64, cx: &Context<'_>) {
+        self.begin_void(number, cx);
+        if self.parts.contains_key(&number) {
+            self.record(number, self.parts[&number].fate().into());
+        }
+    }
+
+    /// Stops trying to apply a part. Without a sequence it is finished by that.
+    pub(super) fn begin_void(&mut self, number: u64, cx: &Context<'_>) {
+        let part = self.parts.get_mut(&number).expect("the part is unfinished");
+        if part.is_voiding {
+            return;
+        }
+        let (stage, shard) = (
+            part.stage,
+            self.shards.entry(part.part.shard()).or_default(),
+        );
+        let awaited = match stage {
+            Stage::InFlight(_) => "the answer",
+            Stage::Held | Stage::Blocked => "an earlier push of the same keys",
+            _ if shard.session.is_none() => "a push session",
+            _ => "room in the push session",
+        };
+        part.fault.get_or_insert(NodeFault::Deadline(awaited));
+        if part.sequence.is_none() {
+            let fate = part.fate();
+            return self.finish_part(number, fate.into());
+        }
+        if let Stage::InFlight(_) = stage {
+            part.doubt.get_or_insert(NodeFault::Deadline(awaited));
+        }
+        shard.voiding += 1;
+        (part.is_voiding, part.backoff) = (true, Backoff::default());
+        part.deadline = cx.now + VOID_WITHIN;
+        self.schedule(number);
+        if let Stage::InFlight(request) = stage {
+            self.abort_if_unneeded(request);
+        }
+    }
+
+    /// Removes a part that can no longer take effect, and unblocks its dependents.
+    pub(super) fn finish_part(&mut self, number: u64, outcome: Outcome) {
+        self.record(number, outcome);
+        let part = self.parts.remove(&number).expect("the part is unfinished");
+        let shard = part.part.shard();
+        let state = self.shards.entry(shard).or_default();
+        state.voiding -= usize::from(part.is_voiding);
+        if let (Some((session, window)), Some(sequence)) = (&mut state.session, part.sequence)
+            && *session == sequence.session
+            && window.release(sequence.number)
+        {
+            self.mark_dirty(shard);
+        }
+        let push = self.pushes.get_mut(&part.push);
+        if let Some(slot) = push.map(|push| &mut push.slots[part.part.index]) {
+            slot.number.take_if(|own| *own == number);
+        }
+        for dependent in self.order.finish(number) {
+            if self.is_at(dependent, Stage::Blocked) {
+                self.schedule(dependent);
+            }
+        }
+    }
+
+    /// Tells a part's push its outcome. The push ends with its last awaited part.
+    fn record(&mut self, number: u64, outcome: Outcome) {
+        let part = &self.parts[&number];
+        let Some(push) = self.pushes.get_mut(&part.push) else {
+            return;
+        };
+        let slot = &mut push.slots[part.part.index];
+        if slot.number != Some(number) {
+            return; // The part was submitted again.
+        }
+        (slot.outcome, slot.sequence) = (Some(outcome), part.sequence);
+        if std::mem::take(&mut slot.is_awaited) {
+            push.awaited -= 1;
+            if push.awaited == 0 {
+                self.finish_push(part.push);
+            }
+        }
+    }
+
+    pub(super) fn finish_push(&mut self, id: PushId) {
+        let push = self.pushes.get_mut(&id).expect("the push is known");
+        if let Some(deadline) = push.deadline.take() {
+            self.deadlines.remove(&(deadline, id));
+        }
+        let outcome = |slot: &Slot| slot.outcome.clone().expect("no part is awaited");
+        let outcomes: Vec<Outcome> = push.slots.iter().map(outcome).collect();
+        push.has_failed |= !outcomes.iter().all(Outcome::is_applied);
+        if !push.has_failed {
+            self.pushes.remove(&id);
+        }
+        self.actions.push(Action::Finish(id, outcomes));
+    }
+}

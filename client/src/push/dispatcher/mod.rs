@@ -1,0 +1,349 @@
+//! The dispatcher: the state machine that owns every unfinished part of a client's pushes to one
+//! table. It does no I/O and reads no clock.
+//!
+//! Its inputs are [`Dispatcher::submit`], [`Dispatcher::start`], [`Dispatcher::cancel`] and the
+//! like from callers, and [`Dispatcher::handle_reply`] from the network. After each input, and at
+//! [`Dispatcher::next_timeout`], its driver calls [`Dispatcher::poll`] and carries out the actions.
+//!
+//! ```text
+//! Held --> Blocked --> Queued --> InFlight --> finished
+//!             ^                      |
+//!             +-- Delayed <-- (AwaitingMap) <-- failed
+//! ```
+//!
+//! A part keeps its sequence through all retries (I-2). If its push ends first, the part stays here
+//! and goes through the same loop to void its sequence. Later parts with one of its keys wait until
+//! that is done, however long it takes, because an earlier frame could still arrive.
+//!
+//! * [`send`]: turns queued parts into requests.
+//! * [`receive`]: takes replies in, and decides about retries.
+//! * [`finish`]: ends parts and pushes.
+//! * [`state`]: the records that all of these work on.
+
+mod finish;
+mod receive;
+mod send;
+mod state;
+
+use std::cell::OnceCell;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use mneme_proto::ids::NodeId;
+use rustc_hash::FxHashMap;
+
+use super::order::Order;
+use super::part::{Outcome, Part, Push};
+use super::request::Request;
+use crate::error::Fate;
+use crate::retry::Budget;
+use crate::router::Router;
+use state::{InFlight, NodeState, PartState, PushState, ShardState, Slot, Stage};
+pub(super) use state::{PushId, RequestId};
+
+/// What the driver has to do.
+#[derive(Debug)]
+pub(super) enum Action {
+    /// Make this request, and pass its reply to [`Dispatcher::handle_reply`].
+    Send(RequestId, Request),
+    /// Drop this request. Its reply would be ignored.
+    Abort(RequestId),
+    /// Tell the caller what became of each part of this push.
+    Finish(PushId, Vec<Outcome>),
+}
+
+/// The time and the randomness for one input and the poll after it.
+#[derive(Debug)]
+pub(super) struct Context<'a> {
+    now: Instant,
+    /// Uniform in `[0, 1)`.
+    chance: f64,
+    budget: &'a Budget,
+    /// Whether the budget paid for a retry. Parts that fail together are retried in one request.
+    is_paid: OnceCell<bool>,
+}
+
+impl<'a> Context<'a> {
+    pub(super) const fn new(now: Instant, chance: f64, budget: &'a Budget) -> Self {
+        Self {
+            now,
+            chance,
+            budget,
+            is_paid: OnceCell::new(),
+        }
+    }
+}
+
+/// The unfinished parts of all pushes to one table, with their sessions and requests.
+#[derive(Debug)]
+pub(super) struct Dispatcher {
+    router: Arc<Router>,
+    order: Order,
+    /// The unfinished parts, by their numbers in `order`.
+    parts: FxHashMap<u64, PartState>,
+    /// The pushes that are running, and failed ones that may be resumed.
+    pushes: FxHashMap<PushId, PushState>,
+    shards: FxHashMap<u32, ShardState>,
+    /// `None` stands for the shards that have no replica.
+    nodes: FxHashMap<Option<NodeId>, NodeState>,
+    requests: FxHashMap<RequestId, InFlight>,
+    /// The deadlines of the running pushes.
+    deadlines: BTreeSet<(Instant, PushId)>,
+    // The next two lists may name parts that have moved on; `PartState::stage` is authoritative.
+    delayed: BTreeSet<(Instant, u64)>,
+    awaiting_map: Vec<u64>,
+    /// Nodes for which something may have become sendable.
+    dirty: BTreeSet<Option<NodeId>>,
+    is_refreshing: bool,
+    is_closed: bool,
+    next_id: u64,
+    actions: Vec<Action>,
+}
+
+impl Dispatcher {
+    pub(super) fn new(router: Arc<Router>) -> Self {
+        Self {
+            order: Order::new(router.spec.padding_key),
+            router,
+            parts: FxHashMap::default(),
+            pushes: FxHashMap::default(),
+            shards: FxHashMap::default(),
+            nodes: FxHashMap::default(),
+            requests: FxHashMap::default(),
+            deadlines: BTreeSet::new(),
+            delayed: BTreeSet::new(),
+            awaiting_map: Vec::new(),
+            dirty: BTreeSet::new(),
+            is_refreshing: false,
+            is_closed: false,
+            next_id: 0,
+            actions: Vec::new(),
+        }
+    }
+
+    /// Orders a push after all earlier ones. Nothing is sent before [`Dispatcher::start`].
+    pub(super) fn submit(&mut self, push: Arc<Push>, cx: &Context<'_>) -> PushId {
+        let id = PushId(self.next_id());
+        let state = PushState {
+            slots: push.merged.parts.iter().map(|_| Slot::default()).collect(),
+            push,
+            awaited: 0,
+            deadline: None,
+            has_failed: false,
+        };
+        self.pushes.insert(id, state);
+        self.resubmit(id, cx);
+        id
+    }
+
+    /// Orders those parts of a push anew that are known not to be applied, like
+    /// [`Dispatcher::submit`]. They get new sequences.
+    pub(super) fn resubmit(&mut self, id: PushId, cx: &Context<'_>) {
+        let Some(state) = self.pushes.get_mut(&id) else {
+            return;
+        };
+        let is_due = |slot: &Slot| {
+            let outcome = slot.outcome.as_ref();
+            outcome.is_none_or(|outcome| !outcome.is_applied() && !outcome.is_in_doubt())
+        };
+        let merged = &state.push.merged;
+        let due = (state.slots.iter().zip(&merged.parts)).filter(|(slot, _)| is_due(slot));
+        let first = self.order.add(due.map(|(_, keys)| merged.keys_of(keys)));
+        let due = (state.slots.iter_mut().enumerate()).filter(|(_, slot)| is_due(slot));
+        for (number, (index, slot)) in (first..).zip(due) {
+            (slot.number, slot.is_awaited) = (Some(number), true);
+            state.awaited += 1;
+            let push = state.push.clone();
+            let part = PartState::new(Part { push, index }, id, cx.now);
+            self.parts.insert(number, part);
+        }
+    }
+
+    /// Runs a submitted push until all its parts are finished, at most until `deadline`.
+    /// [`Action::Finish`] reports its end.
+    pub(super) fn start(&mut self, id: PushId, deadline: Instant) {
+        let Some(state) = self.pushes.get_mut(&id) else {
+            return;
+        };
+        if state.awaited == 0 {
+            return self.finish_push(id);
+        }
+        state.deadline = Some(deadline);
+        self.deadlines.insert((deadline, id));
+        for number in self.awaited_parts(id) {
+            let part = self.part_mut(number);
+            part.deadline = deadline;
+            let shard = part.part.shard();
+            if part.stage == Stage::Held {
+                self.schedule(number);
+            }
+            self.need_shard(shard, deadline);
+        }
+    }
+
+    /// Runs a failed push until its shards have told the outcome of every part that is in doubt, at
+    /// most until `deadline`. Nothing is applied by this. [`Action::Finish`] reports its end.
+    pub(super) fn resolve(&mut self, id: PushId, deadline: Instant) {
+        let Some(state) = self.pushes.get_mut(&id) else {
+            return;
+        };
+        for (index, slot) in state.slots.iter_mut().enumerate() {
+            let Some(Fate::InDoubt(doubt)) = slot.outcome.as_ref().map(|o| &o.fate) else {
+                continue;
+            };
+            slot.is_awaited = true;
+            state.awaited += 1;
+            if slot.number.is_some() {
+                continue; // Its void is still being retried.
+            }
+            // The earlier void failed for good, so the part blocks no key.
+            let number = self.order.add([Bytes::new()]);
+            let push = state.push.clone();
+            let part = PartState {
+                is_voiding: true,
+                sequence: slot.sequence,
+                doubt: Some(doubt.clone()),
+                fault: Some(doubt.clone()),
+                ..PartState::new(Part { push, index }, id, deadline)
+            };
+            self.shards.entry(part.part.shard()).or_default().voiding += 1;
+            self.parts.insert(number, part);
+            slot.number = Some(number);
+        }
+        self.start(id, deadline);
+    }
+
+    /// Ends a push at once. Parts that have a sequence are voided.
+    pub(super) fn cancel(&mut self, id: PushId, cx: &Context<'_>) {
+        for number in self.awaited_parts(id) {
+            self.give_up(number, cx);
+        }
+    }
+
+    /// Cancels a push and forgets it: it cannot be resumed.
+    pub(super) fn release(&mut self, id: PushId, cx: &Context<'_>) {
+        self.cancel(id, cx);
+        self.pushes.remove(&id);
+    }
+
+    /// The client was closed: nothing is retried any more.
+    pub(super) const fn close(&mut self) {
+        self.is_closed = true;
+    }
+
+    /// Routes by this map from now on.
+    pub(super) fn set_router(&mut self, router: Arc<Router>) {
+        if Arc::ptr_eq(&self.router, &router) {
+            return;
+        }
+        self.router = router;
+        let queues = self.nodes.values_mut();
+        let queued: Vec<_> = queues.flat_map(|n| std::mem::take(&mut n.queue)).collect();
+        for (_, _, number) in queued {
+            if self.is_at(number, Stage::Queued) {
+                self.schedule(number);
+            }
+        }
+    }
+
+    /// Handles the timeouts that are due, and returns what has to be done.
+    pub(super) fn poll(&mut self, cx: &Context<'_>) -> Vec<Action> {
+        while let Some(&(deadline, id)) = self.deadlines.first()
+            && deadline <= cx.now
+        {
+            self.deadlines.pop_first();
+            self.expire(id, deadline, cx);
+        }
+        while let Some(&(at, number)) = self.delayed.first()
+            && at <= cx.now
+        {
+            self.delayed.pop_first();
+            if self.is_at(number, Stage::Delayed(at)) {
+                self.schedule(number);
+            }
+        }
+        while let Some(node) = self.dirty.pop_first() {
+            self.dispatch(node, cx);
+        }
+        std::mem::take(&mut self.actions)
+    }
+
+    /// When [`Dispatcher::poll`] must be called even without an input.
+    pub(super) fn next_timeout(&self) -> Option<Instant> {
+        let deadline = self.deadlines.first().map(|(at, _)| *at);
+        let delay = self.delayed.first().map(|(at, _)| *at);
+        deadline.into_iter().chain(delay).min()
+    }
+
+    /// Whether no part is unfinished.
+    pub(super) fn is_idle(&self) -> bool {
+        self.parts.is_empty()
+    }
+
+    /// Whether a sequence is being voided on a shard of `push`, which another dispatcher is to
+    /// send. Such voids are then retried until `deadline`.
+    pub(super) fn hasten_voids(&mut self, push: &Push, deadline: Instant) -> bool {
+        let mut is_voiding = false;
+        for shard in push.merged.parts.iter().map(|part| part.shard) {
+            if self.shards.get(&shard).is_some_and(|s| s.voiding > 0) {
+                self.need_shard(shard, deadline);
+                is_voiding = true;
+            }
+        }
+        is_voiding
+    }
+
+    /// Has the voids of a shard retried until `deadline`, because a push may depend on them.
+    fn need_shard(&mut self, shard: u32, deadline: Instant) {
+        let state = self.shards.entry(shard).or_default();
+        state.needed_until = state.needed_until.max(Some(deadline));
+        for number in std::mem::take(&mut state.parked) {
+            self.schedule(number);
+        }
+    }
+
+    /// Queues a part for its node, unless it depends on unfinished parts.
+    fn schedule(&mut self, number: u64) {
+        let must_wait = self.order.must_wait(number);
+        let part = self.part_mut(number);
+        if must_wait && !part.is_voiding {
+            part.stage = Stage::Blocked;
+            return;
+        }
+        part.stage = Stage::Queued;
+        let entry = (part.part.shard(), part.sequence.is_none(), number);
+        let node = self.mark_dirty(entry.0);
+        self.nodes.entry(node).or_default().queue.insert(entry);
+    }
+
+    /// Has the next poll look at the node of a shard. Returns that node.
+    fn mark_dirty(&mut self, shard: u32) -> Option<NodeId> {
+        let node = self.router.node(shard).map(|route| route.id);
+        self.dirty.insert(node);
+        node
+    }
+
+    fn awaited_parts(&self, id: PushId) -> Vec<u64> {
+        let slots = self.pushes.get(&id).into_iter().flat_map(|p| &p.slots);
+        let awaited = slots.filter(|slot| slot.is_awaited);
+        awaited.filter_map(|slot| slot.number).collect()
+    }
+
+    fn is_at(&self, number: u64, stage: Stage) -> bool {
+        self.parts.get(&number).is_some_and(|p| p.stage == stage)
+    }
+
+    fn part_mut(&mut self, number: u64) -> &mut PartState {
+        self.parts.get_mut(&number).expect("the part is unfinished")
+    }
+
+    const fn next_id(&mut self) -> u64 {
+        self.next_id += 1;
+        self.next_id
+    }
+}
+
+#[cfg(test)]
+mod tests;

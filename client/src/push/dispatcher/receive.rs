@@ -1,0 +1,214 @@
+//! Takes replies in, and decides for each part that failed whether and when it is tried again.
+
+use mneme_proto::ids::SessionId;
+use mneme_proto::refusal::Refusal;
+
+use super::state::{RequestId, Stage, Subject};
+use super::{Context, Dispatcher};
+use crate::error::{Fate, NodeFault};
+use crate::limits::CONNECT_TIMEOUT;
+use crate::options::PathChoice;
+use crate::push::part::Applied;
+use crate::push::request::Reply;
+use crate::push::window::Window;
+use crate::retry::{Retry, more_telling, retry_at, wants_new_map};
+
+impl Dispatcher {
+    /// Takes in how a request ended.
+    pub(in crate::push) fn handle_reply(&mut self, id: RequestId, reply: Reply, cx: &Context<'_>) {
+        match self.end_request(id) {
+            None => {} // It was aborted.
+            Some(Subject::Parts(numbers)) => {
+                for (at, number) in numbers.into_iter().enumerate() {
+                    if self.is_at(number, Stage::InFlight(id)) {
+                        // Giving up a part that is in flight would put it in doubt.
+                        self.part_mut(number).stage = Stage::Held;
+                        self.handle_part(number, at, &reply, cx);
+                    }
+                }
+            }
+            Some(Subject::Sessions(shards, path)) => self.handle_sessions(&shards, path, reply, cx),
+            Some(Subject::Map) => self.handle_map(&reply, cx),
+        }
+    }
+
+    /// Takes in the reply for the part at position `at` of its request.
+    fn handle_part(&mut self, number: u64, at: usize, reply: &Reply, cx: &Context<'_>) {
+        match reply {
+            Reply::Pushed(results) => match &results[at] {
+                Ok(applied) => self.finish_part(number, (*applied).into()),
+                Err(refusal) if consumes_sequence(refusal) => {
+                    self.finish_part(number, Fate::Refused(refusal.clone()).into());
+                }
+                Err(refusal) => self.retry(number, NodeFault::Refused(refusal.clone()), cx),
+            },
+            Reply::Voided(applied) => self.handle_voided(number, *applied),
+            Reply::Unanswered(fault) if !self.parts[&number].is_voiding => {
+                self.part_mut(number).doubt = Some(fault.clone());
+                self.retry(number, fault.clone(), cx);
+            }
+            Reply::Failed(fault) | Reply::Unanswered(fault) => {
+                self.retry(number, fault.clone(), cx)
+            }
+            Reply::Opened(_) | Reply::Refreshed => unreachable!("the reply of another request"),
+        }
+    }
+
+    fn handle_voided(&mut self, number: u64, applied: Option<Applied>) {
+        let state = self.part_mut(number);
+        state.doubt = None;
+        let outcome = applied.map_or_else(|| state.fate().into(), Into::into);
+        self.finish_part(number, outcome);
+    }
+
+    fn handle_sessions(
+        &mut self,
+        shards: &[u32],
+        path: PathChoice,
+        reply: Reply,
+        cx: &Context<'_>,
+    ) {
+        for &shard in shards {
+            self.shards.entry(shard).or_default().is_opening = false;
+            self.mark_dirty(shard);
+        }
+        let fault = match reply {
+            Reply::Opened(sessions) => {
+                for (&shard, id) in shards.iter().zip(sessions) {
+                    self.shards.entry(shard).or_default().session = Some((id, Window::default()));
+                }
+                return;
+            }
+            Reply::Failed(fault) | Reply::Unanswered(fault) => fault,
+            _ => unreachable!("the reply of another request"),
+        };
+        for &shard in shards {
+            let node = self.mark_dirty(shard);
+            let queue = &self.nodes.entry(node).or_default().queue;
+            let sessionless = queue.range((shard, true, 0)..=(shard, true, u64::MAX));
+            for (_, _, number) in sessionless.copied().collect::<Vec<_>>() {
+                // A push by another path may succeed where this request failed.
+                if self.is_at(number, Stage::Queued) && self.parts[&number].part.push.path == path {
+                    self.retry(number, fault.clone(), cx);
+                }
+            }
+        }
+    }
+
+    fn handle_map(&mut self, reply: &Reply, cx: &Context<'_>) {
+        self.is_refreshing = false;
+        for number in std::mem::take(&mut self.awaiting_map) {
+            match reply {
+                _ if !self.is_at(number, Stage::AwaitingMap) => {}
+                Reply::Failed(fault) => self.fail(number, fault.clone(), cx),
+                _ => self.delay(number, cx),
+            }
+        }
+    }
+
+    /// The retry loop of all parts: after a failure a part waits for a newer map if that may help,
+    /// then for its back-off, and is queued again.
+    pub(super) fn retry(&mut self, number: u64, fault: NodeFault, cx: &Context<'_>) {
+        if matches!(fault, NodeFault::Refused(Refusal::UnknownSession { .. })) {
+            self.end_session(number);
+            let state = self.part_mut(number);
+            if state.doubt.is_some() || state.is_voiding {
+                // An earlier frame may have been applied. A new sequence could apply it twice.
+                return self.abandon(number, NodeFault::Forgotten);
+            }
+            state.sequence = None;
+        }
+        let state = self.parts.get_mut(&number).expect("the part is unfinished");
+        if !state.backoff.failed(Retry::of(&fault)) || self.is_closed {
+            return self.fail(number, fault, cx);
+        }
+        let shard = state.part.shard();
+        let needs_map = wants_new_map(&fault) || self.router.node(shard).is_none();
+        if state.is_voiding {
+            let shard = self.shards.entry(shard).or_default();
+            if Some(cx.now) >= shard.needed_until.max(Some(state.deadline)) {
+                state.stage = Stage::Parked;
+                return shard.parked.push(number);
+            }
+        } else {
+            state.fault = Some(more_telling(state.fault.take(), fault));
+            if cx.now >= state.deadline {
+                return self.give_up(number, cx);
+            }
+        }
+        if needs_map {
+            state.stage = Stage::AwaitingMap;
+            self.awaiting_map.push(number);
+        } else {
+            self.delay(number, cx);
+        }
+        // After any fault the node may have a successor, but the retry need not wait to learn that.
+        self.refresh_map(cx.now + CONNECT_TIMEOUT);
+    }
+
+    fn delay(&mut self, number: u64, cx: &Context<'_>) {
+        let is_paid = *cx.is_paid.get_or_init(|| cx.budget.spend(cx.now));
+        let state = self.part_mut(number);
+        let pause = state.backoff.pause(is_paid, cx.chance);
+        let at = match state.is_voiding {
+            true => cx.now + pause,
+            false => retry_at(cx.now, pause, state.deadline),
+        };
+        state.stage = Stage::Delayed(at);
+        self.delayed.insert((at, number));
+    }
+
+    /// Handles a fault that no retry mends.
+    fn fail(&mut self, number: u64, fault: NodeFault, cx: &Context<'_>) {
+        let state = self.part_mut(number);
+        if state.is_voiding {
+            return self.abandon(number, fault);
+        }
+        state.fault = Some(fault);
+        if state.doubt.is_some() && cx.now < state.deadline {
+            // The push has time to wait for the void, which tells whether the part was applied.
+            self.begin_void(number, cx);
+        } else {
+            self.give_up(number, cx);
+        }
+    }
+
+    /// Finishes a part whose sequence cannot be voided. The shard refuses a late frame for the same
+    /// reason. The session ends, because its window cannot move past that sequence.
+    fn abandon(&mut self, number: u64, fault: NodeFault) {
+        self.end_session(number);
+        let state = self.part_mut(number);
+        if let Some(doubt) = &mut state.doubt {
+            *doubt = fault;
+        }
+        let fate = state.fate();
+        self.finish_part(number, fate.into());
+    }
+
+    /// Drops the session of a part's sequence, so that later parts open a new one.
+    fn end_session(&mut self, number: u64) {
+        let state = &self.parts[&number];
+        let (shard, own) = (state.part.shard(), state.sequence.map(|s| s.session));
+        let is_own = |(id, _): &mut (SessionId, Window)| Some(*id) == own;
+        self.shards
+            .entry(shard)
+            .or_default()
+            .session
+            .take_if(is_own);
+        self.mark_dirty(shard);
+    }
+}
+
+/// Whether a shard that refuses a part in this way has recorded the refusal as the outcome of its
+/// sequence. Other refusals leave the sequence unused, and say nothing of earlier frames.
+fn consumes_sequence(refusal: &Refusal) -> bool {
+    let is_unused = matches!(
+        refusal,
+        Refusal::UnknownSession { .. }
+            | Refusal::Sequence { .. }
+            | Refusal::TableLost { .. }
+            | Refusal::PermissionDenied { .. }
+            | Refusal::Internal { .. }
+    );
+    !(is_unused || refusal.wants_new_map() || refusal.is_transient())
+}

@@ -1,0 +1,267 @@
+//! Turns the queued parts of one node into requests: frames, voids, and one to open sessions.
+
+use std::time::Instant;
+
+use mneme_proto::ids::NodeId;
+use mneme_proto::limits::{FRAME_GROUPS_MAX, FRAME_KEYS_MAX};
+
+use super::state::{InFlight, RequestId, Stage, Subject};
+use super::{Action, Context, Dispatcher};
+use crate::error::NodeFault;
+use crate::limits::{FRAMES_IN_FLIGHT, PUSH_FRAME_BYTES, VOID_TIMEOUT};
+use crate::push::order::FrameDependents;
+use crate::push::part::{Part, Sequence};
+use crate::push::request::{Operation, Request};
+
+/// A frame that is being filled.
+#[derive(Debug)]
+struct Frame {
+    id: RequestId,
+    /// The latest timeout that one of its parts allows.
+    timeout: Instant,
+    numbers: Vec<u64>,
+    parts: Vec<(Part, Sequence)>,
+    bytes: usize,
+    keys: usize,
+    dependents: FrameDependents,
+}
+
+impl Frame {
+    /// Whether `part` may be added. An empty frame takes any part.
+    fn accepts(&self, part: &Part) -> bool {
+        self.parts.first().is_none_or(|(first, _)| {
+            first.push.shares_frames_with(&part.push)
+                && self.bytes + part.frame_bytes() <= PUSH_FRAME_BYTES
+                && self.keys + part.keys() <= FRAME_KEYS_MAX as usize
+                && self.parts.len() < FRAME_GROUPS_MAX as usize
+        })
+    }
+}
+
+/// The requests that one dispatch makes to a node.
+#[derive(Debug, Default)]
+struct Batch {
+    /// How many more frames and voids the node may get.
+    allowed: usize,
+    frames: Vec<Frame>,
+    /// The first queued part of each shard that needs a session.
+    sessionless: Vec<u64>,
+}
+
+/// What became of a queued part in a dispatch.
+enum Admission {
+    Sent,
+    /// Its shard has no session, or no free sequence.
+    ShardIsBusy,
+    /// Its node has all the requests that it may have.
+    NodeIsBusy,
+}
+
+impl Dispatcher {
+    /// Sends what can be sent to a node, shard by shard: a node requires that a frame's parts of
+    /// one shard are adjacent.
+    pub(super) fn dispatch(&mut self, node: Option<NodeId>, cx: &Context<'_>) {
+        // Each running push may have its own frames in flight.
+        let limit = FRAMES_IN_FLIGHT * self.deadlines.len().max(1);
+        let in_flight = self.nodes.entry(node).or_default().in_flight;
+        let mut batch = Batch {
+            allowed: limit.saturating_sub(in_flight),
+            ..Batch::default()
+        };
+        let mut from = (0, false, 0);
+        while let Some(&entry) = self.nodes[&node].queue.range(from..).next() {
+            let (shard, _, number) = entry;
+            let admission = match self.is_at(number, Stage::Queued) {
+                true => self
+                    .check_node(shard)
+                    .map(|()| self.admit(number, &mut batch, cx)),
+                false => Ok(Admission::Sent),
+            };
+            match admission {
+                Ok(Admission::NodeIsBusy) => break,
+                Ok(Admission::ShardIsBusy) => from = (shard + 1, false, 0),
+                Ok(Admission::Sent) | Err(_) => {
+                    self.nodes.entry(node).or_default().queue.remove(&entry);
+                }
+            }
+            if let Err(fault) = admission {
+                self.retry(number, fault, cx);
+            }
+        }
+        for frame in batch.frames {
+            let (operation, subject) =
+                (Operation::Push(frame.parts), Subject::Parts(frame.numbers));
+            self.send(frame.id, node, frame.timeout, operation, subject);
+        }
+        self.open_sessions(node, &batch.sessionless, cx);
+    }
+
+    /// Fails if the map shows that no node serves the shard.
+    fn check_node(&self, shard: u32) -> Result<(), NodeFault> {
+        match self.router.primary(shard).map_err(NodeFault::Refused)? {
+            route if self.router.is_dead(route) => Err(NodeFault::Dead),
+            _ => Ok(()),
+        }
+    }
+
+    /// Puts a queued part into a request, if its shard and its node allow that.
+    fn admit(&mut self, number: u64, batch: &mut Batch, cx: &Context<'_>) -> Admission {
+        let state = &self.parts[&number];
+        if !self.can_have_sequence(number) {
+            let shard = &self.shards[&state.part.shard()];
+            if shard.session.is_none() && !shard.is_opening {
+                batch.sessionless.push(number);
+            }
+            return Admission::ShardIsBusy;
+        }
+        let fits = |frame: &Frame| !state.is_voiding && frame.accepts(&state.part);
+        if let Some(frame) = batch.frames.iter_mut().find(|frame| fits(frame)) {
+            self.fill(frame, number, cx);
+            return Admission::Sent;
+        }
+        if batch.allowed == 0 {
+            return Admission::NodeIsBusy;
+        }
+        batch.allowed -= 1;
+        if state.is_voiding {
+            self.void(number, cx);
+            return Admission::Sent;
+        }
+        let mut frame = Frame {
+            id: RequestId(self.next_id()),
+            timeout: cx.now,
+            numbers: Vec::new(),
+            parts: Vec::new(),
+            bytes: 0,
+            keys: 0,
+            dependents: FrameDependents::default(),
+        };
+        self.fill(&mut frame, number, cx);
+        batch.frames.push(frame);
+        Admission::Sent
+    }
+
+    /// Adds a part to a frame, and behind it the blocked parts that wait for this frame alone.
+    fn fill(&mut self, frame: &mut Frame, first: u64, cx: &Context<'_>) {
+        let mut followers = self.add(frame, first, cx);
+        while let Some(number) = followers.pop() {
+            if self.is_at(number, Stage::Blocked)
+                && frame.accepts(&self.parts[&number].part)
+                && self.can_have_sequence(number)
+            {
+                followers.extend(self.add(frame, number, cx));
+            }
+        }
+    }
+
+    /// Adds one part to a frame. Returns the parts that may follow it.
+    fn add(&mut self, frame: &mut Frame, number: u64, cx: &Context<'_>) -> Vec<u64> {
+        let state = self.parts.get_mut(&number).expect("the part is unfinished");
+        let sequence = *state.sequence.get_or_insert_with(|| {
+            let shard = self.shards.get_mut(&state.part.shard());
+            let (session, window) = shard.and_then(|s| s.session.as_mut()).expect("it is open");
+            let (session, number) = (*session, window.take().expect("the window is not full"));
+            Sequence { session, number }
+        });
+        state.stage = Stage::InFlight(frame.id);
+        let timeout = state.backoff.timeout(cx.now, state.deadline);
+        frame.timeout = frame.timeout.max(timeout);
+        frame.bytes += state.part.frame_bytes();
+        frame.keys += state.part.keys();
+        frame.numbers.push(number);
+        frame.parts.push((state.part.clone(), sequence));
+        self.order.followers(number, &mut frame.dependents)
+    }
+
+    fn can_have_sequence(&self, number: u64) -> bool {
+        let state = &self.parts[&number];
+        let session = &self.shards[&state.part.shard()].session;
+        state.sequence.is_some() || session.as_ref().is_some_and(|(_, window)| window.is_open())
+    }
+
+    fn void(&mut self, number: u64, cx: &Context<'_>) {
+        let id = RequestId(self.next_id());
+        let state = self.part_mut(number);
+        state.stage = Stage::InFlight(id);
+        let sequence = state.sequence.expect("only a sequence is voided");
+        let part = state.part.clone();
+        let node = self.router.node(part.shard()).map(|route| route.id);
+        let (operation, subject) = (
+            Operation::Void(part, sequence),
+            Subject::Parts(vec![number]),
+        );
+        self.send(id, node, cx.now + VOID_TIMEOUT, operation, subject);
+    }
+
+    /// Opens sessions for these parts, which are of different shards of one node.
+    fn open_sessions(&mut self, node: Option<NodeId>, numbers: &[u64], cx: &Context<'_>) {
+        let parts = numbers.iter().map(|number| &self.parts[number]);
+        let timeouts = parts.clone().map(|p| p.backoff.timeout(cx.now, p.deadline));
+        let Some(timeout) = timeouts.max() else {
+            return;
+        };
+        let path = self.parts[&numbers[0]].part.push.path;
+        let shards: Vec<u32> = parts.map(|state| state.part.shard()).collect();
+        for &shard in &shards {
+            self.shards.entry(shard).or_default().is_opening = true;
+        }
+        let id = RequestId(self.next_id());
+        let operation = Operation::OpenSessions(shards.clone(), path);
+        self.send(
+            id,
+            node,
+            timeout,
+            operation,
+            Subject::Sessions(shards, path),
+        );
+    }
+
+    /// Asks for a newer map, unless that is being done.
+    pub(super) fn refresh_map(&mut self, timeout: Instant) {
+        if !std::mem::replace(&mut self.is_refreshing, true) {
+            let id = RequestId(self.next_id());
+            self.send(id, None, timeout, Operation::RefreshMap, Subject::Map);
+        }
+    }
+
+    fn send(
+        &mut self,
+        id: RequestId,
+        node: Option<NodeId>,
+        timeout: Instant,
+        operation: Operation,
+        subject: Subject,
+    ) {
+        self.nodes.entry(node).or_default().in_flight += 1;
+        let in_flight = InFlight {
+            node,
+            timeout,
+            subject,
+        };
+        self.requests.insert(id, in_flight);
+        let request = Request {
+            router: self.router.clone(),
+            timeout,
+            operation,
+        };
+        self.actions.push(Action::Send(id, request));
+    }
+
+    /// Removes a request that has ended, so that its node may get another.
+    pub(super) fn end_request(&mut self, id: RequestId) -> Option<Subject> {
+        let request = self.requests.remove(&id)?;
+        self.nodes.entry(request.node).or_default().in_flight -= 1;
+        self.dirty.insert(request.node);
+        Some(request.subject)
+    }
+
+    /// Aborts a frame whose parts were all given up.
+    pub(super) fn abort_if_unneeded(&mut self, id: RequestId) {
+        if let Some(Subject::Parts(numbers)) = self.requests.get(&id).map(|r| &r.subject)
+            && !numbers.iter().any(|&n| self.is_at(n, Stage::InFlight(id)))
+        {
+            self.end_request(id);
+            self.actions.push(Action::Abort(id));
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! What the dispatcher keeps for each part, push, shard, node and request.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Instant;
+
+use mneme_proto::ids::{NodeId, SessionId};
+
+use crate::error::{Fate, NodeFault};
+use crate::options::PathChoice;
+use crate::push::part::{Outcome, Part, Push, Sequence};
+use crate::push::window::Window;
+use crate::retry::Backoff;
+
+/// Names a push from `Dispatcher::submit` on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(in crate::push) struct PushId(pub(super) u64);
+
+/// Names a request until its reply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(in crate::push) struct RequestId(pub(super) u64);
+
+/// An unfinished part.
+#[derive(Debug)]
+pub(super) struct PartState {
+    pub(super) part: Part,
+    pub(super) push: PushId,
+    pub(super) stage: Stage,
+    /// Whether the part was given up, so that its requests void its sequence.
+    pub(super) is_voiding: bool,
+    /// Until when it is retried.
+    pub(super) deadline: Instant,
+    pub(super) backoff: Backoff,
+    pub(super) sequence: Option<Sequence>,
+    /// Why a frame with this part went unanswered. The part may have been applied then.
+    pub(super) doubt: Option<NodeFault>,
+    /// Why the part has not been applied so far.
+    pub(super) fault: Option<NodeFault>,
+}
+
+/// What a part is waiting for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// A decision: `Dispatcher::start`, or the handling of a reply.
+    Held,
+    /// Earlier parts with a key in common.
+    Blocked,
+    /// A session, a sequence, or the end of other requests to its node.
+    Queued,
+    /// The reply to this request.
+    InFlight(RequestId),
+    /// A newer map.
+    AwaitingMap,
+    /// The end of its back-off.
+    Delayed(Instant),
+    /// Another push to its shard: it could not be voided, and nothing depends on that at present.
+    Parked,
+}
+
+#[derive(Debug)]
+pub(super) struct PushState {
+    pub(super) push: Arc<Push>,
+    /// One for each part.
+    pub(super) slots: Vec<Slot>,
+    /// How many slots are awaited.
+    pub(super) awaited: usize,
+    /// Set while the push is running.
+    pub(super) deadline: Option<Instant>,
+    /// A push that has failed once is kept until `Dispatcher::release`.
+    pub(super) has_failed: bool,
+}
+
+/// What a push knows of one of its parts.
+#[derive(Debug, Default)]
+pub(super) struct Slot {
+    pub(super) outcome: Option<Outcome>,
+    /// The part's number while it is unfinished.
+    pub(super) number: Option<u64>,
+    /// Whether the caller waits for it.
+    pub(super) is_awaited: bool,
+    /// The sequence of a part that is in doubt, with which the shard can be asked again.
+    pub(super) sequence: Option<Sequence>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ShardState {
+    pub(super) session: Option<(SessionId, Window)>,
+    pub(super) is_opening: bool,
+    /// How many of its parts are voiding.
+    pub(super) voiding: usize,
+    pub(super) parked: Vec<u64>,
+    /// The latest deadline of a push to this shard. Voids are retried at least until then.
+    pub(super) needed_until: Option<Instant>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct NodeState {
+    /// `(shard, needs a sequence, number)` of the queued parts. Parts that have a sequence go
+    /// first, because they hold the window. Like `Dispatcher::delayed` it may name other parts.
+    pub(super) queue: BTreeSet<(u32, bool, u64)>,
+    pub(super) in_flight: usize,
+}
+
+#[derive(Debug)]
+pub(super) struct InFlight {
+    pub(super) node: Option<NodeId>,
+    pub(super) timeout: Instant,
+    pub(super) subject: Subject,
+}
+
+/// What a request is about.
+#[derive(Debug)]
+pub(super) enum Subject {
+    /// The parts of a frame, or the one part that is voided.
+    Parts(Vec<u64>),
+    Sessions(Vec<u32>, PathChoice),
+    Map,
+}
+
+impl PartState {
+    pub(super) fn new(part: Part, push: PushId, deadline: Instant) -> Self {
+        Self {
+            part,
+            push,
+            stage: Stage::Held,
+            is_voiding: false,
+            deadline,
+            backoff: Backoff::default(),
+            sequence: None,
+            doubt: None,
+            fault: None,
+        }
+    }
+
+    /// The fate of a part that was given up.
+    pub(super) fn fate(&self) -> Fate {
+        match (self.doubt.clone(), self.fault.clone()) {
+            (Some(doubt), _) => Fate::InDoubt(doubt),
+            (None, Some(NodeFault::Refused(refusal))) => Fate::Refused(refusal),
+            (None, fault) => Fate::NotSent(fault.expect("a part is given up for a reason")),
+        }
+    }
+}

@@ -1,0 +1,365 @@
+//! The dispatcher on a virtual clock, against model shards and a network that loses and delays.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mneme_proto::frame::PushMode;
+use mneme_proto::ids::SessionId;
+use mneme_proto::limits::SESSION_WINDOW;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::TableKind;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+use super::*;
+use crate::error::NodeFault;
+use crate::limits::{FRAMES_IN_FLIGHT, PUSH_FRAME_BYTES, VOID_WITHIN};
+use crate::options::{PathChoice, Values};
+use crate::push::merge::{Extras, merge};
+use crate::push::part::{Applied, Sequence};
+use crate::push::request::{Operation, Reply};
+use crate::testing::router;
+
+const SECOND: Duration = Duration::from_secs(1);
+const TIMEOUT: NodeFault = NodeFault::Deadline("the answer");
+
+/// A dispatcher with its clock, and the shards that it pushes to.
+struct World {
+    dispatcher: Dispatcher,
+    budget: Budget,
+    now: Instant,
+    /// The requests that the dispatcher waits for.
+    requests: Vec<(RequestId, Request)>,
+    /// Requests that it has given up, and that may still arrive.
+    strays: Vec<Operation>,
+    finished: BTreeMap<PushId, Vec<Outcome>>,
+    sessions: u64,
+    /// Whether the push of each used sequence was applied.
+    sequences: FxHashMap<Sequence, bool>,
+    /// The labels of the pushes that were applied to each key, in order.
+    applied: BTreeMap<u64, Vec<u64>>,
+}
+
+impl World {
+    fn new(dim: u32, shards: u32, nodes: u32) -> Self {
+        let now = Instant::now();
+        Self {
+            dispatcher: Dispatcher::new(Arc::new(router(TableKind::Hashed, dim, shards, nodes))),
+            budget: Budget::new(now),
+            now,
+            requests: Vec::new(),
+            strays: Vec::new(),
+            finished: BTreeMap::new(),
+            sessions: 0,
+            sequences: FxHashMap::default(),
+            applied: BTreeMap::new(),
+        }
+    }
+
+    fn step<T>(&mut self, input: impl FnOnce(&mut Dispatcher, &Context<'_>) -> T) -> T {
+        let cx = Context::new(self.now, 0.5, &self.budget);
+        let output = input(&mut self.dispatcher, &cx);
+        for action in self.dispatcher.poll(&cx) {
+            match action {
+                Action::Send(id, request) => self.requests.push((id, request)),
+                Action::Abort(id) => {
+                    let at = self.requests.iter().position(|(own, _)| *own == id);
+                    let (_, request) = self.requests.remove(at.expect("it was sent"));
+                    self.strays.push(request.operation);
+                }
+                Action::Finish(id, outcomes) => drop(self.finished.insert(id, outcomes)),
+            }
+        }
+        output
+    }
+
+    /// Pushes `label` as the first value of each key.
+    fn push(&mut self, label: u64, keys: &[u64], within: Duration) -> PushId {
+        let (router, mode) = (&self.dispatcher.router, PushMode::Add);
+        let values = vec![label as f32; keys.len() * router.spec.schema.dim() as usize];
+        let merged = merge(router, mode, keys, Values::F32(&values), Extras::default());
+        let push = Push {
+            merged: merged.expect("a good push"),
+            mode,
+            step: 0,
+            path: PathChoice::Auto,
+        };
+        let deadline = self.now + within;
+        self.step(|dispatcher, cx| {
+            let id = dispatcher.submit(Arc::new(push), cx);
+            dispatcher.start(id, deadline);
+            id
+        })
+    }
+
+    /// What the shards and the catalogue do with a request.
+    fn serve(&mut self, operation: &Operation) -> Reply {
+        let done = Applied {
+            rows: 1,
+            ignored: 0,
+        };
+        match operation {
+            Operation::Push(parts) => {
+                let applied = parts
+                    .iter()
+                    .map(|(part, sequence)| self.apply(part, *sequence));
+                let voided = || Refusal::Internal {
+                    why: "voided".into(),
+                };
+                Reply::Pushed(
+                    applied
+                        .map(|is| is.then_some(done).ok_or_else(voided))
+                        .collect(),
+                )
+            }
+            Operation::Void(_, sequence) => Reply::Voided(
+                self.sequences
+                    .entry(*sequence)
+                    .or_insert(false)
+                    .then_some(done),
+            ),
+            Operation::OpenSessions(shards, _) => {
+                self.sessions += shards.len() as u64;
+                Reply::Opened(
+                    (0..shards.len() as u64)
+                        .map(|n| SessionId(self.sessions - n))
+                        .collect(),
+                )
+            }
+            Operation::RefreshMap => Reply::Refreshed,
+        }
+    }
+
+    fn apply(&mut self, part: &Part, sequence: Sequence) -> bool {
+        if let Some(number) = sequence
+            .number
+            .checked_sub(SESSION_WINDOW)
+            .filter(|n| *n > 0)
+        {
+            let behind = Sequence { number, ..sequence };
+            assert!(
+                self.sequences.contains_key(&behind),
+                "{sequence:?} is too far ahead"
+            );
+        }
+        *self.sequences.entry(sequence).or_insert_with(|| {
+            let label = f32::from_le_bytes(part.value_bytes().as_chunks().0[0]) as u64;
+            for key in part.key_values() {
+                self.applied.entry(key).or_default().push(label);
+            }
+            true
+        })
+    }
+
+    fn answer(&mut self, at: usize) {
+        let (id, request) = self.requests.remove(at);
+        let reply = self.serve(&request.operation);
+        self.step(|dispatcher, cx| dispatcher.handle_reply(id, reply, cx));
+    }
+
+    /// Fails a request for the dispatcher. It may still arrive.
+    fn lose(&mut self, at: usize) {
+        let (id, request) = self.requests.remove(at);
+        let reply = match request.operation {
+            Operation::RefreshMap => Reply::Refreshed,
+            _ => Reply::Unanswered(TIMEOUT),
+        };
+        self.strays.push(request.operation);
+        self.step(|dispatcher, cx| dispatcher.handle_reply(id, reply, cx));
+    }
+
+    /// Lets time pass in which no request is answered. Returns how many of them timed out.
+    fn silence(&mut self, duration: Duration) -> usize {
+        let (end, before) = (self.now + duration, self.strays.len());
+        while self.now < end {
+            let timeouts = self.requests.iter().map(|(_, request)| request.timeout);
+            let next = timeouts.chain(self.dispatcher.next_timeout()).min();
+            self.now = next.unwrap_or(end).clamp(self.now, end);
+            self.step(|_, _| ());
+            while let Some(at) = self
+                .requests
+                .iter()
+                .position(|(_, r)| r.timeout <= self.now)
+            {
+                self.lose(at);
+            }
+        }
+        self.strays.len() - before
+    }
+
+    /// Answers every request until nothing is left to do.
+    fn heal(&mut self) {
+        loop {
+            while !self.requests.is_empty() {
+                self.answer(0);
+            }
+            let Some(next) = self.dispatcher.next_timeout() else {
+                return;
+            };
+            self.now = self.now.max(next);
+            self.step(|_, _| ());
+        }
+    }
+
+    fn deliver_strays(&mut self) {
+        for stray in std::mem::take(&mut self.strays) {
+            self.serve(&stray);
+        }
+    }
+
+    fn succeeded(&self, id: PushId) -> bool {
+        self.finished[&id].iter().all(Outcome::is_applied)
+    }
+}
+
+#[test]
+fn a_push_outlasts_a_long_pause_of_its_node() {
+    let mut world = World::new(1, 1, 1);
+    let id = world.push(1, &[7], 600 * SECOND);
+    world.answer(0);
+    for _ in 0..100 {
+        while !world.requests.is_empty() {
+            world.lose(0);
+        }
+        world.silence(SECOND);
+    }
+    assert!(
+        world.finished.is_empty(),
+        "the budget is empty, and the push goes on"
+    );
+    world.deliver_strays();
+    world.heal();
+    assert!(world.succeeded(id));
+    assert_eq!(world.applied[&7], [1]);
+}
+
+/// I-2: however long a node is silent, a frame that it has buffered cannot follow a later push.
+#[test]
+fn a_part_in_doubt_holds_its_keys_until_it_is_voided() {
+    let mut world = World::new(1, 1, 1);
+    let first = world.push(1, &[7], SECOND);
+    world.answer(0);
+    world.silence(SECOND);
+    assert_eq!(world.finished[&first][0].fate, Fate::InDoubt(TIMEOUT));
+    world.silence(2 * VOID_WITHIN);
+    assert_eq!(
+        world.silence(3600 * SECOND),
+        0,
+        "nothing depends on the void"
+    );
+
+    let second = world.push(2, &[7], SECOND);
+    assert!(matches!(
+        world.requests[..],
+        [(
+            _,
+            Request {
+                operation: Operation::Void(..),
+                ..
+            }
+        )]
+    ));
+    world.heal();
+    world.deliver_strays();
+    assert!(world.succeeded(second) && world.dispatcher.is_idle());
+    assert_eq!(world.applied[&7], [2]);
+}
+
+#[test]
+fn a_slow_node_holds_back_only_its_own_frames() {
+    // Each part fills more than half a frame.
+    let (dim, shards) = (4096, 32);
+    let mut world = World::new(dim, shards, 2);
+    let keys = shards as usize * PUSH_FRAME_BYTES / (4 * dim as usize);
+    let id = world.push(1, &Vec::from_iter(0..keys as u64), SECOND);
+    world.answer(0);
+    assert_eq!(world.requests.len(), 1 + FRAMES_IN_FLIGHT);
+    while world.requests.len() > 1 {
+        world.answer(1);
+    }
+    assert!(world.sequences.len() == 16 && world.finished.is_empty());
+    world.heal();
+    assert!(world.succeeded(id));
+}
+
+/// I-2: pushes are lost, delayed, timed out, cancelled and resumed at random. No key gets a push
+/// twice or out of order, reports are true, and resuming applies exactly what was missing.
+#[test]
+fn pushes_apply_once_and_in_order() {
+    let seeds = std::env::var("MNEME_PUSH_SEEDS").map_or(60, |n| n.parse().expect("a number"));
+    for seed in 0..seeds {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let (mut world, mut pushes) = (World::new(1, 4, 2), Vec::new());
+        let keys_max = [4, 16, 10_000][seed as usize % 3];
+        for _ in 0..400 {
+            let (requests, strays) = (world.requests.len(), world.strays.len());
+            match rng.random_range(0..20) {
+                0..8 => {
+                    let keys: BTreeSet<u64> =
+                        (0..3).map(|_| rng.random_range(0..keys_max)).collect();
+                    let (keys, within) =
+                        (Vec::from_iter(keys), SECOND * rng.random_range(1..40) / 4);
+                    pushes.push((world.push(pushes.len() as u64, &keys, within), keys));
+                }
+                8..14 if requests > 0 => world.answer(rng.random_range(0..requests)),
+                14..16 if requests > 0 => world.lose(rng.random_range(0..requests)),
+                16 if strays > 0 => {
+                    let stray = world.strays.swap_remove(rng.random_range(0..strays));
+                    world.serve(&stray);
+                }
+                17 if !pushes.is_empty() => {
+                    let (id, _) = pushes[rng.random_range(0..pushes.len())];
+                    world.step(|dispatcher, cx| dispatcher.cancel(id, cx));
+                }
+                _ => drop(world.silence(SECOND / 20)),
+            }
+        }
+        world.heal();
+        world.deliver_strays();
+        check_reports(&world, &pushes, seed);
+        resume_all(&mut world, &pushes);
+        world.deliver_strays();
+        for (label, (id, keys)) in (0..).zip(&pushes) {
+            let times = |key| world.applied[key].iter().filter(|l| **l == label).count();
+            assert!(
+                world.succeeded(*id) && keys.iter().all(|key| times(key) == 1),
+                "seed {seed}"
+            );
+        }
+        assert!(world.dispatcher.is_idle() && world.dispatcher.pushes.is_empty());
+    }
+}
+
+fn check_reports(world: &World, pushes: &[(PushId, Vec<u64>)], seed: u64) {
+    for labels in world.applied.values() {
+        assert!(labels.is_sorted_by(|a, b| a < b), "seed {seed}: {labels:?}");
+    }
+    let shard = |key: &u64| world.dispatcher.router.shard(*key).expect("hashed");
+    for (label, (id, keys)) in (0..).zip(pushes) {
+        let shards: BTreeSet<u32> = keys.iter().map(shard).collect();
+        for key in keys {
+            let outcome = &world.finished[id][shards.range(..shard(key)).count()];
+            let is_applied = world.applied.get(key).is_some_and(|l| l.contains(&label));
+            assert!(
+                outcome.is_in_doubt() || outcome.is_applied() == is_applied,
+                "seed {seed}"
+            );
+        }
+    }
+}
+
+fn resume_all(world: &mut World, pushes: &[(PushId, Vec<u64>)]) {
+    for &(id, _) in pushes.iter().chain(pushes) {
+        let deadline = world.now + 60 * SECOND;
+        world.step(|dispatcher, _| dispatcher.resolve(id, deadline));
+        world.heal();
+        world.step(|dispatcher, cx| {
+            dispatcher.resubmit(id, cx);
+            dispatcher.start(id, deadline);
+        });
+        world.heal();
+    }
+    for &(id, _) in pushes {
+        world.step(|dispatcher, cx| dispatcher.release(id, cx));
+    }
+}

@@ -1,0 +1,242 @@
+//! The I/O around a table's [`Dispatcher`]: a lock, one task for each request, and one timer.
+//!
+//! Whoever has an input takes the lock, passes the input in, and starts the actions that follow.
+//! A push that succeeds thus costs one task for each frame, and frames of different callers are
+//! sent in parallel.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Instant;
+
+use futures::future::{AbortHandle, AbortRegistration, Abortable};
+use rustc_hash::FxHashMap;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{sleep_until, timeout_at};
+use tracing::Instrument;
+
+use super::dispatcher::{Action, Context, Dispatcher, PushId, RequestId};
+use super::part::{Outcome, Push};
+use super::request::Request;
+use super::transport::perform;
+use crate::maps::CachedMap;
+
+/// Receives the outcomes of a push's parts. It is closed if the client's runtime ends first.
+pub(super) type Completion = oneshot::Receiver<Vec<Outcome>>;
+
+/// Sends the pushes of one client to one table.
+#[derive(Debug)]
+pub(crate) struct Pusher {
+    pub(crate) map: Arc<CachedMap>,
+    state: Mutex<State>,
+    /// Notified after an input when somebody waits for voids.
+    progress: Notify,
+}
+
+#[derive(Debug)]
+struct State {
+    dispatcher: Dispatcher,
+    callers: FxHashMap<PushId, oneshot::Sender<Vec<Outcome>>>,
+    requests: FxHashMap<RequestId, AbortHandle>,
+    /// When the timer fires. It is replaced only by an earlier one, which few pushes need.
+    timer: Option<(Instant, AbortHandle)>,
+    /// Whether somebody waits for `Pusher::progress`.
+    is_watched: bool,
+    /// A task was lost with its runtime, so no push can complete.
+    is_stopped: bool,
+}
+
+/// What is done after the lock is released.
+enum Effect {
+    Send(RequestId, Request, AbortRegistration),
+    Finish(oneshot::Sender<Vec<Outcome>>, Vec<Outcome>),
+    SetTimer(Instant, AbortRegistration),
+}
+
+impl Pusher {
+    pub(super) fn new(map: Arc<CachedMap>) -> Self {
+        let state = State {
+            dispatcher: Dispatcher::new(map.router()),
+            callers: FxHashMap::default(),
+            requests: FxHashMap::default(),
+            timer: None,
+            is_watched: false,
+            is_stopped: false,
+        };
+        Self {
+            map,
+            state: Mutex::new(state),
+            progress: Notify::new(),
+        }
+    }
+
+    /// Whether no part of any push is unfinished.
+    pub(super) fn is_idle(&self) -> bool {
+        self.lock().dispatcher.is_idle()
+    }
+
+    /// Passes an input to the dispatcher.
+    pub(super) fn update<T>(
+        self: &Arc<Self>,
+        input: impl FnOnce(&mut Dispatcher, &Context<'_>) -> T,
+    ) -> T {
+        self.step(|state, cx| input(&mut state.dispatcher, cx))
+    }
+
+    /// Passes in an input that returns a push, and subscribes to that push's end.
+    pub(super) fn subscribe(
+        self: &Arc<Self>,
+        input: impl FnOnce(&mut Dispatcher, &Context<'_>) -> PushId,
+    ) -> (PushId, Completion) {
+        let (sender, completion) = oneshot::channel();
+        let id = self.step(|state, cx| {
+            let id = input(&mut state.dispatcher, cx);
+            if !state.is_stopped {
+                state.callers.insert(id, sender);
+            }
+            id
+        });
+        (id, completion)
+    }
+
+    /// Whether a sequence is being voided on a shard of `push`, which another pusher is to send.
+    pub(super) fn has_voids_before(self: &Arc<Self>, push: &Push, deadline: Instant) -> bool {
+        self.step(|state, _| {
+            let has_voids = !state.is_stopped && state.dispatcher.hasten_voids(push, deadline);
+            state.is_watched |= has_voids;
+            has_voids
+        })
+    }
+
+    /// Waits until there is no such sequence. Returns false if `deadline` passes first.
+    pub(super) async fn wait_for_voids(self: &Arc<Self>, push: &Push, deadline: Instant) -> bool {
+        loop {
+            let progress = self.progress.notified();
+            if !self.has_voids_before(push, deadline) {
+                return true;
+            }
+            if timeout_at(deadline.into(), progress).await.is_err() {
+                return false;
+            }
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn step<T>(self: &Arc<Self>, input: impl FnOnce(&mut State, &Context<'_>) -> T) -> T {
+        let (cluster, chance) = (&self.map.cluster, rand::random());
+        let mut state = self.lock();
+        let cx = Context::new(Instant::now(), chance, &cluster.budget);
+        state.dispatcher.set_router(self.map.router());
+        if cluster.is_closed() {
+            state.dispatcher.close();
+        }
+        let output = input(&mut state, &cx);
+        let effects = state.poll(&cx);
+        drop(state);
+        for effect in effects {
+            match effect {
+                Effect::Send(id, request, abort) => self.spawn_request(id, request, abort),
+                Effect::SetTimer(at, abort) => self.spawn_timer(at, abort),
+                // The caller may have gone.
+                Effect::Finish(caller, outcomes) => drop(caller.send(outcomes)),
+            }
+        }
+        output
+    }
+
+    fn spawn_request(self: &Arc<Self>, id: RequestId, request: Request, abort: AbortRegistration) {
+        let (pusher, guard) = (self.clone(), StopGuard::new(self));
+        let task = async move {
+            if let Ok(reply) = Abortable::new(perform(&pusher.map, request), abort).await {
+                let is_watched = pusher.step(|state, cx| {
+                    state.requests.remove(&id);
+                    state.dispatcher.handle_reply(id, reply, cx);
+                    std::mem::take(&mut state.is_watched)
+                });
+                if is_watched {
+                    pusher.progress.notify_waiters();
+                }
+            }
+            guard.disarm();
+        };
+        let background = self.map.cluster.endpoint.background();
+        background.spawn(task.in_current_span());
+    }
+
+    /// The timer does not keep the pusher alive, and is no background work that a blocking client
+    /// would hand to its thread after every push.
+    fn spawn_timer(self: &Arc<Self>, at: Instant, abort: AbortRegistration) {
+        let guard = StopGuard::new(self);
+        self.map.cluster.runtime.spawn(async move {
+            let fired = Abortable::new(sleep_until(at.into()), abort).await;
+            if let (Ok(()), Some(pusher)) = (fired, guard.disarm().upgrade()) {
+                pusher.step(|state, _| state.timer.take_if(|(own, _)| *own == at));
+            }
+        });
+    }
+}
+
+impl State {
+    fn poll(&mut self, cx: &Context<'_>) -> Vec<Effect> {
+        let mut effects = Vec::new();
+        for action in self.dispatcher.poll(cx) {
+            match action {
+                Action::Send(id, request) => {
+                    let (handle, abort) = AbortHandle::new_pair();
+                    self.requests.insert(id, handle);
+                    effects.push(Effect::Send(id, request, abort));
+                }
+                Action::Abort(id) => self
+                    .requests
+                    .remove(&id)
+                    .iter()
+                    .for_each(AbortHandle::abort),
+                Action::Finish(id, outcomes) => {
+                    let caller = self.callers.remove(&id);
+                    effects.extend(caller.map(|caller| Effect::Finish(caller, outcomes)));
+                }
+            }
+        }
+        if let Some(at) = self.dispatcher.next_timeout()
+            && self.timer.as_ref().is_none_or(|(set, _)| at < *set)
+        {
+            let (handle, abort) = AbortHandle::new_pair();
+            if let Some((_, later)) = self.timer.replace((at, handle)) {
+                later.abort();
+            }
+            effects.push(Effect::SetTimer(at, abort));
+        }
+        effects
+    }
+}
+
+impl Drop for State {
+    fn drop(&mut self) {
+        self.timer.iter().for_each(|(_, timer)| timer.abort());
+    }
+}
+
+/// Fails all waiting callers if its task is dropped before its end, as at a runtime's shutdown.
+/// They would wait for ever otherwise.
+struct StopGuard(Weak<Pusher>);
+
+impl StopGuard {
+    fn new(pusher: &Arc<Pusher>) -> Self {
+        Self(Arc::downgrade(pusher))
+    }
+
+    fn disarm(mut self) -> Weak<Pusher> {
+        std::mem::take(&mut self.0)
+    }
+}
+
+impl Drop for StopGuard {
+    fn drop(&mut self) {
+        if let Some(pusher) = self.0.upgrade() {
+            let mut state = pusher.lock();
+            state.is_stopped = true;
+            state.callers.clear();
+        }
+    }
+}

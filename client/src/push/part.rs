@@ -1,0 +1,123 @@
+//! A push as it is sent, and its parts: the keys of one shard, which take effect atomically.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mneme_proto::frame::{PushMode, PushPart};
+use mneme_proto::ids::SessionId;
+
+use super::merge::{Merged, PartKeys};
+use crate::error::Fate;
+use crate::options::PathChoice;
+
+/// What all parts of a push share. It never changes, so a retry sends the same bytes (I-10).
+#[derive(Debug)]
+pub(crate) struct Push {
+    pub(crate) merged: Merged,
+    pub(crate) mode: PushMode,
+    pub(crate) step: u64,
+    pub(crate) path: PathChoice,
+}
+
+impl Push {
+    /// Whether parts of both pushes may be sent in one frame, which has one header.
+    pub(super) fn shares_frames_with(&self, other: &Self) -> bool {
+        let header = |push: &Self| (push.mode, push.step, push.merged.value_bytes, push.path);
+        header(self) == header(other) && self.merged.assigned == other.merged.assigned
+    }
+}
+
+/// One part of a push. Clones share the push's keys and values.
+#[derive(Debug, Clone)]
+pub(super) struct Part {
+    pub(super) push: Arc<Push>,
+    /// Its index among the push's parts.
+    pub(super) index: usize,
+}
+
+impl Part {
+    fn ranges(&self) -> &PartKeys {
+        &self.push.merged.parts[self.index]
+    }
+
+    pub(super) fn shard(&self) -> u32 {
+        self.ranges().shard
+    }
+
+    /// The number of its keys.
+    pub(super) fn keys(&self) -> usize {
+        self.ranges().keys.len()
+    }
+
+    /// The bytes that it adds to a frame.
+    pub(super) fn frame_bytes(&self) -> usize {
+        size_of::<PushPart>()
+            + self.keys() * (8 + self.push.merged.value_bytes)
+            + self.ranges().ids.len()
+    }
+
+    /// Its keys, ascending.
+    pub(super) fn key_values(&self) -> impl Iterator<Item = u64> {
+        let keys = &self.push.merged.keys.as_chunks().0[self.ranges().keys.clone()];
+        keys.iter().copied().map(u64::from_le_bytes)
+    }
+
+    pub(super) fn key_bytes(&self) -> Bytes {
+        self.push.merged.keys_of(self.ranges())
+    }
+
+    pub(super) fn value_bytes(&self) -> Bytes {
+        self.push.merged.values_of(self.ranges())
+    }
+
+    pub(super) fn id_bytes(&self) -> Bytes {
+        self.push.merged.ids.slice(self.ranges().ids.clone())
+    }
+}
+
+/// The identity under which a shard applies a part at most once (I-2).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Sequence {
+    pub(super) session: SessionId,
+    pub(super) number: u64,
+}
+
+/// What a shard reports of a part that it applied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Applied {
+    /// Rows changed, inserted or removed.
+    pub(super) rows: u32,
+    /// Keys ignored: the padding key.
+    pub(super) ignored: u32,
+}
+
+/// What became of a part.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Outcome {
+    pub(super) fate: Fate,
+    /// Keys of an applied part that were ignored.
+    pub(super) ignored: u32,
+}
+
+impl Outcome {
+    pub(super) const fn is_applied(&self) -> bool {
+        matches!(self.fate, Fate::Applied { .. })
+    }
+
+    pub(super) const fn is_in_doubt(&self) -> bool {
+        matches!(self.fate, Fate::InDoubt(_))
+    }
+}
+
+impl From<Applied> for Outcome {
+    fn from(Applied { rows, ignored }: Applied) -> Self {
+        let fate = Fate::Applied { rows };
+        Self { fate, ignored }
+    }
+}
+
+impl From<Fate> for Outcome {
+    fn from(fate: Fate) -> Self {
+        Self { fate, ignored: 0 }
+    }
+}

@@ -1,0 +1,75 @@
+//! The pushers of one client. A pusher outlives the handles of its table while it has unfinished
+//! parts, so that a push through a new handle cannot overtake them.
+
+use std::sync::{Arc, OnceLock, Weak};
+
+use dashmap::DashMap;
+use mneme_proto::ids::TableId;
+
+use super::driver::Pusher;
+use crate::cluster::ClusterLinks;
+use crate::maps::CachedMap;
+use crate::router::Router;
+
+/// One pusher for each table that is open, or has unfinished parts.
+#[derive(Debug, Default)]
+pub(crate) struct Pushers {
+    by_table: DashMap<TableId, Arc<Pusher>>,
+    /// Those of a second client that a binding presents as the same one.
+    peer: OnceLock<Weak<Self>>,
+}
+
+/// Names the pushes of a client for [`Client::share_push_order`](crate::Client::share_push_order).
+#[doc(hidden)]
+#[derive(Debug, Clone)]
+pub struct PushOrder(Weak<Pushers>);
+
+impl Pushers {
+    /// The pusher of a table. Its cached map is at least as new as `router`.
+    pub(crate) fn open(&self, cluster: &Arc<ClusterLinks>, router: Router) -> Arc<Pusher> {
+        match self.by_table.entry(router.table) {
+            dashmap::Entry::Occupied(entry) => {
+                entry.get().map.store(router);
+                entry.get().clone()
+            }
+            dashmap::Entry::Vacant(entry) => {
+                let map = Arc::new(CachedMap::new(cluster.clone(), router));
+                entry.insert(Arc::new(Pusher::new(map))).clone()
+            }
+        }
+    }
+
+    /// Drops the pusher of a table whose last handle is being dropped, unless it is still needed.
+    pub(crate) fn close(&self, table: TableId) {
+        // One reference is the handle's.
+        let is_unused = |_: &_, pusher: &Arc<_>| is_unused(pusher, 2);
+        self.by_table.remove_if(&table, is_unused);
+    }
+
+    /// Drops the pushers that [`Pushers::close`] had to keep, if they have finished since.
+    pub(crate) fn prune(&self) {
+        self.by_table.retain(|_, pusher| !is_unused(pusher, 1));
+    }
+
+    pub(crate) fn order(self: &Arc<Self>) -> PushOrder {
+        PushOrder(Arc::downgrade(self))
+    }
+
+    /// Makes the pushes of each client wait for the parts that the other one has given up.
+    pub(crate) fn share_order(self: &Arc<Self>, other: &PushOrder) {
+        if let Some(other) = other.0.upgrade() {
+            self.peer.get_or_init(|| Arc::downgrade(&other));
+            other.peer.get_or_init(|| Arc::downgrade(self));
+        }
+    }
+
+    /// The second client's pusher of a table, if there is one.
+    pub(crate) fn peer(&self, table: TableId) -> Option<Arc<Pusher>> {
+        let peer = self.peer.get()?.upgrade()?;
+        peer.by_table.get(&table).map(|pusher| pusher.clone())
+    }
+}
+
+fn is_unused(pusher: &Arc<Pusher>, references: usize) -> bool {
+    Arc::strong_count(pusher) <= references && pusher.is_idle()
+}

@@ -1,0 +1,87 @@
+//! What the caller is told of a push, given the outcome of each part.
+
+use std::sync::Arc;
+
+use super::part::{Outcome, Push};
+use crate::error::{
+    ClientError, Fate, PartFate, PushFailure, PushSource, Unavailable, UnavailableKeys,
+};
+use crate::options::PushReport;
+use crate::router::Router;
+
+/// The report of a push if all its parts were applied.
+pub(super) fn success(outcomes: &[Outcome]) -> Option<PushReport> {
+    let mut report = PushReport {
+        parts: outcomes.len() as u32,
+        ..PushReport::default()
+    };
+    for outcome in outcomes {
+        let Fate::Applied { rows } = outcome.fate else {
+            return None;
+        };
+        report.rows += u64::from(rows);
+        report.ignored += u64::from(outcome.ignored);
+    }
+    Some(report)
+}
+
+/// The error of a push of which some part was not applied, or is in doubt.
+pub(super) fn failure(
+    router: &Router,
+    push: &Push,
+    outcomes: Vec<Outcome>,
+    source: Arc<dyn PushSource>,
+) -> ClientError {
+    let table = &router.spec.name;
+    let is_in_doubt = outcomes.iter().any(Outcome::is_in_doubt);
+    let is_partly_applied = outcomes.iter().any(Outcome::is_applied);
+    let parts = outcomes.into_iter().zip(&push.merged.parts);
+    let parts = parts.map(|(outcome, part)| {
+        let fate = match outcome.fate {
+            Fate::Refused(refusal) => Fate::Refused(refusal.of_table(table)),
+            fate => fate,
+        };
+        PartFate::new(part.shard, part.keys.len() as u32, fate)
+    });
+    let failure = PushFailure::new(table.clone(), parts.collect()).with_source(source);
+    if is_in_doubt {
+        return ClientError::InDoubt(failure);
+    }
+    if is_partly_applied {
+        return ClientError::PartlyRefused(failure);
+    }
+    let (first, refused) = (
+        failure.refusals().next().cloned(),
+        failure.refusals().count(),
+    );
+    match first {
+        None => ClientError::Unavailable(unavailable(router, failure)),
+        Some(refusal) if refused == failure.parts.len() => refusal.into(),
+        Some(_) => ClientError::PartlyRefused(failure),
+    }
+}
+
+/// Names each node with each of its faults once.
+fn unavailable(router: &Router, failure: PushFailure) -> Unavailable {
+    let mut faults: Vec<UnavailableKeys> = Vec::new();
+    for part in &failure.parts {
+        let Fate::NotSent(why) = part.fate.clone() else {
+            continue;
+        };
+        let node = router.node(part.shard);
+        let fault = UnavailableKeys {
+            node: node.map_or("none".into(), |n| n.name.to_string()),
+            address: node.map_or("no address".into(), |n| n.address.to_string()),
+            positions: Vec::new(),
+            why,
+        };
+        if !faults.contains(&fault) {
+            faults.push(fault);
+        }
+    }
+    Unavailable {
+        table: failure.table.clone(),
+        faults,
+        push: Some(Box::new(failure)),
+    }
+}

@@ -1,0 +1,211 @@
+//! Makes the requests of a dispatcher: encodes each, sends it once, and decodes its answer.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use mneme_net::Body;
+use mneme_proto::codec;
+use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::frame::{FrameKind, PartOutcome, PushHeader, PushPart, PushedView};
+use mneme_proto::ids::{Epoch, ShardIndex};
+use mneme_proto::refusal::Refusal;
+use zerocopy::IntoBytes;
+
+use super::part::{Applied, Part, Sequence};
+use super::request::{Operation, Reply, Request};
+use crate::error::{ClientError, NodeFault};
+use crate::maps::CachedMap;
+use crate::options::PathChoice;
+use crate::paths::frames::control::{ControlFault, control};
+use crate::paths::frames::links::NodeLink;
+use crate::paths::frames::{Exchanged, Outgoing, exchange};
+use crate::router::Router;
+
+/// Makes one request.
+pub(super) async fn perform(map: &CachedMap, request: Request) -> Reply {
+    let call = Call {
+        map,
+        router: &request.router,
+        timeout: request.timeout,
+    };
+    let reply = match &request.operation {
+        Operation::Push(parts) => call.push(parts).await,
+        // These are rare. Boxes keep their state out of the task of every frame.
+        Operation::OpenSessions(shards, path) => Box::pin(call.open(shards, *path)).await,
+        Operation::Void(part, sequence) => Box::pin(call.void(part, *sequence)).await,
+        Operation::RefreshMap => Box::pin(call.refresh_map()).await,
+    };
+    reply.unwrap_or_else(|fault| match fault {
+        ControlFault::Refused(refusal) => Reply::Failed(NodeFault::Refused(refusal)),
+        ControlFault::Node(fault) => Reply::Failed(fault),
+    })
+}
+
+/// What every request needs.
+#[derive(Clone, Copy)]
+struct Call<'a> {
+    map: &'a CachedMap,
+    router: &'a Arc<Router>,
+    timeout: Instant,
+}
+
+impl Call<'_> {
+    fn node(self, shard: u32) -> Result<Arc<NodeLink>, ControlFault> {
+        let route = self.router.primary(shard).map_err(ControlFault::Refused)?;
+        Ok(self.map.cluster.nodes.to(route))
+    }
+
+    async fn push(self, parts: &[(Part, Sequence)]) -> Result<Reply, ControlFault> {
+        let first = &parts[0].0;
+        let (node, frame) = (self.node(first.shard())?, encode(self.router, parts));
+        Ok(
+            match exchange(&node, first.push.path, frame, self.timeout).await {
+                Exchanged::Answered(body) => match decode(body, parts) {
+                    Ok(results) => Reply::Pushed(results),
+                    Err(why) => Reply::Unanswered(NodeFault::Malformed(why)),
+                },
+                Exchanged::Refused(refusal) => Reply::Failed(NodeFault::Refused(refusal)),
+                Exchanged::NotSent(fault) => Reply::Failed(fault),
+                Exchanged::InDoubt(fault) => Reply::Unanswered(fault),
+            },
+        )
+    }
+
+    async fn open(self, shards: &[u32], path: PathChoice) -> Result<Reply, ControlFault> {
+        let with_epoch = |&shard: &u32| (ShardIndex(shard), Epoch(self.router.epoch(shard)));
+        let request = NodeRequest::OpenSessions {
+            table: self.router.table,
+            shards: shards.iter().map(with_epoch).collect(),
+        };
+        match control(&self.node(shards[0])?, path, &request, self.timeout).await? {
+            NodeResponse::Sessions(ids) if ids.len() == shards.len() => Ok(Reply::Opened(ids)),
+            _ => Err(malformed("it opened other sessions than were asked")),
+        }
+    }
+
+    async fn void(self, part: &Part, sequence: Sequence) -> Result<Reply, ControlFault> {
+        let (node, path) = (self.node(part.shard())?, self.map.cluster.config.path);
+        let (table, shard) = (self.router.table, ShardIndex(part.shard()));
+        let request = NodeRequest::ResolveSequence {
+            table,
+            shard,
+            epoch: Epoch(self.router.epoch(shard.0)),
+            session: sequence.session,
+            sequence: sequence.number,
+        };
+        match control(&node, path, &request, self.timeout).await {
+            Ok(NodeResponse::Resolved { applied, missing }) => {
+                let applied = applied.then(|| self.applied(part, missing));
+                Ok(Reply::Voided(applied))
+            }
+            Ok(_) => Err(malformed("it did not tell the outcome of a sequence")),
+            Err(ControlFault::Refused(Refusal::Sequence { .. })) => {
+                Ok(Reply::Failed(NodeFault::Forgotten))
+            }
+            // A node of an earlier release voids a sequence without telling its outcome.
+            Err(ControlFault::Refused(Refusal::Version { .. })) => {
+                let request = NodeRequest::VoidSequence {
+                    table,
+                    shard,
+                    session: sequence.session,
+                    sequence: sequence.number,
+                };
+                control(&node, path, &request, self.timeout).await?;
+                Ok(Reply::Failed(NodeFault::Forgotten))
+            }
+            Err(fault) => Err(fault),
+        }
+    }
+
+    /// What the answer to an applied part would have said, given the keys that had no row.
+    fn applied(self, part: &Part, missing: u32) -> Applied {
+        let is_padding = |key| Some(key) == self.router.spec.padding_key;
+        let ignored = u32::from(part.key_values().any(is_padding));
+        let rows = (part.keys() as u32).saturating_sub(ignored.saturating_add(missing));
+        Applied { rows, ignored }
+    }
+
+    /// Fails if the catalogue says that the table takes no pushes, and no retry changes that.
+    async fn refresh_map(self) -> Result<Reply, ControlFault> {
+        match self.map.refresh(self.router, self.timeout).await {
+            Ok(fresh) => fresh.check_pushable().map_err(ControlFault::Refused)?,
+            Err(ClientError::Refused(refusal)) if !refusal.is_transient() => {
+                return Err(ControlFault::Refused(refusal));
+            }
+            Err(error) => tracing::debug!(table = %self.router.spec.name, %error, "no newer map"),
+        }
+        Ok(Reply::Refreshed)
+    }
+}
+
+fn malformed(why: &str) -> ControlFault {
+    ControlFault::Node(NodeFault::Malformed(why.into()))
+}
+
+/// The frame of these parts. Only its head is written; keys and values are not copied.
+fn encode(router: &Router, parts: &[(Part, Sequence)]) -> Outgoing {
+    let push = &parts[0].0.push;
+    let keys: usize = parts.iter().map(|(part, _)| part.keys()).sum();
+    let header = PushHeader {
+        table: router.table.0.into(),
+        step: push.step.into(),
+        parts: (parts.len() as u32).into(),
+        keys: (keys as u32).into(),
+        value_bytes: (push.merged.value_bytes as u32).into(),
+        mode: push.mode as u8,
+        assigned: push.merged.assigned as u8,
+        reserved: [0; 2],
+    };
+    let mut head = Vec::with_capacity(size_of_val(&header) + parts.len() * size_of::<PushPart>());
+    head.extend_from_slice(header.as_bytes());
+    for (part, sequence) in parts {
+        let part = PushPart {
+            shard: part.shard().into(),
+            keys: (part.keys() as u32).into(),
+            epoch: router.epoch(part.shard()).into(),
+            session: sequence.session.0.into(),
+            sequence: sequence.number.into(),
+        };
+        head.extend_from_slice(part.as_bytes());
+    }
+    let mut body = Vec::with_capacity(1 + 2 * parts.len());
+    body.push(head.into());
+    body.extend(parts.iter().map(|(part, _)| part.key_bytes()));
+    body.extend(parts.iter().map(|(part, _)| part.value_bytes()));
+    if !push.merged.ids.is_empty() {
+        body.extend(parts.iter().map(|(part, _)| part.id_bytes()));
+    }
+    Outgoing {
+        kind: FrameKind::Push,
+        want: FrameKind::Pushed,
+        rows: keys as u64,
+        bytes: body.iter().map(Bytes::len).sum::<usize>() as u64,
+        body,
+    }
+}
+
+/// The result of each part of a frame, or what is wrong with the answer.
+fn decode(body: Body, parts: &[(Part, Sequence)]) -> Result<Vec<Result<Applied, Refusal>>, String> {
+    let body = body.into_contiguous();
+    let view = PushedView::parse(&body).map_err(|error| error.to_string())?;
+    let shards = view.outcomes.iter().map(|outcome| outcome.shard.get());
+    if !shards.eq(parts.iter().map(|(part, _)| part.shard())) {
+        return Err("it answered other parts than were sent".into());
+    }
+    let refusals: Vec<Refusal> = match view.refusals {
+        [] => Vec::new(),
+        bytes => codec::decode(bytes).map_err(|error| error.to_string())?,
+    };
+    let result = |outcome: &PartOutcome| match outcome.refusal.get().checked_sub(1) {
+        None => Ok(Ok(Applied {
+            rows: outcome.rows.get(),
+            ignored: outcome.ignored.get(),
+        })),
+        Some(at) => match refusals.get(at as usize) {
+            Some(refusal) => Ok(Err(refusal.clone())),
+            None => Err("it refused a part without a reason".into()),
+        },
+    };
+    view.outcomes.iter().map(result).collect()
+}

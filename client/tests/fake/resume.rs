@@ -1,0 +1,214 @@
+//! A push that has failed names its keys, can be finished exactly once, and is not overtaken.
+
+use std::time::Duration;
+
+use mneme_client::{
+    ClientError, Fate, NodeFault, PushFailure, PushMode, PushOptions, PushReport, Table, blocking,
+};
+use mneme_proto::mix64::shard_of_key;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::TableKind;
+
+use crate::cluster::{Cluster, lock};
+use crate::node::{Fault, Node};
+
+const KEYS: [u64; 8] = [0, 1, 2, 3, 4, 5, 6, 7];
+const SHORT: Duration = Duration::from_millis(300);
+
+fn within(deadline: Duration) -> PushOptions {
+    PushOptions {
+        deadline: Some(deadline),
+        ..PushOptions::default()
+    }
+}
+
+async fn add(table: &Table, options: PushOptions) -> Result<PushReport, ClientError> {
+    table.push(PushMode::Add, &KEYS, &[1.0; 8], &options).await
+}
+
+/// Two nodes with one shard each, and 1 in every row.
+async fn two_nodes() -> (Cluster, Table) {
+    let cluster = Cluster::start(2).await;
+    cluster.table(TableKind::Hashed, 1, 2);
+    let table = cluster.client().await.table("t").await.expect("there");
+    add(&table, PushOptions::default()).await.expect("applied");
+    (cluster, table)
+}
+
+fn keys_of(shard: u32) -> Vec<u64> {
+    let keys = KEYS.into_iter();
+    keys.filter(|key| shard_of_key(*key, 2) == shard).collect()
+}
+
+fn rows(cluster: &Cluster) -> [f32; 8] {
+    KEYS.map(|key| {
+        cluster.nodes[shard_of_key(key, 2) as usize]
+            .row(key)
+            .expect("a row")[0]
+    })
+}
+
+/// The node answers neither pushes nor voids from now on. `first` happens to the next push.
+fn fall_silent(node: &Node, first: Fault) {
+    node.state.hold_voids.send_replace(true);
+    node.fail([first]);
+    node.fail(vec![Fault::Silence; 100]);
+}
+
+fn recover(node: &Node) {
+    lock(&node.state.faults).clear();
+    node.state.hold_voids.send_replace(false);
+}
+
+async fn failed_push(table: &Table) -> PushFailure {
+    let error = add(table, within(SHORT)).await.expect_err("a node fails");
+    error.push_failure().expect("it can be resumed").clone()
+}
+
+/// I-2: whether or not the part in doubt was applied, every key is in the end, and once.
+#[tokio::test]
+async fn a_resumed_push_is_applied_once() {
+    for first in [Fault::Silence, Fault::CutAfter] {
+        let (cluster, table) = two_nodes().await;
+        fall_silent(&cluster.nodes[1], first);
+        let failure = failed_push(&table).await;
+        assert_eq!(failure.keys_in_doubt(), keys_of(1));
+        assert_eq!(failure.keys_not_applied(), [0; 0]);
+
+        let again = table.resume(&failure, Some(SHORT)).await;
+        let again = again.expect_err("the node is still silent");
+        let again = again.push_failure().expect("it can be resumed");
+        assert_eq!(again.keys_in_doubt(), keys_of(1));
+
+        recover(&cluster.nodes[1]);
+        let both = tokio::join!(table.resume(&failure, None), table.resume(again, None));
+        for resumed in [both.0, both.1, table.resume(&failure, None).await] {
+            let report = resumed.expect("finished");
+            assert_eq!((report.rows, report.parts), (8, 2));
+        }
+        assert_eq!(rows(&cluster), [2.0; 8]);
+    }
+}
+
+#[tokio::test]
+async fn refused_parts_are_named_and_sent_again() {
+    let (cluster, table) = two_nodes().await;
+    let full = Refusal::Limit {
+        what: "memory".into(),
+        asked: 1,
+        used: 1,
+        limit: 1,
+    };
+    lock(&cluster.nodes[0].state.refuse_parts).insert(0, full);
+    let failure = failed_push(&table).await;
+    assert_eq!(failure.keys_not_applied(), keys_of(0));
+    assert_eq!(failure.keys_in_doubt(), [0; 0]);
+    lock(&cluster.nodes[0].state.refuse_parts).clear();
+    table.resume(&failure, None).await.expect("finished");
+    assert_eq!(rows(&cluster), [2.0; 8]);
+}
+
+#[tokio::test]
+async fn a_push_that_reached_no_node_can_be_resumed() {
+    let cluster = Cluster::start(2).await;
+    let id = cluster.table(TableKind::Hashed, 1, 2);
+    let declare = |dead| {
+        cluster
+            .world
+            .change(id, |map| map.nodes.iter_mut().for_each(|n| n.dead = dead))
+    };
+    declare(true);
+    let table = cluster.client().await.table("t").await.expect("there");
+    let failure = failed_push(&table).await;
+    assert_eq!(
+        failure.keys_not_applied(),
+        [keys_of(0), keys_of(1)].concat()
+    );
+    declare(false);
+    table.resume(&failure, None).await.expect("finished");
+    assert_eq!(rows(&cluster), [1.0; 8]);
+}
+
+/// I-2: nothing is sent on a guess.
+#[tokio::test]
+async fn a_forgotten_outcome_is_not_resumed() {
+    let (cluster, table) = two_nodes().await;
+    let node = &cluster.nodes[1];
+    fall_silent(node, Fault::CutAfter);
+    let failure = failed_push(&table).await;
+    node.forget_sessions();
+    recover(node);
+    for _ in 0..2 {
+        let error = table.resume(&failure, None).await.expect_err("forgotten");
+        let ClientError::InDoubt(failure) = &error else {
+            panic!("{error}")
+        };
+        assert_eq!(failure.parts[1].fate, Fate::InDoubt(NodeFault::Forgotten));
+    }
+    assert_eq!(rows(&cluster), [2.0; 8]);
+    let made_up = PushFailure::new("t".into(), failure.parts);
+    let error = table.resume(&made_up, None).await.expect_err("no push");
+    assert!(
+        matches!(error.refusal(), Some(Refusal::Mode { .. })),
+        "{error}"
+    );
+}
+
+/// Neither a new handle of the table nor the second client of a binding gets past a part in doubt.
+#[test]
+fn a_push_in_doubt_holds_back_other_handles() {
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let cluster = runtime.block_on(Cluster::start(1));
+    cluster.table(TableKind::Hashed, 1, 1);
+    let first = blocking::Client::connect(cluster.config()).expect("connected");
+    let second = runtime.block_on(cluster.client());
+    second.share_push_order(&first.push_order());
+    let assign = |by_second: bool, value: f32, deadline| {
+        let (values, options) = ([value], within(deadline));
+        match by_second {
+            false => first
+                .table("t")?
+                .push(PushMode::Assign, &[7], &values, &options),
+            true => runtime.block_on(async {
+                let table = second.table("t").await?;
+                table.push(PushMode::Assign, &[7], &values, &options).await
+            }),
+        }
+    };
+    let (node, long) = (&cluster.nodes[0], Duration::from_secs(30));
+    for by_second in [false, true] {
+        let table = (first.table("t"), runtime.block_on(second.table("t")));
+        assign(by_second, 0.0, long).expect("a session");
+        fall_silent(node, Fault::Silence);
+        let error = assign(by_second, 1.0, SHORT).expect_err("silent");
+        assert!(matches!(error, ClientError::InDoubt(_)), "{error}");
+        drop((table, error));
+        lock(&node.state.faults).clear();
+        for later in [false, true] {
+            let error = assign(later, 2.0, SHORT / 3).expect_err("held back");
+            assert!(error.to_string().contains("an earlier push"), "{error}");
+        }
+        recover(node);
+        assign(!by_second, 3.0, long).expect("applied");
+        assert_eq!(node.row(7), Some(vec![3.0]));
+    }
+}
+
+/// A push does not wait out its deadline on a client that was closed.
+#[tokio::test]
+async fn closing_the_client_ends_its_pushes() {
+    let cluster = Cluster::start(1).await;
+    cluster.table(TableKind::Hashed, 1, 1);
+    let client = cluster.client().await;
+    let table = client.table("t").await.expect("there");
+    cluster.nodes[0].hold(true);
+    let close = async {
+        crate::cluster::until("the push", || !cluster.nodes[0].pushes().is_empty()).await;
+        client.close().await;
+    };
+    let both = async { tokio::join!(add(&table, within(Duration::from_secs(3600))), close) };
+    let (pushed, ()) = tokio::time::timeout(Duration::from_secs(30), both)
+        .await
+        .expect("it ends");
+    pushed.expect_err("closed");
+}

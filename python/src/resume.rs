@@ -1,0 +1,89 @@
+//! A push that has failed, as its exception carries it: the keys concerned, and how to finish it.
+
+use std::sync::{Arc, Weak};
+
+use mneme_client::{ClientError, PushFailure};
+use mneme_proto::schema::KeyType;
+use numpy::IntoPyArray;
+use pyo3::prelude::*;
+use pyo3::types::{PyTuple, PyType};
+
+use crate::errors;
+use crate::link::Live;
+use crate::own::Own;
+use crate::table::{Pushed, deadline_of};
+
+/// The client and the table of a call. It does not keep the client alive.
+#[derive(Debug, Clone)]
+pub struct Origin {
+    pub live: Weak<Live>,
+    pub table: String,
+    pub key_type: KeyType,
+}
+
+impl Origin {
+    /// The exception for an error of the call. That of a push gets its keys and can be resumed.
+    pub fn exception(&self, py: Python<'_>, error: &ClientError) -> PyErr {
+        let raised = errors::of_client(py, Some(&self.table), error);
+        let attached = error
+            .push_failure()
+            .map(|push| self.attach(raised.value(py), push));
+        attached.and_then(Result::err).unwrap_or(raised)
+    }
+
+    fn attach(&self, exception: &Bound<'_, PyAny>, failure: &PushFailure) -> PyResult<()> {
+        let py = exception.py();
+        let (not_applied, in_doubt) = if self.key_type == KeyType::String {
+            let ids = |ids: Vec<String>| py.import("numpy")?.call_method1("array", (ids, "object"));
+            (
+                ids(failure.ids_not_applied())?,
+                ids(failure.ids_in_doubt())?,
+            )
+        } else {
+            let keys = |keys: Vec<u64>| keys.into_pyarray(py).into_any();
+            (
+                keys(failure.keys_not_applied()),
+                keys(failure.keys_in_doubt()),
+            )
+        };
+        exception.setattr("not_applied", not_applied)?;
+        exception.setattr("in_doubt", in_doubt)?;
+        let push = self.live.upgrade().map(|live| FailedPush {
+            failure: Own::new(failure.clone()),
+            origin: self.clone(),
+            live,
+        });
+        exception.setattr("_push", push)
+    }
+}
+
+/// The push behind an exception. It keeps its client's connections open.
+#[pyclass(frozen, module = "mneme._mneme")]
+#[derive(Debug)]
+pub struct FailedPush {
+    failure: Own<PushFailure>,
+    origin: Origin,
+    live: Arc<Live>,
+}
+
+#[pymethods]
+impl FailedPush {
+    /// See `MnemeError.resume`.
+    fn resume(&self, py: Python<'_>, deadline: Option<f64>) -> PyResult<Pushed> {
+        let Some((failure, links)) = self.failure.get().zip(self.live.links()) else {
+            let line = "only the process that made a push can resume it, and this is a fork of it";
+            return Err(errors::plain(py, "MnemeError", line));
+        };
+        let deadline = deadline_of(py, deadline)?;
+        let resumed = py.detach(|| links.client.resume(failure, deadline));
+        resumed
+            .map(Pushed::from)
+            .map_err(|error| self.origin.exception(py, &error))
+    }
+
+    /// It is unpickled as `None`, so that its exception can be sent to another process.
+    fn __reduce__<'py>(this: &Bound<'py, Self>) -> (Bound<'py, PyType>, Bound<'py, PyTuple>) {
+        let py = this.py();
+        (py.None().bind(py).get_type(), PyTuple::empty(py))
+    }
+}

@@ -1,0 +1,147 @@
+//! Pushes, `set` and `grant` while a node is paused, and after it has returned.
+
+use std::time::Duration;
+
+use mneme_client::{Level, PathChoice, PushMode, PushOptions, Refusal};
+use mneme_tests::rows::{Rows, hashed, sgd};
+use mneme_tests::trio::alive;
+use mneme_tests::{Trio, limits, wait_until};
+use serde_json::json;
+
+/// So many keys have rows on both nodes.
+const KEYS: [u64; 16] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15];
+
+fn within(deadline: Duration) -> PushOptions {
+    PushOptions {
+        deadline: Some(deadline),
+        ..PushOptions::default()
+    }
+}
+
+fn zeros(trio: &Trio) -> Rows {
+    let rows = Rows::create(&trio.client_by(PathChoice::Quic), hashed("t", 1, sgd(1.0)));
+    rows.assign(&KEYS, &[0.0; 16]);
+    rows
+}
+
+/// I-2: one push waits for a node that is declared dead meanwhile. Another one fails, and is
+/// resumed after that node was killed and started again.
+#[test]
+fn pushes_outlast_their_node_and_apply_once() {
+    let mut trio = Trio::start();
+    let rows = zeros(&trio);
+    let add = |deadline| {
+        rows.table
+            .push(PushMode::Add, &KEYS, &[1.0; 16], &within(deadline))
+    };
+    trio.servers[0].pause();
+    std::thread::scope(|scope| {
+        let push = scope.spawn(|| add(Duration::from_secs(60)));
+        let is_dead = || alive(&trio.mneme().json(&["status"])) == 1;
+        wait_until(limits::SOON, "the node to be declared dead", is_dead);
+        trio.servers[0].resume();
+        push.join().expect("no panic").expect("applied");
+    });
+    assert_eq!(rows.pull(&KEYS), [1.0; 16]);
+
+    trio.servers[0].pause();
+    let error = add(Duration::from_millis(500)).expect_err("a node is paused");
+    let failure = error.push_failure().expect("it can be resumed");
+    assert!(!failure.keys_in_doubt().is_empty(), "{error}");
+    trio.servers[0].kill();
+    trio.servers[0] = trio.server(0);
+    for _ in 0..2 {
+        let report = rows.table.resume(failure, Some(Duration::from_secs(60)));
+        assert_eq!(report.expect("finished").rows, 16);
+        assert_eq!(rows.pull(&KEYS), [2.0; 16]);
+    }
+}
+
+#[test]
+fn the_next_push_follows_a_new_rate_or_grant() {
+    let trio = Trio::start();
+    let (rows, admin) = (zeros(&trio), trio.client());
+    for rate in 2..12_u8 {
+        rows.assign(&KEYS, &[0.0; 16]);
+        let report = admin.set_table_with_report("t", &[("lr".into(), rate.to_string())]);
+        assert_eq!(report.expect("set").confirmed.len(), 2);
+        rows.gradient(&KEYS, &[-1.0; 16]);
+        assert_eq!(rows.pull(&KEYS), [f32::from(rate); 16]);
+    }
+    let config = mneme_client::ClientConfig::load(&trio.principal("ann")).expect("readable");
+    let ann = mneme_client::blocking::Client::connect(config).expect("connected");
+    for _ in 0..5 {
+        admin
+            .grant("t", "ann", Some(Level::Write))
+            .expect("granted");
+        let rows = Rows::open(&ann, "t");
+        rows.assign(&KEYS, &[0.0; 16]);
+        admin.grant("t", "ann", None).expect("taken back");
+        let pushed = rows
+            .table
+            .push(PushMode::Add, &KEYS, &[1.0; 16], &PushOptions::default());
+        let error = pushed.expect_err("no node takes it");
+        assert!(
+            matches!(error.refusal(), Some(Refusal::NotPermitted { .. })),
+            "{error}"
+        );
+    }
+    admin
+        .grant("t", "ann", Some(Level::Admin))
+        .expect("granted");
+    let report = ann.grant_with_report("t", "ann", None);
+    assert_eq!(report.expect("she gives up her own").confirmed.len(), 2);
+}
+
+#[test]
+fn commands_name_the_node_and_the_keys_that_they_did_not_reach() {
+    let trio = Trio::start();
+    let (rows, mneme) = (zeros(&trio), trio.mneme());
+    let paused = rows.table.where_key(0).expect("placed").node;
+    let is_paused = |key: &&u64| rows.table.where_key(**key).expect("placed").node == paused;
+    let mut keys: Vec<String> = KEYS.iter().filter(is_paused).map(u64::to_string).collect();
+    let address = rows
+        .table
+        .map()
+        .nodes
+        .into_iter()
+        .find(|node| node.name == paused);
+    let index = usize::from(address.expect("in the map").address == trio.address(1));
+    trio.servers[index].pause();
+
+    let set = |deadline| ["table", "set", "t", "--opt", "lr=3", "--deadline", deadline];
+    mneme.refused(1, &set("500ms"), &[&paused, "the change is stored"]);
+    assert_eq!(mneme.json(&set("30s"))["unreached"], json!([paused]));
+    let granted = mneme.ok(&["grant", "t", "ann", "read"]).stdout;
+    assert!(
+        granted.contains(&format!("not reached: dead node {paused}")),
+        "{granted}"
+    );
+
+    let (all, ones) = (
+        KEYS.map(|key| key.to_string()).join(","),
+        json!(vec![[1]; 16]).to_string(),
+    );
+    let push = [
+        "push", "t", "--mode", "add", "--keys", &all, "--values", &ones,
+    ];
+    let failed = mneme.run(&[&push[..], &["--deadline", "500ms", "--json"]].concat());
+    assert!(
+        failed.stderr.contains("push only these again"),
+        "{}",
+        failed.stderr
+    );
+    let mut named: Vec<String> =
+        serde_json::from_value(failed.json()["not_applied"].take()).expect("keys");
+    named.sort();
+    keys.sort();
+    assert_eq!(named, keys);
+
+    // The node takes no push by the rate that it knew when it was paused.
+    trio.servers[index].resume();
+    let pushed = rows
+        .table
+        .push(PushMode::Gradient, &[0], &[-1.0], &within(limits::SOON));
+    pushed.expect("the node returns");
+    assert_eq!(rows.pull(&[0]), [3.0]);
+}
