@@ -144,6 +144,19 @@ impl Catalogue {
     /// # Errors
     /// [`CatalogueOpenError`], one line each.
     pub async fn start(options: CatalogueOptions) -> Result<Self, CatalogueOpenError> {
+        Self::start_boxed(options).await
+    }
+
+    /// The body of an `async fn` is compiled in each crate that awaits it. This one spawns Raft and
+    /// the whole service, so it is boxed here and compiled once.
+    #[inline(never)]
+    fn start_boxed(
+        options: CatalogueOptions,
+    ) -> Pin<Box<dyn Future<Output = Result<Self, CatalogueOpenError>> + Send>> {
+        Box::pin(Self::start_member(options))
+    }
+
+    async fn start_member(options: CatalogueOptions) -> Result<Self, CatalogueOpenError> {
         let path = options.data.clone();
         let not_initialised = || CatalogueOpenError::NotInitialised { path: path.clone() };
         let founds = options.init || !options.join.is_empty();
