@@ -230,3 +230,48 @@ async fn an_old_node_serves_clients_of_its_host() {
     assert_eq!(answer, NodeResponse::Done);
     node.await.expect("no panic");
 }
+
+/// A released client reads the version of every frame, also of those that come by RDMA.
+#[cfg(feature = "fake-nic")]
+#[tokio::test(flavor = "multi_thread")]
+async fn frames_over_rdma_are_answered_in_the_version_of_their_request() {
+    use mneme_net::rdma::FramePort;
+    use mneme_net::rdma::fake::{Fabric, LIMITS};
+
+    let fabric = Fabric::new(1);
+    let port = || {
+        let domain = fabric.device(LIMITS).domain().unwrap();
+        FramePort::new(
+            &domain,
+            &tokio::runtime::Handle::current(),
+            Default::default(),
+        )
+        .unwrap()
+    };
+    let (client_port, node_port) = (port(), port());
+    let (arrived, mut requests) = tokio::sync::mpsc::unbounded_channel();
+    let node = node_port
+        .serving_pair(move |frame| drop(arrived.send(frame)))
+        .unwrap();
+    let client = client_port.pair().unwrap();
+    let (to_client, to_node) = (client.address(), node.address());
+    let (_node, client) = (
+        node.connect(&to_client).unwrap(),
+        client.connect(&to_node).unwrap(),
+    );
+    let refusal = Refusal::UnknownTable { table: "#7".into() };
+    for version in 2..=WIRE_VERSION {
+        let body = vec![Bytes::from_static(b"keys")];
+        let call = client.call_in(version, FrameKind::Pull, version.into(), body, soon());
+        let refuse = async {
+            let frame = requests.recv().await.unwrap();
+            frame.answer(FrameKind::Refused, vec![codec::encode_bytes(&refusal)]);
+        };
+        let answer = tokio::join!(call, refuse).0.unwrap();
+        assert_eq!(answer.header.version.get(), version);
+        assert_eq!(
+            codec::decode(&answer.body.into_contiguous()),
+            Ok(refusal.clone())
+        );
+    }
+}
