@@ -98,7 +98,8 @@ impl CheckedImport<'_> {
         };
         let (rows, row_bytes) = (source.rows(), source.file.row_bytes() as u64);
         Ok(Imported {
-            replaced_rows,
+            // A cluster of release 0.2.0 keeps nothing.
+            replaced_rows: replaced_rows.filter(|_| table.map().options.replaced.is_some()),
             key_column: source.file.key_column().map(str::to_owned),
             left_out: source.left_out(),
             ..Imported::new(&import.name, rows, rows * row_bytes, state, stored?)
