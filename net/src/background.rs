@@ -5,6 +5,7 @@
 //! deadline ([`SingleFlight`]). A runtime that runs only during calls can be driven until these
 //! tasks have finished ([`Background::idle`]).
 
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
@@ -12,6 +13,14 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout_at;
+
+/// Erases the type of a future that is about to be spawned. Tokio's task machinery is compiled once
+/// for each type of future, which takes longer than most futures themselves.
+pub fn boxed<T>(
+    future: impl Future<Output = T> + Send + 'static,
+) -> Pin<Box<dyn Future<Output = T> + Send>> {
+    Box::pin(future)
+}
 
 /// Tracks the tasks of one runtime that must finish even if no caller waits for them. Clones track
 /// the same tasks.
@@ -47,10 +56,10 @@ impl Background {
     ) -> JoinHandle<T> {
         self.unfinished.send_modify(|unfinished| *unfinished += 1);
         let done = TaskGuard(Arc::clone(&self.unfinished));
-        self.runtime.spawn(async move {
+        self.runtime.spawn(boxed(async move {
             let _done = done;
             work.await
-        })
+        }))
     }
 
     /// Whether no tracked task is running.

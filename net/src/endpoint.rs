@@ -15,6 +15,7 @@ use tokio::task::AbortHandle;
 use tokio::time::timeout_at;
 
 use crate::background::Background;
+use crate::background::boxed;
 use crate::cert::{CertError, Role};
 use crate::error::{HandshakeFault, NetError};
 use crate::guard::Guard;
@@ -144,7 +145,9 @@ impl Endpoint {
             sockets.push(socket);
         }
         for (accept, thread) in accepting.into_iter().zip(threads) {
-            served.tasks.push(thread.spawn(accept).abort_handle());
+            served
+                .tasks
+                .push(thread.spawn(boxed(accept)).abort_handle());
         }
         served.serving = Some(serving);
         Self::start(sockets, identity, options, served)
@@ -190,8 +193,8 @@ impl Endpoint {
             background: Background::current(),
             tasks: Mutex::new(served.tasks),
         });
-        let watching = tokio::spawn(watch_files(Arc::downgrade(&inner), interval));
-        let maintaining = tokio::spawn(maintenance::maintain(Arc::downgrade(&inner)));
+        let watching = tokio::spawn(boxed(watch_files(Arc::downgrade(&inner), interval)));
+        let maintaining = tokio::spawn(boxed(maintenance::maintain(Arc::downgrade(&inner))));
         lock(&inner.tasks).extend([watching, maintaining].map(|task| task.abort_handle()));
         Ok(Self(inner))
     }

@@ -23,6 +23,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinHandle, JoinSet};
 
+use crate::background::boxed;
 use crate::limits::{HTTP_ACCEPT_PAUSE, HTTP_CONNECTIONS_MAX, HTTP_HEADER_TIMEOUT};
 
 /// Supplies the content of the HTTP routes.
@@ -76,7 +77,7 @@ impl HttpServer {
         if addr.ip().is_loopback() {
             router = router.layer(from_fn(for_this_host));
         }
-        let task = tokio::spawn(accept_loop(listener, router, header_timeout));
+        let task = tokio::spawn(boxed(accept_loop(listener, router, header_timeout)));
         Ok(Self { addr, task })
     }
 
@@ -103,10 +104,10 @@ async fn accept_loop(listener: TcpListener, router: Router, header_timeout: Dura
         match listener.accept().await {
             Ok((stream, _)) => {
                 let router = router.clone();
-                connections.spawn(async move {
+                connections.spawn(boxed(async move {
                     serve(stream, router, header_timeout).await;
                     drop(place);
-                });
+                }));
             }
             Err(error) => {
                 // Usually the process is out of file descriptors. Wait for some to be closed.

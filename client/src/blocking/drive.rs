@@ -5,7 +5,7 @@
 //! so that links outlast a slow training step, and steps back when the next call comes.
 
 use std::fmt;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -66,6 +66,17 @@ impl fmt::Debug for Drive {
     }
 }
 
+/// Like [`Runtime::block_on`], but the scheduler is compiled once instead of once for each call.
+pub(super) fn block_on<T>(runtime: &Runtime, future: impl Future<Output = T>) -> T {
+    let mut output = None;
+    {
+        let running: Pin<&mut dyn Future<Output = ()>> =
+            pin!(async { output = Some(future.await) });
+        runtime.block_on(running);
+    }
+    output.expect("the future has ended")
+}
+
 impl Drive {
     pub(super) fn new(runtime: Runtime, busy_poll: Duration) -> Self {
         let busy = BusyPoll::new(busy_poll);
@@ -100,7 +111,7 @@ impl Drive {
     ) -> Result<T, ClientError> {
         self.pause.end();
         let interrupt = &Interrupts::of(&cluster.config);
-        let output = self.runtime.block_on(interruptible(interrupt, call));
+        let output = block_on(&self.runtime, interruptible(interrupt, call));
         let background = cluster.endpoint.background();
         if !background.is_idle() {
             let background = background.clone();

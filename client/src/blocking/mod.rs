@@ -79,10 +79,10 @@ impl Client {
                 why: e.to_string(),
             })?;
         let busy_poll = Duration::from_micros(config.busy_poll_us);
-        let inner = runtime.block_on(interruptible(
-            &Interrupts::of(&config),
-            crate::Client::connect(config),
-        ))?;
+        let inner = drive::block_on(
+            &runtime,
+            interruptible(&Interrupts::of(&config), crate::Client::connect(config)),
+        )?;
         Ok(Self {
             inner,
             drive: Arc::new(Drive::new(runtime, busy_poll)),
@@ -228,7 +228,7 @@ impl Client {
 
     /// See [`crate::Client::close`].
     pub fn close(self) {
-        self.drive.runtime.block_on(self.inner.close());
+        drive::block_on(&self.drive.runtime, self.inner.close());
     }
 
     fn drive<T>(
@@ -515,7 +515,7 @@ impl Loader {
     /// # Errors
     /// As there.
     pub fn put(&mut self, at: LoadAt<'_>, rows: &[u8]) -> Result<(), ClientError> {
-        self.runtime.block_on(self.inner.put(at, rows))
+        drive::block_on(&self.runtime, self.inner.put(at, rows))
     }
 
     /// See [`crate::Loader::put_bytes`].
@@ -523,7 +523,7 @@ impl Loader {
     /// # Errors
     /// As there.
     pub fn put_bytes(&mut self, at: LoadAt<'_>, rows: Bytes) -> Result<(), ClientError> {
-        self.runtime.block_on(self.inner.put_bytes(at, rows))
+        drive::block_on(&self.runtime, self.inner.put_bytes(at, rows))
     }
 
     /// See [`crate::Loader::finish`].
@@ -531,7 +531,7 @@ impl Loader {
     /// # Errors
     /// As there.
     pub fn finish(&mut self) -> Result<&[SealedReplica], ClientError> {
-        self.runtime.block_on(self.inner.finish())
+        drive::block_on(&self.runtime, self.inner.finish())
     }
 
     /// See [`crate::Loader::publish`].
@@ -539,7 +539,7 @@ impl Loader {
     /// # Errors
     /// As there.
     pub fn publish(self) -> Result<TableGeneration, ClientError> {
-        self.runtime.block_on(self.inner.publish())
+        drive::block_on(&self.runtime, self.inner.publish())
     }
 
     /// See [`crate::Loader::stage`].
@@ -547,11 +547,11 @@ impl Loader {
     /// # Errors
     /// As there.
     pub fn stage(self) -> Result<TableGeneration, ClientError> {
-        self.runtime.block_on(self.inner.stage())
+        drive::block_on(&self.runtime, self.inner.stage())
     }
 
     /// See [`crate::Loader::abandon`].
     pub fn abandon(self) {
-        self.runtime.block_on(self.inner.abandon());
+        drive::block_on(&self.runtime, self.inner.abandon());
     }
 }

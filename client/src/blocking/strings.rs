@@ -63,6 +63,6 @@ impl Loader {
     /// # Errors
     /// As there.
     pub fn put_strings(&mut self, ids: &[impl AsRef<str>], rows: &[u8]) -> Result<(), ClientError> {
-        self.runtime.block_on(self.inner.put_strings(ids, rows))
+        super::drive::block_on(&self.runtime, self.inner.put_strings(ids, rows))
     }
 }

@@ -19,6 +19,7 @@ use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
+use mneme_net::background::boxed;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::ids::Revision;
 use mneme_proto::map::TableState;
@@ -117,7 +118,9 @@ impl CachedMap {
     /// Brings the map up to an announced revision in the background, retrying as long as needed.
     pub(crate) fn follow(self: &Arc<Self>, revision: Revision) {
         if self.router().revision < revision && self.following().announce(revision) {
-            self.cluster.runtime.spawn(follow(Arc::downgrade(self)));
+            self.cluster
+                .runtime
+                .spawn(boxed(follow(Arc::downgrade(self))));
         }
     }
 
@@ -133,13 +136,13 @@ impl CachedMap {
             return;
         }
         let (map, seen) = (self.clone(), seen.clone());
-        self.cluster.runtime.spawn(async move {
+        self.cluster.runtime.spawn(boxed(async move {
             let deadline = Instant::now() + CONNECT_TIMEOUT;
             if let Err(error) = map.refresh(&seen, deadline).await {
                 tracing::debug!(table = %seen.spec.name, %error, "no newer map");
             }
             map.soon.store(false, Ordering::Relaxed);
-        });
+        }));
     }
 
     /// Asks the catalogue about this table.

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Instant;
 
 use futures::future::{AbortHandle, AbortRegistration, Abortable};
+use mneme_net::background::boxed;
 use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep_until, timeout_at};
@@ -168,12 +169,12 @@ impl Pusher {
     /// would hand to its thread after every push.
     fn spawn_timer(self: &Arc<Self>, at: Instant, abort: AbortRegistration) {
         let guard = StopGuard::new(self);
-        self.map.cluster.runtime.spawn(async move {
+        self.map.cluster.runtime.spawn(boxed(async move {
             let fired = Abortable::new(sleep_until(at.into()), abort).await;
             if let (Ok(()), Some(pusher)) = (fired, guard.disarm().upgrade()) {
                 pusher.step(|state, _| state.timer.take_if(|(own, _)| *own == at));
             }
-        });
+        }));
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Instant;
 
 use dashmap::DashMap;
+use mneme_net::background::boxed;
 use mneme_proto::ids::{Revision, TableId};
 use tokio::task::AbortHandle;
 
@@ -68,7 +69,7 @@ impl Tables {
             }
         };
         let watching = watch(tables.cluster.catalogue.clone(), revision, announce);
-        let watching = tables.cluster.runtime.spawn(watching);
+        let watching = tables.cluster.runtime.spawn(boxed(watching));
         *tables.watching() = Some(watching.abort_handle());
         tables
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use mneme_net::background::boxed;
 use mneme_proto::control::{NodeRequest, NodeResponse, SealedReplica};
 use mneme_proto::dense::DenseLayout;
 use mneme_proto::frame::{FrameKind, LoadHeader};
@@ -278,7 +279,8 @@ impl Loader {
             let (table, router) = (self.table.clone(), Arc::clone(&self.router));
             let (generation, until) = (self.generation, self.until());
             let send = send(table, router, generation, frame, until);
-            self.sending.spawn_on(send, &self.table.cluster().runtime);
+            self.sending
+                .spawn_on(boxed(send), &self.table.cluster().runtime);
         }
         Ok(())
     }
@@ -522,10 +524,10 @@ impl Drop for Loader {
         }
         let (table, router, generation) =
             (self.table.clone(), self.router.clone(), self.generation);
-        self.table.cluster().runtime.spawn(async move {
+        self.table.cluster().runtime.spawn(boxed(async move {
             let nodes = router.routes();
             table.abandon(&nodes, router.table, generation).await;
-        });
+        }));
     }
 }
 

@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::read;
+use crate::background::boxed;
 use crate::cert::{CertError, Role};
 use crate::guard::Guard;
 use crate::handshake::greet;
@@ -128,7 +129,7 @@ impl Serving {
                     continue;
                 }
             }
-            tokio::spawn(self.clone().admit(incoming, accepted.clone()));
+            tokio::spawn(boxed(self.clone().admit(incoming, accepted.clone())));
         }
     }
 
@@ -155,7 +156,7 @@ impl Serving {
         let connecting = connecting.map_err(|e| e.to_string())?;
         let driver = driver.ok_or("its connection has no driver")?;
         let finishing = self.clone().finish(connecting, driver, Handle::current());
-        let finished = self.runtime.spawn(finishing).await;
+        let finished = self.runtime.spawn(boxed(finishing)).await;
         finished.map_err(|e| e.to_string())?
     }
 

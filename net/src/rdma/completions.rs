@@ -16,6 +16,7 @@ use tokio::task::{AbortHandle, yield_now};
 use super::device::{Device, Object};
 use super::error::RdmaError;
 use super::nic::Completion;
+use crate::background::boxed;
 use crate::limits::{RDMA_COMPLETION_BYTES, RDMA_IDLE_POLL};
 
 /// A completion queue.
@@ -77,12 +78,12 @@ impl Poller {
         busy_poll: Duration,
         look: impl FnMut() -> Polled + Send + 'static,
     ) -> Self {
-        let task = runtime.spawn(async move {
+        let task = runtime.spawn(boxed(async move {
             if let Err(error) = run(&queue, file, busy_poll, look).await {
                 // The queue's pairs will stall, and their calls fall back to QUIC.
                 tracing::debug!(%error, "a completion queue cannot be waited for");
             }
-        });
+        }));
         Self(task.abort_handle())
     }
 }

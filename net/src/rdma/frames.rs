@@ -23,6 +23,7 @@ use super::error::RdmaError;
 use super::memory::Registration;
 use super::nic::{Buffer, Completion, PairSpec, Work};
 use super::pair::{Health, Pair, QueuePair, Unconnected};
+use crate::background::boxed;
 use crate::frames::frame_parts;
 use crate::limits::{
     RDMA_CREDITS, RDMA_DRAIN, RDMA_PAIR_CALLS, RDMA_PORT_PAIRS, RDMA_RECEIVE_SLOTS, RDMA_SLOT_BYTES,
@@ -269,7 +270,7 @@ impl Port {
             && let Some(end) = state.ends.remove(&(id as u32))
         {
             end.queue.health.set_broken(&why);
-            self.runtime.spawn(self.clone().drain(end.queue));
+            self.runtime.spawn(boxed(self.clone().drain(end.queue)));
         }
     }
 

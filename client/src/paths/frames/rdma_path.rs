@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use mneme_net::SingleFlight;
+use mneme_net::background::boxed;
 use mneme_net::rdma::{FramePair, Pair, ReadPair};
 use mneme_proto::ids::TableId;
 use mneme_proto::map::{PathCost, PathKind};
@@ -226,7 +227,7 @@ impl<P: Pair> RdmaPath<P> {
         self.observed.forget();
         self.session.store(Some(session.clone()));
         to.rdma.has_worked.store(true, Ordering::Relaxed);
-        tokio::spawn(self.keep(Arc::downgrade(&to), session));
+        tokio::spawn(boxed(self.keep(Arc::downgrade(&to), session)));
         Ok(())
     }
 
