@@ -19,3 +19,13 @@ pub const MEMORY_ASKED_EVERY: Duration = Duration::from_millis(200);
 
 /// Pulls of a key that `where` makes to measure a path. The first one opens the connection.
 pub const PATH_PROBES: usize = 8;
+
+/// How long an import that has emptied its table waits for that memory. A node keeps it until every
+/// reader has acknowledged, or until the lease of a silent one has ended.
+pub const MEMORY_DRAINED_WITHIN: Duration = Duration::from_secs(60);
+
+/// Rows that a dry run shows.
+pub const PREVIEW_ROWS: u64 = 5;
+
+/// Values of each of these rows that its text shows. Its JSON has all.
+pub const PREVIEW_VALUES: usize = 8;

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use comfy_table::{Table, presets};
+use mneme_client::{ClientError, Refusal};
 pub use mneme_proto::readable::bytes;
 
 /// Text for a terminal or a log. It may hold what others chose: names of tensors, files and
@@ -61,6 +62,17 @@ pub fn fields<'a>(fields: impl IntoIterator<Item = (&'a str, String)>) -> String
 fn trimmed(table: &Table) -> String {
     let lines: Vec<String> = table.lines().map(|l| l.trim_end().to_owned()).collect();
     lines.join("\n")
+}
+
+/// What to add to an error that says that there is no such table. The refusal names no tenant.
+#[must_use]
+pub fn tenant_note(error: &ClientError, tenant: &str) -> String {
+    match error.refusal() {
+        Some(Refusal::UnknownTable { .. } | Refusal::NotPermitted { has: None, .. }) => {
+            format!(" (in tenant '{tenant}')")
+        }
+        _ => String::new(),
+    }
 }
 
 /// So many of something: `1 row`, `1,234 rows`.

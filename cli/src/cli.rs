@@ -3,7 +3,8 @@
 use std::ffi::OsString;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use mneme_client::Span;
+use mneme_admin::text;
+use mneme_client::{ClientError, Span};
 
 use crate::commands::{
     Session, bench, catalogue, cert, demo, dev, doctor, engram, export, grant, import, node, pull,
@@ -64,7 +65,7 @@ enum Command {
     Push(push::PushArgs),
     Pull(pull::PullArgs),
     Where(whereabouts::WhereArgs),
-    Import(import::ImportArgs),
+    Import(import::ImportCommand),
     Export(export::ExportArgs),
     Engram(engram::EngramArgs),
     Bench(bench::BenchArgs),
@@ -91,10 +92,24 @@ pub fn run(arguments: Vec<OsString>) -> u8 {
     match dispatch(cli.command, &session) {
         Ok(()) => 0,
         Err(error) => {
-            eprintln!("error: {}", line(&error));
+            eprintln!("error: {}{}", line(&error), tenant_note(&error, &session));
             if error.is::<Usage>() { USAGE } else { FAILED }
         }
     }
+}
+
+/// Names the tenant in which a table was not found.
+fn tenant_note(error: &anyhow::Error, session: &Session) -> String {
+    let note = |cause| {
+        Some(text::tenant_note(
+            cause,
+            &session.client_config().ok()?.tenant,
+        ))
+    };
+    error
+        .downcast_ref::<ClientError>()
+        .and_then(note)
+        .unwrap_or_default()
 }
 
 /// The arguments with what the environment and the file add, or the code to exit with.

@@ -23,7 +23,7 @@ pub(crate) struct Source {
     pub path: PathBuf,
     /// Its length.
     pub bytes: u64,
-    file: File,
+    file: Arc<File>,
 }
 
 impl Source {
@@ -43,7 +43,7 @@ impl Source {
         let source = Self {
             path: path.to_owned(),
             bytes: about.len(),
-            file,
+            file: Arc::new(file),
         };
         if source.is_lfs_pointer()? {
             let why = "it is a Git LFS pointer, not the file itself: run `git lfs pull`";
@@ -96,8 +96,8 @@ impl Source {
 
     /// The underlying file.
     #[cfg(feature = "parquet")]
-    pub fn file(&self) -> &File {
-        &self.file
+    pub fn file(&self) -> Arc<File> {
+        Arc::clone(&self.file)
     }
 }
 
@@ -161,6 +161,13 @@ impl Array {
     }
 
     fn read_strings(&self, count: u64, bytes: u64, wide: bool) -> Result<Vec<String>, FileError> {
+        if bytes > crate::limits::LINE_BYTES_MAX {
+            let why = format!(
+                "'{}' has strings of {bytes} B, longer than any id",
+                self.name
+            );
+            return Err(FileError::unsuitable(&self.source.path, why));
+        }
         let (mut ids, mut piece) = (Vec::new(), Vec::new());
         let at_once = (PIECE_BYTES as u64 / bytes).max(1);
         let letter = |word: &[u8]| char::from_u32(widen(word, false, self.swap) as u32);
@@ -173,7 +180,12 @@ impl Array {
                     false => String::from_utf8(padded.to_vec()).ok(),
                 };
                 let Some(id) = id else {
-                    let why = format!("string {} of '{}' is not Unicode", ids.len(), self.name);
+                    let why = format!(
+                        "string {} of '{}' is not Unicode: name other keys by --keys, or say \
+                         --no-keys",
+                        ids.len(),
+                        self.name
+                    );
                     return Err(FileError::unsuitable(&self.source.path, why));
                 };
                 ids.push(id.trim_end_matches('\0').to_owned());
@@ -184,7 +196,7 @@ impl Array {
 }
 
 /// A whole number of up to 8 bytes as a key; a negative one as its two's complement.
-fn widen(word: &[u8], signed: bool, swap: bool) -> u64 {
+pub(crate) fn widen(word: &[u8], signed: bool, swap: bool) -> u64 {
     let mut bytes = [0; 8];
     bytes[..word.len()].copy_from_slice(word);
     if swap {
@@ -272,6 +284,21 @@ impl Part {
             for (start, piece_bytes) in starts.zip(run_bytes.chunks_exact(piece)) {
                 out[start..start + piece].copy_from_slice(piece_bytes);
             }
+        }
+        Ok(())
+    }
+
+    /// Reads whole rows that consist of these parts.
+    pub fn read_all(
+        parts: &[Self],
+        rows: u64,
+        first: u64,
+        out: &mut [u8],
+    ) -> Result<(), FileError> {
+        let (stride, mut at) = (parts.iter().map(Self::row_bytes).sum(), 0);
+        for part in parts {
+            part.read(rows, first, at, stride, out)?;
+            at += part.row_bytes();
         }
         Ok(())
     }

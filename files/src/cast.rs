@@ -15,9 +15,21 @@ struct Cast {
 }
 
 impl RowFile {
+    /// Casts the planes to `to`. Without it, only planes that are read as f64 are cast, to f32.
+    pub(crate) fn converted(self, to: Option<Dtype>) -> Result<Self, FileError> {
+        let has_doubles = self
+            .columns
+            .iter()
+            .any(|column| column.form == Form::Double);
+        match to.or(has_doubles.then_some(Dtype::F32)) {
+            Some(dtype) => self.cast(dtype),
+            None => Ok(self),
+        }
+    }
+
     /// Rounds the planes to a dtype, to nearest even. All rows are read once: a finite value that
     /// the dtype does not hold is refused before anybody has stored a row.
-    pub(crate) fn cast(mut self, to: Dtype) -> Result<Self, FileError> {
+    fn cast(mut self, to: Dtype) -> Result<Self, FileError> {
         let cast = |column: &Column| match column.is_state() {
             true => column.clone(),
             false => Column {
@@ -36,6 +48,7 @@ impl RowFile {
             rows: self.rows,
             columns,
             keys: std::mem::take(&mut self.keys),
+            selection: std::mem::take(&mut self.selection),
             body: Body::Encoded(Box::new(Cast {
                 file: self,
                 to,
@@ -52,7 +65,7 @@ impl Decoder for Cast {
         let (to, stride) = (self.to, self.file.row_bytes());
         let mut read = vec![0; out.len() / self.row_bytes * stride];
         self.file.read(first, &mut read)?;
-        let mut room = Room::default();
+        let mut buffers = Buffers::default();
         for (mut row, number) in read.chunks_exact(stride).zip(first..) {
             for column in &self.file.columns {
                 let (from, into);
@@ -63,7 +76,7 @@ impl Decoder for Cast {
                     continue;
                 }
                 (into, out) = out.split_at_mut(column.width as usize * to.bytes() as usize);
-                room.convert(column, from, to, into).map_err(|value| {
+                buffers.convert(column, from, to, into).map_err(|value| {
                     let why = format!("row {number} has {value:?}, which {to} does not hold");
                     FileError::unsuitable(&self.file.path, why)
                 })?;
@@ -75,12 +88,12 @@ impl Decoder for Cast {
 
 /// Memory for one plane of one row.
 #[derive(Default)]
-struct Room {
+struct Buffers {
     exact: Vec<f64>,
     floats: Vec<f32>,
 }
 
-impl Room {
+impl Buffers {
     /// Converts one plane of a row. The error is a value that does not fit.
     fn convert(&mut self, of: &Column, from: &[u8], to: Dtype, into: &mut [u8]) -> Result<(), f64> {
         let Self { exact, floats } = self;

@@ -59,17 +59,6 @@ pub(crate) fn safetensors_word(of: Dtype) -> &'static str {
 }
 
 impl Element {
-    /// Strings of any length, in formats that have them.
-    pub const TEXT: Self = Self::Text {
-        bytes: 0,
-        wide: false,
-    };
-
-    /// Whether these are strings.
-    pub const fn is_text(self) -> bool {
-        matches!(self, Self::Text { .. })
-    }
-
     /// Whether these are the elements of optimizer state of this form.
     pub fn is_state_of(self, form: Form) -> bool {
         match form {

@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use super::{Wanted, open, read_keys};
+use super::{KeysFrom, ReadOptions, Wanted, cells, keys_of, open_with, read_keys};
 
 /// A target: its name, and what it does with any bytes.
 pub type Target = (&'static str, fn(&[u8]));
@@ -61,16 +61,21 @@ pub fn npz(data: &[u8]) {
     alone("x.npz", data);
 }
 
-/// Word vectors of both forms, and CSV.
+/// Word vectors of both forms, CSV, and a vector in one cell.
 pub fn text(data: &[u8]) {
-    for name in ["x.vec", "x.bin", "x.csv"] {
+    for name in ["x.vec", "x.bin", "x.csv", "x.csv.gz"] {
         alone(name, data);
     }
+    // Both outcomes are fine.
+    let _ = cells::push_vector(&String::from_utf8_lossy(data), &mut Vec::new());
 }
 
-/// A parquet file.
+/// A parquet file, alone and as the part of a folder.
 pub fn parquet(data: &[u8]) {
-    alone("x.parquet", data);
+    beside(&[("x.parquet", data)], |folder| {
+        read(&folder.join("x.parquet"));
+        let _ = keys_of(folder);
+    });
 }
 
 /// A manifest beside 64 B of rows and two keys.
@@ -105,15 +110,22 @@ fn beside(files: &[(&str, &[u8])], look: impl FnOnce(&Path)) {
     look(folder.path());
 }
 
-/// Opens a file with and without a word for its bytes, and reads what it then offers.
+/// Opens a file with several sets of options, and reads what it then offers.
 fn read(path: &Path) {
     use mneme_proto::schema::Dtype;
-    for dtype in [None, Some(Dtype::Bf16), Some(Dtype::F8e4m3)] {
-        let wanted = Wanted {
+    for (dtype, cast, keys) in [
+        (None, Some(Dtype::F32), KeysFrom::Name),
+        (Some(Dtype::Bf16), None, KeysFrom::Export),
+        (Some(Dtype::F8e4m3), None, KeysFrom::Position),
+    ] {
+        let mut options = ReadOptions::from(Wanted {
             dtype,
+            cast,
+            keys,
             ..Wanted::default()
-        };
-        let Ok(mut file) = open(path, &wanted) else {
+        });
+        options.skip_bad_rows = cast.is_some();
+        let Ok(mut file) = open_with(path, &options) else {
             continue;
         };
         let rows = file.rows().min(ROWS_READ_MAX);

@@ -8,7 +8,7 @@ use mneme_proto::schema::Dtype;
 
 use super::array::{Array, Part, Source};
 use super::element::Element;
-use super::rows::{Body, Keys, RowFile, VALUES, width_of};
+use super::rows::{Body, Keys, RowFile, Selection, VALUES, width_of};
 use super::{Column, FileError, Form};
 
 const FORMAT: &str = "HugeCTR";
@@ -48,6 +48,10 @@ pub(crate) fn open(folder: &Path) -> Result<RowFile, FileError> {
         path: folder.to_owned(),
         rows,
         body: Body::Placed(vec![Part::whole_rows(&vectors, column.bytes())]),
+        selection: Selection {
+            signed_keys: true,
+            ..Selection::default()
+        },
         columns: vec![column],
         keys: Keys::sole(Array {
             name: KEY_FILE.into(),

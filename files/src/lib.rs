@@ -9,30 +9,41 @@
 //! | raw rows with a manifest | `raw` | |
 //! | word2vec, GloVe, CSV, TSV | `text` | |
 //!
-//! Most formats are arrays (`array`) of elements (`element`) at known places; `rows` chooses those
-//! that make up the rows, `keys` the one that has their keys. A file is checked as a whole (header,
+//! Most formats are arrays (`array`) of elements (`element`) at known places; `tensors` chooses
+//! those that make up the rows. Formats with columns share one rule for keys and values,
+//! [`columns`], and one reader of vectors in text, [`cells`]. `folder` lists the parts of a folder.
+//!
+//! A file is checked as a whole (header,
 //! shapes, dtypes, sizes, overlaps, holes, checksums) when it is opened, before anybody has stored
 //! a row of it; after that its rows are streamed. This crate knows nothing of clusters:
 //! `mneme_admin` and the command line call it. It holds the keys and one chunk of rows in memory.
 
 #![forbid(unsafe_code)]
 
+#[cfg(target_endian = "big")]
+compile_error!("rows are little-endian, and floats are copied into them as they lie in memory");
+
 mod ahead;
 mod array;
+mod array_columns;
+mod bad_rows;
 mod cast;
+pub mod cells;
+pub mod columns;
 mod duplicates;
 mod element;
+#[cfg_attr(not(feature = "parquet"), allow(dead_code))]
+mod folder;
 pub mod fuzz;
 mod hugectr;
 mod json;
-mod keys;
 pub mod limits;
 mod npy;
 mod npz;
+mod options;
 mod order;
 #[cfg(feature = "parquet")]
 mod parquet;
-mod parts;
 mod pending;
 mod raw;
 mod row_keys;
@@ -40,6 +51,7 @@ mod rows;
 mod safetensors;
 mod sharded;
 mod state;
+mod tensors;
 mod text;
 mod write;
 mod zip;
@@ -47,13 +59,15 @@ mod zip;
 use std::path::{Path, PathBuf};
 
 use mneme_proto::schema::{Dtype, KeyType};
+use mneme_proto::table_options::RowSeed;
 
 pub use ahead::read_ahead;
+pub use columns::{KeysFrom, column_of_keys};
 pub use duplicates::{DuplicateKeys, KeysError, OnDuplicate, keep_mask};
 pub use json::read_json;
-pub use keys::{KeysFrom, column_of_keys};
+pub use options::{ReadOptions, Wanted};
 pub use row_keys::{KeyColumn, RowKeys};
-pub use rows::{RowFile, Wanted};
+pub use rows::{RowFile, Selection};
 pub use write::RowWriter;
 
 use array::Source;
@@ -191,7 +205,13 @@ impl Format {
     fn of_existing(path: &Path) -> Result<(Self, PathBuf), FileError> {
         let about = std::fs::metadata(path).map_err(FileError::io(path))?;
         if about.is_file() {
-            return Ok((Self::of(path)?, path.to_owned()));
+            // Hive's parts have no extension, and pandas suggests `.parquet.gzip`.
+            let by_content = |error| {
+                folder::has_parquet_magic(path)
+                    .then_some(Self::Parquet)
+                    .ok_or(error)
+            };
+            return Ok((Self::of(path).or_else(by_content)?, path.to_owned()));
         }
         if !about.is_dir() {
             let why = "it is neither a file nor a folder: files are read at many places, so a \
@@ -212,13 +232,7 @@ impl Format {
         if path.join(hugectr::KEY_FILE).is_file() {
             return Ok((Self::HugeCtr, path.to_owned()));
         }
-        if !parts::list(path)?.is_empty() {
-            return Ok((Self::Parts, path.to_owned()));
-        }
-        let why = format!(
-            "the folder has none of {INDEX}, {MODEL}, {MANIFEST}, *.parquet and HugeCTR's key"
-        );
-        Err(FileError::unsuitable(path, why))
+        Ok((Self::Parts, path.to_owned()))
     }
 }
 
@@ -227,78 +241,105 @@ impl Format {
 /// # Errors
 /// [`FileError`] when the file is damaged, or does not hold the rows that are wanted.
 pub fn open(path: &Path, wanted: &Wanted<'_>) -> Result<RowFile, FileError> {
+    open_with(path, &(*wanted).into())
+}
+
+/// As [`open`], with further options.
+///
+/// # Errors
+/// [`FileError`] when the file is damaged, or does not hold the rows that are wanted.
+pub fn open_with(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, FileError> {
     let (format, file) = Format::of_existing(path)?;
-    let rows = open_as(format, path, file, wanted)?;
-    if !wanted.state.is_empty() && !rows.columns.iter().any(Column::is_state) {
+    let mut rows = open_as(format, path, &file, options)?;
+    if !options.state.is_empty() && !rows.columns.iter().any(Column::is_state) {
         return Err(FileError::unsuitable(path, state::NONE));
     }
-    let is_text = matches!(format, Format::Words | Format::Delimited);
-    match wanted
-        .cast
-        .or(wanted.dtype.or(wanted.text_dtype).filter(|_| is_text))
-    {
-        Some(dtype) => rows.cast(dtype),
-        None if rows
-            .columns
-            .iter()
-            .any(|column| column.form == Form::Double) =>
-        {
-            rows.cast(Dtype::F32)
-        }
-        None => Ok(rows),
+    if rows.selection.files.is_empty() {
+        rows.selection.files.push(file);
     }
+    let is_text = matches!(format, Format::Words | Format::Delimited);
+    let of_text = options.dtype.or(options.text_dtype).filter(|_| is_text);
+    rows.converted(options.cast.or(of_text))?.without_skipped()
 }
 
 fn open_as(
     format: Format,
     path: &Path,
-    file: PathBuf,
-    wanted: &Wanted<'_>,
+    file: &Path,
+    options: &ReadOptions<'_>,
 ) -> Result<RowFile, FileError> {
-    let alone = |word: &str| match wanted.tensor {
-        Some(_) => {
-            let why = format!("{word} has no names to choose by: leave --tensor out");
-            Err(FileError::unsuitable(path, why))
-        }
-        None => Ok(()),
+    let alone = |word: &str| {
+        let option = match (options.tensor, options.values) {
+            (None, []) => return Ok(()),
+            (None, _) => "--values",
+            (Some(_), _) => "--tensor",
+        };
+        let why = format!("{word} has no names to choose by: leave {option} out");
+        Err(FileError::unsuitable(path, why))
     };
-    let named = |arrays: Vec<array::Array>| RowFile::of_arrays(path, &arrays, wanted);
+    let tensors = |arrays: Vec<array::Array>| RowFile::of_arrays(path, &arrays, options, false);
     let has_arrays = [Format::Safetensors, Format::SafetensorsIndex, Format::Npz];
-    if wanted.beside.is_some() && !has_arrays.contains(&format) {
+    if options.beside.is_some() && !has_arrays.contains(&format) {
         let why = "rows of two tensors come as safetensors or npz";
         return Err(FileError::unsuitable(path, why));
     }
     match format {
-        Format::Safetensors => named(safetensors::arrays(&file)?),
-        Format::SafetensorsIndex => named(sharded::arrays(&file, wanted)?),
-        Format::Npz => named(npz::arrays(&file)?),
-        Format::Npy => {
-            alone("an npy file")?;
-            named(vec![npy_array(&file)?])
+        Format::Safetensors => {
+            let mut rows = tensors(safetensors::arrays(file)?)?;
+            if !options.state.is_empty() {
+                rows.selection.row_seed = safetensors::row_seed(file)?;
+            }
+            Ok(rows)
         }
-        Format::Parquet => open_parquet(&file, wanted),
-        Format::Parts => parts::join(path, open_parts(path, wanted)?),
-        Format::Delimited => text::delimited::open(path, wanted),
+        Format::SafetensorsIndex => {
+            let only = options.values.first().filter(|_| options.values.len() == 1);
+            let tensor = options.tensor.or(only.map(String::as_str));
+            tensors(sharded::arrays(
+                file,
+                &Wanted {
+                    tensor,
+                    ..options.wanted
+                },
+            )?)
+        }
+        Format::Npz => open_npz(path, options),
+        Format::Npy => alone("an npy file").and_then(|()| tensors(vec![npy_array(file)?])),
+        Format::Parquet => open_parquet(file, options),
+        Format::Parts => open_parts(path, options),
+        Format::Delimited => text::delimited::open(path, options),
         Format::Words => {
             alone("a file of word vectors")?;
-            text::words::text(path, wanted.keys)?.checked(&Wanted {
+            text::words::text(path, options)?.checked(&Wanted {
                 dtype: None,
-                ..*wanted
+                ..options.wanted
             })
         }
         Format::WordsBinary => {
             alone("a file of word vectors")?;
-            text::words::binary(path, wanted.keys)?.checked(wanted)
+            text::words::binary(path, options)?.checked(options)
         }
         Format::HugeCtr => {
-            alone("a HugeCTR folder")?;
-            hugectr::open(&file)?.checked(wanted)
+            alone("a HugeCTR folder").and_then(|()| hugectr::open(file)?.checked(options))
         }
-        Format::Manifest => {
-            alone("a manifest")?;
-            raw::open(&file)?.checked(wanted)
-        }
+        Format::Manifest => alone("a manifest").and_then(|()| raw::open(file)?.checked(options)),
     }
+}
+
+fn open_npz(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, FileError> {
+    let mut arrays = npz::arrays(path)?;
+    let seed = arrays
+        .iter()
+        .position(|array| array.name == rows::ROW_SEED && array.shape == [2]);
+    let seed = seed.map(|at| arrays.remove(at).read_keys()).transpose()?;
+    let mut rows = match array_columns::open(path, &arrays, options)? {
+        Some(rows) => rows,
+        None => RowFile::of_arrays(path, &arrays, options, true)?,
+    };
+    rows.selection.row_seed = seed.map(|words| RowSeed {
+        seed: words.numbers[0],
+        salt: words.numbers[1],
+    });
+    Ok(rows)
 }
 
 /// Reads the keys of a file, whatever else it holds: its array or column `keys`, an npy file's
@@ -332,7 +373,7 @@ pub fn keys_of(path: &Path) -> Result<RowKeys, FileError> {
 
 #[cfg(feature = "parquet")]
 fn parquet_keys(path: &Path) -> Result<Option<RowKeys>, FileError> {
-    parquet::keys(path)
+    parquet::keys_of(path)
 }
 
 #[cfg(not(feature = "parquet"))]
@@ -341,12 +382,12 @@ fn parquet_keys(path: &Path) -> Result<Option<RowKeys>, FileError> {
 }
 
 #[cfg(feature = "parquet")]
-fn open_parquet(path: &Path, wanted: &Wanted<'_>) -> Result<RowFile, FileError> {
-    parquet::open(path, wanted)
+fn open_parquet(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, FileError> {
+    parquet::open(path, options)
 }
 
 #[cfg(not(feature = "parquet"))]
-fn open_parquet(path: &Path, _: &Wanted<'_>) -> Result<RowFile, FileError> {
+fn open_parquet(path: &Path, _: &ReadOptions<'_>) -> Result<RowFile, FileError> {
     Err(no_parquet(path))
 }
 
@@ -356,21 +397,26 @@ fn no_parquet(path: &Path) -> FileError {
     FileError::unsuitable(path, why)
 }
 
-#[cfg(feature = "parquet")]
-fn open_parts(folder: &Path, wanted: &Wanted<'_>) -> Result<Vec<RowFile>, FileError> {
-    let mut opened = Vec::new();
-    for part in parts::list(folder)? {
-        // Spark writes files for partitions without rows, which cannot tell a row's length.
-        if parquet::has_rows(&part)? {
-            opened.push(parquet::open(&part, wanted)?);
-        }
+#[cfg_attr(not(feature = "parquet"), allow(unused_variables))]
+fn open_parts(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, FileError> {
+    let listing = folder::list(path)?;
+    if listing.parts.is_empty() {
+        let why = format!(
+            "the folder has none of {INDEX}, {MODEL}, {MANIFEST}, *.parquet and HugeCTR's key"
+        );
+        return Err(FileError::unsuitable(path, why));
     }
-    Ok(opened)
+    #[cfg(feature = "parquet")]
+    return parquet::parts::open(path, &listing, options);
+    #[cfg(not(feature = "parquet"))]
+    Err(no_parquet(path))
 }
 
-#[cfg(not(feature = "parquet"))]
-fn open_parts(folder: &Path, _: &Wanted<'_>) -> Result<Vec<RowFile>, FileError> {
-    Err(no_parquet(folder))
+/// Whether a file of keys is an npy array of signed integers.
+#[must_use]
+pub fn has_signed_keys(path: &Path) -> bool {
+    let is_signed = |array: array::Array| array.element.integer().is_some_and(|(_, signed)| signed);
+    matches!(Format::of(path), Ok(Format::Npy)) && npy_array(path).is_ok_and(is_signed)
 }
 
 fn npy_array(path: &Path) -> Result<array::Array, FileError> {

@@ -41,5 +41,70 @@ pub const PIECES_AHEAD: usize = 1;
 /// Names (of tensors, of keys) that an error line lists before it says "and N more".
 pub const NAMES_LISTED_MAX: usize = 10;
 
+/// The most columns of a CSV or parquet file: one for each byte of the largest row, and some more.
+pub const COLUMNS_MAX: usize = 70_000;
+
+/// The longest name of a parquet column, with those of the structs around it. The decoder keeps a
+/// copy for each leaf.
+pub const COLUMN_NAME_BYTES_MAX: usize = 2048;
+
+/// The longest record of CSV. It may hold a document beside its vector.
+pub const RECORD_BYTES_MAX: usize = 16 << 20;
+
+/// Lines at the start of CSV among which a header below a title is looked for.
+pub const TITLE_LINES_MAX: usize = 12;
+
+/// Cells of a column that tell whether it holds vectors, and of what length.
+pub const SAMPLE_ROWS: usize = 64;
+
+/// Bytes that gzipped text may unpack to for each packed byte. Numbers reach about 5, and repeats
+/// of one line 1000.
+pub const GZIP_RATIO_MAX: u64 = 250;
+
+/// Bytes that gzipped text may unpack to beyond that ratio.
+pub const GZIP_FREE_BYTES: u64 = 8 << 20;
+
+/// Subfolders inside each other that are searched for parts. It ends a loop of symbolic links.
+pub const FOLDER_DEPTH_MAX: usize = 16;
+
+/// Memory that the keys of a parquet file, and again its unpacked pages, may take for each byte of
+/// the file. A dictionary or a run lets a few bytes stand for any number of values.
+pub const CLAIM_RATIO_MAX: u64 = 100;
+
+/// Memory that they may take beyond that ratio.
+pub const CLAIM_FREE_BYTES: u64 = 64 << 20;
+
+/// Memory of a string id beside its text: its hash, its `String` and the allocator's share.
+pub const STRING_KEY_BYTES: u64 = 48;
+
+/// Bytes of rows that a parquet file may hold for each of its bytes. Rows are streamed, so this
+/// bounds time and not memory.
+pub const PARQUET_DECODED_RATIO_MAX: u64 = 10_000;
+
+/// The longest footer of a parquet file.
+pub const PARQUET_FOOTER_BYTES_MAX: u64 = 256 << 20;
+
+/// The longest page header. Its statistics may hold two values.
+pub const PARQUET_PAGE_HEADER_BYTES_MAX: u64 = 16 << 20;
+
+/// Levels of a parquet schema, and of the Thrift structs around it. The decoder recurses on them.
+pub const PARQUET_DEPTH_MAX: usize = 64;
+
+/// Entries of a list in a footer, such as its row groups.
+pub const PARQUET_LIST_MAX: u64 = 1 << 20;
+
+/// Columns times row groups. The decoder keeps about 400 B for each.
+pub const PARQUET_CHUNKS_MAX: u64 = 1 << 21;
+
+/// Entries of a dictionary page, or delta-encoded strings of a page. Each takes up to 32 B.
+pub const PARQUET_ENTRIES_MAX: u64 = 1 << 24;
+
+/// Rows of a column that are decoded at once.
+pub const PARQUET_BATCH_ROWS: usize = 1024;
+
+/// Values that a list may have beyond twice the usual number. A longer one is not decoded, so it
+/// cannot be skipped as a bad row either.
+pub const PARQUET_LIST_SLACK: u64 = 4096;
+
 // One row of any table fits a chunk many times over.
 const _: () = assert!(mneme_proto::limits::ROW_BYTES_MAX as usize * 64 <= FILE_CHUNK_BYTES);

@@ -32,7 +32,6 @@ impl RowFile {
         self.body = Body::Placed(vec![Part::whole_rows(&source, stride)]);
         self.keys = Keys {
             column: self.keys.column.take(),
-            left_out: std::mem::take(&mut self.keys.left_out),
             ..Keys::default()
         };
         Ok(())

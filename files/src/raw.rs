@@ -27,7 +27,7 @@ use serde::Deserialize;
 
 use super::array::{Array, Part, Source};
 use super::element::Element;
-use super::rows::{Body, KEYS, Keys, RowFile, VALUES, width_of};
+use super::rows::{Body, KEYS, Keys, RowFile, Selection, VALUES, width_of};
 use super::sharded::is_plain_name;
 use super::{Column, FileError, Form, read_json};
 use crate::limits::MANIFEST_BYTES_MAX;
@@ -105,6 +105,7 @@ pub(crate) fn open(path: &Path) -> Result<RowFile, FileError> {
         path: path.to_owned(),
         rows: manifest.rows,
         columns,
+        selection: Selection::default(),
         keys,
         body: Body::Placed(vec![Part::whole_rows(&values, row_bytes)]),
     })

@@ -7,6 +7,7 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
+use mneme_proto::table_options::RowSeed;
 use safetensors::Dtype as FileDtype;
 use serde::Deserialize;
 use serde::de::value::{Error as WordError, StrDeserializer};
@@ -15,6 +16,7 @@ use serde::de::{Deserializer, IntoDeserializer, MapAccess, Visitor};
 use super::FileError;
 use super::array::{Array, Source};
 use super::element::Element;
+use super::rows::ROW_SEED;
 use crate::limits::SAFETENSORS_HEADER_BYTES_MAX;
 
 /// A tensor as the header describes it.
@@ -25,13 +27,9 @@ struct Described {
     data_offsets: (u64, u64),
 }
 
-/// The tensors of a file, in the order of their bytes, its layout checked as a whole.
-///
-/// # Errors
-/// [`FileError::Io`] and [`FileError::Malformed`].
-pub(crate) fn arrays(path: &Path) -> Result<Vec<Array>, FileError> {
-    let malformed = |why: String| FileError::malformed(path, "safetensors", why);
-    let source = Source::open(path)?;
+/// The JSON text at the start of a file.
+fn header(source: &Source) -> Result<Vec<u8>, FileError> {
+    let malformed = |why: String| FileError::malformed(&source.path, "safetensors", why);
     let file_bytes = source.bytes;
     if file_bytes < 8 {
         return Err(malformed(format!("{file_bytes} B are less than a header")));
@@ -43,6 +41,28 @@ pub(crate) fn arrays(path: &Path) -> Result<Vec<Array>, FileError> {
     }
     let mut json = vec![0; length as usize]; // the file has these bytes
     source.read(&mut json, 8)?;
+    Ok(json)
+}
+
+/// The seed that an export has noted in the file's metadata.
+pub(crate) fn row_seed(path: &Path) -> Result<Option<RowSeed>, FileError> {
+    #[derive(Deserialize)]
+    struct Header {
+        #[serde(rename = "__metadata__")]
+        notes: std::collections::BTreeMap<String, String>,
+    }
+    let header = serde_json::from_slice::<Header>(&header(&*Source::open(path)?)?).ok();
+    Ok(header.and_then(|header| header.notes.get(ROW_SEED)?.parse().ok()))
+}
+
+/// The tensors of a file, in the order of their bytes, its layout checked as a whole.
+///
+/// # Errors
+/// [`FileError::Io`] and [`FileError::Malformed`].
+pub(crate) fn arrays(path: &Path) -> Result<Vec<Array>, FileError> {
+    let malformed = |why: String| FileError::malformed(path, "safetensors", why);
+    let source = Source::open(path)?;
+    let json = header(&source)?;
     let mut arrays = parse(&json, &source).map_err(malformed)?;
     for array in arrays
         .iter_mut()
@@ -179,10 +199,16 @@ pub(crate) struct Written<'a> {
 
 /// The start of a file that holds `tensors` in this order, and where each one's bytes go.
 /// The data starts at a multiple of 8 B.
-pub(crate) fn write(tensors: &[Written<'_>]) -> (Vec<u8>, Vec<u64>) {
+pub(crate) fn write(tensors: &[Written<'_>], seed: Option<RowSeed>) -> (Vec<u8>, Vec<u64>) {
     let mut end = 0u64;
     let mut starts = Vec::with_capacity(tensors.len());
     let mut map = serde_json::Map::new();
+    if let Some(seed) = seed {
+        map.insert(
+            "__metadata__".into(),
+            serde_json::json!({ ROW_SEED: seed.to_string() }),
+        );
+    }
     for tensor in tensors {
         let info = serde_json::json!({
             "dtype": tensor.dtype,

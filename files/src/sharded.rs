@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
 
 use super::array::Array;
-use super::keys::{self, KeysFrom};
+use super::columns::{KeysFrom, names};
 use super::{FileError, Wanted, listed, read_json, safetensors};
 use crate::limits::SAFETENSORS_HEADER_BYTES_MAX;
 
@@ -120,8 +120,8 @@ fn needed<'a>(
         let need = match wanted.keys {
             KeysFrom::Position => None,
             KeysFrom::Column(name) => (tensor == name).then_some(Need::Rows),
-            _ if keys::is_clear(tensor) => Some(Need::Keys(tensor)),
-            _ => keys::may_hold(tensor).then_some(Need::Perhaps),
+            _ if names::is_clear(tensor) => Some(Need::Keys(tensor)),
+            _ => names::may_hold_keys(tensor).then_some(Need::Perhaps),
         };
         if let Some(need) = need {
             let known = needed.entry(file.as_str()).or_insert(need);

@@ -1,6 +1,13 @@
-//! B086 and the refusals of damaged files; round trips against the `safetensors` crate.
+//! Refusals of damaged files; round trips against the `safetensors` crate.
 
 mod choice;
+#[cfg(feature = "parquet")]
+mod claims;
+#[cfg(feature = "parquet")]
+mod folders;
+#[cfg(feature = "parquet")]
+mod programs;
+mod sheets;
 mod tools;
 
 use std::path::PathBuf;
@@ -21,6 +28,48 @@ fn open(path: &Path, tensor: Option<&str>, planes: Option<&[Plane]>) -> Result<R
     open_wanted(path, &wanted)
 }
 
+/// The options of `mneme import --cast f32`.
+fn importing<'a>() -> ReadOptions<'a> {
+    ReadOptions::from(Wanted {
+        keys: KeysFrom::Name,
+        cast: Some(Dtype::F32),
+        ..Wanted::default()
+    })
+}
+
+/// Each key with its row. Rows without keys have their positions.
+type Rows = Vec<(String, Vec<f32>)>;
+
+/// The rows of a file and what was chosen of it, or the message of its refusal.
+fn table(path: &Path, options: &ReadOptions<'_>) -> Result<(Rows, Selection), String> {
+    let mut file = open_with(path, options).map_err(|error| error.to_string())?;
+    let keys = file.take_keys().map_err(|error| error.to_string())?;
+    let count = file.rows();
+    let row = |at: u64| {
+        let bytes = rows_of(&mut file, at, 1);
+        let values = bytes
+            .as_chunks()
+            .0
+            .iter()
+            .map(|word| f32::from_le_bytes(*word));
+        (
+            keys.as_ref()
+                .map_or(at.to_string(), |keys| keys.text(at as usize)),
+            values.collect(),
+        )
+    };
+    let rows = (0..count).map(row).collect();
+    Ok((rows, file.selection().clone()))
+}
+
+/// A file of `tests/data`, which real programs wrote.
+#[cfg(feature = "parquet")]
+fn kept(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/data")
+        .join(name)
+}
+
 struct Dir(tempfile::TempDir);
 
 impl Dir {
@@ -30,6 +79,7 @@ impl Dir {
 
     fn file(&self, name: &str, bytes: &[u8]) -> PathBuf {
         let path = self.0.path().join(name);
+        std::fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");
         std::fs::write(&path, bytes).expect("written");
         path
     }
@@ -80,7 +130,7 @@ fn rows_of(file: &mut RowFile, first: u64, count: usize) -> Vec<u8> {
     out
 }
 
-/// B086: C order, Fortran order and big-endian give the same rows, in every version.
+/// C order, Fortran order and big-endian give the same rows, in every version.
 #[test]
 fn npy_orders_and_endianness() {
     let dir = Dir::new();
@@ -102,7 +152,7 @@ fn npy_orders_and_endianness() {
     }
 }
 
-/// B086: what is no 2-D array of a known dtype is refused, naming what was found.
+/// What is no 2-D array of a known dtype is refused, naming what was found.
 #[test]
 fn npy_refusals() {
     let dir = Dir::new();
@@ -152,7 +202,7 @@ fn npy_refusals() {
     assert!(error.to_string().contains("over the limit"), "{error}");
 }
 
-/// B086: no rows is a legal number of rows.
+/// No rows is a legal number of rows.
 #[test]
 fn npy_without_rows() {
     let dir = Dir::new();
@@ -491,7 +541,7 @@ proptest! {
     }
 }
 
-/// B114: a file of the real model's size, sparse: 384,006,168 rows of codes and scales. The last
+/// A file of the real model's size, sparse: 384,006,168 rows of codes and scales. The last
 /// row is read where it stands, codes and scales side by side; one more is not in the file.
 #[test]
 fn rows_of_a_hundred_gigabytes_have_their_places() {

@@ -2,8 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use mneme_proto::table_options::RowSeed;
+
 use super::pending::Pending;
-use super::rows::{KEYS, VALUES};
+use super::rows::{KEYS, ROW_SEED, VALUES};
 use super::zip::Written as Member;
 use super::{Column, FileError, Form, Format, KeyColumn, RowKeys, element, npy, safetensors, zip};
 
@@ -62,6 +64,8 @@ struct Placed {
     key_file: Option<Pending>,
     keys: Option<Slot>,
     columns: Vec<Slot>,
+    /// The last member of an npz file, if it notes a seed.
+    seed: Option<Slot>,
     rows_written: u64,
     /// Whether the arrays are members of a zip container.
     zipped: bool,
@@ -98,6 +102,21 @@ impl RowWriter {
         rows: u64,
         keyed: KeyColumn,
     ) -> Result<Self, FileError> {
+        Self::create_seeded(path, columns, rows, keyed, None)
+    }
+
+    /// As [`RowWriter::create`], and notes the seed of the table's initializer in the file. An npy
+    /// file has no place for it.
+    ///
+    /// # Errors
+    /// As [`RowWriter::create`].
+    pub fn create_seeded(
+        path: &Path,
+        columns: &[Column],
+        rows: u64,
+        keyed: KeyColumn,
+        seed: Option<RowSeed>,
+    ) -> Result<Self, FileError> {
         let format = Format::of(path)?;
         if format == Format::Npy && columns.iter().any(Column::is_state) {
             let why = "optimizer state needs FILE.safetensors, .npz or .parquet";
@@ -119,10 +138,10 @@ impl RowWriter {
             return Err(FileError::unsuitable(path, why));
         }
         let placed = match format {
-            Format::Safetensors => Placed::safetensors(path, columns, rows, keyed),
+            Format::Safetensors => Placed::safetensors(path, columns, rows, keyed, seed),
             Format::Npy => Placed::npy(path, columns, rows, keyed),
-            Format::Npz => Placed::npz(path, columns, rows, keyed),
-            Format::Parquet => return Self::create_parquet(path, columns, keyed),
+            Format::Npz => Placed::npz(path, columns, rows, keyed, seed),
+            Format::Parquet => return Self::create_parquet(path, columns, keyed, seed),
             _ => {
                 let why = "rows are exported to FILE.safetensors, .npy, .npz or .parquet";
                 Err(FileError::unsuitable(path, why))
@@ -136,13 +155,19 @@ impl RowWriter {
         path: &Path,
         columns: &[Column],
         keyed: KeyColumn,
+        seed: Option<RowSeed>,
     ) -> Result<Self, FileError> {
-        let writer = super::parquet::Writer::create(path, columns, keyed)?;
+        let writer = super::parquet::Writer::create(path, columns, keyed, seed)?;
         Ok(Self(Writer::Parquet(Box::new(writer))))
     }
 
     #[cfg(not(feature = "parquet"))]
-    fn create_parquet(path: &Path, _: &[Column], _: KeyColumn) -> Result<Self, FileError> {
+    fn create_parquet(
+        path: &Path,
+        _: &[Column],
+        _: KeyColumn,
+        _: Option<RowSeed>,
+    ) -> Result<Self, FileError> {
         Err(super::no_parquet(path))
     }
 
@@ -206,6 +231,7 @@ impl Placed {
         columns: &[Column],
         rows: u64,
         keyed: KeyColumn,
+        seed: Option<RowSeed>,
     ) -> Result<Self, FileError> {
         // Keys first, so that 8 B elements start at a multiple of 8.
         let (name, dtype, shape, width) = match keyed {
@@ -237,7 +263,7 @@ impl Placed {
             bytes: rows * column.bytes() as u64,
         });
         let tensors: Vec<_> = keys.into_iter().chain(planes).collect();
-        let (header, starts) = safetensors::write(&tensors);
+        let (header, starts) = safetensors::write(&tensors, seed);
         let of_columns = &starts[usize::from(keyed)..];
         let slots = of_columns
             .iter()
@@ -279,6 +305,7 @@ impl Placed {
         columns: &[Column],
         rows: u64,
         keyed: KeyColumn,
+        seed: Option<RowSeed>,
     ) -> Result<Self, FileError> {
         let mut placed = Self::empty(Pending::create(path, &[])?);
         placed.zipped = true;
@@ -307,6 +334,15 @@ impl Placed {
                 .columns
                 .push(slot(&column.name, header, column.bytes())?);
         }
+        if let Some(RowSeed { seed, salt }) = seed {
+            let whole = [
+                &npy::write("<u8", &[2])[..],
+                &seed.to_le_bytes(),
+                &salt.to_le_bytes(),
+            ]
+            .concat();
+            placed.seed = Some(slot(ROW_SEED, whole, 0)?);
+        }
         Ok(placed)
     }
 
@@ -316,6 +352,7 @@ impl Placed {
             key_file: None,
             keys: None,
             columns: Vec::new(),
+            seed: None,
             rows_written: 0,
             zipped: false,
         }
@@ -360,7 +397,7 @@ impl Placed {
         if self.zipped {
             let mut members = Vec::new();
             let mut end = 0;
-            for slot in self.keys.iter().chain(&self.columns) {
+            for slot in self.keys.iter().chain(&self.columns).chain(&self.seed) {
                 let member = slot.member();
                 self.values.write(end, &member.header())?;
                 end += member.header_bytes() + member.bytes;

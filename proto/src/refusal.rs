@@ -80,7 +80,7 @@ pub enum Refusal {
         current: TableGeneration,
     },
     /// A dense row id out of range.
-    #[error("row {row} is out of range: the table has {rows} rows")]
+    #[error("row {row} is out of range: the table has {rows} rows{}", as_int64(*row))]
     RowOutOfRange { row: u64, rows: u64 },
     /// Keys without a row, asked for with `missing = error`; up to ten are named.
     #[error("{}", missing_keys_line(keys, *total))]
@@ -239,6 +239,14 @@ impl From<SchemaError> for Refusal {
             field: error.field,
             why: error.why,
         }
+    }
+}
+
+/// How a key with its highest bit set was most likely given.
+fn as_int64(key: u64) -> String {
+    match key.cast_signed() {
+        0.. => String::new(),
+        signed => format!(" (the key is {signed} as int64)"),
     }
 }
 

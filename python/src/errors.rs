@@ -3,6 +3,8 @@
 use std::cell::Cell;
 use std::fmt::Display;
 
+use mneme_admin::text::tenant_note;
+use mneme_client::blocking::Client;
 use mneme_client::{ClientError, Interrupt, PushFailure};
 use mneme_proto::refusal::Refusal;
 use pyo3::exceptions::PyKeyboardInterrupt;
@@ -56,6 +58,17 @@ pub fn plain(py: Python<'_>, class: &str, line: impl Display) -> PyErr {
 /// What a call on `table` ended with.
 pub fn of_client(py: Python<'_>, table: Option<&str>, error: &ClientError) -> PyErr {
     in_words(py, table, error, error.to_string())
+}
+
+/// The same for a call that names its table. If there is none, the message names the tenant.
+pub fn of_lookup(
+    py: Python<'_>,
+    client: &Client,
+    table: Option<&str>,
+    error: &ClientError,
+) -> PyErr {
+    let line = error.to_string() + &tenant_note(error, &client.config().tenant);
+    in_words(py, table, error, line)
 }
 
 /// The same in the words of `line`.

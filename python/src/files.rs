@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use mneme_admin::{Export, ExportError, Import, ImportError};
 use mneme_client::{ClientError, Dtype, KeyType};
-use mneme_files::{FileError, KeysFrom, column_of_keys};
+use mneme_files::FileError;
 use pyo3::prelude::*;
 
 use crate::errors;
@@ -36,6 +36,14 @@ pub struct Options {
     no_publish: bool,
     #[pyo3(item)]
     on_duplicate: String,
+    #[pyo3(item)]
+    values: Vec<String>,
+    #[pyo3(item)]
+    skip_bad_rows: bool,
+    #[pyo3(item)]
+    replace: bool,
+    #[pyo3(item)]
+    dry_run: bool,
     #[pyo3(item)]
     deadline: Option<f64>,
 }
@@ -92,37 +100,6 @@ pub fn export_file(
     )
 }
 
-/// Which column of a data frame holds the keys of its rows, by the rule of `mneme import`, and the
-/// names of those that are left out. `columns` are names with numpy's kinds of their elements.
-///
-/// # Errors
-/// `InvalidError`: there may be several, or none of the name that was given.
-#[pyfunction]
-#[pyo3(signature = (columns, keys, no_keys, strings))]
-pub fn key_column(
-    py: Python<'_>,
-    columns: Vec<(String, char)>,
-    keys: Option<&str>,
-    no_keys: bool,
-    strings: bool,
-) -> PyResult<(Option<usize>, Vec<String>)> {
-    let from = match keys {
-        Some(name) => KeysFrom::Column(name),
-        None if no_keys => KeysFrom::Position,
-        None => KeysFrom::Name,
-    };
-    column_of_keys(
-        &columns,
-        from,
-        if strings {
-            KeyType::String
-        } else {
-            KeyType::U64
-        },
-    )
-    .map_err(|why| errors::plain(py, "InvalidError", format!("the data frame: {why}")))
-}
-
 impl Options {
     fn import(self, name: &str, file: PathBuf) -> Result<Import, String> {
         let dtype = self.dtype.map(|word| word.parse::<Dtype>()).transpose();
@@ -138,6 +115,10 @@ impl Options {
             .dtype(dtype.map_err(|error| format!("dtype: {error}"))?)
             .cast(cast.map_err(|error| format!("cast: {error}"))?)
             .key_type(key_type.map_err(|error| format!("key_type: {}", error.why))?)
+            .values(self.values)
+            .skip_bad_rows(self.skip_bad_rows)
+            .replace(self.replace)
+            .dry_run(self.dry_run)
             .state(self.state)
             .create(self.create)
             .seal(self.seal)

@@ -20,6 +20,7 @@ mod bell;
 mod engram;
 mod errors;
 mod files;
+mod frames;
 mod jobs;
 mod keys;
 mod limits;
@@ -44,7 +45,9 @@ mod _mneme {
     #[pymodule_export]
     use crate::engram::{Lookup, Ticket, engram_numbers};
     #[pymodule_export]
-    use crate::files::{export_file, import_file, key_column};
+    use crate::files::{export_file, import_file};
+    #[pymodule_export]
+    use crate::frames::{choose_columns, kind_of_strings, parse_vector};
     #[pymodule_export]
     use crate::jobs::Job;
     #[pymodule_export]

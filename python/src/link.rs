@@ -134,7 +134,7 @@ impl Link {
             return Err(errors::plain(py, "MnemeError", "the process was forked"));
         };
         let done = py.detach(|| call(&links.client));
-        done.map_err(|error| errors::of_client(py, table, &error))
+        done.map_err(|error| errors::of_lookup(py, &links.client, table, &error))
     }
 
     /// Has a table serve another version, and returns its number.

@@ -96,7 +96,8 @@ impl Opened {
         let live = link.live(py)?;
         let links = of_this_process(py, live.links())?;
         let found = py.detach(|| links.client.table(name));
-        let table = found.map_err(|error| errors::of_client(py, Some(name), &error))?;
+        let table =
+            found.map_err(|error| errors::of_lookup(py, &links.client, Some(name), &error))?;
         let rows = RowType::new(py, &table.spec())?;
         let background = links.background_table(table.id());
         Ok(Arc::new(Self {

@@ -90,7 +90,7 @@ impl Export {
         }
     }
 
-    /// Writes the optimizer state too.
+    /// Writes the optimizer state too, and the seed of the table's initializer.
     pub fn state(self, state: bool) -> Self {
         Self { state, ..self }
     }
@@ -235,7 +235,10 @@ fn write(
     let all = spec.dense_layout().map_or(0, |layout| layout.rows());
     let rows = keys.map_or(all, |keys| keys.numbers.len() as u64);
     let key_column = keys.map_or(KeyColumn::None, KeyColumn::of);
-    let mut writer = RowWriter::create(&export.file, &columns, rows, key_column)?;
+    let seed = options
+        .with_state
+        .then(|| begun.options.row_seed_of(begun.table, spec));
+    let mut writer = RowWriter::create_seeded(&export.file, &columns, rows, key_column, seed)?;
     let stride: usize = columns.iter().map(Column::bytes).sum();
     let chunk_rows = (FILE_CHUNK_BYTES / stride).max(1);
     let (mut piece, mut not_found) = (Vec::new(), 0);

@@ -16,7 +16,7 @@ use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
 
 pub use options::Import;
-pub use report::Imported;
+pub use report::{Imported, PreviewRow};
 pub use source::elements;
 pub use target::find;
 
@@ -60,7 +60,8 @@ impl Import {
 }
 
 impl CheckedImport<'_> {
-    /// Stores the rows. `progress` is called before each chunk and may stop the import.
+    /// Stores the rows, unless it is a dry run. `progress` is called before each chunk and may stop
+    /// the import.
     ///
     /// # Errors
     /// [`ImportError::Refused`] if the rows do not fit; nothing has changed then. After
@@ -76,6 +77,12 @@ impl CheckedImport<'_> {
             existing,
             mut source,
         } = self;
+        target::fits(import, client, existing.as_ref(), &source)?;
+        let mut report = Imported::of(import, &source);
+        if import.dry_run {
+            report.first_rows = report::preview(&mut source)?;
+            return Ok(report);
+        }
         let table = target::open(import, client, existing.as_ref(), &source)?;
         let replaces = import.seal && !import.no_publish && table.state() == TableState::Mutable;
         // The catalogue's count is as old as a heartbeat, so it only serves if a node is silent.
@@ -86,23 +93,27 @@ impl CheckedImport<'_> {
         let replaced_rows = replaces.then(counted).filter(|rows| *rows > 0);
         let stored = target::fits_nodes(import, client, &source, &table)
             .map_err(|error| error.about(import.file.display()))
-            .and_then(|()| store::store(import, &mut source, &table, progress));
+            .and_then(|()| {
+                if let Some(seed) = source.file.selection().row_seed.filter(|_| import.state) {
+                    let warning = target::adopt_seed(client, &table, seed)?;
+                    report.row_seed = warning.is_none().then(|| seed.to_string());
+                    report.warnings.extend(warning);
+                }
+                store::store(import, &mut source, &table, progress)
+            });
         if stored.is_err() && import.create {
             // The import's own error matters more than a failure of this cleanup.
             let _ = client.drop_table(&import.name);
         }
-        let state = match (import.seal, import.no_publish) {
-            (true, true) => "waiting",
-            (true, false) => "sealed",
-            (false, _) => "mutable",
-        };
-        let (rows, row_bytes) = (source.rows(), source.file.row_bytes() as u64);
-        Ok(Imported {
-            // A cluster of release 0.2.0 keeps nothing.
-            replaced_rows: replaced_rows.filter(|_| table.map().options.replaced.is_some()),
-            key_column: source.file.key_column().map(str::to_owned),
-            left_out: source.left_out(),
-            ..Imported::new(&import.name, rows, rows * row_bytes, state, stored?)
-        })
+        // A cluster of release 0.2.0 keeps nothing.
+        report.replaced_rows = replaced_rows.filter(|_| table.map().options.replaced.is_some());
+        report.generation = stored.map_err(|error| match import.replace {
+            true => error.about(format!(
+                "table '{}' was emptied and is incomplete, import again",
+                import.name
+            )),
+            false => error,
+        })?;
+        Ok(report)
     }
 }

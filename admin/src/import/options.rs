@@ -30,6 +30,10 @@ pub struct Import {
     pub(super) shards: Option<NonZeroU32>,
     pub(super) tier: Option<TierChoice>,
     pub(super) on_duplicate: OnDuplicate,
+    pub(super) values: Vec<String>,
+    pub(super) skip_bad_rows: bool,
+    pub(super) replace: bool,
+    pub(super) dry_run: bool,
     pub(super) deadline: Option<Duration>,
 }
 
@@ -53,6 +57,10 @@ impl Import {
             shards: None,
             tier: None,
             on_duplicate: OnDuplicate::Refuse,
+            values: Vec::new(),
+            skip_bad_rows: false,
+            replace: false,
+            dry_run: false,
             deadline: Some(LONG_STEP_DEADLINE),
         }
     }
@@ -154,6 +162,33 @@ impl Import {
         }
     }
 
+    /// The columns of the values, in order. `emb_*` stands for all that start with `emb_`.
+    pub fn values(self, columns: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        Self {
+            values: columns.into_iter().map(Into::into).collect(),
+            ..self
+        }
+    }
+
+    /// Leaves out rows with a null or an unreadable cell, and counts them. No other row changes
+    /// its id.
+    pub fn skip_bad_rows(self, skip_bad_rows: bool) -> Self {
+        Self {
+            skip_bad_rows,
+            ..self
+        }
+    }
+
+    /// Empties the mutable table first, once the file and the memory have been checked.
+    pub fn replace(self, replace: bool) -> Self {
+        Self { replace, ..self }
+    }
+
+    /// Checks everything and stores nothing. The report has the first rows.
+    pub fn dry_run(self, dry_run: bool) -> Self {
+        Self { dry_run, ..self }
+    }
+
     /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].
     pub fn deadline(self, deadline: Option<Duration>) -> Self {
         Self {
@@ -165,6 +200,23 @@ impl Import {
     /// Refuses options that exclude each other, and options that lack the one they need.
     pub(super) fn validate(&self) -> Result<(), ImportError> {
         let conflicts = [
+            (
+                self.tensor.is_some() && !self.values.is_empty(),
+                "--tensor and --values: only one can be given",
+            ),
+            (
+                self.replace && self.seal,
+                "--seal replaces all rows already: leave --replace out",
+            ),
+            (
+                self.replace && self.create,
+                "--replace is for a table that exists: leave it or --create out",
+            ),
+            (
+                self.state && self.seal,
+                "a sealed table keeps no optimizer state: leave --state out to serve the rows, or \
+                 import into a mutable table without --seal to go on training",
+            ),
             (
                 self.no_keys && self.keys.is_some(),
                 "--keys and --no-keys: only one can be given",

@@ -1,12 +1,21 @@
 //! What an import reports.
 
-use mneme_files::listed;
-use serde::Serialize;
+use std::path::PathBuf;
 
-use crate::text::{bytes, of};
+use mneme_files::listed;
+use mneme_proto::numeric::widen;
+use serde::{Serialize, Serializer};
+
+use super::Import;
+use super::source::{Source, elements};
+use crate::ImportError;
+use crate::limits::{PREVIEW_ROWS, PREVIEW_VALUES};
+use crate::text::{bytes, columns, fields, number, of, special};
+
+const DRY_RUN: &str = "dry run";
 
 /// What was imported.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 #[non_exhaustive]
 pub struct Imported {
     /// The table's name.
@@ -15,7 +24,7 @@ pub struct Imported {
     pub rows: u64,
     /// Their bytes, without keys.
     pub bytes: u64,
-    /// `mutable`, `sealed`, or `waiting` for its publication.
+    /// `mutable`, `sealed`, `waiting` for its publication, or `dry run`.
     pub state: &'static str,
     /// The number of the version; 0 for a mutable table.
     pub generation: u64,
@@ -27,6 +36,124 @@ pub struct Imported {
     pub key_column: Option<String>,
     /// Columns of the file that are neither keys nor values.
     pub left_out: Vec<String>,
+    /// The columns or tensors of the values, in the order of a row.
+    pub value_columns: Vec<String>,
+    /// The elements in a row.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub dim: u64,
+    /// The same with their types: `64 x f32`.
+    #[serde(skip)]
+    pub elements: String,
+    /// The files that were read.
+    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "as_text")]
+    pub files: Vec<PathBuf>,
+    /// Files of the folder that were not read, and are not hidden.
+    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "as_text")]
+    pub left_out_files: Vec<PathBuf>,
+    /// Bad rows that were skipped.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub skipped_rows: u64,
+    /// Why the first of them is bad.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub first_skipped: Option<String>,
+    /// Rows that were left out because another row has their key.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub duplicate_rows: u64,
+    /// Whether the table was emptied first, or would be.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub emptied: bool,
+    /// The seed of the initializer that the table took from the file, as `SEED:SALT`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub row_seed: Option<String>,
+    /// What the user should check.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+    /// The first rows of a dry run.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub first_rows: Vec<PreviewRow>,
+    #[serde(skip)]
+    has_key_file: bool,
+}
+
+/// A row that a dry run would store.
+#[derive(Debug, Serialize)]
+#[non_exhaustive]
+pub struct PreviewRow {
+    /// Its key as the file has it, or its position.
+    pub key: String,
+    /// Its values, all planes together. JSON has words for those that are not finite.
+    #[serde(serialize_with = "as_numbers")]
+    pub values: Vec<f32>,
+}
+
+const fn is_zero(count: &u64) -> bool {
+    *count == 0
+}
+
+/// A name that is not UTF-8 must not fail the report of an import that has succeeded.
+fn as_text<S: Serializer>(paths: &[PathBuf], to: S) -> Result<S::Ok, S::Error> {
+    to.collect_seq(paths.iter().map(|path| path.to_string_lossy()))
+}
+
+fn as_numbers<S: Serializer>(values: &[f32], to: S) -> Result<S::Ok, S::Error> {
+    #[derive(Serialize)]
+    #[serde(untagged)]
+    enum Value {
+        Finite(f32),
+        Word(&'static str),
+    }
+    to.collect_seq(
+        values
+            .iter()
+            .map(|value| special(*value).map_or(Value::Finite(*value), Value::Word)),
+    )
+}
+
+/// Reads the first rows that would be stored.
+pub(super) fn preview(source: &mut Source) -> Result<Vec<PreviewRow>, ImportError> {
+    let is_kept = |at: &u64| source.keep.as_ref().is_none_or(|keep| keep[*at as usize]);
+    let first: Vec<u64> = (0..source.file.rows())
+        .filter(is_kept)
+        .take(PREVIEW_ROWS as usize)
+        .collect();
+    let (mut rows, mut bytes) = (Vec::new(), vec![0; source.file.row_bytes()]);
+    for at in first {
+        source.file.read(at, &mut bytes)?;
+        let (mut rest, mut values) = (&bytes[..], Vec::new());
+        for plane in source.schema().planes {
+            let (own, start);
+            ((own, rest), start) = (rest.split_at(plane.bytes()), values.len());
+            values.resize(start + plane.width as usize, 0.0);
+            widen(plane.dtype, own, &mut values[start..]);
+        }
+        let key = source
+            .keys
+            .as_ref()
+            .map_or_else(|| at.to_string(), |keys| source.key_text(keys, at as usize));
+        rows.push(PreviewRow { key, values });
+    }
+    Ok(rows)
+}
+
+/// Names in quotes. Of many, the first ones and the last.
+fn quoted(names: &[String]) -> String {
+    let quote =
+        |names: &[String]| Vec::from_iter(names.iter().map(|name| format!("'{name}'"))).join(", ");
+    match names {
+        [first @ .., last] if first.len() > PREVIEW_VALUES => format!(
+            "{}, ... '{last}' ({} columns)",
+            quote(&first[..3]),
+            names.len()
+        ),
+        _ => quote(names),
+    }
+}
+
+fn paths(paths: &[PathBuf]) -> Vec<String> {
+    paths
+        .iter()
+        .map(|path| path.display().to_string())
+        .collect()
 }
 
 impl Imported {
@@ -39,25 +166,173 @@ impl Imported {
             bytes,
             state,
             generation,
-            replaced_rows: None,
-            key_column: None,
-            left_out: Vec::new(),
+            ..Self::default()
+        }
+    }
+
+    /// The report on a checked file. Storing adds the generation.
+    pub(super) fn of(import: &Import, source: &Source) -> Self {
+        let state = match import {
+            Import { dry_run: true, .. } => DRY_RUN,
+            Import {
+                no_publish: true, ..
+            } => "waiting",
+            Import { seal: true, .. } => "sealed",
+            Import { .. } => "mutable",
+        };
+        let (rows, schema, selection) = (
+            source.rows(),
+            source.schema(),
+            source.file.selection().clone(),
+        );
+        Self {
+            key_column: source.file.key_column().map(str::to_owned),
+            left_out: selection.left_out,
+            value_columns: selection.value_columns,
+            dim: schema.dim().into(),
+            elements: elements(&schema),
+            files: selection
+                .files
+                .into_iter()
+                .chain(source.key_file.clone())
+                .collect(),
+            left_out_files: selection.left_out_files,
+            skipped_rows: selection.skipped_rows.len() as u64,
+            first_skipped: selection.first_skipped,
+            duplicate_rows: source.duplicate_rows,
+            emptied: import.replace,
+            has_key_file: source.key_file.is_some(),
+            warnings: [selection.warnings, source.warnings.clone()].concat(),
+            ..Self::new(
+                &import.name,
+                rows,
+                rows * source.file.row_bytes() as u64,
+                state,
+                0,
+            )
         }
     }
 
     /// What was imported, for people.
     #[must_use]
     pub fn text(&self) -> String {
+        let head = match self.state {
+            DRY_RUN => self.plan_text(),
+            _ => format!("{}{}", self.summary(), self.values_text()),
+        };
+        let mut lines = vec![head];
+        if let Some(why) = &self.first_skipped {
+            lines.push(format!(
+                "skipped {}, the first: {why}",
+                of(self.skipped_rows, "bad row")
+            ));
+        }
+        if self.duplicate_rows > 0 {
+            lines.push(format!(
+                "left out {} of duplicate keys",
+                of(self.duplicate_rows, "row")
+            ));
+        }
+        if !self.left_out_files.is_empty() {
+            let files = paths(&self.left_out_files);
+            lines.push(format!(
+                "left out, no parquet parts: {}",
+                listed(files.iter().map(String::as_str))
+            ));
+        }
+        lines.extend(
+            self.row_seed
+                .iter()
+                .map(|seed| format!("new keys are initialized with the file's seed, {seed}")),
+        );
+        lines.extend(
+            self.warnings
+                .iter()
+                .map(|warning| format!("warning: {warning}")),
+        );
+        lines.join("\n") + &self.replaced_text()
+    }
+
+    /// The first line of [`Imported::text`]: table, rows and keys.
+    #[must_use]
+    pub fn summary(&self) -> String {
         let (rows, size) = (of(self.rows, "row"), bytes(self.bytes));
         let how = match self.generation {
+            0 if self.emptied => format!("{}, emptied first", self.state),
             0 => self.state.to_owned(),
             generation => format!("{} as generation {generation}", self.state),
         };
         format!(
-            "table '{}': {rows}, {size}, {how}{}{}",
+            "table '{}': {rows}, {size}, {how}{}",
             self.table,
-            self.keys_text(),
-            self.replaced_text()
+            self.keys_text()
+        )
+    }
+
+    fn values_text(&self) -> String {
+        let from = match &self.value_columns[..] {
+            [] => String::new(),
+            names => format!(" from {}", quoted(names)),
+        };
+        match self.dim {
+            0 => String::new(),
+            dim => format!(
+                "\nvalues{from}: dim {dim} ({}), {}",
+                self.elements,
+                of(self.files.len() as u64, "file")
+            ),
+        }
+    }
+
+    /// What a dry run has found, with its first rows.
+    fn plan_text(&self) -> String {
+        let or_none = |names: &[String]| {
+            if names.is_empty() {
+                "none".into()
+            } else {
+                names.join(", ")
+            }
+        };
+        let (files, no_column) = (paths(&self.files), "no column".to_owned());
+        let head = fields([
+            ("table", self.table.clone()),
+            (
+                "rows",
+                format!("{}, {}", of(self.rows, "row"), bytes(self.bytes)),
+            ),
+            (
+                "keys",
+                self.key_column
+                    .as_ref()
+                    .map_or(no_column.clone(), |name| format!("'{name}'")),
+            ),
+            (
+                "values",
+                Some(quoted(&self.value_columns))
+                    .filter(|names| !names.is_empty())
+                    .unwrap_or(no_column),
+            ),
+            ("dim", format!("{} ({})", self.dim, self.elements)),
+            ("left out", or_none(&self.left_out)),
+            ("files", listed(files.iter().map(String::as_str))),
+        ]);
+        let rows = self.first_rows.iter().map(|row| {
+            let shown = row
+                .values
+                .iter()
+                .take(PREVIEW_VALUES)
+                .map(|value| number(*value));
+            let more = (row.values.len() > PREVIEW_VALUES).then(|| "...".to_owned());
+            [row.key.clone(), Vec::from_iter(shown.chain(more)).join(" ")]
+        });
+        let emptied = if self.emptied {
+            "; the import would empty the table first"
+        } else {
+            ""
+        };
+        format!(
+            "{head}\n\n{}\n\ndry run: nothing was stored{emptied}",
+            columns(&["key", "values"], rows)
         )
     }
 
@@ -82,6 +357,7 @@ impl Imported {
         let others = listed(quoted.iter().map(String::as_str));
         match (&self.key_column, others.is_empty()) {
             (None, true) => String::new(),
+            (None, false) if self.has_key_file => format!("; left out: {others}"),
             (None, false) => {
                 format!("; row ids are positions (--keys NAME takes a column), left out: {others}")
             }

@@ -2,11 +2,12 @@
 //! first one is sent.
 
 use std::ops::ControlFlow;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use mneme_files::{
-    self as files, Column, KeysFrom, RowFile, RowKeys, Wanted, keep_mask, read_ahead,
+    self as files, Column, KeysError, KeysFrom, ReadOptions, RowFile, RowKeys, Wanted, keep_mask,
+    read_ahead,
 };
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{KeyType, Optimizer, Plane, RowSchema, TableKind, TableSpec};
@@ -33,76 +34,150 @@ pub(super) struct Source {
     pub keys: Option<RowKeys>,
     /// Which positions count, where keys stand twice.
     pub keep: Option<Vec<bool>>,
-    /// Whether the keys are in a file of their own.
-    key_file: bool,
+    /// The rows that `keep` leaves out.
+    pub duplicate_rows: u64,
+    /// The file of the keys, if they have one of their own.
+    pub key_file: Option<PathBuf>,
+    /// Whether the keys were written as signed integers.
+    is_signed: bool,
+    /// What the user should check, beside the file's own warnings.
+    pub warnings: Vec<String>,
 }
 
 impl Source {
     /// Opens the file for a table that is there, or for a new one.
     pub fn open(import: &Import, spec: Option<&TableSpec>) -> Result<Self, ImportError> {
-        let planes = spec.map(|spec| &spec.schema.planes[..]);
         let key_file = import.keys.as_deref().filter(|path| is_file(path));
-        let column = import.keys.as_ref().map(|name| name.to_string_lossy());
-        let (key_type, state) = (key_type(import, spec)?, state(import, spec)?);
-        let wanted = Wanted {
-            key_type,
-            state: &state,
-            cast: import.cast,
-            text_dtype: spec.and_then(|spec| spec.schema.dtype()),
-            tensor: import.tensor.as_deref(),
-            planes: planes.filter(|planes| planes.len() > 1),
-            dtype: import.dtype,
-            keys: match &column {
-                _ if import.no_keys || key_file.is_some() => KeysFrom::Position,
-                Some(name) => KeysFrom::Column(name),
-                None => KeysFrom::Name,
-            },
-            ..Wanted::default()
-        };
-        let mut file = files::open(&import.file, &wanted)?;
-        let keys = match key_file {
-            Some(path) => Some(files::keys_of(path)?),
-            None => file.take_keys()?,
+        let key_type = key_type(import, spec)?;
+        let mut file = open_file(import, spec, key_type)?;
+        let (keys, is_signed) = match key_file {
+            Some(path) => (
+                Some(keys_of_file(path, &file, import)?),
+                files::has_signed_keys(path),
+            ),
+            None => (file.take_keys()?, file.selection().signed_keys),
         };
         let mut source = Self {
             file,
-            keys,
+            keys: None,
             keep: None,
-            key_file: key_file.is_some(),
+            duplicate_rows: 0,
+            key_file: key_file.map(Path::to_owned),
+            is_signed,
+            warnings: Vec::new(),
         };
-        let named = source.named(import);
-        if let Some(keys) = source.keys.take() {
-            let key_type = key_type.unwrap_or(keys.key_type());
-            let keys = keys
-                .into_type(key_type)
-                .map_err(|why| ImportError::Mismatch(format!("{named}: {why}")))?;
-            if keys.numbers.len() as u64 != source.file.rows() {
-                let (keys, rows) = (
-                    of(keys.numbers.len() as u64, "key"),
-                    of(source.file.rows(), "row"),
-                );
-                refuse!(
-                    Mismatch,
-                    "{named}: {keys} for the {rows} of {}",
-                    import.file.display()
-                );
-            }
-            source.keep =
-                keep_mask(&keys, import.on_duplicate).map_err(|cause| ImportError::Keys {
-                    origin: named,
-                    cause,
-                })?;
-            source.keys = Some(keys);
-        } else if key_type == Some(KeyType::String) {
-            refuse!(
+        match keys {
+            Some(keys) => source.set_keys(import, keys, key_type)?,
+            None if key_type == Some(KeyType::String) => refuse!(
                 Mismatch,
-                "{named} has no string ids: name their column or file by --keys"
-            );
+                "{} has no string ids: name their column or file by --keys",
+                source.named(import)
+            ),
+            None => source.keep_positions(import, spec)?,
         }
         if let Some(spec) = spec {
             source.fits(import, spec)?;
         }
         Ok(source)
+    }
+
+    /// Converts the keys to the table's type, and checks that none repeats.
+    fn set_keys(
+        &mut self,
+        import: &Import,
+        mut keys: RowKeys,
+        key_type: Option<KeyType>,
+    ) -> Result<(), ImportError> {
+        let mut origin = self.named(import);
+        let key_type = key_type.unwrap_or(keys.key_type());
+        match &keys.strings {
+            Some(ids) => self.is_signed = ids.iter().any(|id| id.starts_with('-')),
+            None if key_type == KeyType::String => {
+                keys = RowKeys::of_strings(
+                    keys.numbers.iter().map(|key| self.as_given(*key)).collect(),
+                );
+            }
+            None => (),
+        }
+        let keys = keys
+            .into_type(key_type)
+            .map_err(|why| ImportError::Mismatch(format!("{origin}: {why}")))?;
+        self.keep = keep_mask(&keys, import.on_duplicate).map_err(|mut cause| {
+            if let KeysError::Duplicates(duplicates) = &mut cause {
+                for (text, first, second) in &mut duplicates.named {
+                    *text = self.key_text(&keys, *first);
+                    (*first, *second) = (self.position(*first), self.position(*second));
+                }
+            }
+            if let Some(other) = self.file.selection().other_ids.first() {
+                origin += &format!(", though '{other}' may hold them");
+            }
+            ImportError::Keys { origin, cause }
+        })?;
+        self.keys = Some(keys);
+        self.duplicate_rows = self.file.rows() - self.rows();
+        Ok(())
+    }
+
+    /// If rows were skipped, the others get their positions as keys, so that none moves up.
+    fn keep_positions(
+        &mut self,
+        import: &Import,
+        spec: Option<&TableSpec>,
+    ) -> Result<(), ImportError> {
+        let selection = self.file.selection();
+        let skipped = selection.skipped_rows.len() as u64;
+        let kind = spec.map(|spec| spec.kind);
+        if skipped == 0 || kind == Some(TableKind::Hashed) && !import.no_keys {
+            return Ok(());
+        }
+        if import.seal && matches!(kind, Some(TableKind::Dense { .. })) {
+            let why = selection.first_skipped.as_deref().unwrap_or_default();
+            refuse!(
+                Mismatch,
+                "{}: a new version of a dense table needs every row, so none can be skipped: {why}",
+                import.file.display()
+            );
+        }
+        self.keys =
+            Some(selection.without_skipped(Vec::from_iter(0..self.file.rows() + skipped).into()));
+        if spec.is_none() {
+            self.warnings.push(
+                "the table is hashed, so that each row keeps its position in the file as its key"
+                    .into(),
+            );
+        }
+        Ok(())
+    }
+
+    /// The position in the file of a row that was not skipped.
+    fn position(&self, row: usize) -> usize {
+        let skipped = &self.file.selection().skipped_rows;
+        skipped
+            .iter()
+            .fold(row, |at, skipped| at + usize::from(*skipped <= at as u64))
+    }
+
+    /// An integer key as the file has it: -1, and not its two's complement.
+    fn as_given(&self, key: u64) -> String {
+        match self.is_signed {
+            true => key.cast_signed().to_string(),
+            false => key.to_string(),
+        }
+    }
+
+    /// One of `keys` as the file has it.
+    pub fn key_text(&self, keys: &RowKeys, at: usize) -> String {
+        keys.strings
+            .as_ref()
+            .map_or_else(|| self.as_given(keys.numbers[at]), |ids| ids[at].clone())
+    }
+
+    /// The keys of the rows that will be sent.
+    pub fn kept_keys(&self) -> impl Iterator<Item = &u64> {
+        let keys = self.keys.iter().flat_map(|keys| &keys.numbers).enumerate();
+        keys.filter(|(at, _)| self.keep.as_ref().is_none_or(|keep| keep[*at]))
+            .map(|(_, key)| key)
     }
 
     /// Where the keys come from, for error lines.
@@ -117,14 +192,6 @@ impl Source {
             (Some(column), Some(_)) => format!("{file}, keys in its column '{column}'"),
             (None, Some(path)) => path.display().to_string(),
             (None, None) => file.to_string(),
-        }
-    }
-
-    /// Columns that might have been taken for keys; where a file has the keys, nobody asks.
-    pub fn left_out(&self) -> Vec<String> {
-        match self.key_file {
-            true => Vec::new(),
-            false => self.file.left_out().to_vec(),
         }
     }
 
@@ -204,11 +271,21 @@ impl Source {
                 .filter(|_| self.schema().dim() == spec.schema.dim());
             let advice = cast
                 .map(|to| format!(": --cast {to} converts them"))
-                .unwrap_or_default();
+                .unwrap_or_else(|| match &self.file.selection().value_columns[..] {
+                    [] | [_] => String::new(),
+                    _ => ": --values names the columns of the rows".into(),
+                });
             refuse!(
                 Mismatch,
                 "{file} has rows of {found}, table '{}' of {wanted}{advice}",
                 spec.name
+            );
+        }
+        if import.replace && self.rows() == 0 {
+            let (file, name) = (import.file.display(), &spec.name);
+            refuse!(
+                Mismatch,
+                "{file} has no rows: `mneme table reset {name}` empties the table"
             );
         }
         match (spec.kind, &self.keys) {
@@ -229,7 +306,9 @@ impl Source {
             }
             (TableKind::Hashed, None) => refuse!(
                 Mismatch,
-                "table '{}' is hashed and {} has no keys: give --keys FILE.npy or a column of it",
+                "table '{}' is hashed and {} has no keys: give --keys FILE.npy or a column of \
+                 it, or \
+                 --no-keys for positions",
                 spec.name,
                 import.file.display()
             ),
@@ -245,13 +324,10 @@ impl Source {
         let name = &spec.name;
         if let Some(at) = keys.iter().position(|id| *id >= rows) {
             let id = keys[at];
-            let signed = match i64::try_from(id) {
-                Ok(_) => String::new(),
-                Err(_) => format!(" ({} as int64)", id.cast_signed()),
-            };
+            let (given, at) = (self.as_given(id), self.position(at));
             let named = self.named(import);
             let line = format!(
-                "{named}: key {id}{signed} at position {at} is no row of table '{name}', which is \
+                "{named}: key {given} at position {at} is no row of table '{name}', which is \
                  dense and has {}",
                 of(rows, "row")
             );
@@ -276,6 +352,16 @@ impl Source {
         let Some(RowKeys { numbers: keys, .. }) = self.keys.take() else {
             return Ok(());
         };
+        if let Some(at) = keys
+            .iter()
+            .position(|id| self.is_signed && id.cast_signed() < 0)
+        {
+            let (key, at) = (self.as_given(keys[at]), self.position(at));
+            refuse!(
+                Mismatch,
+                "{file}: key {key} at position {at} is no row of table '{name}', which is dense"
+            );
+        }
         if let Some(last) = keys.iter().max().filter(|last| **last >= found) {
             refuse!(
                 Mismatch,
@@ -290,6 +376,56 @@ impl Source {
         }
         Ok(())
     }
+}
+
+fn open_file(
+    import: &Import,
+    spec: Option<&TableSpec>,
+    key_type: Option<KeyType>,
+) -> Result<RowFile, ImportError> {
+    let planes = spec.map(|spec| &spec.schema.planes[..]);
+    let column = import.keys.as_ref().map(|name| name.to_string_lossy());
+    let state = state(import, spec)?;
+    let mut options = ReadOptions::from(Wanted {
+        key_type,
+        state: &state,
+        cast: import.cast,
+        text_dtype: spec.and_then(|spec| spec.schema.dtype()),
+        tensor: import.tensor.as_deref(),
+        planes: planes.filter(|planes| planes.len() > 1),
+        dtype: import.dtype,
+        keys: match &column {
+            _ if import.no_keys || import.keys.as_deref().is_some_and(is_file) => {
+                KeysFrom::Position
+            }
+            Some(name) => KeysFrom::Column(name),
+            None => KeysFrom::Name,
+        },
+        ..Wanted::default()
+    });
+    options.values = &import.values;
+    options.skip_bad_rows = import.skip_bad_rows;
+    options.dim = spec.map(|spec| spec.schema.dim());
+    Ok(files::open_with(&import.file, &options)?)
+}
+
+/// The keys in a file of their own, without those of skipped rows.
+fn keys_of_file(path: &Path, rows: &RowFile, import: &Import) -> Result<RowKeys, ImportError> {
+    let (keys, selection) = (files::keys_of(path)?, rows.selection());
+    let (found, wanted) = (
+        keys.numbers.len() as u64,
+        rows.rows() + selection.skipped_rows.len() as u64,
+    );
+    if found != wanted {
+        let (keys, rows) = (of(found, "key"), of(wanted, "row"));
+        refuse!(
+            Mismatch,
+            "{}: {keys} for the {rows} of {}",
+            path.display(),
+            import.file.display()
+        );
+    }
+    Ok(selection.without_skipped(keys))
 }
 
 /// Whether there is a file of this name: it comes before a column.
@@ -313,16 +449,15 @@ fn key_type(import: &Import, spec: Option<&TableSpec>) -> Result<Option<KeyType>
 fn state(import: &Import, spec: Option<&TableSpec>) -> Result<Vec<Column>, ImportError> {
     match spec {
         _ if !import.state => Ok(Vec::new()),
-        _ if import.seal => refuse!(
-            Options,
-            "a sealed table keeps no optimizer state: leave --state out"
-        ),
         Some(spec) if spec.optimizer != Optimizer::None || spec.master => {
             Ok(spec.state_parts().iter().map(Column::from).collect())
         }
         _ => refuse!(
             Options,
-            "--state needs a table that has the optimizer: create it before the import"
+            "table '{}' has no optimizer, and so no state: leave --state out, or import into a \
+             table \
+             that was created with the optimizer",
+            import.name
         ),
     }
 }

@@ -1,6 +1,7 @@
 //! The table that an import goes to: found or created, and checked for room.
 
 use std::num::NonZeroU32;
+use std::time::{Duration, Instant};
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, CreateOptions};
@@ -9,39 +10,86 @@ use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{KeyType, TableKind, TableSpec};
+use mneme_proto::table_options::{RowSeed, TableOptions};
 
 use super::Import;
 use super::source::Source;
+use crate::limits::MEMORY_DRAINED_WITHIN;
 use crate::room::{self, has_room};
 use crate::{ImportError, Refused};
 
-/// The table that the rows go to, made where it has to be; before that it is known that they fit.
+/// Checks that the rows fit the cluster and the table's limits. Changes nothing.
+pub(super) fn fits(
+    import: &Import,
+    client: &Client,
+    existing: Option<&TableSummary>,
+    source: &Source,
+) -> Result<(), ImportError> {
+    let (file, rows) = (import.file.display(), source.rows());
+    let Some(found) = existing else {
+        let spec = new_spec(import, client, source);
+        spec.validate()
+            .map_err(|why| ImportError::Mismatch(format!("{file}: {why}")))?;
+        return has_room(client, &file, spec, rows, import.seal, 0);
+    };
+    if let Some(keys) = &source.keys {
+        room::within_limits(
+            client,
+            &found.spec,
+            &keys.numbers,
+            rows,
+            import.seal || import.replace,
+        )
+        .map_err(|error| error.about(&file))?;
+    }
+    if is_gone(found) && !import.seal {
+        return has_room(client, &file, found.spec.clone(), rows, false, found.bytes);
+    }
+    let table = client.table(&import.name)?;
+    let fits = match import {
+        Import { replace: true, .. } => {
+            room::for_replacement(client, &table, rows, source.kept_keys())
+        }
+        // A real import checks the nodes when it has opened the table.
+        Import { dry_run: false, .. } => Ok(()),
+        Import { seal: true, .. } => room::plan_version(
+            client,
+            &table,
+            rows,
+            source.kept_keys(),
+            import.replace_previous,
+        )
+        .map(drop),
+        Import { .. } => fits_nodes(import, client, source, &table),
+    };
+    fits.map_err(|error| error.about(&file))
+}
+
+/// Whether a table must be reset before it takes pushes.
+const fn is_gone(table: &TableSummary) -> bool {
+    matches!(table.state, TableState::Lost | TableState::Loading)
+}
+
+/// The table that the rows go to, created or emptied where it has to be.
 pub(super) fn open(
     import: &Import,
     client: &Client,
     existing: Option<&TableSummary>,
     source: &Source,
 ) -> Result<Table, ImportError> {
-    let (file, rows) = (import.file.display(), source.rows());
-    let Some(found) = existing else {
-        let spec = new_spec(import, client, source);
-        spec.validate()
-            .map_err(|why| ImportError::Mismatch(format!("{file}: {why}")))?;
-        has_room(client, &file, spec.clone(), rows, import.seal, 0)?;
-        let options = CreateOptions::default().expected_rows(Some(rows));
-        return Ok(client.create_table_with(spec, options.to_load(import.seal))?);
-    };
-    if let Some(keys) = &source.keys {
-        room::within_limits(client, &found.spec, &keys.numbers, rows, import.seal)
-            .map_err(|error| error.about(&file))?;
-    }
-    // What is lost is gone; assigning rows needs a table that takes pushes.
-    let gone = matches!(found.state, TableState::Lost | TableState::Loading);
-    if !gone || import.seal {
-        return Ok(client.table(&import.name)?);
-    }
-    has_room(client, &file, found.spec.clone(), rows, false, found.bytes)?;
-    Ok(client.reset_table(&import.name)?)
+    Ok(match existing {
+        None => {
+            let options = CreateOptions::default().expected_rows(Some(source.rows()));
+            client.create_table_with(
+                new_spec(import, client, source),
+                options.to_load(import.seal),
+            )?
+        }
+        Some(found) if import.replace || is_gone(found) && !import.seal => {
+            client.reset_table(&import.name)?
+        }
+        Some(_) => client.table(&import.name)?,
+    })
 }
 
 /// Checks that each of the table's nodes has room for its part of the rows.
@@ -51,15 +99,59 @@ pub(super) fn fits_nodes(
     source: &Source,
     table: &Table,
 ) -> Result<(), ImportError> {
-    let keys = source.keys.as_ref().map_or(&[][..], |keys| &keys.numbers);
-    if !import.seal {
-        return room::for_keys(client, table, keys);
+    if import.seal {
+        return room::for_version(
+            client,
+            table,
+            source.rows(),
+            source.kept_keys(),
+            import.replace_previous,
+        );
     }
-    let is_kept = |at: usize| source.keep.as_ref().is_none_or(|keep| keep[at]);
-    let kept = (0..keys.len())
-        .filter(|at| is_kept(*at))
-        .map(|at| &keys[at]);
-    room::for_version(client, table, source.rows(), kept, import.replace_previous)
+    let keys = source.keys.as_ref().map_or(&[][..], |keys| &keys.numbers);
+    // A node frees the memory of emptied shards once their readers have let go of them.
+    let until = Instant::now()
+        + if import.replace {
+            MEMORY_DRAINED_WITHIN
+        } else {
+            Duration::ZERO
+        };
+    loop {
+        let checked = room::for_keys(client, table, keys);
+        let refusal = checked.as_ref().err().and_then(ImportError::refusal);
+        if !matches!(refusal, Some(Refusal::Limit { .. })) || Instant::now() >= until {
+            return checked;
+        }
+    }
+}
+
+/// Gives the table the seed that a file with optimizer state carries, so that new keys get the rows
+/// that they would have got in the exported table. Returns a warning if the caller may not.
+pub(super) fn adopt_seed(
+    client: &Client,
+    table: &Table,
+    seed: RowSeed,
+) -> Result<Option<String>, ImportError> {
+    let map = table.map();
+    if map.options.row_seed_of(map.table, &map.spec) == seed {
+        return Ok(None);
+    }
+    match client.set_table(
+        &map.spec.name,
+        &[(TableOptions::ROW_SEED.into(), seed.to_string())],
+    ) {
+        Ok(()) => Ok(None),
+        // A cluster of release 0.2.0 has no such option.
+        Err(ClientError::Refused(
+            why @ (Refusal::NotPermitted { .. } | Refusal::Schema { .. }),
+        )) => {
+            let effect = "new keys get other initial rows than in the exported table";
+            Ok(Some(format!(
+                "the table keeps its own seed, so {effect}: {why}"
+            )))
+        }
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// The client's table of this name, if it is there.
@@ -79,6 +171,7 @@ pub(super) fn existing(
 ) -> Result<Option<TableSummary>, ImportError> {
     let found = find(client, &import.name)?;
     let name = &import.name;
+    let tenant = &client.config().tenant;
     match &found {
         Some(_) if import.create => {
             let line = format!("table '{name}' exists already: leave --create out, or drop it");
@@ -89,12 +182,32 @@ pub(super) fn existing(
             let refusal = Refusal::TableState {
                 table: name.clone(),
                 state: "sealed".into(),
-                remedy: "--seal publishes a new version of it".into(),
+                remedy: match (import.state, import.replace) {
+                    (true, _) => {
+                        "it keeps no optimizer state; to go on training, make another \
+                        table with `mneme table create` and the same optimizer, and import into \
+                        that"
+                    }
+                    (false, true) => "--seal, in place of --replace, publishes a new version of it",
+                    (false, false) => "--seal publishes a new version of it",
+                }
+                .into(),
             };
             Err(refusal.into())
         }
-        None if !import.create => {
-            let line = format!("no table '{name}': give --create, or see `mneme table list`");
+        None if !import.create || import.state => {
+            let remedy = match (import.state, import.replace) {
+                (true, _) => {
+                    "--state needs a table that has the optimizer, so make it with `mneme table \
+                     create`, then import without --create"
+                }
+                (false, true) => "give --create in place of --replace, or see `mneme table list`",
+                (false, false) => "give --create, or see `mneme table list`",
+            };
+            let line = format!("no table '{name}' in tenant '{tenant}': {remedy}");
+            if import.create {
+                return Err(ImportError::Options(line));
+            }
             let table = name.clone();
             Err(Refused::new(line, Refusal::UnknownTable { table }).into())
         }

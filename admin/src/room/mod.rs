@@ -7,5 +7,6 @@ mod sizes;
 
 pub use cluster::has_room;
 pub use nodes::{for_keys, for_version};
+pub(crate) use nodes::{for_replacement, plan_version};
 pub(crate) use quota::within_limits;
 pub use sizes::{check_tier, free_bytes, page_bytes, table_bytes};

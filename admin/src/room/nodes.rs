@@ -10,6 +10,7 @@ use mneme_memory::plan::{index_bytes, mutable_bytes_on, sealed_bytes_on};
 use mneme_proto::capacity::free_bytes;
 use mneme_proto::ids::NodeId;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::TableSpec;
 
 use super::quota::missing;
 use super::sizes::page_bytes;
@@ -73,6 +74,23 @@ pub fn for_version<'k>(
     keys: impl Iterator<Item = &'k u64>,
     replace_previous: bool,
 ) -> Result<(), ImportError> {
+    if let Some(wanted) = plan_version(client, table, rows, keys, replace_previous)? {
+        table.release_previous()?;
+        // Nodes wait for the readers of what they release. They check again when the load begins.
+        let _ = check(client, table, &wanted, REMEDY);
+    }
+    Ok(())
+}
+
+/// The checks of [`for_version`], which change nothing. Returns the bytes that each node needs if
+/// the previous version is to be released.
+pub(crate) fn plan_version<'k>(
+    client: &Client,
+    table: &Table,
+    rows: u64,
+    keys: impl Iterator<Item = &'k u64>,
+    replace_previous: bool,
+) -> Result<Option<Bytes>, ImportError> {
     let map = table.map();
     let dense = map.spec.dense_layout().map(|layout| layout.with_rows(rows));
     let rows = match dense {
@@ -92,7 +110,7 @@ pub fn for_version<'k>(
         }
     }
     let Some(previous) = table.versions()?.previous else {
-        return check(client, table, &wanted, REMEDY);
+        return check(client, table, &wanted, REMEDY).map(|()| None);
     };
     let mut beyond_previous = wanted.clone();
     for replica in previous.replicas {
@@ -102,12 +120,49 @@ pub fn for_version<'k>(
     check(client, table, &beyond_previous, REMEDY)?;
     if !replace_previous {
         let remedy = "--replace-previous releases the version that is kept for a rollback first";
-        return check(client, table, &wanted, remedy);
+        return check(client, table, &wanted, remedy).map(|()| None);
     }
-    table.release_previous()?;
-    // Nodes wait for the readers of what they release. They check again when the load begins.
-    let _ = check(client, table, &wanted, REMEDY);
-    Ok(())
+    Ok(Some(wanted))
+}
+
+/// Refuses `rows` rows with these keys if they would not fit even after the table was emptied.
+pub(crate) fn for_replacement<'k>(
+    client: &Client,
+    table: &Table,
+    rows: u64,
+    keys: impl Iterator<Item = &'k u64>,
+) -> Result<(), ImportError> {
+    let (spec, report) = (table.spec(), table.describe()?);
+    if !report.dead.is_empty() {
+        // The reset moves shards to other nodes, so only the cluster as a whole can be checked.
+        return super::has_room(
+            client,
+            &"after the reset",
+            TableSpec::clone(&spec),
+            rows,
+            false,
+            report.bytes,
+        );
+    }
+    if spec.dense_layout().is_some() {
+        return Ok(());
+    }
+    let (nodes, rows) = (table.map().nodes, table.rows_per_shard(keys)?);
+    let mut wanted = Bytes::new();
+    for shard in &report.shards {
+        let rows = rows[shard.shard.0 as usize];
+        let page = page_bytes(nodes.iter().filter(|n| n.node == shard.node), spec.tier);
+        // An index that grows stands beside its successor for a while.
+        *wanted.entry(shard.node).or_default() +=
+            mutable_bytes_on(page, rows, spec.row_bytes(), spec.state_bytes(), true)
+                + index_bytes(rows * 2 / 3);
+    }
+    for shard in &report.shards {
+        wanted
+            .entry(shard.node)
+            .and_modify(|bytes| *bytes = bytes.saturating_sub(shard.region.bytes));
+    }
+    check(client, table, &wanted, REMEDY)
 }
 
 /// Waits a moment for room: memory that was just released shows with a later heartbeat.

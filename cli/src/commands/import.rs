@@ -22,9 +22,33 @@ use crate::interrupt::Interrupt;
 /// moved bit for bit unless --cast is given. A table of several planes takes one tensor (or column)
 /// for each, by its name.
 ///
-/// The rows' keys are the file's column of integers or strings that is called `id`, `ids`, `key` or
-/// `keys`, else one whose name ends in `_id` or `_ids`; in a dense table they are row ids. The
-/// output names it, and other columns of numbers, which are left out.
+/// The keys are the column that is named like ids (`id`, `key`, `*_id`, `sku`, `uuid`); in a dense
+/// table they are row ids. The values are one vector column, else the numbered columns of one stem,
+/// else all numeric columns. The output says what was taken and what was left out.
+#[derive(Debug, Args)]
+pub struct ImportCommand {
+    #[command(flatten)]
+    args: ImportArgs,
+    /// The columns of the values, in order; 'emb_*' stands for all that start with emb_.
+    #[arg(
+        long,
+        value_name = "COL,..",
+        value_delimiter = ',',
+        conflicts_with = "tensor"
+    )]
+    values: Vec<String>,
+    /// Leave out rows with a null or an unreadable cell, and count them.
+    #[arg(long)]
+    skip_bad_rows: bool,
+    /// Empty the mutable table first, once the file and the memory have been checked.
+    #[arg(long)]
+    replace: bool,
+    /// Store nothing; print what would be taken, and the first rows.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// The options of `mneme import` that programs fill in. [`Import`] has all of them.
 #[derive(Debug, Clone, Args)]
 pub struct ImportArgs {
     /// The table.
@@ -51,7 +75,7 @@ pub struct ImportArgs {
     /// What the keys of a new table are, u64 or string [default: as in the file].
     #[arg(long, value_name = "TYPE")]
     pub key_type: Option<KeyType>,
-    /// Set the optimizer state too, from a file of `export --state`.
+    /// Set the optimizer state and the initializer's seed too, from a file of `export --state`.
     #[arg(long)]
     pub state: bool,
     /// Make the table: dense, or hashed where there are keys.
@@ -134,9 +158,14 @@ impl From<&ImportArgs> for Import {
 ///
 /// # Errors
 /// [`mneme_admin::ImportError`], or the cluster cannot be reached.
-pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
+pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
-    let import = Import::from(args).deadline(session.deadline);
+    let import = Import::from(&command.args)
+        .values(&command.values)
+        .skip_bad_rows(command.skip_bad_rows)
+        .replace(command.replace)
+        .dry_run(command.dry_run)
+        .deadline(session.deadline);
     let checked = import.check(&client)?;
     // Up to here a signal ends the process at once: there is nothing to take back.
     let interrupt = Interrupt::watch()?;

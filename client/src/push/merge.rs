@@ -9,6 +9,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use mneme_proto::frame::{Assigned, PushMode};
 use mneme_proto::limits::FRAME_KEYS_MAX;
+use mneme_proto::map::TableState;
 use mneme_proto::numeric::widen;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Dtype, KeyType, Optimizer, RowSchema, TableSpec};
@@ -85,7 +86,7 @@ pub(crate) fn merge(
     }: Extras<'_>,
 ) -> Result<Merged, ClientError> {
     let spec = &*router.spec;
-    check_mode(spec, mode, step)?;
+    check_mode(spec, mode, step).map_err(|refusal| unless_sealed(router, refusal))?;
     spec.key_type
         .check(ids.map_or(KeyType::U64, |_| KeyType::String))?;
     let (value_bytes, bytes) = payload(spec, mode, assigned, keys.len(), values)?;
@@ -225,6 +226,18 @@ fn add(sum: &mut [u8], row: &[u8]) -> bool {
         *to = added.to_le_bytes();
     }
     finite
+}
+
+/// A sealed table takes no push in any mode, so advice on the mode would lead nowhere.
+fn unless_sealed(router: &Router, refusal: Refusal) -> Refusal {
+    match router.state {
+        TableState::Sealed => Refusal::TableState {
+            table: router.spec.name.clone(),
+            state: router.state.word().into(),
+            remedy: "it takes no pushes; train in a mutable table with an optimizer".into(),
+        },
+        _ => refusal,
+    }
 }
 
 fn check_mode(spec: &TableSpec, mode: PushMode, step: u64) -> Result<(), Refusal> {

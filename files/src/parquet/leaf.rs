@@ -1,37 +1,98 @@
-//! A leaf column of a parquet file, decoded into the bytes of rows.
+//! A leaf column of a parquet file: its type, and its values row by row.
 
+use std::ops::Range;
+
+use mneme_proto::numeric::widen;
 use mneme_proto::schema::Dtype;
-use parquet::column::reader::{ColumnReader, ColumnReaderImpl, get_typed_column_reader};
-use parquet::data_type::{
-    DataType, DoubleType, FixedLenByteArrayType, FloatType, Int32Type, Int64Type,
-};
-use parquet::errors::Result as Decoded;
+use parquet::basic::{ConvertedType, LogicalType, Type as Physical};
+use parquet::column::reader::{ColumnReader, get_column_reader};
+use parquet::data_type::{ByteArray, FixedLenByteArray};
+use parquet::schema::types::ColumnDescriptor;
 
+use super::footer::ParquetFile;
+use super::pages::{CheckedPages, PageLimits};
 use crate::element::Element;
 
-/// How the values of a leaf become bytes.
+/// The type of a leaf's values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Encoding {
-    /// FLOAT.
+pub(super) enum Scalar {
+    Half,
     Float,
-    /// DOUBLE.
     Double,
-    /// INT32 that holds integers of so many bytes.
-    Narrow {
-        /// 1, 2 or 4.
-        bytes: usize,
-        /// Whether they may be negative.
+    Integer {
+        bytes: u32,
         signed: bool,
     },
-    /// INT64, as keys.
-    Long,
-    /// INT32 that holds keys, signed or not.
-    Short {
-        /// Negative ones are keys by their two's complement.
-        signed: bool,
+    Decimal {
+        scale: i32,
     },
-    /// FIXED_LEN_BYTE_ARRAY of so many bytes.
-    Fixed(usize),
+    Text,
+    Uuid,
+    /// Bytes without a type, of this length if it is fixed.
+    Bytes(Option<usize>),
+    Null,
+    Boolean,
+    /// Dates, times and the like.
+    Other,
+}
+
+impl Scalar {
+    fn of(column: &ColumnDescriptor) -> Self {
+        use ConvertedType as Converted;
+        let integer = |bytes, signed| Self::Integer { bytes, signed };
+        let physical = column.physical_type();
+        match (column.logical_type_ref(), column.converted_type(), physical) {
+            (Some(LogicalType::Unknown), ..) => Self::Null,
+            (Some(LogicalType::Float16), ..) => Self::Half,
+            (Some(LogicalType::Uuid), ..) => Self::Uuid,
+            (_, Converted::DECIMAL, _) => Self::Decimal {
+                scale: column.type_scale(),
+            },
+            (_, Converted::UTF8 | Converted::JSON | Converted::ENUM, _) => Self::Text,
+            (_, Converted::INT_8, _) => integer(1, true),
+            (_, Converted::INT_16, _) => integer(2, true),
+            (_, Converted::INT_32, _) | (None, Converted::NONE, Physical::INT32) => {
+                integer(4, true)
+            }
+            (_, Converted::INT_64, _) | (None, Converted::NONE, Physical::INT64) => {
+                integer(8, true)
+            }
+            (_, Converted::UINT_8, _) => integer(1, false),
+            (_, Converted::UINT_16, _) => integer(2, false),
+            (_, Converted::UINT_32, _) => integer(4, false),
+            (_, Converted::UINT_64, _) => integer(8, false),
+            (.., Physical::FLOAT) => Self::Float,
+            (.., Physical::DOUBLE) => Self::Double,
+            (.., Physical::BOOLEAN) => Self::Boolean,
+            (None, Converted::NONE, Physical::BYTE_ARRAY) => Self::Bytes(None),
+            (None, Converted::NONE, Physical::FIXED_LEN_BYTE_ARRAY) if column.type_length() > 0 => {
+                Self::Bytes(Some(column.type_length() as usize))
+            }
+            _ => Self::Other,
+        }
+    }
+
+    pub const fn is_number(self) -> bool {
+        matches!(
+            self,
+            Self::Half | Self::Float | Self::Double | Self::Integer { .. } | Self::Decimal { .. }
+        )
+    }
+
+    /// What it is as an element of a row. Text is parsed to f32.
+    pub const fn element(self) -> Element {
+        match self {
+            Self::Half => Element::Row(Dtype::F16),
+            Self::Float | Self::Text => Element::Row(Dtype::F32),
+            Self::Double | Self::Decimal { .. } => Element::Double,
+            Self::Integer { bytes: 1, signed } => {
+                Element::Row(if signed { Dtype::I8 } else { Dtype::U8 })
+            }
+            Self::Integer { bytes, signed } => Element::Integer { bytes, signed },
+            Self::Bytes(_) => Element::Untyped(1),
+            Self::Uuid | Self::Null | Self::Boolean | Self::Other => Element::Other,
+        }
+    }
 }
 
 /// A leaf column.
@@ -39,247 +100,231 @@ pub(super) enum Encoding {
 pub(super) struct Leaf {
     /// Its place among the file's leaves.
     pub index: usize,
-    /// The name of the top-level column that it is of.
-    pub name: String,
-    /// How its values are kept; `None` for types that no row has.
-    pub encoding: Option<Encoding>,
-    /// What its elements are.
-    pub element: Element,
-    /// The same in the format's words.
+    /// Its path, from the top-level column on.
+    pub path: Vec<String>,
+    pub scalar: Scalar,
+    /// Its type in the format's words: `FLOAT`, `UINT8`.
     pub written: String,
-    /// Whether it is neither one value nor one list of values for each row.
-    pub nested: bool,
-    /// The level of a value that is not null.
-    pub max_def: i16,
-    /// How deep its lists are: 0 for one value per row.
-    pub max_rep: i16,
+    /// How deep its lists are: 0 for one value in each row.
+    pub depth: i16,
+    /// The definition level of a value that is not null.
+    max_def: i16,
 }
 
 impl Leaf {
-    /// Whether it has one value for each row.
-    pub const fn is_scalar(&self) -> bool {
-        !self.nested && self.max_rep == 0
-    }
-}
-
-impl Encoding {
-    /// That of whole numbers of so many bytes as keys.
-    pub const fn of_keys((bytes, signed): (u32, bool)) -> Self {
-        match bytes {
-            8 => Self::Long,
-            _ => Self::Short { signed },
-        }
-    }
-
-    /// Whether its values are keys.
-    pub const fn is_key(self) -> bool {
-        matches!(self, Self::Long | Self::Short { .. })
-    }
-
-    /// Whether a value of INT32 is one of its integers.
-    const fn holds(self, value: i32) -> bool {
-        match self {
-            Self::Narrow { bytes: 4, .. } => true,
-            // Nothing but the sign is left of it.
-            Self::Narrow {
-                bytes,
-                signed: true,
-            } => matches!(value >> (8 * bytes - 1), 0 | -1),
-            Self::Narrow { bytes, .. } => value >> (8 * bytes) == 0,
-            _ => false,
-        }
-    }
-
-    /// Bytes of a value.
-    pub const fn bytes(self) -> usize {
-        match self {
-            Self::Float => 4,
-            Self::Narrow { bytes, .. } => bytes,
-            Self::Double | Self::Long | Self::Short { .. } => 8,
-            Self::Fixed(bytes) => bytes,
+    pub fn of(index: usize, column: &ColumnDescriptor) -> Self {
+        let (scalar, physical) = (Scalar::of(column), column.physical_type());
+        let written = match (scalar, column.logical_type_ref()) {
+            (Scalar::Integer { bytes, signed }, _) => {
+                format!("{}INT{}", if signed { "" } else { "U" }, 8 * bytes)
+            }
+            (Scalar::Decimal { .. }, _) => "DECIMAL".into(),
+            (Scalar::Null, _) => "nothing but nulls".into(),
+            (Scalar::Bytes(Some(bytes)), _) => format!("{physical}({bytes})"),
+            (_, Some(logical)) => format!("{physical} ({logical:?})"),
+            (_, None) => physical.to_string(),
+        };
+        Self {
+            index,
+            path: column.path().parts().to_vec(),
+            scalar,
+            written,
+            depth: column.max_rep_level(),
+            max_def: column.max_def_level(),
         }
     }
 }
 
-/// A leaf that is chosen, with its place in a row.
-#[derive(Debug, Clone)]
-pub(super) struct Chosen {
-    /// The leaf.
+/// One value as the file stores it.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Value<'a> {
+    Float(f32),
+    Double(f64),
+    Integer(i64),
+    Bytes(&'a [u8]),
+}
+
+impl Value<'_> {
+    /// The value of an integer, or the digits of a decimal.
+    pub fn integer(self, scalar: Scalar) -> Option<i128> {
+        match (self, scalar) {
+            (
+                Self::Integer(value),
+                Scalar::Integer {
+                    bytes: 8,
+                    signed: false,
+                },
+            ) => Some(value.cast_unsigned().into()),
+            (
+                Self::Integer(value),
+                Scalar::Integer {
+                    bytes: 4,
+                    signed: false,
+                },
+            ) => Some((value as u32).into()),
+            (Self::Integer(value), _) => Some(value.into()),
+            (Self::Bytes(bytes), Scalar::Decimal { .. }) => {
+                let sign = -i128::from(bytes.first()? >> 7);
+                bytes.iter().try_fold(sign, |sum, byte| {
+                    sum.checked_mul(256)?.checked_add((*byte).into())
+                })
+            }
+            _ => None,
+        }
+    }
+
+    pub fn number(self, scalar: Scalar) -> Option<f64> {
+        match (self, scalar) {
+            (Self::Float(value), _) => Some(value.into()),
+            (Self::Double(value), _) => Some(value),
+            (Self::Bytes(bytes @ [_, _]), Scalar::Half) => {
+                let mut value = [0.0];
+                widen(Dtype::F16, bytes, &mut value);
+                Some(value[0].into())
+            }
+            (_, Scalar::Decimal { scale }) => {
+                Some(self.integer(scalar)? as f64 / 10f64.powi(scale))
+            }
+            _ => Some(self.integer(scalar)? as f64),
+        }
+    }
+}
+
+/// The decoded values of some rows. One of the lists is in use.
+#[derive(Default)]
+struct Buffers {
+    floats: Vec<f32>,
+    doubles: Vec<f64>,
+    ints: Vec<i32>,
+    longs: Vec<i64>,
+    arrays: Vec<ByteArray>,
+    fixed: Vec<FixedLenByteArray>,
+    definitions: Vec<i16>,
+    repetitions: Vec<i16>,
+}
+
+/// Reads a leaf through all row groups. Errors are the part of a message that follows its name.
+pub(super) struct LeafReader {
     pub leaf: Leaf,
-    /// How its values are kept.
-    pub encoding: Encoding,
-    /// Values per row.
-    pub values: usize,
-    /// Its first byte in a row.
-    pub at: usize,
-    /// The dtype of its elements.
-    pub dtype: Dtype,
-}
-
-impl Chosen {
-    /// Bytes that it has of a row.
-    pub const fn row_bytes(&self) -> usize {
-        self.values * self.encoding.bytes()
-    }
-}
-
-/// What is wrong with a column, as part of an error line.
-#[derive(Debug)]
-pub(super) enum Fault {
-    /// It cannot be decoded.
-    Damaged(String),
-    /// Its values are no rows, or no keys.
-    Unsuitable(String),
-}
-
-/// Decodes a leaf of one row group in order.
-pub(super) enum LeafReader {
-    Float(ColumnReaderImpl<FloatType>),
-    Double(ColumnReaderImpl<DoubleType>),
-    Int(ColumnReaderImpl<Int32Type>),
-    Long(ColumnReaderImpl<Int64Type>),
-    Fixed(ColumnReaderImpl<FixedLenByteArrayType>),
-}
-
-impl std::fmt::Debug for LeafReader {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("LeafReader")
-    }
+    limits: PageLimits,
+    batch_rows: usize,
+    /// The next row group, the reader of the current one, and its rows that are not decoded yet.
+    group: usize,
+    column: Option<ColumnReader>,
+    group_rows: usize,
+    buffers: Buffers,
+    /// The decoded rows that have not been returned, and the first level and value of the next.
+    rows: usize,
+    level: usize,
+    value: usize,
 }
 
 impl LeafReader {
-    /// A reader of the kind that the encoding needs.
-    pub fn new(encoding: Encoding, column: ColumnReader) -> Self {
-        match encoding {
-            Encoding::Float => Self::Float(get_typed_column_reader(column)),
-            Encoding::Narrow { .. } | Encoding::Short { .. } => {
-                Self::Int(get_typed_column_reader(column))
-            }
-            Encoding::Double => Self::Double(get_typed_column_reader(column)),
-            Encoding::Long => Self::Long(get_typed_column_reader(column)),
-            Encoding::Fixed(_) => Self::Fixed(get_typed_column_reader(column)),
+    /// A reader that decodes `batch_rows` at once. The leaf has lists of depth 1 at most.
+    pub fn new(leaf: &Leaf, limits: PageLimits, batch_rows: usize) -> Self {
+        Self {
+            leaf: leaf.clone(),
+            limits,
+            batch_rows,
+            group: 0,
+            column: None,
+            group_rows: 0,
+            buffers: Buffers::default(),
+            rows: 0,
+            level: 0,
+            value: 0,
         }
     }
 
-    /// Decodes the next `rows` rows into their places in `out`, whose rows are `stride` bytes.
-    ///
-    /// # Errors
-    /// [`Fault`]; `first` is the first row's number.
-    pub fn read(
-        &mut self,
-        of: &Chosen,
-        first: u64,
-        rows: usize,
-        stride: usize,
-        out: &mut [u8],
-    ) -> Result<(), Fault> {
-        match self {
-            Self::Float(reader) => {
-                let values = values(reader, of, first, rows)?;
-                place(of, stride, out, values.iter().map(|v| v.to_le_bytes()));
+    /// The indexes of the next row's values. `None` stands for a null, a list with a null, or an
+    /// empty list.
+    pub fn next(&mut self, file: &ParquetFile) -> Result<Option<Range<usize>>, String> {
+        if self.rows == 0 {
+            self.decode(file)
+                .map_err(|error| format!("cannot be decoded: {error}"))?;
+        }
+        let Buffers {
+            definitions,
+            repetitions,
+            ..
+        } = &self.buffers;
+        let rest = repetitions.get(self.level + 1..).unwrap_or_default();
+        let levels = 1 + rest
+            .iter()
+            .position(|level| *level == 0)
+            .unwrap_or(rest.len());
+        let defined = match self.leaf.max_def {
+            0 => levels,
+            max => {
+                let own = definitions
+                    .get(self.level..self.level + levels)
+                    .ok_or("has fewer values than rows")?;
+                own.iter().filter(|level| **level == max).count()
             }
-            Self::Double(reader) => {
-                let values = values(reader, of, first, rows)?;
-                place(of, stride, out, values.iter().map(|v| v.to_le_bytes()));
+        };
+        let values = self.value..self.value + defined;
+        (self.rows, self.level, self.value) = (self.rows - 1, self.level + levels, values.end);
+        Ok((defined == levels).then_some(values))
+    }
+
+    /// A value of the row that [`LeafReader::next`] has just returned.
+    pub fn get(&self, at: usize) -> Value<'_> {
+        match &self.column {
+            Some(ColumnReader::FloatColumnReader(_)) => Value::Float(self.buffers.floats[at]),
+            Some(ColumnReader::DoubleColumnReader(_)) => Value::Double(self.buffers.doubles[at]),
+            Some(ColumnReader::Int32ColumnReader(_)) => {
+                Value::Integer(self.buffers.ints[at].into())
             }
-            Self::Int(reader) => {
-                let values = values(reader, of, first, rows)?;
-                if let Encoding::Short { signed } = of.encoding {
-                    let widen = |v: &i32| match signed {
-                        true => i64::from(*v).to_le_bytes(),
-                        false => u64::from(v.cast_unsigned()).to_le_bytes(),
-                    };
-                    place(of, stride, out, values.iter().map(widen));
-                    return Ok(());
-                }
-                if let Some(value) = values.iter().find(|v| !of.encoding.holds(**v)) {
-                    let why = format!("has {value}, which is no {}", of.leaf.written);
-                    return Err(Fault::Damaged(why));
-                }
-                place(of, stride, out, values.iter().map(|v| v.to_le_bytes()));
+            Some(ColumnReader::Int64ColumnReader(_)) => Value::Integer(self.buffers.longs[at]),
+            Some(ColumnReader::ByteArrayColumnReader(_)) => {
+                Value::Bytes(self.buffers.arrays[at].data())
             }
-            Self::Long(reader) => {
-                let values = values(reader, of, first, rows)?;
-                place(of, stride, out, values.iter().map(|v| v.to_le_bytes()));
-            }
-            Self::Fixed(reader) => {
-                let values = values(reader, of, first, rows)?;
-                let bytes = of.encoding.bytes();
-                if values.iter().any(|v| v.len() != bytes) {
-                    let why = format!("has a value that is not {bytes} B long");
-                    return Err(Fault::Damaged(why));
-                }
-                place(of, stride, out, values.iter());
+            _ => Value::Bytes(self.buffers.fixed[at].data()),
+        }
+    }
+
+    /// The same for a leaf of FLOAT, in one piece.
+    pub fn floats(&self, values: Range<usize>) -> &[f32] {
+        &self.buffers.floats[values]
+    }
+
+    fn decode(&mut self, file: &ParquetFile) -> parquet::errors::Result<()> {
+        let ended = || parquet::errors::ParquetError::General("it ends before its last row".into());
+        while self.group_rows == 0 {
+            let group = file
+                .metadata
+                .row_groups()
+                .get(self.group)
+                .ok_or_else(ended)?;
+            (self.group, self.group_rows) = (self.group + 1, group.num_rows() as usize);
+            if self.group_rows > 0 {
+                let chunk = group.column(self.leaf.index);
+                let pages = CheckedPages::new(&file.source, chunk, self.group_rows, self.limits)?;
+                self.column = Some(get_column_reader(chunk.column_descr_ptr(), Box::new(pages)));
             }
         }
+        let (rows, to) = (self.batch_rows.min(self.group_rows), &mut self.buffers);
+        *to = Buffers::default();
+        let (defs, reps) = (Some(&mut to.definitions), Some(&mut to.repetitions));
+        // The crate's readers differ by type only.
+        let (rows, ..) = match self.column.as_mut().ok_or_else(ended)? {
+            ColumnReader::FloatColumnReader(c) => c.read_records(rows, defs, reps, &mut to.floats),
+            ColumnReader::DoubleColumnReader(c) => {
+                c.read_records(rows, defs, reps, &mut to.doubles)
+            }
+            ColumnReader::Int32ColumnReader(c) => c.read_records(rows, defs, reps, &mut to.ints),
+            ColumnReader::Int64ColumnReader(c) => c.read_records(rows, defs, reps, &mut to.longs),
+            // One row at a time: delta encoding can repeat a string of any length in each.
+            ColumnReader::ByteArrayColumnReader(c) => c.read_records(1, defs, reps, &mut to.arrays),
+            ColumnReader::FixedLenByteArrayColumnReader(c) => {
+                c.read_records(rows, defs, reps, &mut to.fixed)
+            }
+            ColumnReader::BoolColumnReader(_) | ColumnReader::Int96ColumnReader(_) => Err(ended()),
+        }?;
+        if rows == 0 {
+            return Err(ended());
+        }
+        (self.group_rows, self.rows, self.level, self.value) = (self.group_rows - rows, rows, 0, 0);
         Ok(())
-    }
-}
-
-/// The values of the next `rows` rows: none null, every row as long as the first.
-pub(super) fn values<T: DataType>(
-    reader: &mut ColumnReaderImpl<T>,
-    of: &Chosen,
-    first: u64,
-    rows: usize,
-) -> Result<Vec<T::T>, Fault> {
-    let (mut defs, mut reps) = (Vec::new(), Vec::new());
-    let mut values = Vec::new();
-    let mut found = 0;
-    while found < rows {
-        let left = rows - found;
-        let read: Decoded<_> =
-            reader.read_records(left, Some(&mut defs), Some(&mut reps), &mut values);
-        match read.map_err(|error| Fault::Damaged(error.to_string()))? {
-            (0, ..) => {
-                let why = format!("ends before row {}", first + rows as u64);
-                return Err(Fault::Damaged(why));
-            }
-            (records, ..) => found += records,
-        }
-    }
-    let row_of = |value: usize| first + (value / of.values) as u64;
-    if of.leaf.max_def > 0
-        && let Some(null) = defs.iter().position(|level| *level != of.leaf.max_def)
-    {
-        let row = row_of(null);
-        return Err(Fault::Unsuitable(match of.leaf.max_rep {
-            0 => format!("has a null in row {row}"),
-            _ => format!("has a null or an empty list at or before row {row}"),
-        }));
-    }
-    if of.leaf.max_rep > 0 {
-        let starts = |(at, level): (usize, &i16)| (*level == 0) != at.is_multiple_of(of.values);
-        if let Some(at) = reps.iter().enumerate().position(starts) {
-            let (row, wanted) = (row_of(at), of.values);
-            return Err(Fault::Unsuitable(format!(
-                "has lists of several lengths: row {row} is not {wanted} long as the first one is"
-            )));
-        }
-    }
-    if found != rows || values.len() != rows * of.values {
-        let (found, wanted) = (values.len(), of.values);
-        return Err(Fault::Unsuitable(format!(
-            "has lists of several lengths: {found} values do not make {rows} rows of {wanted}"
-        )));
-    }
-    Ok(values)
-}
-
-/// Writes the first bytes of values, as many as the leaf's have, into its part of each row.
-fn place<B: AsRef<[u8]>>(
-    of: &Chosen,
-    stride: usize,
-    out: &mut [u8],
-    mut values: impl Iterator<Item = B>,
-) {
-    let bytes = of.encoding.bytes();
-    for row in out.chunks_exact_mut(stride) {
-        let part = &mut row[of.at..of.at + of.row_bytes()];
-        for slot in part.chunks_exact_mut(bytes) {
-            if let Some(value) = values.next() {
-                slot.copy_from_slice(&value.as_ref()[..bytes]);
-            }
-        }
     }
 }

@@ -7,14 +7,21 @@
 //! A file is decoded once as a whole when it is opened: nulls, lists of several lengths and
 //! damaged pages are found before the first row is stored.
 
+mod cursor;
+mod footer;
 mod guard;
+mod keys;
 mod leaf;
+mod pages;
 mod pandas;
+pub(crate) mod parts;
 mod read;
 mod schema;
+mod slot;
+mod thrift;
 mod write;
 
-pub(super) use read::{has_rows, keys, open};
+pub(super) use read::{keys_of, open};
 pub(super) use write::Writer;
 
 use super::FileError;

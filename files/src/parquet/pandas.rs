@@ -4,8 +4,7 @@
 use parquet::file::metadata::ParquetMetaData;
 use serde::Deserialize;
 
-/// The column that pandas makes of an index without a name.
-pub(super) const UNNAMED: &str = "__index_level_0__";
+use crate::columns::names::PANDAS_INDEX;
 
 /// An index of one level.
 #[derive(Debug, Deserialize)]
@@ -49,7 +48,7 @@ impl Index {
     pub(super) fn name(&self) -> &str {
         match self {
             Self::Column(name) => name,
-            Self::Range(range) => range.name.as_deref().unwrap_or(UNNAMED),
+            Self::Range(range) => range.name.as_deref().unwrap_or(PANDAS_INDEX),
         }
     }
 

@@ -83,7 +83,7 @@ fn unclear_text_is_refused_with_its_line_or_the_choice() {
             "Item Id,x\n1,2\n2,3\nTotal,5\n",
             "'Total' is no integer",
         ),
-        ("x.csv", "sku,x\n1,2.5\n", "--keys sku"),
+        ("x.csv", "item,x\n1,2.5\n", "--keys item"),
     ] {
         let line = read(name, text.as_bytes(), Wanted::default()).expect_err(text);
         assert!(line.contains(says), "{line}");
@@ -132,8 +132,10 @@ fn a_prefix_names_a_tensor() {
         shape: vec![1, 1],
         bytes: 1,
     };
-    let (mut bytes, _) =
-        safetensors::write(&["h.1.weight", "h.10.weight", "wte.weight"].map(tensor));
+    let (mut bytes, _) = safetensors::write(
+        &["h.1.weight", "h.10.weight", "wte.weight"].map(tensor),
+        None,
+    );
     bytes.extend([1, 2, 3]);
     let of = |name| {
         read(

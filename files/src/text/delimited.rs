@@ -1,370 +1,323 @@
-//! CSV and TSV. A first pass finds what each column holds, a second one reads keys and rows.
+//! CSV and TSV: the second pass, which reads the keys and the rows of the chosen columns.
 
-use std::io::{BufRead, Read};
 use std::path::Path;
 
-use csv::{ReaderBuilder, StringRecord};
+use mneme_proto::limits::ID_BYTES_MAX;
 use mneme_proto::schema::KeyType;
 
-use super::{NOT_UTF8, Spool, push_number, reader};
-use crate::element::Element;
-use crate::keys::{self, Beside};
-use crate::limits::LINE_BYTES_MAX;
+use super::records::{Quoting, Record};
+use super::sheet::{Sheet, table_start};
+use super::{NOT_UTF8, Spool};
+use crate::bad_rows::BadRows;
+use crate::cells::{self, usual_length};
+use crate::columns::{self, Choice, Kind, Request, names};
+use crate::limits::SAMPLE_ROWS;
 use crate::row_keys::integer;
-use crate::rows::{Keys, Place};
-use crate::{FileError, KeysFrom, RowFile, RowKeys, Wanted, listed};
+use crate::rows::{Keys, Place, Selection};
+use crate::{FileError, KeysFrom, ReadOptions, RowFile, RowKeys};
 
-/// What a column holds, counted in cells that are not empty.
-#[derive(Debug, Default)]
-struct Survey {
-    name: String,
-    unnamed: bool,
-    cells: u64,
-    /// Those that an integer is printed as: `007` is a string.
-    integers: u64,
-    fractions: u64,
-    /// Those that are meant as numbers, though they may not parse.
-    numbers: u64,
-    lists: u64,
-}
+/// The first words of a line that sums up a table.
+const TOTALS: [&str; 10] = [
+    "total", "totals", "subtotal", "grand", "sum", "summe", "gesamt", "all", "average", "mean",
+];
 
-impl Survey {
-    fn count(&mut self, cell: &str) {
-        let digits = cell.strip_prefix('-').unwrap_or(cell);
-        let plain = digits == "0" || !digits.starts_with(['0', '+']);
-        let is_number = is_number(cell);
-        self.cells += u64::from(!cell.is_empty());
-        self.integers += u64::from(plain && integer(cell).is_some());
-        self.fractions += u64::from(is_number && cell.contains(['.', ',']));
-        self.numbers += u64::from(is_number);
-        self.lists +=
-            u64::from(cell.starts_with('[') && items(cell).next().is_some_and(self::is_number));
-    }
-
-    /// One bad cell does not make a column of numbers text: it is refused with its line.
-    const fn has_numbers(&self) -> bool {
-        self.numbers > 0 && 2 * self.numbers >= self.cells
-    }
-
-    /// Its cells as keys. A few words among integers are more likely a line of totals than ids.
-    fn keys(&self, cells: Vec<String>, asked: Option<KeyType>) -> Result<RowKeys, String> {
-        let mostly_integers = 2 * self.integers > self.cells && self.numbers < self.cells;
-        let found = match mostly_integers || self.element() == Element::I64 {
-            true => KeyType::U64,
-            false => KeyType::String,
-        };
-        RowKeys::of_strings(cells).into_type(asked.unwrap_or(found))
-    }
-
-    /// What it is as a column of keys.
-    const fn element(&self) -> Element {
-        if self.integers == self.cells {
-            Element::I64
-        } else if self.has_numbers() && self.fractions > 0 {
-            Element::Double
-        } else {
-            Element::TEXT
+/// Opens a file, whichever of the delimiters it has.
+pub(crate) fn open(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, FileError> {
+    let read = || {
+        let sheet = Sheet::open(path)?;
+        if sheet.rows == 0 {
+            return Err(FileError::unsuitable(
+                path,
+                "it has no rows below its header",
+            ));
         }
-    }
-}
-
-/// Whether a cell is meant as a number, in any country's spelling. Dates and times are not.
-fn is_number(cell: &str) -> bool {
-    let is_mark = |c: char| !c.is_alphabetic() && !"-/:[".contains(c);
-    cell.parse::<f32>().is_ok()
-        || cell.replace(',', ".").parse::<f32>().is_ok()
-        || cell.contains(|c: char| c.is_ascii_digit())
-            && cell.trim_matches('-').chars().all(is_mark)
-}
-
-/// The numbers of `[1, 2]`, or of numpy's `[1 2]`.
-fn items(cell: &str) -> impl Iterator<Item = &str> {
-    let items = cell.trim_matches(['[', ']']).split([',', ' ', '\n', '\r']);
-    items.filter(|item| !item.is_empty())
-}
-
-/// Whether the first record names the columns. pandas names those of an array 0, 1, 2 and so on.
-fn is_header(first: &StringRecord, second: Option<&StringRecord>) -> bool {
-    let cells: Vec<&str> = first.iter().map(str::trim).collect();
-    let numbers: Vec<usize> = (0..cells.len())
-        .filter(|at| is_number(cells[*at]))
-        .collect();
-    let counts_from = |start| {
-        numbers
-            .iter()
-            .zip(start..)
-            .all(|(at, n)| integer(cells[*at]) == Some(n))
-    };
-    if numbers.is_empty() {
-        return !cells.iter().any(|cell| cell.starts_with('['));
-    }
-    let below = |at: usize| {
-        second
-            .and_then(|second| second.get(at))
-            .unwrap_or("")
-            .trim()
-    };
-    let is_name =
-        |at: usize| keys::is_clear(cells[at]) || !is_number(cells[at]) && is_number(below(at));
-    let named = cells[0].is_empty() || (0..cells.len()).any(is_name);
-    let over_fractions = numbers.len() > 1
-        && numbers
-            .iter()
-            .all(|at| below(*at).contains(['.', ',', 'e']));
-    counts_from(0) && (named || over_fractions) || counts_from(1) && named
-}
-
-struct Sheet<'a> {
-    path: &'a Path,
-    delimiter: u8,
-    has_header: bool,
-}
-
-impl<'a> Sheet<'a> {
-    /// The delimiter is the first of tab, semicolon and bar that the first line has outside quotes,
-    /// else the comma.
-    fn open(path: &'a Path) -> Result<Self, FileError> {
-        let mut lines = reader(path)?
-            .take(LINE_BYTES_MAX)
-            .split(b'\n')
-            .map_while(Result::ok);
-        let line = lines
-            .find(|line| !line.trim_ascii().is_empty())
-            .unwrap_or_default();
-        let has = |mark: &u8| {
-            line.split(|b| *b == b'"')
-                .step_by(2)
-                .any(|bare| bare.contains(mark))
+        let request = Request {
+            keys_by_position: true,
+            ..options.request()
         };
-        let delimiter = [b'\t', b';', b'|'].into_iter().find(has).unwrap_or(b',');
+        let choice = columns::choose(&sheet.fields, &request);
+        read(
+            &sheet,
+            choice.map_err(|why| FileError::unsuitable(path, why))?,
+            options,
+        )
+    };
+    read().map_err(|error| match (&error, table_start(path)) {
+        (FileError::Unsuitable { .. }, Some(line)) => {
+            let why = format!(
+                "line 1 looks like a title, and the table begins in line {line}: \
+                delete the lines above it"
+            );
+            FileError::unsuitable(path, why)
+        }
+        _ => error,
+    })
+}
+
+/// The keys that have been read from a column.
+struct KeyColumn {
+    at: usize,
+    key_type: KeyType,
+    /// Whether `7.0` stands for the id `7`.
+    from_floats: bool,
+    numbers: Vec<u64>,
+    strings: Vec<String>,
+    is_signed: bool,
+}
+
+impl KeyColumn {
+    fn new(sheet: &Sheet<'_>, at: usize, options: &ReadOptions<'_>) -> Result<Self, String> {
+        let (field, is_integral) = (&sheet.fields[at], sheet.surveys[at].is_integral());
+        let from_floats =
+            field.kind == Kind::Double && !matches!(options.keys, KeysFrom::Column(_));
+        if from_floats && !is_integral {
+            return Err(format!(
+                "column '{}' holds fractions or rounded numbers, and keys are integers: say \
+                 --keys NAME, which also takes such a column as text, or --no-keys",
+                field.name
+            ));
+        }
+        let found = if is_integral {
+            KeyType::U64
+        } else {
+            KeyType::String
+        };
+        let key_type = options.key_type.unwrap_or(found);
         Ok(Self {
-            path,
-            delimiter,
-            has_header: false,
+            at,
+            key_type,
+            from_floats,
+            numbers: Vec::new(),
+            strings: Vec::new(),
+            is_signed: false,
         })
     }
 
-    /// The records that are not blank, behind the header.
-    fn records(
-        &self,
-    ) -> Result<impl Iterator<Item = Result<StringRecord, FileError>> + use<'a>, FileError> {
-        let path = self.path;
-        let mut format = ReaderBuilder::new();
-        format
-            .delimiter(self.delimiter)
-            .has_headers(false)
-            .flexible(true);
-        let failed = move |error: csv::Error| match error.position() {
-            Some(at) => FileError::unsuitable(path, format!("line {} {NOT_UTF8}", at.line())),
-            None => FileError::io(path)(error.into()),
-        };
-        let records = format.from_reader(reader(path)?).into_records();
-        let records = records.filter(|r| !r.as_ref().is_ok_and(|r| r.as_slice().trim().is_empty()));
-        Ok(records
-            .skip(self.has_header.into())
-            .map(move |record| record.map_err(failed)))
-    }
-
-    fn refuse(&self, record: &StringRecord, why: &str) -> FileError {
-        let line = record.position().map_or(0, csv::Position::line);
-        FileError::unsuitable(self.path, format!("line {line} {why}"))
-    }
-
-    fn survey(&mut self) -> Result<Vec<Survey>, FileError> {
-        let start = self.records()?.take(2).collect::<Result<Vec<_>, _>>()?;
-        let first = start
-            .first()
-            .ok_or_else(|| FileError::unsuitable(self.path, "it is empty"))?;
-        self.has_header = is_header(first, start.get(1));
-        let column = |(cell, number): (&str, usize)| {
-            let unnamed = !self.has_header || cell.trim().is_empty();
-            let name = if unnamed {
-                format!("column{number}")
-            } else {
-                cell.trim().into()
-            };
-            Survey {
-                name,
-                unnamed,
-                ..Survey::default()
-            }
-        };
-        let mut columns: Vec<Survey> = first.iter().zip(1..).map(column).collect();
-        for record in self.records()? {
-            let record = record?;
-            if record.len() != columns.len() {
-                let why = format!(
-                    "has {} fields, the first line {}",
-                    record.len(),
-                    columns.len()
-                );
-                return Err(self.refuse(&record, &why));
-            }
-            columns
-                .iter_mut()
-                .zip(&record)
-                .for_each(|(column, cell)| column.count(cell.trim()));
-        }
-        Ok(columns)
-    }
-
-    /// Appends the numbers of a cell. Semicolons go with decimal commas.
-    fn push_cell(&self, row: &mut Vec<u8>, cell: &str) -> Result<(), String> {
-        if cell.starts_with('[') {
-            items(cell).try_for_each(|item| push_number(row, item))
-        } else if self.delimiter == b';' && !cell.contains('.') {
-            push_number(row, &cell.replace(',', "."))
+    /// Appends the key of a record, or a placeholder if it has none.
+    fn push(&mut self, record: &Record) -> Result<(), String> {
+        let cell = if self.at < record.len() {
+            record.raw(self.at)
         } else {
-            push_number(row, cell)
-        }
-    }
-}
-
-/// The column of the keys: by its name as in every format, else the first one, or of strings.
-fn key_column(columns: &[Survey], wanted: &Wanted<'_>) -> Result<Option<usize>, String> {
-    let beside = columns.iter().map(|column| Beside {
-        name: &column.name,
-        element: column.element(),
-        each_row: column.cells > 0 && column.lists == 0,
-    });
-    let named = keys::find_typed(&beside.collect::<Vec<_>>(), wanted.keys, wanted.key_type)?.column;
-    if named.is_some() || wanted.keys == KeysFrom::Position {
-        return Ok(named);
-    }
-    let may_be = |at: &usize| columns[*at].cells > 0 && columns[*at].lists == 0;
-    let mut candidates = (0..columns.len()).filter(may_be);
-    let Some(mut at) = candidates.next() else {
-        return Ok(None);
-    };
-    // pandas writes its row numbers first, without a name.
-    if columns[at].unnamed && columns[at].element() == Element::I64 {
-        let is_id = |at: &usize| !columns[*at].unnamed && columns[*at].element() != Element::Double;
-        at = candidates.next().filter(is_id).unwrap_or(at);
-    }
-    let Survey { name, unnamed, .. } = &columns[at];
-    match columns[at].element() {
-        Element::Double => Ok((at..columns.len())
-            .filter(may_be)
-            .find(|at| columns[*at].element().is_text())),
-        Element::I64 if !unnamed => Err(format!(
-            "column '{name}' may hold its keys: say --keys {name}, or --no-keys"
-        )),
-        _ => Ok(Some(at)),
-    }
-}
-
-/// The columns of the rows: one of lists, else the numbered ones (`e0`, `e1`), else all of numbers.
-fn value_columns(
-    columns: &[Survey],
-    key: Option<usize>,
-    tensor: Option<&str>,
-) -> Result<Vec<usize>, String> {
-    let all_unnamed = columns.iter().all(|column| column.unnamed);
-    let those = |is: &dyn Fn(&Survey) -> bool| -> Vec<usize> {
-        (0..columns.len())
-            .filter(|at| Some(*at) != key && is(&columns[*at]))
-            .collect()
-    };
-    let names = |of: &[usize]| listed(of.iter().map(|at| columns[*at].name.as_str()));
-    let is_value =
-        |c: &Survey| c.has_numbers() && c.unnamed == all_unnamed && !keys::may_hold(&c.name);
-    let is_numbered = |c: &Survey| !c.unnamed && c.name.ends_with(|c: char| c.is_ascii_digit());
-    let lists = those(&|column| 2 * column.lists > column.cells);
-    let mut chosen = match tensor {
-        Some(name) if columns.iter().any(|c| c.name == name) => those(&|c| c.name == name),
-        Some(prefix) => those(&|column| column.name.starts_with(prefix)),
-        None if lists.len() > 1 => {
-            return Err(format!(
-                "choose a column of rows by --tensor: {}",
-                names(&lists)
-            ));
-        }
-        None if !lists.is_empty() => lists,
-        None if those(&|c| is_value(c) && is_numbered(c)).len() > 1 => those(&is_numbered),
-        None => those(&is_value),
-    };
-    if chosen.is_empty() {
-        let all = listed(columns.iter().map(|column| column.name.as_str()));
-        return Err(format!(
-            "it has no {} among its columns {all}",
-            tensor.unwrap_or("numbers")
-        ));
-    }
-    // Who sorts columns by name puts `e10` before `e2`.
-    let stem = |at: usize| {
-        columns[at]
-            .name
-            .trim_end_matches(|c: char| c.is_ascii_digit())
-    };
-    if chosen.iter().all(|at| stem(*at) == stem(chosen[0])) {
-        chosen.sort_by_key(|at| integer(&columns[*at].name[stem(*at).len()..]));
-    }
-    Ok(chosen)
-}
-
-/// Opens a file, whichever of the delimiters it has.
-pub(crate) fn open(path: &Path, wanted: &Wanted<'_>) -> Result<RowFile, FileError> {
-    let unsuitable = |why: String| FileError::unsuitable(path, why);
-    let mut sheet = Sheet::open(path)?;
-    let columns = sheet.survey()?;
-    let key = key_column(&columns, wanted).map_err(unsuitable)?;
-    let values = value_columns(&columns, key, wanted.tensor).map_err(unsuitable)?;
-    let (mut spool, mut ids, mut row, mut dim) = (Spool::new(path)?, Vec::new(), Vec::new(), None);
-    for record in sheet.records()? {
-        let record = record?;
-        let refuse = |at: usize, why: &str| {
-            sheet.refuse(&record, &format!("(column '{}') {why}", columns[at].name))
+            ""
         };
-        row.clear();
-        for &at in &values {
-            sheet
-                .push_cell(&mut row, record[at].trim())
-                .map_err(|why| refuse(at, &why))?;
+        let whole = || cells::whole_number(cell.trim());
+        let fault = if self.key_type == KeyType::String {
+            let digits = self
+                .from_floats
+                .then(whole)
+                .flatten()
+                .map(|key| key.to_string());
+            let fits = cell.len() <= ID_BYTES_MAX;
+            self.strings
+                .push(digits.unwrap_or_else(|| if fits { cell.into() } else { String::new() }));
+            (!fits).then(|| format!("has an id that is longer than {ID_BYTES_MAX} B"))
+        } else {
+            let key = integer(cell).or_else(|| whole().map(i64::cast_unsigned));
+            self.numbers.push(key.unwrap_or(0));
+            self.is_signed |= cell.trim_start().starts_with('-');
+            key.is_none().then(|| {
+                format!(
+                    "has a bad key: '{cell:.40}' is no integer (a table \
+                made with --key-type string takes it)"
+                )
+            })
+        };
+        match fault {
+            _ if cell.is_empty() => Err("has no key".into()),
+            Some(why) => Err(why),
+            None => Ok(()),
         }
-        let (found, first) = (row.len() / 4, *dim.get_or_insert(row.len() / 4));
-        if found != first {
-            return Err(sheet.refuse(
-                &record,
-                &format!("has {found} numbers, the first row {first}"),
+    }
+
+    fn finish(self) -> RowKeys {
+        match self.key_type {
+            KeyType::String => RowKeys::of_strings(self.strings),
+            KeyType::U64 => self.numbers.into(),
+        }
+    }
+}
+
+impl Sheet<'_> {
+    fn place(&self, record: &Record, at: usize, why: &str) -> String {
+        format!(
+            "line {} (column '{}') {why}",
+            record.line, self.fields[at].name
+        )
+    }
+
+    /// Reads the numbers of a record into `row`.
+    fn parse(&self, record: &Record, values: &[usize], row: &mut Vec<f32>) -> Result<(), String> {
+        row.clear();
+        let (line, width) = (record.line, self.fields.len());
+        if !record.is_utf8 {
+            return Err(format!("line {line} {NOT_UTF8}"));
+        }
+        if record.len() != width {
+            return Err(format!(
+                "line {line} has {} fields, the first line {width}",
+                record.len()
             ));
         }
-        match key {
-            Some(at) if record[at].is_empty() => return Err(refuse(at, "has no key")),
-            Some(at) => ids.push(record[at].to_owned()),
-            None => (),
+        for &at in values {
+            let (cell, kind) = (record.raw(at).trim(), self.fields[at].kind);
+            let pushed = if matches!(kind, Kind::Vector | Kind::List | Kind::Nested)
+                || cell.starts_with('[')
+            {
+                cells::push_vector(cell, row)
+            } else if self.delimiter == b';' && cell.contains(',') && !cell.contains('.') {
+                // Semicolons go with decimal commas.
+                cells::number(&cell.replace(',', ".")).map(|value| row.push(value))
+            } else {
+                cells::number(cell).map(|value| row.push(value))
+            };
+            pushed.map_err(|why| self.place(record, at, &why))?;
+            if row.len() > crate::limits::COLUMNS_MAX {
+                return Err(self.place(record, at, "has more numbers than a row may have"));
+            }
         }
+        Ok(())
+    }
+
+    /// The length of the rows, by the first ones that can be read. It is 0 if none can.
+    fn dim(&self, values: &[usize]) -> Result<usize, FileError> {
+        let (mut lengths, mut row) = (Vec::new(), Vec::new());
+        for record in self.records()? {
+            if self.parse(&record?, values, &mut row).is_ok() {
+                lengths.push(row.len());
+            }
+            if lengths.len() == SAMPLE_ROWS {
+                break;
+            }
+        }
+        Ok(usual_length(&lengths).unwrap_or(0))
+    }
+
+    /// Adds the likely cause to the fault of a line.
+    fn explain(&self, record: &Record, why: String) -> String {
+        match &self.header {
+            Some(header) if header.cells().eq(record.cells()) => {
+                format!("{why}: the line repeats the header, delete it")
+            }
+            _ if has_total_label(record) => {
+                format!("{why}: the line looks like a line of totals, delete it")
+            }
+            _ => why,
+        }
+    }
+}
+
+fn has_total_label(record: &Record) -> bool {
+    let mut first_words = record
+        .cells()
+        .filter_map(|cell| cell.split([' ', ':']).next());
+    first_words.any(|word| TOTALS.iter().any(|total| total.eq_ignore_ascii_case(word)))
+}
+
+/// Whether a row holds the sums or the means of the `rows` rows above it, up to rounding. A word
+/// list may well end in "total", so the label alone decides nothing.
+fn sums_up(row: &[f32], sums: &[f64], rows: u64) -> bool {
+    let is_near = |divisor: f64| {
+        row.iter().zip(sums).all(|(value, sum)| {
+            (f64::from(*value) - sum / divisor).abs() <= 0.005 + 0.001 * (sum / divisor).abs()
+        })
+    };
+    rows > 1 && (is_near(1.0) || is_near(rows as f64))
+}
+
+fn read(
+    sheet: &Sheet<'_>,
+    choice: Choice,
+    options: &ReadOptions<'_>,
+) -> Result<RowFile, FileError> {
+    let unsuitable = |why: String| FileError::unsuitable(sheet.path, why);
+    let key = choice.key.map(|at| KeyColumn::new(sheet, at, options));
+    let mut key = key.transpose().map_err(unsuitable)?;
+    let dim = sheet.dim(&choice.values)?;
+    let mut selection = Selection::of(&sheet.fields, &choice);
+    let (mut spool, mut bad) = (Spool::new(sheet.path, dim.max(1))?, BadRows::new(options));
+    let (mut row, mut sums) = (Vec::new(), vec![0.0; dim]);
+    for (record, number) in sheet.records()?.zip(0..) {
+        let record = record?;
+        let keyed = key.as_mut().map_or(Ok(()), |key| {
+            key.push(&record)
+                .map_err(|why| sheet.place(&record, key.at, &why))
+        });
+        let is_total = number + 1 == sheet.rows && has_total_label(&record);
+        let line = record.line;
+        let parsed = sheet
+            .parse(&record, &choice.values, &mut row)
+            .and(keyed)
+            .and_then(|()| {
+                if row.len() != dim {
+                    let why = format!("has {} numbers, the other rows {dim}", row.len());
+                    return Err(sheet.place(&record, choice.values[0], &why));
+                }
+                match is_total && sums_up(&row, &sums, number) {
+                    true => Err(format!("line {line} sums up the rows above it")),
+                    false => Ok(()),
+                }
+            });
+        if let Err(why) = parsed {
+            // If no row can be read, skipping them is no remedy.
+            let why = sheet.explain(&record, why);
+            if dim == 0 {
+                return Err(unsuitable(why + "; --values names the columns of the rows"));
+            }
+            bad.note(number, why).map_err(unsuitable)?;
+            spool.push_placeholder()?;
+            continue;
+        }
+        if is_total {
+            selection.warnings.push(format!(
+                "line {line} was taken as a row: delete it if it is a line of totals"
+            ));
+        }
+        sums.iter_mut()
+            .zip(&row)
+            .for_each(|(sum, value)| *sum += f64::from(*value));
         spool.push(&row)?;
     }
-    let is_left_out = |at: &usize| Some(*at) != key && !values.contains(at);
-    let left_out = (0..columns.len())
-        .filter(is_left_out)
-        .filter(|at| columns[*at].cells > 0);
-    let mut keys = Keys {
-        left_out: left_out.map(|at| columns[at].name.clone()).collect(),
-        ..Keys::default()
-    };
-    if let Some(column) = key.map(|at| &columns[at]) {
-        keys.place = Place::Read(column.keys(ids, wanted.key_type).map_err(unsuitable)?);
-        keys.column = Some(column.name.clone());
-    }
-    spool.finish(dim.unwrap_or(0), keys)
+    let literal = "the file does not quote its cells: quotation marks are part of them";
+    selection
+        .warnings
+        .extend((sheet.quoting == Quoting::None).then(|| literal.into()));
+    bad.report(&mut selection);
+    selection.signed_keys = key.as_ref().is_some_and(|key| key.is_signed);
+    let keys = key.map(|key| Keys {
+        column: Some(sheet.fields[key.at].name.clone()),
+        place: Place::Read(key.finish()),
+    });
+    spool.finish(keys.unwrap_or_default(), selection)
 }
 
 /// The keys of a file, whatever else it holds. A single column needs no header.
 pub(crate) fn keys(path: &Path) -> Result<Option<RowKeys>, FileError> {
-    let mut sheet = Sheet::open(path)?;
-    let columns = sheet.survey()?;
-    if matches!(&columns[..], [only] if !keys::may_hold(&only.name)) {
+    let unsuitable = |why: String| FileError::unsuitable(path, why);
+    let sheet = Sheet::open(path)?;
+    if matches!(&sheet.fields[..], [only] if !names::may_hold_keys(&only.name)) {
         return super::keys(path).map(Some);
     }
-    let wanted = Wanted {
+    let request = Request {
         keys: KeysFrom::Name,
-        ..Wanted::default()
+        keys_by_position: true,
+        ..Request::default()
     };
-    let key = key_column(&columns, &wanted).map_err(|why| FileError::unsuitable(path, why))?;
-    let Some(at) = key else { return Ok(None) };
-    let ids = sheet.records()?.map(|record| Ok(record?[at].to_owned()));
-    ids.collect::<Result<_, _>>()
-        .map(RowKeys::of_strings)
-        .map(Some)
+    let Some(at) = columns::choose_key(&sheet.fields, &request)
+        .map_err(unsuitable)?
+        .key
+    else {
+        return Ok(None);
+    };
+    let mut options = ReadOptions::default();
+    options.wanted.key_type = Some(KeyType::String);
+    let mut key = KeyColumn::new(&sheet, at, &options).map_err(unsuitable)?;
+    for record in sheet.records()? {
+        let record = record?;
+        sheet
+            .parse(&record, &[], &mut Vec::new())
+            .map_err(unsuitable)?;
+        key.push(&record)
+            .map_err(|why| unsuitable(sheet.place(&record, at, &why)))?;
+    }
+    Ok(Some(key.finish()))
 }

@@ -3,17 +3,20 @@
 //! A file is parsed when it is opened, into a temporary file of f32 rows without a name.
 
 pub(super) mod delimited;
+mod gzip;
+mod records;
+mod sheet;
 pub(super) mod words;
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::path::Path;
 
-use flate2::read::MultiGzDecoder;
 use mneme_proto::schema::Dtype;
+use zerocopy::IntoBytes;
 
 use super::array::{Part, Source};
-use super::rows::{Body, Keys, VALUES, width_of};
+use super::rows::{Body, Keys, Selection, VALUES, width_of};
 use super::{Column, FileError, Form, RowFile, RowKeys};
 use crate::limits::LINE_BYTES_MAX;
 
@@ -23,8 +26,11 @@ fn reader(path: &Path) -> Result<Box<dyn BufRead>, FileError> {
         Source::open(path)?; // refuses a Git LFS pointer
     }
     let file = File::open(path).map_err(FileError::io(path))?;
-    let mut reader: Box<dyn BufRead> = match path.extension().is_some_and(|end| end == "gz") {
-        true => Box::new(BufReader::new(MultiGzDecoder::new(file))),
+    let mut reader: Box<dyn BufRead> = match path
+        .extension()
+        .is_some_and(|end| end.eq_ignore_ascii_case("gz"))
+    {
+        true => Box::new(BufReader::new(gzip::Gzip::new(file))),
         false => Box::new(BufReader::new(file)),
     };
     match reader.fill_buf().map_err(FileError::io(path))? {
@@ -58,6 +64,11 @@ impl<'a> Lines<'a> {
     }
 
     fn next(&mut self) -> Result<Option<String>, FileError> {
+        let line = self.next_bytes()?.map(String::from_utf8);
+        line.transpose().map_err(|_| self.refuse(NOT_UTF8))
+    }
+
+    fn next_bytes(&mut self) -> Result<Option<Vec<u8>>, FileError> {
         loop {
             let mut line = Vec::new();
             let read = self
@@ -72,9 +83,8 @@ impl<'a> Lines<'a> {
                 _ if line.trim_ascii().is_empty() => continue,
                 _ => (),
             }
-            let mut line = String::from_utf8(line).map_err(|_| self.refuse(NOT_UTF8))?;
-            line.truncate(line.trim_end_matches(['\r', '\n']).len());
-            if line.contains('\r') {
+            while line.pop_if(|byte| matches!(byte, b'\r' | b'\n')).is_some() {}
+            if line.contains(&b'\r') {
                 return Err(self.refuse("has a bare carriage return: end lines with a line feed"));
             }
             return Ok(Some(line));
@@ -97,31 +107,21 @@ pub(super) fn keys(path: &Path) -> Result<RowKeys, FileError> {
     Ok(RowKeys::of_strings(ids))
 }
 
-/// Appends a number to a row of f32.
-fn push_number(row: &mut Vec<u8>, text: &str) -> Result<(), String> {
-    let value: f32 = text
-        .parse()
-        .map_err(|_| format!("has '{text:.40}', which is no number"))?;
-    if value.is_infinite() && text.contains(|c: char| c.is_ascii_digit()) {
-        return Err(format!("has {text:.40}, which f32 does not hold"));
-    }
-    row.extend(value.to_le_bytes());
-    Ok(())
-}
-
 /// Parsed rows on their way to the temporary file.
 struct Spool<'a> {
     path: &'a Path,
     file: BufWriter<File>,
+    dim: usize,
     rows: u64,
 }
 
 impl<'a> Spool<'a> {
-    fn new(path: &'a Path) -> Result<Self, FileError> {
+    fn new(path: &'a Path, dim: usize) -> Result<Self, FileError> {
         let file = BufWriter::new(tempfile::tempfile().map_err(Self::failed(path))?);
         Ok(Self {
             path,
             file,
+            dim,
             rows: 0,
         })
     }
@@ -134,13 +134,25 @@ impl<'a> Spool<'a> {
         }
     }
 
-    fn push(&mut self, row: &[u8]) -> Result<(), FileError> {
+    fn push(&mut self, row: &[f32]) -> Result<(), FileError> {
         self.rows += 1;
-        self.file.write_all(row).map_err(Self::failed(self.path))
+        self.file
+            .write_all(row.as_bytes())
+            .map_err(Self::failed(self.path))
     }
 
-    fn finish(self, dim: usize, keys: Keys) -> Result<RowFile, FileError> {
-        let Self { path, file, rows } = self;
+    /// Holds the place of a row that is skipped.
+    fn push_placeholder(&mut self) -> Result<(), FileError> {
+        self.push(&vec![0.0; self.dim])
+    }
+
+    fn finish(self, keys: Keys, selection: Selection) -> Result<RowFile, FileError> {
+        let Self {
+            path,
+            file,
+            dim,
+            rows,
+        } = self;
         let file = file
             .into_inner()
             .map_err(|error| Self::failed(path)(error.into_error()))?;
@@ -159,6 +171,7 @@ impl<'a> Spool<'a> {
             )]),
             columns: vec![column],
             keys,
+            selection,
         })
     }
 }

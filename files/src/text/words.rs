@@ -5,10 +5,12 @@ use std::io::{BufRead, Read};
 use std::path::Path;
 
 use mneme_proto::limits::{ID_BYTES_MAX, ROW_BYTES_MAX};
+use zerocopy::IntoBytes;
 
-use super::{Lines, Spool, push_number};
-use crate::rows::{Keys, Place};
-use crate::{FileError, KeysFrom, RowFile, RowKeys};
+use super::{Lines, Spool};
+use crate::bad_rows::BadRows;
+use crate::rows::{Keys, Place, Selection};
+use crate::{FileError, KeysFrom, ReadOptions, RowFile, RowKeys, cells};
 
 const FORMAT: &str = "word2vec";
 
@@ -36,7 +38,7 @@ fn split<'l>(
     line: &'l str,
     dim: usize,
     worded: bool,
-    row: &mut Vec<u8>,
+    row: &mut Vec<f32>,
 ) -> Result<&'l str, String> {
     let all: Vec<&str> = fields(line).collect();
     let (word, numbers) = all.split_at(all.len().saturating_sub(dim));
@@ -54,26 +56,33 @@ fn split<'l>(
     row.clear();
     numbers
         .iter()
-        .try_for_each(|number| push_number(row, number))?;
+        .try_for_each(|number| cells::number(number).map(|value| row.push(value)))?;
     Ok(line[..numbers[0].as_ptr().addr() - line.as_ptr().addr()].trim_matches([' ', '\t']))
 }
 
-fn keys(words: Vec<String>) -> Keys {
-    Keys {
+fn finish(spool: Spool<'_>, words: Vec<String>, bad: BadRows) -> Result<RowFile, FileError> {
+    let keys = Keys {
         place: Place::Read(RowKeys::of_strings(words)),
         column: Some("word".into()),
-        left_out: Vec::new(),
-    }
+    };
+    let mut selection = Selection::default();
+    bad.report(&mut selection);
+    spool.finish(keys, selection)
 }
 
+/// The original word2vec cuts long words at a number of bytes, also inside a letter.
+const WORD_NOT_UTF8: &str = "is not UTF-8: it is cut inside a letter, or of another encoding";
+
 /// Opens the text form. Where no keys are wanted, lines may be numbers alone.
-pub(crate) fn text(path: &Path, from: KeysFrom<'_>) -> Result<RowFile, FileError> {
+pub(crate) fn text(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, FileError> {
     let mut lines = Lines::open(path)?;
     let first = lines
-        .next()?
+        .next_bytes()?
         .ok_or_else(|| FileError::unsuitable(path, "it is empty"))?;
+    let (first_bytes, first) = (first.clone(), String::from_utf8_lossy(&first));
     let header = header(&first);
-    let worded = header.is_some() || from != KeysFrom::Position || !fields(&first).all(is_number);
+    let worded =
+        header.is_some() || options.keys != KeysFrom::Position || !fields(&first).all(is_number);
     let dim = header.map_or_else(
         || fields(&first).count() - usize::from(worded),
         |(_, dim)| dim,
@@ -81,17 +90,31 @@ pub(crate) fn text(path: &Path, from: KeysFrom<'_>) -> Result<RowFile, FileError
     if dim == 0 {
         return Err(lines.refuse("is no word followed by blanks and numbers; CSV is FILE.csv"));
     }
-    let (mut spool, mut words, mut row) = (Spool::new(path)?, Vec::new(), Vec::new());
+    if dim > ROW_BYTES_MAX as usize {
+        return Err(lines.refuse("has more numbers than a row may have"));
+    }
+    let (mut spool, mut words, mut row) = (Spool::new(path, dim)?, Vec::new(), Vec::new());
+    let mut bad = BadRows::new(options);
     let mut next = if header.is_some() {
-        lines.next()?
+        lines.next_bytes()?
     } else {
-        Some(first)
+        Some(first_bytes)
     };
     while let Some(line) = next {
-        let word = split(&line, dim, worded, &mut row).map_err(|why| lines.refuse(&why))?;
-        words.push(word.to_owned());
-        spool.push(&row)?;
-        next = lines.next()?;
+        let line = str::from_utf8(&line).map_err(|_| format!("has a word that {WORD_NOT_UTF8}"));
+        match line.and_then(|line| split(line, dim, worded, &mut row)) {
+            Ok(word) => {
+                words.push(word.to_owned());
+                spool.push(&row)?;
+            }
+            Err(why) => {
+                let noted = bad.note(spool.rows, format!("line {} {why}", lines.number));
+                noted.map_err(|why| FileError::unsuitable(path, why))?;
+                words.push(String::new());
+                spool.push_placeholder()?;
+            }
+        }
+        next = lines.next_bytes()?;
     }
     if let Some((rows, _)) = header.filter(|(rows, _)| *rows != spool.rows) {
         let why = format!("its first line says {rows} rows, {} follow", spool.rows);
@@ -102,11 +125,11 @@ pub(crate) fn text(path: &Path, from: KeysFrom<'_>) -> Result<RowFile, FileError
         let why = "its lines have numbers and no words: say --no-keys, or --keys FILE";
         return Err(FileError::unsuitable(path, why));
     }
-    spool.finish(dim, keys(words))
+    finish(spool, words, bad)
 }
 
 /// Opens the binary form, or text under its name: gensim writes text unless told otherwise.
-pub(crate) fn binary(path: &Path, from: KeysFrom<'_>) -> Result<RowFile, FileError> {
+pub(crate) fn binary(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, FileError> {
     let malformed = |why: String| FileError::malformed(path, FORMAT, why);
     let mut lines = Lines::open(path)?;
     let Some((rows, dim)) = lines.next().ok().flatten().as_deref().and_then(header) else {
@@ -116,11 +139,12 @@ pub(crate) fn binary(path: &Path, from: KeysFrom<'_>) -> Result<RowFile, FileErr
     };
     let second = lines.next().ok().flatten();
     if second.is_some_and(|line| split(&line, dim, true, &mut Vec::new()).is_ok()) {
-        return text(path, from);
+        return text(path, options);
     }
     let mut lines = Lines::open(path)?;
     lines.next()?;
-    let (mut spool, mut words, mut row) = (Spool::new(path)?, Vec::new(), vec![0; dim * 4]);
+    let (mut spool, mut words, mut row) = (Spool::new(path, dim)?, Vec::new(), vec![0f32; dim]);
+    let mut bad = BadRows::new(options);
     for at in 0..rows {
         let mut word = Vec::new();
         let read = lines
@@ -129,17 +153,20 @@ pub(crate) fn binary(path: &Path, from: KeysFrom<'_>) -> Result<RowFile, FileErr
             .take(ID_BYTES_MAX as u64 + 2)
             .read_until(b' ', &mut word);
         read.map_err(FileError::io(path))?;
-        if word.pop() != Some(b' ') || lines.reader.read_exact(&mut row).is_err() {
+        if word.pop() != Some(b' ') || lines.reader.read_exact(row.as_mut_bytes()).is_err() {
             return Err(malformed(format!("row {at} of {rows} is cut off")));
         }
         // The original tool ends each row with a line feed, gensim does not.
         let word = str::from_utf8(word.strip_prefix(b"\n").unwrap_or(&word));
-        let word = word.map_err(|_| malformed(format!("the word of row {at} is not UTF-8")))?;
-        words.push(word.to_owned());
+        if word.is_err() {
+            let noted = bad.note(at, format!("the word of row {at} {WORD_NOT_UTF8}"));
+            noted.map_err(|why| FileError::unsuitable(path, why))?;
+        }
+        words.push(word.unwrap_or_default().to_owned());
         spool.push(&row)?;
     }
     if !matches!(lines.next(), Ok(None)) {
         return Err(malformed(format!("it goes on after its {rows} rows")));
     }
-    spool.finish(dim, keys(words))
+    finish(spool, words, bad)
 }

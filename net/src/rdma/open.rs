@@ -89,7 +89,8 @@ pub fn survey() -> Result<Vec<PortFacts>, RdmaError> {
 mod verbs {
     use super::{Device, DeviceChoice, PortFacts, RdmaError};
 
-    const WHY: &str = "this build has no support for it: run `make build`, or add `--features rdma`";
+    const WHY: &str =
+        "this build has no support for it: run `make build`, or add `--features rdma`";
 
     pub(super) fn open(_: &DeviceChoice) -> Result<Device, RdmaError> {
         Err(RdmaError::NoDevice(WHY.into()))

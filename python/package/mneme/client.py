@@ -241,6 +241,10 @@ class Client:
         seal: bool = False,
         no_publish: bool = False,
         on_duplicate: Literal["refuse", "first", "last"] = "refuse",
+        values: Union[str, Sequence[str], None] = None,
+        skip_bad_rows: bool = False,
+        replace: bool = False,
+        dry_run: bool = False,
         deadline: Optional[float] = None,
     ) -> Imported:
         """Brings the rows of a file or folder into a table, as `mneme import` does.
@@ -249,9 +253,13 @@ class Client:
         checked as a whole before the first row is stored. `tensor` is the tensor or column with the
         rows, where there are several.
 
-        The rows' keys are the column of integers that is called id, ids, key or keys, else one
-        whose name ends in _id or _ids; the result names it. `keys` names another column, or a .npy
-        file; with `no_keys` the position of a row is its id.
+        The keys are the column that is named like ids (`id`, `key`, `*_id`, `sku`, `uuid`). `keys`
+        names another column, or a .npy file; with `no_keys` the position of a row is its id. The
+        values are one vector column, else the numbered columns of one stem, else all numeric
+        columns; `values` names them outright. The result says what was taken and what was left out.
+
+        `skip_bad_rows` leaves out rows with a null or an unreadable cell. `replace` empties a
+        mutable table first. `dry_run` checks everything, stores nothing and returns the first rows.
 
         `create` makes the table, hashed where there are keys. `seal` publishes the rows as one new
         version; with `no_publish` it waits for `mneme table publish`. `dtype` says what bytes
@@ -278,6 +286,10 @@ class Client:
             "seal": seal,
             "no_publish": no_publish,
             "on_duplicate": on_duplicate,
+            "values": values,
+            "skip_bad_rows": skip_bad_rows,
+            "replace": replace,
+            "dry_run": dry_run,
             "deadline": deadline,
         }
         return import_file(self._link, name, path, options)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import os
-from dataclasses import dataclass
+import warnings
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import Any, Optional, Union
 
 from mneme import _mneme, words
@@ -12,20 +14,47 @@ from mneme import _mneme, words
 
 @dataclass(frozen=True)
 class Imported:
-    """What an import stored, as `mneme import --json` prints it."""
+    """What an import stored, as `mneme import --json` prints it.
+
+    `==` compares the fields up to `left_out`.
+    """
 
     table: str
     rows: int
     bytes: int
-    #: "mutable", "sealed", or "waiting" for its publication.
+    #: "mutable", "sealed", "waiting" for its publication, or "dry run".
     state: str
     #: The version's number; 0 for a mutable table.
     generation: int
     #: The column of the file that the keys were taken from. Without one row ids are positions, or
     #: the keys came from a file of their own.
     key_column: Optional[str]
-    #: Other columns with a number for each row, which are neither keys nor part of the rows.
+    #: The columns that are neither keys nor values.
     left_out: list[str]
+    #: The columns or tensors of the values, in the order of a row.
+    value_columns: Sequence[str] = field(default=(), compare=False)
+    #: The elements in a row.
+    dim: int = field(default=0, compare=False)
+    #: The files that were read.
+    files: Sequence[str] = field(default=(), compare=False)
+    #: Files of the folder that were not read, and are not hidden.
+    left_out_files: Sequence[str] = field(default=(), compare=False)
+    #: Bad rows that were skipped.
+    skipped_rows: int = field(default=0, compare=False)
+    #: Why the first of them is bad.
+    first_skipped: Optional[str] = field(default=None, compare=False)
+    #: Rows that were left out because another row has their key.
+    duplicate_rows: int = field(default=0, compare=False)
+    #: Whether the table was emptied first, or would be.
+    emptied: bool = field(default=False, compare=False)
+    #: The rows of the mutable table that a sealed version replaced. A rollback brings them back.
+    replaced_rows: Optional[int] = field(default=None, compare=False)
+    #: The seed of the initializer that the table took from the file.
+    row_seed: Optional[str] = field(default=None, compare=False)
+    #: What the caller should check. Each is also issued as a `UserWarning`.
+    warnings: Sequence[str] = field(default=(), compare=False)
+    #: The first rows of a dry run, each with its "key" and its "values".
+    first_rows: Sequence[dict[str, Any]] = field(default=(), compare=False)
 
 
 @dataclass(frozen=True)
@@ -47,10 +76,25 @@ def import_file(
     """See `Client.import_file`."""
     if options["keys"] is not None:
         options["keys"] = os.fspath(options["keys"])
+    options["values"] = names(options["values"])
     for option in ("dtype", "cast"):
         if options[option] is not None:
             options[option] = words.dtype(options[option])
-    return Imported(**json.loads(_mneme.import_file(link, name, os.fspath(path), options)))
+    report = json.loads(_mneme.import_file(link, name, os.fspath(path), options))
+    return Imported(**{**report, "warnings": warn(report.get("warnings", ()))})
+
+
+def names(given: Union[str, Sequence[str], None]) -> list[str]:
+    """One name or several as a list."""
+    return [given] if isinstance(given, str) else [str(name) for name in given or ()]
+
+
+def warn(lines: Sequence[str]) -> list[str]:
+    """Issues the warnings of an import at the line that called it, and returns them."""
+    lines = [words.in_python(line) for line in lines]
+    for line in lines:
+        warnings.warn(line, stacklevel=4)
+    return lines
 
 
 def export_file(

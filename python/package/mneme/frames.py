@@ -1,7 +1,6 @@
 """Data frames of pandas and polars into tables and back.
 
-Both are used by what they have in common, `columns`, `frame[name].to_numpy()` and a constructor
-that takes a dict, so that the package needs neither.
+Keys and values are chosen by the rule of `mneme import`. The package imports neither library.
 """
 
 from __future__ import annotations
@@ -12,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Optional
 import numpy as np
 import numpy.typing as npt
 
-from mneme import _mneme, arrays
-from mneme.files import Imported
+from mneme import _mneme, arrays, errors, files
+from mneme.columns import Column, Faults, columns_of
 
 if TYPE_CHECKING:
     from mneme.table import Table
@@ -24,131 +23,117 @@ Array = npt.NDArray[Any]
 #: deadline is for one of them.
 PUSH_BYTES = 16 << 20
 
+#: Rows that a dry run returns.
+PREVIEW_ROWS = 5
+
 
 def import_dataframe(
     table: Table,
     frame: Any,
-    keys: Optional[str],
-    no_keys: bool,
-    values: list[str],
+    wanted: dict[str, Any],
+    skip_bad_rows: bool,
+    dry_run: bool,
     deadline: Optional[float],
-) -> Imported:
+) -> files.Imported:
     """See `Table.import_dataframe`."""
-    if no_keys and keys is not None:
+    if wanted["no_keys"] and wanted["keys"] is not None:
         raise arrays.invalid("keys and no_keys: only one can be given", table.name)
-    columns, described = _columns(frame), table.describe()
+    columns, described = columns_of(frame), table.describe()
     planes = {plane["name"]: plane["width"] for plane in described["planes"]}
     strings = table.key_type == "string"
-    if not values:
-        values = _of_rows(columns, planes, keys, no_keys, table.name, strings)
-    elif unknown := [name for name in values if name not in columns]:
-        raise arrays.invalid(f"values: the data frame has no column '{unknown[0]}'", table.name)
-    rows = _rows(table, [columns[name] for name in values], planes)
-    beside = {name: column for name, column in columns.items() if name not in values}
-    kinds = [(name, _kind(column)) for name, column in beside.items()]
-    at, left_out = _mneme.key_column(kinds, keys, no_keys, strings)
-    key_column = None if at is None else list(beside)[at]
-    ids: Array
-    if key_column is not None and strings:
-        ids = np.array(arrays.strings(beside[key_column])[0], dtype=object)
-    elif key_column is not None:
-        ids = arrays.keys(beside[key_column])
-    elif described["kind"] == "dense" and len(rows) != described["rows"]:
-        line = f"the data frame has {len(rows)} rows, table '{table.name}' {described['rows']}"
-        raise arrays.invalid(f"{line}: name the column with their ids by keys", table.name)
-    elif described["kind"] == "dense" or no_keys:
-        ids = np.arange(len(rows), dtype=np.uint64)
+    wanted.update(values=files.names(wanted["values"]), strings=strings, planes=[*planes.items()])
+    kinds = [(column.name, column.kind, column.is_index) for column in columns]
+    key, values, left_out, warnings = _mneme.choose_columns(kinds, wanted)
+    chosen = [columns[at] for at in values]
+    faults = Faults(len(frame), skip_bad_rows, table.name)
+    if key is None:
+        ids = _positions(len(frame), described, wanted["no_keys"])
     else:
-        line = "the data frame has no column that is called as keys are: name it by keys"
+        ids = columns[key].keys(strings, faults)
+    parts = [column.matrix(faults) for column in chosen]
+    skipped = int(faults.is_bad.sum())
+    if skipped == len(frame) > 0:
+        line = f"none of the data frame's rows can be read: {faults.first}"
         raise arrays.invalid(line, table.name)
-    _refuse_duplicates(ids, table.name)
+    if skipped:
+        ids, parts = ids[~faults.is_bad], [part[~faults.is_bad] for part in parts]
+    rows = _rows(table, chosen, parts, planes) if len(ids) else np.empty(0)
+    _check_keys(ids, described)
+    keys = ids if strings else arrays.keys(ids)
     count = max(1, PUSH_BYTES // described["row_bytes"])
-    for first in range(0, len(rows), count):
+    for first in range(0, 0 if dry_run else len(rows), count):
         piece = slice(first, first + count)
-        table.push(ids[piece], rows[piece], mode="assign", deadline=deadline)
-    size = len(rows) * described["row_bytes"]
-    return Imported(table.name, len(rows), size, "mutable", 0, key_column, left_out)
+        table.push(keys[piece], rows[piece], mode="assign", deadline=deadline)
+    first_rows = [
+        {"key": str(ids[at]), "values": [value for part in parts for value in part[at].tolist()]}
+        for at in range(min(len(ids), PREVIEW_ROWS if dry_run else 0))
+    ]
+    return files.Imported(
+        table=table.name,
+        rows=len(rows),
+        bytes=len(rows) * described["row_bytes"],
+        state="dry run" if dry_run else "mutable",
+        generation=0,
+        key_column=None if key is None else columns[key].name,
+        left_out=left_out,
+        value_columns=[column.name for column in chosen],
+        dim=described["dim"],
+        skipped_rows=skipped,
+        first_skipped=faults.first,
+        warnings=files.warn(warnings),
+        first_rows=first_rows,
+    )
 
 
-def _columns(frame: Any) -> dict[str, Array]:
-    """All columns as arrays: those of vectors have two axes."""
-    if not hasattr(frame, "columns") or not hasattr(frame, "__getitem__"):
-        raise TypeError(
-            f"frame is {type(frame).__name__}: a DataFrame of pandas or polars is wanted"
-        )
-    if any(name is not None for name in getattr(getattr(frame, "index", None), "names", ())):
-        frame = frame.reset_index()  # pandas keeps ids there, once it was told of them
-    columns = {str(name): _array(frame[name].to_numpy()) for name in frame.columns}
-    index = np.asarray(getattr(frame, "index", ()))
-    if _kind(index) == "U":
-        columns["__index_level_0__"] = index  # as pandas calls it in files
-    return columns
+def _positions(rows: int, described: dict[str, Any], no_keys: bool) -> Array:
+    """The ids of a frame without keys, if positions may stand for them."""
+    name = described["name"]
+    if described["kind"] == "dense" and rows != described["rows"]:
+        line = f"the data frame has {rows} rows, table '{name}' {described['rows']}"
+        raise arrays.invalid(f"{line}: name the column with their ids by keys", name)
+    if described["kind"] != "dense" and not no_keys:
+        line = "the data frame has no key column (id, key, *_id, sku): name it by keys"
+        raise arrays.invalid(f"{line}, or say no_keys", name)
+    return np.arange(rows, dtype=np.uint64)
 
 
-def _array(column: Array) -> Array:
-    if column.dtype.kind != "O" or _kind(column) == "U":
-        return column
-    try:
-        return np.asarray(column.tolist())  # vectors of one length, or ints
-    except ValueError:
-        return column
-
-
-def _kind(column: Array) -> str:
-    if column.dtype.kind == "O" and any(isinstance(item, str) for item in column):
-        return "U"
-    return column.dtype.kind if column.ndim == 1 else "O"
-
-
-def _of_rows(
-    columns: dict[str, Array],
-    planes: dict[str, int],
-    keys: Optional[str],
-    no_keys: bool,
-    table: str,
-    strings: bool,
-) -> list[str]:
-    """The columns that make up the rows, where nobody names them."""
-    if len(planes) > 1:
-        if missing := [name for name in planes if name not in columns]:
-            raise arrays.invalid(f"the data frame has no column for plane '{missing[0]}'", table)
-        return list(planes)
-    vectors = [name for name, column in columns.items() if column.ndim == 2]
-    if len(vectors) > 1:
-        raise arrays.invalid(f"choose a column of rows by values: {', '.join(vectors)}", table)
-    if vectors:
-        return vectors
-    at, _ = _mneme.key_column([(n, _kind(c)) for n, c in columns.items()], keys, no_keys, strings)
-    numbers = [n for i, (n, c) in enumerate(columns.items()) if i != at and _kind(c) in "iuf"]
-    if len(numbers) != sum(planes.values()):
-        line = f"the data frame has no column of vectors, and {len(numbers)} of numbers"
-        raise arrays.invalid(
-            f"{line}; a row has {sum(planes.values())}: name them by values", table
-        )
-    return numbers
-
-
-def _rows(table: Table, columns: list[Array], planes: dict[str, int]) -> Array:
-    """The rows that these columns make up."""
-    parts = [column.reshape(len(column), -1) for column in columns]
+def _rows(table: Table, columns: list[Column], parts: list[Array], planes: dict[str, int]) -> Array:
+    """The rows that the numbers of these columns make up."""
+    widths, dim = [part.shape[1] for part in parts], sum(planes.values())
+    names = ", ".join(column.name for column in columns[:10])
+    if sum(widths) != dim:
+        has = f"no column of vectors, and {len(parts)} of numbers"
+        has = has if max(widths) == 1 else f"{sum(widths)} numbers a row in {names}"
+        line = f"the data frame has {has}; a row has {dim}: name them by values"
+        raise arrays.invalid(line, table.name)
+    if (len(parts) == len(planes) or table.dtype.fields) and widths != [*planes.values()]:
+        line = f"the columns {names} have {widths} numbers a row, the table's planes {planes}"
+        raise arrays.invalid(f"{line}: name a column for each plane by values", table.name)
     dtype = table.dtype
     if dtype.fields is None:
         whole = parts[0] if len(parts) == 1 else np.concatenate(parts, axis=1)
         return arrays.numbers(whole, dtype, table.name)
     rows = np.zeros(len(parts[0]), dtype)
-    for (name, width), part in zip(planes.items(), parts):
-        if part.shape[1] != width:
-            line = f"column '{name}' has {part.shape[1]} numbers a row, its plane {width}"
-            raise arrays.invalid(line, table.name)
+    for name, part in zip(planes, parts):
         rows[name] = arrays.numbers(part, dtype[name].base, table.name)
     return rows
 
 
-def _refuse_duplicates(ids: Array, table: str) -> None:
+def _check_keys(ids: Array, described: dict[str, Any]) -> None:
+    """Refuses keys that repeat, or that are no rows of a dense table, before a row is stored."""
+    name = described["name"]
     known, counts = np.unique(ids, return_counts=True)
     if len(known) < len(ids):
         line = f"key {known[counts > 1][0]} occurs several times in the data frame"
-        raise arrays.invalid(f"{line}: leave one row of each", table)
+        raise arrays.invalid(f"{line}: leave one row of each, or name other keys", name)
+    if described["kind"] == "dense" and len(known):
+        for key in (int(known[0]), int(known[-1])):
+            if not 0 <= key < described["rows"]:
+                error = errors.OutOfRangeError(
+                    f"key {key} is out of range: table '{name}' has {described['rows']} rows"
+                )
+                error.table, error.key, error.limit = name, arrays.key(key), described["rows"]
+                raise error
 
 
 def export_dataframe(table: Table, library: str, deadline: Optional[float]) -> Any:

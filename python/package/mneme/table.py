@@ -242,22 +242,25 @@ class Table(_mneme.Table):
         keys: Optional[str] = None,
         no_keys: bool = False,
         values: Union[str, Sequence[str], None] = None,
+        skip_bad_rows: bool = False,
+        dry_run: bool = False,
         deadline: Optional[float] = None,
     ) -> Imported:
         """Assigns the rows of a pandas or polars DataFrame.
 
-        `values` is the column with the vectors, where there are several, or the columns of numbers
-        that make up a row. A table of several planes takes a column for each, by its name.
+        Keys and values are found as `Client.import_file` finds them. `keys` and `values` name
+        other columns; with `no_keys` the position of a row is its id. A named index of pandas is a
+        column, too. A table of several planes takes a column for each, by its name.
 
-        The rows' keys are found as `Client.import_file` finds them: `keys` names another column,
-        with `no_keys` the position of a row is its id. A named index of pandas is a column, too.
+        A null is refused, and so is the NaN by which pandas marks one; `skip_bad_rows` leaves such
+        rows out. `dry_run` checks everything, stores nothing and returns the first rows.
 
         Raises `InvalidError`, `TypeError` or `OverflowError` for a frame that does not fit, which
         changes nothing. Rows go in several pushes with a `deadline` each: one that fails leaves
         those before it.
         """
-        chosen = [values] if isinstance(values, str) else list(values or ())
-        return import_dataframe(self, frame, keys, no_keys, chosen, deadline)
+        wanted = {"keys": keys, "no_keys": no_keys, "values": values}
+        return import_dataframe(self, frame, wanted, skip_bad_rows, dry_run, deadline)
 
     def export_dataframe(
         self, library: Literal["pandas", "polars"] = "pandas", *, deadline: Optional[float] = None

@@ -53,7 +53,8 @@ fn a_column_of_ids_makes_a_table_hashed() {
     let said = site.mneme.json(&["import", "t", &file, "--keys", "year"]);
     let wanted = json!({
         "table": "t", "rows": 3, "bytes": 12, "state": "mutable", "generation": 0,
-        "key_column": "year", "left_out": ["item_id"],
+        "key_column": "year", "left_out": ["item_id"], "value_columns": ["rows"], "dim": 1,
+        "files": [file],
     });
     assert_eq!(said, wanted);
     assert_eq!(site.values("t", "3"), [json!([30.0])]);
@@ -101,7 +102,7 @@ fn keys_are_row_ids_of_a_dense_table() {
     assert_eq!(values(), Some(vec![0.0, 20.0, 0.0, 10.0]));
     let seal = ["import", "t", &file, "--seal"];
     site.mneme.refused(1, &seal, &["2 of the 4 rows"]);
-    for (id, says) in [(4, "key 4 at position 1"), (-1, "(-1 as int64)")] {
+    for (id, says) in [(4, "key 4 at position 1"), (-1, "key -1 at position 1")] {
         write(&site, &[integers("id", &[3, id]), rows(2)]);
         site.mneme
             .refused(1, &seal[..3], &[says, "dense and has 4 rows"]);

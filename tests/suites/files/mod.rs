@@ -3,6 +3,7 @@
 
 mod foreign;
 mod keys;
+mod options;
 mod refused;
 mod resized;
 mod round_trips;

@@ -56,3 +56,28 @@ fn the_step_after_an_import_and_a_restart_is_the_same() {
             .refused(1, &["import", "ftrl", &site.text(file), "--state"], &[says]);
     }
 }
+
+#[test]
+fn new_keys_get_the_rows_of_the_exported_table() {
+    let site = Site::start();
+    let shape = "--kind hashed --dtype f32 --dim 3 --optimizer adam --init normal:0:1";
+    let step = |table: &str, keys: &str| {
+        site.line(&format!(
+            "push {table} --mode gradient --keys {keys} --values [[1,2,3],[0.5,-1,0]]"
+        ));
+        site.line(&format!("pull {table} --keys 1,2,3,4 --state --bits"))
+    };
+    site.line(&format!("table create t {shape} --seed 5"));
+    step("t", "1,2");
+    let formats = ["npz", "safetensors", "parquet"];
+    for format in formats {
+        site.line(&format!("export t t.{format} --state"));
+    }
+    let wanted = step("t", "2,3");
+    for format in formats {
+        site.line(&format!("table create {format} {shape}"));
+        step(format, "1,4");
+        site.line(&format!("import {format} t.{format} --state --replace"));
+        assert_eq!(step(format, "2,3"), wanted, "{format}");
+    }
+}

@@ -38,7 +38,7 @@ pub(super) fn show(
         .deadline(session.deadline)
         .run(client)?;
     let seconds = begin.elapsed().as_secs_f64();
-    say(session, format!("{} in {seconds:.2} s", imported.text()));
+    say(session, format!("{} in {seconds:.2} s", imported.summary()));
 
     let wanted = files::Wanted {
         tensor: Some(&args.tensor),

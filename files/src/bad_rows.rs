@@ -1,0 +1,130 @@
+//! Rows with a null or an unreadable cell: refused, or left out and counted.
+//!
+//! A reader keeps a placeholder for each such row. [`RowFile::without_skipped`] then removes the
+//! placeholders, so that no other row changes its id.
+
+use crate::rows::{Body, Decoder, Place, Selection};
+use crate::{FileError, KeysFrom, ReadOptions, RowFile, RowKeys};
+
+/// The bad rows that a reader has met.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct BadRows {
+    skip: bool,
+    /// Whether the caller has the option to skip them. `mneme push` has not.
+    may_skip: bool,
+    rows: Vec<u64>,
+    first: Option<String>,
+}
+
+impl BadRows {
+    pub fn new(options: &ReadOptions<'_>) -> Self {
+        Self {
+            skip: options.skip_bad_rows,
+            may_skip: options.keys != KeysFrom::Export,
+            ..Self::default()
+        }
+    }
+
+    /// Notes a bad row, or returns the refusal of the file.
+    pub fn note(&mut self, row: u64, why: String) -> Result<(), String> {
+        if !self.skip {
+            let remedy = "; --skip-bad-rows leaves such rows out";
+            return Err(if self.may_skip { why + remedy } else { why });
+        }
+        if self.rows.last() != Some(&row) {
+            self.rows.push(row);
+        }
+        self.first.get_or_insert(why);
+        Ok(())
+    }
+
+    /// Returns the rows that were noted, and begins a new list.
+    pub fn take(&mut self) -> Self {
+        Self {
+            rows: std::mem::take(&mut self.rows),
+            first: self.first.take(),
+            ..*self
+        }
+    }
+
+    pub fn report(mut self, selection: &mut Selection) {
+        self.rows.sort_unstable();
+        self.rows.dedup();
+        (selection.skipped_rows, selection.first_skipped) = (self.rows, self.first);
+    }
+}
+
+impl Selection {
+    /// The keys of the rows that were not skipped, of one key for each row of the file.
+    #[must_use]
+    pub fn without_skipped(&self, keys: RowKeys) -> RowKeys {
+        if self.skipped_rows.is_empty() {
+            return keys;
+        }
+        let is_kept = |at: &usize| self.skipped_rows.binary_search(&(*at as u64)).is_err();
+        keys.select((0..keys.numbers.len()).filter(is_kept))
+    }
+}
+
+impl RowFile {
+    /// Removes the skipped rows and their keys.
+    pub(crate) fn without_skipped(mut self) -> Result<Self, FileError> {
+        let Some(first) = &self.selection.first_skipped else {
+            return Ok(self);
+        };
+        let skipped = self.selection.skipped_rows.clone();
+        let rows = self.rows - skipped.len() as u64;
+        if rows == 0 {
+            return Err(FileError::unsuitable(
+                &self.path,
+                format!("none of its rows can be read: {first}"),
+            ));
+        }
+        if let Some(keys) = self.take_keys()? {
+            self.keys.place = Place::Read(self.selection.without_skipped(keys));
+        }
+        let kept_before = skipped
+            .iter()
+            .zip(0..)
+            .map(|(row, earlier)| row - earlier)
+            .collect();
+        Ok(Self {
+            path: self.path.clone(),
+            rows,
+            columns: self.columns.clone(),
+            keys: std::mem::take(&mut self.keys),
+            selection: std::mem::take(&mut self.selection),
+            body: Body::Encoded(Box::new(Kept {
+                file: self,
+                kept_before,
+            })),
+        })
+    }
+}
+
+/// The rows of a file that were not skipped.
+#[derive(Debug)]
+struct Kept {
+    file: RowFile,
+    /// For each skipped row, the number of kept rows before it.
+    kept_before: Vec<u64>,
+}
+
+impl Decoder for Kept {
+    fn read(&mut self, mut first: u64, mut out: &mut [u8]) -> Result<(), FileError> {
+        let stride = self.file.row_bytes();
+        while !out.is_empty() {
+            let skipped = self.kept_before.partition_point(|kept| *kept <= first);
+            let run = self
+                .kept_before
+                .get(skipped)
+                .map_or(u64::MAX, |kept| kept - first);
+            let rows = run.min((out.len() / stride) as u64);
+            let piece;
+            (piece, out) = out.split_at_mut(rows as usize * stride);
+            self.file.read(first + skipped as u64, piece)?;
+            first += rows;
+        }
+        Ok(())
+    }
+}

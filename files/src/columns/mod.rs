@@ -1,0 +1,201 @@
+//! The one rule that chooses keys and values among named columns. CSV, TSV, parquet, npz and data
+//! frames all describe their columns as [`Field`]s and call [`choose`]. It reads no file.
+//!
+//! A table with wrong rows looks like any other, so columns that can be read in two ways are
+//! refused, and the message names the option that decides.
+
+mod keys;
+pub(crate) mod names;
+#[cfg(test)]
+mod tests;
+mod values;
+
+use mneme_proto::schema::{KeyType, Plane};
+
+pub use keys::{KeysFrom, column_of_keys};
+
+/// What the cells of a column hold.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Kind {
+    /// An integer, or a decimal without a fraction.
+    Integer,
+    /// A float of at most 32 bits.
+    Float,
+    /// An f64, a decimal with a fraction, or a fraction in text.
+    Double,
+    /// Text that is no list of numbers.
+    Text,
+    /// Bytes without a type.
+    Binary,
+    /// A list of values that rows are made of.
+    Vector,
+    /// A list of numbers that may be something else, such as tags, token ids or coordinates.
+    List,
+    /// Lists of numbers inside other lists or structs.
+    Nested,
+    /// Nothing but nulls.
+    Empty,
+    /// Never keys or values, whatever the column is called: booleans, lists of text.
+    Unrelated,
+    /// Anything else, such as a date, a struct or a Python object.
+    Other,
+}
+
+impl Kind {
+    const fn is_number(self) -> bool {
+        matches!(self, Self::Integer | Self::Float | Self::Double)
+    }
+}
+
+/// Where a column comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Origin {
+    /// An ordinary column.
+    Named,
+    /// A column without a header. Its name was made up.
+    Unnamed,
+    /// The index of a pandas frame.
+    Index,
+    /// A folder name of the form `NAME=VALUE`.
+    Partition,
+}
+
+/// A column of a file or a data frame.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Field {
+    /// Its name.
+    pub name: String,
+    /// What its cells hold.
+    pub kind: Kind,
+    /// Where it comes from.
+    pub origin: Origin,
+    /// Whether its cells are known to count the rows, from 0 or 1.
+    pub counts_rows: bool,
+}
+
+impl Field {
+    /// An ordinary column.
+    #[must_use]
+    pub fn new(name: impl Into<String>, kind: Kind) -> Self {
+        Self {
+            name: name.into(),
+            kind,
+            origin: Origin::Named,
+            counts_rows: false,
+        }
+    }
+}
+
+/// What the user and the table say about the columns.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct Request<'a> {
+    /// Where the keys are looked for.
+    pub keys: KeysFrom<'a>,
+    /// The table's key type, if it is known.
+    pub key_type: Option<KeyType>,
+    /// The value columns, in order. `emb_*` stands for all that start with `emb_`.
+    pub values: &'a [String],
+    /// The value column, or a prefix of several.
+    pub tensor: Option<&'a str>,
+    /// The table's planes, if it has several. Columns of their names are its values.
+    pub planes: &'a [Plane],
+    /// The elements in a row of the table, if it exists.
+    pub dim: Option<u32>,
+    /// Whether keys may be found by their position among the columns, as in CSV.
+    pub keys_by_position: bool,
+}
+
+/// The chosen columns, as indexes into the fields.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct Choice {
+    /// The column of the keys.
+    pub key: Option<usize>,
+    /// The columns of the values, in the order of a row.
+    pub values: Vec<usize>,
+    /// Whether each value column is a plane of its own. Otherwise they form one plane.
+    pub as_planes: bool,
+    /// The names of all other columns.
+    pub left_out: Vec<String>,
+    /// Those among them that are named like ids.
+    pub other_ids: Vec<String>,
+    /// What the user should check.
+    pub warnings: Vec<String>,
+}
+
+/// Chooses the key column and the value columns.
+///
+/// # Errors
+/// The reason and the remedy, as the part of a message that follows the file's name.
+pub fn choose(fields: &[Field], request: &Request<'_>) -> Result<Choice, String> {
+    let mut seen = std::collections::HashSet::new();
+    if let Some(twice) = fields.iter().find(|field| !seen.insert(&field.name)) {
+        return Err(format!("column '{}' stands twice: rename one", twice.name));
+    }
+    let named = values::named(fields, request)?;
+    let mut choice = Choice::default();
+    let mut taken = vec![false; fields.len()];
+    named.iter().flatten().for_each(|at| taken[*at] = true);
+    choice.key = keys::find(fields, &taken, request)?;
+    choice.values = match named {
+        Some(named) => named,
+        None => values::find(fields, choice.key, request, &mut choice.warnings)?,
+    };
+    let planes = request.planes.len();
+    let is_vector = |at: &usize| !fields[*at].kind.is_number();
+    let by_name = choice
+        .values
+        .iter()
+        .map(|at| &fields[*at].name)
+        .eq(request.planes.iter().map(|plane| &plane.name));
+    choice.as_planes =
+        by_name || choice.values.len() == planes && choice.values.iter().any(is_vector);
+    Ok(choice.with_rest(fields, request))
+}
+
+/// Chooses the key column among the columns beside the values.
+///
+/// # Errors
+/// As [`choose`].
+pub fn choose_key(fields: &[Field], request: &Request<'_>) -> Result<Choice, String> {
+    let key = keys::find(fields, &vec![false; fields.len()], request)?;
+    Ok(Choice {
+        key,
+        ..Choice::default()
+    }
+    .with_rest(fields, request))
+}
+
+impl Choice {
+    /// Lists the columns that were not chosen, and warns if one of them may hold the keys.
+    fn with_rest(mut self, fields: &[Field], request: &Request<'_>) -> Self {
+        let mut taken = vec![false; fields.len()];
+        self.values
+            .iter()
+            .chain(&self.key)
+            .for_each(|at| taken[*at] = true);
+        let is_blank = |field: &Field| field.origin == Origin::Unnamed && field.kind == Kind::Empty;
+        let rest = fields
+            .iter()
+            .zip(taken)
+            .filter(|(field, taken)| !taken && !is_blank(field));
+        let rest: Vec<&Field> = rest.map(|(field, _)| field).collect();
+        self.left_out = rest.iter().map(|field| field.name.clone()).collect();
+        if request.keys == KeysFrom::Name {
+            let key = self.key.map(|at| &fields[at]);
+            let ids = rest.iter().filter(|field| keys::is_named_like_ids(field));
+            self.other_ids = ids.map(|field| field.name.clone()).collect();
+            self.warnings.extend(keys::warning(key, &rest));
+        }
+        self
+    }
+}
+
+/// The names of some columns, for a message.
+fn names_of(fields: &[Field], some: &[usize]) -> String {
+    crate::listed(some.iter().map(|at| fields[*at].name.as_str()))
+}

@@ -1,0 +1,292 @@
+//! Which columns hold the values: one vector column, else the numbered columns of one stem, else
+//! all numeric columns except keys, row counters and labels.
+
+use std::collections::{BTreeMap, HashMap};
+
+use super::keys::{is_named_like_ids, may_hold_keys};
+use super::{Field, KeysFrom, Kind, Origin, Request, names, names_of};
+use crate::{listed, state};
+
+/// The columns that the user or the table's planes name.
+pub(super) fn named(fields: &[Field], request: &Request<'_>) -> Result<Option<Vec<usize>>, String> {
+    let index: HashMap<&str, usize> = fields.iter().map(|f| f.name.as_str()).zip(0..).collect();
+    let matching = |name: &str, prefix: Option<&str>| {
+        if let Some(at) = index.get(name) {
+            return Ok(vec![*at]);
+        }
+        let starts = |at: &usize| {
+            let field = &fields[*at];
+            let is_key = is_named_like_ids(field) || request.keys == KeysFrom::Column(&field.name);
+            prefix.is_some_and(|prefix| field.name.starts_with(prefix)) && !is_key
+        };
+        let mut found: Vec<usize> = (0..fields.len()).filter(starts).collect();
+        if found.is_empty() {
+            let all = listed(fields.iter().map(|field| field.name.as_str()));
+            return Err(format!("it has no column '{name}'; it has {all}"));
+        }
+        let stem = |at: &usize| names::numbered(&fields[*at].name).map(|(stem, _)| stem);
+        if found.iter().all(|at| stem(at) == stem(&found[0])) {
+            found.sort_by_key(|at| names::numbered(&fields[*at].name));
+        }
+        Ok(found)
+    };
+    if let Some(name) = request.tensor {
+        return matching(name, Some(name)).map(Some);
+    }
+    if request.values.is_empty() {
+        let planes = request
+            .planes
+            .iter()
+            .map(|plane| index.get(plane.name.as_str()).copied());
+        return Ok(planes
+            .collect::<Option<Vec<_>>>()
+            .filter(|found| !found.is_empty()));
+    }
+    let (mut found, mut seen) = (Vec::new(), vec![false; fields.len()]);
+    for name in request.values {
+        for at in matching(name, name.strip_suffix('*'))? {
+            if std::mem::replace(&mut seen[at], true) {
+                return Err(format!("--values names column '{}' twice", fields[at].name));
+            }
+            found.push(at);
+        }
+    }
+    Ok(Some(found))
+}
+
+/// The columns of the values, where nobody names them.
+pub(super) fn find(
+    fields: &[Field],
+    key: Option<usize>,
+    request: &Request<'_>,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<usize>, String> {
+    let has_header = fields.iter().any(|field| field.origin != Origin::Unnamed);
+    let may_be = |at: &usize| {
+        let field = &fields[*at];
+        let is_counter = field.kind.is_number()
+            && names::is_counter(&field.name)
+            && (field.kind == Kind::Integer || !field.name.eq_ignore_ascii_case("index"));
+        let is_data = match field.origin {
+            Origin::Named => true,
+            Origin::Unnamed => !has_header || !field.kind.is_number(),
+            Origin::Index | Origin::Partition => false,
+        };
+        Some(*at) != key
+            && is_data
+            && !is_counter
+            && !is_named_like_ids(field)
+            && !state::is_state(&field.name)
+    };
+    let free: Vec<usize> = (0..fields.len()).filter(may_be).collect();
+    if let Some(vector) = vector(fields, &free)? {
+        return Ok(vec![vector]);
+    }
+    let (chosen, first_may_be_id) = match numbered(fields, &free, warnings)? {
+        Some(chosen) => {
+            let stem = names::numbered(&fields[chosen[0]].name);
+            (
+                chosen,
+                stem.is_some_and(|(stem, _)| names::is_generic_stem(stem)),
+            )
+        }
+        None => (numeric(fields, &free, request.dim, warnings)?, true),
+    };
+    let is_integer = |at: &usize| fields[*at].kind == Kind::Integer;
+    let stands_out = is_integer(&chosen[0]) && !chosen.iter().all(is_integer);
+    if first_may_be_id && stands_out && key.is_none() && request.keys == KeysFrom::Name {
+        return Err(may_hold_keys(&fields[chosen[0]].name));
+    }
+    Ok(chosen)
+}
+
+/// The vector column. One that is named like a vector is chosen even if it cannot be read: the
+/// reader then refuses the file with its name, and no other column takes its place.
+fn vector(fields: &[Field], free: &[usize]) -> Result<Option<usize>, String> {
+    let is_vector = |at: usize| fields[at].kind == Kind::Vector;
+    let is_settled = free
+        .iter()
+        .any(|at| is_vector(*at) && names::may_be_vector(&fields[*at].name));
+    let is_named = |at: usize| !fields[at].kind.is_number() && names::is_vector(&fields[at].name);
+    let found = free
+        .iter()
+        .copied()
+        .filter(|at| is_vector(*at) || !is_settled && is_named(*at));
+    let mut found: Vec<usize> = found.collect();
+    if matches!(found[..], [only] if fields[only].kind == Kind::List) {
+        // Its name is all that it has over other lists of its kind.
+        let is_list = |at: &usize| {
+            fields[*at].kind == Kind::List && !names::is_reference_list(&fields[*at].name)
+        };
+        found = free.iter().copied().filter(is_list).collect();
+    }
+    one_of(fields, &found)
+}
+
+fn one_of(fields: &[Field], found: &[usize]) -> Result<Option<usize>, String> {
+    match found {
+        [] | [_] => Ok(found.first().copied()),
+        _ => Err(format!(
+            "it has {} columns of rows, choose one by --values: {}",
+            found.len(),
+            names_of(fields, found)
+        )),
+    }
+}
+
+/// Columns by their stem, in the order of their numbers. A group has two or more, and a number.
+fn groups<'a>(fields: &'a [Field], free: &[usize]) -> BTreeMap<&'a str, Vec<usize>> {
+    let mut groups: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
+    for &at in free {
+        let field = &fields[at];
+        if let Some((stem, _)) = names::numbered(&field.name)
+            && field.origin == Origin::Named
+            && !names::is_counter(&field.name)
+        {
+            groups.entry(stem).or_default().push(at);
+        }
+    }
+    groups.retain(|stem, group| {
+        group.sort_by_key(|at| names::numbered(&fields[*at].name));
+        // In a file that had no header, `_c0` holds the words and `_c1` the first element.
+        if names::is_generic_stem(stem) && fields[group[0]].kind == Kind::Text {
+            group.remove(0);
+        }
+        group.len() > 1 && group.iter().any(|at| fields[*at].kind.is_number())
+    });
+    groups
+}
+
+/// Which columns are elements of a numbered group, and cannot be its ids.
+pub(super) fn numbered_elements(fields: &[Field], free: &[usize]) -> Vec<bool> {
+    let mut elements = vec![false; fields.len()];
+    let has_index = fields
+        .first()
+        .is_some_and(|field| field.origin == Origin::Unnamed);
+    for (stem, group) in groups(fields, free) {
+        let first_may_be_id = names::is_generic_stem(stem) && !has_index;
+        group
+            .iter()
+            .skip(first_may_be_id.into())
+            .for_each(|at| elements[*at] = true);
+    }
+    elements
+}
+
+/// The numbered columns of one stem. A member that holds no numbers stays, and its reader refuses.
+fn numbered(
+    fields: &[Field],
+    free: &[usize],
+    warnings: &mut Vec<String>,
+) -> Result<Option<Vec<usize>>, String> {
+    let mut groups = groups(fields, free);
+    if groups.keys().filter(|stem| names::is_vector(stem)).count() == 1 {
+        groups.retain(|stem, _| names::is_vector(stem));
+    }
+    if groups.len() > 1 {
+        // `x1, y1, x2, y2` is one row, `title_0, title_1, image_0, image_1` are two vectors.
+        let mut all: Vec<usize> = groups.values().flatten().copied().collect();
+        all.sort_unstable();
+        let number = |at: &usize| names::numbered(&fields[*at].name).map(|(_, number)| number);
+        let mut rounds = all.chunks(groups.len());
+        if rounds.all(|round| {
+            round.len() == groups.len() && round.iter().all(|at| number(at) == number(&round[0]))
+        }) {
+            return Ok(Some(all));
+        }
+        let stems: Vec<String> = groups.keys().map(|stem| format!("'{stem}*'")).collect();
+        let stems = listed(stems.iter().map(String::as_str));
+        return Err(format!(
+            "it has several sets of numbered columns, choose by --values: {stems}"
+        ));
+    }
+    let Some(group) = groups.into_values().next() else {
+        return Ok(None);
+    };
+    let number = |at: usize| names::numbered(&fields[at].name).map_or(0, |(_, number)| number);
+    let pair =
+        |pair: &[usize]| format!("'{}' and '{}'", fields[pair[0]].name, fields[pair[1]].name);
+    if let Some(same) = group.windows(2).find(|at| number(at[0]) == number(at[1])) {
+        return Err(format!(
+            "columns {} have the same number: give their order by --values",
+            pair(same)
+        ));
+    }
+    if let Some(gap) = group
+        .windows(2)
+        .find(|at| number(at[1]) - number(at[0]) > 1)
+    {
+        warnings.push(format!(
+            "the numbered columns have a gap between {}",
+            pair(gap)
+        ));
+    }
+    Ok(Some(group))
+}
+
+/// All numeric columns, unless another column may be the vector.
+fn numeric(
+    fields: &[Field],
+    free: &[usize],
+    dim: Option<u32>,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<usize>, String> {
+    let those = |is: &dyn Fn(&Field) -> bool| -> Vec<usize> {
+        free.iter().copied().filter(|at| is(&fields[*at])).collect()
+    };
+    let named = those(&|f| {
+        !f.kind.is_number()
+            && !matches!(f.kind, Kind::Unrelated | Kind::Empty)
+            && names::may_be_vector(&f.name)
+    });
+    if let Some(vector) = one_of(fields, &named)? {
+        return Ok(vec![vector]);
+    }
+    let is_value = |field: &Field| field.kind.is_number() && !names::is_label(&field.name);
+    let mut numbers = those(&is_value);
+    let lists = those(&|f| {
+        matches!(f.kind, Kind::List | Kind::Nested) && !names::is_reference_list(&f.name)
+    });
+    if numbers.is_empty() {
+        let last_resorts = [
+            lists,
+            those(&|f| f.kind == Kind::List),
+            those(&|f| f.kind == Kind::Binary),
+        ];
+        let found = last_resorts.into_iter().find(|found| !found.is_empty());
+        return one_of(fields, &found.unwrap_or_default())?
+            .map(|at| vec![at])
+            .ok_or_else(|| {
+                let all = listed(fields.iter().map(|field| field.name.as_str()));
+                format!("it has no column of values among {all}: name them by --values")
+            });
+    }
+    // One number is more likely a price beside a vector of bytes than a row.
+    let bytes = those(&|f| f.kind == Kind::Binary && numbers.len() == 1 && dim != Some(1));
+    if let Some(list) = lists.first().or(bytes.first()) {
+        return Err(format!(
+            "its rows may be column '{}' or the numbers in {}: say which by --values",
+            fields[*list].name,
+            names_of(fields, &numbers)
+        ));
+    }
+    // A table that exists tells a vector of one type from the years and prices beside it.
+    let fits = |found: &Vec<usize>| Some(found.len()) == dim.map(|dim| dim as usize);
+    let floats = those(&|f| is_value(f) && f.kind != Kind::Integer);
+    let narrow = those(&|f| is_value(f) && f.kind == Kind::Float);
+    if !fits(&numbers)
+        && let Some(found) = [floats, narrow].into_iter().find(fits)
+    {
+        numbers = found;
+    }
+    let is_mixed = numbers
+        .iter()
+        .any(|at| fields[*at].kind != fields[numbers[0]].kind);
+    if is_mixed && fields[numbers[0]].origin == Origin::Named {
+        warnings.push(format!(
+            "the rows are all numeric columns, of several types ({}): --values chooses among them",
+            names_of(fields, &numbers)
+        ));
+    }
+    Ok(numbers)
+}

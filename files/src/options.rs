@@ -1,0 +1,147 @@
+//! What a file is read for, and the type that its values get.
+
+use std::ops::Deref;
+
+use mneme_proto::schema::{Dtype, KeyType, Plane};
+
+use crate::columns::{KeysFrom, Request};
+use crate::element::Element;
+use crate::{Column, Form};
+
+/// What a file is read for.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Wanted<'a> {
+    /// The array or column that holds the rows; without it a file must hold one alone, or one for
+    /// each of `planes`.
+    pub tensor: Option<&'a str>,
+    /// A second array whose rows go behind those of `tensor`, row by row.
+    pub beside: Option<&'a str>,
+    /// The planes of the table that it is read for, where it has several.
+    pub planes: Option<&'a [Plane]>,
+    /// What untyped bytes are.
+    pub dtype: Option<Dtype>,
+    /// Where the keys are looked for.
+    pub keys: KeysFrom<'a>,
+    /// What the table's keys are, where that is known.
+    pub key_type: Option<KeyType>,
+    /// What the planes are converted to.
+    pub cast: Option<Dtype>,
+    /// Whether planes of f64 become f32 without `cast`.
+    pub cast_doubles: bool,
+    /// What numbers in text become without `cast` and `dtype`; else f32.
+    pub text_dtype: Option<Dtype>,
+    /// Optimizer state that is read behind each row.
+    pub state: &'a [Column],
+}
+
+impl Wanted<'_> {
+    /// What a plane of these elements is read as: see [`Element::row_dtype`].
+    pub(crate) fn plane_of(
+        &self,
+        element: Element,
+        written: &str,
+        asked: Option<Dtype>,
+    ) -> Result<(Dtype, Form), String> {
+        match element {
+            Element::Double if self.cast.is_some() || self.cast_doubles => {
+                Ok((Dtype::F32, Form::Double))
+            }
+            _ => Ok((element.row_dtype(written, asked)?, Form::Plain)),
+        }
+    }
+}
+
+/// A [`Wanted`] with further options. Make one with `From`, then set its fields.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct ReadOptions<'a> {
+    /// The rows, keys and types that are wanted.
+    pub wanted: Wanted<'a>,
+    /// The value columns, in order. `emb_*` stands for all that start with `emb_`.
+    pub values: &'a [String],
+    /// Whether rows with a null or an unreadable cell are left out. Otherwise they are refused.
+    pub skip_bad_rows: bool,
+    /// The elements in a row of the table, if it exists.
+    pub dim: Option<u32>,
+}
+
+impl<'a> From<Wanted<'a>> for ReadOptions<'a> {
+    fn from(wanted: Wanted<'a>) -> Self {
+        Self {
+            wanted,
+            ..Self::default()
+        }
+    }
+}
+
+impl<'a> Deref for ReadOptions<'a> {
+    type Target = Wanted<'a>;
+
+    fn deref(&self) -> &Wanted<'a> {
+        &self.wanted
+    }
+}
+
+/// A column that is part of a plane.
+pub(crate) struct Member<'a> {
+    pub name: &'a str,
+    pub element: Element,
+    /// The element type as the format names it.
+    pub written: &'a str,
+    pub is_list: bool,
+}
+
+impl<'a> ReadOptions<'a> {
+    pub(crate) fn request(&self) -> Request<'a> {
+        Request {
+            keys: self.keys,
+            key_type: self.key_type,
+            values: self.values,
+            tensor: self.wanted.tensor,
+            planes: self.wanted.planes.unwrap_or_default(),
+            dim: self.dim,
+            keys_by_position: false,
+        }
+    }
+
+    /// The type of a plane that these columns form. Columns of one type keep their bits. Integers
+    /// and mixed types are read as f64 and then rounded, as the same numbers in text would be.
+    pub(crate) fn plane_of_all(&self, members: &[Member<'_>]) -> Result<(Dtype, Form), String> {
+        let about =
+            |member: &Member<'_>, why| format!("column '{}' has elements that {why}", member.name);
+        let alone = |member: &Member<'_>| {
+            self.plane_of(member.element, member.written, self.dtype)
+                .map_err(|why| about(member, why))
+        };
+        let first = &members[0];
+        let is_storable =
+            !matches!(first.element, Element::Integer { .. }) || first.element.is_value(self.dtype);
+        if is_storable && members.iter().all(|member| member.element == first.element) {
+            return alone(first);
+        }
+        for member in members {
+            match member.element {
+                // Such a list may hold the bits of floats, or token ids.
+                Element::Integer { .. } if member.is_list && self.cast.is_none() => {
+                    let why = alone(member).err().unwrap_or_default();
+                    return Err(format!("{why}; --cast f32 converts them"));
+                }
+                Element::Integer { .. }
+                | Element::Row(Dtype::F32 | Dtype::F16 | Dtype::I8 | Dtype::U8) => (),
+                Element::Double => {
+                    alone(member).map_err(|why| why + ", and --values leaves columns out")?;
+                }
+                _ => {
+                    return Err(about(
+                        member,
+                        format!("are {}, and do not mix with others", member.written),
+                    ));
+                }
+            }
+        }
+        Element::Row(Dtype::F32)
+            .row_dtype("converted to f32", self.dtype)
+            .map_err(|why| about(first, why))?;
+        Ok((Dtype::F32, Form::Double))
+    }
+}

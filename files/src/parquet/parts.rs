@@ -1,0 +1,159 @@
+//! A folder of parquet files as one file: the rows of all parts, in the order of their names.
+
+use std::path::Path;
+
+use super::read::{Context, open_part};
+use crate::folder::Listing;
+use crate::rows::{Body, Decoder, Place};
+use crate::{FileError, ReadOptions, RowFile, RowKeys, listed};
+
+/// Opens all parts. Each must have the key column and the value columns of the first, by name.
+pub(crate) fn open(
+    folder: &Path,
+    listing: &Listing,
+    options: &ReadOptions<'_>,
+) -> Result<RowFile, FileError> {
+    let mut parts: Vec<RowFile> = Vec::new();
+    for part in &listing.parts {
+        let context = Context {
+            partition: &part.partition,
+            order: parts
+                .first()
+                .map_or(&[], |first| &first.selection.value_columns),
+            parts: listing.parts.len() as u64,
+        };
+        // Spark writes files for partitions without rows, which cannot tell a row's length.
+        let Some(opened) = open_part(&part.path, options, &context)? else {
+            continue;
+        };
+        let opened = opened.converted(options.cast)?;
+        if let Some(why) = parts.first().and_then(|first| difference(first, &opened)) {
+            let why = format!(
+                "its columns are not those of {}: {why}",
+                parts[0].path.display()
+            );
+            return Err(FileError::unsuitable(&part.path, why));
+        }
+        parts.push(opened);
+    }
+    let mut joined = join(folder, parts)?;
+    let selection = &mut joined.selection;
+    selection.left_out_files.clone_from(&listing.others);
+    let folders = |pair: &[std::path::PathBuf]| pair[0].parent() != pair[1].parent();
+    if joined.keys.column.is_none() && selection.files.windows(2).any(folders) {
+        selection.warnings.push(
+            "rows are numbered through its subfolders in the order of their \
+            names, which may not be the order of their writer: --keys names a column of \
+            ids"
+            .into(),
+        );
+    }
+    Ok(joined)
+}
+
+fn difference(first: &RowFile, part: &RowFile) -> Option<String> {
+    let keys = |file: &RowFile| match (&file.keys.column, &file.keys.place) {
+        (Some(name), Place::Read(keys)) => format!("'{name}' ({})", keys.key_type()),
+        _ => "positions".into(),
+    };
+    let names = |file: &RowFile| listed(file.selection.value_columns.iter().map(String::as_str));
+    let types = |file: &RowFile| {
+        let planes: Vec<String> = file
+            .columns
+            .iter()
+            .map(|c| format!("{} x {}", c.width, c.dtype))
+            .collect();
+        planes.join(" + ")
+    };
+    let (own, wanted) = (
+        &part.selection.value_columns,
+        &first.selection.value_columns,
+    );
+    if own != wanted {
+        Some(format!(
+            "it has {} of values ({}), not {} ({})",
+            own.len(),
+            names(part),
+            wanted.len(),
+            names(first)
+        ))
+    } else if part.columns != first.columns {
+        Some(format!(
+            "its rows are {}, not {}",
+            types(part),
+            types(first)
+        ))
+    } else {
+        (keys(part) != keys(first))
+            .then(|| format!("its keys are {}, not {}", keys(part), keys(first)))
+    }
+}
+
+fn join(folder: &Path, mut parts: Vec<RowFile>) -> Result<RowFile, FileError> {
+    let first = parts
+        .first()
+        .ok_or_else(|| FileError::unsuitable(folder, "it has no rows"))?;
+    let (columns, mut selection) = (first.columns.clone(), first.selection.clone());
+    (selection.skipped_rows, selection.first_skipped) = (Vec::new(), None);
+    let (mut all, mut starts, mut rows) = (None::<RowKeys>, Vec::new(), 0);
+    for part in &mut parts {
+        if let Some(keys) = part.take_keys()? {
+            let all = all.get_or_insert_default();
+            all.numbers.extend(keys.numbers);
+            if let Some(ids) = keys.strings {
+                all.strings.get_or_insert_default().extend(ids);
+            }
+        }
+        let own = std::mem::take(&mut part.selection);
+        selection.files.push(part.path.clone());
+        selection.signed_keys |= own.signed_keys;
+        selection
+            .skipped_rows
+            .extend(own.skipped_rows.iter().map(|row| rows + row));
+        if selection.first_skipped.is_none() {
+            selection.first_skipped = own
+                .first_skipped
+                .map(|why| format!("{}: {why}", part.path.display()));
+        }
+        let more: Vec<String> = own
+            .left_out
+            .into_iter()
+            .filter(|name| !selection.left_out.contains(name))
+            .collect();
+        selection.left_out.extend(more);
+        starts.push(rows);
+        rows += part.rows;
+    }
+    let mut keys = std::mem::take(&mut parts[0].keys);
+    keys.place = all.map_or(Place::None, Place::Read);
+    Ok(RowFile {
+        path: folder.to_owned(),
+        rows,
+        columns,
+        keys,
+        selection,
+        body: Body::Encoded(Box::new(Chain { parts, starts })),
+    })
+}
+
+#[derive(Debug)]
+struct Chain {
+    parts: Vec<RowFile>,
+    /// The first row of each part.
+    starts: Vec<u64>,
+}
+
+impl Decoder for Chain {
+    fn read(&mut self, mut first: u64, mut out: &mut [u8]) -> Result<(), FileError> {
+        while !out.is_empty() {
+            let at = self.starts.partition_point(|start| *start <= first) - 1;
+            let (part, within) = (&mut self.parts[at], first - self.starts[at]);
+            let rows = (part.rows - within).min((out.len() / part.row_bytes()) as u64);
+            let piece;
+            (piece, out) = out.split_at_mut(rows as usize * part.row_bytes());
+            part.read(within, piece)?;
+            first += rows;
+        }
+        Ok(())
+    }
+}

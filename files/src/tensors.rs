@@ -1,0 +1,243 @@
+//! Files of named arrays (safetensors, npy, npz): which arrays make up the rows and their keys.
+
+use std::path::Path;
+
+use super::array::{Array, Part, names};
+use super::array_columns::{self, field};
+use super::columns::{self, Field, KeysFrom, Kind, names as column_names};
+use super::element::Element;
+use super::rows::{Body, Selection, VALUES, width_of};
+use super::{Column, FileError, ReadOptions, RowFile, listed, state};
+
+impl RowFile {
+    /// The rows of a file of named arrays. `is_table` says that 1-D arrays are columns of the rows.
+    pub(crate) fn of_arrays(
+        path: &Path,
+        arrays: &[Array],
+        wanted: &ReadOptions<'_>,
+        is_table: bool,
+    ) -> Result<Self, FileError> {
+        let chosen = choose(path, arrays, wanted)?;
+        let rows = chosen[0].shape.first().copied().unwrap_or(0);
+        let is_chosen = |array: &&Array| chosen.iter().any(|own| own.name == array.name);
+        let others: Vec<&Array> = arrays.iter().filter(|array| !is_chosen(array)).collect();
+        let (mut parts, mut columns) = (Vec::new(), Vec::new());
+        for &array in &chosen {
+            let what = format!("array '{}'", array.name);
+            // A table with planes of several dtypes says itself what untyped bytes are.
+            let planes = wanted.planes.unwrap_or_default();
+            let plane = planes.iter().find(|plane| plane.name == array.name);
+            let untyped = matches!(array.element, Element::Untyped(_));
+            let asked = plane.filter(|_| untyped).map(|plane| plane.dtype);
+            let asked = wanted.dtype.or(asked);
+            let (dtype, form) = wanted
+                .plane_of(array.element, &array.written, asked)
+                .map_err(|why| {
+                    FileError::unsuitable(path, format!("{what}: its elements {why}"))
+                })?;
+            let &[its_rows, width] = &array.shape[..] else {
+                let why = format!("rows are a 2-D array, {what} is {}", array.axes());
+                return Err(FileError::unsuitable(path, why));
+            };
+            if its_rows != rows {
+                let why = format!("{what} has {its_rows} rows, the plane before it {rows}");
+                return Err(FileError::unsuitable(path, why));
+            }
+            let width = width_of(path, &what, width)?;
+            let column = Column {
+                name: array.name.clone(),
+                dtype,
+                width,
+                form,
+            };
+            parts.push(Part::of(array, width, column.element_bytes()));
+            columns.push(column);
+        }
+        parts.extend(
+            state_parts(arrays, rows, wanted.state)
+                .map_err(|why| FileError::unsuitable(path, why))?,
+        );
+        columns.extend_from_slice(wanted.state);
+        let beside = keys_beside(&others, rows, wanted, is_table);
+        let (key, mut selection) = beside.map_err(|why| FileError::unsuitable(path, why))?;
+        let is_named = |array: &&&Array| arrays.len() > 1 || array.name != VALUES;
+        selection.value_columns = chosen
+            .iter()
+            .filter(is_named)
+            .map(|array| array.name.clone())
+            .collect();
+        selection
+            .left_out
+            .retain(|name| columns.iter().all(|column| column.name != *name));
+        selection.files = chosen
+            .iter()
+            .chain(&key)
+            .map(|array| array.source.path.clone())
+            .collect();
+        selection.files.sort();
+        selection.files.dedup();
+        let keys = array_columns::keys(key, wanted, &mut selection)?;
+        Ok(Self {
+            path: path.to_owned(),
+            rows,
+            columns,
+            keys,
+            selection,
+            body: Body::Placed(parts),
+        })
+    }
+}
+
+/// Where the optimizer state of `rows` rows is.
+fn state_parts(arrays: &[Array], rows: u64, wanted: &[Column]) -> Result<Vec<Part>, String> {
+    let names: Vec<&str> = arrays.iter().map(|array| array.name.as_str()).collect();
+    let part = |(at, column): (usize, &Column)| {
+        let array = &arrays[at];
+        let fits =
+            array.element.is_state_of(column.form) && array.shape == [rows, column.width.into()];
+        fits.then(|| Part::of(array, column.width, 4))
+            .ok_or_else(|| state::misfit(column))
+    };
+    state::find(&names, wanted)?
+        .into_iter()
+        .zip(wanted)
+        .map(part)
+        .collect()
+}
+
+/// The array of this name, else the only 2-D one whose name starts with it. Whole components come
+/// first: `layers.1` is not `layers.10`.
+fn named<'a>(arrays: &'a [Array], name: &str) -> Result<&'a Array, String> {
+    if let Some(array) = arrays.iter().find(|array| array.name == name) {
+        return Ok(array);
+    }
+    let starting = |prefix: &str| -> Vec<&Array> {
+        arrays
+            .iter()
+            .filter(|a| a.shape.len() == 2 && a.name.starts_with(prefix))
+            .collect()
+    };
+    let below = Some(starting(&format!("{name}."))).filter(|found| !found.is_empty());
+    match &below.unwrap_or_else(|| starting(name))[..] {
+        [only] => Ok(only),
+        [] => Err(format!(
+            "it has no tensor '{name}'; it has {}",
+            names(arrays.iter())
+        )),
+        several => {
+            let names = listed(several.iter().map(|array| array.name.as_str()));
+            Err(format!(
+                "several tensors start with '{name}', choose one by --tensor: {names}"
+            ))
+        }
+    }
+}
+
+/// Chooses the keys among the arrays that are no part of the rows. In an npz file these are columns
+/// of a table. In a checkpoint they are other tensors, and only integers and strings may be keys.
+fn keys_beside<'a>(
+    others: &[&'a Array],
+    rows: u64,
+    options: &ReadOptions<'_>,
+    is_table: bool,
+) -> Result<(Option<&'a Array>, Selection), String> {
+    let is_listed = |array: &&Array| {
+        is_table || array.shape == [rows] || options.keys == KeysFrom::Column(&array.name)
+    };
+    let listed: Vec<&Array> = others.iter().copied().filter(is_listed).collect();
+    let field = |array: &&Array| match field(array, rows) {
+        Field { name, .. } if options.keys == KeysFrom::Column(&name) => {
+            Field::new(name, Kind::Integer)
+        }
+        Field {
+            name,
+            kind: Kind::Float | Kind::Other,
+            ..
+        } if !is_table => Field::new(name, Kind::Unrelated),
+        field => field,
+    };
+    let fields: Vec<Field> = listed.iter().map(field).collect();
+    let choice = columns::choose_key(&fields, &options.request())
+        .map_err(|why| array_columns::explain(why, others))?;
+    let array = match (choice.key, options.keys) {
+        (Some(at), _) => Some(listed[at]),
+        (None, KeysFrom::Position) => None,
+        // Without its keys, rows would pass for those of a dense table.
+        (None, _) => others
+            .iter()
+            .copied()
+            .find(|array| is_misfit(array, rows, others)),
+    };
+    if let Some(array) = array.filter(|array| array.shape != [rows]) {
+        let (name, axes) = (&array.name, array.axes());
+        return Err(format!(
+            "keys are one integer for each of its {rows} rows, '{name}' is {axes}: name others \
+             by --keys, or say --no-keys"
+        ));
+    }
+    Ok((array, Selection::of(&fields, &choice)))
+}
+
+/// Whether integers that can only be keys are those of no other array: too few or too many, or in
+/// an axis of their own.
+fn is_misfit(array: &Array, rows: u64, others: &[&Array]) -> bool {
+    if !column_names::is_clear(&array.name) || !matches!(array.element, Element::Integer { .. }) {
+        return false;
+    }
+    match array.shape[..] {
+        [count] => !others
+            .iter()
+            .any(|other| other.shape.len() > 1 && other.shape[0] == count),
+        [count, 1] | [1, count] => count == rows,
+        _ => false,
+    }
+}
+
+/// The arrays that make up a row.
+fn choose<'a>(
+    path: &Path,
+    arrays: &'a [Array],
+    wanted: &ReadOptions<'_>,
+) -> Result<Vec<&'a Array>, FileError> {
+    let find = |name: &str| arrays.iter().find(|array| array.name == name);
+    if let Some(name) = wanted.tensor {
+        let asked = [Some(name), wanted.beside].into_iter().flatten();
+        let found =
+            asked.map(|name| named(arrays, name).map_err(|why| FileError::unsuitable(path, why)));
+        return found.collect();
+    }
+    if !wanted.values.is_empty() {
+        let found = wanted
+            .values
+            .iter()
+            .map(|name| named(arrays, name.trim_end_matches('*')));
+        return found
+            .collect::<Result<_, _>>()
+            .map_err(|why| FileError::unsuitable(path, why));
+    }
+    if let Some(planes) = wanted.planes {
+        let by_name: Option<Vec<&Array>> = planes.iter().map(|plane| find(&plane.name)).collect();
+        if let Some(found) = by_name.filter(|found| !found.is_empty()) {
+            return Ok(found);
+        }
+    }
+    let two_d = || arrays.iter().filter(|array| array.shape.len() == 2);
+    let candidates: Vec<&Array> = two_d()
+        .filter(|a| a.element.is_value(wanted.dtype) && !state::is_state(&a.name))
+        .collect();
+    match candidates[..] {
+        [_] => Ok(candidates),
+        [] => {
+            // What is alone is taken whatever it is: the refusal then says what is wrong with it.
+            let alone = two_d().chain(arrays).next();
+            let alone = alone.filter(|_| arrays.len() == 1 || two_d().count() == 1);
+            let none = || FileError::unsuitable(path, "it holds no 2-D tensor");
+            alone.map(|alone| vec![alone]).ok_or_else(none)
+        }
+        _ => {
+            let (n, names) = (candidates.len(), names(candidates.into_iter()));
+            let why = format!("it holds {n} 2-D tensors, choose one by --tensor: {names}");
+            Err(FileError::unsuitable(path, why))
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! Splits CSV and TSV into records of bounded size.
+//!
+//! The `csv` crate neither bounds a record nor reports a misplaced quote, and both are needed to
+//! tell a file that quotes its cells from one whose words contain quotation marks.
+
+use std::io::BufRead;
+use std::path::Path;
+
+use super::reader;
+use crate::limits::{COLUMNS_MAX, RECORD_BYTES_MAX};
+use crate::{FileError, cells};
+
+/// What a quotation mark at the start of a cell means.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Quoting {
+    /// It quotes the cell, and `""` is a mark inside it (RFC 4180).
+    Doubled,
+    /// It quotes the cell, and `\"` is a mark inside it, as Spark writes.
+    Backslash,
+    /// It is an ordinary character.
+    None,
+}
+
+/// Why a record cannot be read.
+#[derive(Debug)]
+pub(super) enum Fault {
+    /// The quotes do not follow the assumed [`Quoting`].
+    Quotes(String),
+    File(FileError),
+}
+
+impl From<FileError> for Fault {
+    fn from(error: FileError) -> Self {
+        Self::File(error)
+    }
+}
+
+impl Fault {
+    pub fn about(self, path: &Path) -> FileError {
+        match self {
+            Self::File(error) => error,
+            Self::Quotes(why) => FileError::unsuitable(
+                path,
+                format!("{why}: quote cells as CSV does, with \"\" for a quote inside"),
+            ),
+        }
+    }
+}
+
+/// The cells of one row.
+#[derive(Debug, Clone)]
+pub(super) struct Record {
+    text: String,
+    /// Where each cell ends in `text`. One byte separates it from the next.
+    ends: Vec<usize>,
+    /// The line on which it begins, from 1.
+    pub line: u64,
+    /// If not, bytes outside ASCII have been replaced.
+    pub is_utf8: bool,
+}
+
+impl Record {
+    pub fn len(&self) -> usize {
+        self.ends.len()
+    }
+
+    /// A cell with the blanks around it.
+    pub fn raw(&self, at: usize) -> &str {
+        let start = at.checked_sub(1).map_or(0, |before| self.ends[before] + 1);
+        &self.text[start..self.ends[at]]
+    }
+
+    /// The cells without the blanks around them.
+    pub fn cells(&self) -> impl Iterator<Item = &str> {
+        (0..self.len()).map(|at| self.raw(at).trim())
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Start,
+    Bare,
+    Quoted,
+    Closed,
+}
+
+/// The records of a file that are not blank.
+pub(super) struct Records<'a> {
+    path: &'a Path,
+    reader: Box<dyn BufRead>,
+    delimiter: u8,
+    quoting: Quoting,
+    /// Lines that have been read.
+    line: u64,
+    /// The lines of the current record.
+    raw: Vec<u8>,
+    /// The number of cells in the first record.
+    width: Option<usize>,
+}
+
+impl<'a> Records<'a> {
+    pub fn open(path: &'a Path, delimiter: u8, quoting: Quoting) -> Result<Self, FileError> {
+        Ok(Self {
+            path,
+            reader: reader(path)?,
+            delimiter,
+            quoting,
+            line: 0,
+            raw: Vec::new(),
+            width: None,
+        })
+    }
+
+    pub fn next(&mut self) -> Result<Option<Record>, Fault> {
+        loop {
+            self.raw.clear();
+            if !self.read_line()? {
+                return Ok(None);
+            }
+            let line = self.line;
+            if self.raw.len() > RECORD_BYTES_MAX {
+                return Err(self.refuse(format!("line {line} is longer than {RECORD_BYTES_MAX} B")));
+            }
+            if self.raw.trim_ascii().is_empty() {
+                continue;
+            }
+            let (bytes, ends) = self.split(line)?;
+            let (text, is_utf8) = match String::from_utf8(bytes) {
+                Ok(text) => (text, true),
+                Err(error) => {
+                    let ascii = |byte: &u8| {
+                        if byte.is_ascii() {
+                            char::from(*byte)
+                        } else {
+                            '?'
+                        }
+                    };
+                    (error.as_bytes().iter().map(ascii).collect(), false)
+                }
+            };
+            let record = Record {
+                text,
+                ends,
+                line,
+                is_utf8,
+            };
+            if record.cells().any(|cell| !cell.is_empty()) {
+                self.width.get_or_insert(record.len());
+                return Ok(Some(record));
+            }
+        }
+    }
+
+    fn refuse(&self, why: String) -> Fault {
+        FileError::unsuitable(self.path, why).into()
+    }
+
+    /// Appends a line with its end (LF, CR LF or CR) to `raw`, or more than the limit of it.
+    fn read_line(&mut self) -> Result<bool, FileError> {
+        let start = self.raw.len();
+        while self.raw.len() <= RECORD_BYTES_MAX {
+            let buffer = self.reader.fill_buf().map_err(FileError::io(self.path))?;
+            let after_return = self.raw.len() > start && self.raw.ends_with(b"\r");
+            let count = match after_return {
+                true => usize::from(buffer.starts_with(b"\n")),
+                false => buffer
+                    .iter()
+                    .position(|b| matches!(b, b'\n' | b'\r'))
+                    .map_or(buffer.len(), |end| end + 1),
+            };
+            self.raw.extend_from_slice(&buffer[..count]);
+            self.reader.consume(count);
+            if count == 0 || self.raw.ends_with(b"\n") {
+                break;
+            }
+        }
+        self.line += 1;
+        Ok(self.raw.len() > start)
+    }
+
+    /// Splits the record that begins in `raw`, and reads on while a quote is open.
+    fn split(&mut self, line: u64) -> Result<(Vec<u8>, Vec<usize>), Fault> {
+        let (mut text, mut ends) = (Vec::with_capacity(self.raw.len()), Vec::new());
+        let (mut state, mut at) = (State::Start, 0);
+        let (first_end, mut last_start) = (self.raw.len(), 0);
+        while at < self.raw.len() || state == State::Quoted {
+            if at == self.raw.len() {
+                last_start = at;
+                if !self.read_line()? || self.raw.len() > RECORD_BYTES_MAX {
+                    return Err(Fault::Quotes(format!(
+                        "line {line} opens a quote that is not closed"
+                    )));
+                }
+            }
+            let mut byte = self.raw[at];
+            at += 1;
+            let (keep, next) = match (state, byte) {
+                (State::Quoted, b'\\')
+                    if self.quoting == Quoting::Backslash
+                        && matches!(self.raw.get(at), Some(b'"' | b'\\')) =>
+                {
+                    byte = self.raw[at];
+                    at += 1;
+                    (true, state)
+                }
+                (State::Quoted, b'"') => (false, State::Closed),
+                (State::Quoted, _) | (State::Closed, b'"') => (true, State::Quoted),
+                (_, b'\r' | b'\n') => (false, state),
+                _ if byte == self.delimiter && ends.len() + 1 == COLUMNS_MAX => {
+                    return Err(
+                        self.refuse(format!("line {line} has more than {COLUMNS_MAX} fields"))
+                    );
+                }
+                _ if byte == self.delimiter => {
+                    ends.push(text.len());
+                    (true, State::Start)
+                }
+                (State::Start, b'"') if self.quoting != Quoting::None => (false, State::Quoted),
+                (State::Closed, b' ') => (true, state),
+                (State::Closed, _) => {
+                    return Err(Fault::Quotes(format!(
+                        "line {line} has text behind a closing quote"
+                    )));
+                }
+                _ => (true, State::Bare),
+            };
+            if keep {
+                text.push(byte);
+            }
+            state = next;
+        }
+        ends.push(text.len());
+        if last_start > 0 && self.are_rows(&self.raw[..first_end], &self.raw[last_start..]) {
+            let why = format!(
+                "a quote joins lines {line} to {}, which look like rows of their own",
+                self.line
+            );
+            return Err(Fault::Quotes(why));
+        }
+        Ok((text, ends))
+    }
+
+    /// Whether two lines are whole rows if quotes are ordinary characters: both have the file's
+    /// number of cells, and numbers in the same column.
+    fn are_rows(&self, first: &[u8], last: &[u8]) -> bool {
+        let numbers = |line: &[u8]| -> Vec<bool> {
+            let is_number = |cell: &str| cells::is_number(cell) || cells::list_kind(cell).is_some();
+            let cells = line.split(|byte| *byte == self.delimiter).take(COLUMNS_MAX);
+            cells
+                .map(|cell| {
+                    !cell.contains(&b'"') && str::from_utf8(cell.trim_ascii()).is_ok_and(is_number)
+                })
+                .collect()
+        };
+        let (first, last) = (numbers(first), numbers(last));
+        let width = self.width.unwrap_or(first.len());
+        first.len() == width && last.len() == width && first.iter().zip(last).any(|(a, b)| *a && b)
+    }
+}

@@ -1,0 +1,223 @@
+//! The first pass over CSV and TSV: delimiter, quoting, header, and what each column holds.
+
+use std::io::{BufRead, Read};
+use std::path::Path;
+
+use super::records::{Fault, Quoting, Record, Records};
+use super::{NOT_UTF8, reader};
+use crate::FileError;
+use crate::cells::{Survey, is_number, list_kind};
+use crate::columns::{Field, Kind, Origin, names};
+use crate::limits::{LINE_BYTES_MAX, TITLE_LINES_MAX};
+use crate::row_keys::integer;
+
+/// A file whose columns are known.
+pub(super) struct Sheet<'a> {
+    pub path: &'a Path,
+    pub delimiter: u8,
+    pub quoting: Quoting,
+    pub header: Option<Record>,
+    pub fields: Vec<Field>,
+    pub surveys: Vec<Survey>,
+    /// Records below the header.
+    pub rows: u64,
+}
+
+/// The delimiters of the first lines: tab, semicolon or bar if one stands outside quotes, else the
+/// comma.
+fn delimiters(path: &Path) -> Result<Vec<u8>, FileError> {
+    let lines = reader(path)?
+        .take(LINE_BYTES_MAX)
+        .split(b'\n')
+        .map_while(Result::ok);
+    let delimiter = |line: Vec<u8>| {
+        let parts: Vec<&[u8]> = line.split(|byte| *byte == b'"').collect();
+        // A line with an odd number of marks may not use them as quotes.
+        let step = if parts.len().is_multiple_of(2) && line.contains(&b'\t') {
+            1
+        } else {
+            2
+        };
+        let has = |mark: &u8| parts.iter().step_by(step).any(|bare| bare.contains(mark));
+        [b'\t', b';', b'|'].into_iter().find(has).unwrap_or(b',')
+    };
+    let lines = lines.filter(|line| !line.trim_ascii().is_empty());
+    Ok(lines.take(TITLE_LINES_MAX).map(delimiter).collect())
+}
+
+fn has_values(cell: &str) -> bool {
+    is_number(cell) || list_kind(cell).is_some()
+}
+
+/// Whether the first record names the columns. pandas names those of an array 0, 1, 2 and so on.
+fn is_header(first: &Record, second: Option<&Record>) -> bool {
+    let cells: Vec<&str> = first.cells().collect();
+    if cells
+        .iter()
+        .any(|cell| matches!(list_kind(cell), Some(Kind::Vector | Kind::List)))
+    {
+        return false;
+    }
+    let mut numbers: Vec<usize> = (0..cells.len())
+        .filter(|at| is_number(cells[*at]))
+        .collect();
+    // A frame's columns may have been sorted as text: 0, 1, 10, 2.
+    numbers.sort_by_key(|at| integer(cells[*at]));
+    let counts_from = |start| {
+        numbers
+            .iter()
+            .zip(start..)
+            .all(|(at, n)| integer(cells[*at]) == Some(n))
+    };
+    let below: Vec<&str> = second.into_iter().flat_map(Record::cells).collect();
+    let below = |at: usize| below.get(at).copied().unwrap_or_default();
+    let is_name = |at: usize| {
+        names::may_hold_keys(cells[at]) && !names::may_hold_keys(below(at))
+            || !is_number(cells[at]) && is_number(below(at))
+    };
+    let named = cells[0].is_empty() || (0..cells.len()).any(is_name);
+    let has_fraction = |at: &usize| below(*at).contains(['.', ',', 'e']);
+    let over_fractions = numbers.len() > 1 && numbers.iter().all(has_fraction);
+    let in_order = numbers.is_sorted();
+    numbers.is_empty()
+        || counts_from(0) && (named || over_fractions && (in_order || numbers.len() > 10))
+        || counts_from(1) && (named || over_fractions && in_order && numbers.len() > 3)
+}
+
+impl<'a> Sheet<'a> {
+    /// Reads the whole file, with the first way of quoting that fits it.
+    pub fn open(path: &'a Path) -> Result<Self, FileError> {
+        let delimiter = delimiters(path)?.first().copied().unwrap_or(b',');
+        let fault = match Self::survey(path, delimiter, Quoting::Doubled) {
+            Err(fault @ Fault::Quotes(_)) => fault,
+            other => return other.map_err(|fault| fault.about(path)),
+        };
+        let mut others = [Quoting::Backslash, Quoting::None].into_iter();
+        others
+            .find_map(|quoting| Self::survey(path, delimiter, quoting).ok())
+            .ok_or_else(|| fault.about(path))
+    }
+
+    /// The records below the header.
+    pub fn records(
+        &self,
+    ) -> Result<impl Iterator<Item = Result<Record, FileError>> + use<'a>, FileError> {
+        let (path, mut records) = (
+            self.path,
+            Records::open(self.path, self.delimiter, self.quoting)?,
+        );
+        let all = std::iter::from_fn(move || {
+            records
+                .next()
+                .map_err(|fault| fault.about(path))
+                .transpose()
+        });
+        Ok(all.skip(self.header.is_some().into()))
+    }
+
+    fn survey(path: &'a Path, delimiter: u8, quoting: Quoting) -> Result<Self, Fault> {
+        let mut records = Records::open(path, delimiter, quoting)?;
+        let first = records
+            .next()?
+            .ok_or_else(|| FileError::unsuitable(path, "it is empty"))?;
+        let second = records.next()?;
+        let (width, has_header) = (first.len(), is_header(&first, second.as_ref()));
+        if has_header && !first.is_utf8 {
+            return Err(
+                FileError::unsuitable(path, format!("line {} {NOT_UTF8}", first.line)).into(),
+            );
+        }
+        let header = has_header.then(|| first.clone());
+        let mut start = [Some(first).filter(|_| !has_header), second]
+            .into_iter()
+            .flatten();
+        let mut surveys = vec![Survey::default(); width];
+        let (mut rows, mut quoted) = (0, 0);
+        let (mut ragged, mut first_ragged) = (0, None);
+        let is_quoted = |record: &Record| record.cells().any(|cell| cell.starts_with('"'));
+        while let Some(record) = start
+            .next()
+            .map_or_else(|| records.next(), |record| Ok(Some(record)))?
+        {
+            if record.len() == width {
+                surveys
+                    .iter_mut()
+                    .zip(record.cells())
+                    .for_each(|(survey, cell)| survey.count(cell));
+            } else {
+                ragged += 1;
+                first_ragged.get_or_insert((record.line, record.len()));
+            }
+            rows += 1;
+            quoted += u64::from(quoting == Quoting::None && is_quoted(&record));
+        }
+        // A file that quotes its cells and has one stray mark must not keep all of its marks.
+        let uses_quotes =
+            2 * quoted > rows || quoting == Quoting::None && header.as_ref().is_some_and(is_quoted);
+        if uses_quotes || quoting != Quoting::Doubled && ragged > 0 {
+            return Err(Fault::Quotes("its quotes follow no rule".into()));
+        }
+        // Skipping most rows would be no remedy: the first line is at fault.
+        if let Some((line, found)) = first_ragged.filter(|_| 2 * ragged > rows) {
+            let why = format!("line {line} has {found} fields, the first line {width}");
+            return Err(FileError::unsuitable(path, why).into());
+        }
+        let fields = fields(header.as_ref(), &surveys);
+        Ok(Self {
+            path,
+            delimiter,
+            quoting,
+            header,
+            fields,
+            surveys,
+            rows,
+        })
+    }
+}
+
+fn fields(header: Option<&Record>, surveys: &[Survey]) -> Vec<Field> {
+    let names: Vec<&str> = header.into_iter().flat_map(Record::cells).collect();
+    let first_data = usize::from(names.first() == Some(&""));
+    let field = |(at, survey): (usize, &Survey)| {
+        let (name, origin) = match names.get(at).filter(|name| !name.is_empty()) {
+            Some(name) => ((*name).to_owned(), Origin::Named),
+            None => (format!("column{}", at + 1), Origin::Unnamed),
+        };
+        let kind = survey.kind(&name, at <= first_data);
+        let is_index = at < first_data && kind == Kind::Text;
+        Field {
+            origin: if is_index { Origin::Index } else { origin },
+            counts_rows: survey.counts_rows(),
+            name,
+            kind,
+        }
+    };
+    surveys.iter().enumerate().map(field).collect()
+}
+
+/// The line on which the table begins, if title lines stand above it. It explains a refusal.
+pub(super) fn table_start(path: &Path) -> Option<u64> {
+    let delimiter = delimiters(path).ok()?.pop()?;
+    let mut records = Records::open(path, delimiter, Quoting::Doubled).ok()?;
+    let start: Vec<Record> = std::iter::from_fn(|| records.next().ok().flatten())
+        .take(TITLE_LINES_MAX)
+        .collect();
+    let filled = |record: &Record| record.cells().filter(|cell| !cell.is_empty()).count();
+    let is_data = |record: &Record| record.cells().any(has_values);
+    let (title, rest) = start.split_first()?;
+    let header = rest.windows(2).find(|pair| {
+        let is_wider =
+            filled(&pair[0]) > filled(title) || pair[0].len() != title.len() && !is_data(title);
+        is_wider
+            && pair[0].len() > 1
+            && pair[0].len() == pair[1].len()
+            && is_header(&pair[0], Some(&pair[1]))
+            && is_data(&pair[1])
+    });
+    let is_caption = filled(title) == 1 && title.len() != 2 && !is_data(title);
+    let without_header = rest.iter().find(|record| is_caption && filled(record) > 1);
+    header
+        .map(|pair| &pair[0])
+        .or(without_header)
+        .map(|record| record.line)
+}
