@@ -78,6 +78,7 @@ fn values_are_a_vector_else_numbered_else_numeric() {
             "Unnamed: 0:i, Unnamed: 0.1:i, index:i, y:f, label:i, x:i, user_id:i",
             "y, x",
         ),
+        ("price:d, codes:l", "codes"),
         // Its reader refuses a column that cannot be read.
         ("price:d, embedding:n", "embedding"),
         ("e0:f, e1:f, text_embedding:t", "text_embedding"),
@@ -108,7 +109,7 @@ fn what_can_be_read_in_two_ways_is_refused() {
         ("a:v, b:v", "--values: a, b"),
         ("box:v, embedding:n", "--values: box, embedding"),
         ("a_0:f, a_1:f, b_0:f, b_1:f", "--values: 'a_*', 'b_*'"),
-        ("price:d, codes:l", "column 'codes' or the numbers in price"),
+        ("x:d, y:d, codes:l", "column 'codes' or the numbers in x, y"),
         ("price:d, payload:b", "column 'payload' or the numbers"),
         ("e1:f, e01:f", "the same number"),
         ("x:f, x:f", "stands twice"),

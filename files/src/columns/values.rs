@@ -261,8 +261,12 @@ fn numeric(
                 format!("it has no column of values among {all}: name them by --values")
             });
     }
-    // One number is more likely a price beside a vector of bytes than a row.
-    let bytes = those(&|f| f.kind == Kind::Binary && numbers.len() == 1 && dim != Some(1));
+    // One number is more likely a price beside the vector than a row.
+    let is_lone = numbers.len() == 1 && dim != Some(1);
+    if is_lone && matches!(lists[..], [only] if fields[only].kind == Kind::List) {
+        return Ok(lists);
+    }
+    let bytes = those(&|f| f.kind == Kind::Binary && is_lone);
     if let Some(list) = lists.first().or(bytes.first()) {
         return Err(format!(
             "its rows may be column '{}' or the numbers in {}: say which by --values",
