@@ -120,7 +120,7 @@ soak: ## Long runs, not in CI: property tests with many cases, deeper loom, proc
 	MNEME_LOG_SEEDS=200 $(CARGO) test --locked --release -p mneme-server --lib log::
 	MNEME_PUSH_SEEDS=10000 $(CARGO) test --locked --release -p mneme-client --lib dispatcher::
 	MNEME_RDMA_CLIENTS=10000 $(CARGO) test --locked -p mneme-tests --test suites rdma::
-	MNEME_KILLS=100 $(CARGO) test --locked -p mneme-tests --test suites durability::
+	MNEME_FILE_FAULTS=all MNEME_KILLS=100 $(CARGO) test --locked -p mneme-tests --test suites durability::
 	MNEME_KILLS=20 $(CARGO) test --locked -p mneme-tests --test suites -- members:: retries:: storm::
 
 # One target at a time: two cargo processes would only wait for each other.

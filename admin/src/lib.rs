@@ -27,6 +27,7 @@ pub mod export;
 pub mod import;
 pub mod keyed;
 pub mod limits;
+pub mod missing;
 mod progress;
 pub mod reports;
 pub mod room;

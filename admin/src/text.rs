@@ -122,6 +122,13 @@ pub fn special(value: f32) -> Option<&'static str> {
     }
 }
 
+/// Numbers of shards, for people.
+#[must_use]
+pub fn shards_text(shards: &[u32]) -> String {
+    let numbers: Vec<_> = shards.iter().map(u32::to_string).collect();
+    mneme_files::listed(numbers.iter().map(String::as_str))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -9,7 +9,7 @@
 //! ```
 
 use std::fs::{self, File};
-use std::io::{Read, Seek, Write};
+use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
@@ -20,7 +20,7 @@ use mneme_memory::PoolSpec;
 use mneme_net::cert::{CA_FILE, CERT_FILE};
 use mneme_net::limits::CERT_WARNINGS;
 use mneme_net::{CertError, HostPort, Identity, LinkOptions, Role, cert, private};
-use mneme_proto::map::{TableMap, TableState};
+use mneme_proto::map::TableState;
 use mneme_server::limits::BUSY_POLL_US_DEFAULT;
 use mneme_server::{Node, NodeHandle, NodeOptions};
 use rustix::fs::{FlockOperation, flock};
@@ -173,7 +173,7 @@ impl Cluster {
         self.catalogue.http().chain(nodes)
     }
 
-    /// Waits until every shard of every table serves, those apart whose rows are lost.
+    /// Waits until every shard of every table serves, except those that are lost or out of service.
     ///
     /// # Errors
     /// One line, if the cluster does not answer.
@@ -207,13 +207,23 @@ impl Cluster {
 
     /// Closes everything, within two seconds.
     pub async fn shutdown(self) {
-        // All at once: each waits a while for its peers to hear of it.
-        let mut closing = JoinSet::new();
-        for (_, node) in self.nodes {
-            closing.spawn_blocking(|| node.shutdown());
-        }
-        closing.spawn(self.catalogue.shutdown());
-        let closed = async { while closing.join_next().await.is_some() {} };
+        let closed = async {
+            // Nodes tell the catalogue where their logs end, so it must outlive that.
+            let mut finishing = JoinSet::new();
+            for (_, node) in self.nodes {
+                finishing.spawn_blocking(|| {
+                    node.finish_log();
+                    node
+                });
+            }
+            // All at once: each waits a while for its peers to hear of it.
+            let mut closing = JoinSet::new();
+            while let Some(Ok(node)) = finishing.join_next().await {
+                closing.spawn_blocking(|| node.shutdown());
+            }
+            closing.spawn(self.catalogue.shutdown());
+            while closing.join_next().await.is_some() {}
+        };
         if tokio::time::timeout(CLOSE_WAIT, closed).await.is_err() {
             tracing::warn!("not everything closed in time; nothing acknowledged is lost by that");
         }
@@ -225,25 +235,9 @@ async fn all_served(client: &Client, nodes: usize) -> anyhow::Result<bool> {
     if status.nodes.iter().filter(|node| node.alive).count() < nodes {
         return Ok(false);
     }
-    for table in &status.tables {
-        let served = match table.state {
-            // A node that is ready has reported every mutable shard that it could recover.
-            TableState::Lost | TableState::Loading | TableState::Mutable => true,
-            TableState::Creating => false,
-            TableState::Sealed => has_regions(&client.table_by_id(table.table).await?.map()),
-        };
-        if !served {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
-fn has_regions(map: &TableMap) -> bool {
-    map.shards.iter().all(|shard| {
-        let primary = shard.replicas.first();
-        primary.is_some_and(|replica| replica.lost || replica.region.is_some())
-    })
+    // A node that is ready has reported every shard that it could load or recover.
+    let mut states = status.tables.iter().map(|table| table.state);
+    Ok(states.all(|state| state != TableState::Creating))
 }
 
 /// [`lock`], with patience for a process that was killed a moment ago and is not gone yet.
@@ -278,9 +272,10 @@ fn lock(dir: &Path) -> anyhow::Result<File> {
             holder.trim()
         );
     }
-    file.set_len(0).with_context(named)?;
-    file.rewind().with_context(named)?;
-    writeln!(file, "{}", std::process::id()).with_context(named)?;
+    // A full disk may refuse the number; the lock holds without it.
+    let _ = file
+        .set_len(0)
+        .and_then(|()| writeln!(file, "{}", std::process::id()));
     Ok(file)
 }
 

@@ -121,6 +121,8 @@ pub use registered::Registered;
 pub use router::MapError;
 pub use table::Table;
 pub use table::describe::{ShardReport, TableReport};
+pub use table::missing::MissingShard;
+pub use table::recover::{RecoveredShard, RecoveryReport};
 pub use table::scan::{Scan, ScanRows};
 pub use versions::load::{LoadAt, LoadRows, Loader};
 

@@ -213,9 +213,7 @@ pub const GENERATIONS_BLOCK_MAX: u32 = 65_536;
 const _: () = assert!(GENERATIONS_AT_REGISTRATION <= GENERATIONS_BLOCK_MAX);
 const _: () = assert!(SHARDS_TOTAL_MAX >= mneme_proto::limits::SHARDS_MAX as usize);
 
-/// Bits of the numbers of nodes, tables, lives, generations, epochs and revisions that one term of
-/// the catalogue has: 2^40 of each last for ever, and nobody will live through 2^24 rebuilds.
-pub const TERM_NUMBERS_BITS: u32 = 40;
+pub use mneme_proto::limits::TERM_NUMBERS_BITS;
 
 /// Maps in one answer to a node that starts: a quarter of a frame, which the last one may go over.
 pub const MAPS_BYTES: usize = LETTER_BYTES_MAX / 4;

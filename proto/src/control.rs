@@ -11,19 +11,20 @@ use rkyv::{Archive, Deserialize, Serialize};
 use crate::grant::{Grant, Level};
 use crate::heartbeat::{Assignments, Roster, Vitals};
 use crate::ids::{
-    ClusterId, Epoch, Generation, Incarnation, NodeId, RegionId, Revision, SessionId, ShardId,
-    ShardIndex, TableGeneration, TableId,
+    ClusterId, Epoch, Generation, Incarnation, NodeId, Revision, ShardId, ShardIndex,
+    TableGeneration, TableId,
 };
 use crate::map::{Descriptor, Medium};
-use crate::rdma::{RdmaRequest, RdmaResponse};
 use crate::records::{NodeRecords, RebuildPlan};
+use crate::recovery::{CopyPosition, NodeState};
 use crate::refusal::Refusal;
 use crate::revocation::{Revocation, Revocations};
 use crate::schema::TableSpec;
-use crate::table_options::{ReplacedShard, TableOptions};
+use crate::table_options::TableOptions;
 
 pub use crate::attached::{AttachedShard, PoolEntry};
 pub use crate::member::{MemberRole, MemberStatus};
+pub use crate::node_control::*;
 pub use crate::status::{ClusterStatus, DiskReport, NodeStatus, PoolReport, TableSummary};
 
 /// A table by name (with its tenant) or by id.
@@ -306,6 +307,18 @@ pub enum CatalogueRequest {
     RestoreMutable { table: TableRef },
     /// Delete the mutable rows that a sealed version replaced.
     ReleaseMutable { table: TableRef },
+    /// What the catalogue knows of a node's data directory. Any node may ask.
+    NodeState { node: NodeId },
+    /// Node only: how far its mutable copies have come.
+    ReportPositions {
+        node: NodeId,
+        incarnation: Incarnation,
+        positions: Vec<CopyPosition>,
+    },
+    /// Give a dead node another name; it keeps its data directory.
+    RenameNode { from: String, to: String },
+    /// Begin the lost shards of dead and removed nodes anew, empty, on live nodes.
+    ReplaceLostShards { table: TableRef },
 }
 
 /// A table's sealed generations.
@@ -434,149 +447,6 @@ pub enum CatalogueResponse {
     Rebuilt(RebuildPlan),
     /// To `Revocations`.
     Revocations(Revocations),
-}
-
-/// Asked of a node. Pulls, pushes and loads are data frames, not these.
-#[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
-pub enum NodeRequest {
-    /// Open push sessions on shards of a table, all or none (I-2).
-    OpenSessions {
-        table: TableId,
-        shards: Vec<(ShardIndex, Epoch)>,
-    },
-    /// Give a pushed sequence up: if it was not applied yet, it never will be.
-    VoidSequence {
-        table: TableId,
-        shard: ShardIndex,
-        session: SessionId,
-        sequence: u64,
-    },
-    /// Make room for a generation: rows to come per shard of this node.
-    BeginLoad {
-        table: TableId,
-        generation: TableGeneration,
-        shards: Vec<(ShardIndex, u64)>,
-    },
-    /// All rows were sent: check, seal and persist the shards of this node.
-    FinishLoad {
-        table: TableId,
-        generation: TableGeneration,
-    },
-    /// Forget a load that will not be published.
-    AbandonLoad {
-        table: TableId,
-        generation: TableGeneration,
-    },
-    /// Copy the mutable shards of this node into a sealed generation; pushes are refused from
-    /// now on until it is published or abandoned.
-    SealShards {
-        table: TableId,
-        generation: TableGeneration,
-    },
-    /// Rows of one shard from `cursor` on, for export: key, row (and state) in slot order.
-    /// `cursor` is 0, or `next` of the last answer.
-    Scan {
-        table: TableId,
-        shard: ShardIndex,
-        generation: TableGeneration,
-        cursor: u64,
-        rows_max: u32,
-    },
-    /// Rows and bytes of the table's shards on this node, now.
-    Describe { table: TableId },
-    /// A way to the node's local socket, for a client on its host. Over QUIC: the certificate
-    /// says who asks.
-    LocalAccess,
-    /// First on each connection to the local socket: the ticket of a `LocalAccess`, or the
-    /// session that a ticket opened.
-    LocalHello { ticket: [u8; 32] },
-    /// Over the local socket: renew the session's lease (DESIGN 10). `applied` is the newest
-    /// `drained` of a `Lease` after which every pull that was begun with a region in its `detach`
-    /// has ended.
-    Renew { applied: u64 },
-    /// Over the local socket: the regions of a sealed generation's shards, or with generation 0 of
-    /// the mutable ones; at most `LOCAL_FILES_MAX` shards.
-    Attach {
-        table: TableId,
-        generation: TableGeneration,
-        shards: Vec<ShardIndex>,
-    },
-    /// Follow the table's map of now, and answer when its rows are as durable as that says.
-    Persist { table: TableId },
-    /// Open a session for a client on another host that maps the node's shared pools.
-    PoolAccess,
-    /// `Renew` for such a session.
-    PoolRenew { session: u64, applied: u64 },
-    /// `Attach` for such a session. Regions that it may map have an entry; no file comes along.
-    PoolAttach {
-        session: u64,
-        table: TableId,
-        generation: TableGeneration,
-        shards: Vec<ShardIndex>,
-    },
-    /// About queue pairs and registered memory.
-    Rdma(RdmaRequest),
-    /// What the node has of the mutable table that a sealed version replaced.
-    Replaced { table: TableId },
-    /// `VoidSequence` at the shard's epoch, answered with the sequence's final outcome.
-    ResolveSequence {
-        table: TableId,
-        shard: ShardIndex,
-        epoch: Epoch,
-        session: SessionId,
-        sequence: u64,
-    },
-    /// Fetch the table's map, and answer when the node serves by it.
-    RefreshTable { table: TableId },
-}
-
-/// Answered by a node.
-#[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
-pub enum NodeResponse {
-    /// To `OpenSessions`, in request order.
-    Sessions(Vec<SessionId>),
-    /// Done.
-    Done,
-    /// To `FinishLoad` and `SealShards`: this node's replicas, for `Publish`.
-    Sealed(Vec<SealedReplica>),
-    /// To `Scan`: keys and rows from `cursor`; `next` is the cursor to go on from, or none.
-    Rows {
-        keys: Vec<u64>,
-        rows: Vec<u8>,
-        next: Option<u64>,
-        /// The string ids of the keys as an `IdList`; empty where keys are integers.
-        ids: Vec<u8>,
-    },
-    /// To `Describe`: shard, region, rows and bytes.
-    Shards(Vec<(ShardIndex, Descriptor)>),
-    /// Refused.
-    Refused(Refusal),
-    /// To `LocalAccess`: the abstract name of the node's socket, and a ticket that is good once
-    /// and for a few seconds.
-    LocalAccess { socket: String, ticket: [u8; 32] },
-    /// To `LocalHello`: what further connections of this client present.
-    LocalSession { session: [u8; 32] },
-    /// To `Renew`: for how long regions may be read, from when the renewal was sent, and what the
-    /// client must take out of its map before it counts on that. `drained` numbers this answer's
-    /// `detach` for the next `Renew`.
-    Lease {
-        sealed_ms: u32,
-        mutable_ms: u32,
-        drained: u64,
-        detach: Vec<RegionId>,
-    },
-    /// To `Attach`, in request order; the files come along in the same order. It counts only if
-    /// the client has seen no newer `drained` by then: else it asks again.
-    Attached {
-        drained: u64,
-        shards: Vec<AttachedShard>,
-    },
-    /// To `PoolAccess`.
-    PoolSession { session: u64 },
-    /// To `Rdma`.
-    Rdma(RdmaResponse),
-    /// To `Replaced`: every shard of the table on this node.
-    Replaced(Vec<(ShardIndex, ReplacedShard)>),
-    /// To `ResolveSequence`. `missing` counts the keys of an applied delete that had no row.
-    Resolved { applied: bool, missing: u32 },
+    /// To `NodeState`.
+    NodeState(NodeState),
 }

@@ -99,6 +99,7 @@ impl NodeRequest {
             Self::Scan { table, .. }
             | Self::Describe { table }
             | Self::Replaced { table }
+            | Self::Inspect { table }
             | Self::Attach { table, .. }
             | Self::PoolAttach { table, .. } => (table, Level::Read),
             Self::OpenSessions { table, .. }
@@ -109,7 +110,8 @@ impl NodeRequest {
             | Self::AbandonLoad { table, .. } => (table, Level::Write),
             Self::SealShards { table, .. }
             | Self::Persist { table }
-            | Self::RefreshTable { table } => (table, Level::Admin),
+            | Self::RefreshTable { table }
+            | Self::Salvage { table, .. } => (table, Level::Admin),
             Self::Rdma(
                 RdmaRequest::Connect {
                     reads: Some(table), ..

@@ -121,6 +121,14 @@ impl std::fmt::Display for ShardId {
     }
 }
 
+impl Revision {
+    /// How often the catalogue had been rebuilt when it was at this revision.
+    #[must_use]
+    pub const fn term(self) -> u64 {
+        self.0 >> crate::limits::TERM_NUMBERS_BITS
+    }
+}
+
 impl Generation {
     /// The first generation that the catalogue never assigns. A node that loads sealed shards
     /// before it can register draws their generations at random from here upwards (I-6).

@@ -83,6 +83,10 @@ pub const ENGRAM_VOCAB_MAX: u64 = 1 << 28;
 pub const ERROR_KEYS_NAMED_MAX: usize = 10;
 
 // A full pull answer of the largest rows must be splittable: one row always fits a frame.
+/// Each term of the catalogue has its own range of 2^40 ids, generations, epochs and revisions.
+/// That leaves room for 2^24 rebuilds.
+pub const TERM_NUMBERS_BITS: u32 = 40;
+
 const _: () = assert!(ROW_BYTES_MAX < FRAME_BODY_BYTES_MAX / 4);
 // Keys of a full frame fit its body.
 const _: () = assert!((FRAME_KEYS_MAX as u64) * 8 < FRAME_BODY_BYTES_MAX as u64);

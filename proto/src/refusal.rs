@@ -56,8 +56,10 @@ pub enum Refusal {
     },
     /// Rows were lost with their node's memory or disk.
     #[error(
-        "the rows of table '{table}' are lost with a node: `mneme import` all of them again, or \
-         `mneme table reset {table}`; both drop what is left, which `export --partial` saves"
+        "the rows of table '{table}' are lost with a node: if its --data or a file there is only \
+         misplaced, put that back and restart the node. Else `mneme table recover {table}` keeps \
+         what is left of a mutable table. `mneme import` of all rows and `mneme table reset \
+         {table}` drop what is left, which `export --partial` saves"
     )]
     TableLost { table: String },
     /// No node can hold a shard.

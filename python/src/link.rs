@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use mneme_admin::limits::LONG_STEP_DEADLINE;
-use mneme_admin::reports::{Description, Status, TableLine};
+use mneme_admin::reports::{Description, Recovery, Status, TableLine};
 use mneme_client::{CONFIG_VARIABLE, ClientConfig, ClientError, Level, TENANT_DEFAULT, blocking};
 use mneme_proto::ids::{TableGeneration, TableId};
 use numpy::PyUntypedArray;
@@ -278,6 +278,25 @@ impl Link {
             mutable.then(|| table.release_mutable()).transpose()?;
             previous.then(|| table.release_previous()).transpose()?;
             staged.then(|| table.release_staged()).transpose().map(drop)
+        })
+    }
+
+    /// As `mneme table recover --json`.
+    #[pyo3(signature = (name, accept_loss, deadline))]
+    fn recover_table(
+        &self,
+        py: Python<'_>,
+        name: &str,
+        accept_loss: bool,
+        deadline: Option<f64>,
+    ) -> PyResult<String> {
+        let deadline = deadline_of(py, deadline)?.unwrap_or(LONG_STEP_DEADLINE);
+        self.call(py, Some(name), |client| {
+            json(&Recovery::run(
+                &client.table(name)?,
+                accept_loss,
+                Some(deadline),
+            )?)
         })
     }
 

@@ -565,11 +565,15 @@ impl Table {
     }
 
     /// Begins a scan.
-    fn begin_scan(&self, py: Python<'_>, deadline: Option<f64>) -> PyResult<Scan> {
+    #[pyo3(signature = (deadline, partial = false))]
+    fn begin_scan(&self, py: Python<'_>, deadline: Option<f64>, partial: bool) -> PyResult<Scan> {
         let opened = self.opened(py)?;
         let table = opened.table(py)?;
         let deadline = deadline_of(py, deadline)?;
-        let scan = py.detach(|| table.scan(deadline));
+        let scan = py.detach(|| match partial {
+            true => table.scan_partial(deadline),
+            false => table.scan(deadline),
+        });
         let scan = scan.map_err(|error| self.error(py, &error))?;
         Ok(Scan::new(scan, self.name.clone(), opened.rows.row_bytes))
     }

@@ -57,5 +57,5 @@ mod testing;
 
 pub use clock::Moment;
 pub use engine::{Engine, Scratch};
-pub use node::{Node, NodeError};
+pub use node::{Node, NodeError, check_directory};
 pub use start::{NodeHandle, NodeOptions};

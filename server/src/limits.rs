@@ -218,6 +218,14 @@ pub const CLAIM_INTERVAL: Duration = Duration::from_millis(100);
 /// How often rows are counted and idle loads looked for.
 pub const TICK_INTERVAL: Duration = Duration::from_secs(2);
 
+/// How often a node reports its log positions, at most. An older data directory is detected only if
+/// it lacks entries that were reported.
+pub const POSITIONS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// In a large cluster the interval is this for each node: the catalogue then writes 20 such reports
+/// a second, however many nodes there are.
+pub const POSITIONS_INTERVAL_PER_NODE: Duration = Duration::from_millis(50);
+
 /// One question to the catalogue. Above an election of its leader.
 pub const CATALOGUE_DEADLINE: Duration = Duration::from_secs(5);
 
@@ -274,6 +282,10 @@ pub const FILES_SPARE: u64 = 64;
 
 /// Tables with series of their own on `/metrics` (B111).
 pub const METRIC_TABLES_MAX: usize = 1000;
+
+/// The limit of the pool in which `mneme server check` loads one sealed shard: above any shard.
+/// Only the memory of its rows is taken.
+pub const CHECK_POOL_BYTES: u64 = 1 << 44;
 
 /// Largest record file read from a data directory.
 pub const RECORD_BYTES_MAX: u64 = 16 << 20;

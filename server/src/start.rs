@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Once, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -101,6 +101,7 @@ pub struct NodeHandle {
     stop: Option<oneshot::Sender<()>>,
     serving: Option<JoinHandle<()>>,
     background: Option<(Runtime, JoinSet<()>)>,
+    log_finished: Once,
 }
 
 impl Node {
@@ -163,6 +164,7 @@ impl Node {
                     stop: Some(stop),
                     serving: Some(thread),
                     background: Some((background, tasks)),
+                    log_finished: Once::new(),
                 })
             }
             Err(error) => {
@@ -293,6 +295,25 @@ impl NodeHandle {
         self.node.failed().await
     }
 
+    /// Ends the node's log and records where it ends, so that the next start notices files that
+    /// lack acknowledged pushes. Tables of durability `disk` take no push afterwards. It is part of
+    /// [`NodeHandle::shutdown`]; call it earlier if the catalogue is to stop at the same time.
+    /// Blocks for a moment.
+    pub fn finish_log(&self) {
+        let Some((background, _)) = &self.background else {
+            return;
+        };
+        self.log_finished.call_once(|| {
+            self.node.close_log();
+            let ((done, recorded), node) = (mpsc::channel(), Arc::clone(&self.node));
+            background.spawn(async move {
+                node.record_final_positions().await;
+                let _ = done.send(());
+            });
+            let _ = recorded.recv_timeout(2 * CLOSE_WAIT);
+        });
+    }
+
     /// Stops the node: closes its links, ends its threads. Blocks for a moment.
     pub fn shutdown(mut self) {
         self.end();
@@ -306,7 +327,7 @@ impl NodeHandle {
             // A panic there has been printed already.
             let _ = thread.join();
         }
-        self.node.close_log();
+        self.finish_log();
         if let Some((background, tasks)) = self.background.take() {
             // Waited for, so that the data directory is free when this returns; on a thread of
             // its own, since the caller's may be a runtime's, which must not wait for another.

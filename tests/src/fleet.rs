@@ -3,12 +3,14 @@
 
 use std::path::{Path, PathBuf};
 
+use mneme_client::ClientConfig;
+use mneme_client::blocking::Client;
 use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::command::{Mneme, Output};
 use crate::limits::SOON;
-use crate::process::{Process, binary};
+use crate::process::{Process, Signal, binary};
 use crate::trio::free_port;
 use crate::wait::wait_until;
 
@@ -23,6 +25,10 @@ pub struct NodeSetup {
     pub data: Option<PathBuf>,
     /// A shell command that runs before it, in its process.
     pub before: Option<String>,
+    /// The name in its certificate, if not its own.
+    pub cert: Option<&'static str>,
+    /// Further options of `mneme server`.
+    pub options: &'static str,
 }
 
 /// `mneme meta`, and `mneme server` as `n0`, `n1` and so on.
@@ -100,28 +106,64 @@ impl Fleet {
     /// Kills a node and starts it again, without waiting for it.
     pub fn restart(&mut self, node: usize) -> &mut Process {
         self.nodes[node].kill();
+        self.start_again(node)
+    }
+
+    /// Stops a node cleanly.
+    pub fn stop(&mut self, node: usize) {
+        self.nodes[node].signal(Signal::TERM);
+        assert!(self.nodes[node].wait(SOON).success());
+    }
+
+    /// Starts a node that has ended, without waiting for it.
+    pub fn start_again(&mut self, node: usize) -> &mut Process {
         self.nodes[node] = self.launch(node);
         &mut self.nodes[node]
+    }
+
+    /// How a node is started from now on.
+    pub fn setup(&mut self, node: usize) -> &mut NodeSetup {
+        &mut self.setups[node].0
+    }
+
+    /// Issues the certificate of a node, for [`NodeSetup::cert`].
+    pub fn issue(&self, name: &str) {
+        issue(self.folder.path(), "node", name);
+    }
+
+    /// A new client with the certificate `admin`.
+    #[must_use]
+    pub fn client(&self) -> Client {
+        let config = ClientConfig::load(&self.path("client.toml")).expect("a configuration");
+        Client::connect(config).expect("a client")
+    }
+
+    /// Starts the member again after it has ended.
+    pub fn start_meta(&mut self) {
+        self.meta = member(self.folder.path(), &self.catalogue);
     }
 
     /// Kills the member and starts it again.
     pub fn restart_meta(&mut self) {
         self.meta.kill();
-        self.meta = member(self.folder.path(), &self.catalogue);
+        self.start_meta();
     }
 
     fn launch(&self, node: usize) -> Process {
         let ((setup, port), name) = (&self.setups[node], format!("n{node}"));
         let line = format!(
             "{} && exec '{}' server --catalogue {} --listen 127.0.0.1:{port} --memory dram:{}MiB \
-             {} --data '{}' --cert '{}' --http 127.0.0.1:0",
+             {} {} --data '{}' --cert '{}' --http 127.0.0.1:0",
             setup.before.as_deref().unwrap_or("true"),
             binary().display(),
             self.catalogue,
             setup.mib,
             setup.pools.join(" "),
+            setup.options,
             setup.data.as_ref().unwrap_or(&self.path(&name)).display(),
-            self.path("certs").join(&name).display(),
+            self.path("certs")
+                .join(setup.cert.unwrap_or(&name))
+                .display(),
         );
         Process::of(Path::new("sh"), &name, ["-c", &line])
     }

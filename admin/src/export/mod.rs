@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mneme_client::blocking::Table;
-use mneme_client::{KeyType, Plane, PullOptions, Status, TableState};
+use mneme_client::{KeyType, Plane, PullOptions, Status};
 use mneme_files::limits::FILE_CHUNK_BYTES;
 use mneme_files::{Column, Form, Format, KeyColumn, RowKeys, RowWriter};
 use mneme_proto::frame::Missing;
@@ -19,9 +19,9 @@ use mneme_proto::schema::{TableKind, TableSpec};
 use serde::Serialize;
 
 use crate::limits::LONG_STEP_DEADLINE;
-use crate::text::{bytes, of};
+use crate::missing::{missing_line, missing_shards};
+use crate::text::{bytes, of, shards_text};
 use crate::{ExportError, Progress, keyed};
-use partial::{MissingShards, shards_text};
 
 /// An export to a `.safetensors`, `.npy`, `.npz` or `.parquet` file, with its options.
 #[derive(Debug, Clone)]
@@ -125,25 +125,23 @@ impl Export {
         table: &Table,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Exported, ExportError> {
-        if self.partial && self.state {
-            return Err(ExportError::Options(
-                "--partial and --state: only one can be given".into(),
-            ));
-        }
-        if let Some(missing) = MissingShards::of(table) {
-            return missing.export_rest(self, table);
-        }
+        let missing = missing_shards(table, self.partial)?;
         // The map is taken before the keys are read: keys and rows must be of one version.
         let begun = table.map();
         let spec = &begun.spec;
         // An unknown format is reported before the table is scanned.
         Format::of(&self.file)?;
-        let is_sealed = table.state() == TableState::Sealed;
+        let is_sealed = begun.generation.0 != 0;
         if self.state && is_sealed {
             return Err(ExportError::Options(format!(
                 "table '{}' is sealed: it keeps no optimizer state; leave --state out",
                 spec.name
             )));
+        }
+        match missing_line(spec, &missing) {
+            Some(_) if self.partial => return partial::export_rest(self, table, &missing),
+            Some(line) => return Err(ExportError::MissingShards(line)),
+            None => {}
         }
         let keys = (spec.kind == TableKind::Hashed)
             .then(|| sorted_keys(table, self.deadline))

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientError, Grant, Level, RowSeed, TableMap, TableReport};
+use mneme_client::{ClientError, Grant, Level, MissingShard, RowSeed, TableMap, TableReport};
 use mneme_proto::engram::{EngramLayer, EngramSpec};
 use mneme_proto::map::{Tier, TierChoice};
 use mneme_proto::refusal::Refusal;
@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::outage::Outage;
 use super::tables::{kind_word, rows_of};
-use crate::text::{bytes, columns, count, fields, number};
+use crate::text::{bytes, columns, count, fields, number, plain, shards_text};
 
 /// A table as `describe` prints it.
 #[derive(Debug, Serialize)]
@@ -33,7 +33,11 @@ pub struct Description {
     row_bytes: u32,
     state_bytes: u32,
     shards: u32,
+    /// What acknowledged rows survive at present.
     durability: Durability,
+    /// What the table is set to, while its nodes are still writing its rows.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    durability_pending: Option<Durability>,
     tier: TierChoice,
     optimizer: OptimizerLine,
     #[serde(serialize_with = "as_text")]
@@ -60,6 +64,25 @@ pub struct Description {
     outage: Option<Outage>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     lost_shards: Vec<u32>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    out_of_service: Vec<OutageLine>,
+}
+
+#[derive(Debug, Serialize)]
+struct OutageLine {
+    shard: u32,
+    node: String,
+    why: String,
+}
+
+impl From<&MissingShard> for OutageLine {
+    fn from(missing: &MissingShard) -> Self {
+        Self {
+            shard: missing.shard.0,
+            node: missing.node.clone(),
+            why: missing.why.clone(),
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -110,6 +133,7 @@ impl Description {
     fn new(report: &TableReport, grants: Option<Vec<Grant>>, map: &TableMap) -> Self {
         let spec = &report.spec;
         let row_seed = map.options.row_seed_of(map.table, spec);
+        let is_pending = spec.durability == Durability::Disk && !report.is_on_disk;
         let placement = report.shards.iter().map(|shard| ShardLine {
             shard: shard.shard.0,
             node: shard.node_name.clone(),
@@ -134,7 +158,12 @@ impl Description {
             row_bytes: spec.row_bytes(),
             state_bytes: spec.state_bytes(),
             shards: spec.shards,
-            durability: spec.durability,
+            durability: if is_pending {
+                Durability::Memory
+            } else {
+                spec.durability
+            },
+            durability_pending: is_pending.then_some(spec.durability),
             tier: spec.tier,
             optimizer: (&spec.optimizer).into(),
             init: spec.init,
@@ -153,23 +182,54 @@ impl Description {
             previous_generation: report.previous.0,
             grants: grants.map(|all| all.into_iter().map(|g| (g.principal, g.level)).collect()),
             placement: placement.collect(),
-            outage: Outage::of(map),
+            outage: Outage::of(map, &report.out_of_service),
+            out_of_service: report.out_of_service.iter().map(Into::into).collect(),
             lost_shards: report.lost.iter().map(|shard| shard.0).collect(),
         }
     }
 
-    /// State, rows and memory for people. Dead nodes count nothing.
+    /// State, rows and memory for people. Missing shards are not counted.
     fn condition(&self) -> [String; 3] {
         let (mut rows, memory) = (count(self.rows), bytes(self.bytes));
         let Some(outage) = &self.outage else {
             return [self.state.into(), rows, memory];
         };
+        let counted = match self.out_of_service.is_empty() {
+            true => " on live nodes",
+            false => " in the shards that are served",
+        };
         // The rows of a dense table are not counted: its spec has their number.
         if self.kind == "hashed" {
-            rows += " on live nodes";
+            rows += counted;
         }
         let state = outage.state(self.state, self.shards);
-        [state, rows, memory + " on live nodes"]
+        [state, rows, memory + counted]
+    }
+
+    fn durability_text(&self) -> String {
+        match self.durability_pending {
+            Some(_) => format!("{}, until its nodes have written all rows", self.durability),
+            None => self.durability.to_string(),
+        }
+    }
+
+    /// The shards that are not served. Of each node's, the first one stands for all.
+    fn missing_lines(&self) -> Vec<(&'static str, String)> {
+        let mut lines = Vec::from_iter(self.outage.iter().map(|o| ("unavailable", o.place())));
+        let mut by_node: BTreeMap<&str, Vec<&OutageLine>> = BTreeMap::new();
+        for line in &self.out_of_service {
+            by_node.entry(&line.node).or_default().push(line);
+        }
+        for (node, outages) in by_node {
+            let shards = shards_text(&Vec::from_iter(outages.iter().map(|line| line.shard)));
+            let why = plain(&outages[0].why);
+            lines.push(("out of service", format!("{shards} on {node}: {why}")));
+        }
+        if !self.lost_shards.is_empty() {
+            let lost = format!("{} of {}", self.lost_shards.len(), self.shards);
+            lines.push(("lost shards", lost));
+        }
+        lines
     }
 
     /// The table for people; of its shards, what each node holds.
@@ -195,7 +255,7 @@ impl Description {
             ("kind", self.kind.into()),
             ("key type", self.key_type.into()),
             ("state", state),
-            ("durability", self.durability.to_string()),
+            ("durability", self.durability_text()),
             ("tier", self.tier.to_string()),
             ("rdma reads", self.rdma_reads.to_string()),
             ("rows", rows),
@@ -226,11 +286,7 @@ impl Description {
                 .collect();
             lines.push(("grants", grants.join(" ")));
         }
-        lines.extend(self.outage.iter().map(|o| ("unavailable", o.place())));
-        if !self.lost_shards.is_empty() {
-            let lost = format!("{} of {}", self.lost_shards.len(), self.shards);
-            lines.push(("lost shards", lost));
-        }
+        lines.extend(self.missing_lines());
         let head = fields(lines);
         if self.placement.is_empty() {
             return head;

@@ -3,11 +3,13 @@
 
 mod description;
 mod outage;
+mod recovery;
 mod status;
 mod tables;
 mod whereabouts;
 
 pub use description::{Description, engram_lines};
+pub use recovery::Recovery;
 pub use status::{Status, state_word};
 pub use tables::{TableLine, kind_word, list_text};
 pub use whereabouts::Whereabouts;

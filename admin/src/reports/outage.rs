@@ -1,27 +1,29 @@
-//! The part of a table that is out of reach, because its nodes are dead.
+//! The part of a table that is out of reach: on dead nodes, or out of service on live ones.
 
 use std::collections::BTreeSet;
 
+use mneme_client::MissingShard;
 use mneme_proto::map::{TableMap, TableState};
 use serde::Serialize;
 
 /// Keys beside a table's own in JSON; a table without an outage has neither.
 #[derive(Debug, Serialize)]
 pub(super) struct Outage {
-    /// Names of the dead nodes.
+    /// Names of the nodes.
     unavailable: BTreeSet<String>,
-    /// How many shards they hold.
+    /// How many of their shards are not served.
     shards_unavailable: usize,
 }
 
 impl Outage {
     /// That of a table which would serve its rows otherwise.
-    pub(super) fn of(map: &TableMap) -> Option<Self> {
+    pub(super) fn of(map: &TableMap, out_of_service: &[MissingShard]) -> Option<Self> {
         let primaries = map.shards.iter().filter_map(|shard| shard.replicas.first());
         let names: Vec<&String> = primaries
             .filter_map(|primary| map.nodes.get(primary.node as usize))
             .filter(|node| node.dead)
             .map(|node| &node.name)
+            .chain(out_of_service.iter().map(|missing| &missing.node))
             .collect();
         let serves = matches!(map.state, TableState::Mutable | TableState::Sealed);
         (serves && !names.is_empty()).then(|| Self {

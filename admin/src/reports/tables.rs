@@ -2,7 +2,7 @@
 
 use mneme_client::ClientError;
 use mneme_client::blocking::Client;
-use mneme_proto::control::{ClusterStatus, TableSummary};
+use mneme_proto::control::{ClusterStatus, NodeStatus, TableSummary};
 use mneme_proto::schema::TableKind;
 use serde::Serialize;
 
@@ -56,7 +56,7 @@ impl TableLine {
     /// Adds what the table's map says of dead nodes.
     fn find_outage(&mut self, client: &Client, summary: &TableSummary) -> Result<(), ClientError> {
         match client.table_by_id(summary.table) {
-            Ok(table) => self.outage = Outage::of(&table.map()),
+            Ok(table) => self.outage = Outage::of(&table.map(), &[]),
             // It was dropped meanwhile, or its rows are not this client's to read.
             Err(ClientError::Refused(_)) => {}
             Err(error) => return Err(error),
@@ -77,7 +77,8 @@ impl TableLine {
 }
 
 /// Lines of tables, by name. Rows and memory of a few tables are what the nodes count now. Of many,
-/// of one with a dead node, and once a node does not answer, they are what heartbeats brought.
+/// of one with missing shards, and once a node does not answer, they are what heartbeats brought.
+/// While a node reports a fault, nodes are asked about all tables, to find the missing shards.
 ///
 /// # Errors
 /// [`ClientError::Interrupted`]; a catalogue that stops answering.
@@ -87,15 +88,25 @@ pub(super) fn lines(
 ) -> Result<Vec<TableLine>, ClientError> {
     let summaries = &status.tables;
     let any_dead = status.nodes.iter().any(|n| n.entry.dead && n.shards > 0);
-    let mut asks = summaries.len() <= TABLES_COUNTED_MAX;
+    let has_fault = |node: &NodeStatus| {
+        let disk = node.disk.as_ref().filter(|_| !node.entry.dead);
+        disk.is_some_and(|disk| disk.fault.is_some())
+    };
+    let any_fault = status.nodes.iter().any(has_fault);
+    let mut asks = summaries.len() <= TABLES_COUNTED_MAX || any_fault;
     let counted = |summary: &TableSummary| {
         let mut line = TableLine::from(summary);
         if any_dead {
             line.find_outage(client, summary)?;
         }
-        let counts = asks && line.outage.is_none();
-        match counts.then(|| client.table_by_id(summary.table)?.describe()) {
-            Some(Ok(report)) => {
+        let describe = || {
+            let table = client.table_by_id(summary.table)?;
+            let report = table.describe()?;
+            Ok((Outage::of(&table.map(), &report.out_of_service), report))
+        };
+        match (asks && (line.outage.is_none() || any_fault)).then(describe) {
+            Some(Ok((Some(outage), _))) => line.outage = Some(outage),
+            Some(Ok((None, report))) => {
                 line.rows = rows_of(&summary.spec.kind, report.rows);
                 line.bytes = report.bytes;
             }

@@ -22,8 +22,9 @@ pub struct ExportArgs {
     /// Write the optimizer state too, as `state_acc`, `state_m` and so on; not to .npy.
     #[arg(long)]
     state: bool,
-    /// Where shards are lost or on dead nodes, write the rows of the others, with their keys.
-    #[arg(long, conflicts_with = "state")]
+    /// If shards are lost, out of service or on dead nodes, write the rows of the others, with
+    /// their keys.
+    #[arg(long)]
     partial: bool,
 }
 

@@ -3,6 +3,7 @@
 pub mod bench;
 pub mod catalogue;
 pub mod cert;
+mod check;
 pub mod demo;
 pub mod dev;
 pub mod doctor;

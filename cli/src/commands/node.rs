@@ -10,7 +10,7 @@ use crate::files::listed;
 use crate::output::{bytes, columns, plain};
 use mneme_admin::reports::state_word;
 
-/// List and remove storage nodes.
+/// List, rename and remove storage nodes.
 #[derive(Debug, Args)]
 pub struct NodeArgs {
     #[command(subcommand)]
@@ -25,6 +25,14 @@ enum NodeCommand {
     Remove {
         /// The node.
         name: String,
+    },
+    /// Give a stopped node another name. Start it with a certificate of that name afterwards: it
+    /// keeps its data directory and its shards.
+    Rename {
+        /// The node, which must be shown as dead.
+        name: String,
+        /// Its new name.
+        new_name: String,
     },
 }
 
@@ -101,7 +109,29 @@ pub fn run(args: &NodeArgs, session: &Session) -> anyhow::Result<()> {
     match &args.command {
         NodeCommand::List => list(session),
         NodeCommand::Remove { name } => remove(name, session),
+        NodeCommand::Rename { name, new_name } => rename(name, new_name, session),
     }
+}
+
+#[derive(Serialize)]
+struct Renamed<'a> {
+    node: &'a str,
+    did: &'static str,
+    new_name: &'a str,
+}
+
+fn rename(node: &str, new_name: &str, session: &Session) -> anyhow::Result<()> {
+    let (from, to) = (node.into(), new_name.into());
+    session.ask_catalogue(CatalogueRequest::RenameNode { from, to }, None)?;
+    let renamed = Renamed {
+        node,
+        did: "renamed",
+        new_name,
+    };
+    session.output.print(&renamed, || {
+        format!("node '{node}' renamed: start it with a certificate of '{new_name}'")
+    })?;
+    Ok(())
 }
 
 #[derive(Serialize)]

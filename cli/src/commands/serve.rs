@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use clap::Args;
+use clap::{Args, Subcommand};
 use mneme_memory::{PoolSpec, parse_size};
 use mneme_meta::{Catalogue, CatalogueOptions, Clock};
 use mneme_net::rdma::Rdma;
@@ -17,7 +17,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
 use super::members::{self, MembersCommand};
-use super::{Session, runtime};
+use super::{Session, check, runtime};
 use crate::limits::{CLOSE_WAIT, READY_POLL, SHUTDOWN_WAIT};
 
 /// Run a member of the catalogue, or list, add and remove members.
@@ -72,8 +72,9 @@ struct MemberArgs {
     no_gso: bool,
 }
 
-/// Run a storage node. Its certificate gives it its name.
+/// Run a storage node, or check its data directory. Its certificate gives a node its name.
 #[derive(Debug, Args)]
+#[command(subcommand_negates_reqs = true)]
 pub struct ServerArgs {
     /// Members of the catalogue, joined by commas.
     #[arg(
@@ -84,8 +85,8 @@ pub struct ServerArgs {
     )]
     catalogue: Vec<HostPort>,
     /// The address to listen on.
-    #[arg(long, value_name = "HOST:PORT")]
-    listen: HostPort,
+    #[arg(long, value_name = "HOST:PORT", required = true)]
+    listen: Option<HostPort>,
     /// The address that others connect to, if it is not the one of --listen.
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<HostPort>,
@@ -96,11 +97,11 @@ pub struct ServerArgs {
     #[arg(long, value_name = "POOL", num_args = 1.., required = true)]
     memory: Vec<PoolSpec>,
     /// The data directory.
-    #[arg(long, value_name = "DIR")]
-    data: PathBuf,
+    #[arg(long, value_name = "DIR", required = true)]
+    data: Option<PathBuf>,
     /// The directory of a certificate with the role node, made by `cert issue`.
-    #[arg(long, value_name = "DIR")]
-    cert: PathBuf,
+    #[arg(long, value_name = "DIR", required = true)]
+    cert: Option<PathBuf>,
     /// The failure domain, such as the rack.
     #[arg(long, value_name = "RACK", default_value = "default")]
     domain: String,
@@ -128,6 +129,13 @@ pub struct ServerArgs {
     /// Turn off segmentation offload, for network cards that lose batched packets.
     #[arg(long)]
     no_gso: bool,
+    #[command(subcommand)]
+    command: Option<ServerCommand>,
+}
+
+#[derive(Debug, Subcommand)]
+enum ServerCommand {
+    Check(check::CheckArgs),
 }
 
 // What a node is told of RDMA. A doc comment would be the help of the commands that take it.
@@ -262,16 +270,22 @@ fn serve_member(args: MemberArgs, session: &Session) -> anyhow::Result<()> {
 /// # Errors
 /// One line.
 pub fn server(mut args: ServerArgs, session: &Session) -> anyhow::Result<()> {
+    if let Some(ServerCommand::Check(args)) = &args.command {
+        return check::run(args, session);
+    }
+    let (Some(listen), Some(data), Some(cert)) = (args.listen, args.data, args.cert) else {
+        bail!("which node? give --listen, --data and --cert");
+    };
     crate::cgroup::fit(&mut args.memory, 1);
     let runtime = runtime()?;
     let ended = runtime.block_on(async {
-        let identity = Identity::load(&args.cert)?;
+        let identity = Identity::load(&cert)?;
         let options = NodeOptions {
-            listen: socket_addr(&args.listen).await?,
+            listen: socket_addr(&listen).await?,
             advertise: args.advertise,
             catalogue: args.catalogue,
             pools: args.memory,
-            data: args.data,
+            data,
             identity,
             domain: args.domain,
             http: optional_addr(args.http.as_ref()).await?,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::Table;
 use crate::error::ClientError;
+use crate::table::missing::MissingShard;
 use crate::table::scan::ScanRows;
 
 /// [`crate::Scan`] for blocking callers. As an [`Iterator`] it brings the largest pieces that nodes
@@ -28,6 +29,18 @@ impl Table {
         })
     }
 
+    /// See [`crate::Table::scan_partial`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn scan_partial(&self, deadline: Option<Duration>) -> Result<Scan, ClientError> {
+        Ok(Scan {
+            inner: self.drive(self.inner.scan_partial(deadline))?,
+            table: self.clone(),
+            failed: false,
+        })
+    }
+
     /// See [`crate::Table::scan_shard`].
     #[must_use]
     pub fn scan_shard(&self, shard: u32, deadline: Option<Duration>) -> Scan {
@@ -40,6 +53,21 @@ impl Table {
 }
 
 impl Scan {
+    /// See [`crate::Scan::with_state`].
+    #[must_use]
+    pub fn with_state(self, with_state: bool) -> Self {
+        Self {
+            inner: self.inner.with_state(with_state),
+            ..self
+        }
+    }
+
+    /// See [`crate::Scan::missing`].
+    #[must_use]
+    pub fn missing(&self) -> &[MissingShard] {
+        self.inner.missing()
+    }
+
     /// See [`crate::Scan::next`].
     ///
     /// # Errors

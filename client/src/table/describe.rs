@@ -1,13 +1,12 @@
 //! A table with its figures, as its nodes count them.
 
-use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::{NodeId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::{Descriptor, TableState, Tier};
-use mneme_proto::schema::TableSpec;
+use mneme_proto::schema::{Durability, TableSpec};
 
 use super::Table;
+use super::missing::MissingShard;
 use crate::error::ClientError;
-use crate::maps::nodes::unexpected;
 
 /// A table with its figures, as its nodes count them now.
 #[derive(Debug, Clone, PartialEq)]
@@ -33,6 +32,11 @@ pub struct TableReport {
     pub dead: Vec<String>,
     /// Shards whose rows are lost; the table is lost with one of them.
     pub lost: Vec<ShardIndex>,
+    /// Shards that a live node has on disk and does not serve. They are not among `shards`.
+    pub out_of_service: Vec<MissingShard>,
+    /// Whether all rows in `shards` are on disk. After a change to durability `disk` it is false
+    /// until the nodes have written them.
+    pub is_on_disk: bool,
 }
 
 /// A shard with its figures.
@@ -63,22 +67,23 @@ impl Table {
         let router = cached.refresh(&cached.router(), deadline).await?;
         let map = router.map();
         let (mut shards, mut dead) = (Vec::new(), Vec::new());
+        let (mut out_of_service, mut is_on_disk) = (
+            Vec::new(),
+            map.spec.durability == Durability::Disk || map.generation.0 != 0,
+        );
         if router.check_served().is_ok() {
-            let request = NodeRequest::Describe {
-                table: router.table,
-            };
             for (route, _) in router.shards_by_node() {
                 if route.dead {
                     dead.push(route.name.to_string());
                     continue;
                 }
-                let response = cached.ask_node(&route, &request, deadline).await?;
-                let NodeResponse::Shards(found) = response else {
-                    return Err(unexpected(&route, &response));
-                };
+                let found = self.inspect(&route, deadline).await?;
+                is_on_disk &= found.is_on_disk;
+                let outages = found.out_of_service.into_iter();
+                out_of_service.extend(outages.map(|outage| MissingShard::of(&route, outage)));
                 let entry = map.nodes.iter().find(|entry| entry.node == route.id);
                 let media = entry.map_or(&[][..], |entry| entry.media.as_slice());
-                shards.extend(found.into_iter().map(|(shard, region)| ShardReport {
+                shards.extend(found.served.into_iter().map(|(shard, region)| ShardReport {
                     shard,
                     node: route.id,
                     node_name: route.name.to_string(),
@@ -88,6 +93,7 @@ impl Table {
             }
         }
         shards.sort_by_key(|report| report.shard);
+        out_of_service.sort_by_key(|missing: &MissingShard| missing.shard);
         let lost = (0..).zip(&map.shards);
         let lost = lost.filter(|(_, shard)| shard.replicas.iter().all(|replica| replica.lost));
         let lost = lost.map(|(shard, _)| ShardIndex(shard)).collect();
@@ -102,6 +108,8 @@ impl Table {
             shards,
             dead,
             lost,
+            out_of_service,
+            is_on_disk,
         })
     }
 }

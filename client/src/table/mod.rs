@@ -4,8 +4,10 @@
 //! * [`describe`], [`whereabouts`], [`scan`]: figures, places of rows, all rows.
 
 pub(crate) mod describe;
+pub(crate) mod missing;
 pub(crate) mod open;
 mod persist;
+pub(crate) mod recover;
 pub(crate) mod scan;
 pub(crate) mod strings;
 mod whereabouts;

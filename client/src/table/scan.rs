@@ -13,6 +13,7 @@ use mneme_proto::string_ids::IdList;
 use tracing::Instrument;
 
 use super::Table;
+use super::missing::MissingShard;
 use crate::error::ClientError;
 use crate::limits::SCAN_BYTES;
 use crate::maps::nodes::unexpected;
@@ -30,6 +31,9 @@ pub struct Scan {
     /// The shard after the last one.
     end: u32,
     cursor: u64,
+    /// Shards that are passed over, in order.
+    missing: Vec<MissingShard>,
+    with_state: bool,
 }
 
 /// Some rows of one shard.
@@ -44,7 +48,7 @@ pub struct ScanRows {
     pub ids: Vec<String>,
     /// The rows in the same order, `stride_bytes` each.
     pub rows: Vec<u8>,
-    /// `row_bytes`, and where the node sends them along the bytes of the optimizer's state.
+    /// `row_bytes`, and the bytes of the optimizer state after [`Scan::with_state`].
     pub stride_bytes: usize,
 }
 
@@ -69,6 +73,22 @@ impl Table {
             deadline,
             shard: 0,
             cursor: 0,
+            missing: Vec::new(),
+            with_state: false,
+        })
+    }
+
+    /// Begins a scan of all shards that can be read. [`Scan::missing`] names the others.
+    ///
+    /// # Errors
+    /// As [`Table::missing_shards`].
+    pub async fn scan_partial(&self, deadline: Option<Duration>) -> Result<Scan, ClientError> {
+        let missing = self.missing_shards().await?;
+        let first = self.scan_shard(0, deadline);
+        Ok(Scan {
+            end: first.router.shards(),
+            missing,
+            ..first
         })
     }
 
@@ -84,11 +104,26 @@ impl Table {
             deadline,
             shard,
             cursor: 0,
+            missing: Vec::new(),
+            with_state: false,
         }
     }
 }
 
 impl Scan {
+    /// Asks for the optimizer state behind each row. A sealed table has none, and nodes of releases
+    /// up to 0.2.0 send none: see [`ScanRows::stride_bytes`].
+    #[must_use]
+    pub fn with_state(self, with_state: bool) -> Self {
+        Self { with_state, ..self }
+    }
+
+    /// The shards that a partial scan leaves out.
+    #[must_use]
+    pub fn missing(&self) -> &[MissingShard] {
+        &self.missing
+    }
+
     /// The next rows; `None` when all were seen. At most `rows_max` of them.
     ///
     /// # Errors
@@ -98,6 +133,14 @@ impl Scan {
     pub async fn next(&mut self, rows_max: u32) -> Result<Option<ScanRows>, ClientError> {
         while self.shard < self.end {
             let shard = ShardIndex(self.shard);
+            if self
+                .missing
+                .binary_search_by_key(&shard, |m| m.shard)
+                .is_ok()
+            {
+                self.shard += 1;
+                continue;
+            }
             let span = tracing::debug_span!("scan", table = self.router.spec.name, %shard);
             let found = self.step(shard, rows_max).instrument(span).await?;
             match found.next {
@@ -141,6 +184,7 @@ impl Scan {
             generation: self.router.generation,
             cursor: self.cursor,
             rows_max: rows_max.clamp(1, fitting),
+            with_state: self.with_state,
         };
         cluster.budget.earn();
         let mut tries = Tries::new(cluster.deadline(self.deadline));

@@ -84,7 +84,8 @@ impl Table {
         }
         let previous = previous.ok_or_else(|| {
             self.no_version(
-                "to go back to: none came before, or that was released, or lost with a node",
+                "to go back to: none came before, or that was released, or a node lacks its \
+                 files or the memory for it",
             )
         })?;
         self.publish_replicas(previous.generation, previous.replicas, until)

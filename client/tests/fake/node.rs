@@ -554,6 +554,9 @@ impl State {
                         .collect(),
                 )
             }
+            NodeRequest::Inspect { .. } | NodeRequest::Salvage { .. } => {
+                NodeResponse::Refused(Refusal::Version { theirs: 3, ours: 2 })
+            }
             NodeRequest::LocalAccess if self.local.get().is_some() => NodeResponse::LocalAccess {
                 socket: self.local.get().expect("it has one").name.clone(),
                 ticket: [1; 32],

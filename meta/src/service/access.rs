@@ -48,6 +48,10 @@ pub(super) fn word(request: &CatalogueRequest) -> &'static str {
         CatalogueRequest::RestoreMutable { .. } => "restore_mutable",
         CatalogueRequest::ReleaseMutable { .. } => "release_mutable",
         CatalogueRequest::RemoveNode { .. } => "remove_node",
+        CatalogueRequest::NodeState { .. } => "node_state",
+        CatalogueRequest::ReportPositions { .. } => "report_positions",
+        CatalogueRequest::RenameNode { .. } => "rename_node",
+        CatalogueRequest::ReplaceLostShards { .. } => "replace_lost_shards",
     }
 }
 
@@ -66,6 +70,8 @@ pub(super) const fn takes_effect_once(request: &CatalogueRequest) -> bool {
             | CatalogueRequest::RestoreMutable { .. }
             | CatalogueRequest::ReleaseMutable { .. }
             | CatalogueRequest::RemoveNode { .. }
+            | CatalogueRequest::RenameNode { .. }
+            | CatalogueRequest::ReplaceLostShards { .. }
             | CatalogueRequest::Revoke(_)
             | CatalogueRequest::Unrevoke { .. }
     )
@@ -104,6 +110,7 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         Ask::Remember(records) => Rule::NodeNamed(&records.entry.name),
         Ask::Heartbeat { node, .. }
         | Ask::Report { node, .. }
+        | Ask::ReportPositions { node, .. }
         | Ask::TakeGenerations { node, .. }
         | Ask::NodeTables { node, .. } => Rule::Node(*node),
         Ask::CreateTable { .. } => Rule::Clients,
@@ -111,12 +118,13 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         Ask::AddMember { .. }
         | Ask::RemoveMember { .. }
         | Ask::RemoveNode { .. }
+        | Ask::RenameNode { .. }
         | Ask::Members
         | Ask::Answering
         | Ask::Rebuild { .. }
         | Ask::Revoke(_)
         | Ask::Unrevoke { .. } => Rule::Admins,
-        Ask::Revocations => Rule::AdminsAndNodes,
+        Ask::Revocations | Ask::NodeState { .. } => Rule::AdminsAndNodes,
         Ask::GetMap { table } | Ask::Versions { table } => Rule::Table(table, Level::Read),
         Ask::BeginLoad { table, .. } | Ask::ReleasePrevious { table } => Rule::NewVersion(table),
         Ask::Publish { table, .. } => Rule::Publish(*table),
@@ -124,6 +132,7 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         | Ask::ResetTable { table }
         | Ask::RestoreMutable { table }
         | Ask::ReleaseMutable { table }
+        | Ask::ReplaceLostShards { table }
         | Ask::SetTable { table, .. }
         | Ask::Grant { table, .. }
         | Ask::Grants { table } => Rule::Table(table, Level::Admin),

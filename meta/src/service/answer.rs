@@ -207,18 +207,10 @@ impl Member {
                 disk,
                 vitals,
             } => self.heartbeat(node, incarnation, pools, disk, vitals).await,
-            Ask::Report {
-                node,
-                incarnation,
-                shards,
-            } => {
-                let command = Command::Report {
-                    node,
-                    incarnation,
-                    shards,
-                };
-                done(self.write(command).await?)
-            }
+            Ask::Report { .. } | Ask::ReportPositions { .. } => self.report(request).await,
+            Ask::NodeState { node } => Ok(CatalogueResponse::NodeState(
+                self.view.read(|state| state.node_state(node)),
+            )),
             Ask::TakeGenerations {
                 node,
                 incarnation,
@@ -279,6 +271,11 @@ impl Member {
             Ask::RestoreMutable { table } => Command::RestoreMutable { table },
             Ask::ReleaseMutable { table } => Command::ReleaseMutable { table },
             Ask::RemoveNode { name } => Command::RemoveNode { name },
+            Ask::RenameNode { from, to } => Command::RenameNode { from, to },
+            Ask::ReplaceLostShards { table } => {
+                let moves = self.moves(&table)?;
+                Command::ReplaceLostShards { table, moves }
+            }
             Ask::Publish {
                 table,
                 generation,
@@ -314,6 +311,35 @@ impl Member {
             }),
             outcome => done(outcome),
         }
+    }
+
+    /// Records a node's report. A repeat changes nothing.
+    async fn report(&self, request: CatalogueRequest) -> Answer {
+        let command = match request {
+            CatalogueRequest::Report {
+                node,
+                incarnation,
+                shards,
+            } => Command::Report {
+                node,
+                incarnation,
+                shards,
+            },
+            CatalogueRequest::ReportPositions {
+                node,
+                incarnation,
+                positions,
+            } => Command::ReportPositions {
+                node,
+                incarnation,
+                positions,
+            },
+            other => {
+                let why = format!("{} is no report", access::word(&other));
+                return Err(Refusal::Internal { why }.into());
+            }
+        };
+        done(self.write(command).await?)
     }
 
     fn list_tables(&self, peer: &Principal) -> CatalogueResponse {

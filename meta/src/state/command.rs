@@ -10,6 +10,7 @@ use mneme_proto::grant::Level;
 use mneme_proto::ids::{
     ClusterId, Generation, Incarnation, NodeId, Revision, ShardIndex, TableGeneration, TableId,
 };
+use mneme_proto::recovery::CopyPosition;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::revocation::Revocation;
 use mneme_proto::schema::TableSpec;
@@ -40,8 +41,9 @@ pub enum Command {
         /// Drawn at random by whoever initialised the catalogue.
         cluster: ClusterId,
     },
-    /// A node enters with a new incarnation.
-    Register(NodeRegistration),
+    /// [`Command::Register`] as logs up to format 3 have it. It also gives up the previous version
+    /// of every table of which the node does not hold it.
+    RegisterV3(NodeRegistration),
     /// A node takes a block of region generations.
     TakeGenerations {
         /// Which node.
@@ -196,6 +198,31 @@ pub enum Command {
     ReleaseMutable {
         /// The table.
         table: TableRef,
+    },
+    /// A node enters with a new incarnation.
+    Register(NodeRegistration),
+    /// A node says how far its mutable copies have come.
+    ReportPositions {
+        /// The node.
+        node: NodeId,
+        /// Its running process.
+        incarnation: Incarnation,
+        /// The copies that have changed since its last report.
+        positions: Vec<CopyPosition>,
+    },
+    /// Gives a dead node another name.
+    RenameNode {
+        /// Its name.
+        from: String,
+        /// The new name.
+        to: String,
+    },
+    /// Begins lost shards of dead nodes anew, empty, on live nodes.
+    ReplaceLostShards {
+        /// The table.
+        table: TableRef,
+        /// Where shards of dead nodes may go.
+        moves: Vec<Move>,
     },
 }
 

@@ -2,7 +2,8 @@
 //!
 //! `apply` is a pure function of state and command: ordered maps, no clock, no randomness, so
 //! every member that applies the same log holds the same state bit for bit. A refused command
-//! changes nothing, and the revision moves exactly when the state does. Numbers of nodes, tables,
+//! changes nothing, and the revision moves exactly when the state does, log positions apart.
+//! Numbers of nodes, tables,
 //! incarnations and generations only grow: none is ever given twice (I-6).
 
 pub mod command;
@@ -13,6 +14,7 @@ mod feeds;
 mod grants;
 mod maps;
 pub(crate) mod nodes;
+mod positions;
 mod publish;
 pub mod rebuild;
 pub mod record;
@@ -96,7 +98,15 @@ impl State {
     fn decide(&mut self, command: Command) -> Result<Outcome, Refusal> {
         match command {
             Command::Found { cluster } => Ok(self.found(cluster)),
-            Command::Register(registration) => self.register(registration),
+            Command::RegisterV3(registration) => self.register(registration, false),
+            Command::Register(registration) => self.register(registration, true),
+            Command::ReportPositions {
+                node,
+                incarnation,
+                positions,
+            } => self.report_positions(node, incarnation, &positions),
+            Command::RenameNode { from, to } => self.rename_node(&from, to),
+            Command::ReplaceLostShards { table, moves } => self.replace_lost(&table, &moves),
             Command::TakeGenerations {
                 node,
                 incarnation,

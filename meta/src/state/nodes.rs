@@ -7,6 +7,7 @@ use mneme_proto::ids::{
     CopyId, Epoch, Generation, Incarnation, NodeId, ShardId, ShardIndex, TableGeneration,
 };
 use mneme_proto::map::{Medium, NodeEntry};
+use mneme_proto::recovery::LogPosition;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, validate_name};
 
@@ -25,7 +26,14 @@ impl State {
     /// The same name is the same node in a new life: the old one is fenced by its incarnation,
     /// and its shards keep what the new one still holds. The old one must have ended, or be dead:
     /// else two would serve (I-3), and rows would go that nobody gave up.
-    pub(super) fn register(&mut self, node: NodeRegistration) -> Result<Outcome, Refusal> {
+    ///
+    /// With `keeps_previous` a previous version stays on record while the node lacks its part: the
+    /// node may have been started over the wrong directory.
+    pub(super) fn register(
+        &mut self,
+        node: NodeRegistration,
+        keeps_previous: bool,
+    ) -> Result<Outcome, Refusal> {
         check_registration(&node)?;
         let last = self.nodes.values().find(|n| n.entry.name == node.name);
         if let Some(NodeRecord { entry, .. }) = last
@@ -77,7 +85,9 @@ impl State {
         let mut without_previous = Vec::new();
         for table in self.tables.values_mut().filter(|t| t.is_on(id)) {
             let previous = table.previous;
-            table.rejoin(id, incarnation, &held);
+            if !table.rejoin(id, incarnation, &held) && !keeps_previous {
+                table.forget_previous();
+            }
             without_previous.extend((table.previous != previous).then_some(table.id));
         }
         // The other nodes release their parts of it.
@@ -132,6 +142,22 @@ impl State {
         }
     }
 
+    /// The node's data directory learns the new name when it is started with that certificate.
+    pub(super) fn rename_node(&mut self, from: &str, to: String) -> Result<Outcome, Refusal> {
+        let node = self.dead_node_named(from)?;
+        validate_name("node", &to)?;
+        if self.nodes.values().any(|other| other.entry.name == to) {
+            return Err(Refusal::Schema {
+                field: format!("node '{to}'"),
+                why: "the name is taken: choose another".into(),
+            });
+        }
+        self.advance();
+        self.nodes.entry(node).and_modify(|n| n.entry.name = to);
+        self.note(Change::Node(node));
+        Ok(self.done())
+    }
+
     pub(super) fn take_generations(
         &mut self,
         node: NodeId,
@@ -163,7 +189,8 @@ impl TableRecord {
     /// Takes a node's new process into the sets that list its copies. Those that it does not hold
     /// are gone, never served as if empty. Copies of other nodes stay as they are. Where the last
     /// process was the primary, what it began is fenced by a new epoch (I-3).
-    fn rejoin(&mut self, node: NodeId, incarnation: Incarnation, held: &HeldByShard) {
+    /// Answers whether the node holds its part of the previous version.
+    fn rejoin(&mut self, node: NodeId, incarnation: Incarnation, held: &HeldByShard) -> bool {
         let (table, current, previous) = (self.id, self.generation, self.previous);
         let mut previous_held = true;
         for (index, shard) in self.shards.iter_mut().enumerate() {
@@ -203,10 +230,8 @@ impl TableRecord {
                 shard.epoch = next;
             }
         }
-        if !previous_held {
-            self.forget_previous();
-        }
         self.count();
+        previous_held
     }
 }
 
@@ -223,12 +248,14 @@ impl ReplicaRecord {
         let kept = held.contains(&Held::Rows { began });
         if !kept {
             let had_rows = self.contents.contains_key(&MUTABLE);
-            self.gone |= had_rows && !held.contains(&Held::Untouched);
+            // A node that calls a shard untouched after it reported pushes has an older directory.
+            let untouched = held.contains(&Held::Untouched) && self.position.index.0 == 0;
+            self.gone |= had_rows && !untouched;
             if !(self.gone && may_return) {
-                self.copy = next;
+                (self.copy, self.position) = (next, LogPosition::default());
             }
         } else if self.gone && may_return {
-            *self = Self::with_rows(self.node, self.incarnation, self.copy);
+            self.restore();
         }
         self.contents.retain(|generation, contents| {
             contents.region = None;

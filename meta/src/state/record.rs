@@ -9,6 +9,7 @@ use mneme_proto::control::PoolReport;
 use mneme_proto::grant::{Grant, Level};
 use mneme_proto::ids::{CopyId, Epoch, Generation, Incarnation, NodeId, TableGeneration, TableId};
 use mneme_proto::map::{Descriptor, NodeEntry, TableState};
+use mneme_proto::recovery::LogPosition;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
 use mneme_proto::table_options::TableOptions;
@@ -66,6 +67,9 @@ pub struct ReplicaRecord {
     /// It takes loads in the place of a copy on a dead node, and holds nothing else.
     #[serde(deserialize_with = "mneme_proto::since::version::<3, _, _>")]
     pub stand_in: bool,
+    /// How far its mutable rows had come when its node last reported that. It never goes back.
+    #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
+    pub position: LogPosition,
 }
 
 /// A shard with its replica set.
@@ -159,6 +163,7 @@ impl ReplicaRecord {
             contents: FewMap::default(),
             copy,
             stand_in: false,
+            position: LogPosition::default(),
         }
     }
 

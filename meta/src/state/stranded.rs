@@ -49,14 +49,8 @@ impl State {
     pub(super) fn move_shards(&mut self, id: TableId, moves: &[Move]) -> Result<Outcome, Refusal> {
         let state = self.table(&TableRef::Id(id))?.state();
         let arrivals = self.arrivals(id, moves);
-        if state == TableState::Creating && !arrivals.is_empty() {
-            self.advance();
-            self.reshape(id, |table| {
-                for (index, copy) in arrivals {
-                    table.shards[index].replicas = vec![copy];
-                    table.shards[index].begin();
-                }
-            });
+        if state == TableState::Creating {
+            self.begin_moved(id, arrivals);
         }
         Ok(self.done())
     }
@@ -76,7 +70,37 @@ impl State {
         });
     }
 
-    pub(super) fn remove_node(&mut self, name: &str) -> Result<Outcome, Refusal> {
+    /// Begins the lost shards among `moves` anew. An operator has accepted the loss of their rows.
+    pub(super) fn replace_lost(
+        &mut self,
+        table: &TableRef,
+        moves: &[Move],
+    ) -> Result<Outcome, Refusal> {
+        let record = self.table(table)?;
+        let mut arrivals = self.arrivals(record.id, moves);
+        arrivals.retain(|(index, _)| record.shards[*index].is_lost());
+        if record.takes_pushes() {
+            self.begin_moved(record.id, arrivals);
+        }
+        Ok(self.done())
+    }
+
+    /// Replaces the sets of these shards by one empty copy each.
+    fn begin_moved(&mut self, id: TableId, arrivals: Vec<(usize, ReplicaRecord)>) {
+        if arrivals.is_empty() {
+            return;
+        }
+        self.advance();
+        self.reshape(id, |table| {
+            for (index, copy) in arrivals {
+                table.shards[index].replicas = vec![copy];
+                table.shards[index].begin();
+            }
+        });
+    }
+
+    /// The node of this name, which must be dead.
+    pub(super) fn dead_node_named(&self, name: &str) -> Result<NodeId, Refusal> {
         let refused = |why: &str| Refusal::Schema {
             field: format!("node '{name}'"),
             why: why.into(),
@@ -87,7 +111,11 @@ impl State {
             let why = "it is not dead: stop it, and wait until `mneme node list` shows that";
             return Err(refused(why));
         }
-        let node = found.entry.node;
+        Ok(found.entry.node)
+    }
+
+    pub(super) fn remove_node(&mut self, name: &str) -> Result<Outcome, Refusal> {
+        let node = self.dead_node_named(name)?;
         self.advance();
         let mut changed = Vec::new();
         for table in self.tables.values_mut().filter(|table| table.is_on(node)) {

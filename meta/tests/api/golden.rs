@@ -136,7 +136,7 @@ fn commands() -> Vec<Command> {
         Command::Found {
             cluster: ClusterId(11),
         },
-        Command::Register(registration("n1", vec![HeldShard { shard, held }])),
+        Command::RegisterV3(registration("n1", vec![HeldShard { shard, held }])),
         Command::TakeGenerations {
             node,
             incarnation,

@@ -9,6 +9,7 @@ mod golden;
 mod grants;
 mod kill;
 mod members;
+mod positions;
 mod properties;
 mod publish;
 mod rebuild;

@@ -2,7 +2,7 @@
 
 use mneme_meta::limits::LOADS_OPEN_MAX;
 use mneme_meta::state::command::Outcome;
-use mneme_proto::control::{SealedReplica, ShardReport, ShardStatus};
+use mneme_proto::control::{SealedReplica, ShardReport, ShardStatus, TableRef};
 use mneme_proto::ids::{Epoch, Generation, ShardId, ShardIndex, TableGeneration};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
@@ -139,12 +139,14 @@ fn the_generation_before_can_be_published_again() {
         Some(&of_first[0].region)
     );
 
-    // A node that comes back without the one before cannot roll back to it.
+    // A node that comes back without the one before cannot roll back to it. The version stays on
+    // record, since the node's files may only be misplaced.
     let held = cluster.held_sealed(table, nodes[0].node);
     cluster.register("n1", held);
     let map = cluster.map(table);
-    assert_eq!(map.state, TableState::Sealed);
-    assert_eq!(map.previous, TableGeneration(0));
+    assert_eq!((map.state, map.previous), (TableState::Sealed, second));
+    let record = cluster.state.table(&TableRef::Id(table)).unwrap();
+    assert_eq!(record.versions().previous, None);
 }
 
 #[test]

@@ -53,6 +53,8 @@ frozen! {
         Today::Revoke(_) | Today::Unrevoke { .. } | Today::Revocations => None,
         Today::ReleasePrevious { .. } | Today::RemoveNode { .. } => None,
         Today::RestoreMutable { .. } | Today::ReleaseMutable { .. } => None,
+        Today::NodeState { .. } | Today::ReportPositions { .. } => None,
+        Today::RenameNode { .. } | Today::ReplaceLostShards { .. } => None,
     }
 
     enum CatalogueResponse = control::CatalogueResponse {
@@ -84,6 +86,7 @@ frozen! {
         Rebuilt(plan: RebuildPlan),
     } else {
         Today::Revocations(_) => None,
+        Today::NodeState(_) => None,
     }
 
     enum TableRef = control::TableRef {
@@ -195,7 +198,8 @@ frozen! {
             shard: ShardIndex,
             generation: TableGeneration,
             cursor: u64,
-            rows_max: u32,
+            rows_max: u32;
+            with_state: false,
         },
         Describe { table: TableId },
         LocalAccess,
@@ -207,6 +211,7 @@ frozen! {
         Today::Replaced { .. } => None,
         Today::ResolveSequence { .. } | Today::RefreshTable { .. } => None,
         Today::PoolAccess | Today::PoolRenew { .. } | Today::PoolAttach { .. } => None,
+        Today::Inspect { .. } | Today::Salvage { .. } => None,
     }
 
     enum NodeResponse = control::NodeResponse {
@@ -224,6 +229,7 @@ frozen! {
         Today::PoolSession { .. } => None,
         Today::Rdma(_) | Today::Replaced(_) => None,
         Today::Resolved { .. } => None,
+        Today::Inspected(_) | Today::Salvaged(_) => None,
     }
     struct AttachedShard = control::AttachedShard {
         shard: ShardIndex,

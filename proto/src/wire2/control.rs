@@ -60,6 +60,8 @@ frozen! {
         RemoveNode { name: String },
     } else {
         Today::RestoreMutable { .. } | Today::ReleaseMutable { .. } => None,
+        Today::NodeState { .. } | Today::ReportPositions { .. } => None,
+        Today::RenameNode { .. } | Today::ReplaceLostShards { .. } => None,
     }
 
     enum CatalogueResponse = control::CatalogueResponse {
@@ -90,6 +92,8 @@ frozen! {
         Remembered: nodes,
         Rebuilt(plan: RebuildPlan),
         Revocations(revocations: Revocations),
+    } else {
+        Today::NodeState(_) => None,
     }
 
     struct TableSummary = control::TableSummary {
@@ -153,7 +157,8 @@ frozen! {
             shard: ShardIndex,
             generation: TableGeneration,
             cursor: u64,
-            rows_max: u32,
+            rows_max: u32;
+            with_state: false,
         },
         Describe { table: TableId },
         LocalAccess,
@@ -175,6 +180,7 @@ frozen! {
         // A node of this version fetches the map before it waits for its disk.
         Today::RefreshTable { table } => Some(Self::Persist { table }),
         Today::ResolveSequence { .. } => None,
+        Today::Inspect { .. } | Today::Salvage { .. } => None,
     }
 
     enum NodeResponse = control::NodeResponse {
@@ -193,6 +199,7 @@ frozen! {
     } else {
         Today::Replaced(_) => None,
         Today::Resolved { .. } => None,
+        Today::Inspected(_) | Today::Salvaged(_) => None,
     }
     struct AttachedShard = control::AttachedShard {
         shard: ShardIndex,

@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from mneme import _mneme, arrays, words
 from mneme.calls import Call
-from mneme.errors import MnemeError, OutOfRangeError
+from mneme.errors import MnemeError, OutOfRangeError, UnavailableError
 from mneme.files import Exported, Imported, export_file
 from mneme.frames import export_dataframe, import_dataframe
 from mneme.status import Status
@@ -61,7 +61,10 @@ class Table(_mneme.Table):
         return [name for name in super().__dir__() if name not in _INNER]
 
     def __len__(self) -> int:
-        return int(self.describe()["rows"])
+        described = self.describe()
+        if described["kind"] == "hashed" and "out_of_service" in described:
+            raise UnavailableError(described["out_of_service"][0]["why"])
+        return int(described["rows"])
 
     def __bool__(self) -> bool:
         return True  # also without rows: `if table:` asks whether there is one
@@ -177,14 +180,15 @@ class Table(_mneme.Table):
         self._client._pushes.flush(self.name, timeout)
 
     def scan(
-        self, rows_max: int = 4096, deadline: Optional[float] = None
+        self, rows_max: int = 4096, deadline: Optional[float] = None, *, partial: bool = False
     ) -> Iterator[tuple[Array, Array]]:
         """All rows, in pieces of `rows_max` at most: `(keys, rows)`, in no particular order.
 
         Of a sealed table it sees one version whole; of another each row as it is when its turn
-        comes. `deadline` is that of each piece, in seconds.
+        comes. `deadline` is that of each piece, in seconds. With `partial` it leaves out the shards
+        that are lost, out of service or on dead nodes; `describe` shows these.
         """
-        scan, dtype = self.begin_scan(deadline), self.dtype
+        scan, dtype = self.begin_scan(deadline, partial), self.dtype
         while (piece := scan.next(rows_max)) is not None:
             keys, ids, rows = piece
             shape = (len(keys),) if dtype.fields is not None else (len(keys), self.dim)
@@ -314,6 +318,19 @@ class Table(_mneme.Table):
         if not (mutable or previous or staged):
             raise ValueError("say what to release: mutable=True, previous=True or staged=True")
         self._client._link.release(self.name, (mutable, previous, staged))
+
+    def recover(
+        self, *, accept_loss: bool = False, deadline: Optional[float] = None
+    ) -> dict[str, Any]:
+        """Brings lost and damaged shards back with the rows that can still be read.
+
+        Other shards keep their rows. Without `accept_loss` nothing changes. Returns what each shard
+        keeps and loses, as `mneme table recover --json`. A sealed table raises `TableStateError`.
+        """
+        report: dict[str, Any] = json.loads(
+            self._client._link.recover_table(self.name, accept_loss, deadline)
+        )
+        return report
 
     def reset(self) -> None:
         """Removes all rows of a mutable table, or of one that is lost, which can be used again."""

@@ -92,16 +92,17 @@ impl Engine {
             return DiskReport::default();
         };
         let (figures, tables) = (log.figures(), self.tables.all());
-        let places = tables.iter().flat_map(|table| &table.places);
-        let outages = places.filter_map(|place| place.outage.as_ref());
+        let outages = tables.iter().flat_map(|table| {
+            let outages = table.places.iter().filter_map(|p| p.outage.as_ref());
+            outages.map(move |outage| (table, outage))
+        });
         let (recovering, failed): (Vec<_>, Vec<_>) =
-            outages.partition(|outage| matches!(outage, Outage::Recovering));
+            outages.partition(|(_, outage)| matches!(outage, Outage::Recovering));
         let out = || {
-            Some(format!(
-                "{} of its shards {}",
-                failed.len(),
-                failed.first()?
-            ))
+            let (table, outage) = failed.first()?;
+            // Everybody reads a node's status, so it names no table (I-13).
+            let why = outage.explain("NAME", table.is_sealed());
+            Some(format!("{} of its shards {why}", failed.len()))
         };
         DiskReport {
             log_bytes: figures.log_bytes,

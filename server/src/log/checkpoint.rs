@@ -18,10 +18,11 @@ use super::journal::Journal;
 use super::primary::Primary;
 use super::{JournalId, LOG_VERSION, LogError, lock};
 use crate::limits::{CHECKPOINT_PIECE_BYTES, CHECKPOINT_SYNC_BYTES};
+use crate::shard::copy::index_of_head;
 use crate::shard::work::Work;
 use crate::shard::{Shard, Unfit};
 
-pub(super) const SUFFIX: &str = ".checkpoint";
+const SUFFIX: &str = ".checkpoint";
 pub(super) const TEMPORARY: &str = "checkpoint.tmp";
 const MAGIC: [u8; 8] = *b"mnemeckp";
 
@@ -48,6 +49,12 @@ impl Header {
 
 pub(super) fn name(journal: JournalId) -> String {
     format!("{:016x}{SUFFIX}", journal.0)
+}
+
+/// The journal in the name of a checkpoint's file.
+pub(super) fn journal_in(file: &str) -> Option<JournalId> {
+    let id = JournalId(u64::from_str_radix(file.strip_suffix(SUFFIX)?, 16).ok()?);
+    (name(id) == file).then_some(id)
 }
 
 /// Called between pieces with the bytes of the last one. An error ends the work.
@@ -174,6 +181,63 @@ pub(super) fn read(
     Ok(seen)
 }
 
+/// What could be read of a checkpoint.
+#[derive(Debug, Default)]
+pub(super) struct Readable {
+    /// The last entry that all its rows have seen; 0 if its head is damaged.
+    pub(super) index: LogIndex,
+    /// The last entry that any of its rows has seen.
+    pub(super) seen: LogIndex,
+    /// The first damage.
+    pub(super) damage: Option<LogError>,
+}
+
+/// Hands every intact piece of a checkpoint to `take`, and passes over the others.
+///
+/// # Errors
+/// Those of `take`.
+pub(super) fn read_intact(
+    file: &dyn DiskFile,
+    journal: JournalId,
+    take: &mut dyn FnMut(&mut Work) -> Result<()>,
+) -> Result<Readable> {
+    let mut reader = Reader {
+        file,
+        bytes: file.bytes()?,
+        start: 0,
+        offset: 0,
+    };
+    let (mut readable, mut work, mut record) = (Readable::default(), Work::default(), Vec::new());
+    let end = match reader.header(journal) {
+        Ok(header) => header.bytes.get(),
+        Err(error) => {
+            readable.damage = Some(error);
+            if reader.is_of_another(journal) {
+                return Ok(readable);
+            }
+            reader.bytes
+        }
+    };
+    let mut is_head = true;
+    while reader.offset < end {
+        if let Err(error) = reader.next(&mut record) {
+            readable.damage.get_or_insert(error);
+            break;
+        }
+        let decoded = match std::mem::take(&mut is_head) {
+            true => index_of_head(&record).map(|index| readable.index = index),
+            false => match work.entry.decode(&record) {
+                Ok(()) => Ok(take(&mut work).map(|()| readable.seen = work.entry.index)?),
+                Err(error) => Err(error),
+            },
+        };
+        if let Err(error) = decoded {
+            readable.damage.get_or_insert_with(|| reader.damaged(error));
+        }
+    }
+    Ok(readable)
+}
+
 struct Reader<'a> {
     file: &'a dyn DiskFile,
     bytes: u64,
@@ -212,6 +276,13 @@ impl Reader<'_> {
             return Err(self.damaged("it is the checkpoint of another shard"));
         }
         Ok(header)
+    }
+
+    /// Whether the file has an intact header that names another journal.
+    fn is_of_another(&self, journal: JournalId) -> bool {
+        let mut header = Header::new_zeroed();
+        let is_read = self.file.read(0, header.as_mut_bytes()).is_ok();
+        is_read && header.crc == header.own_crc() && header.journal != journal.0
     }
 
     fn next(&mut self, record: &mut Vec<u8>) -> Result<()> {

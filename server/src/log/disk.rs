@@ -67,6 +67,7 @@ pub(super) struct Folder {
     path: PathBuf,
     /// Kept open, so that a process without a free descriptor can still sync it.
     handle: File,
+    is_writable: bool,
 }
 
 #[derive(Debug)]
@@ -82,13 +83,25 @@ fn at<T>(path: &Path, done: std::result::Result<T, impl Into<io::Error>>) -> Res
 impl Folder {
     pub(super) fn at(path: PathBuf) -> Result<Self> {
         let handle = at(&path, File::open(&path))?;
-        Ok(Self { path, handle })
+        Ok(Self {
+            path,
+            handle,
+            is_writable: true,
+        })
+    }
+
+    /// A folder whose files are opened for reading only.
+    pub(super) fn read_only(path: PathBuf) -> Result<Self> {
+        Ok(Self {
+            is_writable: false,
+            ..Self::at(path)?
+        })
     }
 
     fn file(&self, name: &str, create: bool) -> io::Result<Box<dyn DiskFile>> {
         let path = self.path.join(name);
         let mut options = File::options();
-        options.read(true).write(true).mode(0o600);
+        options.read(true).write(self.is_writable).mode(0o600);
         let file = options.create(create).truncate(create).open(&path)?;
         Ok(Box::new(OpenFile { path, file }))
     }

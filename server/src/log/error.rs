@@ -53,7 +53,7 @@ pub enum LogError {
 }
 
 impl LogError {
-    pub(super) fn file(path: &Path, source: io::Error) -> Self {
+    pub(crate) fn file(path: &Path, source: io::Error) -> Self {
         Self::File {
             path: path.to_owned(),
             source: Arc::new(source),
@@ -68,11 +68,26 @@ impl LogError {
         }
     }
 
+    /// A file or folder that can be read and does not hold what it should.
+    pub(crate) fn invalid(path: &Path, why: impl Display) -> Self {
+        let source = io::Error::new(io::ErrorKind::InvalidData, why.to_string());
+        Self::file(path, source)
+    }
+
+    /// Whether files are missing, damaged or out of date, so that a restart alone does not help.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        match self {
+            Self::File { source, .. } => source.kind() == io::ErrorKind::InvalidData,
+            other => matches!(other, Self::Damaged { .. }),
+        }
+    }
+
     /// What an operator does about a shard that is out of service for this reason.
     #[must_use]
     pub const fn remedy(&self) -> &'static str {
         match self {
-            Self::Damaged { .. } => "restore the file and start the node again, or reset the table",
+            Self::Damaged { .. } => "restore the file and start the node again",
             Self::Memory(_) => "start the node with more --memory",
             _ => "check the disk and start the node again",
         }

@@ -20,6 +20,10 @@ use crate::shard::record::PREFIX_BYTES;
 /// Groups begin at multiples of this.
 pub(super) const PAGE_BYTES: u64 = 4096;
 
+/// A log whose end is in doubt goes on in a new segment, with a group whose number is a multiple of
+/// this. No number is then given twice, whatever the missing files hold.
+pub(super) const RESTART_STEP: u64 = 1 << 32;
+
 pub(super) const HEADER_BYTES: usize = size_of::<Header>();
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
@@ -29,7 +33,7 @@ pub(super) struct Header {
     crc: U32,
     records_crc: U32,
     /// The log's random id. No client knows it, so no row can pose as a header.
-    log: U64,
+    pub(super) log: U64,
     pub(super) number: U64,
     /// Of all records.
     pub(super) bytes: U64,
@@ -108,8 +112,13 @@ impl Header {
 
     /// The header that `bytes` begin with, if they do with one of this log.
     pub(super) fn parse(log: u64, bytes: &[u8]) -> Option<Self> {
+        Self::parse_any(bytes).filter(|header| header.log == log)
+    }
+
+    /// The same for any log. Only the start of a segment may be read so: no row stands there.
+    pub(super) fn parse_any(bytes: &[u8]) -> Option<Self> {
         let (header, _) = Self::read_from_prefix(bytes).ok()?;
-        (header.log == log && header.crc == header.own_crc()).then_some(header)
+        (header.crc == header.own_crc()).then_some(header)
     }
 
     /// The records behind this header, with which `bytes` begin; none unless all their heads are

@@ -9,7 +9,6 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::primary::Primary;
 use super::queue::Queue;
-use super::scan::Located;
 use super::{Position, group, lock};
 use crate::shard::entry::Entry;
 
@@ -41,8 +40,6 @@ pub(super) struct Journal {
 pub(super) struct State {
     /// Its shard; none until that is recovered.
     pub(super) shard: Weak<Mutex<Primary>>,
-    /// Its records as the scan at start found them.
-    pub(super) found: Vec<Located>,
     /// Its first record that no checkpoint holds. The log is never cut behind it (I-1).
     pub(super) pin: Option<Position>,
     /// The same once the checkpoint that is being written is durable.

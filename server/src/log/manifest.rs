@@ -1,5 +1,6 @@
 //! The manifest: which files the log consists of. A file that it names and that is not there is
-//! damage, never an empty shard; a segment that it does not name is a left-over.
+//! damage, never an empty shard. A manifest that is itself missing, damaged or older than the
+//! segments is rebuilt from their first groups.
 
 use crc32c::crc32c;
 use mneme_proto::ids::LogIndex;
@@ -7,12 +8,14 @@ use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::disk::{Disk, Result};
+use super::group::{HEADER_BYTES, Header, PAGE_BYTES};
 use super::{JournalId, LOG_VERSION, LogError};
 
-const NAME: &str = "manifest";
+pub(super) const NAME: &str = "manifest";
 const TEMPORARY: &str = "manifest.tmp";
 const MAGIC: [u8; 8] = *b"mnemewal";
-pub(super) const SEGMENT_SUFFIX: &str = ".segment";
+const SHORT: &str = "the manifest is cut off";
+const SEGMENT_SUFFIX: &str = ".segment";
 
 /// One file of the log. Its length never changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,6 +50,46 @@ impl SegmentFile {
     pub(super) fn name(self) -> String {
         format!("{:010}{SEGMENT_SUFFIX}", self.id)
     }
+
+    /// The id in the name of a segment's file.
+    pub(super) fn id_in(name: &str) -> Option<u64> {
+        let id = name.strip_suffix(SEGMENT_SUFFIX)?.parse().ok()?;
+        (Self { id, bytes: 0 }.name() == name).then_some(id)
+    }
+}
+
+/// A segment's file as it is in the folder.
+#[derive(Debug)]
+struct FoundSegment {
+    file: SegmentFile,
+    /// The log's id and the number of its first group, if it begins with one.
+    first: Option<(u64, u64)>,
+}
+
+impl FoundSegment {
+    /// All segments among `files`, in the order of their first groups.
+    fn all(disk: &dyn Disk, files: &[(String, u64)]) -> Result<Vec<Self>> {
+        let mut segments = Vec::new();
+        for (name, bytes) in files {
+            let Some(id) = SegmentFile::id_in(name) else {
+                continue;
+            };
+            let mut start = [0; HEADER_BYTES];
+            if *bytes >= PAGE_BYTES {
+                disk.expect(name)?.read(0, &mut start)?;
+            }
+            let header = Header::parse_any(&start).filter(|header| header.bytes > 0);
+            segments.push(Self {
+                file: SegmentFile {
+                    id,
+                    bytes: bytes - bytes % PAGE_BYTES,
+                },
+                first: header.map(|header| (header.log.get(), header.number.get())),
+            });
+        }
+        segments.sort_by_key(|s| (s.first.map(|(_, group)| group), s.file.id));
+        Ok(segments)
+    }
 }
 
 impl Manifest {
@@ -64,16 +107,58 @@ impl Manifest {
         self.segments.iter().map(|segment| segment.bytes).sum()
     }
 
-    /// Reads it. Only a folder without segments may have none.
-    pub(super) fn read(disk: &dyn Disk, has_segments: bool) -> Result<Option<Self>> {
-        if !has_segments && disk.open(NAME)?.is_none() {
-            return Ok(None);
+    /// Reads the manifest of a folder that has these files. If it cannot be used, the result is one
+    /// that is rebuilt from the segments, and the reason. A folder without a log gives none.
+    ///
+    /// # Errors
+    /// A file cannot be read, or the manifest is of a newer format.
+    pub(super) fn load(
+        disk: &dyn Disk,
+        files: &[(String, u64)],
+    ) -> Result<Option<(Self, Option<LogError>)>> {
+        let segments = FoundSegment::all(disk, files)?;
+        let (stored, why) = match disk.open(NAME)? {
+            None if segments.is_empty() => return Ok(None),
+            None => (None, "the file is missing".into()),
+            Some(file) => {
+                let mut bytes = vec![0; file.bytes()? as usize];
+                file.read(0, &mut bytes)?;
+                match Self::decode(&bytes) {
+                    Ok(stored) if stored.lists(&segments) => return Ok(Some((stored, None))),
+                    Ok(stored) => (Some(stored), "it is older than the segments".into()),
+                    Err(why) if Self::checked(&bytes).is_ok() => {
+                        return Err(LogError::damaged(file.path(), 0, why));
+                    }
+                    Err(why) => (None, why),
+                }
+            }
+        };
+        let fault = LogError::invalid(&disk.path().join(NAME), why);
+        Ok(Some((Self::rebuild(stored, segments), Some(fault))))
+    }
+
+    /// Whether it lists all segments that are in use, in the order of their groups.
+    fn lists(&self, found: &[FoundSegment]) -> bool {
+        let place = |id| self.segments.iter().position(|listed| listed.id == id);
+        let in_use = |s: &&FoundSegment| {
+            s.first
+                .is_some_and(|(log, group)| log == self.log && group >= self.first_group)
+        };
+        let places = found.iter().filter(in_use).map(|s| place(s.file.id));
+        let places: Option<Vec<_>> = places.collect();
+        places.is_some_and(|places| places.is_sorted())
+    }
+
+    /// The manifest of `segments`. Those without a group come last, as spare ones.
+    fn rebuild(stored: Option<Self>, mut segments: Vec<FoundSegment>) -> Self {
+        let mut manifest = stored.unwrap_or_else(Self::new);
+        segments.sort_by_key(|segment| segment.first.is_none());
+        if let Some((log, group)) = segments.first().and_then(|segment| segment.first) {
+            (manifest.log, manifest.first_group) = (log, group);
         }
-        let file = disk.expect(NAME)?;
-        let mut bytes = vec![0; file.bytes()? as usize];
-        file.read(0, &mut bytes)?;
-        let damaged = |why| LogError::damaged(file.path(), 0, why);
-        Self::decode(&bytes).map(Some).map_err(damaged)
+        let files = segments.into_iter().map(|segment| segment.file);
+        manifest.segments = files.filter(|file| file.bytes > PAGE_BYTES).collect();
+        manifest
     }
 
     /// Writes it under a temporary name. A failure changes nothing.
@@ -106,13 +191,18 @@ impl Manifest {
         bytes
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> std::result::Result<Self, String> {
-        const SHORT: &str = "the manifest is cut off";
+    /// The head and what follows it, if the checksum is right.
+    fn checked(bytes: &[u8]) -> std::result::Result<(&Head, &[u8]), String> {
         let (bytes, crc) = bytes.split_last_chunk().ok_or(SHORT)?;
         let (head, rest) = Head::ref_from_prefix(bytes).map_err(|_| SHORT)?;
         if head.magic != MAGIC || crc32c(bytes) != u32::from_le_bytes(*crc) {
             return Err("the manifest has another checksum".into());
         }
+        Ok((head, rest))
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> std::result::Result<Self, String> {
+        let (head, rest) = Self::checked(bytes)?;
         super::check_version(head.version.get())?;
         let pairs = <[[U64; 2]]>::ref_from_bytes(rest).map_err(|_| SHORT)?;
         let parts = pairs.split_at_checked(head.segments.get() as usize);

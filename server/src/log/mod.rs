@@ -8,7 +8,7 @@
 //! serving threads   primary --> journal --> queue
 //! writer thread     queue --> segments (group, manifest) --> disk;  scan, at start
 //! checkpointer      schedule --> checkpoint --> disk;  tells the writer what to cut
-//! background        recovery: checkpoint, then records
+//! background        recovery: checkpoint, then records;  salvage, if an operator accepts a loss
 //! ```
 //!
 //! It knows no tables: the data directory records which shard has which journal.
@@ -25,18 +25,21 @@ mod manifest;
 mod primary;
 mod queue;
 mod recovery;
+mod salvage;
 mod scan;
 mod schedule;
 mod segments;
 mod standalone;
+mod unclaimed;
 mod writer;
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::{self, JoinHandle};
 
+use mneme_proto::ids::LogIndex;
 use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
 
@@ -44,9 +47,10 @@ use crate::limits::SEGMENT_BYTES_MIN;
 use checkpointer::Checkpointer;
 use disk::{Disk, Folder};
 use journal::Journal;
-use manifest::{Manifest, SEGMENT_SUFFIX, SegmentFile};
+use manifest::{Manifest, SegmentFile};
 use queue::Queue;
 use recovery::Found;
+use unclaimed::Unclaimed;
 use writer::Writer;
 
 pub use error::LogError;
@@ -66,7 +70,22 @@ pub struct Log {
     queue: Arc<Queue>,
     journals: Mutex<FxHashMap<JournalId, Arc<Journal>>>,
     found: OnceLock<Found>,
+    unclaimed: Mutex<Option<Unclaimed>>,
+    /// The last acknowledged entry of each journal, as far as the catalogue knows.
+    acknowledged: OnceLock<FxHashMap<JournalId, LogIndex>>,
+    /// Whether nothing may be written before `acknowledged` is set.
+    awaits_acknowledged: AtomicBool,
     counters: Counters,
+}
+
+/// What the writer needs to know of the folder.
+#[derive(Debug)]
+struct Opened {
+    manifest: Manifest,
+    /// Why the manifest on disk cannot be used, if so.
+    manifest_fault: Option<LogError>,
+    /// The highest id of a segment in the folder, listed or not.
+    last_segment_id: u64,
 }
 
 #[derive(Debug, Default)]
@@ -101,25 +120,25 @@ pub struct LogThreads {
 }
 
 impl Log {
-    /// Opens the log in `folder`, with the journals that the data directory records; files of
-    /// others are removed. The segments are read in the background. `budget_bytes` is how much log
+    /// Opens the log in `folder`, with the journals that the data directory records. It removes
+    /// no file. The segments are read in the background. `budget_bytes` is how much log
     /// is written between two checkpoints of a shard, if an operator says so.
     ///
     /// # Errors
-    /// [`LogError`]: the folder or the manifest cannot be used.
+    /// [`LogError`]: the folder cannot be used, or the manifest is of a newer format.
     pub fn start(
         folder: PathBuf,
         journals: &[JournalRecord],
         budget_bytes: Option<u64>,
     ) -> Result<(Arc<Self>, LogThreads), LogError> {
-        let (log, manifest) = Self::open(Arc::new(Folder::at(folder)?), journals)?;
+        let (log, opened) = Self::open(Arc::new(Folder::at(folder)?), journals)?;
         let threads = LogThreads {
             queue: Arc::clone(&log.queue),
             threads: Mutex::default(),
         };
         let (written, checkpointer) = (Arc::clone(&log), Checkpointer::new(&log, budget_bytes));
         threads
-            .spawn("mneme-log", move || Writer::run(&written, manifest))
+            .spawn("mneme-log", move || Writer::run(&written, opened))
             .and_then(|()| threads.spawn("mneme-checkpoint", move || checkpointer.run()))
             .map_err(|error| LogError::file(log.disk.path(), error))?;
         Ok((log, threads))
@@ -128,21 +147,47 @@ impl Log {
     fn open(
         disk: Arc<dyn Disk>,
         records: &[JournalRecord],
-    ) -> Result<(Arc<Self>, Manifest), LogError> {
+    ) -> Result<(Arc<Self>, Opened), LogError> {
         // After kill -9 the names that are read next may be in the page cache only.
         disk.sync()?;
-        let mut files: FxHashMap<_, _> = disk.list()?.into_iter().collect();
-        let has_segments = files.keys().any(|name| name.ends_with(SEGMENT_SUFFIX));
-        let manifest = match Manifest::read(&*disk, has_segments)? {
-            Some(manifest) => manifest,
-            None => begin_log(&*disk, !records.is_empty())?,
-        };
+        if records.is_empty() && Manifest::load(&*disk, &disk.list()?)?.is_none() {
+            Manifest::new().prepare(&*disk)?;
+            Manifest::install(&*disk)?;
+        }
+        let (log, opened) = Self::read(disk, records)?;
+        if let Some(fault) = &opened.manifest_fault {
+            tracing::warn!("{fault}: the list of the log's files is rebuilt from the segments");
+        }
+        Ok((Arc::new(log), opened))
+    }
+
+    /// The log of a folder. It changes no file.
+    fn read(disk: Arc<dyn Disk>, records: &[JournalRecord]) -> Result<(Self, Opened), LogError> {
+        let files = disk.list()?;
+        let (mut manifest, manifest_fault) = Manifest::load(&*disk, &files)?.unwrap_or_else(|| {
+            let path = disk.path().join(manifest::NAME);
+            (
+                Manifest::new(),
+                Some(LogError::invalid(&path, "the file is missing")),
+            )
+        });
+        if manifest_fault.is_some() && manifest.segments.is_empty() && !records.is_empty() {
+            // The log was removed. A listed segment that is missing makes its journals damaged
+            // instead of empty.
+            let bytes = SEGMENT_BYTES_MIN;
+            manifest.segments.push(SegmentFile { id: 1, bytes });
+        }
+        let segment_ids = files
+            .iter()
+            .filter_map(|(name, _)| SegmentFile::id_in(name));
+        let last_segment_id = segment_ids.max().unwrap_or(0);
+        let mut files: FxHashMap<_, _> = files.into_iter().collect();
         let queue = Arc::new(Queue::new(manifest.bytes_of_segments()));
-        let checkpointed: FxHashMap<_, _> = manifest.checkpoints.iter().copied().collect();
+        let mut checkpointed: FxHashMap<_, _> = manifest.checkpoints.iter().copied().collect();
         let mut journals = FxHashMap::default();
         for record in records {
             let bytes = files.remove(&checkpoint::name(record.id));
-            let index = checkpointed.get(&record.id).copied();
+            let index = checkpointed.remove(&record.id);
             // One that still waited for its first checkpoint holds no shard.
             if record.base.0 == 0 || bytes.is_some() || index.is_some() {
                 let journal = Journal::new(*record, &queue);
@@ -155,17 +200,53 @@ impl Log {
         for segment in &manifest.segments {
             files.remove(&segment.name());
         }
-        let own = [SEGMENT_SUFFIX, checkpoint::SUFFIX, checkpoint::TEMPORARY];
-        files.retain(|name, _| own.iter().any(|suffix| name.ends_with(suffix)));
-        files.keys().try_for_each(|name| disk.remove(name))?;
+        let is_own = |name: &String| {
+            SegmentFile::id_in(name).is_some() || checkpoint::journal_in(name).is_some()
+        };
+        if files.contains_key(checkpoint::TEMPORARY) {
+            // The checkpointer removes it before it writes another.
+            queue.state().garbage.push(checkpoint::TEMPORARY.into());
+        }
+        let unclaimed = Unclaimed {
+            files: files.into_keys().filter(is_own).collect(),
+            checkpoints: checkpointed.into_iter().collect(),
+        };
         let log = Self {
             disk,
             queue,
             journals: Mutex::new(journals),
             found: OnceLock::new(),
+            unclaimed: Mutex::new(Some(unclaimed)),
+            acknowledged: OnceLock::new(),
+            awaits_acknowledged: false.into(),
             counters: Counters::default(),
         };
-        Ok((Arc::new(log), manifest))
+        Ok((
+            log,
+            Opened {
+                manifest,
+                manifest_fault,
+                last_segment_id,
+            },
+        ))
+    }
+
+    /// Keeps new records off the disk until [`Log::set_acknowledged`] is called. They could
+    /// otherwise take the place of entries that are only missing for now.
+    pub(crate) fn await_acknowledged(&self) {
+        self.awaits_acknowledged.store(true, Ordering::Relaxed);
+    }
+
+    /// Tells the log the last acknowledged entry of each journal. A journal that ends earlier is
+    /// not recovered (I-1). Only the first call counts.
+    pub(crate) fn set_acknowledged(&self, entries: FxHashMap<JournalId, LogIndex>) {
+        self.acknowledged.get_or_init(|| entries);
+        self.queue.writer.ring();
+    }
+
+    fn acknowledged(&self, id: JournalId) -> LogIndex {
+        let entry = self.acknowledged.get().and_then(|entries| entries.get(&id));
+        entry.copied().unwrap_or_default()
     }
 
     /// Whether a shard can be recovered from this journal, unless it is damaged.
@@ -194,7 +275,16 @@ impl Log {
     pub fn discard(&self, id: JournalId) {
         if lock(&self.journals).remove(&id).is_some() {
             self.queue.state().garbage.push(checkpoint::name(id));
+            if let Some(found) = self.found.get() {
+                lock(&found.records).remove(&id);
+            }
         }
+    }
+
+    /// Whether a journal holds all rows of its shard: it needs no first checkpoint, or has it.
+    pub(crate) fn is_based(&self, id: JournalId) -> bool {
+        self.journal(id)
+            .is_some_and(|journal| journal.state().checkpointed >= journal.base)
     }
 
     /// Waits until a journal holds all rows of its shard, or is given up.
@@ -212,6 +302,15 @@ impl Log {
             _ => Some(Ok(())),
         };
         self.queue.until(look).await
+    }
+
+    /// Waits until all records that are queued are durable.
+    ///
+    /// # Errors
+    /// The log has failed.
+    pub(crate) async fn flush(&self) -> Result<(), LogError> {
+        let last = self.queue.state().last_record_end;
+        self.queue.flush(last).await
     }
 
     /// Lets a request order entries; waits while the disk is behind.
@@ -266,19 +365,6 @@ impl Log {
             false => Err(LogError::Interrupted),
         }
     }
-}
-
-/// Writes the first manifest. Where journals are recorded, their log was removed: the manifest then
-/// lists a segment that is missing, so that they are found damaged and not empty.
-fn begin_log(disk: &dyn Disk, was_removed: bool) -> Result<Manifest, LogError> {
-    let mut manifest = Manifest::new();
-    if was_removed {
-        let bytes = SEGMENT_BYTES_MIN;
-        manifest.segments.push(SegmentFile { id: 1, bytes });
-    }
-    manifest.prepare(disk)?;
-    Manifest::install(disk)?;
-    Ok(manifest)
 }
 
 impl LogThreads {

@@ -8,7 +8,7 @@ use mneme_proto::ids::LogIndex;
 
 use super::journal::Journal;
 use super::queue::Queue;
-use super::{LogError, Position};
+use super::{JournalId, LogError, Position};
 use crate::replica::{LogStore, Replica};
 use crate::shard::Shard;
 use crate::shard::work::Work;
@@ -69,6 +69,12 @@ impl Primary {
     /// Appends later entries to this journal.
     pub(super) fn attach(&mut self, journal: &Arc<Journal>) {
         self.set_store(JournalStore(Arc::clone(journal)));
+    }
+
+    /// The id of its journal, if it has one.
+    #[must_use]
+    pub fn journal_id(&self) -> Option<JournalId> {
+        self.store().map(|own| own.0.id)
     }
 
     /// Whether its entries go to this journal.

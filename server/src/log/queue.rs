@@ -24,6 +24,8 @@ pub(super) struct State {
     pub(super) records: Vec<Queued>,
     /// Where the next record begins.
     pub(super) end: Position,
+    /// Where the last record ends: `end` also counts the padding of its group.
+    pub(super) last_record_end: Position,
     /// Pushes wait from here on, until checkpoints have caught up.
     pub(super) limit: Position,
     /// For the writer to make.
@@ -114,6 +116,7 @@ impl Queue {
         let mut state = self.state();
         state.end += bytes.len() as u64;
         let end = state.end;
+        state.last_record_end = end;
         state.records.push(Queued { bytes, end });
         end
     }

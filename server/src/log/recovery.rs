@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use mneme_proto::ids::LogIndex;
+use rustc_hash::FxHashMap;
 
 use super::checkpoint;
 use super::disk::Result;
@@ -21,15 +22,17 @@ use crate::shard::work::Work;
 /// The log as it was at start. Nothing of it is cut before every journal is recovered or gone.
 #[derive(Debug)]
 pub(super) struct Found {
-    segments: Vec<SegmentFile>,
+    pub(super) segments: Vec<SegmentFile>,
     /// The position of each segment's first byte.
     pub(super) starts: Vec<Position>,
     gap: Option<Gap>,
+    /// The records of the journals that are neither recovered nor discarded.
+    pub(super) records: Mutex<FxHashMap<JournalId, Arc<[Located]>>>,
 }
 
 impl Found {
     /// Positions are chosen so that the log ends where the queue has begun.
-    pub(super) fn new(manifest: &Manifest, scan: &Scan) -> Self {
+    pub(super) fn new(manifest: &Manifest, scan: &mut Scan) -> Self {
         let sizes = manifest.segments.iter().map(|segment| segment.bytes);
         let used = sizes.clone().take(scan.end.segment).sum::<u64>() + scan.end.offset;
         let mut next = manifest.bytes_of_segments().saturating_sub(used);
@@ -41,12 +44,17 @@ impl Found {
             segments: manifest.segments.clone(),
             starts: starts.collect(),
             gap: scan.gap.clone(),
+            records: Mutex::new(scan.records.drain().map(|(id, r)| (id, r.into())).collect()),
         }
+    }
+
+    pub(super) fn records_of(&self, id: JournalId) -> Arc<[Located]> {
+        lock(&self.records).get(&id).cloned().unwrap_or_default()
     }
 
     /// Checks that `records` are all entries behind `last`. A gap has taken none if the journal
     /// goes on behind it, with the index that it had before.
-    fn check(&self, records: &[Located], last: u64) -> Result<()> {
+    pub(super) fn check(&self, records: &[Located], last: u64) -> Result<()> {
         let Some(gap) = &self.gap else {
             return Ok(());
         };
@@ -69,10 +77,9 @@ impl Log {
     /// Bytes that the recovery of a journal goes through.
     #[must_use]
     pub fn bytes_to_recover(&self, id: JournalId) -> u64 {
-        self.journal(id).map_or(0, |journal| {
-            let state = journal.state();
-            state.checkpoint_bytes + state.found.iter().map(|r| r.bytes).sum::<u64>()
-        })
+        let records = self.found.get().map(|found| found.records_of(id));
+        let logged: u64 = records.unwrap_or_default().iter().map(|r| r.bytes).sum();
+        logged + self.journal(id).map_or(0, |j| j.state().checkpoint_bytes)
     }
 
     /// Gives a shard that has had no entry all that its journal holds; the shard then goes on with
@@ -93,7 +100,7 @@ impl Log {
             progress.fetch_add(bytes, Ordering::Relaxed);
             self.check_wanted(&journal)
         };
-        let records = std::mem::take(&mut journal.state().found);
+        let records = found.records_of(id);
         let least = journal.state().checkpointed.max(journal.base);
         let mut primary = lock(shard);
         let name = checkpoint::name(id);
@@ -134,13 +141,28 @@ impl Log {
         if primary.last() < seen {
             return unfit(format!("it needs entry {seen}, which the log lacks"));
         }
+        self.check_acknowledged(id, primary.last())?;
         primary.attach(&journal);
+        lock(&found.records).remove(&id);
         let position =
             |record: &Located| found.starts[record.location.segment] + record.location.offset;
         let mut state = journal.state();
         (state.pin, state.checkpointed) = (needed.first().map(position), checkpointed);
         state.shard = Arc::downgrade(shard);
         Ok(())
+    }
+
+    /// Checks that a journal that ends at `last` has all entries that were acknowledged.
+    fn check_acknowledged(&self, id: JournalId, last: LogIndex) -> Result<()> {
+        let acknowledged = self.acknowledged(id);
+        if last >= acknowledged {
+            return Ok(());
+        }
+        let why = format!(
+            "the log is older than it was, or has lost its end: the shard ends at entry {last}, \
+             and entry {acknowledged} was acknowledged"
+        );
+        Err(LogError::invalid(self.disk.path(), why))
     }
 
     /// Reads the entries of `records`, and hands each to `take`.
@@ -157,10 +179,7 @@ impl Log {
             let file = self.disk.expect(&segment.name())?;
             for record in records {
                 let damaged = |why| LogError::damaged(file.path(), record.location.offset, why);
-                bytes.resize(record.bytes as usize, 0);
-                file.read(record.location.offset, &mut bytes)?;
-                let decoded = work.entry.decode(&bytes);
-                decoded.map_err(|error| damaged(error.to_string()))?;
+                record.read(&*file, &mut bytes, &mut work)?;
                 take(&mut work).map_err(|unfit| match unfit {
                     Unfit::Room(refusal) => LogError::Memory(refusal),
                     other => damaged(other.to_string()),

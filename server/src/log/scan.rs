@@ -4,15 +4,12 @@
 use mneme_proto::ids::LogIndex;
 use rustc_hash::FxHashMap;
 
-use super::disk::{Disk, Result};
-use super::group::{HEADER_BYTES, Header, PAGE_BYTES, Record, span};
+use super::disk::{Disk, DiskFile, Result};
+use super::group::{HEADER_BYTES, Header, PAGE_BYTES, RESTART_STEP, Record, span};
 use super::manifest::Manifest;
 use super::{JournalId, LogError};
 use crate::shard::entry::Entry;
-
-/// Where the log's end is lost, nobody knows which numbers were given. So many are left out, which
-/// also makes every later scan find the gap.
-const NUMBERS_SKIPPED: u64 = 1 << 32;
+use crate::shard::work::Work;
 
 /// A byte of the log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,6 +29,21 @@ pub(super) struct Located {
     pub(super) bytes: u64,
 }
 
+impl Located {
+    /// Reads the entry from its segment into `work.entry`.
+    pub(super) fn read(
+        &self,
+        file: &dyn DiskFile,
+        bytes: &mut Vec<u8>,
+        work: &mut Work,
+    ) -> Result<()> {
+        bytes.resize(self.bytes as usize, 0);
+        file.read(self.location.offset, bytes)?;
+        let decoded = work.entry.decode(bytes);
+        decoded.map_err(|error| LogError::damaged(file.path(), self.location.offset, error))
+    }
+}
+
 /// Groups that are missing.
 #[derive(Debug, Clone)]
 pub(super) struct Gap {
@@ -43,7 +55,7 @@ pub(super) struct Gap {
 /// What the log holds.
 #[derive(Debug, Default)]
 pub(super) struct Scan {
-    /// Records of the journals that were asked for, in their order.
+    /// The records of each journal, in their order.
     pub(super) records: FxHashMap<JournalId, Vec<Located>>,
     /// The last gap.
     pub(super) gap: Option<Gap>,
@@ -56,6 +68,8 @@ pub(super) struct Scan {
     pub(super) tail: Option<(Location, u64)>,
     /// The number that each segment begins with.
     pub(super) first_groups: Vec<u64>,
+    /// Ids of segments that are missing or too short. They are never used again.
+    pub(super) short_segments: Vec<u64>,
 }
 
 struct Scanner<'a> {
@@ -72,14 +86,12 @@ struct Scanner<'a> {
 pub(super) fn scan(
     disk: &dyn Disk,
     manifest: &Manifest,
-    journals: impl Iterator<Item = JournalId>,
     goes_on: impl Fn() -> bool,
 ) -> Result<Scan> {
     let mut scanner = Scanner {
         disk,
         manifest,
         scan: Scan {
-            records: journals.map(|id| (id, Vec::new())).collect(),
             next_group: manifest.first_group,
             ..Scan::default()
         },
@@ -96,7 +108,7 @@ pub(super) fn scan(
     let mut scan = scanner.scan;
     if let Some(error) = scanner.short {
         scan.lacks_end = true;
-        scan.next_group += NUMBERS_SKIPPED;
+        // No record stands behind it.
         let end = scan.end;
         scan.gap = Some(Gap { end, error });
     }
@@ -119,6 +131,9 @@ impl Scanner<'_> {
                 file.read(0, buffer)?;
                 self.walk(segment, buffer);
             }
+        }
+        if bytes < listed.bytes {
+            self.scan.short_segments.push(listed.id);
         }
         // The last page holds an end mark at most.
         if bytes + PAGE_BYTES < listed.bytes && self.short.is_none() {
@@ -164,7 +179,8 @@ impl Scanner<'_> {
     /// The log goes at least as far as this header.
     fn reach(&mut self, here: Location, header: &Header) {
         let (expected, short) = (self.scan.next_group, self.short.take());
-        if header.number > expected {
+        let is_restart = here.offset == 0 && header.number.get().is_multiple_of(RESTART_STEP);
+        if header.number > expected && (short.is_some() || !is_restart) {
             let lost = match self.marked && here.segment > self.scan.end.segment {
                 true => Location { offset: 0, ..here },
                 false => self.scan.end,
@@ -179,15 +195,22 @@ impl Scanner<'_> {
 
     fn take(&mut self, group: Location, behind: u64, records: &[Record<'_>]) {
         for record in records {
-            if let Some(located) = self.scan.records.get_mut(&record.journal) {
-                let offset = group.offset + record.offset;
-                located.push(Located {
-                    index: record.index,
-                    rows: record.rows,
-                    location: Location { offset, ..group },
-                    bytes: record.entry.len() as u64,
-                });
+            let located = self.scan.records.entry(record.journal).or_default();
+            // A file that was put back may hold entries that the shard has since been served
+            // without. The later history counts.
+            while located
+                .last()
+                .is_some_and(|last| last.index >= record.index)
+            {
+                located.pop();
             }
+            let offset = group.offset + record.offset;
+            located.push(Located {
+                index: record.index,
+                rows: record.rows,
+                location: Location { offset, ..group },
+                bytes: record.entry.len() as u64,
+            });
         }
         self.scan.tail = Some((group, behind - group.offset));
         self.scan.end.offset = behind;

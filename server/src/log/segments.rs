@@ -11,10 +11,10 @@ use mneme_proto::ids::LogIndex;
 use zerocopy::IntoBytes;
 
 use super::disk::{Disk, DiskFile, Result};
-use super::group::{HEADER_BYTES, Header, PAGE_BYTES, span};
+use super::group::{HEADER_BYTES, Header, PAGE_BYTES, RESTART_STEP, span};
 use super::manifest::{Manifest, SegmentFile};
 use super::scan::{Location, Scan};
-use super::{JournalId, LogError, Position};
+use super::{JournalId, LogError, Opened, Position};
 use crate::limits::SEGMENT_BYTES_MIN;
 
 static ZEROS: [u8; PAGE_BYTES as usize] = [0; _];
@@ -56,8 +56,10 @@ pub(super) struct Segments {
     manifest: Manifest,
     /// The first segments of the manifest; the others are spare. The last one is being written.
     used: VecDeque<Used>,
-    /// The last process's last group, until it is written anew.
-    tail: Option<(Location, u64)>,
+    /// Whether the manifest on disk is missing, damaged or out of date.
+    must_store_manifest: bool,
+    /// Ids of segments that are missing or too short.
+    short_segments: Vec<u64>,
     file: Option<Box<dyn DiskFile>>,
     offset: u64,
     next_group: u64,
@@ -67,13 +69,14 @@ pub(super) struct Segments {
 
 impl Segments {
     /// The log as a scan has found it. `starts` has the position of each segment's first byte.
-    /// Nothing may be written or answered from it before [`Segments::resume`].
+    /// Nothing may be written before [`Segments::resume`] or [`Segments::restart`].
     pub(super) fn new(
         disk: Arc<dyn Disk>,
-        manifest: Manifest,
+        opened: Opened,
         scan: &Scan,
         starts: &[Position],
     ) -> Self {
+        let manifest = opened.manifest;
         let used = (0..manifest.segments.len().min(scan.end.segment + 1)).map(|at| Used {
             first_group: scan.first_groups[at],
             end: match at == scan.end.segment {
@@ -83,57 +86,53 @@ impl Segments {
         });
         let ids = manifest.segments.iter().map(|segment| segment.id);
         Self {
-            tail: scan.tail,
+            must_store_manifest: opened.manifest_fault.is_some(),
+            short_segments: scan.short_segments.clone(),
             used: used.collect(),
             file: None,
             offset: scan.end.offset,
             next_group: scan.next_group,
-            next_id: ids.max().unwrap_or(0) + 1,
+            next_id: ids.fold(opened.last_segment_id, u64::max) + 1,
             segment_bytes: SEGMENT_BYTES_MIN,
             disk,
             manifest,
         }
     }
 
-    /// Makes what was found durable, and gets ready to write behind it (I-1).
+    /// Makes the last group durable: it may be in the page cache only (I-1). It is written anew,
+    /// not only synced, because its pages may be those that a failed fsync left clean.
+    pub(super) fn rewrite_tail(&self, (location, bytes): (Location, u64)) -> Result<()> {
+        let file = self
+            .disk
+            .expect(&self.manifest.segments[location.segment].name())?;
+        let mut tail = vec![0; bytes.min(file.bytes()? - location.offset) as usize];
+        file.read(location.offset, &mut tail)?;
+        file.write(location.offset, &[&tail])?;
+        file.sync()
+    }
+
+    /// Gets ready to write behind the last group. The end mark cuts a torn group off.
     pub(super) fn resume(&mut self) -> Result<()> {
-        if let Some((location, bytes)) = self.tail.take() {
-            // Written anew, not only synced: its pages may be those that a failed fsync left clean.
-            let file = self
-                .disk
-                .expect(&self.manifest.segments[location.segment].name())?;
-            let mut tail = vec![0; bytes.min(file.bytes()? - location.offset) as usize];
-            file.read(location.offset, &mut tail)?;
-            file.write(location.offset, &[&tail])?;
-            file.sync()?;
-        }
         if let Some(current) = self.used.len().checked_sub(1) {
-            // The mark cuts a torn group off, and records a gap before its cause is mended.
-            let file = self.open_or_create(self.manifest.segments[current])?;
+            let file = self.disk.expect(&self.manifest.segments[current].name())?;
             file.write(self.offset, &[&self.end_mark()])?;
             file.sync()?;
             self.file = Some(file);
-            self.mend()?;
         }
         Ok(())
     }
 
-    fn open_or_create(&self, segment: SegmentFile) -> Result<Box<dyn DiskFile>> {
-        let name = segment.name();
-        let found = self.disk.open(&name)?;
-        found.map_or_else(|| self.disk.create(&name), Ok)
-    }
-
-    /// Gives every segment its length again.
-    fn mend(&self) -> Result<()> {
-        for segment in &self.manifest.segments {
-            let file = self.open_or_create(*segment)?;
-            if file.bytes()? < segment.bytes {
-                file.allocate(segment.bytes)?;
-                file.sync()?;
-            }
-        }
-        self.disk.sync()
+    /// Gets ready to write in a new segment behind all others, with group numbers that none of them
+    /// can have. The segments stay as they are, so a missing one may still be put back.
+    pub(super) fn restart(&mut self) {
+        let last = Used {
+            first_group: self.next_group,
+            end: self.used.back().map_or(0, |used| used.end),
+        };
+        self.used.resize(self.manifest.segments.len(), last);
+        self.offset = self.manifest.segments.last().map_or(0, |last| last.bytes);
+        self.next_id = self.next_id.max(self.next_group / RESTART_STEP + 1);
+        self.next_group = self.next_id * RESTART_STEP;
     }
 
     /// Bytes of all files.
@@ -231,14 +230,21 @@ impl Segments {
         let count = closed.take_while(|used| used.end <= cut.floor).count();
         let mut segments = self.manifest.segments.clone();
         segments.rotate_left(count);
-        let (mut bytes, mut unlisted) = (self.bytes(), Vec::new());
+        let mut unlisted = Vec::new();
+        for at in (self.used.len() - count..segments.len()).rev() {
+            if self.short_segments.contains(&segments[at].id) {
+                unlisted.push(segments.remove(at).name());
+            }
+        }
+        let mut bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
         for at in (self.used.len() - count + 1..segments.len()).rev() {
             if bytes > cut.kept_bytes || segments[at].bytes < cut.segment_bytes / 2 {
                 bytes -= segments[at].bytes;
                 unlisted.push(segments.remove(at).name());
             }
         }
-        if count > 0 || !unlisted.is_empty() || cut.checkpoints != self.manifest.checkpoints {
+        let differs = self.must_store_manifest || cut.checkpoints != self.manifest.checkpoints;
+        if count > 0 || !unlisted.is_empty() || differs {
             let first = self.used.get(count);
             self.replace(Manifest {
                 log: self.manifest.log,
@@ -256,7 +262,7 @@ impl Segments {
             .prepare(&*self.disk)
             .map_err(WriteFailure::Transient)?;
         Manifest::install(&*self.disk).map_err(WriteFailure::Fatal)?;
-        self.manifest = manifest;
+        (self.manifest, self.must_store_manifest) = (manifest, false);
         Ok(())
     }
 }

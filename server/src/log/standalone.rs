@@ -37,6 +37,13 @@ impl Log {
         disk.sync()
     }
 
+    /// Verifies such a file without taking memory for its rows.
+    pub(crate) fn check_standalone(folder: &Path, name: &str) -> Result<()> {
+        let file = Folder::read_only(folder.to_owned())?.expect(name)?;
+        let readable = checkpoint::read_intact(&*file, NO_JOURNAL, &mut |_| Ok(()))?;
+        readable.damage.map_or(Ok(()), Err)
+    }
+
     /// Reads such a file into a shard that has had no entry.
     ///
     /// # Errors

@@ -5,15 +5,27 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::Log;
+use mneme_proto::ids::LogIndex;
+use rustc_hash::FxHashMap;
+
 use super::disk::Result;
 use super::group::PAGE_BYTES;
-use super::manifest::Manifest;
+use super::journal::Journal;
 use super::queue::Queued;
 use super::recovery::Found;
 use super::scan::scan;
 use super::segments::{Segments, WriteFailure};
+use super::{JournalId, Log, Opened};
 use crate::limits::LOG_TICK;
+
+/// How the log ends, as the scan found it.
+#[derive(Debug)]
+struct LogEnd {
+    /// Whether segments are missing behind the last group.
+    is_missing: bool,
+    /// The last entry that is on disk of each journal.
+    last_entries: FxHashMap<JournalId, LogIndex>,
+}
 
 #[derive(Debug)]
 pub(super) struct Writer {
@@ -21,15 +33,14 @@ pub(super) struct Writer {
     segments: Segments,
     /// Taken from the queue, and not written for lack of room.
     backlog: VecDeque<Queued>,
-    /// A log that lacks its end is left as it is until a new shard needs it: the missing file may
-    /// yet be put back.
-    is_dormant: bool,
+    /// What the scan found, until the writer has decided where the log goes on.
+    undecided: Option<LogEnd>,
 }
 
 impl Writer {
     /// Works until the log is closed, or fails.
-    pub(super) fn run(log: &Arc<Log>, manifest: Manifest) {
-        let ended = Self::start(log, manifest).and_then(|mut writer| {
+    pub(super) fn run(log: &Arc<Log>, opened: Opened) {
+        let ended = Self::start(log, opened).and_then(|mut writer| {
             while !log.is_closed() {
                 writer.turn()?;
                 log.queue.writer.wait(LOG_TICK);
@@ -49,26 +60,58 @@ impl Writer {
     }
 
     /// Reads the log, and hands what it holds to recovery once all of it is durable.
-    pub(super) fn start(log: &Arc<Log>, manifest: Manifest) -> Result<Self> {
-        let journals = log.journals().into_iter().map(|journal| journal.id);
-        let mut scan = scan(&*log.disk, &manifest, journals, || !log.is_closed())?;
-        let found = Found::new(&manifest, &scan);
-        let mut segments = Segments::new(Arc::clone(&log.disk), manifest, &scan, &found.starts);
-        if !scan.lacks_end {
-            segments.resume()?;
+    pub(super) fn start(log: &Arc<Log>, opened: Opened) -> Result<Self> {
+        let mut scan = scan(&*log.disk, &opened.manifest, || !log.is_closed())?;
+        let last_entry = |journal: Arc<Journal>| {
+            let logged = scan.records.get(&journal.id).and_then(|all| all.last());
+            let checkpointed = journal.state().checkpointed.max(journal.base);
+            (
+                journal.id,
+                logged.map_or(checkpointed, |r| r.index.max(checkpointed)),
+            )
+        };
+        let end = LogEnd {
+            is_missing: scan.lacks_end,
+            last_entries: log.journals().into_iter().map(last_entry).collect(),
+        };
+        let found = Found::new(&opened.manifest, &mut scan);
+        let segments = Segments::new(Arc::clone(&log.disk), opened, &scan, &found.starts);
+        if let Some(tail) = scan.tail.filter(|_| !scan.lacks_end) {
+            segments.rewrite_tail(tail)?;
         }
-        for journal in log.journals() {
-            if let Some(records) = scan.records.remove(&journal.id) {
-                journal.state().found = records;
-            }
-        }
+        log.counters
+            .log_bytes
+            .store(segments.bytes(), Ordering::Relaxed);
         log.queue.announce(|_| drop(log.found.set(found)));
         Ok(Self {
             log: Arc::clone(log),
             segments,
             backlog: VecDeque::new(),
-            is_dormant: scan.lacks_end,
+            undecided: Some(end),
         })
+    }
+
+    /// Decides where the log goes on, and answers whether it has. A log that lacks acknowledged
+    /// entries is not touched until there is something to write, and then goes on in new files.
+    fn decide(&mut self) -> Result<bool> {
+        let Some(end) = &self.undecided else {
+            return Ok(true);
+        };
+        let acknowledged = self.log.acknowledged.get();
+        if acknowledged.is_none() && self.log.awaits_acknowledged.load(Ordering::Relaxed) {
+            return Ok(false);
+        }
+        let is_behind = |(id, last): (&JournalId, &LogIndex)| *last < self.log.acknowledged(*id);
+        let in_doubt = end.is_missing || end.last_entries.iter().any(is_behind);
+        if self.backlog.is_empty() && (in_doubt || acknowledged.is_none()) {
+            return Ok(false);
+        }
+        match in_doubt {
+            true => self.segments.restart(),
+            false => self.segments.resume()?,
+        }
+        self.undecided = None;
+        Ok(true)
     }
 
     /// Does all that is to be done. An error ends the log.
@@ -81,17 +124,13 @@ impl Writer {
             self.backlog.extend(state.records.drain(..));
             state.cut.take()
         };
-        if self.is_dormant {
-            if self.backlog.is_empty() {
-                return Ok(());
-            }
-            self.segments.resume()?;
-            self.is_dormant = false;
+        if !self.decide()? {
+            return Ok(());
         }
         let written = split_fatal(self.write_backlog())?;
         // A cut that finds no room comes again.
         if let Some(cut) = cut
-            && let Ok(unlisted) = split_fatal(self.segments.cut(cut))?
+            && let Ok(unlisted) = split_fatal(self.segments.cut(log.sparing_unclaimed(cut)))?
         {
             log.queue.state().garbage.extend(unlisted);
         }

@@ -3,10 +3,13 @@
 
 use mneme_net::Principal;
 use mneme_proto::control::{NodeRequest, NodeResponse};
-use mneme_proto::ids::TableId;
+use mneme_proto::ids::{ShardIndex, TableId};
+use mneme_proto::map::Descriptor;
+use mneme_proto::recovery::{Inspection, ShardOutage};
 use mneme_proto::refusal::Refusal;
 
 use super::Node;
+use crate::tables::{Outage, Table};
 
 impl Node {
     /// Works on a control request of `peer`, other than those about sessions.
@@ -39,9 +42,18 @@ impl Node {
                 generation,
                 cursor,
                 rows_max,
-            } => self.scan(table, shard, generation, cursor, rows_max).await,
+                with_state,
+            } => {
+                self.scan(table, shard, generation, (cursor, rows_max), with_state)
+                    .await
+            }
             NodeRequest::Describe { table } => self.describe(table).await,
             NodeRequest::Replaced { table } => self.holdings.describe_replaced(table).await,
+            NodeRequest::Inspect { table } => self.inspect(table).await,
+            NodeRequest::Salvage { table, apply } => {
+                let salvaged = self.recovery.salvage(table, apply).await;
+                salvaged.map(NodeResponse::Salvaged)
+            }
             NodeRequest::Persist { table } => self.holdings.persist(table).await,
             NodeRequest::OpenSessions { .. }
             | NodeRequest::VoidSequence { .. }
@@ -63,6 +75,32 @@ impl Node {
     async fn describe(&self, table: TableId) -> Result<NodeResponse, Refusal> {
         let table = self.holdings.table(table).await?;
         table.check_in_service()?;
+        Ok(NodeResponse::Shards(self.served(&table)))
+    }
+
+    async fn inspect(&self, table: TableId) -> Result<NodeResponse, Refusal> {
+        let table = self.holdings.table(table).await?;
+        let places = (0..).zip(&table.places);
+        let out_of_service = places.filter_map(|(shard, place)| {
+            let outage = place.outage.as_ref()?;
+            Some(ShardOutage {
+                shard: ShardIndex(shard),
+                why: table.outage_line(shard, outage),
+                is_recovering: matches!(outage, Outage::Recovering),
+            })
+        });
+        let journals = table.shards().map(|(_, rows)| rows.core().journal_id());
+        let journals: Vec<_> = journals.collect();
+        let is_based = |journal: &Option<_>| journal.is_some_and(|id| self.log().is_based(id));
+        Ok(NodeResponse::Inspected(Inspection {
+            served: self.served(&table),
+            out_of_service: out_of_service.collect(),
+            is_on_disk: journals.iter().all(is_based),
+        }))
+    }
+
+    /// The regions of the shards that are served.
+    fn served(&self, table: &Table) -> Vec<(ShardIndex, Descriptor)> {
         let pools = self.pools();
         let mutable = table
             .shards()
@@ -73,6 +111,6 @@ impl Node {
             .into_iter()
             .flat_map(|set| set.iter());
         let sealed = sealed.map(|(shard, sealed)| (*shard, pools.describe_sealed(sealed)));
-        Ok(NodeResponse::Shards(mutable.chain(sealed).collect()))
+        mutable.chain(sealed).collect()
     }
 }

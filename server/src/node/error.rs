@@ -25,8 +25,8 @@ pub enum NodeError {
     /// The data directory cannot be used.
     #[error(transparent)]
     Data(#[from] DataError),
-    /// The manifest of the write-ahead log cannot be read.
-    #[error("{0}: restore the data directory, or remove its wal/ and reset the mutable tables")]
+    /// The manifest of the write-ahead log is of a newer format.
+    #[error(transparent)]
     DamagedLog(LogError),
     /// Its folder cannot be used.
     #[error(transparent)]

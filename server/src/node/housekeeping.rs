@@ -55,6 +55,8 @@ impl Node {
             tick.tick().await;
             self.loads.forget_idle_loads().await;
             self.sharing().forget_idle();
+            self.holdings.write_pending_records().await;
+            self.holdings.release_unclaimed();
             let tables = self.engine().tables.all();
             block_in_place(|| {
                 let counts = tables.iter().filter_map(|table| count(table)).collect();

@@ -10,6 +10,7 @@
 //! ```
 
 mod catalogue;
+mod check;
 mod control;
 pub mod directory;
 mod error;
@@ -17,6 +18,7 @@ mod holdings;
 mod housekeeping;
 mod loads;
 mod parallel;
+mod positions;
 mod rebuild;
 mod recovery;
 mod retry;
@@ -32,7 +34,6 @@ use std::sync::Arc;
 use mneme_memory::Pool;
 use mneme_net::Guard;
 use mneme_net::catalogue::CatalogueLink;
-use mneme_proto::control::NodeRegistration;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
@@ -42,14 +43,17 @@ use crate::log::{Log, LogThreads};
 use crate::pools::Pools;
 use crate::sharing::Sharing;
 use crate::sharing::rdma::RdmaSharing;
-use catalogue::{Applicant, CatalogueConnection, Revoked};
-use directory::{DataDir, DataError};
+use catalogue::{Applicant, CatalogueConnection, Ownership, Revoked};
+use directory::{DataDir, StoredTable};
 use holdings::Holdings;
 use loads::Loads;
+use positions::PositionReporter;
 use recovery::Recovery;
-use storage::{HeldTable, Storage, Unverified};
+use storage::{HeldTable, Storage};
+use unregistered::Pending;
 use verify_sealed::verify_adopted;
 
+pub use check::{Damage, DirectoryCheck, check_directory};
 pub use error::NodeError;
 
 /// A running node.
@@ -61,8 +65,9 @@ pub struct Node {
     holdings: Arc<Holdings>,
     loads: Loads,
     recovery: Arc<Recovery>,
+    positions: Arc<PositionReporter>,
     /// Of a process that starts unregistered.
-    pending: Option<NodeRegistration>,
+    pending: Option<Pending>,
 }
 
 /// What a process brings to be a node.
@@ -95,13 +100,23 @@ impl Node {
     pub(crate) async fn enter(process: Process) -> Result<Arc<Self>, NodeError> {
         let directory = process.directory;
         let revoked = Revoked::new(directory.revocations()?, process.guards);
-        let lease = lease_after(&directory)?;
-        let found = directory.tables()?;
-        let records = found.iter().flat_map(|table| table.mutable.values());
-        let journals: Vec<_> = records.filter_map(|record| record.journal).collect();
+        let began_ms = now_ms();
+        let (found, mut damage) = (directory.stored_tables()?, Vec::new());
+        let ownership = Ownership::read(&directory, &found, &mut damage)?;
+        // Nothing is written before this has found the directory to be this node's.
+        let own = ownership
+            .find_catalogue(&process.catalogue, &process.name)
+            .await?;
+        for error in damage.iter().chain(found.iter().flat_map(|t| &t.damage)) {
+            tracing::warn!("{error}: the node goes on without this record");
+        }
+        let journals: Vec<_> = found.iter().flat_map(StoredTable::journals).collect();
         let (log, log_threads) =
             Log::start(directory.log_folder()?, &journals, process.checkpoint_after)?;
-        let tables = found.iter().map(|t| (t.table, HeldTable::found(t, &log)));
+        log.await_acknowledged();
+        let tables = found
+            .into_iter()
+            .map(|t| (t.table, HeldTable::found(t, &log)));
         let tables: Vec<_> = tables.collect();
         let applicant = Applicant {
             name: process.name,
@@ -111,11 +126,19 @@ impl Node {
             rdma: process.rdma.offer(),
             pools: &process.pools,
             directory: &directory,
-            has_tables: !tables.is_empty(),
+            ownership: &ownership,
             held: tables.iter().flat_map(|(id, t)| t.contents(*id)).collect(),
         };
-        let mut registered = applicant.register(&process.catalogue).await?;
-        let (rebuilt, pending) = (registered.rebuilt, registered.pending.take());
+        let mut registered = applicant.register(&process.catalogue, own).await?;
+        // Clients may still read the memory of an earlier process in this directory.
+        let lease = ownership
+            .last
+            .map_or_else(Lease::default, |_| Lease::after_readers(began_ms));
+        let pending = registered.pending.take();
+        let pending = pending.map(|registration| Pending {
+            registration,
+            ownership,
+        });
         let sharing = Arc::new(Sharing::new(
             process.socket,
             Arc::clone(&registered.pools),
@@ -127,15 +150,9 @@ impl Node {
         let catalogue =
             CatalogueConnection::new(registered, revoked, link, &engine, &sharing, &directory);
         let catalogue = Arc::new(catalogue);
-        let storage = Arc::new(Storage {
-            cluster: catalogue.registration.cluster,
-            pools: Arc::clone(&catalogue.pools),
-            directory,
-            log,
-            sharing,
-            unverified: Unverified::default(),
-        });
-        let holdings = Holdings::new(catalogue, engine, storage, tables, rebuilt);
+        let (cluster, pools) = (catalogue.registration.cluster, Arc::clone(&catalogue.pools));
+        let storage = Arc::new(Storage::new(cluster, pools, directory, log, sharing));
+        let holdings = Holdings::new(catalogue, engine, storage, tables);
         let holdings = Arc::new(holdings);
         Ok(Arc::new(Self {
             log_threads,
@@ -143,6 +160,7 @@ impl Node {
             storage: Arc::clone(&holdings.storage),
             loads: Loads::new(&holdings),
             recovery: Arc::new(Recovery::new(&holdings)),
+            positions: Arc::new(PositionReporter::new(&holdings)),
             holdings,
             pending,
         }))
@@ -159,6 +177,7 @@ impl Node {
             Box::pin(Arc::clone(&self.catalogue).deliver_reports()),
             Box::pin(Arc::clone(self).watch()),
             Box::pin(Arc::clone(&self.recovery).run()),
+            Box::pin(Arc::clone(&self.positions).run()),
             Box::pin(Arc::clone(self).housekeeping()),
             Box::pin(Arc::clone(self).free_memory()),
             Box::pin(Arc::clone(self).watch_for_rebuild()),
@@ -205,6 +224,11 @@ impl Node {
     /// Ends all writing to the log, and any recovery.
     pub(crate) fn close_log(&self) {
         self.log_threads.close();
+    }
+
+    /// Records where the closed log ends: in the data directory, and in the catalogue.
+    pub(crate) async fn record_final_positions(&self) {
+        self.positions.record_final().await;
     }
 
     /// Its memory.
@@ -258,10 +282,4 @@ impl Node {
     pub async fn failed(&self) -> Arc<NodeError> {
         self.catalogue.stop.reason().await
     }
-}
-
-/// The lease of a process that begins: an earlier one in its directory is dead by now.
-fn lease_after(directory: &DataDir) -> Result<Lease, DataError> {
-    let earlier = directory.last_life()?;
-    Ok(earlier.map_or_else(Lease::default, |_| Lease::after_readers(now_ms())))
 }

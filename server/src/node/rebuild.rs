@@ -48,7 +48,6 @@ impl Node {
                 continue;
             }
             if !awaits_rebuild.swap(true, Ordering::Relaxed) {
-                self.holdings.after_rebuild.store(true, Ordering::Relaxed);
                 say_that_it_waits();
             }
             match self.remembered().await.tell(&catalogue).await {

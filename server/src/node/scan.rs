@@ -22,8 +22,9 @@ struct Page {
 }
 
 impl Page {
-    /// Takes rows from `found` until `rows_max`; each comes with the slot after it.
-    fn fill<'a>(found: impl Iterator<Item = (u64, u64, &'a [u8])>, rows_max: usize) -> Self {
+    /// Takes rows from `found` until `rows_max`; each comes with the slot after it, and is
+    /// a row and its state.
+    fn fill<'a>(found: impl Iterator<Item = (u64, u64, [&'a [u8]; 2])>, rows_max: usize) -> Self {
         let mut page = Self::default();
         let mut cursor = 0;
         for (next, key, row) in found {
@@ -33,7 +34,8 @@ impl Page {
             }
             cursor = next;
             page.keys.push(key);
-            page.rows.extend_from_slice(row);
+            row.iter()
+                .for_each(|part| page.rows.extend_from_slice(part));
         }
         page
     }
@@ -45,8 +47,8 @@ impl Node {
         table: TableId,
         shard: ShardIndex,
         generation: TableGeneration,
-        cursor: u64,
-        rows_max: u32,
+        (cursor, rows_max): (u64, u32),
+        with_state: bool,
     ) -> Result<NodeResponse, Refusal> {
         let known = self
             .engine()
@@ -58,7 +60,13 @@ impl Node {
             None => self.holdings.refresh(table).await?,
         };
         let rules = &*table.rules;
-        let bytes = rules.row_bytes + size_of::<u64>() + rules.id_bytes_max();
+        let state_bytes = if with_state && !table.is_sealed() {
+            rules.state_bytes
+        } else {
+            0
+        };
+        let stride = rules.row_bytes + state_bytes;
+        let bytes = stride + size_of::<u64>() + rules.id_bytes_max();
         let rows_max = (rows_max as usize).clamp(1, (SCAN_BYTES_MAX / bytes).max(1));
         let epoch = table
             .places
@@ -68,15 +76,14 @@ impl Node {
         let mut page = match table.source(generation, shard.0, epoch)? {
             Source::Mutable(mutable) => {
                 self.engine().moment().check_lease()?;
-                block_in_place(|| scan_mutable(rules, shard, mutable, cursor, rows_max))?
+                block_in_place(|| {
+                    scan_mutable(rules, shard, mutable, (cursor, rows_max), state_bytes)
+                })?
             }
             Source::Sealed(sealed) => scan_sealed(rules, shard, sealed, cursor, rows_max),
         };
         // The padding row reads as zeros, as it does in a pull.
-        let mut rows = page
-            .keys
-            .iter()
-            .zip(page.rows.chunks_exact_mut(rules.row_bytes));
+        let mut rows = page.keys.iter().zip(page.rows.chunks_exact_mut(stride));
         if let Some((_, padding)) = rows.find(|(key, _)| Some(**key) == rules.padding_key) {
             padding.fill(0);
         }
@@ -101,8 +108,8 @@ fn scan_mutable(
     rules: &TableRules,
     shard: ShardIndex,
     mutable: &MutableShard,
-    cursor: u64,
-    rows_max: usize,
+    (cursor, rows_max): (u64, usize),
+    state_bytes: usize,
 ) -> Result<Page, Refusal> {
     // Hashed rows come back from the disk in other slots, so a cursor names its region too.
     let mark = match rules.dense {
@@ -119,7 +126,8 @@ fn scan_mutable(
     let core = mutable.core();
     let mut found = core.rows().iter_from(slot);
     let next = std::iter::from_fn(|| {
-        let (place, row, _) = found.next()?;
+        let (place, row, state) = found.next()?;
+        let row = [row, &state[..state_bytes]];
         Some((mark | found.next_slot(), key_of(rules, shard, place), row))
     });
     let mut page = Page::fill(next, rows_max);
@@ -135,7 +143,7 @@ fn scan_sealed(
     rows_max: usize,
 ) -> Page {
     let found = sealed.iter_from(cursor).zip(cursor + 1..);
-    let found = found.map(|((place, row), next)| (next, key_of(rules, shard, place), row));
+    let found = found.map(|((place, row), next)| (next, key_of(rules, shard, place), [row, &[]]));
     let mut page = Page::fill(found, rows_max);
     sealed.ids().list(&page.keys, &mut page.ids);
     page

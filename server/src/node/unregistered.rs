@@ -9,14 +9,21 @@ use mneme_proto::control::NodeRegistration;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::catalogue::{RememberedTables, find_majority};
+use super::catalogue::{Ownership, RememberedTables, find_majority};
 use super::rebuild::say_that_it_waits;
 use super::{Node, NodeError};
 use crate::limits::{CATALOGUE_DEADLINE, REMEMBER_INTERVAL};
 
+/// What a process needs to register later.
+#[derive(Debug, Clone)]
+pub(super) struct Pending {
+    pub(super) registration: NodeRegistration,
+    pub(super) ownership: Ownership,
+}
+
 impl Node {
     /// Serves what is on record until the node is registered, or stops.
-    pub(super) async fn serve_unregistered(self: Arc<Self>, pending: NodeRegistration) {
+    pub(super) async fn serve_unregistered(self: Arc<Self>, pending: Pending) {
         tracing::warn!("this node's catalogue does not answer yet: only sealed rows are served");
         // What it remembers is what it found: taken before rows are loaded, which may take long.
         let remembered = self.remembered().await;
@@ -34,10 +41,10 @@ impl Node {
 
     async fn try_to_register(
         &self,
-        pending: &NodeRegistration,
+        pending: &Pending,
         remembered: &RememberedTables,
     ) -> Result<(), NodeError> {
-        let (link, holdings) = (self.catalogue.link.afresh(), &self.holdings);
+        let link = self.catalogue.link.afresh();
         let Some(found) = find_majority(&link, CATALOGUE_DEADLINE).await? else {
             return Ok(());
         };
@@ -49,8 +56,8 @@ impl Node {
             if awaits_rebuild.load(Ordering::Relaxed) {
                 return Err(NodeError::Rebuilt);
             }
-            let before = |rebuilt| holdings.after_rebuild.store(rebuilt, Ordering::Relaxed);
-            return self.catalogue.register_late(pending.clone(), before).await;
+            let (registration, ownership) = (pending.registration.clone(), &pending.ownership);
+            return self.catalogue.register_late(registration, ownership).await;
         }
         if !found.young {
             return Err(self

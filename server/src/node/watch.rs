@@ -70,7 +70,7 @@ impl Node {
     async fn follow_all(self: Arc<Self>, revision: Revision, maps: Maps) {
         for table in self.holdings.table_ids() {
             if !maps.contains_key(&table) {
-                self.holdings.forget(table, Some(revision)).await;
+                self.holdings.forget(table, revision).await;
             }
         }
         let (mut tasks, turns) = (JoinSet::new(), Arc::new(Semaphore::new(TABLES_AT_ONCE)));
@@ -123,7 +123,7 @@ impl Node {
             let (node, (running, ended)) = (Arc::clone(self), oneshot::channel::<()>());
             tasks.spawn(async move {
                 match dropped {
-                    true => node.holdings.forget(table, Some(revision)).await,
+                    true => node.holdings.forget(table, revision).await,
                     false => node.holdings.follow_table(table).await,
                 }
                 drop(running);

@@ -267,6 +267,24 @@ impl<R: Rows> Shard<R> {
         work.entry.effects.apply(&mut self.rows);
         Ok(())
     }
+
+    /// Sets or removes the rows of `work.entry`, whatever its place in the log. It is for a shard
+    /// that is salvaged from damaged files; sessions and seals are left out.
+    pub(crate) fn take_effects(&mut self, work: &mut Work) -> Result<(), Unfit> {
+        self.admit(work)?;
+        work.entry.effects.apply(&mut self.rows);
+        Ok(())
+    }
+
+    /// Makes `index` the last entry of a shard that has had none.
+    pub(crate) fn skip_to(&mut self, index: LogIndex) {
+        self.applied.index = index;
+    }
+}
+
+/// The last entry that a copy with this head has applied.
+pub(crate) fn index_of_head(head: &[u8]) -> Result<LogIndex, FormatError> {
+    Applied::decode(head).map(|applied| applied.index)
 }
 
 /// What a fuzzer calls: a head's decoder over any bytes.

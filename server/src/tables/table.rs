@@ -7,7 +7,8 @@ use std::sync::Arc;
 use mneme_memory::SealedShard;
 use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::{LOADING_REMEDY, TableState};
-use mneme_proto::refusal::Refusal;
+use mneme_proto::readable::bytes;
+use mneme_proto::refusal::{POOL_BYTES, Refusal};
 use mneme_proto::schema::TableSpec;
 
 use super::access::Grants;
@@ -32,19 +33,52 @@ pub struct LocalShard {
     pub lost: bool,
     /// Its mutable rows.
     pub mutable: Option<Arc<MutableShard>>,
-    /// Why mutable rows that are on this node's disk are not served.
+    /// Why rows that are on this node's disk are not served.
     pub outage: Option<Outage>,
 }
 
-/// Why a shard of durability `disk` is not in memory.
+/// Why a shard that belongs on this node is not in memory.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Outage {
     /// The node has just started.
     #[error("being recovered from disk: try again later")]
     Recovering,
-    /// It stays so for this process, unless the table is reset. Its files are kept.
+    /// It could not be loaded or recovered. Its files are kept.
     #[error("out of service: {0}: {remedy}", remedy = .0.remedy())]
     Failed(Arc<LogError>),
+}
+
+impl Outage {
+    /// The reason and the remedies, for a shard of this table.
+    pub(crate) fn explain(&self, table: &str, is_sealed: bool) -> String {
+        let Self::Failed(error) = self else {
+            return self.to_string();
+        };
+        let restore = "restore the node's newest files and start it again";
+        match &**error {
+            // The refusal's own advice is to drop tables.
+            LogError::Memory(Refusal::Limit {
+                what,
+                asked,
+                used,
+                limit,
+            }) if what == POOL_BYTES => format!(
+                "out of service: it needs {} of memory, and {} of {} are free: {}",
+                bytes(*asked),
+                bytes(limit.saturating_sub(*used)),
+                bytes(*limit),
+                error.remedy()
+            ),
+            _ if !error.is_damage() => self.to_string(),
+            _ if is_sealed => {
+                format!("out of service: {error}: {restore}, or import the table again")
+            }
+            _ => format!(
+                "out of service: {error}: {restore}, or keep what can be read with `mneme table \
+                 recover {table}`, or reset the table"
+            ),
+        }
+    }
 }
 
 /// The shards of one sealed generation on this node, by shard index.
@@ -130,14 +164,16 @@ impl Table {
             return self.mutable(shard, epoch).map(Source::Mutable);
         }
         let current = self.generation;
-        let set = self
-            .sealed
-            .get(&asked)
-            .filter(|_| asked.0 != 0 && self.is_sealed());
-        let set = set.ok_or(Refusal::GenerationGone { asked, current })?;
+        let set = self.sealed.get(&asked);
+        if asked.0 == 0 || !self.is_sealed() || (set.is_none() && asked != current) {
+            return Err(Refusal::GenerationGone { asked, current });
+        }
         let place = self.place(shard)?;
-        match set.get(&ShardIndex(shard)) {
+        match set.and_then(|set| set.get(&ShardIndex(shard))) {
             Some(sealed) => Ok(Source::Sealed(sealed)),
+            None if place.outage.is_some() && asked == current => {
+                Err(self.unavailable(shard, place))
+            }
             None if place.lost => Err(self.lost()),
             None => Err(Refusal::NotServed {
                 shard: ShardIndex(shard),
@@ -169,10 +205,19 @@ impl Table {
     fn unavailable(&self, shard: u32, place: &LocalShard) -> Refusal {
         let name = &self.spec.name;
         let why = match &place.outage {
-            Some(outage) => format!("shard {shard} of '{name}' is {outage}"),
+            Some(outage) => self.outage_line(shard, outage),
             None => format!("shard {shard} of '{name}' is being made"),
         };
         Refusal::Unavailable { why }
+    }
+
+    /// Says why a shard is not served, and what brings it back.
+    pub(crate) fn outage_line(&self, shard: u32, outage: &Outage) -> String {
+        let name = &self.spec.name;
+        format!(
+            "shard {shard} of '{name}' is {}",
+            outage.explain(name, self.is_sealed())
+        )
     }
 
     /// Refuses what goes over all rows while some are on disk alone.

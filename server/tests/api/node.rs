@@ -88,6 +88,7 @@ fn pushes_are_applied_once_and_pulled() {
         generation: TableGeneration(0),
         cursor: 0,
         rows_max: 1,
+        with_state: false,
     });
     let Ok(NodeResponse::Rows {
         keys,
@@ -104,6 +105,7 @@ fn pushes_are_applied_once_and_pulled() {
         generation: TableGeneration(0),
         cursor: next,
         rows_max: 10,
+        with_state: false,
     });
     let Ok(NodeResponse::Rows {
         keys,

@@ -175,6 +175,19 @@ options: Default::default(),
     }),
     CatalogueRequest::Unrevoke { .. } => CatalogueRequest::Unrevoke { name: "admin".into() },
     CatalogueRequest::Revocations => CatalogueRequest::Revocations,
+    CatalogueRequest::NodeState { .. } => CatalogueRequest::NodeState { node: NODE },
+    CatalogueRequest::ReportPositions { .. } => CatalogueRequest::ReportPositions {
+        node: NODE,
+        incarnation: INCARNATION,
+        positions: vec![],
+    },
+    CatalogueRequest::RenameNode { .. } => CatalogueRequest::RenameNode {
+        from: "n1".into(),
+        to: "n9".into(),
+    },
+    CatalogueRequest::ReplaceLostShards { .. } => CatalogueRequest::ReplaceLostShards {
+        table: of.table.clone(),
+    },
 });
 
 every!(node_requests(of: &Target) -> NodeRequest {
@@ -235,8 +248,11 @@ every!(node_requests(of: &Target) -> NodeRequest {
         generation: TableGeneration(0),
         cursor: 0,
         rows_max: 10,
+with_state: false,
     },
     NodeRequest::Describe { .. } => NodeRequest::Describe { table: of.id },
+    NodeRequest::Inspect { .. } => NodeRequest::Inspect { table: of.id },
+    NodeRequest::Salvage { .. } => NodeRequest::Salvage { table: of.id, apply: true },
     NodeRequest::LocalAccess => NodeRequest::LocalAccess,
     NodeRequest::LocalHello { .. } => NodeRequest::LocalHello { ticket: [7; 32] },
     NodeRequest::Renew { .. } => NodeRequest::Renew { applied: 0 },

@@ -3,6 +3,7 @@
 pub mod create;
 pub mod describe;
 pub mod plan;
+mod recover;
 mod scan;
 mod versions;
 
@@ -44,6 +45,7 @@ enum TableCommand {
     Rollback(versions::RollbackArgs),
     Release(versions::ReleaseArgs),
     Scan(scan::ScanArgs),
+    Recover(recover::RecoverArgs),
 }
 
 /// A table by name.
@@ -187,6 +189,7 @@ pub fn run(args: &TableArgs, session: &Session) -> anyhow::Result<()> {
         TableCommand::Rollback(args) => versions::rollback(args, session),
         TableCommand::Release(args) => versions::release(args, session),
         TableCommand::Scan(args) => scan::run(args, session),
+        TableCommand::Recover(args) => recover::run(args, session),
     }
 }
 

@@ -1,6 +1,9 @@
 //! `mneme table scan`: a look at a table's rows.
 
+use anyhow::bail;
 use clap::Args;
+use mneme_admin::missing::{missing_line, missing_shards};
+use mneme_admin::text::shards_text;
 use serde::Serialize;
 
 use crate::commands::Session;
@@ -15,12 +18,17 @@ pub struct ScanArgs {
     /// How many rows to show.
     #[arg(long, value_name = "N", default_value_t = 10)]
     limit: u32,
+    /// If shards are lost, out of service or on dead nodes, show rows of the others.
+    #[arg(long)]
+    partial: bool,
 }
 
 #[derive(Serialize)]
 struct Scanned<'a> {
     table: &'a str,
     rows: Vec<ScannedRow<'a>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    missing_shards: Vec<u32>,
 }
 
 #[derive(Serialize)]
@@ -35,7 +43,13 @@ struct ScannedRow<'a> {
 /// One line.
 pub fn run(args: &ScanArgs, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(&args.name)?;
-    let mut scan = table.scan(session.deadline)?;
+    let mut scan = match args.partial {
+        true => table.scan_partial(session.deadline)?,
+        false => match missing_line(&table.spec(), &missing_shards(&table, false)?) {
+            Some(line) => bail!(line),
+            None => table.scan(session.deadline)?,
+        },
+    };
     let mut left = args.limit;
     let mut pieces = Vec::new();
     while left > 0 {
@@ -63,13 +77,18 @@ pub fn run(args: &ScanArgs, session: &Session) -> anyhow::Result<()> {
     let scanned = Scanned {
         table: &args.name,
         rows: rows.take(args.limit as usize).collect(),
+        missing_shards: scan.missing().iter().map(|m| m.shard.0).collect(),
     };
     session.output.print(&scanned, || {
         let rows = scanned.rows.iter();
-        columns(
+        let text = columns(
             &["key", "values"],
             rows.map(|r| [r.key.clone(), r.values.text()]),
-        )
+        );
+        match &scanned.missing_shards[..] {
+            [] => text,
+            missing => format!("{text}\n\nmissing shards: {}", shards_text(missing)),
+        }
     })?;
     Ok(())
 }

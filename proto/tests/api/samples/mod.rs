@@ -6,6 +6,7 @@
 
 pub mod frames;
 mod nodes;
+mod recovery;
 mod refusals;
 mod specs;
 
@@ -385,6 +386,13 @@ pub fn catalogue_requests() -> Vec<CatalogueRequest> {
         CatalogueRequest::RemoveNode { name: text("n1") },
         CatalogueRequest::RestoreMutable { table: by_name() },
         CatalogueRequest::ReleaseMutable { table: by_name() },
+        CatalogueRequest::NodeState { node: NODE },
+        recovery::report_positions(),
+        CatalogueRequest::RenameNode {
+            from: text("n1"),
+            to: text("n2"),
+        },
+        CatalogueRequest::ReplaceLostShards { table: by_name() },
     ]
 }
 
@@ -561,5 +569,6 @@ pub fn catalogue_responses() -> Vec<CatalogueResponse> {
             changed: REVISION,
             list: vec![revocation()],
         }),
+        recovery::node_state(),
     ]
 }

@@ -44,6 +44,7 @@ pub fn node_requests() -> Vec<NodeRequest> {
             generation: GENERATION,
             cursor: 21,
             rows_max: 22,
+            with_state: false,
         },
         NodeRequest::Describe { table: TABLE },
         NodeRequest::LocalAccess,
@@ -79,6 +80,11 @@ pub fn node_requests() -> Vec<NodeRequest> {
             sequence: 57,
         },
         NodeRequest::RefreshTable { table: TABLE },
+        NodeRequest::Inspect { table: TABLE },
+        NodeRequest::Salvage {
+            table: TABLE,
+            apply: true,
+        },
     ]
 }
 
@@ -127,6 +133,8 @@ pub fn node_responses() -> Vec<NodeResponse> {
             applied: true,
             missing: 58,
         },
+        super::recovery::inspected(),
+        super::recovery::salvaged(),
     ]
 }
 

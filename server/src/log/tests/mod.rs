@@ -1,6 +1,7 @@
 //! The log under crashes, failing calls, damage and a full disk.
 
 mod fake_disk;
+mod put_back;
 mod rig;
 
 use std::fs;
@@ -148,21 +149,6 @@ fn a_log_that_was_removed_is_no_empty_one_and_takes_new_shards() {
     let mut next = Rig::open(disk.after_kill(), &[old[0], rig.records[0]]).unwrap();
     assert!(next.recover(old[0]).is_err());
     next.recover(rig.records[0]).unwrap();
-}
-
-#[test]
-fn a_file_that_is_put_back_brings_its_rows() {
-    let ((whole, before), model) = (worked(0), Model::new());
-    for (name, _) in whole.list().unwrap() {
-        let disk = whole.after_kill();
-        disk.rename(&name, "elsewhere").unwrap();
-        if let Ok(mut rig) = Rig::open(disk.clone(), &before.records) {
-            Checkpointer::new(&rig.log, None).plan(0);
-            rig.writer.turn().unwrap();
-        }
-        disk.rename("elsewhere", &name).unwrap();
-        restart(&before, &disk, &model, &name);
-    }
 }
 
 /// I-2, I-4.

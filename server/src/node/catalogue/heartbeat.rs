@@ -10,6 +10,7 @@ use mneme_proto::heartbeat::{Roster, TableCount, Vitals};
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::{MissedTickBehavior, timeout};
 
+use super::ownership::older_catalogue;
 use super::{CatalogueConnection, unexpected};
 use crate::clock::now_ms;
 use crate::limits::{HEARTBEAT_INTERVAL, NODE_LEASE_HELD};
@@ -52,14 +53,14 @@ impl CatalogueConnection {
     }
 
     async fn renew_lease(&self) {
-        let sent_ms = now_ms();
+        let (sent_ms, assigned) = (now_ms(), self.assigned.revision());
         let beat = CatalogueRequest::Heartbeat {
             node: self.registration.node,
             incarnation: self.registration.incarnation(),
             pools: self.pools.reports(),
             disk: self.disk(),
             vitals: Vitals {
-                assigned: self.assigned.revision(),
+                assigned,
                 // No heartbeat waits for the disk.
                 roster: self.roster.try_lock().map_or(0, |roster| roster.digest),
                 counts: self.counts().take(),
@@ -67,6 +68,11 @@ impl CatalogueConnection {
         };
         let deadline = Instant::now() + NODE_LEASE_HELD;
         match self.ask_until(deadline, beat).await {
+            Ok(CatalogueResponse::Alive { revision, .. }) if revision < assigned => {
+                let root = self.directory.root().to_owned();
+                self.stop
+                    .request(older_catalogue(root, revision, assigned).into());
+            }
             Ok(CatalogueResponse::Alive {
                 revision,
                 term,
@@ -100,18 +106,18 @@ impl CatalogueConnection {
         }
     }
 
-    /// Notes that the catalogue was rebuilt: what is remembered from now on is newer than what
-    /// other nodes remember of before.
+    /// Writes the node's record again after a rebuild of the catalogue has raised the term, and
+    /// until a full disk has taken it.
     fn record_term(&self, term: u64) {
-        // Several answers may bring it at once.
-        let before = self.term.fetch_max(term, Ordering::Relaxed);
-        if before >= term {
+        // Several answers may arrive at once; one of them writes.
+        let is_new = self.term.fetch_max(term, Ordering::Relaxed) < term;
+        if self.is_recorded.swap(true, Ordering::Relaxed) && !is_new {
             return;
         }
-        let life = self.registration.life(term);
-        if let Err(error) = block_in_place(|| self.directory.begin_life(&life)) {
-            self.term.store(before, Ordering::Relaxed);
-            tracing::warn!(%error, "the catalogue's new term was not kept");
+        let (own, name) = (self.registration.record(term), &self.registration.name);
+        if let Err(error) = block_in_place(|| self.directory.put_identity(&own, name)) {
+            self.is_recorded.store(false, Ordering::Relaxed);
+            tracing::debug!(%error, "the node's record is not written yet");
         }
     }
 }

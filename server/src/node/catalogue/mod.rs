@@ -7,6 +7,7 @@ mod heartbeat;
 mod lease_renewal;
 mod number_block;
 mod outbox;
+mod ownership;
 mod placement;
 mod registration;
 mod remembered;
@@ -21,12 +22,13 @@ use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::heartbeat::{Roster, TableCount};
 use mneme_proto::ids::TableId;
 use mneme_proto::map::TableMap;
+use mneme_proto::recovery::CopyPosition;
 use mneme_proto::refusal::Refusal;
 
 use super::directory::DataDir;
 use super::error::{NodeError, Stop, internal};
 use crate::engine::Engine;
-use crate::limits::CATALOGUE_DEADLINE;
+use crate::limits::{CATALOGUE_DEADLINE, REPORTED_SHARDS_AT_ONCE};
 use crate::pools::Pools;
 use crate::sharing::Sharing;
 use lease_renewal::Assigned;
@@ -34,6 +36,7 @@ use outbox::Outbox;
 
 pub(crate) use certificates::Revoked;
 pub(crate) use number_block::NumberBlock;
+pub(crate) use ownership::{OwnCatalogue, Ownership};
 pub(crate) use registration::{Applicant, Registered, Registration, find_majority};
 pub(crate) use remembered::{FoundCatalogue, RememberedTables, find_catalogue};
 
@@ -45,8 +48,10 @@ pub(crate) struct CatalogueConnection {
     engine: Arc<Engine>,
     pub(super) pools: Arc<Pools>,
     directory: Arc<DataDir>,
-    /// The newest term of the catalogue that the data directory knows.
+    /// The newest term of the catalogue that the node has heard of.
     term: AtomicU64,
+    /// Whether the data directory records this incarnation and term.
+    is_recorded: AtomicBool,
     /// Whether a new catalogue stands in the place of this node's, and nothing is allocated.
     pub(super) awaits_rebuild: AtomicBool,
     numbers: tokio::sync::Mutex<NumberBlock>,
@@ -80,6 +85,7 @@ impl CatalogueConnection {
             pools: registered.pools,
             directory: Arc::clone(directory),
             term: registered.term.into(),
+            is_recorded: registered.is_recorded.into(),
             awaits_rebuild: false.into(),
             numbers: registered.numbers.into(),
             assigned,
@@ -125,6 +131,32 @@ impl CatalogueConnection {
                 why: other.to_string(),
             },
         })
+    }
+
+    /// The positions that the catalogue has of this node's mutable copies.
+    pub(super) async fn positions(&self) -> Result<Vec<CopyPosition>, Refusal> {
+        let node = self.registration.node;
+        match self.ask(CatalogueRequest::NodeState { node }).await? {
+            CatalogueResponse::NodeState(state) => Ok(state.positions),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Tells the catalogue how far mutable copies have come.
+    pub(super) async fn report_positions(&self, all: &[CopyPosition]) -> Result<(), Refusal> {
+        let (node, incarnation) = (self.registration.node, self.registration.incarnation());
+        for positions in all.chunks(REPORTED_SHARDS_AT_ONCE).map(<[_]>::to_vec) {
+            let request = CatalogueRequest::ReportPositions {
+                node,
+                incarnation,
+                positions,
+            };
+            match self.ask(request).await? {
+                CatalogueResponse::Done { .. } => {}
+                other => return Err(unexpected(&other)),
+            }
+        }
+        Ok(())
     }
 
     /// A table's map as of now.

@@ -1,5 +1,5 @@
-//! How a process becomes a node: it looks for the catalogue of its last life and registers. Where
-//! that catalogue is lost or has no majority, it starts unregistered.
+//! How a process becomes a node: it registers with the catalogue of its data directory. If that
+//! catalogue is lost or has no majority, it starts unregistered.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,10 +14,12 @@ use mneme_proto::refusal::Refusal;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::{CatalogueConnection, FoundCatalogue, NumberBlock, find_catalogue, unexpected};
+use super::{
+    CatalogueConnection, FoundCatalogue, NumberBlock, OwnCatalogue, Ownership, find_catalogue,
+    unexpected,
+};
 use crate::limits::{
-    HEARTBEAT_INTERVAL, MAJORITY_WAIT, REGISTER_DEADLINE, REMEMBER_INTERVAL, REPLACE_WAIT,
-    SILENCE_TOLD,
+    HEARTBEAT_INTERVAL, REGISTER_DEADLINE, REMEMBER_INTERVAL, REPLACE_WAIT, SILENCE_TOLD,
 };
 use crate::node::directory::{DataDir, IncarnationRecord};
 use crate::node::error::NodeError;
@@ -34,7 +36,7 @@ pub(crate) struct Registration {
     pub(crate) address: String,
     /// Its failure domain.
     pub(crate) domain: String,
-    /// The incarnation of its last life, which stands for it until it is registered.
+    /// The incarnation of the last process, which stands for it until it is registered.
     last: Incarnation,
     /// Its own, with its first region generation.
     own: watch::Sender<Option<(Incarnation, Generation)>>,
@@ -45,7 +47,7 @@ impl Registration {
         self.own.borrow().map_or(self.last, |(own, _)| own)
     }
 
-    /// The first region generation that the catalogue gave this life.
+    /// The first region generation that the catalogue gave this process.
     pub(crate) fn generations_from(&self) -> Generation {
         self.own
             .borrow()
@@ -63,7 +65,7 @@ impl Registration {
     }
 
     /// What the data directory keeps of it.
-    pub(super) fn life(&self, term: u64) -> IncarnationRecord {
+    pub(super) fn record(&self, term: u64) -> IncarnationRecord {
         IncarnationRecord {
             cluster: self.cluster,
             term,
@@ -82,18 +84,10 @@ pub(crate) struct Registered {
     pub(super) numbers: NumberBlock,
     /// The catalogue's revision when it registered.
     pub(super) revision: Revision,
-    /// Whether the catalogue was rebuilt since the last life.
-    pub(crate) rebuilt: bool,
+    /// Whether the data directory records this incarnation.
+    pub(super) is_recorded: bool,
     /// What it has still to ask for, if it is unregistered.
     pub(crate) pending: Option<NodeRegistration>,
-}
-
-/// Where the catalogue of a directory is.
-enum Own {
-    /// Here; with the life that the process succeeds.
-    Found(ClusterId, Option<Incarnation>),
-    /// It has no majority, or a new one stands in its place.
-    Away(IncarnationRecord),
 }
 
 /// A process that is to be a node.
@@ -110,24 +104,24 @@ pub(crate) struct Applicant<'a> {
     pub(crate) rdma: Option<&'a str>,
     pub(crate) pools: &'a [Arc<Pool>],
     pub(crate) directory: &'a DataDir,
-    /// Whether there are tables in its directory.
-    pub(crate) has_tables: bool,
-    /// What is whole of them.
+    pub(crate) ownership: &'a Ownership,
+    /// What is intact of the tables in its directory.
     pub(crate) held: Vec<HeldShard>,
 }
 
 impl Applicant<'_> {
-    /// Enters the cluster with a new incarnation, to which the directory then belongs; or finds
-    /// that its catalogue is away.
+    /// Enters the cluster with a new incarnation, unless the catalogue is away.
     ///
     /// # Errors
-    /// [`NodeError`]: the catalogue is silent, or refuses the node; the directory or a pool is of
-    /// another cluster.
-    pub(crate) async fn register(self, catalogue: &CatalogueLink) -> Result<Registered, NodeError> {
-        let own = self.find_own(catalogue).await?;
+    /// [`NodeError`]: the catalogue is silent or refuses the node, or a pool is of another cluster.
+    pub(crate) async fn register(
+        self,
+        catalogue: &CatalogueLink,
+        own: OwnCatalogue,
+    ) -> Result<Registered, NodeError> {
         let (cluster, succeeds) = match &own {
-            Own::Found(cluster, succeeds) => (*cluster, *succeeds),
-            Own::Away(life) => (life.cluster, Some(life.incarnation)),
+            OwnCatalogue::Found(cluster, succeeds) => (*cluster, *succeeds),
+            OwnCatalogue::Away(entered) => (entered.cluster, Some(entered.incarnation)),
         };
         let pools = self.pools(cluster)?;
         let registration = NodeRegistration {
@@ -139,51 +133,54 @@ impl Applicant<'_> {
             held: self.held.clone(),
             succeeds,
         };
-        if let Own::Away(life) = own {
-            return Ok(self.registered(life, NumberBlock::of_nobody(), pools, Some(registration)));
+        if let OwnCatalogue::Away(entered) = own {
+            return Ok(self.registered(
+                entered,
+                NumberBlock::of_nobody(),
+                pools,
+                Some(registration),
+            ));
         }
-        let last = self.directory.last_life()?;
-        let (life, numbers, revision) = ask_to_register(catalogue, registration).await?;
-        self.directory.begin_life(&life)?;
-        catalogue.bind(life.cluster);
+        let (entered, numbers, revision) = ask_to_register(catalogue, registration).await?;
+        let is_recorded = record(self.directory, self.ownership, &entered, &self.name)?;
+        catalogue.bind(entered.cluster);
         tracing::info!(
-            node = %life.node, incarnation = %life.incarnation, cluster = %life.cluster,
+            node = %entered.node, incarnation = %entered.incarnation, cluster = %entered.cluster,
             address = %self.address, "registered"
         );
-        let rebuilt = last.is_some_and(|last| last.term < life.term);
         Ok(Registered {
-            rebuilt,
+            is_recorded,
             revision,
-            ..self.registered(life, numbers, pools, None)
+            ..self.registered(entered, numbers, pools, None)
         })
     }
 
     fn registered(
         self,
-        life: IncarnationRecord,
+        entered: IncarnationRecord,
         numbers: NumberBlock,
         pools: Pools,
         pending: Option<NodeRegistration>,
     ) -> Registered {
         let registration = Registration {
-            cluster: life.cluster,
-            node: life.node,
+            cluster: entered.cluster,
+            node: entered.node,
             name: self.name,
             address: self.address,
             domain: self.domain,
-            last: life.incarnation,
+            last: entered.incarnation,
             own: watch::Sender::new(
                 pending
                     .is_none()
-                    .then(|| (life.incarnation, numbers.first())),
+                    .then(|| (entered.incarnation, numbers.first())),
             ),
         };
         Registered {
             registration: Arc::new(registration),
             pools: Arc::new(pools),
-            term: life.term,
+            term: entered.term,
             numbers,
-            rebuilt: false,
+            is_recorded: true,
             pending,
             revision: Revision::default(),
         }
@@ -207,57 +204,52 @@ impl Applicant<'_> {
                 .with_rdma(self.rdma),
         )
     }
-
-    /// Looks for the catalogue of the last life. A node without tables may go over to another
-    /// cluster, and succeeds nobody there.
-    async fn find_own(&self, catalogue: &CatalogueLink) -> Result<Own, NodeError> {
-        let last = self.directory.last_life()?;
-        if let Some(life) = &last {
-            catalogue.outgrow(life.cluster, life.term);
-        }
-        let found = match last {
-            Some(life) if self.has_tables => match find_majority(catalogue, MAJORITY_WAIT).await? {
-                Some(found) => found,
-                None => return Ok(Own::Away(life)),
-            },
-            _ => wait_for_catalogue(catalogue).await?,
-        };
-        match last {
-            Some(life) if life.cluster == found.cluster => {
-                Ok(Own::Found(found.cluster, Some(life.incarnation)))
-            }
-            Some(life) if found.young => Ok(Own::Away(life)),
-            Some(life) if self.has_tables => Err(self
-                .directory
-                .other_cluster(life.cluster, found.cluster)
-                .into()),
-            _ => Ok(Own::Found(found.cluster, None)),
-        }
-    }
 }
 
 impl CatalogueConnection {
     /// Registers a process that started unregistered. It goes on with the sealed rows that it
-    /// serves. `before` is told whether the catalogue was rebuilt, before anything else goes on.
+    /// serves.
     pub(crate) async fn register_late(
         &self,
         pending: NodeRegistration,
-        before: impl FnOnce(bool),
+        ownership: &Ownership,
     ) -> Result<(), NodeError> {
         self.link.bind(self.registration.cluster);
-        let (life, numbers, revision) = ask_to_register(&self.link, pending).await?;
-        self.directory.begin_life(&life)?;
-        if life.node != self.registration.node {
+        let name = &self.registration.name;
+        ownership.verify(&self.link, name).await?;
+        let (entered, numbers, revision) = ask_to_register(&self.link, pending).await?;
+        let is_recorded = record(&self.directory, ownership, &entered, name)?;
+        self.is_recorded.store(is_recorded, Ordering::Relaxed);
+        if entered.node != self.registration.node {
             // It was removed, or a rebuild did not know it: it is another node.
             return Err(NodeError::Rebuilt);
         }
-        let own = (life.incarnation, numbers.first());
+        let own = (entered.incarnation, numbers.first());
         *self.numbers.lock().await = numbers;
         self.assigned.begin(revision);
-        before(self.term.swap(life.term, Ordering::Relaxed) < life.term);
+        self.term.store(entered.term, Ordering::Relaxed);
         self.registration.own.send_replace(Some(own));
-        tracing::info!(node = %life.node, incarnation = %life.incarnation, "registered");
+        tracing::info!(node = %entered.node, incarnation = %entered.incarnation, "registered");
         Ok(())
+    }
+}
+
+/// Records a new incarnation in its directory, and answers whether that worked. A node whose disk
+/// is full starts all the same if the directory names the node already.
+fn record(
+    directory: &DataDir,
+    ownership: &Ownership,
+    own: &IncarnationRecord,
+    name: &str,
+) -> Result<bool, NodeError> {
+    let is_same = |last: IncarnationRecord| (last.cluster, last.node) == (own.cluster, own.node);
+    match directory.put_identity(own, name) {
+        Ok(()) => Ok(true),
+        Err(error) if ownership.last.is_some_and(is_same) => {
+            tracing::warn!("{error}: the record is written when there is room");
+            Ok(false)
+        }
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -282,8 +274,10 @@ pub(crate) async fn find_majority(
     }
 }
 
-/// For a process that has nothing to serve meanwhile.
-async fn wait_for_catalogue(catalogue: &CatalogueLink) -> Result<FoundCatalogue, NodeError> {
+/// Waits for the catalogue, in a process that has nothing to serve meanwhile.
+pub(super) async fn wait_for_catalogue(
+    catalogue: &CatalogueLink,
+) -> Result<FoundCatalogue, NodeError> {
     let finding = find_catalogue(catalogue, Instant::now() + REGISTER_DEADLINE);
     tokio::pin!(finding);
     if let Ok(found) = timeout(SILENCE_TOLD, &mut finding).await {
@@ -328,14 +322,14 @@ async fn ask_to_register(
             term,
             revision,
         } => {
-            let life = IncarnationRecord {
+            let entered = IncarnationRecord {
                 cluster,
                 term,
                 node,
                 incarnation,
             };
             Ok((
-                life,
+                entered,
                 NumberBlock::new(first_generation, generations),
                 revision,
             ))

@@ -22,10 +22,10 @@ pub enum DataError {
         /// The directory.
         path: PathBuf,
     },
-    /// A record that cannot be used.
+    /// A record, or a whole directory, that cannot be used.
     #[error("{}: {why}", path.display())]
     Record {
-        /// The record's file.
+        /// The file or directory.
         path: PathBuf,
         /// What is wrong with it.
         why: String,
@@ -54,7 +54,15 @@ impl DataError {
         }
     }
 
-    pub(super) fn record(path: &Path, why: impl Into<String>) -> Self {
+    /// Adds what to do about a record that cannot be used.
+    pub(super) fn with_remedy(self, remedy: &str) -> Self {
+        match self {
+            Self::Record { path, why } => Self::record(&path, format!("{why}: {remedy}")),
+            other => other,
+        }
+    }
+
+    pub(crate) fn record(path: &Path, why: impl Into<String>) -> Self {
         Self::Record {
             path: path.to_owned(),
             why: why.into(),

@@ -4,6 +4,8 @@
 //! DIR/lock                                  held by the running process
 //! DIR/id                                    what the node's devices know it by
 //! DIR/life                                  the last incarnation of the node, and its cluster
+//! DIR/owner                                 the cluster and the node that it belongs to
+//! DIR/positions                             the last entry of each journal at the last clean stop
 //! DIR/roster                                all nodes of the cluster
 //! DIR/revoked                               the certificates that the catalogue revoked
 //! DIR/tables/ID/table                       the table as the catalogue's map last told it
@@ -13,6 +15,7 @@
 //! DIR/tables/ID/replaced/SHARD.COPY.ROWS    a mutable shard that a sealed version replaced
 //! DIR/wal/                                  the write-ahead log and checkpoints: see `log`
 //! DIR/aside/ID                              a table that a rebuilt catalogue does not know
+//! DIR/aside/wal/                            a copy of the log, with the mutable rows of these
 //! ```
 //!
 //! `records` has the format of the records, `files` what makes a change of a file durable.
@@ -21,6 +24,7 @@ mod error;
 mod files;
 mod records;
 mod replaced;
+mod tables;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
@@ -30,25 +34,32 @@ use std::path::{Path, PathBuf};
 
 use mneme_net::private;
 use mneme_proto::heartbeat::Roster;
-use mneme_proto::ids::{ClusterId, ShardIndex, TableGeneration, TableId};
+use mneme_proto::ids::{ClusterId, LogIndex, ShardIndex, TableGeneration, TableId};
 use mneme_proto::records::TableRecord;
 use mneme_proto::revocation::Revocations;
 
+use crate::log::JournalId;
 use crate::pools::PoolRecord;
 use files::{entries, make_dir, remove_dir, sync_dir};
-use records::{mutable_records, read_record, read_record_as, table_record, write_record};
+use records::{read_record, unless_damaged, write_record};
 
 pub use error::DataError;
+pub(crate) use records::OwnerRecord;
 pub use records::{IncarnationRecord, IncarnationRecord as Life, MutableRecord};
 pub use replaced::ReplacedFile;
+pub(crate) use tables::StoredTable;
 
 /// What a data directory holds.
-const OWN_NAMES: [&str; 12] = [
+const OWN_NAMES: [&str; 16] = [
     "lock",
     "id",
     "id.tmp",
     "life",
     "life.tmp",
+    "owner",
+    "owner.tmp",
+    "positions",
+    "positions.tmp",
     "roster",
     "roster.tmp",
     "revoked",
@@ -70,10 +81,6 @@ pub struct FoundTable {
     pub record: TableRecord,
     /// Its mutable shards.
     pub mutable: MutableRecords,
-    /// The pools that its shards were in.
-    pub(crate) pools: PoolRecord,
-    /// Files of the mutable shards that a sealed version replaced.
-    pub(crate) replaced: BTreeMap<ShardIndex, ReplacedFile>,
     /// Files of its sealed shards.
     pub sealed: BTreeMap<TableGeneration, BTreeMap<ShardIndex, SealedFile>>,
 }
@@ -91,7 +98,7 @@ pub struct SealedFile {
 #[derive(Debug)]
 pub struct DataDir {
     root: PathBuf,
-    _lock: File,
+    _lock: Option<File>,
 }
 
 impl DataDir {
@@ -112,7 +119,26 @@ impl DataDir {
             .mode(0o600)
             .open(&path);
         let lock = lock.map_err(|e| DataError::file(&path, e))?;
-        match lock.try_lock() {
+        Self::locked(root, Some(lock))
+    }
+
+    /// Opens and locks a directory that exists, and changes nothing in it.
+    pub(crate) fn open_existing(root: &Path) -> Result<Self, DataError> {
+        fs::metadata(root).map_err(|e| DataError::file(root, e))?;
+        if !["tables", "life", "owner", "wal"]
+            .iter()
+            .any(|name| root.join(name).exists())
+        {
+            return Err(DataError::record(
+                root,
+                "it is not the data directory of a node",
+            ));
+        }
+        Self::locked(root, File::open(root.join("lock")).ok())
+    }
+
+    fn locked(root: &Path, lock: Option<File>) -> Result<Self, DataError> {
+        match lock.as_ref().map_or(Ok(()), File::try_lock) {
             Ok(()) => Ok(Self {
                 root: root.to_owned(),
                 _lock: lock,
@@ -120,7 +146,7 @@ impl DataDir {
             Err(TryLockError::WouldBlock) => Err(DataError::Locked {
                 path: root.to_owned(),
             }),
-            Err(TryLockError::Error(e)) => Err(DataError::file(&path, e)),
+            Err(TryLockError::Error(e)) => Err(DataError::file(&root.join("lock"), e)),
         }
     }
 
@@ -184,12 +210,57 @@ impl DataDir {
         write_record(&self.root.join("life"), life)
     }
 
+    /// The records `life` and `owner`. Either one says whose the directory is, so damage to one is
+    /// added to `damage` and is no error.
+    pub(crate) fn identity(
+        &self,
+        damage: &mut Vec<DataError>,
+    ) -> Result<(Option<IncarnationRecord>, Option<OwnerRecord>), DataError> {
+        let last = unless_damaged(self.last_life(), damage)?;
+        let owner = unless_damaged(read_record(&self.root.join("owner")), damage)?;
+        Ok((last, owner))
+    }
+
+    /// Records the process that has the directory, and the node's name.
+    pub(crate) fn put_identity(
+        &self,
+        own: &IncarnationRecord,
+        name: &str,
+    ) -> Result<(), DataError> {
+        self.begin_life(own)?;
+        let (cluster, node, name) = (own.cluster, own.node, name.to_owned());
+        write_record(
+            &self.root.join("owner"),
+            &OwnerRecord {
+                cluster,
+                node,
+                name,
+            },
+        )
+    }
+
+    /// The last entry that each journal had at the last clean stop.
+    pub(crate) fn positions(&self) -> Result<Vec<(JournalId, LogIndex)>, DataError> {
+        read_record(&self.root.join("positions")).map(Option::unwrap_or_default)
+    }
+
+    /// Records them.
+    pub(crate) fn put_positions(
+        &self,
+        positions: &Vec<(JournalId, LogIndex)>,
+    ) -> Result<(), DataError> {
+        write_record(&self.root.join("positions"), positions)
+    }
+
     /// The certificates that were revoked when the catalogue was last heard.
     ///
     /// # Errors
     /// Those of records.
     pub fn revocations(&self) -> Result<Revocations, DataError> {
-        read_record(&self.root.join("revoked")).map(Option::unwrap_or_default)
+        let read = read_record(&self.root.join("revoked"));
+        let remedy = "put it back, or remove it: the node fetches the list from the catalogue";
+        read.map(Option::unwrap_or_default)
+            .map_err(|error| error.with_remedy(remedy))
     }
 
     /// Remembers them.
@@ -214,41 +285,6 @@ impl DataDir {
     /// Those of records.
     pub fn put_roster(&self, roster: &Roster) -> Result<(), DataError> {
         write_record(&self.root.join("roster"), roster)
-    }
-
-    /// All tables in the directory. Left-overs of interrupted writes are removed.
-    ///
-    /// # Errors
-    /// [`DataError`] of the first record that cannot be used.
-    pub fn tables(&self) -> Result<Vec<FoundTable>, DataError> {
-        let mut tables = Vec::new();
-        for (id, path) in numbered(&self.root.join("tables"))? {
-            let Some(record) = read_record_as(&path.join("table"), table_record)? else {
-                // Interrupted before its first record, or while it was dropped.
-                remove_dir(&path)?;
-                continue;
-            };
-            // After kill -9 the names of its records may be in the page cache only.
-            sync_dir(&path)?;
-            let mut sealed = BTreeMap::new();
-            for (generation, dir) in numbered(&path.join("sealed"))? {
-                sealed.insert(TableGeneration(generation), sealed_files(&dir)?);
-            }
-            let mutable = read_record_as(&path.join("mutable"), mutable_records)?;
-            tables.push(FoundTable {
-                table: TableId(id),
-                record,
-                mutable: mutable.unwrap_or_default().into_iter().collect(),
-                // A hint: no damage to it keeps rows from being served.
-                pools: read_record(&path.join("pools"))
-                    .ok()
-                    .flatten()
-                    .unwrap_or_default(),
-                replaced: replaced::list(&path)?,
-                sealed,
-            });
-        }
-        Ok(tables)
     }
 
     /// Records what the catalogue says of a table.
@@ -327,48 +363,64 @@ impl DataDir {
     /// # Errors
     /// [`DataError::File`].
     pub fn set_aside(&self, table: TableId) -> Result<PathBuf, DataError> {
-        let (from, aside) = (self.table_dir(table), self.root.join("aside"));
-        make_dir(&aside)?;
-        let to = aside.join(table.to_string());
+        let (from, to) = (
+            self.table_dir(table),
+            self.free_name_aside(&table.to_string())?,
+        );
         fs::rename(&from, &to).map_err(|e| DataError::file(&from, e))?;
-        sync_dir(&aside)?;
+        sync_dir(&self.root.join("aside"))?;
         Ok(to)
     }
 
-    fn table_dir(&self, table: TableId) -> PathBuf {
+    /// Copies the files of the log to a new folder in `aside`, and answers where. Checkpoints never
+    /// change, so they are linked instead.
+    pub(crate) fn copy_log_aside(&self) -> Result<PathBuf, DataError> {
+        let to = self.free_name_aside("wal")?;
+        make_dir(&to)?;
+        for (name, from) in entries(&self.root.join("wal"))? {
+            let file = to.join(&name);
+            let copied = match name.ends_with(".checkpoint") {
+                true => fs::hard_link(&from, &file),
+                false => fs::copy(&from, &file).and_then(|_| File::open(&file)?.sync_all()),
+            };
+            // The log may have removed a file meanwhile.
+            if let Some(error) = copied.err().filter(|e| e.kind() != io::ErrorKind::NotFound) {
+                remove_dir(&to)?;
+                return Err(DataError::file(&file, error));
+            }
+        }
+        sync_dir(&to).map(|()| to)
+    }
+
+    /// A path in `aside` that is not taken: `name`, else `name.1` and so on.
+    fn free_name_aside(&self, name: &str) -> Result<PathBuf, DataError> {
+        let aside = self.root.join("aside");
+        make_dir(&aside)?;
+        let numbered = (1..).map(|number| format!("{name}.{number}"));
+        let mut paths = std::iter::once(name.to_owned())
+            .chain(numbered)
+            .map(|n| aside.join(n));
+        Ok(paths
+            .find(|path| !path.exists())
+            .expect("the numbers do not end"))
+    }
+
+    /// Whether the directory has a folder of this table.
+    pub(crate) fn has_table(&self, table: TableId) -> bool {
+        self.table_dir(table).is_dir()
+    }
+
+    /// The folder of a table.
+    pub(crate) fn table_dir(&self, table: TableId) -> PathBuf {
         self.root.join("tables").join(table.to_string())
     }
 
-    fn sealed_dir(&self, table: TableId, generation: TableGeneration) -> PathBuf {
+    /// The folder of a sealed version.
+    pub(crate) fn sealed_dir(&self, table: TableId, generation: TableGeneration) -> PathBuf {
         self.table_dir(table)
             .join("sealed")
             .join(generation.to_string())
     }
-}
-
-/// Entries of a directory whose names are numbers, in order; one that is not there has none.
-fn numbered(dir: &Path) -> Result<BTreeMap<u64, PathBuf>, DataError> {
-    let entries = entries(dir)?.into_iter();
-    Ok(entries
-        .filter_map(|(name, path)| Some((name.parse().ok()?, path)))
-        .collect())
-}
-
-/// Sealed shards of one generation. Interrupted writes have other names and are removed.
-fn sealed_files(dir: &Path) -> Result<BTreeMap<ShardIndex, SealedFile>, DataError> {
-    let mut files = BTreeMap::new();
-    for (name, path) in entries(dir)? {
-        let parsed = name.split_once('.').and_then(|(shard, digest)| {
-            Some((shard.parse().ok()?, u64::from_str_radix(digest, 16).ok()?))
-        });
-        match parsed {
-            Some((shard, digest)) => {
-                files.insert(ShardIndex(shard), SealedFile { digest, path });
-            }
-            None => fs::remove_file(&path).map_err(|e| DataError::file(&path, e))?,
-        }
-    }
-    Ok(files)
 }
 
 #[cfg(test)]

@@ -7,8 +7,8 @@
 //! it is for the formats that have it, and decode those to it. An older release refuses newer
 //! formats by name.
 
-use std::fs;
-use std::io::{self, Write};
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
 use std::path::Path;
 
 use mneme_proto::codec::{self, CodecError, Message};
@@ -42,6 +42,15 @@ pub struct IncarnationRecord {
     pub node: NodeId,
     /// The process.
     pub incarnation: Incarnation,
+}
+
+/// The node that a directory belongs to.
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) struct OwnerRecord {
+    pub(crate) cluster: ClusterId,
+    pub(crate) node: NodeId,
+    /// Its name when it last registered.
+    pub(crate) name: String,
 }
 
 /// One mutable shard as recorded.
@@ -96,6 +105,27 @@ pub(super) fn write_record<T: Message>(path: &Path, value: &T) -> Result<(), Dat
         file.write_all(&crc32c::crc32c(&body).to_le_bytes())?;
         file.write_all(&body)
     })
+}
+
+/// Takes a damaged record for a missing one, and adds the error to `damage`. A record of a newer
+/// format stays an error: this release must not write in that directory.
+pub(super) fn unless_damaged<T>(
+    read: Result<Option<T>, DataError>,
+    damage: &mut Vec<DataError>,
+) -> Result<Option<T>, DataError> {
+    match read {
+        Err(DataError::Record { path, why }) if !is_newer(&path) => {
+            damage.push(DataError::Record { path, why });
+            Ok(None)
+        }
+        other => other,
+    }
+}
+
+fn is_newer(path: &Path) -> bool {
+    let mut start = [[0; 4]; 2];
+    let read = File::open(path).and_then(|mut file| file.read_exact(start.as_flattened_mut()));
+    read.is_ok() && start[0] == MAGIC && u32::from_le_bytes(start[1]) > FORMAT
 }
 
 /// A record that is the same in all formats.

@@ -54,15 +54,20 @@ impl DataDir {
         list(&self.table_dir(table))
     }
 
-    /// Returns the folder of a table's replaced shards, and creates it.
+    /// Returns the folder of a table's replaced shards.
+    pub(crate) fn replaced_path(&self, table: TableId) -> PathBuf {
+        self.table_dir(table).join(FOLDER)
+    }
+
+    /// Returns the same, and creates it.
     pub(crate) fn replaced_folder(&self, table: TableId) -> Result<PathBuf, DataError> {
-        let folder = self.table_dir(table).join(FOLDER);
+        let folder = self.replaced_path(table);
         make_dir(&folder).map(|()| folder)
     }
 
     /// Deletes the file of one replaced shard durably.
     pub(crate) fn remove_replaced(&self, table: TableId, name: &str) -> Result<(), DataError> {
-        let folder = self.table_dir(table).join(FOLDER);
+        let folder = self.replaced_path(table);
         match std::fs::remove_file(folder.join(name)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 Err(DataError::file(&folder.join(name), error))

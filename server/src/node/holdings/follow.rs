@@ -5,12 +5,13 @@
 //! the catalogue knows that there are rows that can be lost.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 
-use mneme_proto::ids::{ShardIndex, TableGeneration};
+use mneme_proto::ids::{Revision, ShardIndex, TableGeneration};
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::records::TableRecord;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::Durability;
 use tokio::task::{block_in_place, yield_now};
 use tokio::time::sleep;
 
@@ -42,8 +43,7 @@ impl Holdings {
         }
         let mut table = self.table_of(&map)?;
         if !table.places.iter().any(|place| place.mine) {
-            block_in_place(|| self.drop_held(map.table, &mut held));
-            held.revision = map.revision;
+            block_in_place(|| self.drop_held(map.table, &mut held, map.revision));
             return Ok(Arc::new(table));
         }
         if map.options.replaced.is_none() {
@@ -66,12 +66,19 @@ impl Holdings {
         block_in_place(|| self.put_record(&map, &mut held))?;
         let share = table.spec.rows_max().map(|max| share(&table, max));
         table.allowance.set(share.unwrap_or(u64::MAX)).await;
-        let failures = block_in_place(|| {
+        let mut failures = block_in_place(|| {
             self.drop_unwanted_loads(&map, &mut held);
             let mine = table.places.iter().filter(|place| place.mine).count();
             held.find_staged(&map.loads, mine);
             self.storage.reconcile(&mut table, &mut held, numbers)
         })?;
+        if map.state != TableState::Creating {
+            // The catalogue would call the table lost. The shard is out of service instead.
+            failures.retain(|(generation, _), _| generation.0 != 0);
+        }
+        if held.revision == Revision::default() {
+            self.log_lost_shards(&table);
+        }
         if begins {
             // A node that has stopped meanwhile has no timers: its tasks end here.
             yield_now().await;
@@ -120,18 +127,59 @@ impl Holdings {
         self.storage.check_resources(new_shards * regions)
     }
 
-    /// Keeps what the map says beside the rows, for a catalogue that loses its disks.
-    fn put_record(&self, map: &TableMap, held: &mut HeldTable) -> Result<(), Refusal> {
-        let record = TableRecord::from(map);
-        let known = held.record.as_ref();
-        if !known.is_some_and(|known| known.says_the_same(&record)) {
-            self.storage
-                .directory
-                .put_table(&record)
-                .map_err(internal)?;
-            held.record = Some(record);
+    /// Says which shards the catalogue expects here and the data directory does not have.
+    fn log_lost_shards(&self, table: &Table) {
+        let lost = table.places.iter().filter(|p| p.lost && p.outage.is_none());
+        let shards = lost.count();
+        if shards > 0 && (table.is_sealed() || table.spec.durability == Durability::Disk) {
+            let folder = self.storage.directory.table_dir(table.id);
+            let (folder, lost) = (folder.display(), table.lost());
+            tracing::error!("{folder} lacks {shards} shards, or is an older copy: {lost}");
         }
+    }
+
+    /// Keeps what the map says beside the rows, for a catalogue that loses its disks. A table that
+    /// is on disk already is served though the disk is too full for that.
+    fn put_record(&self, map: &TableMap, held: &mut HeldTable) -> Result<(), Refusal> {
+        let (record, directory) = (TableRecord::from(map), &self.storage.directory);
+        if held
+            .record
+            .as_ref()
+            .is_some_and(|known| known.says_the_same(&record))
+        {
+            return Ok(());
+        }
+        if let Err(error) = directory.put_table(&record) {
+            if !directory.has_table(map.table) {
+                return Err(internal(error));
+            }
+            tracing::warn!("{error}: the record is written when there is room");
+            let unwritten = self.unwritten.lock();
+            unwritten
+                .unwrap_or_else(PoisonError::into_inner)
+                .insert(map.table);
+        }
+        held.record = Some(record);
         Ok(())
+    }
+
+    /// Writes the records of tables that a full disk has refused, as far as there is room.
+    pub(crate) async fn write_pending_records(&self) {
+        let unwritten = || {
+            self.unwritten
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+        };
+        let tables = unwritten().clone();
+        for table in tables {
+            let cell = self.table_cell(table);
+            let held = cell.lock().await;
+            let write = |record| block_in_place(|| self.storage.directory.put_table(record));
+            if held.record.as_ref().map_or(Ok(()), write).is_err() {
+                return;
+            }
+            unwritten().remove(&table);
+        }
     }
 
     /// Drops loads that the catalogue has given up, or never knew: their bytes are nobody's. Of

@@ -12,10 +12,12 @@ mod refresh;
 mod replaced;
 mod report;
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mneme_proto::ids::{Revision, TableId};
+use mneme_proto::map::NodeEntry;
+use mneme_proto::schema::Durability;
 use rustc_hash::FxHashMap;
 use tokio::sync::watch;
 use tokio::task::block_in_place;
@@ -23,6 +25,7 @@ use tokio::task::block_in_place;
 use super::catalogue::CatalogueConnection;
 use super::storage::{HeldTable, Storage};
 use crate::engine::Engine;
+use crate::tables::Table;
 use refresh::Lookups;
 
 pub(crate) use open_loads::{LoadKey, OpenLoad, OpenLoads};
@@ -43,9 +46,8 @@ pub(crate) struct Holdings {
     writing_replaced: tokio::sync::Mutex<()>,
     /// Whether all tables' maps were followed once.
     pub(super) followed: watch::Sender<bool>,
-    /// Whether the catalogue was rebuilt since the node last followed it. It may then have
-    /// forgotten a table that nobody dropped.
-    pub(super) after_rebuild: AtomicBool,
+    /// Tables whose record a full disk has kept from being written.
+    unwritten: Mutex<BTreeSet<TableId>>,
 }
 
 impl Holdings {
@@ -55,7 +57,6 @@ impl Holdings {
         engine: Arc<Engine>,
         storage: Arc<Storage>,
         tables: Vec<(TableId, HeldTable)>,
-        rebuilt: bool,
     ) -> Self {
         let recovering = RecoveringTables::of(&tables);
         let tables = tables.into_iter();
@@ -70,7 +71,7 @@ impl Holdings {
             lookups: Lookups::default(),
             writing_replaced: tokio::sync::Mutex::default(),
             followed: watch::Sender::new(false),
-            after_rebuild: rebuilt.into(),
+            unwritten: Mutex::default(),
         }
     }
 
@@ -91,7 +92,6 @@ impl Holdings {
 
     /// Notes that all maps were followed, and frees the regions in pools that no table took over.
     pub(super) fn all_followed(&self) {
-        self.after_rebuild.store(false, Ordering::Relaxed);
         if !self.followed.send_replace(true) {
             let pools = &self.storage.pools;
             block_in_place(|| pools.iter().for_each(|pool| pool.discard_kept()));
@@ -101,21 +101,39 @@ impl Holdings {
 
     /// Drops a table that the catalogue did not list at the revision `missed`, unless a newer map
     /// of it was followed. An older map does not bring it back.
-    pub(crate) async fn forget(&self, table: TableId, missed: Option<Revision>) {
+    pub(crate) async fn forget(&self, table: TableId, missed: Revision) {
         let cell = self.table_cell(table);
         let mut held = cell.lock().await;
-        let missed = missed.unwrap_or(held.revision);
         if held.revision <= missed {
-            block_in_place(|| self.drop_held(table, &mut held));
-            held.revision = missed;
+            block_in_place(|| self.drop_held(table, &mut held, missed));
         }
     }
 
-    fn drop_held(&self, table: TableId, held: &mut HeldTable) {
+    /// Drops a table of which the catalogue lists no shard here at `revision`. Its files are kept
+    /// aside if the catalogue may only have forgotten it: because the catalogue was rebuilt since,
+    /// or knows this node by another id.
+    fn drop_held(&self, table: TableId, held: &mut HeldTable, revision: Revision) {
         self.engine.tables.remove(table);
         self.open_loads.forget_table(table);
-        let keep_files = self.after_rebuild.load(Ordering::Relaxed);
+        let is_ours = |node: &NodeEntry| node.node == self.catalogue.registration.node;
+        let keep_files = held.record.as_ref().map_or(revision.term() > 0, |record| {
+            record.revision.term() < revision.term() || !record.nodes.iter().any(is_ours)
+        });
         self.storage
             .drop_table(table, std::mem::take(held), keep_files);
+        held.revision = revision;
+    }
+
+    /// Lets the log remove the files that no shard claims, if no shard misses its own.
+    pub(super) fn release_unclaimed(&self) {
+        let misses_rows = |table: &Arc<Table>| {
+            let on_disk = table.spec.durability == Durability::Disk;
+            let mut own = table.places.iter().filter(|place| place.mine);
+            table.is_mutable() && own.any(|place| place.outage.is_some() || place.lost && on_disk)
+        };
+        let has_all_tables = *self.followed.borrow() && self.recovering.is_empty();
+        if has_all_tables && !self.engine.tables.all().iter().any(misses_rows) {
+            self.storage.log.release_unclaimed();
+        }
     }
 }

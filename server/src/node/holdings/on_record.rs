@@ -38,22 +38,11 @@ impl Holdings {
             replica.incarnation = self.catalogue.registration.incarnation();
         }
         let mut table = self.table_of(&map).ok()?;
-        let (files, mut failures) = (held.files.clone(), Failures::new());
-        let numbers = &mut NumberBlock::of_nobody();
+        let (numbers, failures) = (&mut NumberBlock::of_nobody(), &mut Failures::new());
         block_in_place(|| {
             self.storage
-                .load_sealed(&mut table, &mut held, numbers, &mut failures)
+                .load_sealed(&mut table, &mut held, numbers, failures)
         });
-        for ((_, shard), why) in failures {
-            tracing::warn!(table = %table.spec.name, %shard, %why, "a shard could not be loaded");
-        }
-        // The catalogue's map tries again what is not loaded, and reports it.
-        for (generation, mut files) in files {
-            let loaded = held.sealed.get(&generation);
-            files.retain(|shard, _| loaded.is_none_or(|set| !set.contains_key(shard)));
-            held.files.insert(generation, files);
-        }
-        held.files.retain(|_, files| !files.is_empty());
         Some(self.catalogue.serve(Arc::new(table), map.revision))
     }
 }

@@ -65,8 +65,9 @@ impl Holdings {
         }
         match self.catalogue.map_of(table).await {
             Ok(map) => self.follow(map).await,
+            // The watch drops its rows: it knows at which revision the table is gone.
             Err(refusal @ Refusal::UnknownTable { .. }) => {
-                self.forget(table, None).await;
+                self.engine.tables.remove(table);
                 Err(refusal)
             }
             Err(refusal) => Err(refusal),

@@ -116,6 +116,8 @@ impl Loads {
             if let Some(set) = held.sealed.remove(&generation) {
                 self.storage.drop_set(table.id, set);
             }
+            held.files.remove(&generation);
+            held.unloaded.retain(|(of, _), _| *of != generation);
             block_in_place(|| self.storage.drop_sealed_files(table.id, generation));
         }
         if self.open.end_seal(key) {

@@ -2,11 +2,14 @@
 //! in parallel. No table is locked meanwhile, so the node follows and serves all others.
 
 mod progress;
+mod salvage;
 
 use std::sync::Arc;
 
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
+use rustc_hash::FxHashMap;
+use tokio::sync::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::sleep;
@@ -31,6 +34,8 @@ pub(crate) struct Recovery {
     holdings: Arc<Holdings>,
     storage: Arc<Storage>,
     progress: Progress,
+    /// Held while a table is salvaged, so that a repeated request waits for the first.
+    salvaging: Mutex<()>,
 }
 
 impl Recovery {
@@ -39,6 +44,7 @@ impl Recovery {
             holdings: Arc::clone(holdings),
             storage: Arc::clone(&holdings.storage),
             progress: Progress::new(),
+            salvaging: Mutex::default(),
         }
     }
 
@@ -48,6 +54,7 @@ impl Recovery {
         let (mut tasks, this) = (JoinSet::new(), Arc::clone(&self));
         tasks.spawn(async move { this.progress.log(&this.holdings.recovering).await });
         tasks.spawn(Arc::clone(&self).serve_recovered(recovered));
+        until_done("fetching log positions", || self.fetch_positions()).await;
         for table in self.tables_to_recover().await {
             let shards = until_done("the recovery of a table", || self.recover(table)).await;
             // The receiver ends only with the node.
@@ -73,6 +80,30 @@ impl Recovery {
         while serving.join_next().await.is_some() {}
     }
 
+    /// Tells the log how far each journal is known to have come: by the catalogue, or by the record
+    /// of the last clean stop.
+    async fn fetch_positions(&self) -> Result<(), Refusal> {
+        let recorded = self.storage.directory.positions().unwrap_or_default();
+        let mut acknowledged: FxHashMap<_, _> = recorded.into_iter().collect();
+        let tables = self.holdings.recovering.ids();
+        let copies = self.holdings.catalogue.positions().await?;
+        let by_shard = || copies.iter().map(|copy| (copy.shard, *copy)).collect();
+        self.storage.known_positions.get_or_init(by_shard);
+        for copy in copies.iter().filter(|c| tables.contains(&c.shard.table)) {
+            let cell = self.holdings.table_cell(copy.shard.table);
+            let record = cell.lock().await.records.get(&copy.shard.shard).copied();
+            if let Some(journal) = record
+                .filter(|r| r.began == copy.began)
+                .and_then(|r| r.journal)
+            {
+                let index = acknowledged.entry(journal.id).or_default();
+                *index = copy.position.index.max(*index);
+            }
+        }
+        self.storage.log.set_acknowledged(acknowledged);
+        Ok(())
+    }
+
     /// Waits until the log is read. Answers the tables to recover, the smallest first.
     async fn tables_to_recover(&self) -> Vec<TableId> {
         self.storage.log.scanned().await;
@@ -96,6 +127,10 @@ impl Recovery {
     /// The catalogue gave no numbers for their regions; nothing was begun.
     async fn recover(&self, table: TableId) -> Result<Recovered, Refusal> {
         let cell = self.holdings.table_cell(table);
+        if cell.lock().await.record.is_none() {
+            // The record is missing or damaged; the map supplies it.
+            self.holdings.follow_change(table).await?;
+        }
         let held = cell.lock().await;
         let Some(record) = &held.record else {
             return Ok(Vec::new());
@@ -152,7 +187,10 @@ impl Recovery {
                 Err(error) => {
                     let outage = Outage::Failed(error.into());
                     let name = held.record.as_ref().map_or("", |record| &record.spec.name);
-                    tracing::error!("shard {index} of '{name}' is {outage}");
+                    tracing::error!(
+                        "shard {index} of '{name}' is {}",
+                        outage.explain(name, false)
+                    );
                     held.outages.insert(index, outage);
                 }
             }

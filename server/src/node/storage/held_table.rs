@@ -9,8 +9,8 @@ use mneme_proto::control::{Held as HeldContents, HeldShard, ShardReport};
 use mneme_proto::ids::{Epoch, Revision, ShardId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::records::{RememberedTable, TableRecord};
 
-use crate::log::{JournalRecord, Log};
-use crate::node::directory::{FoundTable, MutableRecords, ReplacedFile, SealedFile};
+use crate::log::{JournalRecord, Log, LogError};
+use crate::node::directory::{MutableRecords, ReplacedFile, SealedFile, StoredTable};
 use crate::pools::PoolRecord;
 use crate::tables::{MutableShard, Outage, SealedSet};
 
@@ -19,7 +19,7 @@ use crate::tables::{MutableShard, Outage, SealedSet};
 pub(crate) struct HeldTable {
     /// Revision of the newest map that was followed.
     pub(crate) revision: Revision,
-    /// What the data directory says of it.
+    /// What the newest map says of it; at first what the data directory does.
     pub(crate) record: Option<TableRecord>,
     /// Its mutable shards as they are to be recorded.
     pub(crate) records: MutableRecords,
@@ -35,6 +35,10 @@ pub(crate) struct HeldTable {
     pub(crate) replaced: BTreeMap<ShardIndex, ReplacedFile>,
     /// Sealed files found at start that are not in memory yet.
     pub(crate) files: BTreeMap<TableGeneration, BTreeMap<ShardIndex, SealedFile>>,
+    /// Why some of `files` could not be loaded.
+    pub(crate) unloaded: BTreeMap<(TableGeneration, ShardIndex), Arc<LogError>>,
+    /// Loads that may still be published, as the newest map lists them.
+    pub(crate) open_loads: Vec<TableGeneration>,
     /// Sealed generations in memory, published or not.
     pub(crate) sealed: BTreeMap<TableGeneration, SealedSet>,
     /// Sealed generations that wait to be published.
@@ -45,20 +49,21 @@ pub(crate) struct HeldTable {
 
 impl HeldTable {
     /// A table as an earlier process left it.
-    pub(crate) fn found(found: &FoundTable, log: &Log) -> Self {
-        let (mut records, mut outages) = (found.mutable.clone(), BTreeMap::new());
+    pub(crate) fn found(found: StoredTable, log: &Log) -> Self {
+        let (mut records, mut outages) = (found.mutable, BTreeMap::new());
         for (shard, record) in &mut records {
             record.journal = record.journal.filter(|journal| log.holds(journal.id));
             outages.extend(record.journal.map(|_| (*shard, Outage::Recovering)));
         }
         Self {
-            record: Some(found.record.clone()),
+            record: found.record,
+            // The file keeps a journal whose first checkpoint is missing: that may be put back.
+            recorded: records.clone(),
             records,
-            recorded: found.mutable.clone(),
-            pools: found.pools.clone(),
+            pools: found.pools,
             outages,
-            files: found.sealed.clone(),
-            replaced: found.replaced.clone(),
+            files: found.sealed,
+            replaced: found.replaced,
             ..Self::default()
         }
     }
@@ -109,6 +114,7 @@ impl HeldTable {
     /// Finds what waited to be published when an earlier process ended: loads that are open still,
     /// of which files of all `shards` of this node are there.
     pub(crate) fn find_staged(&mut self, loads: &[TableGeneration], shards: usize) {
+        self.open_loads = loads.to_vec();
         let files = self.files.iter();
         let whole = files.filter(|(load, files)| loads.contains(load) && files.len() == shards);
         self.staged.extend(whole.map(|(load, _)| *load));
@@ -148,6 +154,8 @@ impl HeldTable {
         shard: ShardIndex,
         sealed: Arc<SealedShard>,
     ) {
+        self.unloaded.remove(&(generation, shard));
+        self.files.entry(generation).or_default().remove(&shard);
         self.sealed
             .entry(generation)
             .or_default()

@@ -10,13 +10,16 @@ mod shard_maker;
 mod unverified;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use mneme_proto::ids::{ClusterId, ShardIndex, TableGeneration, TableId};
+use mneme_proto::ids::{ClusterId, ShardId, ShardIndex, TableGeneration, TableId};
+use mneme_proto::recovery::CopyPosition;
 use mneme_proto::refusal::Refusal;
+use rustc_hash::FxHashMap;
 
 use super::catalogue::NumberBlock;
-use super::directory::DataDir;
+use super::directory::{DataDir, DataError};
 use crate::log::Log;
 use crate::pools::Pools;
 use crate::resources::{check_disk, check_files};
@@ -24,6 +27,8 @@ use crate::sharing::Sharing;
 use crate::tables::Table;
 
 pub(crate) use held_table::HeldTable;
+pub(crate) use sealed::load_error;
+pub(crate) use shard_maker::ShardMaker;
 pub(crate) use unverified::{Unverified, UnverifiedShard};
 
 /// Shards that could not be created or loaded, each with the reason.
@@ -38,9 +43,33 @@ pub(crate) struct Storage {
     /// Keeps the memory of dropped shards until no client can be reading it.
     pub(super) sharing: Arc<Sharing>,
     pub(super) unverified: Unverified,
+    /// What the catalogue knew of the mutable copies when this process registered.
+    pub(super) known_positions: OnceLock<FxHashMap<ShardId, CopyPosition>>,
+    /// Whether this process has copied the log to the folder `aside`.
+    log_is_aside: Mutex<bool>,
 }
 
 impl Storage {
+    pub(super) fn new(
+        cluster: ClusterId,
+        pools: Arc<Pools>,
+        directory: Arc<DataDir>,
+        log: Arc<Log>,
+        sharing: Arc<Sharing>,
+    ) -> Self {
+        let unverified = Unverified::default();
+        Self {
+            cluster,
+            pools,
+            directory,
+            log,
+            sharing,
+            unverified,
+            known_positions: OnceLock::new(),
+            log_is_aside: Mutex::default(),
+        }
+    }
+
     /// Creates, loads and drops shards until `held` matches `table`, and puts them into `table`.
     ///
     /// # Errors
@@ -93,9 +122,11 @@ impl Storage {
         });
         let mutable: Vec<_> = mutable.collect();
         let mut shards = self.pools.recorded(&held.pools);
-        // Those that are still to be recovered.
-        shards
-            .retain(|(generation, shard), _| generation.0 == 0 && held.outages.contains_key(shard));
+        // Shards that are on disk only keep the pools that they had.
+        shards.retain(|key @ (generation, shard), _| match generation.0 {
+            0 => held.outages.contains_key(shard),
+            _ => held.unloaded.contains_key(key),
+        });
         shards.extend(mutable.iter().map(|(shard, pool)| (*shard, pool)));
         for (generation, set) in &held.sealed {
             shards.extend(
@@ -118,22 +149,38 @@ impl Storage {
         for mutable in std::mem::take(&mut held.mutable).into_values() {
             self.drop_shard(table, mutable, None);
         }
-        for (_, journal) in held.journals() {
-            self.log.discard(journal.id);
-        }
         for set in std::mem::take(&mut held.sealed).into_values() {
             self.drop_set(table, set);
         }
-        if keep_files && held.record.is_some() {
-            match self.directory.set_aside(table) {
+        let journals = held.journals();
+        if keep_files && self.directory.has_table(table) {
+            match self.set_aside(table, !journals.is_empty()) {
                 Ok(path) => tracing::warn!(
                     %table, path = %path.display(),
-                    "the rebuilt catalogue does not know a table: its files are kept aside"
+                    "the catalogue may have forgotten a table: its files are kept aside"
                 ),
-                Err(error) => tracing::warn!(%table, %error, "a table was not kept aside"),
+                // Its journals keep their files, and the next start tries again.
+                Err(error) => return tracing::warn!(%table, %error, "a table was not kept aside"),
             }
         } else if let Err(error) = self.directory.drop_table(table) {
             tracing::warn!(%table, %error, "a dropped table's files could not be removed");
         }
+        for (_, journal) in journals {
+            self.log.discard(journal.id);
+        }
+    }
+
+    /// Moves a table's folder aside. One copy of the log has the mutable rows of all such tables,
+    /// since they take no more pushes.
+    fn set_aside(&self, table: TableId, has_journals: bool) -> Result<PathBuf, DataError> {
+        let mut is_copied = self
+            .log_is_aside
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if has_journals && !*is_copied {
+            self.directory.copy_log_aside()?;
+            *is_copied = true;
+        }
+        self.directory.set_aside(table)
     }
 }

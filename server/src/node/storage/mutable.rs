@@ -3,14 +3,16 @@
 
 use std::sync::Arc;
 
-use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration, TableId};
+use mneme_proto::ids::{Epoch, ShardId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
 
 use super::{Failures, HeldTable, Storage};
+use crate::log::LogError;
 use crate::node::catalogue::NumberBlock;
 use crate::node::directory::MutableRecord;
 use crate::node::error::internal;
+use crate::shard::refusal_of;
 use crate::sharing::Dropped;
 use crate::tables::{MutableShard, Outage, Table};
 
@@ -42,7 +44,7 @@ impl Storage {
                 place.mutable = Some(Arc::clone(kept));
                 continue;
             }
-            // A reset, or a shard that moved away: whoever still holds the old one is told.
+            // The shard was reset or has moved away. Requests that hold the old one are refused.
             if let Some(old) = held.mutable.remove(&shard) {
                 self.drop_shard(table.id, old, Some(place.epoch));
             }
@@ -54,15 +56,18 @@ impl Storage {
             if !place.mine || place.lost || place.outage.is_some() {
                 continue;
             }
-            if let Some(error) = &no_log {
-                failures.insert((TableGeneration(0), shard), error.to_string());
-                continue;
-            }
-            let made = maker.mutable(shard, (place.epoch, place.began), numbers);
-            let made = made.map_err(|error| error.to_string());
-            match made
-                .and_then(|made| Ok((self.restore_replaced(table.id, held, shard, &made)?, made)))
-            {
+            let with_line = |error: LogError| (error.to_string(), error);
+            let made = match &no_log {
+                Some(error) => Err(with_line(error.clone())),
+                None => maker
+                    .mutable(shard, (place.epoch, place.began), numbers)
+                    .map_err(|error| (error.to_string(), LogError::Memory(refusal_of(&error)))),
+            };
+            let restore = |made| {
+                self.restore(table.id, held, shard, &made)
+                    .map(|any| (any, made))
+            };
+            match made.and_then(|made| restore(made).map_err(with_line)) {
                 Ok((touched, made)) => {
                     let record = MutableRecord {
                         began: place.began,
@@ -73,8 +78,33 @@ impl Storage {
                     held.mutable.insert(shard, Arc::clone(&made));
                     place.mutable = Some(made);
                 }
-                Err(why) => drop(failures.insert((TableGeneration(0), shard), why)),
+                Err((why, error)) => {
+                    failures.insert((TableGeneration(0), shard), why);
+                    place.outage = Some(Outage::Failed(error.into()));
+                }
             }
+        }
+    }
+
+    /// Gives a new shard the rows that were kept of its copy, and returns whether there were any.
+    /// It refuses a shard that then lacks entries which the catalogue knew of at the start (I-1).
+    fn restore(
+        &self,
+        table: TableId,
+        held: &HeldTable,
+        shard: ShardIndex,
+        rows: &Arc<MutableShard>,
+    ) -> Result<bool, LogError> {
+        let restored = self.restore_replaced(table, held, shard, rows)?;
+        let known = self.known_positions.get();
+        let known = known.and_then(|known| known.get(&ShardId { table, shard }));
+        let last = rows.core().last();
+        match known.filter(|known| known.began == rows.began && known.position.index > last) {
+            Some(_) => Err(LogError::invalid(
+                &self.directory.table_dir(table),
+                "its rows are missing or older than the catalogue knows them",
+            )),
+            None => Ok(restored),
         }
     }
 

@@ -11,7 +11,7 @@ use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
 
 use super::{HeldTable, Storage};
-use crate::log::Log;
+use crate::log::{Log, LogError};
 use crate::node::directory::ReplacedFile;
 use crate::node::error::internal;
 use crate::tables::{MutableShard, Table};
@@ -97,16 +97,12 @@ impl Storage {
         held: &HeldTable,
         index: ShardIndex,
         shard: &Arc<MutableShard>,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, LogError> {
         let Some(file) = held.replaced_file(index, shard.began) else {
             return Ok(false);
         };
-        let folder = self
-            .directory
-            .replaced_folder(table)
-            .map_err(|error| error.to_string())?;
-        Log::read_standalone(&folder, &file.name(index), shard.primary())
-            .map_err(|error| error.to_string())?;
+        let folder = self.directory.replaced_path(table);
+        Log::read_standalone(&folder, &file.name(index), shard.primary())?;
         Ok(true)
     }
 

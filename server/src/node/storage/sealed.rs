@@ -1,18 +1,26 @@
 //! Sealed versions: loading their files, and dropping the versions that the catalogue gave up.
 
 use std::convert::Infallible;
+use std::path::Path;
 use std::sync::Arc;
 
-use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
+use mneme_memory::SealedFileError;
+use mneme_proto::ids::{TableGeneration, TableId};
 
 use super::{Failures, HeldTable, Storage, UnverifiedShard};
+use crate::log::LogError;
 use crate::node::catalogue::NumberBlock;
 use crate::node::parallel::parallel_map;
+use crate::shard::refusal_of;
 use crate::sharing::Dropped;
-use crate::tables::{SealedSet, Table};
+use crate::tables::{Outage, SealedSet, Table};
 
 impl Storage {
-    /// Loads the files that are wanted in parallel, and gives `table` the rows that are read.
+    /// Loads the versions that are wanted, the published one first, and gives `table` those that
+    /// are read. A file that cannot be loaded stays on disk, and its shard is out of service.
+    ///
+    /// Only damage to the published version is among the `failures`. The catalogue would give up
+    /// any other version that it hears of, and call a table lost that only lacks memory.
     pub(crate) fn load_sealed(
         &self,
         table: &mut Table,
@@ -20,40 +28,16 @@ impl Storage {
         numbers: &mut NumberBlock,
         failures: &mut Failures,
     ) {
-        let maker = self
-            .shard_maker(&table.spec, &table.rules)
-            .by_record(&held.pools);
         let staged: Vec<_> = held.staged.iter().copied().collect();
-        let mut unread = Vec::new();
         for generation in [table.generation, table.previous].into_iter().chain(staged) {
-            let files = held.files.remove(&generation).unwrap_or_default();
-            let is_here = |shard: &ShardIndex| {
-                table
-                    .places
-                    .get(shard.0 as usize)
-                    .is_some_and(|place| place.mine)
-            };
-            for (shard, file) in files.into_iter().filter(|(shard, _)| is_here(shard)) {
-                let Some(sealed) = maker.adopt(shard, &file, numbers) else {
-                    unread.push((generation, shard, file, numbers.split(1)));
-                    continue;
-                };
-                let kept = UnverifiedShard::new(table.id, generation, shard, file, &sealed);
-                self.unverified.push(kept);
-                held.add_sealed(generation, shard, sealed);
-            }
+            self.load_version(table, generation, held, numbers);
         }
-        let Ok(read) = parallel_map(unread, |(generation, shard, file, mut number)| {
-            Ok::<_, Infallible>((
-                generation,
-                shard,
-                maker.load((generation, shard), &file, &mut number),
-            ))
-        });
-        for (generation, shard, loaded) in read {
-            match loaded {
-                Ok(sealed) => held.add_sealed(generation, shard, sealed),
-                Err(error) => drop(failures.insert((generation, shard), error.to_string())),
+        for (&(generation, shard), error) in &held.unloaded {
+            if generation == table.generation {
+                table.places[shard.0 as usize].outage = Some(Outage::Failed(Arc::clone(error)));
+                if error.is_damage() {
+                    failures.insert((generation, shard), error.to_string());
+                }
             }
         }
         let read = [table.generation, table.previous];
@@ -66,14 +50,66 @@ impl Storage {
             .collect();
     }
 
-    /// Drops sealed generations that are neither read, nor kept for a rollback, nor waiting to be
-    /// published.
+    /// Loads the files of one version in parallel. Damaged ones are not tried again.
+    fn load_version(
+        &self,
+        table: &Table,
+        generation: TableGeneration,
+        held: &mut HeldTable,
+        numbers: &mut NumberBlock,
+    ) {
+        let maker = self
+            .shard_maker(&table.spec, &table.rules)
+            .by_record(&held.pools);
+        let mut unread = Vec::new();
+        for (shard, file) in held.files.get(&generation).cloned().unwrap_or_default() {
+            let is_here = table.places.get(shard.0 as usize).is_some_and(|p| p.mine);
+            let failed = held.unloaded.get(&(generation, shard));
+            if !is_here || failed.is_some_and(|error| error.is_damage()) {
+                continue;
+            }
+            let Some(sealed) = maker.adopt(shard, &file, numbers) else {
+                unread.push((shard, file, numbers.split(1)));
+                continue;
+            };
+            let kept = UnverifiedShard::new(table.id, generation, shard, file, &sealed);
+            self.unverified.push(kept);
+            held.add_sealed(generation, shard, sealed);
+        }
+        let Ok(read) = parallel_map(unread, |(shard, file, mut number)| {
+            let loaded = maker.load((generation, shard), &file, &mut number);
+            Ok::<_, Infallible>((shard, loaded.map_err(|error| load_error(&file.path, error))))
+        });
+        let mut first_new = None;
+        for (shard, loaded) in read {
+            match loaded.map_err(Arc::new) {
+                Ok(sealed) => held.add_sealed(generation, shard, sealed),
+                Err(error) => {
+                    if held
+                        .unloaded
+                        .insert((generation, shard), Arc::clone(&error))
+                        .is_none()
+                    {
+                        first_new.get_or_insert((shard, Outage::Failed(error)));
+                    }
+                }
+            }
+        }
+        if let Some((shard, outage)) = first_new {
+            tracing::error!(%generation, "{}", table.outage_line(shard.0, &outage));
+        }
+    }
+
+    /// Drops the sealed versions that the catalogue has given up: those that are not published, not
+    /// kept for a rollback, and not of an open load.
     pub(super) fn drop_superseded(&self, table: &Table, held: &mut HeldTable) {
         let kept = [table.generation, table.previous];
         held.staged.retain(|generation| !kept.contains(generation));
         let in_memory = held.sealed.keys().chain(held.files.keys());
         let gone: Vec<_> = in_memory
-            .filter(|g| !kept.contains(g) && !held.staged.contains(g))
+            .filter(|g| {
+                !kept.contains(g) && !held.staged.contains(g) && !held.open_loads.contains(g)
+            })
             .copied()
             .collect();
         for generation in gone {
@@ -81,6 +117,7 @@ impl Storage {
                 self.drop_set(table.id, set);
             }
             held.files.remove(&generation);
+            held.unloaded.retain(|(of, _), _| *of != generation);
             self.drop_sealed_files(table.id, generation);
         }
     }
@@ -97,6 +134,18 @@ impl Storage {
     pub(crate) fn drop_set(&self, table: TableId, set: SealedSet) {
         for shard in set.into_values() {
             self.sharing.retire(table, Dropped::Sealed(shard));
+        }
+    }
+}
+
+/// Tells a lack of memory and a failing disk from damage to the file.
+pub(crate) fn load_error(path: &Path, error: SealedFileError) -> LogError {
+    match error {
+        SealedFileError::Pool(error) => LogError::Memory(refusal_of(&error)),
+        SealedFileError::Io { source, .. } => LogError::file(path, source),
+        damage => {
+            let (line, named) = (damage.to_string(), format!("{}: ", path.display()));
+            LogError::invalid(path, line.strip_prefix(&named).unwrap_or(&line))
         }
     }
 }

@@ -13,6 +13,7 @@ use mneme_proto::frame::FrameKind;
 use mneme_proto::heartbeat::{AssignedShard, Assignments};
 use mneme_proto::ids::{Generation, Incarnation, NodeId, Revision, ShardIndex, TableId};
 use mneme_proto::map::{Medium, TableMap};
+use mneme_proto::recovery::NodeState;
 use mneme_proto::refusal::Refusal;
 
 use super::{CLUSTER, TABLE};
@@ -188,6 +189,12 @@ impl Script {
                 }
                 CatalogueResponse::Changes { revision, changes }
             }
+            Ask::NodeState { .. } => CatalogueResponse::NodeState(NodeState {
+                name: Some("n1".into()),
+                revision,
+                positions: Vec::new(),
+            }),
+            Ask::ReportPositions { .. } => CatalogueResponse::Done { revision },
             other => panic!("a node does not ask {other:?}"),
         }
     }

@@ -1,0 +1,39 @@
+//! The check that comes before all rows of a table are read: whether shards of it are missing.
+
+use std::collections::BTreeSet;
+
+use mneme_client::blocking::Table;
+use mneme_client::{ClientError, MissingShard};
+use mneme_files::listed;
+use mneme_proto::schema::TableSpec;
+
+use crate::text::shards_text;
+
+/// The shards of a table that cannot be read. A read that is not `partial` goes on if a node does
+/// not answer: it waits for that node itself, and cannot end without its rows.
+///
+/// # Errors
+/// As [`Table::missing_shards`].
+pub fn missing_shards(table: &Table, partial: bool) -> Result<Vec<MissingShard>, ClientError> {
+    match table.missing_shards() {
+        Err(ClientError::Unavailable(_)) if !partial => Ok(Vec::new()),
+        missing => missing,
+    }
+}
+
+/// The line that refuses to read all rows, if any shard is `missing`.
+#[must_use]
+pub fn missing_line(spec: &TableSpec, missing: &[MissingShard]) -> Option<String> {
+    let why = &missing.first()?.why;
+    let shards: Vec<_> = missing.iter().map(|missing| missing.shard.0).collect();
+    let nodes: BTreeSet<_> = missing.iter().map(|m| format!("'{}'", m.node)).collect();
+    Some(format!(
+        "table '{}': {} of {} shards are missing ({} on {}), and --partial gives the rows of the \
+         others: {why}",
+        spec.name,
+        shards.len(),
+        spec.shards,
+        shards_text(&shards),
+        listed(nodes.iter().map(String::as_str)),
+    ))
+}

@@ -1,0 +1,57 @@
+//! `mneme table recover`.
+
+use anyhow::bail;
+use clap::Args;
+use mneme_admin::reports::Recovery;
+use mneme_admin::text::of;
+
+use crate::commands::Session;
+
+/// Bring lost and damaged shards of a mutable table back with the rows that can still be read.
+///
+/// Other shards keep their rows. Without --accept-loss it shows what would be lost, changes
+/// nothing, and fails. If a missing file or directory can be put back, do that and restart its node
+/// instead: after a recovery it is of no use.
+#[derive(Debug, Args)]
+pub struct RecoverArgs {
+    /// The table.
+    name: String,
+    /// Give up the rows that cannot be read, for good.
+    #[arg(long)]
+    accept_loss: bool,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// The loss is not accepted; shards stay on dead nodes; those of [`Recovery::run`].
+pub fn run(args: &RecoverArgs, session: &Session) -> anyhow::Result<()> {
+    let (client, table) = session.table(&args.name)?;
+    let (name, deadline) = (&args.name, session.step_deadline());
+    let mut recovery = Recovery::run(&table, false, deadline)?;
+    let shards = of(recovery.shards() as u64, "shard");
+    if recovery.shards() == 0 {
+        session.output.print(&recovery, || {
+            format!("table '{name}' has no lost or damaged shard")
+        })?;
+    } else if !args.accept_loss {
+        session.output.print(&recovery, || recovery.text())?;
+        bail!("nothing was changed: add --accept-loss to bring {shards} back with this loss");
+    } else {
+        if !session.output.json {
+            session.output.print(&recovery, || recovery.text())?;
+        }
+        recovery = Recovery::run(&table, true, deadline)?;
+        session
+            .output
+            .print(&recovery, || format!("table '{name}': {shards} recovered"))?;
+    }
+    client.close();
+    if let Some(node) = recovery.dead_nodes().first() {
+        bail!(
+            "shards of '{name}' are on the dead node '{node}': start it, or give its rows up with \
+             `mneme node remove {node}` and recover the table then"
+        );
+    }
+    Ok(())
+}

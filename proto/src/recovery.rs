@@ -1,0 +1,99 @@
+//! What the catalogue knows of a node's disk, and what a node says of shards that it cannot serve.
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use crate::ids::{Epoch, LogIndex, Revision, ShardId, ShardIndex};
+use crate::map::Descriptor;
+
+/// How far a copy of a mutable shard has come.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub struct LogPosition {
+    /// Its last committed entry. With durability `disk` that entry is fsynced.
+    pub index: LogIndex,
+    /// The id of its journal in the node's log; 0 if it is in memory only.
+    pub journal: u64,
+}
+
+/// The position of one copy on a node.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub struct CopyPosition {
+    /// The shard.
+    pub shard: ShardId,
+    /// The id of the copy, as in [`ShardEntry::began`](crate::map::ShardEntry).
+    pub began: Epoch,
+    /// How far it has come.
+    pub position: LogPosition,
+}
+
+/// What a starting node compares its data directory with.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct NodeState {
+    /// The node's name; none if the catalogue does not know the node.
+    pub name: Option<String>,
+    /// The catalogue's revision.
+    pub revision: Revision,
+    /// The last reported position of each of the node's mutable copies that has one.
+    pub positions: Vec<CopyPosition>,
+}
+
+/// A table's shards on one node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Inspection {
+    /// The shards that are served, with their regions.
+    pub served: Vec<(ShardIndex, Descriptor)>,
+    /// The shards that are on its disk and not served.
+    pub out_of_service: Vec<ShardOutage>,
+    /// Whether all rows of the served shards are on disk.
+    pub is_on_disk: bool,
+}
+
+/// A shard that its node does not serve.
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct ShardOutage {
+    /// The shard.
+    pub shard: ShardIndex,
+    /// The reason and the remedy.
+    pub why: String,
+    /// Whether the node is still reading it after a start.
+    pub is_recovering: bool,
+}
+
+/// What salvaging a shard keeps and loses.
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Salvaged {
+    /// The shard.
+    pub shard: ShardIndex,
+    /// Why it was not served.
+    pub why: String,
+    /// The rows that it has afterwards.
+    pub rows: u64,
+    /// Whether any of its files could be read. If not, it begins as after a reset.
+    pub has_files: bool,
+    /// Log entries that are known to be lost, if they can be counted.
+    pub entries_lost: Option<u64>,
+    /// Whether rows of its checkpoint are lost.
+    pub checkpoint_damaged: bool,
+}

@@ -1,0 +1,62 @@
+//! Messages about log positions and shards that are out of service.
+
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse, NodeResponse};
+use mneme_proto::ids::{Incarnation, LogIndex, ShardId};
+use mneme_proto::recovery::{
+    CopyPosition, Inspection, LogPosition, NodeState, Salvaged, ShardOutage,
+};
+
+use super::{EPOCH, NODE, REVISION, SHARD, TABLE, descriptor, text};
+
+fn positions() -> Vec<CopyPosition> {
+    vec![CopyPosition {
+        shard: ShardId {
+            table: TABLE,
+            shard: SHARD,
+        },
+        began: EPOCH,
+        position: LogPosition {
+            index: LogIndex(71),
+            journal: 72,
+        },
+    }]
+}
+
+pub(super) fn report_positions() -> CatalogueRequest {
+    CatalogueRequest::ReportPositions {
+        node: NODE,
+        incarnation: Incarnation(73),
+        positions: positions(),
+    }
+}
+
+pub(super) fn node_state() -> CatalogueResponse {
+    CatalogueResponse::NodeState(NodeState {
+        name: Some(text("n1")),
+        revision: REVISION,
+        positions: positions(),
+    })
+}
+
+pub(super) fn inspected() -> NodeResponse {
+    NodeResponse::Inspected(Inspection {
+        served: vec![(SHARD, descriptor())],
+        out_of_service: vec![ShardOutage {
+            shard: SHARD,
+            why: text("damaged"),
+            is_recovering: false,
+        }],
+        is_on_disk: true,
+    })
+}
+
+pub(super) fn salvaged() -> NodeResponse {
+    NodeResponse::Salvaged(vec![Salvaged {
+        shard: SHARD,
+        why: text("damaged"),
+        rows: 74,
+        has_files: true,
+        entries_lost: Some(75),
+        checkpoint_damaged: false,
+    }])
+}

@@ -1,0 +1,43 @@
+//! Checkpoints, segments and records that no journal of the data directory claims.
+//!
+//! Most are left over from dropped tables. But they may also be all that there is of a table whose
+//! record is missing, so the log keeps them until the node knows that it misses no shard.
+
+use mneme_proto::ids::LogIndex;
+
+use super::segments::Cut;
+use super::{JournalId, Log, lock};
+
+/// What is kept until [`Log::release_unclaimed`].
+#[derive(Debug)]
+pub(super) struct Unclaimed {
+    pub(super) files: Vec<String>,
+    /// The manifest's entries for them.
+    pub(super) checkpoints: Vec<(JournalId, LogIndex)>,
+}
+
+impl Log {
+    /// Removes the files that no journal claims, and lets their records be cut off. The caller must
+    /// know that every shard of the node has its journal or is gone.
+    pub(crate) fn release_unclaimed(&self) {
+        let Some(found) = self.found.get() else {
+            return;
+        };
+        let Some(unclaimed) = lock(&self.unclaimed).take() else {
+            return;
+        };
+        lock(&found.records).retain(|id, _| self.holds(*id));
+        self.queue.state().garbage.extend(unclaimed.files);
+    }
+
+    /// The cut without what is unclaimed and still kept.
+    pub(super) fn sparing_unclaimed(&self, mut cut: Cut) -> Cut {
+        if let (Some(unclaimed), Some(found)) = (&*lock(&self.unclaimed), self.found.get()) {
+            cut.checkpoints.extend(&unclaimed.checkpoints);
+            if lock(&found.records).keys().any(|id| !self.holds(*id)) {
+                cut.floor = 0;
+            }
+        }
+        cut
+    }
+}

@@ -1,0 +1,179 @@
+//! Whose a data directory is. It belongs to one node of one cluster, and a process checks that
+//! before it writes there: under another name it would drop every table as one that is not its own.
+
+use std::path::PathBuf;
+use std::time::Instant;
+
+use mneme_net::catalogue::CatalogueLink;
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
+use mneme_proto::ids::{ClusterId, Incarnation, NodeId, Revision};
+
+use super::registration::{find_majority, wait_for_catalogue};
+use super::unexpected;
+use crate::limits::{CATALOGUE_DEADLINE, MAJORITY_WAIT, REGISTER_DEADLINE};
+use crate::node::directory::{DataDir, DataError, IncarnationRecord, StoredTable};
+use crate::node::error::NodeError;
+
+/// What a data directory says of its owner.
+#[derive(Debug, Clone)]
+pub(crate) struct Ownership {
+    root: PathBuf,
+    /// The last process that had it; none in a new directory.
+    pub(crate) last: Option<IncarnationRecord>,
+    /// The node's name at that time, if a record has it.
+    pub(crate) name: Option<String>,
+    has_tables: bool,
+    /// The newest revision of the catalogue that a table's record has seen.
+    revision: Revision,
+}
+
+/// Where the catalogue of a directory is.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum OwnCatalogue {
+    /// It answers. The process succeeds this incarnation, if the directory has been in the cluster.
+    Found(ClusterId, Option<Incarnation>),
+    /// It has no majority, or a new one stands in its place.
+    Away(IncarnationRecord),
+}
+
+impl Ownership {
+    /// Reads it from `life` and `owner`. Where one of them is missing, the tables' records supply
+    /// what it said; directories of releases up to 0.2.0 have no `owner`.
+    ///
+    /// # Errors
+    /// [`DataError::Record`] for a directory that has tables and neither record.
+    pub(crate) fn read(
+        directory: &DataDir,
+        tables: &[StoredTable],
+        damage: &mut Vec<DataError>,
+    ) -> Result<Self, DataError> {
+        let (last, owner) = directory.identity(damage)?;
+        let records = || tables.iter().filter_map(|table| table.record.as_ref());
+        let newest_entry = |node: NodeId| {
+            let entries = records().flat_map(|record| &record.nodes);
+            entries
+                .filter(|entry| entry.node == node)
+                .max_by_key(|entry| entry.incarnation)
+        };
+        let revision = records().map(|r| r.revision).max().unwrap_or_default();
+        let last = last.or_else(|| {
+            let owner = owner.as_ref()?;
+            let incarnation = newest_entry(owner.node).map(|entry| entry.incarnation);
+            Some(IncarnationRecord {
+                cluster: owner.cluster,
+                term: revision.term(),
+                node: owner.node,
+                incarnation: incarnation.unwrap_or_default(),
+            })
+        });
+        let root = directory.root().to_owned();
+        if last.is_none() && !tables.is_empty() {
+            let why = "it has tables, but neither `owner` nor `life` says whose they are: put \
+                       one of these files back, or give the node an empty --data";
+            return Err(DataError::record(&root, why));
+        }
+        let name = last.and_then(|last| match owner {
+            Some(o) if (o.cluster, o.node) == (last.cluster, last.node) => Some(o.name),
+            _ => newest_entry(last.node).map(|entry| entry.name.clone()),
+        });
+        Ok(Self {
+            root,
+            last,
+            name,
+            has_tables: !tables.is_empty(),
+            revision,
+        })
+    }
+
+    /// Looks for the directory's catalogue, and checks that the node `name` may use the directory.
+    /// A directory without tables may go over to another cluster.
+    ///
+    /// # Errors
+    /// [`NodeError::Data`] if the directory is another node's or another cluster's, or newer than
+    /// the catalogue; [`NodeError::Catalogue`] if a node that has nothing to serve finds no
+    /// catalogue.
+    pub(crate) async fn find_catalogue(
+        &self,
+        catalogue: &CatalogueLink,
+        name: &str,
+    ) -> Result<OwnCatalogue, NodeError> {
+        let Some(last) = self.last else {
+            let found = wait_for_catalogue(catalogue).await?;
+            return Ok(OwnCatalogue::Found(found.cluster, None));
+        };
+        catalogue.outgrow(last.cluster, last.term);
+        let offline = self.check_name(self.name.as_deref(), name);
+        // Under another name only the catalogue can say that the node was renamed.
+        let patience = match offline {
+            Ok(()) => MAJORITY_WAIT,
+            Err(_) => CATALOGUE_DEADLINE,
+        };
+        let found = match self.has_tables {
+            true => find_majority(catalogue, patience).await?,
+            false => Some(wait_for_catalogue(catalogue).await?),
+        };
+        match found {
+            Some(found) if found.cluster == last.cluster => {
+                self.verify(catalogue, name).await?;
+                Ok(OwnCatalogue::Found(found.cluster, Some(last.incarnation)))
+            }
+            Some(found) if !found.young && self.has_tables => {
+                let (path, found, wanted) = (self.root.clone(), last.cluster, found.cluster);
+                Err(DataError::OtherCluster {
+                    path,
+                    found,
+                    wanted,
+                }
+                .into())
+            }
+            Some(found) if !found.young => Ok(OwnCatalogue::Found(found.cluster, None)),
+            _ => Ok(offline.map(|()| OwnCatalogue::Away(last))?),
+        }
+    }
+
+    /// Compares the directory with what its own catalogue knows.
+    pub(super) async fn verify(
+        &self,
+        catalogue: &CatalogueLink,
+        name: &str,
+    ) -> Result<(), NodeError> {
+        let Some(IncarnationRecord { node, .. }) = self.last else {
+            return Ok(());
+        };
+        let deadline = Instant::now() + REGISTER_DEADLINE;
+        let state = match catalogue
+            .ask(CatalogueRequest::NodeState { node }, deadline)
+            .await?
+        {
+            CatalogueResponse::NodeState(state) => state,
+            other => return Err(unexpected(&other).into()),
+        };
+        if state.revision < self.revision {
+            return Err(older_catalogue(self.root.clone(), state.revision, self.revision).into());
+        }
+        let recorded = self.name.as_deref().filter(|_| self.has_tables);
+        Ok(self.check_name(state.name.as_deref().or(recorded), name)?)
+    }
+
+    fn check_name(&self, owner: Option<&str>, name: &str) -> Result<(), DataError> {
+        let Some(owner) = owner.filter(|owner| *owner != name) else {
+            return Ok(());
+        };
+        let why = format!(
+            "it is the data directory of node '{owner}', and the certificate is that of '{name}': \
+             give each node its own --data and --cert, or run `mneme node rename {owner} {name}`"
+        );
+        Err(DataError::record(&self.root, why))
+    }
+}
+
+/// The error for a catalogue that was started over an earlier copy of its directory. A node that
+/// followed it would drop the tables and versions that were made since.
+pub(super) fn older_catalogue(path: PathBuf, found: Revision, seen: Revision) -> DataError {
+    let why = format!(
+        "the catalogue is older than this node: it is at revision {found}, and the node has seen \
+         {seen}. Start the catalogue over its newest --data, or found a new one and run `mneme \
+         catalogue rebuild`"
+    );
+    DataError::Record { path, why }
+}

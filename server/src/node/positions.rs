@@ -1,0 +1,119 @@
+//! Reporting how far each mutable shard has come. A later start compares its data directory with
+//! these positions, and serves no shard that has less (I-1).
+
+use std::sync::Arc;
+
+use mneme_proto::ids::{ShardId, ShardIndex, TableId};
+use mneme_proto::recovery::{CopyPosition, LogPosition};
+use mneme_proto::refusal::Refusal;
+use rustc_hash::FxHashMap;
+use tokio::sync::Mutex;
+use tokio::task::block_in_place;
+use tokio::time::{sleep, timeout};
+
+use super::holdings::Holdings;
+use crate::limits::{CLOSE_WAIT, POSITIONS_INTERVAL, POSITIONS_INTERVAL_PER_NODE};
+use crate::log::JournalId;
+use crate::tables::MutableShard;
+
+/// Tells the catalogue the positions that have changed.
+pub(super) struct PositionReporter {
+    holdings: Arc<Holdings>,
+    /// What the catalogue has acknowledged, and in which term: a rebuilt one knows no positions.
+    reported: Mutex<(u64, FxHashMap<ShardId, CopyPosition>)>,
+}
+
+/// The position of a shard. Only committed entries are applied, so with a journal it is fsynced.
+pub(super) fn position_of(table: TableId, shard: ShardIndex, rows: &MutableShard) -> CopyPosition {
+    let core = rows.core();
+    let journal = core.journal_id().map_or(0, |journal| journal.0);
+    CopyPosition {
+        shard: ShardId { table, shard },
+        began: rows.began,
+        position: LogPosition {
+            index: core.last(),
+            journal,
+        },
+    }
+}
+
+impl PositionReporter {
+    pub(super) fn new(holdings: &Arc<Holdings>) -> Self {
+        Self {
+            holdings: Arc::clone(holdings),
+            reported: Mutex::default(),
+        }
+    }
+
+    /// Reports at intervals until the node stops.
+    pub(super) async fn run(self: Arc<Self>) {
+        loop {
+            let nodes = self.holdings.catalogue.roster.lock().await.nodes.len() as u32;
+            sleep(POSITIONS_INTERVAL.max(POSITIONS_INTERVAL_PER_NODE * nodes)).await;
+            if let Err(refusal) = self.report(self.positions()).await {
+                tracing::debug!(%refusal, "log positions were not reported");
+            }
+        }
+    }
+
+    /// Records the positions of a node that stops. The copy in the data directory serves when the
+    /// catalogue is not reached, and for `mneme server check`.
+    pub(super) async fn record_final(&self) {
+        let (positions, storage) = (self.positions(), &self.holdings.storage);
+        // Shards that are out of service keep the position that they had.
+        let before = storage.directory.positions().unwrap_or_default();
+        let mut journals: FxHashMap<_, _> = before.iter().copied().collect();
+        let logged = positions.iter().map(|copy| copy.position);
+        journals.extend(logged.map(|at| (JournalId(at.journal), at.index)));
+        let mut journals = Vec::from_iter(
+            journals
+                .into_iter()
+                .filter(|(id, _)| storage.log.holds(*id)),
+        );
+        journals.sort_unstable_by_key(|(id, _)| id.0);
+        if journals != before
+            && let Err(error) = block_in_place(|| storage.directory.put_positions(&journals))
+        {
+            tracing::debug!(%error, "log positions were not written");
+        }
+        if !matches!(
+            timeout(CLOSE_WAIT, self.report(positions)).await,
+            Ok(Ok(()))
+        ) {
+            tracing::info!("the catalogue was not told where the log ends");
+        }
+    }
+
+    /// The positions of all served shards that have rows to lose.
+    fn positions(&self) -> Vec<CopyPosition> {
+        let mut positions = Vec::new();
+        for table in self.holdings.engine.tables.all() {
+            let touched = table.shards().filter(|(_, rows)| rows.is_touched());
+            positions.extend(touched.map(|(shard, rows)| position_of(table.id, shard, rows)));
+        }
+        positions.retain(|copy| copy.position.index.0 > 0);
+        positions
+    }
+
+    async fn report(&self, positions: Vec<CopyPosition>) -> Result<(), Refusal> {
+        let catalogue = &self.holdings.catalogue;
+        let mut reported = self.reported.lock().await;
+        let term = catalogue.term();
+        let is_known =
+            |copy: &&CopyPosition| reported.0 == term && reported.1.get(&copy.shard) == Some(*copy);
+        let changed: Vec<_> = positions
+            .iter()
+            .filter(|copy| !is_known(copy))
+            .copied()
+            .collect();
+        catalogue.report_positions(&changed).await?;
+        *reported = (
+            term,
+            positions
+                .into_iter()
+                .map(|copy| (copy.shard, copy))
+                .collect(),
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,230 @@
+//! Salvage: bringing lost and damaged mutable shards back with the rows that can still be read,
+//! when an operator accepts the loss of the others.
+//!
+//! A salvaged shard gets a new journal. Its old files are given up only when the new checkpoint and
+//! the record that names it are durable, so an interrupted salvage can be repeated.
+
+use std::sync::Arc;
+
+use mneme_proto::ids::{ShardIndex, TableId};
+use mneme_proto::recovery::{CopyPosition, LogPosition, Salvaged};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::Durability;
+use tokio::task::block_in_place;
+use tokio::time::sleep;
+
+use super::Recovery;
+use crate::clock::now_ms;
+use crate::log::{JournalId, JournalRecord, LogError};
+use crate::node::catalogue::NumberBlock;
+use crate::node::directory::MutableRecord;
+use crate::node::error::internal;
+use crate::node::parallel::parallel_map;
+use crate::node::positions::position_of;
+use crate::node::storage::ShardMaker;
+use crate::shard::refusal_of;
+use crate::tables::{MutableShard, Outage, Table};
+
+/// A shard that is to be salvaged.
+struct Wanted {
+    shard: ShardIndex,
+    why: String,
+    /// What the catalogue knows of it.
+    known: LogPosition,
+    /// The journal that is read, if anything is left of one.
+    source: Option<JournalId>,
+}
+
+type Shards = Vec<(ShardIndex, Arc<MutableShard>)>;
+
+impl Recovery {
+    /// Reads what is intact of a table's lost and damaged shards on this node. With `apply` they
+    /// are served so when this returns; without it nothing changes.
+    ///
+    /// # Errors
+    /// [`Refusal::TableState`] for a table that is not mutable, and for shards that a restart
+    /// brings back whole; [`Refusal::Unavailable`] while shards are being recovered or the disk is
+    /// full.
+    pub(crate) async fn salvage(
+        &self,
+        table: TableId,
+        apply: bool,
+    ) -> Result<Vec<Salvaged>, Refusal> {
+        let _only_one = self.salvaging.lock().await;
+        let (holdings, catalogue) = (&self.holdings, &self.holdings.catalogue);
+        let table = holdings.refresh(table).await?;
+        table.check_mutable()?;
+        self.storage.log.scanned().await;
+        self.storage.log.failure().map_or(Ok(()), Err)?;
+        let wanted = self.wanted(&table, &catalogue.positions().await?).await?;
+        let mut numbers = catalogue.numbers(2 * wanted.len() as u64).await?;
+        let maker = self.storage.shard_maker(&table.spec, &table.rules);
+        let wanted = wanted.into_iter().map(|shard| (shard, numbers.split(2)));
+        let read = block_in_place(|| {
+            parallel_map(wanted, |(wanted, mut numbers)| {
+                let (salvaged, rows) = self.read(&table, &maker, wanted, &mut numbers)?;
+                let kept = apply.then_some((salvaged.shard, rows));
+                Ok::<_, Refusal>((salvaged, kept))
+            })
+        })?;
+        let (salvaged, shards): (Vec<_>, Vec<_>) = read.into_iter().unzip();
+        if apply {
+            self.serve(&table, shards.into_iter().flatten().collect())
+                .await?;
+        }
+        Ok(salvaged)
+    }
+
+    /// The shards of a table that only a salvage brings back.
+    async fn wanted(&self, table: &Table, known: &[CopyPosition]) -> Result<Vec<Wanted>, Refusal> {
+        let cell = self.holdings.table_cell(table.id);
+        let (held, mut wanted) = (cell.lock().await, Vec::new());
+        let places = (0..).zip(&table.places);
+        for (index, place) in places.filter(|(_, p)| p.mine && p.mutable.is_none()) {
+            let why = match &place.outage {
+                Some(outage @ Outage::Recovering) => {
+                    let why = table.outage_line(index, outage);
+                    return Err(Refusal::Unavailable { why });
+                }
+                Some(Outage::Failed(error)) if matches!(**error, LogError::Memory(_)) => {
+                    return Err(Refusal::TableState {
+                        table: table.spec.name.clone(),
+                        state: "not damaged".into(),
+                        remedy: table.outage_line(index, &Outage::Failed(Arc::clone(error))),
+                    });
+                }
+                Some(Outage::Failed(error)) => error.to_string(),
+                None if place.lost => "its node does not hold it".into(),
+                None => continue,
+            };
+            let shard = ShardIndex(index);
+            let id = table.rules.shard_id(index);
+            let copy = known
+                .iter()
+                .find(|c| c.shard == id && c.began == place.began);
+            let known = copy.map(|copy| copy.position).unwrap_or_default();
+            let recorded = held.records.get(&shard).and_then(|record| record.journal);
+            let source = self.source(recorded, known);
+            wanted.push(Wanted {
+                shard,
+                why,
+                known,
+                source,
+            });
+        }
+        Ok(wanted)
+    }
+
+    /// The newest journal of which anything is left. The catalogue names it if the shard's record
+    /// is missing or of an earlier time.
+    fn source(&self, recorded: Option<JournalRecord>, known: LogPosition) -> Option<JournalId> {
+        let is_newer = recorded.is_some_and(|journal| journal.base >= known.index);
+        let reported = Some(JournalId(known.journal)).filter(|_| !is_newer);
+        let mut journals = reported
+            .into_iter()
+            .chain(recorded.map(|journal| journal.id));
+        journals.find(|id| self.storage.log.has_remains(*id))
+    }
+
+    fn read(
+        &self,
+        table: &Table,
+        maker: &ShardMaker<'_>,
+        wanted: Wanted,
+        numbers: &mut NumberBlock,
+    ) -> Result<(Salvaged, Arc<MutableShard>), Refusal> {
+        let place = &table.places[wanted.shard.0 as usize];
+        let rows = maker.mutable(wanted.shard, (place.epoch, place.began), numbers);
+        let rows = rows.map_err(|error| refusal_of(&error))?;
+        let losses = self
+            .storage
+            .log
+            .salvage(wanted.source, wanted.known.index, rows.primary());
+        let losses = losses.map_err(|error| match error {
+            LogError::Memory(refusal) => refusal,
+            other => other.into(),
+        })?;
+        let salvaged = Salvaged {
+            shard: wanted.shard,
+            why: wanted.why,
+            rows: rows.reader.rows(),
+            has_files: wanted.source.is_some(),
+            entries_lost: losses.entries,
+            checkpoint_damaged: losses.checkpoint,
+        };
+        Ok((salvaged, rows))
+    }
+
+    /// Makes salvaged shards durable, and puts them into service.
+    async fn serve(&self, table: &Table, shards: Shards) -> Result<(), Refusal> {
+        let (holdings, log) = (&self.holdings, &self.storage.log);
+        // Clients may read the last process's rows in place until then (I-3).
+        sleep(holdings.engine.lease.begins_in(now_ms())).await;
+        let on_disk = table.spec.durability == Durability::Disk;
+        let begin = |(_, rows): &(_, Arc<MutableShard>)| on_disk.then(|| log.begin(rows.primary()));
+        let journals: Vec<_> = shards.iter().map(begin).collect();
+        if let Err(refusal) = self.record(table, &shards, &journals).await {
+            journals
+                .iter()
+                .flatten()
+                .for_each(|new| log.discard(new.id));
+            return Err(refusal);
+        }
+        // The new positions tell the catalogue that lost shards are back. Shards of an earlier
+        // salvage that did not get so far are among these.
+        let table = holdings.refresh(table.id).await?;
+        let touched = table.shards().filter(|(_, rows)| rows.is_touched());
+        let positions = touched.map(|(shard, rows)| position_of(table.id, shard, rows));
+        holdings
+            .catalogue
+            .report_positions(&Vec::from_iter(positions))
+            .await?;
+        holdings.follow_change(table.id).await
+    }
+
+    /// Waits for the checkpoints of the new journals, and records them in place of the old ones.
+    async fn record(
+        &self,
+        table: &Table,
+        shards: &Shards,
+        journals: &[Option<JournalRecord>],
+    ) -> Result<(), Refusal> {
+        let log = &self.storage.log;
+        for journal in journals.iter().flatten() {
+            log.based(journal.id).await?;
+            // Without room for a segment the record that begins the journal would wait for ever.
+            log.admit().await?;
+            log.flush().await?;
+        }
+        let cell = self.holdings.table_cell(table.id);
+        let mut held = cell.lock().await;
+        let (mut records, mut replaced) = (held.records.clone(), Vec::new());
+        for ((shard, rows), &journal) in shards.iter().zip(journals) {
+            let current = held.record.as_ref().filter(|r| r.generation.0 == 0);
+            if current.map(|r| r.shards[shard.0 as usize].began) != Some(rows.began) {
+                return Err(Refusal::Conflict {
+                    what: format!("table '{}'", table.spec.name),
+                    why: "it was reset, replaced or dropped".into(),
+                });
+            }
+            let record = MutableRecord {
+                began: rows.began,
+                touched: true,
+                journal,
+            };
+            replaced.extend(records.insert(*shard, record).and_then(|old| old.journal));
+        }
+        if records != held.recorded {
+            block_in_place(|| self.storage.directory.put_mutable(table.id, &records))
+                .map_err(internal)?;
+        }
+        (held.recorded, held.records) = (records.clone(), records);
+        replaced.iter().for_each(|old| log.discard(old.id));
+        for (shard, rows) in shards {
+            tracing::warn!(table = %table.spec.name, %shard, "a shard was salvaged");
+            held.outages.remove(shard);
+            held.mutable.insert(*shard, Arc::clone(rows));
+        }
+        Ok(())
+    }
+}
