@@ -39,6 +39,7 @@ impl BadRows {
     }
 
     /// Returns the rows that were noted, and begins a new list.
+    #[cfg(feature = "parquet")]
     pub fn take(&mut self) -> Self {
         Self {
             rows: std::mem::take(&mut self.rows),

@@ -44,7 +44,10 @@ pub(super) fn export_rest(
         columns.extend(spec.state_parts().iter().map(Column::from));
     }
     let stride = columns.iter().map(Column::bytes).sum();
-    let mut writer = RowWriter::create(&export.file, &columns, rows, keyed)?;
+    let seed = export
+        .state
+        .then(|| begun.options.row_seed_of(begun.table, &spec));
+    let mut writer = RowWriter::create_seeded(&export.file, &columns, rows, keyed, seed)?;
     for (shard, keys) in shards {
         let (mut scan, mut left) = (
             scan(shard).with_state(export.state),
