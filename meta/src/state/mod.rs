@@ -125,14 +125,10 @@ impl State {
                 candidates,
                 placed,
                 options,
-            } => self.create_table(
-                creator,
-                request,
-                (spec, options),
-                loading,
-                &candidates,
-                placed,
-            ),
+            } => {
+                let table = (spec, options);
+                self.create_table(creator, request, table, loading, &candidates, placed)
+            }
             Command::AbandonTable { table } => self.abandon_table(table),
             Command::DropTable { table } => self.drop_table(&table),
             Command::ResetTable { table } => self.reset_table(&table),

@@ -270,15 +270,18 @@ fn sealed() -> SealedReplica {
     }
 }
 
+fn by_name() -> TableRef {
+    TableRef::Name {
+        tenant: text("default"),
+        name: text("emb"),
+    }
+}
+
 /// Every request to the catalogue.
 pub fn catalogue_requests() -> Vec<CatalogueRequest> {
     let shard = ShardId {
         table: TABLE,
         shard: SHARD,
-    };
-    let by_name = || TableRef::Name {
-        tenant: text("default"),
-        name: text("emb"),
     };
     let report = |status| ShardReport {
         shard,
@@ -388,10 +391,7 @@ pub fn catalogue_requests() -> Vec<CatalogueRequest> {
         CatalogueRequest::ReleaseMutable { table: by_name() },
         CatalogueRequest::NodeState { node: NODE },
         recovery::report_positions(),
-        CatalogueRequest::RenameNode {
-            from: text("n1"),
-            to: text("n2"),
-        },
+        recovery::rename_node(),
         CatalogueRequest::ReplaceLostShards { table: by_name() },
     ]
 }

@@ -30,6 +30,11 @@ pub(super) fn report_positions() -> CatalogueRequest {
     }
 }
 
+pub(super) fn rename_node() -> CatalogueRequest {
+    let (from, to) = (text("n1"), text("n2"));
+    CatalogueRequest::RenameNode { from, to }
+}
+
 pub(super) fn node_state() -> CatalogueResponse {
     CatalogueResponse::NodeState(NodeState {
         name: Some(text("n1")),
