@@ -18,6 +18,7 @@ use crate::error::ClientError;
 use crate::limits::made_within;
 use crate::options::ChangeReport;
 use crate::push::PushOrder;
+use crate::settings::ClientSettings;
 use crate::table::Table;
 use crate::table::open::Tables;
 
@@ -84,7 +85,15 @@ impl Client {
     /// identity away.
     #[tracing::instrument(level = "debug", skip_all)]
     pub async fn connect(config: ClientConfig) -> Result<Self, ClientError> {
-        let cluster = ClusterLinks::new(config)?;
+        Self::connect_with_settings(config.into()).await
+    }
+
+    /// Like [`Client::connect`], with settings of a type that later releases extend.
+    ///
+    /// # Errors
+    /// As [`Client::connect`].
+    pub async fn connect_with_settings(settings: ClientSettings) -> Result<Self, ClientError> {
+        let cluster = ClusterLinks::new(settings.config)?;
         // However little time calls have: there is no later one that would find the link made.
         let deadline = Instant::now() + cluster.config.connect_timeout;
         let hello = cluster.ask(CatalogueRequest::Hello, deadline).await?;

@@ -76,6 +76,7 @@ mod push;
 mod registered;
 mod retry;
 mod router;
+mod settings;
 mod table;
 mod task;
 #[cfg(test)]
@@ -119,6 +120,7 @@ pub use paths::lease;
 pub use push::PushOrder;
 pub use registered::Registered;
 pub use router::MapError;
+pub use settings::{ClientSettings, PushSettings};
 pub use table::Table;
 pub use table::describe::{ShardReport, TableReport};
 pub use table::missing::MissingShard;

@@ -38,6 +38,7 @@ use crate::options::{PartialPull, PullOptions, PushOptions, PushReport, Values, 
 use crate::paths::adapter::RdmaStats;
 use crate::pull::in_place::Now;
 use crate::registered::Registered;
+use crate::settings::{ClientSettings, PushSettings};
 use crate::table::describe::TableReport;
 use crate::versions::load::{LoadAt, LoadRows};
 
@@ -72,6 +73,14 @@ impl Client {
     /// # Errors
     /// As there; [`ClientError::Config`] if the system gives no runtime.
     pub fn connect(config: ClientConfig) -> Result<Self, ClientError> {
+        Self::connect_with_settings(config.into())
+    }
+
+    /// See [`crate::Client::connect_with_settings`].
+    ///
+    /// # Errors
+    /// As [`Client::connect`].
+    pub fn connect_with_settings(settings: ClientSettings) -> Result<Self, ClientError> {
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build()
@@ -79,10 +88,13 @@ impl Client {
                 field: "runtime",
                 why: e.to_string(),
             })?;
-        let busy_poll = Duration::from_micros(config.busy_poll_us);
+        let busy_poll = Duration::from_micros(settings.config.busy_poll_us);
         let inner = drive::block_on(
             &runtime,
-            interruptible(&Interrupts::of(&config), crate::Client::connect(config)),
+            interruptible(
+                &Interrupts::of(&settings.config),
+                crate::Client::connect_with_settings(settings),
+            ),
         )?;
         Ok(Self {
             inner,
@@ -381,7 +393,21 @@ impl Table {
         values: impl Into<Values<'v>>,
         options: &PushOptions,
     ) -> Result<PushReport, ClientError> {
-        self.wait(self.inner.push(mode, keys, values, options))
+        self.push_with_settings(mode, keys, values, &(*options).into())
+    }
+
+    /// See [`crate::Table::push_with_settings`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn push_with_settings<'v>(
+        &self,
+        mode: PushMode,
+        keys: &[u64],
+        values: impl Into<Values<'v>>,
+        settings: &PushSettings,
+    ) -> Result<PushReport, ClientError> {
+        self.wait(self.inner.push_with_settings(mode, keys, values, settings))
     }
 
     /// See [`crate::Table::where_key`].

@@ -34,6 +34,7 @@ use crate::pull::widen::Widening;
 use crate::pull::{Begun, RetryLimit, check_missing};
 use crate::push::merge::{Extras, merge};
 use crate::push::{NotPushed, Push, push, resume};
+use crate::settings::PushSettings;
 use open::TableShared;
 
 /// A handle to one table. Clones are cheap and share the cached map, the push sessions and the
@@ -344,6 +345,22 @@ impl Table {
         values: impl Into<Values<'_>>,
         options: &PushOptions,
     ) -> Result<PushReport, ClientError> {
+        self.push_with_settings(mode, keys, values, &(*options).into())
+            .await
+    }
+
+    /// Like [`Table::push`], with settings of a type that later releases extend.
+    ///
+    /// # Errors
+    /// As [`Table::push`].
+    pub async fn push_with_settings(
+        &self,
+        mode: PushMode,
+        keys: &[u64],
+        values: impl Into<Values<'_>>,
+        settings: &PushSettings,
+    ) -> Result<PushReport, ClientError> {
+        let options = &settings.options;
         self.push_with(mode, keys, values.into(), extras(options, None), options)
             .await
     }
