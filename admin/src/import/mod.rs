@@ -11,7 +11,7 @@ mod target;
 
 use std::ops::ControlFlow;
 
-use mneme_client::blocking::Client;
+use mneme_client::blocking::{Client, Table};
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
 
@@ -84,13 +84,8 @@ impl CheckedImport<'_> {
             return Ok(report);
         }
         let table = target::open(import, client, existing.as_ref(), &source)?;
-        let replaces = import.seal && !import.no_publish && table.state() == TableState::Mutable;
-        // The catalogue's count is as old as a heartbeat, so it only serves if a node is silent.
-        let counted = || match table.describe() {
-            Ok(report) => report.rows,
-            Err(_) => existing.as_ref().map_or(0, |table| table.rows),
-        };
-        let replaced_rows = replaces.then(counted).filter(|rows| *rows > 0);
+        let replaces = import.seal && !import.no_publish;
+        let replaced = replaces.then(|| mutable_rows(&table, existing.as_ref())).flatten();
         let stored = target::fits_nodes(import, client, &source, &table)
             .map_err(|error| error.about(import.file.display()))
             .and_then(|()| {
@@ -106,7 +101,9 @@ impl CheckedImport<'_> {
             let _ = client.drop_table(&import.name);
         }
         // A cluster of release 0.2.0 keeps nothing.
-        report.replaced_rows = replaced_rows.filter(|_| table.map().options.replaced.is_some());
+        if let Some((rows, is_whole)) = replaced.filter(|_| table.map().options.replaced.is_some()) {
+            (report.replaced_rows, report.replaced_incomplete) = (Some(rows), !is_whole);
+        }
         report.generation = stored.map_err(|error| match import.replace {
             true => error.about(format!(
                 "table '{}' was emptied and is incomplete, import again",
@@ -116,4 +113,17 @@ impl CheckedImport<'_> {
         })?;
         Ok(report)
     }
+}
+
+/// Returns the rows of a table that a sealed version is about to replace, and whether a rollback
+/// will find all its shards. Returns `None` for a table that is not mutable or has no rows.
+fn mutable_rows(table: &Table, listed: Option<&TableSummary>) -> Option<(u64, bool)> {
+    let map = table.map();
+    if map.generation.0 != 0 || !matches!(map.state, TableState::Mutable | TableState::Lost) {
+        return None;
+    }
+    let is_whole = map.state == TableState::Mutable && map.nodes.iter().all(|node| !node.dead);
+    // The catalogue's count is as old as a heartbeat, so it only serves if a node is silent.
+    let rows = table.describe().map_or(listed?.rows, |report| report.rows);
+    (rows > 0 || !is_whole).then_some((rows, is_whole))
 }

@@ -32,6 +32,9 @@ pub struct Imported {
     /// rollback.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replaced_rows: Option<u64>,
+    /// Whether shards of that mutable table were lost or on dead nodes, so that there is no rollback.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub replaced_incomplete: bool,
     /// The column of the file that the keys were taken from.
     pub key_column: Option<String>,
     /// Columns of the file that are neither keys nor values.
@@ -339,6 +342,13 @@ impl Imported {
     fn replaced_text(&self) -> String {
         self.replaced_rows.map_or_else(String::new, |rows| {
             let (rows, name) = (of(rows, "row"), &self.table);
+            if self.replaced_incomplete {
+                return format!(
+                    "\nit replaced a mutable table with shards that were lost or on dead nodes, so \
+                     there is no rollback; `mneme table release {name} --mutable` frees the disk \
+                     space of its other shards"
+                );
+            }
             format!(
                 "\nit replaced a mutable table of {rows}, which is kept on disk with its optimizer \
                  state: `mneme table rollback {name}` brings it back, `mneme table release {name} \

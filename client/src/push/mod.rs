@@ -124,7 +124,10 @@ pub(crate) async fn resume(
 ) -> Result<PushReport, ClientError> {
     let failed = FailedPush::of(failure, table)?;
     let (pusher, id) = (&failed.owner.pusher, failed.owner.id);
-    let _resuming = failed.resuming.lock().await;
+    let resuming = tokio::time::timeout_at(deadline.into(), failed.resuming.lock()).await;
+    let _resuming = resuming.map_err(|_| Refusal::Unavailable {
+        why: "another call is still resuming this push".into(),
+    })?;
     let _running = OnDrop::new(pusher, id, Dispatcher::cancel);
     let (_, resolved) = pusher.subscribe(|dispatcher, _| {
         dispatcher.resolve(id, deadline);

@@ -86,8 +86,7 @@ impl Order {
     fn index(&mut self, number: u64, keys: &[u8]) {
         let keys = <[U64]>::ref_from_bytes(keys).expect("keys are whole");
         if self.last.len() > 2 * self.keys + ORDER_KEYS_SLACK {
-            let oldest = self.unfinished.keys().min().copied().unwrap_or_default();
-            self.last.retain(|_, part| *part >= oldest);
+            self.last.retain(|_, part| self.unfinished.contains_key(part));
         }
         let mut earlier = Vec::new();
         for key in keys.iter().map(|key| key.get()) {

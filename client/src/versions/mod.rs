@@ -76,7 +76,12 @@ impl Table {
     ) -> Result<TableGeneration, ClientError> {
         let until = self.cluster().deadline(deadline);
         let previous = self.versions_until(until).await?.previous;
+        // A previous version is not listed while one of its nodes restarts, but the map names it.
+        if previous.is_none() {
+            self.cached().fetch(until).await?;
+        }
         if previous.is_none()
+            && self.map().previous.0 == 0
             && let Some(rows @ 1..) = self.replaced_rows(until).await?
         {
             self.restore_mutable(rows, deadline).await?;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mneme_proto::control::{SealedReplica, SealedVersion, TableVersions};
 use mneme_proto::ids::{NodeId, ShardIndex, TableGeneration, TableId};
-use mneme_proto::map::{RegionState, TableState};
+use mneme_proto::map::RegionState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableKind, TableSpec};
 use mneme_proto::table_options::ReplacedTable;
@@ -54,7 +54,7 @@ impl State {
 
         self.advance();
         self.reshape(table, |record| {
-            if keep_mutable && record.state() == TableState::Mutable {
+            if keep_mutable && record.takes_pushes() && record.made {
                 let kind = record.spec.kind;
                 record.options.replaced = Some(ReplacedTable { kind });
             }
