@@ -2,7 +2,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::ids::{Epoch, LogIndex, Revision, ShardId, ShardIndex};
+use crate::ids::{Epoch, LogIndex, Revision, ShardId, ShardIndex, TableGeneration, TableId};
 use crate::map::Descriptor;
 
 /// How far a copy of a mutable shard has come.
@@ -57,6 +57,10 @@ pub struct NodeState {
     pub revision: Revision,
     /// The last reported position of each of the node's mutable copies that has one.
     pub positions: Vec<CopyPosition>,
+    /// The id of the newest table that was ever created.
+    pub last_table: TableId,
+    /// The newest generation that was ever allocated, for each table on the node.
+    pub allocated: Vec<(TableId, TableGeneration)>,
 }
 
 /// A table's shards on one node.

@@ -58,4 +58,4 @@ mod testing;
 pub use clock::Moment;
 pub use engine::{Engine, Scratch};
 pub use node::{Node, NodeError, check_directory};
-pub use start::{NodeHandle, NodeOptions};
+pub use start::{NodeHandle, NodeOptions, NodeSettings};

@@ -67,6 +67,21 @@ pub struct NodeOptions {
     pub links: LinkOptions,
 }
 
+/// All settings of a node. Programs build [`NodeOptions`] as a struct literal, so new settings go
+/// here.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct NodeSettings {
+    /// Its addresses, memory, data directory and identity.
+    pub options: NodeOptions,
+}
+
+impl From<NodeOptions> for NodeSettings {
+    fn from(options: NodeOptions) -> Self {
+        Self { options }
+    }
+}
+
 impl NodeOptions {
     /// Serving threads for each of `nodes` nodes that share the cores which this process may use,
     /// by its affinity and its cgroup's quota.
@@ -111,6 +126,15 @@ impl Node {
     /// # Errors
     /// [`NodeError`]; everything that was started is stopped again.
     pub fn start(options: NodeOptions) -> Result<NodeHandle, NodeError> {
+        Self::start_with_settings(options.into())
+    }
+
+    /// Like [`Node::start`], with settings of a type that later releases extend.
+    ///
+    /// # Errors
+    /// As [`Node::start`].
+    pub fn start_with_settings(settings: NodeSettings) -> Result<NodeHandle, NodeError> {
+        let options = settings.options;
         options.validate()?;
         let pools = options
             .pools

@@ -21,7 +21,7 @@ use tempfile::TempDir;
 use zerocopy::IntoBytes;
 
 /// Keys whose values differ from run to run: only their types are compared.
-const VARYING: [&str; 19] = [
+const VARYING: [&str; 21] = [
     "address",
     "bytes_per_s",
     "calls",
@@ -31,12 +31,14 @@ const VARYING: [&str; 19] = [
     "free_bytes",
     "generation",
     "incarnation",
+    "leader",
     "observed_us",
     "p50_us",
     "p99_us",
     "predicted_us",
     "region",
     "revision",
+    "role",
     "rows_per_s",
     "silent_ms",
     "used_bytes",

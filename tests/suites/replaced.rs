@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use mneme_client::{Initializer, TableSpec};
+use mneme_client::{Initializer, Optimizer, PushMode, TableSpec};
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::{Rows, bits, dense, hashed, in_memory, optimizer};
 use mneme_tests::{Dev, wait_until};
@@ -158,6 +158,32 @@ fn a_rollback_needs_rows_to_go_back_to() {
         &["cannot be restored"],
     );
     assert_eq!(Rows::open(&dev.client(), "removed").pull(&KEYS), [9.0; 3]);
+}
+
+/// A rollback that would take the table out of service is refused, and changes nothing.
+#[test]
+fn a_rollback_needs_memory_for_the_rows() {
+    let dev = Dev::start_with(&["--memory", "dram:16MiB"]);
+    let spec = |name| TableSpec {
+        shards: 1,
+        ..hashed(name, 256, Optimizer::None)
+    };
+    let (keys, values): (Vec<u64>, _) = ((0..5700).collect(), vec![1.0; 5700 * 256]);
+    let (table, other) = (
+        Rows::create(&dev.client(), spec("t")),
+        Rows::create(&dev.client(), spec("other")),
+    );
+    table.assign(&keys, &values);
+    dev.mneme().ok(&["table", "seal", "t"]);
+    wait_until(SOON, "another table takes the memory", || {
+        other.push(PushMode::Assign, &keys, &values).is_ok()
+    });
+    dev.mneme()
+        .refused(1, &["table", "rollback", "t"], &["of memory", "--memory"]);
+    assert_eq!(
+        dev.mneme().json(&["table", "describe", "t"])["state"],
+        "sealed"
+    );
 }
 
 #[test]

@@ -85,7 +85,9 @@ impl CheckedImport<'_> {
         }
         let table = target::open(import, client, existing.as_ref(), &source)?;
         let replaces = import.seal && !import.no_publish;
-        let replaced = replaces.then(|| mutable_rows(&table, existing.as_ref())).flatten();
+        let replaced = replaces
+            .then(|| mutable_rows(&table, existing.as_ref()))
+            .flatten();
         let stored = target::fits_nodes(import, client, &source, &table)
             .map_err(|error| error.about(import.file.display()))
             .and_then(|()| {
@@ -101,7 +103,8 @@ impl CheckedImport<'_> {
             let _ = client.drop_table(&import.name);
         }
         // A cluster of release 0.2.0 keeps nothing.
-        if let Some((rows, is_whole)) = replaced.filter(|_| table.map().options.replaced.is_some()) {
+        if let Some((rows, is_whole)) = replaced.filter(|_| table.map().options.replaced.is_some())
+        {
             (report.replaced_rows, report.replaced_incomplete) = (Some(rows), !is_whole);
         }
         report.generation = stored.map_err(|error| match import.replace {

@@ -32,7 +32,8 @@ pub struct Imported {
     /// rollback.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replaced_rows: Option<u64>,
-    /// Whether shards of that mutable table were lost or on dead nodes, so that there is no rollback.
+    /// Whether shards of that mutable table were lost or on dead nodes, so that there is no
+    /// rollback.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub replaced_incomplete: bool,
     /// The column of the file that the keys were taken from.

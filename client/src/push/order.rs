@@ -86,7 +86,8 @@ impl Order {
     fn index(&mut self, number: u64, keys: &[u8]) {
         let keys = <[U64]>::ref_from_bytes(keys).expect("keys are whole");
         if self.last.len() > 2 * self.keys + ORDER_KEYS_SLACK {
-            self.last.retain(|_, part| self.unfinished.contains_key(part));
+            self.last
+                .retain(|_, part| self.unfinished.contains_key(part));
         }
         let mut earlier = Vec::new();
         for key in keys.iter().map(|key| key.get()) {

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use mneme_proto::control::{CatalogueRequest, NodeRequest, NodeResponse, TableRef};
+use mneme_proto::control::{
+    CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse, TableRef,
+};
 use mneme_proto::ids::ShardIndex;
 use mneme_proto::recovery::Salvaged;
 use mneme_proto::refusal::Refusal;
@@ -105,7 +107,12 @@ impl Table {
                     .into(),
             }));
         }
-        let mut report = on_dead_nodes(&router);
+        let nodes = match cached.ask(CatalogueRequest::Status, soon()).await? {
+            CatalogueResponse::Status(status) => status.nodes,
+            other => return Err(crate::cluster::unexpected(&other)),
+        };
+        let is_listed = |name: &str| nodes.iter().any(|node| node.entry.name == name);
+        let mut report = on_dead_nodes(&router, is_listed);
         if apply && !report.shards.is_empty() {
             let table = TableRef::Id(table);
             cached
@@ -136,9 +143,9 @@ impl Table {
     }
 }
 
-/// The lost shards of dead nodes, which begin empty on live ones, and the dead nodes that have
-/// others.
-fn on_dead_nodes(router: &Router) -> RecoveryReport {
+/// Lists the lost shards of removed nodes, which begin empty on live ones, and the dead nodes whose
+/// shards are left alone. A node that `is_listed` was not removed, and may return with its rows.
+fn on_dead_nodes(router: &Router, is_listed: impl Fn(&str) -> bool) -> RecoveryReport {
     let (map, mut report) = (router.map(), RecoveryReport::default());
     let is_lost = |shard: &ShardIndex| map.shards[shard.0 as usize].replicas.iter().all(|r| r.lost);
     for (route, shards) in router
@@ -146,8 +153,9 @@ fn on_dead_nodes(router: &Router) -> RecoveryReport {
         .iter()
         .filter(|(route, _)| route.dead)
     {
-        if !shards.iter().all(is_lost) {
+        if is_listed(&route.name) {
             report.dead.push(route.name.to_string());
+            continue;
         }
         let emptied = |&shard| Salvaged {
             shard,

@@ -13,7 +13,6 @@ use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, SealedVersion, TableRef, TableVersions,
 };
 use mneme_proto::ids::TableGeneration;
-#[cfg(doc)]
 use mneme_proto::refusal::Refusal;
 
 use crate::cluster::unexpected;
@@ -82,7 +81,7 @@ impl Table {
         }
         if previous.is_none()
             && self.map().previous.0 == 0
-            && let Some(rows @ 1..) = self.replaced_rows(until).await?
+            && let Some(rows @ 1..) = self.replaced_rows(until).await.map_err(without_version)?
         {
             self.restore_mutable(rows, deadline).await?;
             return Ok(TableGeneration(0));
@@ -155,4 +154,13 @@ impl Table {
             self.abandon(&nodes, self.id(), version.generation).await;
         }
     }
+}
+
+/// Adds to the reason why the mutable rows cannot be restored that there is no sealed version
+/// either.
+fn without_version(mut error: ClientError) -> ClientError {
+    if let ClientError::Refused(Refusal::TableState { remedy, .. }) = &mut error {
+        *remedy = format!("it has no version to go back to, and {remedy}");
+    }
+    error
 }

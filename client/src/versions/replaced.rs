@@ -124,6 +124,13 @@ impl Table {
             if map.state != TableState::Mutable || replicas.all(|r| r.region.is_some()) {
                 return Ok(cached.router().check_served()?);
             }
+            // A node that is still reading its shards may not answer in time.
+            if let Some(missing) = self.missing_shards().await.unwrap_or_default().first() {
+                return Err(self.refused(&format!(
+                    "shard {} was not restored, and `mneme table publish` undoes the rollback: {}",
+                    missing.shard, missing.why
+                )));
+            }
             if Instant::now() + 2 * REPLACED_POLL_INTERVAL >= until {
                 return Err(
                     self.refused("its nodes are still reading its rows: see `mneme status`")

@@ -35,6 +35,10 @@ pub type Move = (ShardIndex, NodeId);
 
 /// A change of the catalogue's state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "commands are few, and each is moved only into the log"
+)]
 pub enum Command {
     /// Gives the cluster its id; the first one stays.
     Found {

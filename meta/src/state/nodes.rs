@@ -195,7 +195,8 @@ impl TableRecord {
         let mut previous_held = true;
         for (index, shard) in self.shards.iter_mut().enumerate() {
             let (led, next) = (shard.is_led_by(node), Epoch(shard.epoch.0 + 1));
-            let may_return = self.spec.durability == Durability::Disk && shard.replicas.len() == 1;
+            let copies = shard.replicas.iter().filter(|r| !r.stand_in).count();
+            let may_return = self.spec.durability == Durability::Disk && copies == 1;
             let Some(replica) = shard.replica_mut(node) else {
                 continue;
             };

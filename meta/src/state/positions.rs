@@ -76,6 +76,12 @@ impl State {
             name: self.node(node).map(|node| node.entry.name.clone()),
             revision: self.revision,
             positions,
+            last_table: self.given.table,
+            allocated: self
+                .tables()
+                .filter(|table| table.is_on(node))
+                .map(|table| (table.id, table.allocated))
+                .collect(),
         }
     }
 }

@@ -78,7 +78,17 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
         let mut arrivals = self.arrivals(record.id, moves);
-        arrivals.retain(|(index, _)| record.shards[*index].is_lost());
+        // A node that is only stopped may still have the rows on its disk.
+        let is_removed = |r: &ReplicaRecord| self.nodes.get(&r.node).is_none_or(|n| n.removed);
+        arrivals.retain(|(index, _)| {
+            let shard = &record.shards[*index];
+            shard.is_lost()
+                && shard
+                    .replicas
+                    .iter()
+                    .filter(|r| !r.stand_in)
+                    .all(is_removed)
+        });
         if record.takes_pushes() {
             self.begin_moved(record.id, arrivals);
         }

@@ -260,7 +260,13 @@ impl<B: Background> Service<B> {
                     .resolve_sequence(&table, shard, epoch, session, sequence);
                 resolving.await?
             }
-            NodeRequest::RefreshTable { .. } => self.newer(id).await.map(|_| NodeResponse::Done)?,
+            NodeRequest::RefreshTable { .. } => {
+                self.newer(id).await?;
+                // Without a lease the node may have answered from its record, not from the
+                // catalogue.
+                self.engine.lease.moment().check_lease()?;
+                NodeResponse::Done
+            }
             NodeRequest::Attach {
                 generation, shards, ..
             } => {

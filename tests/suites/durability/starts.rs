@@ -191,6 +191,10 @@ fn an_older_catalogue_is_not_followed() {
     let newest = contents(&folder);
     replace(&folder, &older);
     fleet.start_meta();
+    // These raise the older catalogue's revision above the one that the node has seen.
+    for number in 0..12 {
+        fleet.ok(&format!("cert revoke someone-{number}"));
+    }
     assert_refused(
         fleet.start_again(0),
         &["the catalogue is older", "its newest --data"],
@@ -217,6 +221,8 @@ fn a_node_starts_on_a_disk_that_is_full_to_the_last_byte() {
     fill(&fleet, "t", 1.0);
     fill(&fleet, "s", 2.0);
     fleet.ok("table seal s");
+    // A table in memory gets a new record at every start.
+    fleet.ok("table create m --kind hashed --dtype f32 --dim 1 --durability memory");
     let filler = disk.fill();
     let records = || ["life", "tables/1/table"].map(|name| fs::read(data.join(name)).expect(name));
     let before = records();

@@ -37,6 +37,8 @@ pub(super) fn rename_node() -> CatalogueRequest {
 
 pub(super) fn node_state() -> CatalogueResponse {
     CatalogueResponse::NodeState(NodeState {
+        last_table: super::TABLE,
+        allocated: vec![(super::TABLE, super::GENERATION)],
         name: Some(text("n1")),
         revision: REVISION,
         positions: positions(),

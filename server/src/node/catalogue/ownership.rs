@@ -1,12 +1,14 @@
 //! Whose a data directory is. It belongs to one node of one cluster, and a process checks that
 //! before it writes there: under another name it would drop every table as one that is not its own.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Instant;
 
 use mneme_net::catalogue::CatalogueLink;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
-use mneme_proto::ids::{ClusterId, Incarnation, NodeId, Revision};
+use mneme_proto::ids::{ClusterId, Incarnation, NodeId, Revision, TableGeneration, TableId};
+use mneme_proto::recovery::NodeState;
 
 use super::registration::{find_majority, wait_for_catalogue};
 use super::unexpected;
@@ -25,6 +27,8 @@ pub(crate) struct Ownership {
     has_tables: bool,
     /// The newest revision of the catalogue that a table's record has seen.
     revision: Revision,
+    /// The published generation of each table that has a record.
+    published: BTreeMap<TableId, TableGeneration>,
 }
 
 /// Where the catalogue of a directory is.
@@ -81,6 +85,7 @@ impl Ownership {
             last,
             name,
             has_tables: !tables.is_empty(),
+            published: records().map(|r| (r.table, r.generation)).collect(),
             revision,
         })
     }
@@ -148,11 +153,24 @@ impl Ownership {
             CatalogueResponse::NodeState(state) => state,
             other => return Err(unexpected(&other).into()),
         };
-        if state.revision < self.revision {
+        if self.is_newer_than(&state) {
             return Err(older_catalogue(self.root.clone(), state.revision, self.revision).into());
         }
         let recorded = self.name.as_deref().filter(|_| self.has_tables);
         Ok(self.check_name(state.name.as_deref().or(recorded), name)?)
+    }
+
+    /// Returns whether the directory has seen changes that the catalogue does not know. The
+    /// revision alone does not show that for long: it rises whenever a node dies or registers.
+    fn is_newer_than(&self, state: &NodeState) -> bool {
+        let has_newer_table = self.published.keys().any(|table| *table > state.last_table);
+        let has_newer_version = state.allocated.iter().any(|(table, allocated)| {
+            self.published
+                .get(table)
+                .is_some_and(|published| published > allocated)
+        });
+        let same_term = state.revision.term() == self.revision.term();
+        state.revision < self.revision || same_term && (has_newer_table || has_newer_version)
     }
 
     fn check_name(&self, owner: Option<&str>, name: &str) -> Result<(), DataError> {
@@ -161,7 +179,8 @@ impl Ownership {
         };
         let why = format!(
             "it is the data directory of node '{owner}', and the certificate is that of '{name}': \
-             give each node its own --data and --cert, or run `mneme node rename {owner} {name}`"
+             give each node its own --data and --cert. If '{name}' is a new name for this node, \
+             run `mneme node rename {owner} {name}`"
         );
         Err(DataError::record(&self.root, why))
     }
@@ -171,9 +190,9 @@ impl Ownership {
 /// followed it would drop the tables and versions that were made since.
 pub(super) fn older_catalogue(path: PathBuf, found: Revision, seen: Revision) -> DataError {
     let why = format!(
-        "the catalogue is older than this node: it is at revision {found}, and the node has seen \
-         {seen}. Start the catalogue over its newest --data, or found a new one and run `mneme \
-         catalogue rebuild`"
+        "the catalogue is older than this node: at its revision {found} it lacks changes that the \
+         node saw up to revision {seen}. Start the catalogue over its newest --data, or found a \
+         new one and run `mneme catalogue rebuild`"
     );
     DataError::Record { path, why }
 }

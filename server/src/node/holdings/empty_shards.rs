@@ -20,7 +20,8 @@ impl Holdings {
     /// Releases the memory of a table's empty shards.
     ///
     /// # Errors
-    /// The catalogue cannot be reached. The next call continues.
+    /// The catalogue cannot be reached. If the shards had moved by then, the next map that is
+    /// followed reports their regions; clients learn them from the node meanwhile.
     pub(crate) async fn release_empty_shards(&self, table: &Table) -> Result<(), Refusal> {
         let unused = table
             .shards()

@@ -42,8 +42,9 @@ pub(crate) struct Holdings {
     pub(super) open_loads: Arc<OpenLoads>,
     pub(super) recovering: RecoveringTables,
     lookups: Lookups,
-    /// Held while the file of a replaced shard is written.
-    writing_replaced: tokio::sync::Mutex<()>,
+    /// Locked while the file of a replaced shard is written. It holds the tables whose last such
+    /// write failed, with the reason.
+    writing_replaced: tokio::sync::Mutex<FxHashMap<TableId, String>>,
     /// Whether all tables' maps were followed once.
     pub(super) followed: watch::Sender<bool>,
     /// Tables whose record a full disk has kept from being written.
@@ -129,7 +130,9 @@ impl Holdings {
         let misses_rows = |table: &Arc<Table>| {
             let on_disk = table.spec.durability == Durability::Disk;
             let mut own = table.places.iter().filter(|place| place.mine);
-            table.is_mutable() && own.any(|place| place.outage.is_some() || place.lost && on_disk)
+            self.misses_replaced(table)
+                || table.is_mutable()
+                    && own.any(|place| place.outage.is_some() || place.lost && on_disk)
         };
         let has_all_tables = *self.followed.borrow() && self.recovering.is_empty();
         if has_all_tables && !self.engine.tables.all().iter().any(misses_rows) {

@@ -3,13 +3,17 @@
 
 use std::sync::Arc;
 
+use mneme_memory::plan::mutable_stride;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{Epoch, ShardIndex, TableId};
+use mneme_proto::readable::bytes;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::Durability;
 use mneme_proto::table_options::ReplacedShard;
 use tokio::task::block_in_place;
 
 use super::Holdings;
+use crate::limits::DISK_RESERVE_BYTES;
 use crate::node::directory::ReplacedFile;
 use crate::node::storage::HeldTable;
 use crate::shard::work::Work;
@@ -37,10 +41,15 @@ impl Holdings {
             let Some((index, shard)) = next_closed(&held).filter(|_| held.keeps_replaced()) else {
                 return Ok(());
             };
-            let writing = self.writing_replaced.lock().await;
+            let mut failures = self.writing_replaced.lock().await;
             drop(held);
-            let file = self.write_closed(table, index, &shard).await?;
-            drop(writing);
+            let written = self.write_closed(table, index, &shard).await;
+            match &written {
+                Ok(_) => failures.remove(&table),
+                Err(refusal) => failures.insert(table, refusal.to_string()),
+            };
+            drop(failures);
+            let file = written?;
             let mut held = cell.lock().await;
             if held
                 .mutable
@@ -117,7 +126,73 @@ impl Holdings {
         let shards = places
             .filter(|(_, place)| place.mine)
             .map(|(index, place)| (index, state_of(&held, index, place.began)));
-        Ok(NodeResponse::Replaced(shards.collect()))
+        let mut shards: Vec<_> = shards.collect();
+        let failure = self
+            .writing_replaced
+            .try_lock()
+            .ok()
+            .and_then(|failures| failures.get(&table.id).cloned());
+        let is_written = !shards
+            .iter()
+            .any(|(_, state)| *state == ReplacedShard::Writing);
+        let obstacle = match failure.filter(|_| !is_written) {
+            Some(why) => Some(format!(
+                "it is still in memory and cannot be written: {why}"
+            )),
+            None if is_written => self.lacks_room(&table, &held),
+            None => None,
+        };
+        if let (Some(why), Some((_, state))) = (obstacle, shards.first_mut()) {
+            *state = ReplacedShard::Missing(why);
+        }
+        Ok(NodeResponse::Replaced(shards))
+    }
+
+    /// Says why the node could not serve the replaced rows beside the sealed version, if it could
+    /// not. Such a rollback would leave the table without either.
+    fn lacks_room(&self, table: &Table, held: &HeldTable) -> Option<String> {
+        let rows: u64 = held.replaced.values().map(|file| file.rows).sum();
+        let (row_bytes, state_bytes) =
+            (table.spec.row_bytes(), u64::from(table.spec.state_bytes()));
+        let needed = rows * (mutable_stride(row_bytes) + state_bytes);
+        let pools = self.storage.pools.choice(table.spec.tier);
+        let free: u64 = pools.iter().map(|pool| pool.free_bytes()).sum();
+        if needed > free {
+            return Some(format!(
+                "the node needs {} of memory and has {} free; release a version or raise --memory",
+                bytes(needed),
+                bytes(free)
+            ));
+        }
+        let needed = rows * (u64::from(row_bytes) + state_bytes + 8) + DISK_RESERVE_BYTES;
+        let free = self.storage.log.figures().free_bytes;
+        (rows > 0 && table.spec.durability == Durability::Disk && needed > free).then(|| {
+            format!(
+                "the node needs {} of disk space and has {} free",
+                bytes(needed),
+                bytes(free)
+            )
+        })
+    }
+
+    /// Returns whether a sealed table's replaced rows may lie in files of the log that no record
+    /// names. A table that is being changed counts as such.
+    pub(super) fn misses_replaced(&self, table: &Table) -> bool {
+        let cell = self.table_cell(table.id);
+        let Ok(held) = cell.try_lock() else {
+            return table.is_sealed();
+        };
+        let mut own = (0..)
+            .map(ShardIndex)
+            .zip(&table.places)
+            .filter(|(_, place)| place.mine);
+        held.keeps_replaced()
+            && own.any(|(index, place)| {
+                matches!(
+                    state_of(&held, index, place.began),
+                    ReplacedShard::Missing(_)
+                )
+            })
     }
 }
 

@@ -10,7 +10,7 @@ use mneme_proto::schema::Durability;
 use super::{Failures, HeldTable, Storage};
 use crate::log::LogError;
 use crate::node::catalogue::NumberBlock;
-use crate::node::directory::MutableRecord;
+use crate::node::directory::{MutableRecord, MutableRecords};
 use crate::node::error::internal;
 use crate::shard::refusal_of;
 use crate::sharing::Dropped;
@@ -148,9 +148,17 @@ impl Storage {
             records.entry(*index).and_modify(|r| r.journal = None);
         }
         if records != held.recorded {
-            let written = self.directory.put_mutable(table.id, &records);
-            written.map_err(internal)?;
-            held.recorded.clone_from(&records);
+            let has_journal =
+                |records: &MutableRecords| records.values().any(|r| r.journal.is_some());
+            match self.directory.put_mutable(table.id, &records) {
+                Ok(()) => held.recorded.clone_from(&records),
+                // A full disk must not keep a table in memory from being served. Its record is
+                // written before its first push at the latest.
+                Err(error) if !has_journal(&records) && !has_journal(&held.recorded) => {
+                    tracing::debug!(table = %table.spec.name, %error, "its record is not written");
+                }
+                Err(error) => return Err(internal(error)),
+            }
         }
         held.records = records;
         for (_, journal, shard) in ending {

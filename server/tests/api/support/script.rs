@@ -190,9 +190,11 @@ impl Script {
                 CatalogueResponse::Changes { revision, changes }
             }
             Ask::NodeState { .. } => CatalogueResponse::NodeState(NodeState {
+                last_table: mneme_proto::ids::TableId(u64::MAX),
                 name: Some("n1".into()),
                 revision,
                 positions: Vec::new(),
+                allocated: Vec::new(),
             }),
             Ask::ReportPositions { .. } => CatalogueResponse::Done { revision },
             other => panic!("a node does not ask {other:?}"),
