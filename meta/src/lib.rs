@@ -5,21 +5,23 @@
 //!   follow. Commands in, outcomes out.
 //! * [`raft`], [`log_store`], [`state_machine`]: openraft over one redb file, with an fsync per
 //!   commit.
-//! * [`elections`]: when a member asks for an election, so that a healthy leader stays.
+//! * [`elections`]: decides when a member starts an election, so that a healthy leader is not
+//!   deposed.
 //! * [`network`]: Raft's messages between members, over mutual TLS.
-//! * [`service`]: the async shell: links in, requests to commands or reads, answers out.
+//! * [`service`]: the async shell: accepts links, turns requests into commands or reads, and
+//!   answers them.
 //! * [`metrics`]: what `/metrics` shows.
 //!
-//! Called by `cli` (`mneme meta`, `mneme dev`) and asked by `server` and `client` over links, in
-//! the messages of `mneme_proto::control`. It is never on the way to a row (I-9).
+//! `cli` runs the catalogue (`mneme meta`, `mneme dev`). `server` and `client` send it the requests
+//! of `mneme_proto::control` over links. It is never on the data path of a pull or a push (I-9).
 //!
-//! What it promises: an answered change is on disk and comes back after `kill -9`; a refused one
-//! changed nothing; numbers of tables, nodes, incarnations and generations are given once (I-6); a
-//! sealed generation is published whole or not at all (I-8); a watcher is told of every change
-//! after its revision, or that it must reload.
+//! Guarantees: an acknowledged change is on disk and survives `kill -9`; a refused change has no
+//! effect; ids of tables, nodes, incarnations and generations are never reused (I-6); a sealed
+//! generation is published whole or not at all (I-8); a watcher receives every change after its
+//! revision, or is told that it must reload.
 //!
-//! One, three or five members are one catalogue. It answers while more than half of them run; who
-//! leads answers, the others say who does.
+//! A catalogue has one, three or five members and is available while a majority of them runs. The
+//! leader answers requests, and the other members redirect to it.
 
 #![forbid(unsafe_code)]
 

@@ -1,6 +1,8 @@
-//! The catalogue's metrics, in a registry of its own: many members fit in one process.
+//! The catalogue's metrics. Each member has its own registry, so that several members can run in
+//! one process.
 //!
-//! Labels are bounded: request words and states, never a table, a node, a client or an address.
+//! Labels have bounded cardinality: request kinds and states, never a table, a node, a client or an
+//! address.
 
 use std::sync::atomic::Ordering;
 
@@ -19,13 +21,13 @@ struct RequestLabels {
     outcome: &'static str,
 }
 
-/// What is counted by state.
+/// The label of the gauges that count nodes and tables by state.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct StateLabels {
     state: &'static str,
 }
 
-/// What is measured when somebody looks.
+/// The values that are sampled at each scrape.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Gauges {
     /// Revision of the state.
@@ -38,11 +40,11 @@ pub struct Gauges {
     pub applied_index: u64,
     /// Last log index on disk.
     pub log_index: u64,
-    /// Of the endpoint that serves.
+    /// Statistics of the member's network endpoint.
     pub endpoint: EndpointStats,
     /// Nodes (alive, suspect).
     pub nodes: (usize, usize),
-    /// Tables by state's word.
+    /// The number of tables in each state, by the state's name.
     pub tables: Vec<(&'static str, usize)>,
 }
 
@@ -121,7 +123,7 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// Counts an answered request. Both words are from fixed sets.
+    /// Counts an answered request. Both labels must come from fixed sets.
     pub fn count_request(&self, request: &'static str, outcome: &'static str) {
         let labels = RequestLabels { request, outcome };
         self.requests.get_or_create(&labels).inc();
@@ -143,7 +145,7 @@ impl Metrics {
             (&self.cert_reloads_refused, endpoint.reloads_refused),
             (&self.handshakes_failed, endpoint.handshakes_failed),
         ] {
-            // Counted there, and only ever more.
+            // The endpoint keeps these counts, and they only grow.
             counter.inner().store(count, Ordering::Relaxed);
         }
         let set = |family: &Family<StateLabels, Gauge>, state, count: usize| {

@@ -27,14 +27,14 @@ pub struct Target<'a> {
     pub node: NodeId,
     /// Its failure domain.
     pub domain: &'a str,
-    /// Shards that it holds, of all tables.
+    /// The number of shards on the node, over all tables.
     pub shards: u32,
-    /// What its pools of the table's tier have left.
+    /// Free space in the node's pools of the table's tier.
     pub free_bytes: u64,
 }
 
-/// The node of each shard of a new table; none without a target. A number of shards in `spec` is
-/// kept, and spread over as many nodes as there are.
+/// Chooses a node for each shard of a new table. The result is empty if `targets` is. If `spec`
+/// sets a number of shards, that number is kept and spread over as many nodes as possible.
 #[must_use]
 pub fn place(spec: &TableSpec, expected_rows: Option<u64>, targets: &[Target<'_>]) -> Vec<NodeId> {
     let ranked = ranked(targets);
@@ -47,7 +47,8 @@ pub fn place(spec: &TableSpec, expected_rows: Option<u64>, targets: &[Target<'_>
         (0, TableKind::Hashed, None) => {
             let nodes = ranked.len().min(UNSIZED_NODES_MAX);
             let shards = (nodes as u32 * SHARDS_PER_NODE_DEFAULT).min(UNSIZED_SHARDS_MAX);
-            // A limit can be raised, so it makes no table small. It can make one large.
+            // A row limit can be raised later, so it may only increase the number of nodes and
+            // shards.
             let limit = spec.rows_max().map(|max| sized(spec, max.rows, &ranked));
             (nodes, shards.next_power_of_two()).max(limit.unwrap_or_default())
         }
@@ -55,8 +56,8 @@ pub fn place(spec: &TableSpec, expected_rows: Option<u64>, targets: &[Target<'_>
     share_out(shards as usize, &ranked[..nodes.min(ranked.len())])
 }
 
-/// New nodes for shards that have lost theirs, and hold about `bytes` together; none without a
-/// target.
+/// Chooses new nodes for `shards` shards whose nodes were lost and that hold about `bytes` in
+/// total. The result is empty if `targets` is.
 #[must_use]
 pub fn place_again(shards: usize, bytes: u64, targets: &[Target<'_>]) -> Vec<NodeId> {
     let ranked = ranked(targets);
@@ -64,7 +65,7 @@ pub fn place_again(shards: usize, bytes: u64, targets: &[Target<'_>]) -> Vec<Nod
     share_out(shards, &ranked[..nodes.min(ranked.len())])
 }
 
-/// How many nodes and shards a table of so many rows gets.
+/// The numbers of nodes and of shards for a table of `rows` rows.
 fn sized(spec: &TableSpec, rows: u64, ranked: &[Target<'_>]) -> (usize, u32) {
     let overhead = match spec.kind {
         TableKind::Hashed => HASHED_ROW_OVERHEAD_BYTES,
@@ -96,8 +97,8 @@ fn by_load((a, a_shards): (&Target<'_>, u32), (b, b_shards): (&Target<'_>, u32))
     cross(a_shards, b.free_bytes).cmp(&cross(b_shards, a.free_bytes))
 }
 
-/// Targets in the order in which they are taken: the least loaded one of each domain, then the
-/// second of each, and so on. Those that are nearly full are left out.
+/// Sorts targets by preference: the least loaded node of each failure domain, then the second of
+/// each, and so on. Nodes that are nearly full are left out.
 fn ranked<'a>(targets: &[Target<'a>]) -> Vec<Target<'a>> {
     let free: u128 = targets.iter().map(|t| u128::from(t.free_bytes)).sum();
     let least = free / targets.len().max(1) as u128 / u128::from(NEARLY_FULL_PART);
@@ -115,7 +116,8 @@ fn ranked<'a>(targets: &[Target<'a>]) -> Vec<Target<'a>> {
     rounds.into_iter().map(|(_, target)| target).collect()
 }
 
-/// D'Hondt's method: it keeps the largest part that any node gives of its free memory smallest.
+/// Distributes shards by D'Hondt's method, which minimises the largest share of free memory that
+/// any node has to give.
 fn share_out(shards: usize, targets: &[Target<'_>]) -> Vec<NodeId> {
     let mut given: Vec<_> = targets.iter().map(|target| (target, 0)).collect();
     let next = |_| {

@@ -14,18 +14,18 @@ use crate::state::command::{Command, Outcome};
 /// The number of a catalogue member, `--id`.
 pub type MemberId = u64;
 
-/// The identity of a member's disk, drawn when its store is made. A member that lost its disk has
-/// forgotten its votes: on a new one it is somebody else, and nothing meant for the old one is
-/// answered by it.
+/// The identity of a member's disk, drawn at random when its store is created. A member that lost
+/// its disk has forgotten its votes, so on a new disk it counts as a different member and does not
+/// answer messages addressed to the old disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskId(pub u64);
 
-/// A member as the group's membership has it.
+/// A member's entry in Raft's membership.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberNode {
     /// `host:port`, as the leader stored it last.
     pub address: String,
-    /// The disk that votes for it.
+    /// The disk on which the member stores its votes.
     pub disk: DiskId,
 }
 
@@ -50,8 +50,9 @@ pub fn config() -> Arc<Config> {
     let config = Config {
         cluster_name: "mneme-catalogue".into(),
         heartbeat_interval: HEARTBEAT_MS,
-        // Elections are asked for by `elections`. What openraft calls its time-outs is then the
-        // time for a vote, and how long nobody votes against a leader that was heard.
+        // The `elections` module starts elections, not openraft. The two election timeouts
+        // therefore mean how long a vote request may take, and how long a member refuses votes
+        // after it has heard from a leader.
         enable_elect: false,
         election_timeout_min: VOTE_WAIT_MS,
         election_timeout_max: LEAD_LEASE.as_millis() as u64,

@@ -1,22 +1,22 @@
-//! What travels in a heartbeat and in its answer. None of it goes through the catalogue's log.
+//! The contents of a heartbeat and of its answer. None of them is written to the catalogue's log.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::ids::{Epoch, Revision, ShardIndex, TableId};
 
-/// What a node says of itself, beside its pools and its disk.
+/// The status that a node reports in addition to its pools and its disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Vitals {
     /// The node has applied all [`Assignments`] up to this revision.
     pub assigned: Revision,
-    /// The [`Roster::digest`] of the roster that it has.
+    /// The [`Roster::digest`] of the node's current roster.
     pub roster: u64,
-    /// Of all its mutable tables, if it has counted since its last heartbeat.
+    /// Counts for all the node's mutable tables, if it has counted since its last heartbeat.
     pub counts: Option<Vec<TableCount>>,
 }
 
-/// All nodes of the cluster. Each node keeps it on disk, so that the rebuild of a lost catalogue
-/// also misses a node that shares no table with another.
+/// All nodes of the cluster. Each node keeps the list on disk, so that the rebuild of a lost
+/// catalogue notices an absent node even if that node shares no table with any other.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Roster {
     /// The catalogue's revision when it was sent.
@@ -34,7 +34,7 @@ pub struct TableCount {
     pub table: TableId,
     /// One of the shards that were counted.
     pub shard: ShardIndex,
-    /// The id of that shard's copy. After a reset it has another, and the count is void.
+    /// The id of that shard's copy. A reset changes the id, which invalidates the count.
     pub began: Epoch,
     /// Rows.
     pub rows: u64,
@@ -46,9 +46,10 @@ pub struct TableCount {
 /// after the node has stopped serving all other shards of these tables (I-3).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Assignments {
-    /// Whether all tables of the node are listed: it keeps nothing of any other.
+    /// Whether all of the node's tables are listed, so that it must keep no shard of any other
+    /// table.
     pub complete: bool,
-    /// Each table with the node's shards in ascending order; with none if it was dropped.
+    /// Each table with the node's shards in ascending order. A dropped table has no shards.
     pub tables: Vec<(TableId, Vec<AssignedShard>)>,
 }
 

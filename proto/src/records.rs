@@ -1,8 +1,8 @@
-//! What nodes remember of their cluster: enough to make its catalogue again when all of its disks
-//! are lost (DESIGN 9).
+//! The records that nodes keep about their cluster. They suffice to rebuild the catalogue after all
+//! of its disks are lost.
 //!
-//! A node keeps a [`TableRecord`] beside the rows of each of its tables, and tells a catalogue that
-//! knows nothing yet all of them in [`NodeRecords`].
+//! A node keeps a [`TableRecord`] beside the rows of each of its tables, and sends all of them in
+//! [`NodeRecords`] to a catalogue that is still empty.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -33,7 +33,7 @@ use crate::table_options::TableOptions;
 pub struct ReplicaRecord {
     /// Index into [`TableRecord::nodes`].
     pub node: u32,
-    /// The life of the node that is a member of the set.
+    /// The incarnation of the node that belongs to the replica set.
     pub incarnation: Incarnation,
     /// Digest of its published contents; 0 for mutable ones.
     pub digest: u64,
@@ -62,16 +62,16 @@ pub struct ShardRecord {
     pub replicas: Vec<ReplicaRecord>,
 }
 
-/// A table as its nodes remember it: its map without what a region's node knows by itself.
+/// A table as its nodes record it: the table's map without the regions.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
 pub struct TableRecord {
     /// The table.
     pub table: TableId,
     /// The catalogue's revision when this was last changed.
     pub revision: Revision,
-    /// What it is.
+    /// The table's specification.
     pub spec: TableSpec,
-    /// What its rows were doing.
+    /// The table's state.
     pub state: TableState,
     /// The published generation; 0 while mutable.
     pub generation: TableGeneration,
@@ -83,7 +83,7 @@ pub struct TableRecord {
     /// One per shard.
     #[rkyv(with = Packed)]
     pub shards: Vec<ShardRecord>,
-    /// Who may do what.
+    /// The clients' access levels.
     pub grants: Vec<Grant>,
     /// The table's settings beside its spec.
     pub options: TableOptions,
@@ -121,7 +121,7 @@ impl From<&TableMap> for TableRecord {
 }
 
 impl TableRecord {
-    /// The map that it was made of, without regions.
+    /// Converts the record back to a table map, without regions.
     #[must_use]
     pub fn map(&self, cluster: ClusterId) -> TableMap {
         let replica = |at: usize, replica: &ReplicaRecord| ReplicaEntry {
@@ -162,7 +162,7 @@ impl TableRecord {
         }
     }
 
-    /// Whether another record says the same, whenever it was made.
+    /// Whether the two records are equal except for their revisions.
     #[must_use]
     pub fn says_the_same(&self, other: &Self) -> bool {
         let mut other = other.clone();
@@ -171,39 +171,41 @@ impl TableRecord {
     }
 }
 
-/// A table that a node remembers, and what the node has of it.
+/// A node's record of a table, and the shards of it that the node holds.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
 pub struct RememberedTable {
     /// Its record.
     pub record: TableRecord,
-    /// What is whole of it on the node.
+    /// The shard contents that are intact on the node.
     pub held: Vec<(ShardIndex, Held)>,
 }
 
-/// What a node remembers. Its tables come in parts that each fit a message.
+/// A node's records. Its tables are sent in parts, each of which fits into one message.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
 pub struct NodeRecords {
-    /// The cluster that it belongs to.
+    /// The node's cluster.
     pub cluster: ClusterId,
     /// How often that cluster's catalogue was rebuilt.
     pub term: u64,
-    /// Its id, name, address and domain, and its last life; `dead` if that one has ended.
+    /// The node's id, name, address, domain and last incarnation. `dead` is set if that incarnation
+    /// has ended.
     pub entry: NodeEntry,
-    /// Its memory.
+    /// The node's memory pools.
     pub pools: Vec<PoolReport>,
-    /// The first region generation that may be its last life's.
+    /// The lowest region generation that can belong to the node's last incarnation.
     pub generations_from: Generation,
-    /// Digest of all parts: another one replaces what was told before.
+    /// A digest of all parts. A different digest makes the catalogue discard the parts received
+    /// earlier.
     pub digest: u64,
     /// How many parts there are.
     pub parts: u32,
-    /// Which of them `tables` is; none only asks what is missing.
+    /// The index of the part in `tables`. `None` only asks which part is missing.
     pub part: Option<u32>,
     /// Tables with a replica on the node.
     pub tables: Vec<RememberedTable>,
     /// The certificates that were revoked.
     pub revoked: Vec<Revocation>,
-    /// The nodes that there were.
+    /// All nodes of the cluster, as last known to this node.
     pub roster: Roster,
 }
 
@@ -212,29 +214,31 @@ pub struct NodeRecords {
 pub struct PlannedNode {
     /// Its name.
     pub name: String,
-    /// Where it is, or was.
+    /// The node's last known address.
     pub address: String,
-    /// Whether it said what it remembers; else others remember it.
+    /// Whether the node sent its records. If not, it is known only from other nodes' records.
     pub answered: bool,
-    /// Whether the process still runs that the old catalogue knew: it has its mutable rows.
+    /// Whether the process that the lost catalogue knew still runs, and so still has its mutable
+    /// rows.
     pub lives: bool,
 }
 
-/// What becomes of a table.
+/// The outcome of a rebuild for one table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Fate {
     /// All of its rows are there.
     Whole,
-    /// Rows are out of reach until nodes are back that did not answer.
+    /// Some rows are unavailable until the nodes that did not answer come back.
     Partly,
-    /// Mutable rows went with their processes.
+    /// Mutable rows were lost when their nodes' processes ended.
     Lost,
-    /// A node of it answered and has no record of it: it was dropped, or never made.
+    /// One of the table's nodes answered and has no record of it: the table was dropped, or never
+    /// created.
     Dropped,
 }
 
 impl Fate {
-    /// Its word on the command line.
+    /// The name shown on the command line.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -253,13 +257,13 @@ pub struct PlannedTable {
     pub tenant: String,
     /// Its name.
     pub name: String,
-    /// What becomes of it.
+    /// The outcome for the table.
     pub fate: Fate,
-    /// Nodes that it misses.
+    /// The table's nodes that did not answer.
     pub missing: Vec<String>,
 }
 
-/// What a rebuild makes of what nodes remember.
+/// The result of a rebuild from the nodes' records, planned or carried out.
 #[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct RebuildPlan {
     /// The cluster that comes back.
@@ -270,7 +274,7 @@ pub struct RebuildPlan {
     pub nodes: Vec<PlannedNode>,
     /// All tables, by tenant and name.
     pub tables: Vec<PlannedTable>,
-    /// The revision at which it was done; none if this is only what would be.
+    /// The revision of the rebuild, or `None` if it was only planned.
     pub done: Option<Revision>,
 }
 

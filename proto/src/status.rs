@@ -1,4 +1,4 @@
-//! The cluster as its catalogue tells of it.
+//! The cluster's status as the catalogue reports it.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -23,24 +23,24 @@ pub struct PoolReport {
     pub spec: String,
     /// Kind of memory.
     pub tier: Tier,
-    /// What it may hold.
+    /// The pool's capacity.
     pub limit_bytes: u64,
-    /// What regions hold.
+    /// The bytes that regions occupy.
     pub used_bytes: u64,
     /// Regions kept over a restart that were damaged, and are not served.
     pub damaged_regions: u32,
 }
 
-/// The disk of a node's mutable rows, as the node reports it.
+/// The disk on which a node stores mutable rows, as the node reports it.
 #[derive(
     Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
 pub struct DiskReport {
-    /// What the write-ahead log takes.
+    /// The size of the write-ahead log.
     pub log_bytes: u64,
-    /// What checkpoints take.
+    /// The total size of the checkpoints.
     pub checkpoint_bytes: u64,
-    /// What the disk has left.
+    /// Free space on the disk.
     pub free_bytes: u64,
     /// Shards that are being recovered.
     pub recovering_shards: u32,
@@ -55,9 +55,9 @@ pub struct DiskReport {
 pub struct TableSummary {
     /// Its id.
     pub table: TableId,
-    /// What it is.
+    /// The table's specification.
     pub spec: TableSpec,
-    /// What its rows are doing.
+    /// The table's state.
     pub state: TableState,
     /// Published generation; 0 while mutable.
     pub generation: TableGeneration,
@@ -76,13 +76,13 @@ pub struct NodeStatus {
     pub alive: bool,
     /// Milliseconds since its last heartbeat, as the leader counts.
     pub silent_ms: u64,
-    /// Its memory.
+    /// The node's memory pools.
     pub pools: Vec<PoolReport>,
     /// Shards placed on it.
     pub shards: u32,
-    /// The end of its certificate, in seconds since 1970, where the leader has seen it.
+    /// When the node's certificate expires, in seconds since 1970, if the leader has seen it.
     pub cert_not_after_s: Option<u64>,
-    /// Its disk, where the leader has heard of it.
+    /// The node's latest disk report, if the leader has received one.
     pub disk: Option<DiskReport>,
 }
 
@@ -103,6 +103,6 @@ pub struct ClusterStatus {
     pub tables: Vec<TableSummary>,
     /// Nodes that wait for the catalogue to be rebuilt: names and addresses.
     pub waiting: Vec<(String, String)>,
-    /// The ends of the members' certificates, as of a node's, in the order of `members`.
+    /// When the members' certificates expire, in seconds since 1970, in the order of `members`.
     pub member_certs_not_after_s: Vec<Option<u64>>,
 }

@@ -1,5 +1,6 @@
-//! Members that move. One that starts at a new address tells all others, and the leader writes the
-//! address into the membership. From there it reaches every store, also of members that are away.
+//! Address changes of members. A member that starts at a new address announces it to all others,
+//! and the leader writes it into Raft's membership. Replication then carries it to every member,
+//! including those that are down at the time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use crate::raft::{MemberId, MemberNode};
 use crate::service::member::{Declined, Member};
 
 impl Member {
-    /// Keeps the stored addresses true, until it is dropped. Other members may be at `seeds`.
+    /// Keeps the addresses in the membership up to date until the future is dropped. `seeds` are
+    /// further addresses at which other members may be found.
     pub(super) async fn keep_addresses(self: Arc<Self>, seeds: Vec<HostPort>) {
         let mut before = self.membership();
         loop {
@@ -37,7 +39,7 @@ impl Member {
         }
     }
 
-    /// Whether this member's store has another address of it than the one that it is at.
+    /// Whether the stored membership lists this member at an address other than its current one.
     pub(super) fn has_moved(&self) -> bool {
         let (id, me) = self.transport.me();
         let membership = self.membership();
@@ -45,8 +47,8 @@ impl Member {
         stored.is_some_and(|stored| stored.disk == me.disk && stored.address != me.address)
     }
 
-    /// Every message carries its sender's address. Only the member that it is meant for reads it,
-    /// so each seed gets one for each member.
+    /// Announces this member's address by pinging the others: every message carries its sender's
+    /// address. Only the addressee accepts a message, so each seed is sent one ping per member.
     async fn announce(&self, stored: &Membership<MemberId, MemberNode>, seeds: &[HostPort]) {
         let mut messages = JoinSet::new();
         for (&id, node) in stored.nodes().filter(|(id, _)| **id != self.id) {
@@ -55,7 +57,7 @@ impl Member {
                 let (transport, disk) = (self.transport.clone(), node.disk);
                 messages.spawn(async move {
                     let at = MemberNode { address, disk };
-                    // Those that do not answer are written to again.
+                    // A failed ping is repeated in the next round.
                     let _ = transport.send_at(id, at, Content::Ping, PING_WAIT).await;
                 });
             }
@@ -63,8 +65,8 @@ impl Member {
         messages.join_all().await;
     }
 
-    /// Stores the addresses at which members answer, where they are new. Messages name the disk
-    /// that they are for, so a wrong address cannot give anybody a second vote.
+    /// Writes changed addresses into the membership, for members that answer at the new address.
+    /// Messages name the addressee's disk, so a wrong address cannot give a member a second vote.
     async fn store_addresses(&self) -> Result<(), Declined> {
         let _one = self.changing.lock().await;
         let mut moved = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! How a member comes to belong to a group: it founds one, joins one, or is back.
+//! Bootstrapping a member: it founds a Raft group, joins one, or rejoins its own after a restart.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -16,11 +16,11 @@ use crate::service::member::{Declined, Member};
 use crate::state::command::Command;
 
 impl Member {
-    /// Makes this member the first of a group, if its disk belongs to none yet; answers whether it
-    /// belongs to one now.
+    /// Founds a group with this single member if `init` is set and its store belongs to no group
+    /// yet. Returns whether the member belongs to a group afterwards.
     ///
     /// # Errors
-    /// A line.
+    /// A message if Raft has stopped or cannot be initialised.
     pub async fn found(&self, init: bool) -> Result<bool, String> {
         let known = self.raft.is_initialized().await;
         if known.map_err(|error| error.to_string())? {
@@ -34,11 +34,11 @@ impl Member {
         Ok(init)
     }
 
-    /// Whether the group on this member's disk has it among its members. One that was taken out
-    /// would wait for ever: nobody writes to it, and it asks for no votes.
+    /// Whether the stored membership includes this member. A removed member would wait for ever,
+    /// because no leader replicates to it and it starts no election.
     ///
     /// # Errors
-    /// A line: it has stopped.
+    /// A message if Raft has stopped.
     pub async fn is_known(&self) -> Result<bool, String> {
         let id = self.id;
         let known = self.raft.with_raft_state(move |state| {
@@ -48,11 +48,11 @@ impl Member {
         known.await.map_err(|error| error.to_string())
     }
 
-    /// Waits until this member belongs to a group that has a leader and its cluster's id, and
-    /// that has stored where this member is.
+    /// Waits until this member's group has a leader and a cluster id, and has stored this member's
+    /// current address.
     ///
     /// # Errors
-    /// A line: it has stopped, or was taken out.
+    /// A message if Raft has stopped, the member was removed, or the cluster id cannot be written.
     pub async fn settle(&self) -> Result<(), String> {
         let removed = self.removed.subscribe();
         let mut metrics = self.raft.metrics();
@@ -76,18 +76,19 @@ impl Member {
             if is_stored && follows && self.view.read(|state| state.cluster().is_some()) {
                 return Ok(());
             }
-            // Not every step shows in the figures.
+            // Not every step changes Raft's metrics, so poll as well.
             let _ = timeout(SETTLE_INTERVAL, metrics.changed()).await;
         }
     }
 
-    /// Gives the cluster its id if it has none: the founding may have been cut off between the
-    /// two. Answers whether this member leads for sure.
+    /// Assigns the cluster id if there is none: a crash may have come between founding the group
+    /// and writing the id. Returns whether a quorum confirmed this member as leader.
     async fn name_cluster(&self) -> Result<bool, String> {
         let named = async {
             self.linearizable().await?;
             if self.view.read(|state| state.cluster().is_none()) {
-                // As random as its founder's disk. 0 stands for no cluster in region headers.
+                // Derived from the founder's random disk id. 0 means "no cluster" in region
+                // headers.
                 let cluster = ClusterId(mix64(self.disk().0).max(1));
                 self.write(Command::Found { cluster }).await?;
             }
@@ -100,11 +101,11 @@ impl Member {
         }
     }
 
-    /// Checks that a member which was told to join somebody is not of another cluster already: a
-    /// directory may have been used to found one by mistake. Seeds that are silent say nothing.
+    /// Checks that a member started with `--join` does not already belong to another cluster: its
+    /// directory may have been used to found one by mistake. The check passes if no seed answers.
     ///
     /// # Errors
-    /// A line.
+    /// A message if the seeds belong to another cluster.
     pub(super) async fn check_seeds(
         &self,
         endpoint: &Endpoint,
@@ -129,8 +130,8 @@ impl Member {
         }
     }
 
-    /// Asks the members at `seeds` to be let in, again and again; back only when that is of no
-    /// use, with the reason.
+    /// Sends join requests to the members at `seeds` until one is accepted. Returns only if the
+    /// request is rejected for good, with the reason; after a success it stays pending.
     pub(super) async fn ask_in(&self, endpoint: &Endpoint, seeds: Vec<HostPort>) -> String {
         let catalogue = CatalogueLink::new(endpoint.clone(), seeds);
         let (member, node) = self.transport.me();
@@ -159,7 +160,7 @@ impl Member {
     }
 }
 
-/// The last line of a member that was taken out.
+/// The message with which a removed member exits.
 pub(super) fn was_removed(member: u64) -> String {
     format!(
         "member {member} was taken out of the catalogue: to join again it needs an empty data \

@@ -1,4 +1,4 @@
-//! Time as leases count it: since boot, suspended time included, never set back.
+//! The clock for leases: monotonic time since boot, including time spent suspended.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use std::time::Duration;
 pub struct Clock(Arc<dyn Fn() -> Duration + Send + Sync>);
 
 impl Clock {
-    /// CLOCK_BOOTTIME: a host that slept has been silent.
+    /// `CLOCK_BOOTTIME`, so that the time for which the host was suspended counts against leases.
     #[must_use]
     pub fn boot() -> Self {
         Self::from_fn(|| {

@@ -1,7 +1,9 @@
-//! The controller: what the leader decides by itself (DESIGN 9). Its decisions are commands in the
-//! log, each conditional on what it saw; it keeps no other state.
+//! The controller: the decisions that the leader takes without a request. Each decision is a
+//! command in the log, conditional on the state that the leader saw. The controller keeps no other
+//! state.
 //!
-//! [`died`] is sans-io: the state, the leases and the time come in, what to declare goes out.
+//! [`died`] does no I/O: it takes the state, the leases and the time, and returns the nodes to
+//! declare dead.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -16,8 +18,8 @@ use crate::service::member::Member;
 use crate::state::State;
 use crate::state::command::Command;
 
-/// The nodes to declare dead now, in the lives that are over. They get no lease until that is
-/// settled.
+/// Returns the nodes whose leases have expired, each with its incarnation. They get no new lease
+/// until the outcome of declaring them dead is known.
 fn died(state: &State, leases: &mut Leases, now: Duration) -> Vec<(NodeId, Incarnation)> {
     let nodes = state.nodes().map(|node| &node.entry);
     nodes
@@ -26,7 +28,7 @@ fn died(state: &State, leases: &mut Leases, now: Duration) -> Vec<(NodeId, Incar
         .collect()
 }
 
-/// Decides again and again while the member is there and leads.
+/// Spawns the control loop. It acts while the member leads and ends when the member is dropped.
 pub(super) fn control(member: Weak<Member>) {
     tokio::spawn(async move {
         loop {
@@ -43,7 +45,7 @@ pub(super) fn control(member: Weak<Member>) {
 
 impl Member {
     async fn control_once(self: &Arc<Self>) {
-        // Leases are of the term in which this member leads for sure.
+        // Leases are valid only in a term in which a quorum has confirmed this leader.
         if self.linearizable().await.is_err() {
             return;
         }
@@ -55,7 +57,7 @@ impl Member {
         for (node, incarnation) in over {
             tokio::spawn(self.clone().declare_dead(node, incarnation, term));
         }
-        // Whoever asked for these tables may have stopped waiting.
+        // Finish placing tables that are being created: their creators may have stopped waiting.
         let unmade: Vec<_> = self.view.read(|state| {
             let unmade = state
                 .tables()
@@ -69,12 +71,12 @@ impl Member {
         }
     }
 
-    /// Declares a node dead. Until it is known what came of that, however long it takes, the node
-    /// gets no lease: one given meanwhile would go on beside its successor's (I-3).
+    /// Declares a node dead. The node gets no lease until the outcome is known, however long that
+    /// takes: a lease granted meanwhile could overlap with its successor's (I-3).
     async fn declare_dead(self: Arc<Self>, node: NodeId, incarnation: Incarnation, term: u64) {
         match self.commit(Command::NodeDied { node, incarnation }).await {
             Ok(_) => tracing::warn!(%node, %incarnation, "a node is dead: its lease is over"),
-            // It registered again meanwhile, or another member leads and decides.
+            // The node has registered again, or another member has become leader.
             Err(declined) => tracing::debug!(%node, ?declined, "not declared dead"),
         }
         self.leases().0.acquit(term, node);
@@ -103,7 +105,7 @@ mod tests {
         }));
     }
 
-    /// B069: a new leader waits a full lease, and says it of a node once.
+    /// A new leader waits a full lease, and declares a node dead only once.
     #[test]
     fn a_node_is_dead_when_its_lease_is_over() {
         let (mut state, mut leases) = (State::default(), Leases::new(START));
@@ -113,7 +115,7 @@ mod tests {
         let over = START + NODE_LEASE;
         let life = (NODE, Incarnation(1));
         assert_eq!(died(&state, &mut leases, over), [life]);
-        // No lease is given while that is on its way, and it is not said again.
+        // While the declaration is in flight, the node gets no lease and is not reported again.
         assert!(leases.is_condemned(NODE));
         assert_eq!(died(&state, &mut leases, over), []);
         let (node, incarnation) = life;
@@ -122,7 +124,7 @@ mod tests {
         assert_eq!(died(&state, &mut leases, over), []);
     }
 
-    /// A newer life is heard of before the state that was read shows it.
+    /// The leader hears from a newer incarnation before the state shows it.
     #[test]
     fn a_newer_life_is_not_taken_for_the_old_one() {
         let (mut state, mut leases) = (State::default(), Leases::new(START));

@@ -1,4 +1,4 @@
-//! Messages of other members, handed to this one's Raft if they are meant for its disk.
+//! Incoming Raft messages. They are passed to Raft only if they name this member and its disk.
 
 use std::fmt::Display;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,7 +13,8 @@ use crate::network::message::{Content, Message, Piece, Reply};
 use crate::network::transport::Transport;
 use crate::raft::{MemberId, MemberNode, Raft};
 
-/// Reads messages. A snapshot's parts gather here, by bytes received (I-12).
+/// Handles messages from other members and assembles snapshots from their pieces. The buffer grows
+/// only by the bytes received (I-12).
 pub struct Inbox {
     raft: Raft,
     transport: Transport,
@@ -21,7 +22,7 @@ pub struct Inbox {
     coming: Mutex<Option<Coming>>,
 }
 
-/// A snapshot of which the first parts are here.
+/// A partly received snapshot.
 #[derive(Debug)]
 struct Coming {
     id: String,
@@ -29,7 +30,7 @@ struct Coming {
 }
 
 impl Inbox {
-    /// The inbox of the member whose these are.
+    /// Creates the inbox of the member that owns `raft`, `transport` and `elections`.
     #[must_use]
     pub fn new(raft: Raft, transport: Transport, elections: Arc<Elections>) -> Self {
         Self {
@@ -43,7 +44,7 @@ impl Inbox {
     /// Answers a message.
     ///
     /// # Errors
-    /// [`FormatError`]: the bytes are no message of this release.
+    /// [`FormatError`]: the bytes are not a message that this release can decode.
     pub async fn receive(&self, message: &[u8]) -> Result<Vec<u8>, FormatError> {
         let message: Message = format::decode("a message", message)?;
         let reply = self.reply(message).await;
@@ -64,7 +65,7 @@ impl Inbox {
             return Reply::Removed;
         }
         match message.content {
-            // Heartbeats are answered: a full disk is no reason to stand against a leader.
+            // Heartbeats are still answered: a full disk is no reason to depose the leader.
             Content::Append(rpc) if !rpc.entries.is_empty() && !self.elections.has_room() => {
                 Reply::Stopped("its disk is full".into())
             }
@@ -89,8 +90,9 @@ impl Inbox {
         }
     }
 
-    /// Whether who asks is no member any more, or another disk is in its place. Only a leader can
-    /// tell, and only one that others still follow: they may have let somebody in meanwhile.
+    /// Whether the sender was removed from the group, or replaced by a member on another disk. Only
+    /// a leader confirmed by a quorum can tell, because a newer leader may have admitted the
+    /// sender.
     async fn was_removed(&self, member: MemberId, node: &MemberNode) -> bool {
         let is_stranger = || {
             let metrics = self.raft.metrics().borrow().clone();

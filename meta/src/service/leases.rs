@@ -1,7 +1,8 @@
-//! Node leases (DESIGN 10), as the leader counts them: its memory, never the log's.
+//! Node leases. The leader keeps them in memory only; they are never written to the log.
 //!
-//! A node is alive until it was silent for its lease. What an earlier leader promised is not
-//! known, so whoever begins to lead gives every node a full lease before it thinks it dead.
+//! A node counts as alive until it has been silent for a whole lease. A new leader does not know
+//! which leases its predecessor granted, so it gives every node a full lease before declaring it
+//! dead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,7 +25,7 @@ struct Heard {
     disk: Option<DiskReport>,
 }
 
-/// The last sign of life of each node, within one term. Times are of one injected clock.
+/// When each node was last heard from in the current term. All times come from one injected clock.
 #[derive(Debug)]
 pub struct Leases {
     term: u64,
@@ -36,7 +37,7 @@ pub struct Leases {
 }
 
 impl Leases {
-    /// Nobody was heard yet.
+    /// Creates the leases with no node heard from yet.
     #[must_use]
     pub fn new(now: Duration) -> Self {
         Self {
@@ -48,7 +49,8 @@ impl Leases {
         }
     }
 
-    /// This member leads in `term`. What it knew of another term is void: others led meanwhile.
+    /// Records that this member leads in `term`. A new term discards everything, because other
+    /// members may have led in between.
     pub fn lead(&mut self, term: u64, now: Duration) {
         if term != self.term {
             *self = Self {
@@ -58,7 +60,7 @@ impl Leases {
         }
     }
 
-    /// A sign of life, with the node's memory as it is now.
+    /// Records a sign that the node is alive, with the current usage of its pools.
     pub fn hear(
         &mut self,
         node: NodeId,
@@ -75,7 +77,7 @@ impl Leases {
         self.heard.insert(node, heard);
     }
 
-    /// What a node that was just heard says of its disk.
+    /// Records the disk report of a node that was just heard from.
     pub fn hear_disk(&mut self, node: NodeId, mut disk: DiskReport) {
         if let Some(fault) = &mut disk.fault {
             *fault = fault.chars().take(FAILURE_BYTES_MAX).collect();
@@ -83,13 +85,13 @@ impl Leases {
         self.heard.entry(node).and_modify(|h| h.disk = Some(disk));
     }
 
-    /// A node's disk as it last said.
+    /// The node's latest disk report.
     #[must_use]
     pub fn disk(&self, node: NodeId) -> Option<&DiskReport> {
         self.heard.get(&node)?.disk.as_ref()
     }
 
-    /// Why a node takes no new shards.
+    /// The disk fault that keeps a node from taking new shards, if any.
     pub(super) fn fault(&self, node: NodeId) -> Option<&str> {
         self.disk(node)
             .filter(|disk| disk.unwritable)?
@@ -97,12 +99,13 @@ impl Leases {
             .as_deref()
     }
 
-    /// Whether a node is to be declared dead: its lease is over. From then on it gets no other
-    /// until it is acquitted, so that no lease is given beside the declaration (I-3).
+    /// Returns true, once, when the node's lease has expired and it must be declared dead. The node
+    /// then gets no lease until `acquit` is called, so that no lease races with the declaration
+    /// (I-3).
     pub fn condemn(&mut self, node: NodeId, incarnation: Incarnation, now: Duration) -> bool {
         match self.heard.get_mut(&node) {
-            // A newer life is known here a moment before it is in the state, or a moment after:
-            // then it has a lease's time from now on.
+            // A new incarnation reaches the leases slightly before or after it reaches the state.
+            // If the state is ahead, the new incarnation's lease starts now.
             Some(heard) if heard.incarnation != incarnation => {
                 if heard.incarnation < incarnation {
                     (heard.incarnation, heard.at) = (incarnation, now);
@@ -119,7 +122,8 @@ impl Leases {
         self.term
     }
 
-    /// A declaration of `term` is over, whatever came of it.
+    /// Allows leases for `node` again after an attempt in `term` to declare it dead has ended,
+    /// whatever its outcome.
     pub fn acquit(&mut self, term: u64, node: NodeId) {
         if term == self.term {
             self.condemned.remove(&node);
@@ -132,7 +136,7 @@ impl Leases {
         self.condemned.contains(&node)
     }
 
-    /// How long a lease that another leader gave may go on yet.
+    /// The longest time for which a lease granted by an earlier leader may still be valid.
     #[must_use]
     pub fn others_left(&self, now: Duration) -> Duration {
         (self.since + NODE_LEASE).saturating_sub(now)
@@ -151,7 +155,7 @@ impl Leases {
         self.silent(node, now) < NODE_LEASE
     }
 
-    /// A node's memory as it last said.
+    /// The node's latest pool reports.
     #[must_use]
     pub fn pools<'a>(&'a self, node: &'a NodeRecord) -> &'a [PoolReport] {
         let heard = self.heard.get(&node.entry.node);
@@ -191,7 +195,7 @@ mod tests {
     #[test]
     fn a_node_is_alive_for_a_lease_after_its_last_sign() {
         let mut leases = Leases::new(START);
-        // A new leader gives everybody a lease.
+        // A new leader gives every node a full lease.
         assert!(leases.is_alive(NODE, START));
         assert!(!leases.is_alive(NODE, START + NODE_LEASE));
         let later = START + Duration::from_secs(50);
@@ -207,7 +211,7 @@ mod tests {
         assert!(!leases.is_alive(NODE, again + NODE_LEASE));
     }
 
-    /// A life that registered is heard of here before the state shows it, or after.
+    /// A new incarnation may reach the leases before or after it reaches the state.
     #[test]
     fn a_new_life_is_not_condemned_for_the_silence_of_the_old_one() {
         let mut leases = Leases::new(START);

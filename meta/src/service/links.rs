@@ -1,4 +1,4 @@
-//! Links in, requests off them, answers back.
+//! Accepts links, reads requests from them and sends the answers.
 
 use std::sync::Arc;
 
@@ -14,8 +14,9 @@ use tokio::task::JoinSet;
 use crate::limits::{CLIENT_LINKS_MAX, SERVER_LINKS_MAX};
 use crate::service::member::Member;
 
-/// Serves links until the endpoint is closed. Dropped, it takes all its work along. Hosts and
-/// principals share the places (I-13); nodes and members have places that no client can take.
+/// Serves links until the endpoint is closed. Dropping the future aborts all its tasks. The link
+/// limit is shared fairly among hosts and principals (I-13). Nodes and members have a separate
+/// limit, which clients cannot exhaust.
 pub(super) async fn serve(member: Arc<Member>, endpoint: Endpoint) {
     let mut links = JoinSet::new();
     let (servers, clients) = (
@@ -62,7 +63,7 @@ async fn serve_link(member: Arc<Member>, link: Link, _place: FairPermit) {
 }
 
 async fn serve_request(member: Arc<Member>, mut request: Request) {
-    // What is no frame was refused by the link already.
+    // The link has already refused a malformed frame.
     let Ok((header, kind, body)) = request.read().await else {
         return;
     };
@@ -86,8 +87,8 @@ async fn serve_request(member: Arc<Member>, mut request: Request) {
     let number = header.request.get();
     let given_up = request.given_up();
     let peer = request.peer().clone();
-    // A command that is under way when its caller leaves may still be committed; callers that
-    // ask again are answered by the request number, or find it done.
+    // A command in flight may still be committed after its caller has gone. A retry is then
+    // recognised by its request number, or finds the change already made.
     let response = tokio::select! {
         response = member.answer_encoded(&peer, number, asked) => response,
         () = given_up => return,
@@ -95,7 +96,7 @@ async fn serve_request(member: Arc<Member>, mut request: Request) {
     send(request, within_limit(response)).await;
 }
 
-/// Raft's messages are answered whether or not their writer still waits.
+/// Answers a Raft message. It is processed to the end even if its sender has stopped waiting.
 async fn serve_message(member: &Member, request: Request, message: &[u8]) {
     let sent = match member.receive(message).await {
         Ok(reply) => request.answer(FrameKind::Member, vec![reply.into()]).await,

@@ -1,4 +1,4 @@
-//! One member at work: its Raft, its view of the state, and the leases it gives.
+//! A running member: its Raft instance, its view of the state, and the leases that it grants.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -32,23 +32,23 @@ use crate::service::shared_maps::SharedMaps;
 use crate::state::command::{Command, Outcome};
 use crate::state_machine::{StateMachine, StateView};
 
-/// What a member is made of, beside the wire to the others.
+/// Everything that a member needs to start, except its transport to the other members.
 #[derive(Debug)]
 pub struct MemberSetup {
-    /// Its number.
+    /// The member's id.
     pub id: MemberId,
-    /// Its disk.
+    /// The store for its log and state.
     pub store: CatalogueStore,
-    /// Where others reach it.
+    /// The address at which other members reach it.
     pub address: String,
     /// Raft's timing.
     pub config: Arc<Config>,
-    /// Time, for leases.
+    /// The clock for node leases.
     pub clock: Clock,
 }
 
-/// What requests are answered from. It knows neither sockets nor files, so that a simulation can
-/// run many.
+/// A catalogue member, which answers requests. It opens neither sockets nor files itself, so that a
+/// simulation can run many members.
 pub struct Member {
     pub(super) id: MemberId,
     pub(super) raft: Raft,
@@ -56,12 +56,12 @@ pub struct Member {
     pub(super) transport: Transport,
     pub(super) metrics: Metrics,
     pub(super) maps: SharedMaps,
-    /// One change of members at a time.
+    /// Serialises membership changes.
     pub(super) changing: tokio::sync::Mutex<()>,
-    /// One new table at a time, so that each is placed with the last one in sight.
+    /// Serialises table creation, so that each placement takes the previous table into account.
     pub(super) placing: tokio::sync::Mutex<()>,
     pub(super) offers: Mutex<Offers>,
-    /// Whether it was taken out of its group, and its disk knows it.
+    /// True once the member has been removed from its group and has recorded that on disk.
     pub(super) removed: watch::Sender<bool>,
     elections: Arc<Elections>,
     store: CatalogueStore,
@@ -73,17 +73,17 @@ pub struct Member {
     leads: watch::Receiver<bool>,
 }
 
-/// Why a request has no answer of its own kind.
+/// Why a request was not carried out.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Declined {
-    /// It is refused.
+    /// The request is refused.
     Refused(Refusal),
-    /// Another member leads, or none.
+    /// This member is not the leader. Holds the leader's id if it is known.
     NotLeader(Option<MemberId>),
 }
 
 impl Declined {
-    /// Its word in metrics.
+    /// The value of the `outcome` label in metrics.
     pub const fn word(&self) -> &'static str {
         match self {
             Self::Refused(_) => "refused",
@@ -99,10 +99,10 @@ impl From<Refusal> for Declined {
 }
 
 impl Member {
-    /// Starts a member over its disk. It answers messages from now on, and requests.
+    /// Starts a member on its store. It then answers Raft messages and requests.
     ///
     /// # Errors
-    /// A line: its disk cannot be used.
+    /// A message if the store cannot be read or written, or Raft fails to start.
     pub async fn start(setup: MemberSetup, wire: Box<dyn Wire>) -> Result<Arc<Self>, String> {
         let node = MemberNode {
             address: setup.address,
@@ -147,12 +147,12 @@ impl Member {
     /// Answers a message of another member.
     ///
     /// # Errors
-    /// [`FormatError`]: the bytes are no message of this release.
+    /// [`FormatError`]: the bytes are not a message that this release can decode.
     pub async fn receive(&self, message: &[u8]) -> Result<Vec<u8>, FormatError> {
         self.inbox.receive(message).await
     }
 
-    /// The identity of its disk.
+    /// The identity of the member's disk.
     #[must_use]
     pub fn disk(&self) -> DiskId {
         self.transport.me().1.disk
@@ -164,32 +164,34 @@ impl Member {
         &self.view
     }
 
-    /// Its Raft, to be watched and shut down.
+    /// The member's Raft instance, for watching its metrics and shutting it down.
     #[must_use]
     pub fn raft(&self) -> &Raft {
         &self.raft
     }
 
-    /// The leases of this term, and the time. Held for a look, never across an await.
+    /// Locks the leases and returns them with the current time. Never hold the guard across an
+    /// await.
     pub(super) fn leases(&self) -> (MutexGuard<'_, Leases>, Duration) {
         let leases = self.leases.lock().unwrap_or_else(PoisonError::into_inner);
         (leases, self.clock.now())
     }
 
-    /// What nodes remember of a catalogue that was lost. Held for a look, never across an await.
+    /// Locks the records that nodes have sent for rebuilding a lost catalogue. Never hold the guard
+    /// across an await.
     pub(super) fn memories(&self) -> MutexGuard<'_, Memories> {
         self.memories.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Puts a command through Raft; back when it is on a quorum's disks and applied.
+    /// Proposes a command and waits, up to `WRITE_WAIT`, until it is committed and applied.
     pub(super) async fn write(&self, command: Command) -> Result<Outcome, Declined> {
-        // Without a quorum it may still be committed later: callers that ask again are answered
-        // by their number.
+        // After a timeout the command may still be committed. A retry is recognised by its request
+        // number.
         let written = timeout(WRITE_WAIT, self.commit(command)).await;
         written.unwrap_or(Err(Declined::NotLeader(None)))
     }
 
-    /// The same, however long it takes: until the command is applied, or never will be.
+    /// Like `write`, but without a timeout: waits until Raft reports the command's outcome.
     pub(super) async fn commit(&self, command: Command) -> Result<Outcome, Declined> {
         let full = |why| Refusal::Unavailable { why };
         self.store.has_room().map_err(full)?;
@@ -205,10 +207,10 @@ impl Member {
         }
     }
 
-    /// Waits until what this member shows is at least what any member had acknowledged when this
-    /// was called: one quorum round.
+    /// Prepares a linearizable read with one quorum round: waits until this member has applied
+    /// every change that was acknowledged before the call.
     pub(super) async fn linearizable(&self) -> Result<(), Declined> {
-        // A round would be heard as a sign of life.
+        // This leader is stepping down, and followers would take a quorum round for a heartbeat.
         if self.elections.gives_way() && self.members().len() > 1 {
             return Err(Declined::NotLeader(None));
         }
@@ -225,14 +227,14 @@ impl Member {
 
     /// Resolves when this member leads no more, as far as it can tell.
     pub(super) async fn deposed(&self) -> Declined {
-        // An error means that Raft has stopped, which is as good.
+        // An error means that Raft has stopped, so this member does not lead either.
         let _ = self.leads.clone().wait_for(|leads| !leads).await;
         Declined::NotLeader(self.leader().map(|(id, _)| id))
     }
 
     pub(super) fn response(&self, declined: Declined) -> CatalogueResponse {
         match declined {
-            // Whether a table is there this catalogue cannot know yet.
+            // A catalogue that awaits a rebuild cannot know yet whether the table exists.
             Declined::Refused(Refusal::UnknownTable { .. } | Refusal::NotPermitted { .. })
                 if let Err(awaits) = self.check_remembered() =>
             {
@@ -268,13 +270,13 @@ impl Member {
             .collect()
     }
 
-    /// Whether its core runs; else a line that says why not. Only a restart helps then.
+    /// The liveness check: fails with the reason if Raft has stopped. Only a restart helps then.
     pub(super) fn life(&self) -> Result<(), String> {
         let running = self.raft.metrics().borrow().running_state.clone();
         running.map_err(|error| format!("stopped: {error}"))
     }
 
-    /// Whether it serves; else a line that says why not.
+    /// The readiness check: fails with the reason if the member cannot serve.
     pub(super) fn health(&self) -> Result<(), String> {
         self.life()?;
         let (state, leader) = {
@@ -328,8 +330,8 @@ impl Member {
     }
 }
 
-/// Has the disk of a member that is taken out remember it, before anybody else hears: started
-/// again, it must not come back by itself.
+/// Spawns a task that records this member's removal on disk before it signals `removed`, so that
+/// the member does not rejoin by itself after a restart.
 fn retire(member: &Arc<Member>) {
     let (mut dismissed, member) = (member.transport.dismissed(), Arc::downgrade(member));
     tokio::spawn(async move {
@@ -346,8 +348,8 @@ fn retire(member: &Arc<Member>) {
     });
 }
 
-/// Whether this member leads and its followers say so, told as it changes: one task looks at
-/// Raft's figures for thousands of watchers.
+/// Returns a channel that says whether this member leads and has recently heard from a quorum. One
+/// task follows Raft's metrics on behalf of thousands of watchers.
 fn follow_lead(raft: &Raft) -> watch::Receiver<bool> {
     let (sender, leads) = watch::channel(false);
     let mut metrics = raft.metrics();
@@ -368,7 +370,7 @@ fn follow_lead(raft: &Raft) -> watch::Receiver<bool> {
     leads
 }
 
-/// After a fault of its storage or its core a member answers nothing any more.
+/// The refusal of a member whose Raft instance has stopped after a storage or internal fault.
 pub(super) fn stopped(error: &dyn std::error::Error) -> Declined {
     Refusal::Unavailable {
         why: format!("this catalogue member has stopped: {error}; restart it"),

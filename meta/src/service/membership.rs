@@ -1,10 +1,10 @@
-//! Who is a member: joining, leaving, and new disks.
+//! Membership changes: joining, leaving, and replacing a member's disk.
 //!
-//! Votes are an odd number: a member that would make them even gets a copy and waits as a standby
-//! until another comes, because two votes outlive no more than one and three no fewer than four.
-//! Every change is Raft's joint change; one that was cut short by a crash is finished by the next.
-//! A disk is let in by itself only if its number is new. A known number on another disk is a member
-//! that lost its memory: an operator says that the old disk is gone.
+//! The number of voters is kept odd, because an even number tolerates no more failures than the odd
+//! number below it. A member that would make it even replicates as a standby until another joins.
+//! Every change uses Raft's joint consensus, and a change that a crash interrupted is finished by
+//! the next one. A member is admitted automatically only if its id is new. A known id on another
+//! disk has lost its votes, so an operator must confirm that the old disk is gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError, Weak};
@@ -21,12 +21,12 @@ use crate::network::message::Content;
 use crate::raft::{MemberId, MemberNode};
 use crate::service::member::{Declined, Member, stopped};
 
-/// New disks that want to be let in as known members, and when they last said so.
+/// Join requests from known member ids on new disks, each with the time when it was last made.
 pub(super) type Offers = BTreeMap<MemberId, (MemberNode, Instant)>;
 
 type Answer = Result<CatalogueResponse, Declined>;
 
-/// How many of the standbys get a vote, so that votes are odd and five at most.
+/// How many standbys to promote so that the number of voters is odd and at most five.
 fn new_votes(voters: usize, standbys: usize) -> usize {
     let most = (voters + standbys).min(VOTES_MAX);
     let odd = most - usize::from(most.is_multiple_of(2));
@@ -44,19 +44,19 @@ fn refusal(member: MemberId, why: String) -> Declined {
 /// A change of members.
 #[derive(Debug)]
 pub(super) enum Change {
-    /// A member wants to be one of the group, or is back.
+    /// A member asks to join the group, or to rejoin it.
     Join(MemberId, MemberNode),
-    /// An operator lets a new disk in, or has a change finished.
+    /// An operator admits a member on a new disk, or finishes an interrupted change.
     Add(MemberId),
-    /// An operator takes a member out, for ever.
+    /// An operator removes a member permanently.
     Remove(MemberId),
-    /// The leader looks after the votes.
+    /// The leader's periodic check, which promotes standbys where possible.
     Tend,
 }
 
-/// Has the leader finish what a crash cut short, and give standbys votes that did not answer when
-/// they joined; has the others find out that they were taken out. For as long as the member is
-/// there.
+/// Spawns the membership maintenance task, which ends when the member is dropped. On the leader it
+/// finishes interrupted changes and promotes standbys that did not answer when they joined. On a
+/// standby it detects that the member has been removed.
 pub(super) fn tend(member: Weak<Member>) {
     tokio::spawn(async move {
         loop {
@@ -65,7 +65,7 @@ pub(super) fn tend(member: Weak<Member>) {
                 return;
             };
             if member.leads() && member.wants_change() {
-                // What fails now is tried again.
+                // A failed change is retried in the next round.
                 let _ = member.change(Change::Tend).await;
             }
             member.ask_if_member().await;
@@ -81,8 +81,9 @@ impl Member {
         membership.get_joint_config().len() > 1 || new_votes(voters, standbys) > 0
     }
 
-    /// Asks the others whether this is a member yet. Nobody writes to one that was taken out while
-    /// it was away, and without a vote it asks for no election either, where it would hear it.
+    /// On a standby, pings the other members, whose replies reveal whether it has been removed. A
+    /// standby that was removed while it was down would not find out otherwise: no leader
+    /// replicates to it, and it starts no election.
     async fn ask_if_member(&self) {
         let membership = self.membership();
         if !membership.voter_ids().any(|id| id == self.id) {
@@ -90,8 +91,8 @@ impl Member {
         }
     }
 
-    /// Does one change of members to its end, whether or not its caller waits, after finishing
-    /// what a crash cut short.
+    /// Finishes any interrupted membership change, then applies `change`. The work runs in its own
+    /// task, so it completes even if the caller stops waiting.
     pub(super) async fn change(self: &Arc<Self>, change: Change) -> Answer {
         let member = Arc::clone(self);
         let changed = tokio::spawn(async move {
@@ -106,7 +107,8 @@ impl Member {
             }
             let list = member.member_list(true).await;
             if leaves {
-                // Its answer first: asked again, others would say that it is none.
+                // Send the answer before leaving: a retry at another member would be refused,
+                // because this one is not a member any more.
                 let transport = member.transport.clone();
                 tokio::spawn(async move {
                     sleep(LEAVE_PAUSE).await;
@@ -141,7 +143,7 @@ impl Member {
     async fn add(&self, id: MemberId) -> Result<(), Declined> {
         let known = self.membership().get_node(&id).cloned();
         match self.take_offer(id) {
-            // Asked twice: it is in.
+            // A repeated request: this disk is already admitted.
             Some(new) if known.as_ref().is_some_and(|old| old.disk == new.disk) => {}
             Some(new) => {
                 if let Some(old) = known {
@@ -171,13 +173,14 @@ impl Member {
         if id == self.id {
             return Ok(());
         }
-        // One that does not hear it is told when it asks for votes.
+        // A member that misses this message learns of its removal when it asks for votes.
         let told = self.transport.send(id, &node, Content::Removed, PING_WAIT);
         let _ = told.await;
         self.give_votes().await
     }
 
-    /// The members, as they answer this one now, which may lead.
+    /// Lists the members and whether each answers a ping. `leads` says whether this member is the
+    /// leader.
     pub(super) async fn member_list(&self, leads: bool) -> Answer {
         let membership = self.membership();
         let answering = self.answering(&membership).await;
@@ -212,7 +215,7 @@ impl Member {
         stored.membership().clone()
     }
 
-    /// A crash in the middle of a change leaves a group that needs two majorities.
+    /// Leaves the joint configuration, which needs two majorities, if a crash interrupted a change.
     async fn finish_change(&self) -> Result<(), Declined> {
         let membership = self.membership();
         match &membership.get_joint_config()[..] {
@@ -235,7 +238,7 @@ impl Member {
         changed.map(|_| ()).map_err(refused)
     }
 
-    /// Takes a new disk in, without a vote, and waits until it has caught up.
+    /// Adds a member as a learner and waits until it has caught up.
     async fn admit(&self, id: MemberId, node: MemberNode) -> Result<(), Declined> {
         self.transport.learn(id, &node);
         let added = self.raft.add_learner(id, node, true);
@@ -245,7 +248,7 @@ impl Member {
         }
     }
 
-    /// Takes a member out, if those who stay can go on without it.
+    /// Removes a member. A voter is removed only if a majority of the remaining voters answers.
     async fn dismiss(&self, id: MemberId) -> Result<(), Declined> {
         let membership = self.membership();
         let mut stay: BTreeSet<_> = membership.voter_ids().collect();
@@ -269,7 +272,7 @@ impl Member {
             .await
     }
 
-    /// Gives standbys that answer their votes.
+    /// Promotes reachable standbys to voters.
     async fn give_votes(&self) -> Result<(), Declined> {
         let membership = self.membership();
         let answering = self.answering(&membership).await;
@@ -286,7 +289,7 @@ impl Member {
         self.change_raft(ChangeMembers::AddVoterIds(new)).await
     }
 
-    /// The members that answer now.
+    /// The members that answer a ping.
     async fn answering(&self, membership: &Membership<MemberId, MemberNode>) -> BTreeSet<MemberId> {
         let mut asked = JoinSet::new();
         for (id, node) in membership.nodes() {

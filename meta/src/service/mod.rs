@@ -47,32 +47,33 @@ pub use member::{Member, MemberSetup};
 /// How to open a member.
 #[derive(Debug)]
 pub struct CatalogueOptions {
-    /// Its number, for ever: the data directory remembers it.
+    /// The member's id. The data directory records it, so it can never change.
     pub id: MemberId,
-    /// Where to answer; port 0 takes a free one.
+    /// The address to listen on; port 0 picks a free port.
     pub listen: SocketAddr,
-    /// What others are told instead of the address that it listens on.
+    /// The address to give to peers instead of `listen`.
     pub advertise: Option<HostPort>,
-    /// Its data directory.
+    /// The data directory.
     pub data: PathBuf,
-    /// Its certificate: a catalogue principal's.
+    /// The member's certificate, which must have the catalogue role.
     pub identity: Identity,
-    /// Found a cluster if the directory has none; harmless if it has.
+    /// Whether to found a cluster if the directory holds none. Harmless if it holds one.
     pub init: bool,
-    /// Members of a cluster to join if the directory has none; harmless if it has.
+    /// Members of the cluster to join if the directory holds none. Harmless if it holds that
+    /// cluster.
     pub join: Vec<HostPort>,
-    /// Options of its links.
+    /// Options of the member's network links.
     pub links: LinkOptions,
     /// Where to serve `/livez`, `/readyz` and `/metrics`, if anywhere.
     pub http: Option<SocketAddr>,
-    /// Time, for leases of nodes.
+    /// The clock for node leases.
     pub clock: Clock,
 }
 
 /// Why a member does not open.
 #[derive(Debug, thiserror::Error)]
 pub enum CatalogueOpenError {
-    /// The directory holds no cluster, and none was to be founded.
+    /// The directory holds no cluster, and neither `init` nor `join` was given.
     #[error(
         "{path} holds no catalogue: give --init to found a cluster there, or --join to be a member \
          of one"
@@ -87,7 +88,7 @@ pub enum CatalogueOpenError {
     /// The address or the certificate cannot be used.
     #[error(transparent)]
     Net(#[from] NetError),
-    /// Nobody could reach it.
+    /// The member has no address at which peers could reach it.
     #[error("{0}")]
     Address(String),
     /// The HTTP address cannot be used.
@@ -98,23 +99,23 @@ pub enum CatalogueOpenError {
         /// The system's reason.
         source: std::io::Error,
     },
-    /// Raft does not start over this directory.
+    /// Raft cannot start on this directory, or the member cannot join its group.
     #[error("the catalogue in {path} does not start: {why}")]
     Raft {
         /// The data directory.
         path: PathBuf,
-        /// Its reason.
+        /// The cause.
         why: String,
     },
 }
 
-/// A running member. Dropped, it stops as if killed, a moment later; nothing acknowledged is lost
-/// either way.
+/// A running member. Dropping it stops the member shortly afterwards, as if it were killed. No
+/// acknowledged change is lost, with or without an orderly shutdown.
 pub struct Catalogue {
     member: Arc<Member>,
     endpoint: Endpoint,
     path: PathBuf,
-    /// Whether its disk was one of a group's when it started.
+    /// Whether the store already belonged to a group, or founded one, at the start.
     belongs: bool,
     join: Vec<HostPort>,
     /// The task that accepts links; aborted when dropped.
@@ -124,10 +125,11 @@ pub struct Catalogue {
 }
 
 impl Catalogue {
-    /// Starts the member and waits until it serves. Within a tokio runtime.
+    /// Starts the member and waits until it serves. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// [`CatalogueOpenError`], one line each.
+    /// [`CatalogueOpenError`]: the data directory, an address or the certificate cannot be used,
+    /// the directory holds no cluster, or the member cannot join its group.
     pub async fn open(options: CatalogueOptions) -> Result<Self, CatalogueOpenError> {
         let catalogue = Self::start(options).await?;
         match catalogue.ready().await {
@@ -139,10 +141,11 @@ impl Catalogue {
         }
     }
 
-    /// Starts the member; back when it answers, though the others that it needs may not be there.
+    /// Starts the member and returns once it listens, without waiting for a quorum.
     ///
     /// # Errors
-    /// [`CatalogueOpenError`], one line each.
+    /// [`CatalogueOpenError`]: the data directory, an address or the certificate cannot be used,
+    /// the directory holds no cluster, or Raft cannot start.
     pub async fn start(options: CatalogueOptions) -> Result<Self, CatalogueOpenError> {
         Self::start_boxed(options).await
     }
@@ -204,7 +207,7 @@ impl Catalogue {
         let (belongs, http) = match started.await {
             Ok(started) => started,
             Err(error) => {
-                // The error counts; a core that fails to stop as well adds nothing to it.
+                // Report the first error; a failure to stop Raft adds nothing to it.
                 let _ = member.raft().shutdown().await;
                 return Err(error);
             }
@@ -228,7 +231,8 @@ impl Catalogue {
     /// Waits until the member belongs to a group that has a leader; joins one if it was told to.
     ///
     /// # Errors
-    /// [`CatalogueOpenError::Raft`]: it will never be.
+    /// [`CatalogueOpenError::Raft`]: Raft has stopped, the member was removed or rejected, or it
+    /// belongs to another cluster than the one to join.
     pub async fn ready(&self) -> Result<(), CatalogueOpenError> {
         let settled = async {
             if self.belongs || self.join.is_empty() {
@@ -253,19 +257,19 @@ impl Catalogue {
         Ok(())
     }
 
-    /// Tells this member where another is now, if not where it was when it joined.
+    /// Tells this member the current address of `other`, which may have changed since it joined.
     pub fn meet(&self, other: &Self) {
         let (id, node) = other.member.transport.me();
         self.member.transport.learn(id, node);
     }
 
-    /// What answers requests, to be asked within this process.
+    /// The member itself, for requests from within this process.
     #[must_use]
     pub fn member(&self) -> &Arc<Member> {
         &self.member
     }
 
-    /// Where it answers.
+    /// The address on which the member listens.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.endpoint.local_addr()
@@ -283,29 +287,30 @@ impl Catalogue {
         self.member.view.revision()
     }
 
-    /// The cluster that it founded or belongs to.
+    /// The id of the member's cluster.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         let cluster = self.member.view.read(|state| state.cluster());
         cluster.expect("a member is ready once its cluster has an id")
     }
 
-    /// Whether it serves; else a line that says why not.
+    /// Checks that the member is ready to serve.
     ///
     /// # Errors
-    /// The line.
+    /// The reason why it is not: Raft has stopped, there is no leader or no quorum, the disk is
+    /// full, or the log is not applied yet.
     pub fn health(&self) -> Result<(), String> {
         self.member.health()
     }
 
-    /// Its metrics as Prometheus text.
+    /// The member's metrics in Prometheus text format.
     #[must_use]
     pub fn metrics(&self) -> String {
         self.member.metrics_text(self.endpoint.stats())
     }
 
-    /// Resolves with the reason when the member has stopped by itself (a fault of its disk or of
-    /// its core), or was taken out. It answers nothing any more: the process should exit.
+    /// Resolves with the reason when the member stops after a disk or Raft fault, or is removed
+    /// from its group. It then answers no requests, and the process should exit.
     pub fn failed(&self) -> impl Future<Output = String> + Send + 'static {
         let mut metrics = self.member.raft.metrics();
         let mut removed = self.member.removed.subscribe();
@@ -334,7 +339,7 @@ impl Catalogue {
         *self.member.removed.borrow()
     }
 
-    /// Closes links, stops Raft and lets the data directory go, within two seconds.
+    /// Closes the links, stops Raft and unlocks the data directory, within two seconds.
     pub async fn shutdown(self) {
         let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
         let Self {
@@ -352,7 +357,7 @@ impl Catalogue {
             tracing::warn!(%error, "the catalogue's core had failed");
         }
         drop(member);
-        // The file's lock goes with the last task of Raft that holds the store.
+        // The file lock is released when the last Raft task that holds the store ends.
         if timeout_at(deadline.into(), released).await.is_err() {
             tracing::warn!("the catalogue's data directory is still in use");
         }

@@ -58,7 +58,8 @@ impl Member {
         }
     }
 
-    /// Why no node takes a table's shards: one that is alive is named with its fault.
+    /// Explains why no node can take a table's shards: no node has the tier, or a live node has a
+    /// disk fault, in which case the refusal names it.
     fn no_nodes(&self, table: &str, tier: TierChoice) -> Refusal {
         let (leases, _) = self.leases();
         let named = self.view.read(|state| {
@@ -101,7 +102,7 @@ impl Member {
         })
     }
 
-    /// Takes the shards of a table that is being made away from dead nodes.
+    /// Moves the shards of a table that is being created from dead nodes to live ones.
     pub(super) async fn move_stranded(&self, table: TableId) -> Result<(), Declined> {
         let moves = self.moves(&TableRef::Id(table))?;
         if !moves.is_empty() {

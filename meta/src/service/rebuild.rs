@@ -1,6 +1,7 @@
-//! Nodes that remember a catalogue which lost its disks, and the operator's word to rebuild it.
+//! Rebuilding a catalogue that lost its disks: collects the records that nodes send, and carries
+//! out the operator's rebuild request.
 //!
-//! What they say is the leader's memory, never the log's: they say it again to the next one.
+//! The leader keeps the records in memory only. Nodes send them again to the next leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +20,7 @@ use crate::state::command::{Command, Outcome};
 use crate::state::rebuild::plan;
 use crate::state::record::TableRecord;
 
-/// What one node has said so far.
+/// The records received from one node so far.
 #[derive(Debug)]
 struct Told {
     records: NodeRecords,
@@ -32,17 +33,17 @@ impl Told {
     }
 }
 
-/// What nodes remember, by their names.
+/// The records received from nodes, by node name.
 #[derive(Debug, Default)]
 pub(super) struct Memories {
     told: BTreeMap<String, Told>,
-    /// The last rebuild, for a caller that did not hear of it.
+    /// The last rebuild with its request's identity, to answer a retry of that request.
     done: Option<(u64, RebuildPlan)>,
 }
 
 impl Memories {
-    /// Takes in what a node says, and answers which part it is to tell next. Of two processes of
-    /// one name the newer life counts.
+    /// Stores one part of a node's records and returns the next missing part. If two processes use
+    /// one name, the newer incarnation wins.
     fn hear(&mut self, mut records: NodeRecords) -> Option<u32> {
         let name = records.entry.name.clone();
         let (part, tables) = (records.part.take(), std::mem::take(&mut records.tables));
@@ -64,7 +65,7 @@ impl Memories {
         told.missing()
     }
 
-    /// All that was told whole.
+    /// The records of the nodes whose parts have all arrived.
     fn whole(&self) -> Vec<NodeRecords> {
         let whole = self.told.values().filter(|told| told.missing().is_none());
         let records = |told: &Told| NodeRecords {
@@ -74,7 +75,7 @@ impl Memories {
         whole.map(records).collect()
     }
 
-    /// Names and addresses of the nodes that wait.
+    /// Names and addresses of the nodes that wait for the rebuild.
     pub(super) fn waiting(&self) -> Vec<(String, String)> {
         let entries = self.told.values().map(|told| &told.records.entry);
         entries
@@ -98,11 +99,11 @@ impl Member {
         Err(Refusal::AwaitsRebuild { who })
     }
 
-    /// A node tells what it remembers of another cluster than this one.
+    /// Handles the records of a node whose cluster id differs from this catalogue's.
     pub(super) fn remember(&self, records: NodeRecords) -> Answer {
         let (young, own) = self.view.read(|state| (state.is_young(), state.cluster()));
         if own == Some(records.cluster) {
-            // It was rebuilt a moment ago.
+            // The catalogue has just been rebuilt.
             return Ok(CatalogueResponse::Remembered { missing: None });
         }
         if !young {
@@ -129,8 +130,8 @@ impl Member {
         Ok(CatalogueResponse::Remembered { missing })
     }
 
-    /// Makes the catalogue again of what nodes remember, or says what that would come to. While
-    /// somebody is missing it is only done if the operator is `sure`.
+    /// Rebuilds the catalogue from the nodes' records, or with `dry_run` only returns the plan. If
+    /// a known node has not sent its records, the rebuild happens only when `sure` is set.
     pub(super) async fn rebuild(&self, asked: &Asked<'_>, dry_run: bool, sure: bool) -> Answer {
         let identity = asked.identity;
         if let Some((_, done)) = self.memories().done.as_ref().filter(|d| d.0 == identity) {
@@ -148,7 +149,7 @@ impl Member {
         if dry_run || (!sure && plan.missing().next().is_some()) {
             return Ok(CatalogueResponse::Rebuilt(plan));
         }
-        // Leases of the lost catalogue are over when one of another leader would be.
+        // Wait until the lost catalogue's leases have expired, as after a change of leader.
         let left = {
             let (leases, now) = self.leases();
             leases.others_left(now)
@@ -164,7 +165,7 @@ impl Member {
         let rebuilt_at = {
             let (mut leases, now) = self.leases();
             for node in records.into_iter().filter(|node| !node.entry.dead) {
-                // It has a lease's time to come back.
+                // The node has one full lease in which to come back.
                 leases.hear(node.entry.node, node.entry.incarnation, now, node.pools);
             }
             now
@@ -174,12 +175,12 @@ impl Member {
             memories.told.clear();
             memories.done = Some((identity, plan.clone()));
         }
-        // Who takes longer is waited for by those who ask for its rows.
+        // Slower nodes do not delay the answer: clients that need their rows wait for them.
         let _ = timeout(RETURN_WAIT, self.until_back(&nodes, rebuilt_at)).await;
         Ok(CatalogueResponse::Rebuilt(plan))
     }
 
-    /// Waits until nodes have a lease again and serve what they have.
+    /// Waits until `nodes` have renewed their leases and serve all shards that they still hold.
     async fn until_back(&self, nodes: &BTreeSet<NodeId>, since: Duration) {
         let is_back = || {
             let (leases, now) = self.leases();

@@ -1,5 +1,5 @@
-//! Revoked certificates at a member: admins change the list, nodes fetch it, and the member's own
-//! endpoint refuses who is on it.
+//! Certificate revocation: admins change the list, nodes fetch it, and the member's own endpoint
+//! refuses the certificates on it.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -17,7 +17,8 @@ use crate::service::member::Member;
 use crate::state::command::Command;
 use crate::state_machine::StateView;
 
-/// Refuses what can revoke nothing, or would revoke certificates that are still to be issued.
+/// Refuses a revocation that can match no certificate, or that would cover certificates issued in
+/// the future.
 fn check(revocation: &Revocation, now: SystemTime) -> Result<(), Refusal> {
     let refused = |field: &str, why: String| Refusal::Schema {
         field: field.into(),
@@ -66,7 +67,7 @@ impl Member {
     }
 }
 
-/// Has `guard` refuse what the state revokes, as the state changes.
+/// Keeps the revocation list of `guard` equal to the one in the state.
 pub(super) async fn enforce(view: StateView, guard: Arc<Guard>) {
     let mut revisions = view.revisions();
     let mut known = None;

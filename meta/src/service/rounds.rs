@@ -1,7 +1,8 @@
-//! Quorum rounds: the proof that this member still leads, one for all who wait.
+//! Quorum rounds, which confirm that this member still leads. Concurrent requests share a round.
 //!
-//! An answer counts only if its round began after the request arrived. One round runs at a time;
-//! who comes meanwhile shares the next, so that a thousand nodes cost as many rounds as one.
+//! A request may only use a round that began after the request arrived. One round runs at a time,
+//! and all requests that arrive meanwhile share the next, so a thousand nodes cost no more than
+//! one.
 
 use openraft::error::{CheckIsLeaderError, RaftError};
 use tokio::sync::{mpsc, oneshot};
@@ -14,12 +15,12 @@ use crate::service::member::{Declined, stopped};
 /// The term in which this member leads, or why it does not.
 type Round = Result<u64, Declined>;
 
-/// Where to wait for a round.
+/// A handle to the task that runs quorum rounds.
 #[derive(Debug)]
 pub(super) struct Rounds(mpsc::Sender<oneshot::Sender<Round>>);
 
 impl Rounds {
-    /// Runs rounds for as long as this is there.
+    /// Spawns the task, which runs until the handle is dropped.
     pub fn new(raft: Raft) -> Self {
         let (sender, mut waiting) = mpsc::channel::<oneshot::Sender<Round>>(ROUNDS_WAITING_MAX);
         tokio::spawn(async move {
@@ -30,7 +31,7 @@ impl Rounds {
                 }
                 let round = run(&raft).await;
                 for one in all {
-                    // Who gave up meanwhile needs no answer.
+                    // The caller may have stopped waiting.
                     let _ = one.send(round.clone());
                 }
             }
@@ -38,7 +39,7 @@ impl Rounds {
         Self(sender)
     }
 
-    /// Waits for a round that begins after this call; answers the term.
+    /// Waits for a round that begins after this call, and returns the leader's term.
     pub async fn next(&self) -> Round {
         let (sender, answer) = oneshot::channel();
         let gone = || Declined::NotLeader(None);

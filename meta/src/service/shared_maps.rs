@@ -1,4 +1,5 @@
-//! Maps as they are sent: after a change thousands ask for the same one, and share its bytes.
+//! A cache of encoded table maps. After a change, thousands of clients ask for the same map and
+//! share one buffer.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};

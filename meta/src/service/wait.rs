@@ -1,4 +1,4 @@
-//! Answers that wait: for a table's shards to serve, and for something to happen.
+//! Requests that block: until a table's shards serve, or until the state changes (watches).
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::state::State;
 use crate::state::command::Command;
 use crate::state::events::Since;
 
-/// How far the making of a table has come.
+/// The progress of a table's creation.
 enum Making {
     /// All shards serve, or the table is lost and its map says so.
     Over,
@@ -97,8 +97,8 @@ impl Member {
         }
     }
 
-    /// What changed after `from`, of what `peer` may read; waits for something to, up to
-    /// `wait_ms`, or until others may know more than this member.
+    /// Returns the changes after `from` that `peer` may read. If there are none, waits for one for
+    /// up to `wait_ms`. Fails if this member loses its leadership meanwhile.
     pub(super) async fn watch(
         &self,
         peer: &Principal,

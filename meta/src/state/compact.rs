@@ -1,12 +1,12 @@
-//! Containers for what a catalogue has a million of.
+//! Memory-saving containers for values of which a catalogue may hold a million.
 
 use std::ops::{Deref, DerefMut, Index};
 use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A map of a few entries, in order of their keys. A `BTreeMap` takes room for eleven with its
-/// first one. Both are written alike.
+/// A sorted map for a few entries. A `BTreeMap` allocates space for eleven entries with its first
+/// one. Both have the same serialised form.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct FewMap<K, V>(Vec<(K, V)>);
@@ -28,19 +28,19 @@ impl<K: Ord, V> FewMap<K, V> {
         self.find(key).ok().map(|at| &self.0[at].1)
     }
 
-    /// The same, to be changed.
+    /// The value of a key, mutably.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         let at = self.find(key).ok()?;
         Some(&mut self.0[at].1)
     }
 
-    /// Whether there is one.
+    /// Whether the map contains `key`.
     #[must_use]
     pub fn contains_key(&self, key: &K) -> bool {
         self.find(key).is_ok()
     }
 
-    /// Puts a value in place of the one before, which is returned.
+    /// Inserts a value and returns the one that it replaces.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         match self.find(&key) {
             Ok(at) => Some(std::mem::replace(&mut self.0[at].1, value)),
@@ -52,18 +52,18 @@ impl<K: Ord, V> FewMap<K, V> {
         }
     }
 
-    /// Takes a value out.
+    /// Removes a key and returns its value.
     pub fn remove(&mut self, key: &K) -> Option<V> {
         let at = self.find(key).ok()?;
         Some(self.0.remove(at).1)
     }
 
-    /// Keeps what `keep` says.
+    /// Keeps only the entries for which `keep` returns true.
     pub fn retain(&mut self, mut keep: impl FnMut(&K, &mut V) -> bool) {
         self.0.retain_mut(|(key, value)| keep(key, value));
     }
 
-    /// Takes everything out.
+    /// Removes all entries.
     pub fn clear(&mut self) {
         self.0.clear();
     }
@@ -78,8 +78,8 @@ impl<K: Ord, V> Index<&K> for FewMap<K, V> {
     }
 }
 
-/// A value that copies of the state share until one of them changes it: a snapshot then costs no
-/// copy of the tables.
+/// A copy-on-write value. Clones of the state share it, so taking a snapshot does not copy the
+/// tables.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Shared<T>(Arc<T>);
 

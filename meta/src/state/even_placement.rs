@@ -1,5 +1,5 @@
-//! Where the shards of a table go whose command names candidates only, as in the logs of formats 1
-//! and 2. Such a log must give the same state for ever, so this never changes.
+//! Shard placement for commands that list only candidate nodes, as in logs of formats 1 and 2.
+//! Replaying such a log must always give the same state, so this algorithm must never change.
 //!
 //! A table is spread over failure domains first, then over the nodes of each, so that the loss of a
 //! domain takes no more of it than it must.
@@ -15,18 +15,18 @@ use mneme_proto::limits::{SHARDS_MAX, SHARDS_PER_NODE_DEFAULT};
 pub struct Place<'a> {
     /// Its failure domain.
     pub domain: &'a str,
-    /// Shards that it holds now, of all tables.
+    /// The number of shards on the node, over all tables.
     pub held: u32,
-    /// What its pools have left.
+    /// Free space in the node's pools.
     pub free_bytes: u64,
 }
 
-/// A node's claim to the next shard of its domain: the smallest goes first. Shards of this table
-/// come first, so that every table is spread over all nodes; then free memory; then the shards of
-/// all tables.
+/// A node's sort key for the next shard of its domain; the smallest wins. It compares the node's
+/// shards of this table (so that every table is spread over all nodes), then its free memory, then
+/// its shards of all tables.
 type Claim = (u32, Reverse<u64>, u32, NodeId);
 
-/// Shards that a table gets whose creator names no number: 16 per node, a power of two.
+/// The default number of shards of a table: 16 per node, rounded up to a power of two.
 #[must_use]
 pub fn shards_default(nodes: usize) -> u32 {
     let wanted = (nodes as u64).saturating_mul(u64::from(SHARDS_PER_NODE_DEFAULT));
@@ -41,7 +41,8 @@ pub fn place(shards: u32, nodes: &BTreeMap<NodeId, Place<'_>>) -> Vec<NodeId> {
         let claim = (0, Reverse(place.free_bytes), place.held, *node);
         domains.entry(place.domain).or_default().insert(claim);
     }
-    // A domain's turn comes by the shards of this table in it, then by its best claim.
+    // The next shard goes to the domain with the fewest shards of this table, then with the best
+    // claim.
     let mut turns: BTreeSet<(u32, Claim, &str)> = domains
         .iter()
         .filter_map(|(domain, claims)| Some((0, *claims.first()?, *domain)))
@@ -98,7 +99,7 @@ mod tests {
         let placed = place(64, &nodes);
         let counts = counts(&placed);
         assert!(counts.values().all(|c| (21..=22).contains(c)), "{counts:?}");
-        // The one over goes to the node with the most room.
+        // The remaining shard goes to the node with the most free memory.
         assert_eq!(counts[&NodeId(2)], 22);
     }
 

@@ -1,4 +1,5 @@
-//! Changes kept for watchers: a bounded ring, and an honest answer when it no longer reaches back.
+//! Recent changes for watchers, in a bounded ring. A watcher that is further behind is told to
+//! reload.
 
 use std::collections::VecDeque;
 
@@ -16,17 +17,17 @@ pub struct Events {
     compacted: Revision,
 }
 
-/// What a watcher missed.
+/// The changes that a watcher has missed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Since {
-    /// All of it, oldest first; empty when nothing happened.
+    /// All missed changes, oldest first; empty when nothing happened.
     Changes(Vec<Change>),
-    /// Part of it is no longer kept: reload everything.
+    /// Some of the changes were discarded, so the watcher must reload everything.
     Compacted,
 }
 
 impl Events {
-    /// Nothing is kept of what came before `revision`, nor of what it changed.
+    /// An empty ring that treats all changes up to and including `revision` as discarded.
     pub(super) fn from(revision: Revision) -> Self {
         Self {
             ring: VecDeque::new(),

@@ -17,12 +17,14 @@ use crate::state::events::{Events, Since};
 /// One feed for each node.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Feeds {
-    /// The revision of the snapshot that the state came from; none while it is still at it.
+    /// The revision of the snapshot that the state was loaded from. `None` until the state first
+    /// advances.
     start: Option<Revision>,
     by_node: BTreeMap<NodeId, Events>,
 }
 
-/// Two members hold the same state, from whichever snapshots they started.
+/// Feeds are ignored when states are compared, because they depend on the snapshot that a member
+/// started from.
 impl PartialEq for Feeds {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -30,12 +32,12 @@ impl PartialEq for Feeds {
 }
 
 impl Feeds {
-    /// The state leaves `revision`.
+    /// Called when the state advances beyond `revision`.
     pub(super) fn advance_from(&mut self, revision: Revision) {
         self.start.get_or_insert(revision);
     }
 
-    /// All shards of a node have changed.
+    /// Discards a node's feed because all its shards have changed, which makes the node reload.
     pub(super) fn restart(&mut self, node: NodeId, revision: Revision) {
         self.by_node.insert(node, Events::from(revision));
     }
@@ -79,11 +81,11 @@ impl State {
         Assignments { complete, tables }
     }
 
-    /// All nodes, unless `known` is their digest.
+    /// Returns the list of all nodes, or `None` if its digest equals `known`.
     #[must_use]
     pub fn roster(&self, known: u64) -> Option<Roster> {
         let nodes = || self.nodes().map(|node| &node.entry);
-        // An incarnation has one name and one address.
+        // An incarnation's name and address never change, so the incarnations identify the list.
         let digest = nodes().fold(0, |digest, node| mix64(digest ^ node.incarnation.0));
         (digest != known).then(|| Roster {
             revision: self.revision,

@@ -1,4 +1,5 @@
-//! Grants: what clients may do with a table (I-13). They stand in its record and go with it.
+//! Grants: what clients may do with a table (I-13). They are stored in the table's record and are
+//! dropped with it.
 
 use mneme_proto::control::{Change, TableRef};
 use mneme_proto::grant::Level;
@@ -10,8 +11,8 @@ use crate::state::State;
 use crate::state::command::Outcome;
 
 impl State {
-    /// Gives a client a level, in place of the one it had, or takes it away. Nodes hear of it as
-    /// they do of every change of the table's map.
+    /// Sets a client's access level, or removes it if `level` is `None`. Nodes learn of it like any
+    /// other change of the table's map.
     pub(super) fn grant(
         &mut self,
         table: &TableRef,

@@ -17,9 +17,9 @@ impl State {
         self.map_of(table, None)
     }
 
-    /// The same for one of the table's nodes: the regions of its own shards alone, and what clients
-    /// are not told: grants, which nodes check, and loads that may still be published. Whose the
-    /// other shards are it remembers, for a catalogue that loses its disks.
+    /// A table's map for one of its nodes. It has the regions of that node's shards only, and adds
+    /// what clients do not get: the grants, which nodes enforce, and the open loads. It still names
+    /// the nodes of all other shards, which the node records for rebuilding a lost catalogue.
     #[must_use]
     pub fn map_on(&self, table: &TableRecord, node: NodeId) -> TableMap {
         TableMap {
@@ -89,7 +89,7 @@ impl State {
         }
     }
 
-    /// One line per table of those that are `shown`, by id.
+    /// Summaries of the tables for which `shown` returns true, ordered by id.
     #[must_use]
     pub fn summaries(&self, shown: impl Fn(&TableRecord) -> bool) -> Vec<TableSummary> {
         self.tables()

@@ -24,8 +24,9 @@ fn conflict(what: String, why: impl Into<String>) -> Refusal {
 }
 
 impl State {
-    /// Checks every replica, then flips; no check follows the first change. A repeat of what is
-    /// published already is answered as done. Publishing the previous generation rolls back.
+    /// Checks every replica and then switches the table to `generation`, so a refusal changes
+    /// nothing. Publishing the current generation again succeeds without effect. Publishing the
+    /// previous generation rolls back.
     pub(super) fn publish(
         &mut self,
         table: TableId,
@@ -80,7 +81,7 @@ fn by_replica(replicas: Vec<SealedReplica>) -> Result<Named, Refusal> {
 }
 
 impl TableRecord {
-    /// Its sealed generations, those that stand whole.
+    /// The table's published generation, and its previous and staged ones that are complete.
     #[must_use]
     pub fn versions(&self) -> TableVersions {
         let staged = self.loads.iter().filter_map(|load| self.version(*load));
@@ -94,7 +95,7 @@ impl TableRecord {
         }
     }
 
-    /// A generation as `Publish` names it; none if a replica of it is not reported.
+    /// The replicas of a generation, as `Publish` lists them. `None` if any has not been reported.
     fn version(&self, generation: TableGeneration) -> Option<SealedVersion> {
         let mut replicas = Vec::new();
         for (shard, index) in self.shards.iter().zip(0..) {
@@ -124,7 +125,8 @@ impl TableRecord {
         Err(conflict(what, "its load was given up; load it again"))
     }
 
-    /// Every replica of the table is named, and none changed since.
+    /// Checks that `named` lists exactly the table's replicas, and that none has changed since it
+    /// was sealed.
     fn check_named(&self, generation: TableGeneration, named: &Named) -> Result<(), Refusal> {
         let mut replicas = 0;
         for (shard, index) in self.shards.iter().zip(0..) {
@@ -146,8 +148,8 @@ impl TableRecord {
         Err(conflict(format!("table '{}'", self.spec.name), why))
     }
 
-    /// The table as it is with this version: a dense one has as many rows as the version's shards
-    /// hold. The rows of an Engram table are fixed by its geometry, which nodes check.
+    /// The table's spec once this version is published: a dense table takes its row count from the
+    /// version's shards. The rows of an Engram table are fixed by its geometry, which nodes check.
     fn spec_of_version(&self, named: &Named) -> Result<TableSpec, Refusal> {
         let mut spec = self.spec.clone();
         if spec.kind == TableKind::Hashed || spec.engram.is_some() {
@@ -210,7 +212,8 @@ impl TableRecord {
 }
 
 impl ShardRecord {
-    /// The replicas that must hold a generation: the stand-in if it `holds` it, else all others.
+    /// The replicas that must hold a generation: the stand-in for a dead node's replica if `holds`
+    /// is true of it, otherwise the regular replicas.
     fn holders(
         &self,
         holds: impl Fn(&ReplicaRecord) -> bool,
@@ -223,9 +226,9 @@ impl ShardRecord {
 }
 
 impl ReplicaRecord {
-    /// What was reported or published of this generation must be what is named now. A region that
-    /// its node has not reported stands on the node's word in the command; one that it withdrew
-    /// has ended the load.
+    /// Checks `named` against what was reported or published for this generation. A region that the
+    /// node has not reported yet is accepted as the command describes it. If the node had withdrawn
+    /// the region, the load would already have ended.
     fn check_sealed(
         &self,
         generation: TableGeneration,

@@ -1,10 +1,9 @@
-//! Rebuilding: a catalogue that lost all its disks, made again of what nodes remember (DESIGN 9).
+//! Rebuilding a catalogue that lost all its disks from the records that nodes keep.
 //!
-//! A pure function sorts the nodes' records into a plan and the state that it describes; one
-//! command puts that state in the place of a catalogue that never had a table. Nobody may remember
-//! the last numbers that were given out, so each term has numbers of its own, above all earlier
-//! ones (I-6): what old clients and nodes know is stale by its epochs and revisions, and they look
-//! again.
+//! A pure function turns the nodes' records into a plan and a new state, and one command installs
+//! that state in a catalogue that has never had a table. The last ids given out may be unknown to
+//! every node, so each rebuild starts a new term, whose ids lie above those of all earlier terms
+//! (I-6). Clients and nodes then see that their epochs and revisions are stale, and reload.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,18 +34,18 @@ use crate::state::{Given, State};
 pub struct Rebuilt {
     /// The cluster that the nodes belong to.
     pub cluster: ClusterId,
-    /// Above every term that a node remembers.
+    /// The new term, higher than any that a node has recorded.
     pub term: u64,
-    /// All nodes that are remembered.
+    /// All nodes in the records.
     pub nodes: Vec<NodeRecord>,
-    /// All tables that are.
+    /// All tables that are restored.
     pub tables: Vec<TableRecord>,
-    /// All revocations that are.
+    /// All revocations in the records.
     #[serde(deserialize_with = "mneme_proto::since::version::<2, _, _>")]
     pub revocations: Vec<Revocation>,
 }
 
-/// The number below all that are given out in a term.
+/// The base of a term's ids: every id given out in the term is greater.
 const fn below(term: u64) -> u64 {
     term << TERM_NUMBERS_BITS
 }
@@ -105,10 +104,10 @@ impl State {
     }
 }
 
-/// What `records`, one of each node that answered, make together.
+/// Builds the new state and the plan from `records`, which has one entry per node that answered.
 ///
 /// # Errors
-/// [`Refusal::Schema`]: nobody remembers anything, or they remember different clusters.
+/// [`Refusal::Schema`]: `records` is empty, or the nodes belong to different clusters.
 pub fn plan(records: &[NodeRecords]) -> Result<(Rebuilt, RebuildPlan), Refusal> {
     let refused = |why: String| Refusal::Schema {
         field: "catalogue rebuild".into(),
@@ -170,7 +169,7 @@ pub fn plan(records: &[NodeRecords]) -> Result<(Rebuilt, RebuildPlan), Refusal> 
     Ok((rebuilt, plan))
 }
 
-/// The nodes' records, and who is named in them.
+/// The nodes' records, indexed for lookup.
 struct Sources<'a> {
     base: u64,
     answered: BTreeMap<NodeId, &'a NodeRecords>,
@@ -217,8 +216,8 @@ impl<'a> Sources<'a> {
         newest.into_values().collect()
     }
 
-    /// Whether every node of a table that answered remembers it: one that does not was told that it
-    /// is dropped, or never made its shards.
+    /// Whether the table still exists: all of its nodes that answered have a record of it. A node
+    /// without one was told that the table is dropped, or never created its shards.
     fn is_there(&self, record: &records::TableRecord) -> bool {
         record.nodes.iter().all(|node| {
             self.answered.get(&node.node).is_none_or(|answered| {
@@ -228,7 +227,7 @@ impl<'a> Sources<'a> {
         })
     }
 
-    /// A table of its newest record.
+    /// Builds the catalogue's record of a table from the newest record that a node has.
     fn table(&mut self, record: &records::TableRecord) -> TableRecord {
         for node in &record.nodes {
             if !self.answered.contains_key(&node.node) {
@@ -284,8 +283,8 @@ impl<'a> Sources<'a> {
         table
     }
 
-    /// The generations that wait to be published: all of each is held by processes that live. One
-    /// that starts again forgets them.
+    /// The staged generations: those of which every shard is held by a node process that is still
+    /// running. A node forgets staged generations when it restarts.
     fn loads(&self, record: &records::TableRecord) -> BTreeSet<TableGeneration> {
         let shards = record.shards.iter().zip(0..);
         let replicas: Vec<_> = shards
@@ -308,7 +307,7 @@ impl<'a> Sources<'a> {
         waiting
     }
 
-    /// The generation before, if all of it is held by nodes that answered.
+    /// The previous generation if nodes that answered hold all of it, otherwise `MUTABLE`.
     fn previous(&self, record: &records::TableRecord) -> TableGeneration {
         let holds = |shard: ShardIndex, node: NodeId| {
             self.digest(node, record.table, shard, record.previous)
@@ -361,7 +360,7 @@ impl<'a> Sources<'a> {
         let current = table.generation;
         let digest = |generation| self.digest(node.node, table.table, index, generation);
         let lost = if current != MUTABLE {
-            // What was published counts, not what a node has in its place (I-8).
+            // Keep the published digest, even if the node holds different contents (I-8).
             hold(current, replica.digest);
             if previous != MUTABLE {
                 hold(previous, digest(previous).unwrap_or(0));
@@ -383,13 +382,13 @@ impl<'a> Sources<'a> {
         rebuilt
     }
 
-    /// Nodes of a table that did not answer.
+    /// Names of the table's nodes that did not answer.
     fn missing(&self, table: &TableRecord) -> Vec<String> {
         let its = self.missing.values().filter(|node| table.is_on(node.node));
         its.map(|node| node.name.clone()).collect()
     }
 
-    /// All nodes: those that answered, and those that are missed.
+    /// All nodes: those that answered, and those that only other nodes' records name.
     fn nodes(&self) -> (Vec<NodeRecord>, Vec<PlannedNode>) {
         let answered = self.answered.values().map(|node| NodeRecord {
             entry: node.entry.clone(),

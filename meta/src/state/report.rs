@@ -1,4 +1,4 @@
-//! Reports: a node's word on its own regions.
+//! Applies the reports that nodes send about their own regions.
 //!
 //! A report about a table, epoch or generation that is no longer current is not an error: the node
 //! will learn of the change and report again. It is simply not recorded.
@@ -17,16 +17,16 @@ use crate::state::record::{
     Contents, MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord, Tally,
 };
 
-/// What a report changed of a table; ordered by how much.
+/// What a report changed in a table, in ascending order of impact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Effect {
     /// Nothing.
     None,
-    /// Only what nobody acts on: counts of rows and bytes, or a part of an open load.
+    /// Only data that triggers no action: row and byte counts, or a part of an open load.
     Figures,
-    /// Where readers find rows. No node acts on that.
+    /// The regions in which readers find rows. Nodes need not react.
     Regions,
-    /// What nodes are to hold.
+    /// The table's map, to which nodes must react.
     Map,
 }
 
@@ -64,7 +64,7 @@ impl State {
             match effect {
                 Effect::None | Effect::Figures => {}
                 Effect::Regions => self.note_to(BTreeSet::new(), Change::Table(table)),
-                // Stand-ins leave with the last load.
+                // `reshape` also removes stand-in replicas once the last load has ended.
                 Effect::Map => self.reshape(table, |_| {}),
             }
         }
@@ -120,10 +120,10 @@ impl TableRecord {
                     }
                 }
             }
-            // The load has a hole from now on, so publishing it must fail (I-8).
+            // The load now lacks a shard, so publishing it must fail (I-8).
             ShardStatus::Failed(_) if is_load => {
                 self.forget_load(generation);
-                // Nodes that hold their part of it let go.
+                // The other nodes must free their shards of the load.
                 Effect::Map
             }
             ShardStatus::Failed(why) if generation == current => {
@@ -133,14 +133,14 @@ impl TableRecord {
                 self.forget_previous();
                 Effect::Map
             }
-            // Of a generation that is neither current, nor previous, nor being loaded.
+            // The generation is neither current, nor previous, nor being loaded.
             ShardStatus::Serving(_) | ShardStatus::Failed(_) => Effect::None,
         }
     }
 }
 
 impl ReplicaRecord {
-    /// Records the region of contents that are not served by default.
+    /// Records the region of a staged or previous generation.
     fn hold(&mut self, generation: TableGeneration, region: Descriptor) -> Effect {
         let kept = Contents {
             digest: region.digest,
@@ -152,8 +152,8 @@ impl ReplicaRecord {
         }
     }
 
-    /// Records the region that answers readers. Sealed contents count only with the digest that
-    /// was published (I-8); lost mutable rows come back by a reset or an import alone.
+    /// Records the region that serves readers. A sealed region is accepted only with the published
+    /// digest (I-8). Mutable rows that are marked lost stay lost until a reset or an import.
     fn serve(&mut self, generation: TableGeneration, region: Descriptor) -> Effect {
         if generation == MUTABLE {
             if self.gone {
@@ -205,8 +205,8 @@ impl ReplicaRecord {
         }
     }
 
-    /// The contents are not served. What was published stays known: a later life of the node may
-    /// still hold it.
+    /// Marks the contents as lost. The published digest is kept, because a later incarnation of the
+    /// node may still hold them.
     fn lose(&mut self, generation: TableGeneration) -> Effect {
         let kept = self.contents.get_mut(&generation);
         let had_region = kept.and_then(|c| c.region.take()).is_some();
@@ -225,7 +225,8 @@ fn same_but_for_figures(a: &Descriptor, b: &Descriptor) -> bool {
 }
 
 /// Checks what bytecheck cannot: that the node has the region's pool, and that the region's
-/// generation can be this life's (I-6). `given` is the last one that the catalogue gave out.
+/// generation can belong to the node's current incarnation (I-6). `given` is the last generation
+/// that the catalogue gave out.
 pub(super) fn check_region(
     node: &NodeRecord,
     region: &Descriptor,

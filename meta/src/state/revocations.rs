@@ -10,13 +10,13 @@ use crate::limits::{REVOCATION_KEPT, REVOCATIONS_MAX};
 use crate::state::State;
 use crate::state::command::Outcome;
 
-/// Whether every certificate that a revocation is about has expired by itself.
+/// Whether every certificate that the revocation covers has expired anyway.
 fn is_over(revocation: &Revocation, now_ms: u64) -> bool {
     let kept_ms = REVOCATION_KEPT.as_millis() as u64;
     revocation.issued_until_ms.saturating_add(kept_ms) < now_ms
 }
 
-/// One list of several: of each name and role the latest revocation.
+/// Merges revocations, keeping the latest for each name and role.
 pub(super) fn merged<'a>(all: impl Iterator<Item = &'a Revocation>) -> Vec<Revocation> {
     let mut latest = BTreeMap::new();
     for revocation in all {
@@ -34,7 +34,8 @@ pub(super) fn merged<'a>(all: impl Iterator<Item = &'a Revocation>) -> Vec<Revoc
 }
 
 impl State {
-    /// Revokes certificates. `now_ms` is the leader's time: what is over by then leaves the list.
+    /// Adds a revocation, and drops those whose certificates have all expired by `now_ms`, the
+    /// leader's time.
     pub(super) fn revoke(&mut self, new: Revocation, now_ms: u64) -> Result<Outcome, Refusal> {
         let mut list = self.revocations.list.clone();
         list.retain(|old| !is_over(old, now_ms));
@@ -57,7 +58,7 @@ impl State {
         Ok(self.set_revocations(list))
     }
 
-    /// Takes all revocations of a name back.
+    /// Removes all revocations of a name.
     pub(super) fn unrevoke(&mut self, name: &str) -> Result<Outcome, Refusal> {
         let mut list = self.revocations.list.clone();
         list.retain(|revocation| revocation.name != name);

@@ -1,4 +1,4 @@
-//! Tables: made, dropped, emptied, and given generations to load.
+//! Commands on tables: create, drop, reset, change settings, and begin a load.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,8 +17,9 @@ use crate::state::record::{MUTABLE, ShardRecord, TableRecord, Tally};
 use crate::state::{Creation, State};
 
 impl State {
-    /// One command looks for the name and takes it, so of two creators one wins (B058); the
-    /// winner's own retry is told of its table, not that it exists. The creator is its admin.
+    /// Creates a table, with the creator as its admin. One command both checks and takes the name,
+    /// so only one of two concurrent creators succeeds. A retry by that creator gets the table, not
+    /// `TableExists`.
     pub(super) fn create_table(
         &mut self,
         creator: Option<String>,
@@ -170,9 +171,9 @@ impl State {
         self.forget_removed();
     }
 
-    /// A new epoch without rows. The epoch tells nodes to make the shards anew and fences pushes
-    /// that were meant for the old rows. A table that is being made is empty already: a retry of a
-    /// reset must not send its nodes back to the start.
+    /// Empties a table by starting a new epoch, which makes nodes recreate the shards and fences
+    /// pushes meant for the old rows. A table that is being created is left alone: it is already
+    /// empty, and a retried reset must not make its nodes start over.
     pub(super) fn reset_table(&mut self, table: &TableRef) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
         record.check_unprotected("emptied")?;
@@ -198,8 +199,8 @@ impl State {
         Ok(self.table_outcome(id))
     }
 
-    /// Changes learning rate, limits and durability. All else of an optimizer is fixed: rows
-    /// and state were made by it.
+    /// Changes a table's settings, such as learning rate, limits and durability. The optimizer's
+    /// other parameters are fixed, because the rows and their state were computed with them.
     pub(super) fn set_table(
         &mut self,
         table: &TableRef,
@@ -248,8 +249,8 @@ impl State {
         Ok(self.done())
     }
 
-    /// Allocates a table generation, never one that was used before (I-6). A loader that died
-    /// leaves its load open, so the oldest gives way when there are too many.
+    /// Opens a load under a table generation that was never used before (I-6). A loader that died
+    /// leaves its load open, so the oldest load is dropped when too many are open.
     pub(super) fn begin_load(
         &mut self,
         table: &TableRef,
