@@ -1,5 +1,5 @@
-//! The node's clock and its lease. `CLOCK_BOOTTIME` runs on while the machine sleeps, so that a
-//! lease that ended during a suspend is over when the node wakes (DESIGN 10).
+//! The node's clock and its lease. `CLOCK_BOOTTIME` keeps running while the machine is suspended,
+//! so a lease that expired during a suspend is seen as expired when the node wakes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -17,18 +17,19 @@ pub fn now_ms() -> u64 {
     time.tv_sec as u64 * 1000 + time.tv_nsec as u64 / 1_000_000
 }
 
-/// The node's lease with the catalogue, as the node counts it: from when it sent the renewal,
-/// and ten percent short.
+/// The node's lease with the catalogue. The node counts it from the time when it sent the renewal,
+/// and ends it ten percent early.
 #[derive(Debug, Default)]
 pub struct Lease {
-    /// Before this it does not count.
+    /// The lease is not valid before this time.
     from_ms: u64,
     until_ms: AtomicU64,
 }
 
 impl Lease {
-    /// The lease of a process that takes the place of another, which is dead at `now_ms`. Clients
-    /// may go on reading that one's mutable rows in place until their own leases are over (I-3).
+    /// The lease of a process whose predecessor is known to be dead at `now_ms`. It starts one
+    /// client lease later, because clients may read the predecessor's mutable rows directly until
+    /// then (I-3).
     #[must_use]
     pub const fn after_readers(now_ms: u64) -> Self {
         Self {
@@ -37,19 +38,19 @@ impl Lease {
         }
     }
 
-    /// How long it does not count yet at `now_ms`.
+    /// The time from `now_ms` until the lease may become valid.
     #[must_use]
     pub const fn begins_in(&self, now_ms: u64) -> Duration {
         Duration::from_millis(self.from_ms.saturating_sub(now_ms))
     }
 
-    /// A renewal that was sent at `sent_ms` has been answered.
+    /// Extends the lease after the catalogue has answered a renewal sent at `sent_ms`.
     pub fn renewed(&self, sent_ms: u64) {
         let until = sent_ms + NODE_LEASE_HELD.as_millis() as u64;
         self.until_ms.fetch_max(until, Ordering::Relaxed);
     }
 
-    /// Now, and whether the lease is live.
+    /// The current time, and whether the lease is valid.
     #[must_use]
     pub fn moment(&self) -> Moment {
         let now_ms = now_ms();
@@ -59,7 +60,7 @@ impl Lease {
         }
     }
 
-    /// What is left of it at `now_ms`.
+    /// The remaining time of the lease at `now_ms`; 0 if it is not valid.
     #[must_use]
     pub fn left_ms(&self, now_ms: u64) -> u64 {
         let until_ms = self.until_ms.load(Ordering::Relaxed);
@@ -76,7 +77,7 @@ impl Lease {
     }
 }
 
-/// When a request is worked on, and whether the node's lease is live then.
+/// The time at which a request is processed, and whether the node's lease is valid then.
 #[derive(Debug, Clone, Copy)]
 pub struct Moment {
     /// Milliseconds of the node's clock.
@@ -103,7 +104,8 @@ impl Moment {
 mod tests {
     use super::*;
 
-    /// I-3: counted from the sending, ended early, never shortened by a late answer.
+    /// I-3: the lease counts from the renewal's sending, ends early, and is never shortened by a
+    /// late answer.
     #[test]
     fn a_lease_ends_before_the_catalogues() {
         let lease = Lease::default();
@@ -117,7 +119,7 @@ mod tests {
         assert!(now_ms() > 0);
     }
 
-    /// I-3: who read the dead process's rows in place may do so for as long as its lease.
+    /// I-3: a client may read the dead process's rows directly until the client's lease ends.
     #[test]
     fn a_successor_waits_for_its_predecessors_readers() {
         let lease = Lease::after_readers(1000);

@@ -1,5 +1,5 @@
-//! What serving threads share without waiting for each other, and how long they wait where they
-//! must.
+//! Contention between serving threads: striped counters that avoid it, and a lock function that
+//! measures it.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -22,7 +22,7 @@ thread_local! {
 #[derive(Debug)]
 pub struct Striped([Stripe; COUNTER_STRIPES]);
 
-/// Processors fetch lines in pairs.
+/// One thread's part of the sum, aligned to two cache lines because processors fetch them in pairs.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Stripe(AtomicU64);
@@ -34,12 +34,12 @@ impl Default for Striped {
 }
 
 impl Striped {
-    /// One more, until the same thread calls [`Striped::leave`].
+    /// Adds one. The same thread must later call [`Striped::leave`].
     pub fn enter(&self) {
         self.inc();
     }
 
-    /// One less.
+    /// Subtracts one.
     pub fn leave(&self) {
         self.own().fetch_sub(1, Ordering::Relaxed);
     }
@@ -49,7 +49,7 @@ impl Striped {
     }
 }
 
-/// Adding returns what this thread's part was.
+/// `inc` and `inc_by` return the previous value of this thread's stripe, not of the sum.
 impl Atomic<u64> for Striped {
     fn inc(&self) -> u64 {
         self.inc_by(1)
@@ -67,7 +67,7 @@ impl Atomic<u64> for Striped {
     }
 }
 
-/// Takes a lock, also a poisoned one, and notes a wait for [`take_waits`].
+/// Locks `mutex`, even if it is poisoned, and records any wait for [`take_waits`].
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     if let Ok(free) = mutex.try_lock() {
         return free;

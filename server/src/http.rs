@@ -1,4 +1,4 @@
-//! What a node's HTTP service shows of it: whether it is ready, and its metrics.
+//! The node's HTTP endpoints: liveness, readiness and metrics.
 
 use std::sync::{Arc, OnceLock};
 
@@ -14,12 +14,12 @@ use crate::tables::Table;
 pub(crate) struct Shown {
     pub(crate) node: Arc<Node>,
     pub(crate) endpoint: Endpoint,
-    /// Whether metrics name tables and tenants; else tables are told apart by id.
+    /// Whether metric labels show the names of tables and tenants, rather than table ids.
     pub(crate) names: bool,
 }
 
 impl Shown {
-    /// Gauges as of now.
+    /// Samples the gauges.
     fn figures(&self) -> Figures {
         let (engine, names) = (self.node.engine(), self.names);
         let mut tables = engine.tables.all();
@@ -66,8 +66,8 @@ impl Shown {
 }
 
 impl Probe for Shown {
-    /// A node that cannot go on at all ends its process. One whose log has failed still serves its
-    /// other tables, and needs a restart for the rest.
+    /// Fails only if the write-ahead log has failed. The node then still serves tables that need no
+    /// log, and needs a restart for the others. Any worse fault ends the process.
     fn life(&self) -> Result<(), String> {
         let failed = |_| Err("the write-ahead log has failed".into());
         self.node.log().failure().map_or(Ok(()), failed)
@@ -83,7 +83,8 @@ impl Probe for Shown {
     }
 }
 
-/// The same from the start of the process, which may wait long for its catalogue.
+/// The probe that answers from the start of the process, which may wait a long time for its
+/// catalogue. It delegates to the node once that is running.
 #[derive(Default)]
 pub(crate) struct Starting(pub(crate) OnceLock<Shown>);
 

@@ -1,5 +1,6 @@
-//! The node's counters and gauges. A registry by value: many nodes fit in one process. Labels
-//! are bounded: kinds of refusals, tables up to a limit, pools; never a key or a client (B111).
+//! The node's counters and gauges. Each node has its own registry, so that several nodes can run in
+//! one process. Labels have bounded cardinality: kinds of refusals, tables up to a limit, and
+//! pools; never a key or a client.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -56,7 +57,7 @@ pub struct TableFigures {
     pub rows: u64,
     /// Bytes held.
     pub bytes: u64,
-    /// Bytes of its push sessions, which are in no pool.
+    /// Memory of the table's push sessions, which is allocated outside the pools.
     pub session_bytes: u64,
 }
 
@@ -65,17 +66,17 @@ pub struct TableFigures {
 pub struct PoolFigures {
     /// As given on the command line.
     pub pool: String,
-    /// What it may hold.
+    /// The pool's capacity.
     pub limit_bytes: u64,
-    /// What regions have taken.
+    /// Bytes allocated to regions.
     pub used_bytes: u64,
-    /// What the system holds for them.
+    /// Bytes of those regions that are resident in memory.
     pub resident_bytes: u64,
     /// Regions kept over a restart that were damaged.
     pub damaged_regions: u32,
 }
 
-/// What is looked up when somebody asks for the metrics.
+/// The values that are sampled at each scrape.
 #[derive(Debug, Clone, Default)]
 pub struct Figures {
     /// All tables.
@@ -84,7 +85,7 @@ pub struct Figures {
     pub pools: Vec<PoolFigures>,
     /// Bytes of answers under way.
     pub reply_bytes: u64,
-    /// Of the endpoint that serves.
+    /// Statistics of the node's network endpoint.
     pub endpoint: EndpointStats,
     /// Whether the node's lease with the catalogue is live.
     pub lease_live: bool,
@@ -92,9 +93,9 @@ pub struct Figures {
     pub sharing: LeaseFigures,
     /// Queue pairs and registered memory.
     pub rdma: RdmaFigures,
-    /// Of the write-ahead log.
+    /// Statistics of the write-ahead log.
     pub log: LogFigures,
-    /// What the catalogue is told of the disk.
+    /// The disk report that heartbeats carry.
     pub disk: DiskReport,
 }
 
@@ -135,7 +136,7 @@ pub(crate) struct ThreadMetrics {
 }
 
 impl ThreadMetrics {
-    /// Counts a request, and what the calling thread has waited since the last one.
+    /// Counts a request, and adds the calling thread's lock waits since the previous one.
     pub(crate) fn answered(&self) {
         self.answered.inc();
         if let (waits @ 1.., waited) = take_waits() {
@@ -145,7 +146,7 @@ impl ThreadMetrics {
     }
 }
 
-/// What the endpoint counts by itself.
+/// Metrics that mirror the network endpoint's own counters.
 #[derive(Debug)]
 struct EndpointMetrics {
     cert_not_after: Gauge,
@@ -182,7 +183,7 @@ impl EndpointMetrics {
             (&self.handshakes_resumed, endpoint.handshakes_resumed),
             (&self.handshakes_failed, endpoint.handshakes_failed),
         ] {
-            // Counted there, and only ever more.
+            // The endpoint keeps these counts, and they only grow.
             counter.inner().store(count, Ordering::Relaxed);
         }
     }
@@ -206,7 +207,7 @@ pub struct Metrics {
     pub pushed_rows: SharedCounter,
     /// Bytes of push requests.
     pub pushed_bytes: SharedCounter,
-    /// Parts refused because a gradient or a result was not finite (B017).
+    /// Push parts refused because a gradient or a result was not finite.
     pub rejected_nonfinite: Counter,
     /// Requests answered over QUIC.
     pub by_quic: SharedCounter,
@@ -240,7 +241,7 @@ pub struct Metrics {
     rdma: RdmaMetrics,
 }
 
-/// Those of RDMA. A node does not see READs: their clients count them.
+/// RDMA metrics. A node does not see RDMA READs, so clients count those.
 #[derive(Debug)]
 struct RdmaMetrics {
     transport: Family<[(&'static str, &'static str); 1], Gauge>,
@@ -273,7 +274,7 @@ impl RdmaMetrics {
     }
 }
 
-/// Those of the write-ahead log and its disk.
+/// Metrics of the write-ahead log and its disk.
 #[derive(Debug)]
 struct DiskMetrics {
     log_bytes: Gauge,
@@ -322,7 +323,7 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// A registry with all of them at zero.
+    /// Creates a registry with all metrics at zero.
     #[must_use]
     pub fn new() -> Self {
         let mut registry = Registry::with_prefix("mneme");
@@ -410,8 +411,8 @@ impl Metrics {
             .inc();
     }
 
-    /// The exposition text, with the gauges as `figures` say now. Tables beyond the limit are
-    /// summed up as one.
+    /// The Prometheus text, with the gauges set from `figures`. Tables beyond the label limit are
+    /// summed under one label.
     #[must_use]
     pub fn text(&self, figures: &Figures) -> String {
         self.table_rows.clear();
@@ -527,7 +528,7 @@ const fn kind_of(refusal: &Refusal) -> &'static str {
 mod tests {
     use super::*;
 
-    /// B111: bounded series, dropped tables vanish, label values are escaped.
+    /// The number of series is bounded, dropped tables vanish, and label values are escaped.
     #[test]
     fn series_are_bounded_and_vanish() {
         let metrics = Metrics::new();

@@ -1,5 +1,6 @@
-//! What shards need of the operating system beside memory: room on the disk, and open files. Where
-//! the system does not say how much there is, the attempt will tell.
+//! Checks of the resources that shards need besides memory: disk space and file descriptors. A
+//! check passes if the system does not report the amount; a shortage then shows when the resource
+//! is used.
 
 use std::path::Path;
 
@@ -10,7 +11,7 @@ use crate::limits::{DISK_FREE_MIN_BYTES, FILES_SPARE};
 /// Checks that the disk under `folder` is not full.
 ///
 /// # Errors
-/// A line.
+/// A message with the free and the required space.
 pub(crate) fn check_disk(folder: &Path) -> Result<(), String> {
     let disk = rustix::fs::statvfs(folder);
     let free = disk.map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
@@ -26,7 +27,7 @@ pub(crate) fn check_disk(folder: &Path) -> Result<(), String> {
 /// Checks that this process may open `more` files.
 ///
 /// # Errors
-/// A line.
+/// A message with the number of open files, the limit, and how to raise it.
 pub(crate) fn check_files(more: u64) -> Result<(), String> {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let open = open_files();
@@ -41,7 +42,7 @@ pub(crate) fn check_files(more: u64) -> Result<(), String> {
 
 fn open_files() -> u64 {
     let folder = Path::new("/proc/self/fd");
-    // Since Linux 6.2 the folder's size is their number.
+    // Since Linux 6.2 the size of this directory is the number of open files.
     match folder.metadata().map(|folder| folder.len()) {
         Ok(open @ 1..) => open,
         _ => folder.read_dir().map_or(0, |files| files.count() as u64),

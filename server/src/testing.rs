@@ -232,7 +232,7 @@ pub fn push_body(
     [header.as_bytes(), part.as_bytes(), keys.as_bytes(), payload].concat()
 }
 
-/// What a future comes to.
+/// Runs a future to completion.
 pub fn ended<T>(answer: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()

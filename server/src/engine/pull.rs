@@ -1,5 +1,5 @@
 //! Answers pulls: parses the frame, reads each group's rows straight into one reused buffer, and
-//! says of every key what became of it.
+//! reports a status for every key.
 //!
 //! The hot path allocates nothing per row and clears nothing beforehand; every byte of the answer
 //! is written, those of keys without a row and of refused groups as zeros or defaults (I-5, I-13).
@@ -32,7 +32,7 @@ pub struct Layout {
     pub bytes: usize,
 }
 
-/// What an answer came to.
+/// The outcome of a pull.
 #[derive(Debug, Default)]
 pub struct Pulled {
     /// Rows found.
@@ -46,8 +46,8 @@ pub struct Pulled {
 /// The layout of the answer to `view`.
 ///
 /// # Errors
-/// [`Refusal::Limit`] when it would not fit a frame: the client splits its batch;
-/// [`Refusal::TableState`] for rows to be made in a sealed table.
+/// [`Refusal::Limit`] if the answer would not fit a frame, so that the client must split its batch;
+/// [`Refusal::TableState`] if the pull asks to create missing rows in a sealed table.
 pub fn layout(table: &Table, view: &PullView<'_>) -> Result<Layout, Refusal> {
     if view.missing == Missing::Init {
         table.check_mutable()?;
@@ -79,22 +79,23 @@ pub fn layout(table: &Table, view: &PullView<'_>) -> Result<Layout, Refusal> {
     })
 }
 
-/// One pull, as all its groups see it.
+/// The context that all groups of one pull share.
 #[derive(Debug, Clone, Copy)]
 pub struct Ask<'a> {
     /// The table.
     pub table: &'a Table,
     /// The frame.
     pub view: &'a PullView<'a>,
-    /// Of its answer.
+    /// The layout of the answer.
     pub layout: Layout,
-    /// When it is worked on.
+    /// The time at which the pull is processed.
     pub moment: Moment,
 }
 
-/// Reads the rows into `reply`, which is `layout.bytes` long. Changes nothing: keys without a row
-/// that want one are answered as missing until [`insert`] has made it. `made` is what that came to,
-/// one per group, or nothing yet. The header's `refusals_bytes` is left to [`finish`].
+/// Reads the rows into `reply`, which is `layout.bytes` long. It changes no row: keys whose rows
+/// are to be created count as missing until [`insert`] has run. `made` holds the result of that
+/// call for each group, and is empty before it. The header's `refusals_bytes` is left to
+/// [`finish`].
 pub fn answer(
     ask: Ask<'_>,
     made: &[Result<(), Refusal>],
@@ -141,9 +142,9 @@ pub fn answer(
     pulled
 }
 
-/// Makes rows for the keys that `reply` says have none, as far as the table's limits go
-/// (`may_insert`). Answers what that came to, one per group. Another push may delete one before it
-/// is read: it is then answered as missing.
+/// Creates rows for the keys that `reply` marks as missing, if the table's limits allow it
+/// (`may_insert`). Returns one result per group. A push may delete a new row before it is read; its
+/// key is then answered as missing.
 pub fn insert<'t>(
     ask: Ask<'t>,
     may_insert: &Result<Admission<'_>, Refusal>,
@@ -189,7 +190,7 @@ pub fn finish(view: &PullView<'_>, layout: Layout, refusals_bytes: usize, reply:
     reply[..size_of::<PulledHeader>()].copy_from_slice(header.as_bytes());
 }
 
-/// One group's keys and its places in the answer.
+/// One group's keys and its slices of the answer.
 struct GroupReply<'a> {
     keys: &'a [U64],
     rows: &'a mut [u8],
@@ -215,7 +216,8 @@ fn read_group(
     let rules = &*table.rules;
     let places = match (&source, rules.dense) {
         (Source::Sealed(sealed), Some(layout)) if generation != table.generation => {
-            // The version before may have had more rows: its own shard says where they end.
+            // The previous version may have a different row count, so take it from that version's
+            // shard.
             let mut rules = rules.clone();
             rules.dense = Some(layout.with_rows(layout.row_of(shard, sealed.rows())));
             places(&rules, shard, part.keys, &mut scratch.places)?
@@ -252,7 +254,7 @@ fn read_group(
     Ok(read)
 }
 
-/// Checks that the keys are the shard's; `Some` local rows for a dense table.
+/// Checks that the keys belong to the shard. For a dense table, returns their local row numbers.
 fn places<'a>(
     rules: &TableRules,
     shard: u32,
@@ -272,7 +274,8 @@ fn places<'a>(
     Ok(Some(locals))
 }
 
-/// Row and state of each key: through the writer, which alone may look at state.
+/// Reads the row and optimizer state of each key. Only the writer can read state, so this locks the
+/// shard.
 fn read_with_state(
     rules: &TableRules,
     shard: &MutableShard,
@@ -324,7 +327,7 @@ fn fill_missing(rules: &TableRules, missing: Missing, part: &mut GroupReply<'_>)
     }
 }
 
-/// The padding key reads as zeros and is found (B037).
+/// The padding key always reads as zeros and counts as found.
 fn pad(padding: u64, part: &mut GroupReply<'_>, mut read: BatchOutcome) -> BatchOutcome {
     let rows = part.rows.chunks_exact_mut(part.row_bytes);
     for ((key, row), status) in part.keys.iter().zip(rows).zip(part.statuses.iter_mut()) {
@@ -342,7 +345,7 @@ fn pad(padding: u64, part: &mut GroupReply<'_>, mut read: BatchOutcome) -> Batch
 
 fn read_refused(error: &ReadError, shard: u32) -> Refusal {
     match error {
-        // Its region was dropped meanwhile: the table has changed.
+        // The table has changed, and the shard's region was dropped meanwhile.
         ReadError::Gone(_) => Refusal::NotServed {
             shard: ShardIndex(shard),
         },
@@ -352,5 +355,5 @@ fn read_refused(error: &ReadError, shard: u32) -> Refusal {
     }
 }
 
-// A batch of local rows is read as keys are.
+// Asserts at compile time that a batch of local row numbers can be read like a batch of keys.
 const _: fn(&Vec<u64>) -> usize = <Vec<u64> as KeySource>::count;

@@ -23,8 +23,8 @@ pub struct Pushed {
     pub rows: u64,
 }
 
-/// Shards of the push that have not yet let a push in: the data directory must say that they do
-/// before [`order_parts`] is called.
+/// The shards of the push that have never accepted a push. The data directory must record that they
+/// accept pushes before [`order_parts`] is called.
 #[must_use]
 pub fn untouched(table: &Table, view: &PushView<'_>) -> Vec<ShardIndex> {
     let shards = view.parts.iter().map(|part| part.shard.get());
@@ -37,15 +37,15 @@ pub fn untouched(table: &Table, view: &PushView<'_>) -> Vec<ShardIndex> {
     shards.filter(untouched).map(ShardIndex).collect()
 }
 
-/// What the table says of the push as a whole: whether its mode and sizes fit, and the leave to
-/// insert rows. It is held until the parts are settled.
+/// Checks the mode and sizes of the whole push, and obtains a permit to insert its rows. The caller
+/// holds the permit until the parts are settled.
 ///
 /// # Errors
-/// What every part is refused with.
+/// The refusal that applies to every part of the push.
 pub async fn admit<'t>(table: &'t Table, view: &PushView<'_>) -> Result<Admission<'t>, Refusal> {
     table.rules.check_frame(view)?;
     match view.mode {
-        // It needs no room, but must not take rows away while another thread counts them.
+        // A delete needs no quota, but must not remove rows while another thread counts them.
         PushMode::Delete => table.allowance.admit(table, std::iter::empty()).await,
         _ => {
             let parts = view.parts.iter().map(|p| (p.shard.get(), p.keys.get()));
@@ -107,7 +107,8 @@ pub fn order_parts<'t>(
 }
 
 impl Pushed {
-    /// The answer to parts that are settled, or left open.
+    /// Builds the answer from each part's outcome, or from the refusal that left its sequence
+    /// unsettled.
     #[must_use]
     pub fn of(view: &PushView<'_>, settled: Vec<Result<Outcome, Refusal>>) -> Self {
         let mut pushed = Self {
@@ -167,8 +168,7 @@ impl Pushed {
     }
 }
 
-/// The refusals as they stand at the end of an answer: an archive of a list, nothing when there
-/// are none.
+/// Encodes the list of refusals that ends an answer. An empty list takes no bytes.
 #[must_use]
 pub fn refusals_archive(refusals: &Vec<Refusal>) -> bytes::Bytes {
     if refusals.is_empty() {

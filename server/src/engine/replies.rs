@@ -1,10 +1,11 @@
-//! Buffers of answers: reused, bounded, and accounted apart from the pools (I-12, B048).
+//! Reply buffers: reused, bounded, and accounted separately from the pools (I-12).
 //!
 //! An answer is written once, into one buffer, and handed to the link without a copy. When the
 //! peer has acknowledged it the buffer comes back, with its old contents: it is not cleared
 //! again, so whoever fills one writes every byte of it.
 //!
-//! The bound is the node's, and takes no lock while there is room. Buffers are each thread's own.
+//! The limit applies to the whole node and takes no lock until it is reached. Each thread has its
+//! own buffers.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,19 +16,20 @@ use tokio::sync::Notify;
 
 use crate::limits::{REPLY_BYTES_MAX, REPLY_IDLE_BYTES_MAX, REPLY_UNIT_BYTES, REPLY_WAIT};
 
-/// The answers that a node has under way.
+/// The node's memory budget for replies in flight.
 #[derive(Debug)]
 pub struct Replies {
     used_bytes: AtomicUsize,
     limit_bytes: usize,
-    /// Pulls that wait for a place. Nobody passes them, so that large answers get one too.
+    /// The number of pulls that wait for budget. New pulls queue behind them, so that large replies
+    /// do not starve.
     waiting: AtomicUsize,
-    /// Held by the first of them.
+    /// Held by the pull at the head of the queue.
     first: tokio::sync::Mutex<()>,
     freed: Notify,
 }
 
-/// One pull that waits, until this is dropped.
+/// Counts one pull as waiting until it is dropped.
 struct Waiting<'a>(&'a AtomicUsize);
 
 /// The idle buffers of one serving thread.
@@ -43,14 +45,14 @@ struct Idle {
     bytes: usize,
 }
 
-/// A place among the answers under way: `bytes` of them.
+/// A reservation of `bytes` of the reply budget, released on drop.
 #[derive(Debug)]
 pub struct ReplyPlace {
     of: Arc<Replies>,
     bytes: usize,
 }
 
-/// One answer. Dropped, its memory serves the next.
+/// One reply. Dropping it returns its buffer for reuse.
 #[derive(Debug)]
 pub struct Reply {
     buffer: Vec<u8>,
@@ -66,7 +68,7 @@ impl Default for Replies {
 }
 
 impl Replies {
-    /// Answers of which `limit_bytes` may be under way at a time.
+    /// Creates a budget that allows `limit_bytes` of replies in flight.
     #[must_use]
     pub fn with_limit(limit_bytes: usize) -> Self {
         Self {
@@ -78,13 +80,14 @@ impl Replies {
         }
     }
 
-    /// Waits for a place for `bytes` of answer: slow readers of earlier answers are waited for,
-    /// a little.
+    /// Reserves `bytes` for a reply. If the budget is used up, waits briefly for clients to read
+    /// earlier replies.
     ///
     /// # Errors
-    /// [`Refusal::Unavailable`] when none comes free.
+    /// [`Refusal::Unavailable`] if not enough budget is released in time.
     pub async fn place(self: &Arc<Self>, bytes: usize) -> Result<ReplyPlace, Refusal> {
-        // Sequentially consistent with the drop of a place: that sees this, or this sees its room.
+        // Sequentially consistent with a reservation's drop: either the drop sees this waiter, or
+        // this waiter sees the released bytes.
         self.waiting.fetch_add(1, Ordering::SeqCst);
         let _waiting = Waiting(&self.waiting);
         let wait = async {
@@ -103,7 +106,7 @@ impl Replies {
     /// [`Replies::place`] without waiting.
     ///
     /// # Errors
-    /// [`Refusal::Unavailable`] when there is none.
+    /// [`Refusal::Unavailable`] if the budget is used up or other pulls are waiting.
     pub fn try_place(self: &Arc<Self>, bytes: usize) -> Result<ReplyPlace, Refusal> {
         match self.waiting.load(Ordering::Relaxed) {
             0 => self.reserve(bytes).ok_or_else(|| self.full()),
@@ -156,7 +159,7 @@ impl Drop for ReplyPlace {
 }
 
 impl ReplyBuffers {
-    /// A buffer of the place's length, with arbitrary contents.
+    /// Returns a buffer of the reserved length, with arbitrary contents.
     #[must_use]
     pub fn take(self: &Arc<Self>, place: ReplyPlace) -> Reply {
         let len = place.bytes;

@@ -1,4 +1,5 @@
-//! Slot hints: where the rows of a pull stand, so that its client can READ them the next time.
+//! Slot hints: the slots of a pull's rows, so that the client can fetch them by RDMA READ next
+//! time.
 
 use bytes::{BufMut, Bytes};
 use mneme_memory::Slot;
@@ -7,8 +8,8 @@ use mneme_proto::ids::{Epoch, TableGeneration};
 
 use crate::tables::{Source, Table};
 
-/// The last section of the answer to a pull with `PULL_WITH_SLOTS`. A hint may be stale at once:
-/// its client checks what it reads there.
+/// The last section of the answer to a pull with `PULL_WITH_SLOTS`. A hint may become stale at any
+/// time, so the client must validate what it reads from the slot.
 pub(super) fn hints(table: &Table, view: &PullView<'_>) -> Bytes {
     let mut hints = Vec::with_capacity(8 * (view.groups.len() + view.keys.len()));
     let (asked, mut keys) = (

@@ -1,5 +1,6 @@
-//! The checkpointer: makes the checkpoints that the schedule wants, one at a time, and tells the
-//! writer what may be cut. It also removes files, which may take longer than a push should wait.
+//! The checkpointer: writes the checkpoints that the schedule asks for, one at a time, and tells
+//! the log writer how far the log may be truncated. It also deletes files, which can take longer
+//! than a push should wait.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -44,11 +45,13 @@ impl Checkpointer {
         }
     }
 
-    /// Looks at all journals and acts on what checkpoints have brought. Answers those that are due.
+    /// Plans from the state of all journals, and passes the new truncation point and limit to the
+    /// writer. Returns the plan and the journals that are due for a checkpoint.
     pub(super) fn plan(&mut self, now_ms: u64) -> (Plan, Vec<Arc<Journal>>) {
         self.remove_garbage();
         let (log, counters) = (&self.log, &self.log.counters);
-        // Read before the pins: a record that no pin shows stands behind it.
+        // Read the log's end before the pins: a record that no pin covers yet then lies after
+        // `end`.
         let end = log.queue.state().end;
         let journals = log.journals();
         let (mut usages, mut checkpoints, mut bytes) = (Vec::new(), Vec::new(), 0);
@@ -108,7 +111,7 @@ impl Checkpointer {
         in_time.try_for_each(|journal| self.make(journal, &mut pace))
     }
 
-    /// Makes one checkpoint, unless its shard goes meanwhile.
+    /// Writes one checkpoint. Gives up without an error if the shard is dropped meanwhile.
     pub(super) fn make(&self, journal: &Journal, between: &mut Between<'_>) -> Result<()> {
         let Some(shard) = journal.state().shard.upgrade() else {
             return Ok(());

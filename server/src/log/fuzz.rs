@@ -1,12 +1,12 @@
-//! What fuzzers call: the decoders of the log's files over any bytes (I-12). Checksums are put
-//! right or passed by, since what a fuzzer is after stands behind them.
+//! Fuzz targets for the decoders of the log's files (I-12). They correct or bypass checksums, so
+//! that the fuzzer reaches the code behind the check.
 
 use zerocopy::FromBytes;
 
 use super::group::Header;
 use super::manifest::Manifest;
 
-/// A manifest without its checksum, or a group of records.
+/// Decodes `data` as a manifest without its checksum, and as a group of records.
 pub fn wal(data: &[u8]) {
     let sealed = [data, &crc32c::crc32c(data).to_le_bytes()].concat();
     if let Ok(manifest) = Manifest::decode(&sealed) {

@@ -1,9 +1,11 @@
-//! When checkpoints are made, and how fast. Pure: figures and the time come in.
+//! Decides when checkpoints are written, and how fast. It does no I/O: sizes and the time are
+//! inputs.
 //!
-//! A shard is due when the log has grown by a *budget* behind its pin. The budget is what all
-//! checkpoints take, so that they cost the disk about as much as the log does, and a recovery reads
-//! about as much log as checkpoints. They are paced to end before half a budget more is written. At
-//! two budgets pushes wait.
+//! A shard's *pin* is the oldest log position that it still needs. The shard is due for a
+//! checkpoint when the log has grown by a *budget* beyond its pin. The budget is the total size of
+//! all checkpoints, so checkpoints cost about as much disk traffic as the log, and a recovery reads
+//! about as much log as checkpoints. Checkpoints are paced to finish before another half budget is
+//! written. At two budgets, pushes wait.
 
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use crate::limits::{
     SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN,
 };
 
-/// What counts of one journal.
+/// What the schedule needs to know about one shard's journal.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct JournalUsage {
     pub(super) pin: Option<Position>,
@@ -29,19 +31,19 @@ pub(super) struct Schedule {
     /// The budget that an operator has set.
     budget_bytes: Option<u64>,
     limit: Position,
-    /// The log's end, and since when it is there.
+    /// The position of the log's end, and the time when it last moved.
     end: (Position, u64),
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Plan {
-    /// Which journals are to have a checkpoint, the most urgent first.
+    /// Indexes of the journals that are due for a checkpoint, the most urgent first.
     pub(super) due: Vec<usize>,
-    /// The log is needed from here on.
+    /// The oldest log position that is still needed.
     pub(super) floor: Position,
-    /// Pushes wait from here on.
+    /// The log position at which pushes must wait.
     pub(super) limit: Position,
-    /// What the log's files may take, spare ones included.
+    /// The disk space that the log's files may occupy, spare files included.
     pub(super) kept_bytes: u64,
     pub(super) segment_bytes: u64,
     /// Bytes of checkpoints that each byte of log allows.
@@ -56,7 +58,7 @@ impl Schedule {
         }
     }
 
-    /// `room_bytes` is what the log's files take and what is free beside them.
+    /// Makes a plan. `room_bytes` is the size of the log's files plus the free disk space.
     pub(super) fn plan(
         &mut self,
         journals: &[JournalUsage],
@@ -78,7 +80,7 @@ impl Schedule {
         let wanted = all_bytes.max(LOG_BUDGET_BYTES_MIN);
         let budget = self.budget_bytes.unwrap_or(wanted).min(room_bytes / 4);
         let budget = budget.max(SEGMENT_BYTES_MIN);
-        // It never goes back: dropping a large table must not stall the others.
+        // The limit never decreases: dropping a large table must not stall the others.
         let oldest = live().filter_map(|journal| journal.pin).min();
         self.limit = self.limit.max(oldest.unwrap_or(end) + 2 * budget);
         let age = if is_idle { budget / 4 } else { budget };
@@ -102,8 +104,8 @@ impl Schedule {
 }
 
 impl Plan {
-    /// How long checkpoints pause that have written `written` bytes in the time `taken`, while the
-    /// log grew from `start` to `end`.
+    /// How long the checkpointer must pause after writing `written` bytes in the time `taken`,
+    /// during which the log grew from `start` to `end`.
     pub(super) fn pause(
         &self,
         written: u64,

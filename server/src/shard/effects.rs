@@ -1,5 +1,5 @@
-//! Effects: what each row and its state become. An entry owns them; a store that is given the same
-//! ones twice is as it was after the first time.
+//! The effects of a log entry: the new value of each row and of its optimizer state. Applying the
+//! same effects twice gives the same result as applying them once.
 
 use mneme_memory::{Slot, StringIds};
 use mneme_proto::string_ids::{self, IdList};
@@ -7,13 +7,16 @@ use zerocopy::IntoBytes;
 
 use super::rows::Rows;
 
-/// What an entry sets or removes. Its memory is used again: it grows to the largest part seen.
+/// The rows that an entry sets or removes. The buffers are reused and grow to the largest part
+/// seen.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// What the store looks each row up by: the key, or a dense table's local row.
+    /// The *place* of each row, by which the store looks it up: its key, or its local row number in
+    /// a dense table.
     pub(super) places: Vec<u64>,
-    /// Where each row stood when it was looked up, `None` where there was none. A hint that the
-    /// store checks, and no part of the entry: empty until the rows were looked up here.
+    /// The slot in which each row was found, or `None` if it did not exist. These are hints, which
+    /// the store validates. They are not encoded with the entry, and are empty until this replica
+    /// has looked the rows up.
     pub(super) slots: Vec<Option<Slot>>,
     /// Row, then state, of each place, both rounded up to whole words. Never shrinks and is not
     /// cleared: every byte of an effect is written before it is read.
@@ -22,11 +25,11 @@ pub struct Effects {
     state_words: usize,
     row_bytes: usize,
     state_bytes: usize,
-    /// Whether the rows are removed: then there are no words.
+    /// Whether the rows are removed rather than set. `words` is then unused.
     pub(super) removes: bool,
     /// The string id of each place that is set, as an [`IdList`]; empty where keys are integers.
     ids: Vec<u8>,
-    /// Where each of them starts.
+    /// The offset of each id in `ids`.
     id_starts: Vec<u32>,
 }
 
@@ -49,7 +52,7 @@ impl Effects {
         (self.row_bytes, self.state_bytes)
     }
 
-    /// About the memory that it holds.
+    /// Approximately how much memory the buffers hold.
     pub(super) fn held_bytes(&self) -> usize {
         let place = size_of::<u64>() + size_of::<Option<Slot>>();
         size_of::<Self>()
@@ -58,7 +61,7 @@ impl Effects {
             + self.words.capacity() * size_of::<f32>()
     }
 
-    /// Empties it, for rows of this shape.
+    /// Clears the effects and sets the row and state sizes for the next ones.
     pub(super) fn begin(&mut self, (row_bytes, state_bytes): (usize, usize)) {
         self.places.clear();
         self.slots.clear();
@@ -71,7 +74,7 @@ impl Effects {
         self.state_words = state_bytes.div_ceil(4);
     }
 
-    /// Makes place for the row and state of every place.
+    /// Grows `words` to hold a row and its state for every place.
     pub(super) fn make_words(&mut self) {
         let words = self.places.len() * (self.row_words + self.state_words);
         if self.words.len() < words {
@@ -108,7 +111,7 @@ impl Effects {
         )
     }
 
-    /// One more row that is set.
+    /// Appends an effect that sets a row.
     pub(super) fn push(&mut self, place: u64, row: &[u8], state: &[u8]) {
         let at = self.places.len();
         self.places.push(place);
@@ -118,7 +121,7 @@ impl Effects {
         to_state.copy_from_slice(state);
     }
 
-    /// The string id of the next place that has none yet.
+    /// Appends the string id of the first place that has none yet.
     pub(super) fn push_id(&mut self, id: &str) {
         self.id_starts.push(self.ids.len() as u32);
         string_ids::append(&mut self.ids, id);
@@ -129,7 +132,7 @@ impl Effects {
         IdList(&self.ids[*self.id_starts.get(at)? as usize..]).next()
     }
 
-    /// What the string ids of places without a row cost.
+    /// The memory needed for the string ids of rows that do not exist yet.
     pub(super) fn new_id_bytes(&self) -> u64 {
         let new = IdList(&self.ids)
             .zip(&self.slots)
@@ -184,8 +187,8 @@ impl Effects {
         out.extend_from_slice(&self.ids);
     }
 
-    /// Reads what [`Effects::write`] wrote of `count` rows, after [`Effects::begin`]. `bytes` are
-    /// as many as these take.
+    /// Decodes `count` rows that [`Effects::write`] encoded. Call [`Effects::begin`] first. `bytes`
+    /// must have exactly the size of those rows.
     pub(super) fn read(&mut self, count: usize, removes: bool, bytes: &[u8]) {
         let (places, rows) = bytes.split_at(count * 8);
         let (places, _) = places.as_chunks::<8>();

@@ -1,17 +1,17 @@
-//! What fuzzers call: the decoders of the log over any bytes. They refuse or read them; they never
-//! panic, and allocate no more than the bytes justify (I-12).
+//! Fuzz targets for the decoders of a shard's log. On any input, the decoders never panic and
+//! allocate no more than the input's size justifies (I-12).
 //!
-//! The bytes are given their checksum first: damage is found by it, and what a fuzzer is after
-//! stands behind it.
+//! The targets first give the input a valid checksum, so that the fuzzer reaches the code behind
+//! the check.
 
 use super::copy;
 use super::entry::Entry;
 use super::record;
 
-/// A target: its name, and what it does with any bytes.
+/// A fuzz target: its name and its function.
 pub type Target = (&'static str, fn(&[u8]));
 
-/// The targets by name, which is also that of the corpus.
+/// All targets. A target's corpus has the target's name.
 pub const TARGETS: &[Target] = &[("entry", entry), ("copy", copy)];
 
 /// An entry of a shard's log.

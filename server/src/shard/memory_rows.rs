@@ -8,17 +8,17 @@ use super::Shard;
 use super::rows::{Rows, TakeRow};
 
 impl Shard<MutableWriter> {
-    /// Goes on with the growth of the index by `steps` bounded steps; false when there is none
-    /// left. Nothing that a reader or a push sees changes, so it is no entry.
+    /// Advances a resize of the index by `steps` bounded steps. Returns false when no work is left.
+    /// Readers and pushes see no change, so no log entry is needed.
     ///
     /// # Errors
-    /// [`PoolError::System`]; growth stands where it was.
+    /// [`PoolError::System`]; the resize makes no progress.
     pub fn settle_index(&mut self, steps: u32) -> Result<bool, PoolError> {
         self.rows.settle(steps)
     }
 
-    /// Memory that is worth making of huge pages, `most` bytes at most, when the shard is no longer
-    /// held. Each part is given once.
+    /// Returns up to `most` bytes of memory that are worth converting to huge pages, which the
+    /// caller does after releasing the shard's lock. Each range is returned only once.
     pub fn small_pages(&mut self, most: u64) -> Option<SmallPages> {
         self.rows.small_pages(most)
     }
@@ -31,13 +31,13 @@ impl Shard<MutableWriter> {
         self.rows.rest()
     }
 
-    /// About the bytes of a copy's rows.
+    /// The approximate size of the rows in a copy of the shard.
     pub fn copy_bytes(&self) -> u64 {
         let row = size_of::<u64>() + self.rules.row_bytes + self.rules.state_bytes;
         self.rows.len() * row as u64 + self.rows.ids.used_bytes()
     }
 
-    /// Takes the memory for `rows` rows of a copy at once, so that the index need not grow.
+    /// Reserves memory for `rows` rows before a copy is loaded, so that the index need not grow.
     ///
     /// # Errors
     /// As [`Rows::reserve`].
@@ -50,8 +50,8 @@ impl Shard<MutableWriter> {
         self.rows.is_empty() && self.waiting.is_empty() && self.rows.bytes() > 0
     }
 
-    /// Continues in the empty store `rows`, and returns the store that the shard had, which must be
-    /// empty too. Its region is marked dead, so that no reader takes it for the shard any more.
+    /// Switches to the empty store `rows` and returns the old store, which must be empty too. The
+    /// old region is marked dead, so that readers stop using it.
     pub fn exchange_empty(&mut self, mut rows: MutableWriter) -> MutableWriter {
         assert!(
             self.rows.is_empty() && rows.is_empty(),
@@ -67,15 +67,15 @@ impl Shard<MutableWriter> {
         self.replaced.is_some()
     }
 
-    /// Goes on as primary at a later epoch, with its rows, its log and its sessions.
+    /// Continues as primary in a later epoch, keeping the rows, the log and the sessions.
     pub fn enter(&mut self, epoch: Epoch) {
         self.epoch = epoch;
         self.waiting.enter(epoch);
         self.rows.set_primary_since(epoch);
     }
 
-    /// Says in the region's header that this replica is not primary and that nobody is to read
-    /// there any more. Reads of the node itself that are under way go on.
+    /// Marks in the region's header that this replica is not the primary and that clients must stop
+    /// reading the region. The node's own reads in progress continue.
     pub fn close_region(&mut self) {
         self.rows.set_primary_since(Epoch(0));
         self.rows.set_state(RegionState::Draining);
@@ -128,7 +128,7 @@ impl Rows for MutableWriter {
     }
 }
 
-/// What a peer is told of memory that was not given.
+/// Converts a failed allocation into the refusal that the peer receives.
 #[must_use]
 pub fn refusal_of(error: &PoolError) -> Refusal {
     match error {

@@ -8,8 +8,8 @@
 //!             from a primary, or a disk
 //! ```
 //!
-//! Whoever orders the next entry sees it on top of all that wait for their commit. Only a commit
-//! changes rows and sessions, so that every replica that commits the log has both, bit for bit.
+//! Each new entry is computed on top of all uncommitted entries. Only a commit changes rows and
+//! sessions, so all replicas that commit the same log have bit-identical rows and sessions.
 
 pub mod copy;
 pub mod effects;
@@ -46,69 +46,71 @@ use time::ShardTime;
 use waiting::Waiting;
 use work::{PartData, ShardView, Work};
 
-/// What the ordering of a sequence came to (I-2).
+/// The result of ordering a push sequence, that is, of giving it a position in the log (I-2).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ordered {
-    /// A new entry: it stands in the [`Work`] that was passed.
+    /// A new entry was created in the [`Work`] that was passed in.
     Entry,
-    /// It was settled before, with this.
+    /// The sequence already has this final outcome.
     Settled(Settled),
-    /// It is settled when this entry is applied: a repeat is answered then.
+    /// The uncommitted entry at this index settles the sequence. A repeat is answered once that
+    /// entry is applied.
     InFlight(LogIndex),
 }
 
-/// Why a shard does not take an entry that came from elsewhere.
+/// Why a shard rejects an entry from a primary or from the disk.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum Unfit {
-    /// Entries between it and the last one are missing, or it is older than a copy.
+    /// Entries before this one are missing, or it is older than the shard's copy.
     #[error("entry {found} of the shard's log came where {expected} was expected")]
     Order {
-        /// The next one, or the last of a copy.
+        /// The index of the next entry, or of the last entry that the copy includes.
         expected: LogIndex,
-        /// What came.
+        /// The index of the entry received.
         found: LogIndex,
     },
-    /// It is of an epoch that is over (I-3).
+    /// The entry belongs to an earlier epoch (I-3).
     #[error("an entry of epoch {found} came to a shard that is at {current}")]
     Epoch {
-        /// The shard's.
+        /// The shard's epoch.
         current: Epoch,
-        /// The entry's.
+        /// The entry's epoch.
         found: Epoch,
     },
-    /// Its rows are not the table's.
+    /// The entry's rows have the wrong size for the table, or lie outside the shard.
     #[error("entry {0} of the shard's log has rows of another table")]
     Shape(LogIndex),
-    /// There is no memory for it.
+    /// There is not enough memory for the entry's rows.
     #[error(transparent)]
     Room(#[from] Refusal),
 }
 
-/// What the applied entries have made, but for the rows.
+/// The state that the applied entries have produced, except for the rows.
 #[derive(Debug, Default)]
 struct Applied {
-    /// Those of the last one.
+    /// The epoch, index and time of the last applied entry.
     epoch: Epoch,
     index: LogIndex,
     time_ms: u64,
-    /// Seals that are neither published nor given up, by their loads.
+    /// The loads of the seals that are neither published nor aborted.
     seals: Vec<TableGeneration>,
     sessions: Sessions,
 }
 
-/// One shard: its log's end, its sessions and its rows.
+/// One shard: the uncommitted tail of its log, its push sessions and its rows.
 ///
-/// `order_*` makes an entry and changes nothing that anybody sees. It is then either forgotten, or
-/// given to [`Shard::hold`]; nothing else may be ordered before. [`Shard::commit`] applies what
-/// every replica holds. Other replicas [`Shard::receive`] the entry instead and commit it too.
-/// [`Replica`](crate::replica::Replica) makes these calls in the right order.
+/// An `order_*` method creates an entry without any visible change. Before ordering anything else,
+/// the caller must either discard that entry or pass it to [`Shard::hold`]. [`Shard::commit`]
+/// applies the entries that every replica holds. Other replicas [`Shard::receive`] the entry
+/// instead and commit it too. [`Replica`](crate::replica::Replica) makes these calls in the right
+/// order.
 #[derive(Debug)]
 pub struct Shard<R> {
     rules: Arc<TableRules>,
     shard: u32,
     epoch: Epoch,
-    /// The shard is elsewhere: at this epoch now, or gone with its table, or sealed, at the epoch
-    /// that it had.
+    /// Set once this replica is out of service. It holds the shard's new epoch if the shard has
+    /// moved, or the unchanged epoch if the shard was dropped or sealed.
     replaced: Option<Epoch>,
     time: ShardTime,
     applied: Applied,
@@ -131,7 +133,7 @@ impl<R: Rows> Shard<R> {
         }
     }
 
-    /// The epoch that it follows (I-3).
+    /// The shard's current epoch (I-3).
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
@@ -146,7 +148,7 @@ impl<R: Rows> Shard<R> {
         &self.rows
     }
 
-    /// New rows of the entries that wait.
+    /// The number of new rows that uncommitted entries will insert.
     pub fn rows_promised(&self) -> u64 {
         self.waiting.promised()
     }
@@ -156,7 +158,7 @@ impl<R: Rows> Shard<R> {
         self.applied.index
     }
 
-    /// Follows changed rules from the next push on.
+    /// Replaces the table's rules, starting with the next push.
     pub fn set_rules(&mut self, rules: Arc<TableRules>) {
         self.rules = rules;
     }
@@ -170,8 +172,8 @@ impl<R: Rows> Shard<R> {
     /// Checks that a request is of the shard's epoch (I-3) and that pushes are taken.
     ///
     /// # Errors
-    /// [`Refusal::WrongEpoch`] with the right one, [`Refusal::NotServed`], or
-    /// [`Refusal::TableState`].
+    /// [`Refusal::WrongEpoch`] with the current epoch; [`Refusal::NotServed`] if the shard was
+    /// dropped or sealed; [`Refusal::TableState`] while it is being sealed.
     pub fn check_open(&self, asked: Epoch) -> Result<(), Refusal> {
         let current = self.replaced.unwrap_or(self.epoch);
         if asked != current || current != self.epoch {
@@ -196,9 +198,9 @@ impl<R: Rows> Shard<R> {
         })
     }
 
-    /// Orders a push part. `check` is what the table says of the push as a whole: a refusal there
-    /// settles the sequence like any other. Refusals of this function leave it open: the same one
-    /// may come again. Any other outcome, refusals included, settles it.
+    /// Orders a push part. `check` is the result of the table's checks of the whole push. If it is
+    /// a refusal, or the part's rows are refused, an entry settles the sequence with that refusal.
+    /// An error from this function leaves the sequence unsettled, so the client may send it again.
     ///
     /// # Errors
     /// [`Refusal::WrongEpoch`], [`Refusal::TableState`], [`Refusal::UnknownSession`],
@@ -237,7 +239,7 @@ impl<R: Rows> Shard<R> {
         Ok(Ordered::Entry)
     }
 
-    /// Orders the giving up of a sequence.
+    /// Orders an entry that voids a sequence which the client has given up.
     ///
     /// # Errors
     /// As [`Shard::order_push`], except that a shard that is being sealed still takes it.
@@ -274,7 +276,7 @@ impl<R: Rows> Shard<R> {
         Ok(true)
     }
 
-    /// Orders the end of all sessions that were not used for so long.
+    /// Orders the expiry of all sessions that have been idle for `idle_ms`.
     pub fn order_expire(&mut self, idle_ms: u64, now_ms: u64, work: &mut Work) {
         let time_ms = self.time.at(now_ms, self.last_ms());
         // A session that waits for an outcome is in use.
@@ -286,8 +288,8 @@ impl<R: Rows> Shard<R> {
     }
 
     /// Orders the opening of a session. Its id is the first number from `draw`, a random source,
-    /// that is neither 0 nor another session's. A log that begins anew, after a reset or a restart,
-    /// thus never takes a session of the former log for its own.
+    /// that is neither 0 nor in use. A log that starts over after a reset or a restart thus never
+    /// mistakes a session of the former log for one of its own.
     pub fn order_open(
         &mut self,
         now_ms: u64,
@@ -304,8 +306,8 @@ impl<R: Rows> Shard<R> {
         session
     }
 
-    /// Orders the insertion of initial rows for those of `keys` that have none; false if all
-    /// have.
+    /// Orders the insertion of initial rows for those `keys` that have no row. Returns false if all
+    /// have one.
     ///
     /// # Errors
     /// As [`Shard::check_open`]; [`Refusal::Limit`] when memory is short, or the refusal of a key
@@ -327,8 +329,9 @@ impl<R: Rows> Shard<R> {
         Ok(true)
     }
 
-    /// Orders that no push changes rows while a load is copied from them, or that pushes are taken
-    /// again as far as this load goes; false if it is so already.
+    /// If `seals` is true, orders an entry that blocks pushes while the rows are copied into the
+    /// generation `load`. Otherwise orders an entry that lifts this load's block. Returns false if
+    /// the shard is already in that state.
     pub fn order_seal(
         &mut self,
         load: TableGeneration,
@@ -347,23 +350,23 @@ impl<R: Rows> Shard<R> {
         true
     }
 
-    /// Loads that seals were begun for and not given up.
+    /// The loads whose seals have begun and have not been aborted.
     pub fn seals(&self) -> &[TableGeneration] {
         &self.applied.seals
     }
 
-    /// Lets the entry that was just ordered wait for its commit.
+    /// Appends the entry that was just ordered to the uncommitted entries.
     pub fn hold(&mut self, work: &mut Work) {
         let inserts = work.inserts;
         self.waiting.push(work.take(), inserts);
     }
 
-    /// Takes an entry, `work.entry`, of the shard's primary, to wait for its commit.
-    /// One that is here already changes nothing. One of a later epoch takes the place of what
-    /// waits under its index, and of all behind that.
+    /// Appends `work.entry`, received from the shard's primary, to the uncommitted entries. A
+    /// duplicate is ignored. An entry of a later epoch replaces the uncommitted entry at its index
+    /// and discards all that follow.
     ///
     /// # Errors
-    /// [`Unfit`]; nothing waits then that did not wait before.
+    /// [`Unfit`]; the entry is not appended.
     pub fn receive(&mut self, work: &mut Work) -> Result<(), Unfit> {
         let (found, epoch) = (work.entry.index, work.entry.epoch);
         if epoch < self.epoch {
@@ -389,7 +392,7 @@ impl<R: Rows> Shard<R> {
         Ok(())
     }
 
-    /// Applies what waits, up to an index: every replica holds it.
+    /// Applies the uncommitted entries up to index `to`, which every replica must hold.
     pub fn commit(&mut self, to: LogIndex, work: &mut Work) {
         while let Some(entry) = self.waiting.pop(to) {
             self.apply(&entry);
@@ -403,7 +406,8 @@ impl<R: Rows> Shard<R> {
         self.apply(&work.entry);
     }
 
-    /// Forgets what waits: a new epoch begins, whose primary sends again what counts.
+    /// Discards the uncommitted entries at the start of a new epoch. The new primary resends those
+    /// that remain valid.
     pub fn drop_waiting(&mut self) {
         self.waiting = Waiting::default();
     }
@@ -422,7 +426,7 @@ impl<R: Rows> Shard<R> {
         Ok(work.admit(&mut self.view())?)
     }
 
-    /// Applies an entry. To do so again changes nothing.
+    /// Applies an entry. Applying it again changes nothing.
     fn apply(&mut self, entry: &Entry) {
         let Applied {
             epoch,
@@ -473,7 +477,7 @@ impl<R: Rows> Shard<R> {
         }
     }
 
-    /// Makes `work.entry` the next entry, with the effects that stand there.
+    /// Makes `work.entry` the next entry, keeping the effects that it already holds.
     fn number(&mut self, work: &mut Work, now_ms: u64, body: Body) {
         let entry = &mut work.entry;
         entry.epoch = self.epoch;
@@ -488,7 +492,7 @@ impl<R: Rows> Shard<R> {
         self.number(work, now_ms, body);
     }
 
-    /// What became of a sequence that was ordered before; none if it is fresh.
+    /// Detects a repeated sequence and returns its state. Returns `None` for a new sequence.
     fn repeat(&mut self, session: SessionId, sequence: u64) -> Result<Option<Ordered>, Refusal> {
         let shard = self.index();
         let refused = |why: String| {
@@ -525,7 +529,8 @@ impl<R: Rows> Shard<R> {
         }
     }
 
-    /// What the client of a push that was just ordered is told, once all that waits is committed.
+    /// The outcome that the client of a just-ordered push receives once all waiting entries are
+    /// committed.
     pub fn outcome_of(&self, ordered: &Ordered, work: &Work, keys: &[U64]) -> Outcome {
         let (settled, index) = self.settled_by(ordered, work);
         self.outcome(settled, index, keys)

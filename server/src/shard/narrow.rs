@@ -4,23 +4,23 @@ use mneme_proto::numeric::{Noise, all_finite, narrow_stochastic};
 use mneme_proto::schema::{Rounding, RowSchema, TableSpec};
 use mneme_proto::table_options::RowSeed;
 
-/// How a table's narrow rows are reckoned with.
+/// How a table's narrow rows are converted to and from f32.
 #[derive(Debug, Clone)]
 pub struct Narrow {
     schema: RowSchema,
     rounding: Rounding,
-    /// Whether an f32 copy of the row stands at the end of its state.
+    /// Whether an f32 master copy of the row is stored at the end of its state.
     pub master: bool,
     noise: Noise,
 }
 
-/// What a push contributes to the noise of stochastic rounding: words of its request alone
+/// A push's contribution to the noise of stochastic rounding. It depends only on the request
 /// (I-10).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Salt(pub u64, pub u64);
 
 impl Narrow {
-    /// Of a table whose planes are floats, not all f32; none of any other.
+    /// Returns `None` unless all of the table's planes are floats and at least one is not f32.
     #[must_use]
     pub fn of(spec: &TableSpec, RowSeed { seed, salt }: RowSeed) -> Option<Self> {
         (spec.schema.is_float() && !spec.schema.is_f32()).then(|| Self {
@@ -40,8 +40,8 @@ impl Narrow {
         }
     }
 
-    /// Rounds what a push made of them into the row and the master copy. False if a value is too
-    /// large for its dtype, which counts as not finite.
+    /// Rounds the updated `values` into the row and copies them to the master copy. Returns false
+    /// if a value is too large for its dtype, which counts as not finite.
     pub fn store(
         &self,
         key: u64,
@@ -61,7 +61,8 @@ impl Narrow {
         self.is_finite(row)
     }
 
-    /// Values of the row as they are now stored, for state that must agree with it.
+    /// Reads the rounded values back from the row, for optimizer state that must agree with them.
+    /// Does nothing if there is a master copy.
     pub fn reload(&self, row: &[u8], values: &mut [f32]) {
         if !self.master {
             self.schema.widen_row(row, values);

@@ -1,5 +1,5 @@
-//! Rows in a map: the plain store that property tests compare `memory`'s with, and that simulations
-//! put in its place.
+//! A simple row store on a map. Property tests compare the store of `memory` with it, and
+//! simulations use it instead of that store.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use super::rows::{Rows, TakeRow};
 pub struct PlainRows {
     ids: StringIds,
     slots: BTreeMap<u64, (Vec<u8>, Vec<u8>)>,
-    /// The most rows that there is memory for; none: any number.
+    /// The maximum number of rows, or `None` for no limit.
     pub room: Option<u64>,
 }
 
@@ -29,7 +29,7 @@ impl PlainRows {
         Some((floats(row), floats(state)))
     }
 
-    /// Everything.
+    /// The row and state bytes of all keys.
     #[must_use]
     pub fn all(&self) -> &BTreeMap<u64, (Vec<u8>, Vec<u8>)> {
         &self.slots

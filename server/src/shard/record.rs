@@ -1,26 +1,26 @@
-//! What an entry's bytes and a copy's have in common: a version that is looked at first, and a
-//! checksum over all of it.
+//! The prefix that encoded entries and shard copies share: a version, which is checked first, and a
+//! checksum of the whole record.
 
 use zerocopy::little_endian::{U16, U32};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Why bytes are no record that this release reads.
+/// Why a record cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
-    /// Another release wrote it.
+    /// The record has a format version that this release does not know.
     #[error("a {what} of version {found}; this release reads up to {known}: upgrade it")]
     Version {
-        /// What it should be.
+        /// The kind of record that was expected.
         what: &'static str,
         /// Its version.
         found: u16,
         /// The newest that is known.
         known: u16,
     },
-    /// It is not what was written.
+    /// The record is corrupt.
     #[error("a damaged {what}: {why}")]
     Damaged {
-        /// What it should be.
+        /// The kind of record that was expected.
         what: &'static str,
         /// What is wrong.
         why: String,
@@ -63,7 +63,7 @@ fn crc(bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&prefix[..4]), rest)
 }
 
-/// Writes the checksum into a record that is whole.
+/// Writes the checksum into a completely encoded record.
 pub(super) fn seal(record: &mut [u8]) {
     let crc = crc(record).to_le_bytes();
     record[4..8].copy_from_slice(&crc);

@@ -1,24 +1,24 @@
-//! Why a part was refused, as the log keeps it: a code and a text, whatever the wire's refusals
-//! become. A repeat gets from it what its first answer said.
+//! A part's refusal as the log stores it: a code and a text, independent of the wire format. A
+//! repeated push gets the same refusal from it as the first attempt did.
 
 use mneme_proto::refusal::Refusal;
 
 use crate::limits::REFUSED_TEXT_BYTES_MAX;
 
-/// Between the fields of a text: no name or message has it.
+/// Separates the fields of the text. It occurs in no name or message.
 const BETWEEN: char = '\u{1f}';
 
 /// A refusal that settled a sequence.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refused {
-    /// Which refusal it is. Codes are given once; `docs/formats.md` lists them.
+    /// The kind of refusal. Codes are never reused; `docs/formats.md` lists them.
     pub code: u16,
     /// Its fields: numbers first, then words.
     pub text: String,
 }
 
 impl Refused {
-    /// One whose reason is not kept.
+    /// A refusal whose reason was not stored.
     #[must_use]
     pub const fn without_reason() -> Self {
         Self {
@@ -36,7 +36,8 @@ impl Refused {
         Self { code, text }
     }
 
-    /// What the client is told; none for a code or text of another release.
+    /// Decodes the refusal for the client. Returns `None` for a code or text that this release does
+    /// not know.
     fn told(&self) -> Option<Refusal> {
         let fields: Vec<&str> = self.text.split(BETWEEN).collect();
         let word = |at: usize| fields.get(at).map(|field| (*field).to_owned());
@@ -112,7 +113,7 @@ impl From<&Refusal> for Refused {
             } => Self::new(7, &[asked, used, share, limit, option, table]),
             Refusal::Internal { why } => Self::new(8, &[why]),
             Refusal::IdCollision { stored, pushed } => {
-                // Both have to fit the text, at 4 B a character.
+                // Both ids must fit into the text, at up to 4 bytes per character.
                 let short = |id: &str| {
                     let start = id.chars().take(REFUSED_TEXT_BYTES_MAX / 8 - 1);
                     start.collect::<String>().replace(BETWEEN, "?")
@@ -131,7 +132,7 @@ impl From<&Refused> for Refusal {
                 "" => "the node does not keep why: push again to see it",
                 text => text,
             };
-            // Clients of every release take this one for settled.
+            // Clients of every release treat this refusal as the sequence's final outcome.
             Self::Mode {
                 mode: "the push".into(),
                 why: why.into(),

@@ -5,13 +5,14 @@
 //! ahead of the lowest that is not settled. A sequence is *settled* once, by an entry that applied
 //! it, refused it or voided it.
 //!
-//! Whoever sends a sequence has an answer to all that are [`SESSION_WINDOW`] or more below, so a
-//! repeat is always one of the last [`SESSION_WINDOW`]. Two bits tell what became of each. What a
-//! repeat must be told beyond that follows from the request that it repeats, but for two things
-//! that are noted: why a push was refused, and how many keys it found no row of to delete.
+//! A client sends a sequence only when it has the answers to all that are [`SESSION_WINDOW`] or
+//! more below it, so a repeat is always one of the last [`SESSION_WINDOW`]. Two bits record the
+//! outcome of each. The rest of the answer to a repeat can be derived from the repeated request,
+//! except for two things, which are stored as *notes*: why a push was refused, and how many keys of
+//! a delete had no row.
 //!
-//! Sans-io: time comes in as the shard's milliseconds. Changes happen in `apply` of an entry only,
-//! so that every replica has the same sessions.
+//! There is no I/O or clock here: time is passed in as the shard's milliseconds. Sessions change
+//! only when an entry is applied, so that every replica has the same sessions.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -35,8 +36,8 @@ const _: () = assert!(SESSION_WINDOW == u64::BITS as u64);
 pub enum Outcome {
     /// It was applied.
     Applied {
-        /// Index in the shard's log up to which it is applied: that of its entry, or in the answer
-        /// to a repeat that of a later one.
+        /// The index up to which the shard's log is applied: that of the push's entry, or possibly
+        /// a later one in the answer to a repeat.
         index: u64,
         /// Rows changed, inserted or removed.
         rows: u32,
@@ -49,22 +50,22 @@ pub enum Outcome {
     Voided,
 }
 
-/// What an entry settles a sequence with.
+/// The final outcome of a sequence, as its log entry records it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Settled {
     /// A push that was applied.
     Applied {
-        /// Keys that it found no row of to delete.
+        /// The number of keys of a delete that had no row.
         missing: u32,
     },
-    /// A push that changed nothing.
+    /// A push that was refused and changed nothing.
     Refused(Refused),
-    /// Nothing: its session gave it up.
+    /// The client gave the sequence up, so nothing was pushed.
     Voided,
 }
 
 impl Settled {
-    /// What it is, in two bits. 0 is a sequence that is not settled.
+    /// The outcome's two-bit code. 0 stands for a sequence that is not settled.
     pub(super) const fn code(&self) -> u8 {
         match self {
             Self::Applied { .. } => 1,
@@ -73,7 +74,7 @@ impl Settled {
         }
     }
 
-    /// The way back; none for 0.
+    /// The inverse of `code`. Returns `None` for 0.
     pub(super) fn of(code: u8, missing: u32, refused: impl FnOnce() -> Refused) -> Option<Self> {
         match code {
             1 => Some(Self::Applied { missing }),
@@ -83,7 +84,7 @@ impl Settled {
         }
     }
 
-    /// Whether its code does not say all.
+    /// Whether the outcome has details that its code does not hold, and so needs a note.
     const fn is_noted(&self) -> bool {
         matches!(self, Self::Refused(_) | Self::Applied { missing: 1.. })
     }
@@ -97,16 +98,16 @@ impl Settled {
     }
 }
 
-/// Where a sequence stands in its session.
+/// The state of a sequence in its session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Standing {
     /// Not settled, within the window: it may be ordered.
     Fresh,
-    /// Settled before, with this.
+    /// Already settled, with this outcome.
     Settled(Settled),
-    /// Settled so long ago that nobody repeats it.
+    /// So far below the window that its outcome is not kept; no client repeats it.
     Forgotten,
-    /// Too far above the lowest sequence that is not settled, which is given.
+    /// Too far ahead of the lowest unsettled sequence, which the variant holds.
     Ahead(u64),
 }
 
@@ -115,14 +116,15 @@ pub enum Standing {
 pub(super) struct Session {
     /// The highest settled sequence; 0 before the first.
     pub(super) last: u64,
-    /// Bit n of both is the [`Settled::code`] of `last - n`. All further below are settled.
+    /// Bit n of the two words holds the two bits of the [`Settled::code`] of sequence `last - n`.
+    /// All lower sequences are settled.
     pub(super) codes: [u64; 2],
     /// When it was last used.
     pub(super) used_ms: u64,
 }
 
 impl Session {
-    /// The code of the sequence `below` the last.
+    /// The code of sequence `last - below`.
     fn code(&self, below: u64) -> u8 {
         let bit = |codes: u64| (codes >> below & 1) as u8;
         bit(self.codes[0]) | bit(self.codes[1]) << 1
@@ -154,7 +156,7 @@ impl Session {
     }
 }
 
-/// What codes do not say, by session and sequence.
+/// The outcomes whose details do not fit into their codes, by session and sequence.
 pub(super) type Notes = BTreeMap<(u64, u64), Settled>;
 
 /// The sessions of one shard.
@@ -163,8 +165,8 @@ pub struct Sessions {
     by_id: FxHashMap<u64, Session>,
     notes: Notes,
     notes_bytes: u64,
-    /// Before this no session is idle for long enough to expire. No part of the sessions: it only
-    /// saves looking through all of them.
+    /// No session can expire before this time. This is not replicated state: it only avoids a scan
+    /// of all sessions.
     busy_until_ms: u64,
 }
 
@@ -175,7 +177,7 @@ impl Sessions {
         self.by_id.len()
     }
 
-    /// What they count towards their limits, notes included.
+    /// The bytes that the sessions and their notes count towards their limits.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.by_id.len() as u64 * SESSION_BYTES + self.notes_bytes
@@ -199,12 +201,12 @@ impl Sessions {
         self.by_id.get(&session.0).map(|s| s.used_ms)
     }
 
-    /// The time whose sessions must expire before another may be opened: those that were last used
-    /// by then. `Ok(None)` while there is room. A part of all goes at once, those idle longest, and
-    /// none that was used a moment ago.
+    /// Returns `Ok(None)` if another session fits. Otherwise returns a cut-off time: the sessions
+    /// last used at or before it must expire first. It selects a fixed fraction of the sessions,
+    /// those idle longest, but none that was used recently.
     ///
     /// # Errors
-    /// [`Refusal::Limit`] when all are in use.
+    /// [`Refusal::Limit`] if no session has been idle for long enough.
     pub fn to_expire(&mut self, now_ms: u64) -> Result<Option<u64>, Refusal> {
         let used = self.by_id.len() as u64 * SESSION_BYTES;
         if used + SESSION_BYTES <= SESSIONS_BYTES_MAX {
@@ -230,7 +232,7 @@ impl Sessions {
         })
     }
 
-    /// Where `sequence` stands; `None` when the session is not known.
+    /// The state of `sequence`, or `None` if the session is unknown.
     #[must_use]
     pub fn standing(&self, session: SessionId, sequence: u64) -> Option<Standing> {
         let s = self.by_id.get(&session.0)?;
@@ -262,7 +264,7 @@ impl Sessions {
         self.by_id.insert(session.0, opened);
     }
 
-    /// Applies the entry that expired what was last used by `until_ms`.
+    /// Applies the entry that expires the sessions last used at or before `until_ms`.
     pub(super) fn expire(&mut self, until_ms: u64) {
         self.by_id.retain(|_, s| s.used_ms > until_ms);
         let by_id = &self.by_id;
@@ -302,14 +304,14 @@ impl Sessions {
         }
     }
 
-    /// All sessions by their ids, and all notes: what a copy takes.
+    /// All sessions sorted by id, and all notes, for encoding a copy of the shard.
     pub(super) fn parts(&self) -> (Vec<(u64, Session)>, &Notes) {
         let mut sessions: Vec<_> = self.by_id.iter().map(|(id, s)| (*id, *s)).collect();
         sessions.sort_unstable_by_key(|(id, _)| *id);
         (sessions, &self.notes)
     }
 
-    /// The way back.
+    /// The inverse of `parts`.
     pub(super) fn of_parts(sessions: impl Iterator<Item = (u64, Session)>, notes: Notes) -> Self {
         Self {
             by_id: sessions.collect(),

@@ -1,10 +1,11 @@
 //! The shard's time: milliseconds that entries carry. It goes on from the last entry, whichever
 //! host orders the next one, so that a fail-over makes no session look idle for days.
 
-/// How the clock of this host is read as the shard's time.
+/// Converts this host's clock to the shard's time.
 #[derive(Debug, Default)]
 pub(super) struct ShardTime {
-    /// The host's clock, and the shard's time then. None before this host orders an entry.
+    /// A reading of the host's clock and the shard's time at that moment. `None` until this host
+    /// orders an entry.
     began: Option<(u64, u64)>,
 }
 

@@ -1,5 +1,6 @@
-//! Entries that are ordered or received and not committed yet: which sequences are in flight, what
-//! the next part finds in their rows, and how much memory they were promised.
+//! The *waiting* entries: those that are ordered or received but not committed. This module tracks
+//! their sequences, the row values that the next part must build on, and the memory reserved for
+//! them.
 
 use std::collections::VecDeque;
 
@@ -8,40 +9,41 @@ use rustc_hash::FxHashMap;
 
 use super::entry::{Body, Entry};
 
-/// What the entries that wait make of a place.
+/// What the waiting entries do to one row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Earlier {
-    /// None of them changes it.
+    /// No waiting entry changes the row.
     Untouched,
-    /// The last that changes it gives it this row.
+    /// The last waiting entry that changes the row sets it.
     Set {
         /// The entry's index.
         index: u64,
-        /// Which of its effects.
+        /// The index of the effect within the entry.
         effect: u32,
     },
-    /// It has no row then.
+    /// The last waiting entry that changes the row removes it.
     Removed,
 }
 
 #[derive(Debug)]
 struct Held {
     entry: Entry,
-    /// Memory was reserved for as many new rows.
+    /// The number of new rows for which memory was reserved.
     inserts: u64,
 }
 
-/// The end of a shard's log, with indexes that follow one another.
+/// The uncommitted tail of a shard's log. Its indexes are consecutive.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
     held: VecDeque<Held>,
-    /// As many from the front are in the maps below. Only whoever orders needs them.
+    /// How many entries from the front are indexed in the maps below. Only ordering needs the maps.
     mapped: usize,
     /// The last entry that changes each place, and which of its effects does.
     rows: FxHashMap<u64, (u64, u32)>,
-    /// Sequences on their way to be settled; sequence 0 stands for the session's opening.
+    /// The entry that settles each (session, sequence). Sequence 0 stands for the session's
+    /// opening.
     in_flight: FxHashMap<(u64, u64), LogIndex>,
-    /// Sessions that were last used by then end with an entry that waits.
+    /// A waiting entry expires the sessions last used at or before this time.
     expires_ms: Option<u64>,
     promised: u64,
     promised_id_bytes: u64,
@@ -49,18 +51,18 @@ pub(super) struct Waiting {
 }
 
 impl Waiting {
-    /// Whether none waits.
+    /// Whether no entry is waiting.
     #[inline(always)]
     pub(super) fn is_empty(&self) -> bool {
         self.held.is_empty()
     }
 
-    /// The first of them.
+    /// The oldest waiting entry.
     pub(super) fn first(&self) -> Option<&Entry> {
         self.held.front().map(|held| &held.entry)
     }
 
-    /// The last of them.
+    /// The newest waiting entry.
     pub(super) fn last(&self) -> Option<&Entry> {
         self.held.back().map(|held| &held.entry)
     }
@@ -75,7 +77,7 @@ impl Waiting {
         self.promised_id_bytes
     }
 
-    /// Whether a seal begins or ends with one of them.
+    /// Whether a waiting entry begins or ends a seal.
     pub(super) fn has_seal(&self) -> bool {
         self.seals > 0
     }
@@ -100,7 +102,7 @@ impl Waiting {
         if self.held.is_empty() {
             self.unmap();
         } else if !self.rows.is_empty() {
-            // A busy shard is never without an entry that waits.
+            // A busy shard always has a waiting entry, so the map must shrink entry by entry.
             for place in &entry.effects.places {
                 if self.rows.get(place).is_some_and(|by| by.0 == entry.index.0) {
                     self.rows.remove(place);
@@ -110,7 +112,7 @@ impl Waiting {
         Some(entry)
     }
 
-    /// Drops the entries from `index` on: others take their places in the log.
+    /// Drops the entries from `index` on, which other entries replace.
     pub(super) fn drop_from(&mut self, index: LogIndex) {
         while self.last().is_some_and(|entry| entry.index >= index) {
             if let Some(Held { entry, inserts }) = self.held.pop_back() {
@@ -133,7 +135,7 @@ impl Waiting {
         self.expires_ms = None;
     }
 
-    /// Enters what has come since into the maps, before the next entry is ordered.
+    /// Adds the entries appended since the last call to the maps. Call it before ordering an entry.
     pub(super) fn map(&mut self) {
         for Held { entry, .. } in self.held.range(self.mapped..) {
             let places = entry.effects.places.iter();
@@ -149,7 +151,7 @@ impl Waiting {
         self.mapped = self.held.len();
     }
 
-    /// What becomes of a place.
+    /// What the waiting entries do to the row at `place`.
     pub(super) fn row(&self, place: u64) -> Earlier {
         match self.rows.get(&place) {
             Some(&(index, effect)) => match self.entry(index) {
@@ -169,7 +171,7 @@ impl Waiting {
         entry.effects.get(effect as usize)
     }
 
-    /// Makes them entries of a later epoch, whose primary sends them again.
+    /// Moves the waiting entries to a later epoch, in which the primary sends them again.
     pub(super) fn enter(&mut self, epoch: Epoch) {
         let entries = self.held.iter_mut();
         entries.for_each(|held| held.entry.epoch = epoch);
@@ -186,12 +188,12 @@ impl Waiting {
         self.in_flight.get(&(session.0, sequence)).copied()
     }
 
-    /// Whether one opens this session.
+    /// Whether a waiting entry opens `session`.
     pub(super) fn opens(&self, session: SessionId) -> bool {
         self.in_flight.contains_key(&(session.0, 0))
     }
 
-    /// Whether a session that was last used then is about to end.
+    /// Whether a waiting entry expires a session that was last used at `used_ms`.
     pub(super) fn ends(&self, used_ms: u64) -> bool {
         self.expires_ms.is_some_and(|until_ms| used_ms <= until_ms)
     }

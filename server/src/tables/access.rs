@@ -1,5 +1,5 @@
-//! Who may ask what of a node (I-13): every frame is checked against the grants of its table as
-//! the node last heard of them. A grant that is taken away ends with the next frame after that.
+//! Access control on a node (I-13). Every frame is checked against the node's latest copy of its
+//! table's grants, so a revocation applies from the first frame after the node learns of it.
 
 use std::sync::Arc;
 
@@ -11,12 +11,12 @@ use rustc_hash::FxHashMap;
 
 use crate::tables::Table;
 
-/// The grants of one table. A look at them allocates nothing.
+/// The grants of one table. A lookup does not allocate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Grants(FxHashMap<Box<str>, Level>);
 
 impl Grants {
-    /// Those that came with the table's map.
+    /// Indexes the grants from a table's map.
     #[must_use]
     pub fn new(grants: &[Grant]) -> Self {
         let grants = grants.iter();
@@ -27,15 +27,14 @@ impl Grants {
         )
     }
 
-    /// What a client may do.
+    /// The access level of a client, if it has a grant.
     #[must_use]
     pub fn level(&self, client: &str) -> Option<Level> {
         self.0.get(client).copied()
     }
 }
 
-/// What a principal may do with a table. Rows are a client's business: nodes and members of the
-/// catalogue have none with a node yet.
+/// A principal's access level for a table. Nodes and catalogue members have no access to rows.
 fn level(peer: &Principal, table: &Table) -> Option<Level> {
     match peer.role {
         Role::Admin => Some(Level::Admin),
@@ -44,13 +43,13 @@ fn level(peer: &Principal, table: &Table) -> Option<Level> {
     }
 }
 
-/// Whether a principal may do this with a table.
+/// Whether a principal has at least the level `needs` for a table.
 #[must_use]
 pub fn may(peer: &Principal, table: &Table, needs: Level) -> bool {
     level(peer, table) >= Some(needs)
 }
 
-/// Refuses the roles that ask nothing of a node.
+/// Refuses requests from principals with the node or catalogue role.
 ///
 /// # Errors
 /// [`Refusal::PermissionDenied`].
@@ -64,11 +63,12 @@ pub fn check_role(peer: &Principal, asked: &str) -> Result<(), Refusal> {
     }
 }
 
-/// The table of a request after a look at the catalogue, if the principal may do this with it. A
-/// client without a grant is told the same where there is no such table.
+/// Returns the table in `found`, the result of a lookup, if the principal has the level `needs` for
+/// it. A client without a grant gets the same refusal whether or not the table exists.
 ///
 /// # Errors
-/// [`Refusal::NotPermitted`]; an admin is told [`Refusal::UnknownTable`]; the catalogue's silence.
+/// [`Refusal::NotPermitted`]; [`Refusal::UnknownTable`] for admins only; any other error of the
+/// lookup, such as an unreachable catalogue.
 pub fn permitted(
     peer: &Principal,
     id: TableId,

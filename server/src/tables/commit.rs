@@ -1,5 +1,6 @@
-//! The commit of what one request has ordered on any number of shards: one wait for the log, then
-//! the entries are applied (I-1, I-4). For tables in memory it has nothing to do.
+//! Commits the entries that one request has ordered on any number of shards: waits once for the
+//! write-ahead log, then applies the entries (I-1, I-4). Tables that are only in memory need no
+//! wait.
 
 use std::cell::RefCell;
 
@@ -7,7 +8,8 @@ use super::MutableShard;
 use crate::log::{Flush, LogError, Primary};
 use crate::shard::work::Work;
 
-/// Shards whose entries a request waits for. Dropped, it leaves them to the next request.
+/// The shards whose entries a request waits for. If it is dropped, the next request on each shard
+/// commits them.
 #[derive(Debug, Default)]
 #[must_use]
 pub struct Commit<'a> {
@@ -16,7 +18,8 @@ pub struct Commit<'a> {
 }
 
 impl<'a> Commit<'a> {
-    /// Orders on a shard, under its lock. The answer counts once the commit has succeeded.
+    /// Calls `order` under the shard's lock. Its result may be sent only after the commit has
+    /// succeeded.
     pub fn order<T>(
         &mut self,
         shard: &'a MutableShard,
@@ -36,7 +39,7 @@ impl<'a> Commit<'a> {
         ordered
     }
 
-    /// Waits until all is durable, and applies it.
+    /// Waits until all entries are durable, and applies them.
     ///
     /// # Errors
     /// The log has failed: what was ordered may or may not be there after a restart.
@@ -46,7 +49,7 @@ impl<'a> Commit<'a> {
         Ok(())
     }
 
-    /// The same, and the entries' memory goes back to a thread's `scratch`.
+    /// Like `finish`, but returns the entries' buffers to the thread's `scratch` for reuse.
     ///
     /// # Errors
     /// As [`Commit::finish`].

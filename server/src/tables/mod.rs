@@ -1,7 +1,7 @@
-//! What a request finds: the tables of a node, who may use them and how far they may grow.
+//! The tables of a node as requests see them, with their grants and row limits.
 //!
-//! A [`Table`] is an immutable view. The background makes a new one when the catalogue's map
-//! changes and puts it in place of the old; a request that has loaded one keeps to it.
+//! A [`Table`] is an immutable snapshot. When the catalogue's map changes, a background task builds
+//! a new one and swaps it in. A request keeps using the snapshot that it loaded.
 
 pub mod access;
 mod commit;
@@ -26,13 +26,13 @@ pub struct Tables {
 }
 
 impl Tables {
-    /// A table.
+    /// Looks a table up by its id.
     #[must_use]
     pub fn get(&self, table: TableId) -> Option<Arc<Table>> {
         self.map.load().get(&table).cloned()
     }
 
-    /// Puts a table in place of its former self.
+    /// Inserts a table, replacing any earlier snapshot of it.
     pub fn put(&self, table: Arc<Table>) {
         self.map.rcu(|map| {
             let mut map = FxHashMap::clone(map);
@@ -41,7 +41,7 @@ impl Tables {
         });
     }
 
-    /// The same for many at once. Those that were taken out meanwhile stay out.
+    /// Replaces several tables at once. Tables that were removed meanwhile are not added again.
     pub fn replace(&self, tables: &[Arc<Table>]) {
         if tables.is_empty() {
             return;
@@ -55,7 +55,7 @@ impl Tables {
         });
     }
 
-    /// Takes a table out.
+    /// Removes a table.
     pub fn remove(&self, table: TableId) {
         self.map.rcu(|map| {
             let mut map = FxHashMap::clone(map);
@@ -64,7 +64,7 @@ impl Tables {
         });
     }
 
-    /// All of them.
+    /// All tables.
     #[must_use]
     pub fn all(&self) -> Vec<Arc<Table>> {
         self.map.load().values().cloned().collect()

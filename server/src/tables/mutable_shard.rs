@@ -13,9 +13,9 @@ use crate::shard::rules::TableRules;
 /// One mutable shard: lock-free reads, and pushes one at a time.
 #[derive(Debug)]
 pub struct MutableShard {
-    /// The epoch in which its rows began; its core follows later ones.
+    /// The epoch in which the shard's rows were created. The core may have moved on to a later one.
     pub began: Epoch,
-    /// Reads beside the writer.
+    /// Reads rows without taking the core's lock.
     pub reader: MutableReader,
     /// Its region's generation.
     pub generation: Generation,
@@ -38,19 +38,21 @@ impl MutableShard {
         }
     }
 
-    /// The core, to order and apply.
+    /// Locks the core, to order and apply entries.
     pub fn core(&self) -> MutexGuard<'_, Primary> {
-        // A panic inside leaves an entry unapplied, which its caller saw as no answer.
+        // Poisoning is ignored: a panic under the lock leaves an entry unapplied and its caller
+        // unanswered.
         crate::contention::lock(&self.core)
     }
 
-    /// The core, for the log: checkpoints lock it by themselves.
+    /// The core's mutex, which the log locks itself when it writes a checkpoint.
     #[must_use]
     pub const fn primary(&self) -> &Arc<Mutex<Primary>> {
         &self.core
     }
 
-    /// Whether pushes may be let in: the data directory says so durably.
+    /// Whether the data directory durably records that this shard accepts pushes. No push may be
+    /// ordered before that.
     #[must_use]
     pub fn is_touched(&self) -> bool {
         self.touched.load(Ordering::Acquire)
@@ -62,12 +64,13 @@ impl MutableShard {
         self.core().last().0 > 0
     }
 
-    /// The data directory says so now.
+    /// Notes that the data directory has recorded that this shard accepts pushes.
     pub fn set_touched(&self) {
         self.touched.store(true, Ordering::Release);
     }
 
-    /// Goes on with the same rows at a later epoch: nobody had them in between.
+    /// Continues with the same rows in a later epoch. No other node may have served them in
+    /// between.
     pub fn enter(&self, epoch: Epoch) {
         let mut core = self.core();
         if core.epoch() < epoch {
@@ -99,8 +102,9 @@ impl MutableShard {
         Some((moved, Self::new(old, self.began, self.generation)))
     }
 
-    /// Refuses pushes from now on: the shard is at another epoch. Clients that read its region in
-    /// place see it there, before a successor serves (I-3).
+    /// Refuses all later pushes, because the shard has moved to epoch `current`. It also marks the
+    /// region's header, so that clients which read the region directly notice before a successor
+    /// serves (I-3).
     pub fn replace(&self, current: Epoch) {
         let mut core = self.core();
         core.unlogged().replace(current);

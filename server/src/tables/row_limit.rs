@@ -1,13 +1,13 @@
-//! A table's limit of rows (`--max-rows`, `--max-bytes`): what it may still grow by on this node,
-//! and the refusal of what goes over it.
+//! Enforces this node's share of a table's row limit (`--max-rows`, `--max-bytes`).
 //!
-//! Whoever inserts is let in for as many keys as it brings, out of a credit; only where that is
-//! used up are keys looked up, and rows counted while nobody inserts. So pushes far from the limit
-//! pay for one addition, and the limit is exact. Always: rows + inserts under way + credit are at
-//! most the node's share.
+//! A request that may insert rows spends one unit of a credit per key. Only when the credit runs
+//! out are the keys looked up and the rows counted, with inserts blocked. A push far from the limit
+//! thus costs one atomic update, and the limit is still exact. Invariant: rows + inserts in flight
+//! + credit never exceed the node's share.
 //!
-//! A frame is let in as a whole, before any part of it changes a row (I-12). Its leave lasts until
-//! its parts are settled, however long that takes: whoever must count waits without a thread.
+//! A frame is admitted as a whole, before any of its parts changes a row (I-12). It holds its
+//! permit until its parts are settled, however long that takes. A request that must count rows
+//! waits for that asynchronously.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -39,9 +39,10 @@ pub fn keys_by_shard<'a>(
 /// One table's allowance on this node.
 #[derive(Debug)]
 pub struct Allowance {
-    /// Rows that may be here. Held shared while rows are inserted, alone while they are counted.
+    /// The maximum number of rows on this node. Inserts hold the lock shared; counting holds it
+    /// exclusively.
     share: RwLock<u64>,
-    /// Inserts that are let in without counting.
+    /// How many more rows may be admitted without counting.
     credit: AtomicU64,
 }
 
@@ -54,19 +55,19 @@ impl Default for Allowance {
     }
 }
 
-/// The leave to insert; until it is dropped nobody counts.
+/// A permit to insert rows. Rows are not counted while it is held.
 #[derive(Debug)]
 pub enum Admission<'a> {
     /// There is no limit.
     Free,
-    /// Beside others.
+    /// Admitted together with other requests.
     Shared(RwLockReadGuard<'a, u64>),
-    /// Alone, at the limit.
+    /// Admitted exclusively, because the table is near its limit.
     Alone(RwLockWriteGuard<'a, u64>),
 }
 
 impl Allowance {
-    /// Follows the table's limit. A push that was let in by the old one still ends.
+    /// Sets this node's share of the limit. Pushes admitted under the old share finish first.
     pub async fn set(&self, share: u64) {
         let mut held = self.share.write().await;
         if *held != share {
@@ -92,13 +93,15 @@ impl Allowance {
         };
         let all = keys.clone().map(|(_, keys)| keys.len() as u64).sum();
         let shared = self.share.read().await;
-        // A key that is deleted after it was counted as there makes room for its own return.
+        // If a key that was counted as present is deleted, the deletion frees the quota for
+        // inserting it again.
         if self.spend(all) || self.spend(new_keys(table, keys.clone())) {
             return Ok(Admission::Shared(shared));
         }
         drop(shared);
         let alone = self.share.write().await;
-        // Entries wait without a leave where their request was given up.
+        // Count uncommitted rows too: a cancelled request has dropped its permit but not its
+        // entries.
         let cores = table.shards().map(|(_, shard)| shard.core());
         let rows = cores.map(|c| c.rows().len() + c.rows_promised()).sum();
         self.credit
@@ -131,7 +134,7 @@ pub fn check_load(table: &Table, rows: u64) -> Result<(), Refusal> {
     }
 }
 
-/// Rows that may be on this node, by the shards that are here.
+/// This node's share of the row limit, in proportion to the shards that it holds.
 #[must_use]
 pub fn share(table: &Table, max: RowsMax) -> u64 {
     let here = table.places.iter().filter(|place| place.mine).count();
