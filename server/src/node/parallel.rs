@@ -1,5 +1,5 @@
-//! Work on many shards at once, for the steps that go over all rows of a table: sealing, digests,
-//! writing files. On the background's threads only; no pull waits for it.
+//! Parallel work on many shards, for the steps that visit all rows of a table: sealing, computing
+//! digests and writing files. It runs on background threads only, so no pull waits for it.
 
 use std::num::NonZero;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +10,7 @@ use std::thread;
 /// the order of the items.
 ///
 /// # Errors
-/// The first failure in the order of the items that were begun; no item is begun after one.
+/// The first failure in item order. No new item is started after a failure.
 pub(crate) fn parallel_map<I, A, E>(
     items: impl IntoIterator<Item = I, IntoIter: Send>,
     work: impl Fn(I) -> Result<A, E> + Sync,

@@ -17,7 +17,7 @@ pub(super) async fn until_done<T, F: Future<Output = Result<T, Refusal>>>(
             Ok(done) => return done,
             Err(refusal) => tracing::warn!(%refusal, "{what} is tried again"),
         }
-        // A node that has stopped meanwhile has no timers: its tasks end here.
+        // Yield first: a stopped node has no timers, so its tasks must end here before they sleep.
         yield_now().await;
         sleep(pause).await;
         pause = (pause * 2).min(RETRY_PAUSE[1]);

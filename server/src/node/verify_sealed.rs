@@ -1,8 +1,8 @@
 //! Verifying sealed shards that were taken over from a pool's folder: they are served at once and
 //! verified afterwards.
 //!
-//! One that is not what was sealed is taken out of use, counted, and loaded again from its file in
-//! the data directory; if that is damaged too, the catalogue hears that the shard is lost.
+//! A shard that fails verification is taken out of use, counted, and reloaded from its file in the
+//! data directory. If the file is damaged too, the shard is reported to the catalogue as lost.
 
 use std::sync::Arc;
 
@@ -58,7 +58,7 @@ async fn replace_damaged(holdings: &Holdings, kept: UnverifiedShard, sealed: Arc
     };
     let files = held.files.entry(generation).or_default();
     files.insert(shard, file);
-    // Requests let go of it first: there may be no room for both.
+    // Release the damaged shard first: there may not be enough memory for both copies.
     if let Some(known) = holdings.engine.tables.get(table) {
         let mut without = Table::clone(&known);
         if let Some(set) = held.sealed.get(&generation) {

@@ -1,6 +1,6 @@
-//! Certificates that are good no more at this node: expired ones, and those that the catalogue
-//! revoked. The directory remembers the list, so that a node refuses them though it is cut off from
-//! the catalogue, or starts without it.
+//! Expired and revoked certificates at a node. The data directory keeps the catalogue's revocation
+//! list, so that the node enforces it even when it is cut off from the catalogue or starts without
+//! it.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -16,36 +16,36 @@ use tokio::time::sleep;
 
 use super::{CatalogueConnection, unexpected};
 
-/// The list as the node knows it, and the guards of both endpoints, which refuse who is on it.
+/// The node's copy of the revocation list, and the guards that enforce it on both endpoints.
 pub(crate) struct Revoked {
     known: Mutex<Revocations>,
     guards: [Arc<Guard>; 2],
 }
 
 impl Revoked {
-    /// Begins with the list that the directory remembers.
+    /// Starts enforcing `known`, the list from the data directory.
     pub(crate) fn new(known: Revocations, guards: [Arc<Guard>; 2]) -> Self {
         guards.iter().for_each(|guard| guard.revoke(&known.list));
         let known = Mutex::new(known);
         Self { known, guards }
     }
 
-    /// The list, for a catalogue that lost it.
+    /// The list, for rebuilding a lost catalogue.
     pub(crate) async fn list(&self) -> Vec<Revocation> {
         self.known.lock().await.list.clone()
     }
 }
 
 impl CatalogueConnection {
-    /// Ends the sessions at the local socket whose certificates are good no more. Of links the
-    /// endpoint takes care.
+    /// Ends the sessions on the local socket whose certificates have expired or were revoked. The
+    /// endpoint does the same for network links.
     fn end_sessions(&self) {
         let (now, [guard, _]) = (SystemTime::now(), &self.revoked.guards);
         self.sharing
             .end(|shown| shown.ends() <= now || guard.has_revoked(shown));
     }
 
-    /// Does so again and again, until the node stops.
+    /// Calls `end_sessions` periodically until the node stops.
     pub(crate) async fn tend_sessions(self: Arc<Self>) {
         loop {
             sleep(LINKS_TENDED_EVERY).await;
@@ -53,9 +53,9 @@ impl CatalogueConnection {
         }
     }
 
-    /// Fetches the list, if the catalogue says that it was `changed` since.
+    /// Fetches the revocation list if the node's copy is not of revision `changed`.
     pub(crate) async fn follow_revocations(&self, changed: Revision) {
-        // Whoever has it is fetching.
+        // The task that holds the lock is already fetching the list.
         let Ok(mut known) = self.revoked.known.try_lock() else {
             return;
         };

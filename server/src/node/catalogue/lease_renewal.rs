@@ -13,24 +13,25 @@ use rustc_hash::FxHashMap;
 use super::CatalogueConnection;
 use crate::tables::Table;
 
-/// What renewals have said, ahead of the maps that are followed.
+/// The assignments from lease renewals, which may be newer than the maps that the node has applied.
 #[derive(Debug, Default)]
 pub(super) struct Assigned(Mutex<Heard>);
 
 #[derive(Debug, Default)]
 struct Heard {
-    /// All assignments up to here are applied.
+    /// All assignments up to this revision are applied.
     revision: Revision,
-    /// When the node had no tables but those that were listed.
+    /// The revision of the last complete list of assignments.
     complete: Revision,
     /// The last assignment of each table since then.
     tables: FxHashMap<TableId, (Revision, Vec<AssignedShard>)>,
-    /// The map that each table is served by.
+    /// The revision of the map by which each table is served.
     served: FxHashMap<TableId, Revision>,
 }
 
 impl Heard {
-    /// The table as the assignments leave it, if they are newer than its map and change it.
+    /// Applies the assignments to `table`. Returns `None` unless they are newer than its map and
+    /// change it.
     fn cut(&self, table: &Table) -> Option<Arc<Table>> {
         let (revision, kept) = match self.tables.get(&table.id) {
             Some((revision, kept)) => (*revision, kept.as_slice()),
@@ -44,8 +45,8 @@ impl Heard {
     }
 }
 
-/// Stops the shards that are not `kept` or began anew, and takes the others to their epochs. None
-/// if that changes nothing.
+/// Stops the shards that are not in `kept` or were reset, and moves the others to their new epochs.
+/// Returns `None` if nothing changes.
 fn keep_only(table: &Table, kept: &[AssignedShard]) -> Option<Table> {
     let mut changed = None;
     for (index, before) in table.places.iter().enumerate().filter(|(_, p)| p.mine) {
@@ -80,12 +81,13 @@ impl Assigned {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The process registered at `revision`: it serves no mutable rows by an older map.
+    /// Records that the process registered at `revision`. It serves no mutable rows by an older
+    /// map.
     pub(super) fn begin(&self, revision: Revision) {
         self.lock().revision = revision;
     }
 
-    /// All assignments up to here are applied.
+    /// The revision up to which all assignments are applied.
     pub(super) fn revision(&self) -> Revision {
         self.lock().revision
     }
@@ -95,7 +97,7 @@ impl CatalogueConnection {
     /// Stops serving the shards that were reassigned up to `revision`.
     pub(super) fn release_reassigned(&self, revision: Revision, assignments: Assignments) {
         let mut heard = self.assigned.lock();
-        // Renewals overlap: a later answer has said all of this.
+        // Renewals overlap, and a newer answer has already been applied.
         if revision <= heard.revision {
             return;
         }
@@ -120,8 +122,8 @@ impl CatalogueConnection {
         tables.replace(&cut);
     }
 
-    /// Serves a table that was made by the map of `revision`, without what was taken from this node
-    /// while it was made.
+    /// Starts serving a table built from the map of `revision`, without the shards that were
+    /// reassigned while it was being built.
     pub(crate) fn serve(&self, table: Arc<Table>, revision: Revision) -> Arc<Table> {
         let mut heard = self.assigned.lock();
         heard.served.insert(table.id, revision);

@@ -10,8 +10,8 @@ use super::{CatalogueConnection, unexpected};
 use crate::limits::GENERATIONS_PER_BLOCK;
 use crate::node::error::internal;
 
-/// Numbers that are not in use. A region takes one, as its id and as its generation, of which it
-/// has one in its life.
+/// A range of unused numbers. Each region takes one, as both its id and its generation, and keeps
+/// it.
 #[derive(Debug)]
 pub(crate) struct NumberBlock {
     next: u64,
@@ -26,7 +26,8 @@ impl NumberBlock {
         }
     }
 
-    /// Numbers that no catalogue gives (I-6): for a process that serves without one.
+    /// A random range that no catalogue gives out (I-6), for a process that serves without a
+    /// catalogue.
     pub(crate) fn of_nobody() -> Self {
         let next = Generation::SELF_DRAWN.0 | rand::random::<u64>() >> 2;
         Self {
@@ -35,7 +36,7 @@ impl NumberBlock {
         }
     }
 
-    /// The generation of the next one.
+    /// The next number, as a generation.
     pub(crate) fn first(&self) -> Generation {
         Generation(self.next)
     }
@@ -57,7 +58,7 @@ impl NumberBlock {
         taken
     }
 
-    /// One that was never used before (I-6).
+    /// Takes the next number, which has never been used (I-6), as a region's id and generation.
     pub(crate) fn draw(&mut self) -> (RegionId, Generation) {
         let number = self.split(1).next;
         (RegionId(number), Generation(number))
@@ -65,7 +66,7 @@ impl NumberBlock {
 }
 
 impl CatalogueConnection {
-    /// Refuses to allocate while the catalogue that kept account of it is lost or not found yet.
+    /// Refuses allocations while the catalogue awaits a rebuild or the node has not registered yet.
     pub(crate) fn check_allocates(&self) -> Result<(), Refusal> {
         if self.awaits_rebuild.load(Ordering::Relaxed) {
             let who = format!("node '{}'", self.registration.name);
@@ -78,7 +79,7 @@ impl CatalogueConnection {
         Ok(())
     }
 
-    /// `count` numbers, from the block that is left or a new one.
+    /// Takes `count` numbers from the current block, or from a new one if too few are left.
     pub(crate) async fn numbers(&self, count: u64) -> Result<NumberBlock, Refusal> {
         let mut block = self.numbers.lock().await;
         if block.left() < count {

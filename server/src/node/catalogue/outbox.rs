@@ -14,7 +14,7 @@ use crate::node::error::internal;
 
 type Sender = oneshot::Sender<Result<(), Refusal>>;
 
-/// Reports that wait, oldest first: one for each table at most.
+/// The queue of unsent reports, oldest first, with at most one per table.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     waiting: Mutex<VecDeque<(Vec<ShardReport>, Sender)>>,
@@ -26,7 +26,7 @@ impl Outbox {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The next message, and who waits for its answer.
+    /// Takes the reports for the next message, with the channels that wait for its answer.
     fn take(&self) -> (Vec<ShardReport>, Vec<Sender>) {
         let (mut waiting, mut shards, mut senders) = (self.waiting(), Vec::new(), Vec::new());
         while shards.len() < REPORTED_SHARDS_AT_ONCE
@@ -40,7 +40,7 @@ impl Outbox {
 }
 
 impl CatalogueConnection {
-    /// Reports shards; back when the catalogue has acknowledged that.
+    /// Reports shards and waits for the catalogue's acknowledgement.
     pub(crate) async fn report(&self, shards: Vec<ShardReport>) -> Result<(), Refusal> {
         let (sender, answer) = oneshot::channel();
         self.outbox.waiting().push_back((shards, sender));
@@ -48,7 +48,7 @@ impl CatalogueConnection {
         answer.await.map_err(internal)?
     }
 
-    /// Sends what is reported, until it is dropped.
+    /// Sends queued reports until the future is dropped.
     pub(crate) async fn deliver_reports(self: Arc<Self>) {
         loop {
             let (shards, senders) = self.outbox.take();
@@ -67,7 +67,7 @@ impl CatalogueConnection {
                 other => Err(unexpected(&other)),
             });
             for sender in senders {
-                // Its request may have been given up.
+                // The reporting task may have been cancelled.
                 let _ = sender.send(answer.clone());
             }
         }

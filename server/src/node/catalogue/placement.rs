@@ -7,8 +7,8 @@ use super::Registration;
 use crate::tables::LocalShard;
 
 impl Registration {
-    /// Where the map puts shards on this node, in this life of it. A map that speaks of another
-    /// life says nothing about this one: nothing is made of it, and nothing dropped.
+    /// The map's shards as seen from this incarnation of the node. A map that names another
+    /// incarnation does not apply, so it must cause no shard to be created or dropped.
     pub(crate) fn places_of(&self, map: &TableMap) -> Result<Vec<LocalShard>, Refusal> {
         let ours = self.incarnation();
         let own = |node: u32| {

@@ -1,5 +1,4 @@
-//! What a node tells a new catalogue that stands in the place of its own, which was lost: the
-//! tables that it remembers.
+//! Sends the node's table records to a new catalogue that replaces a lost one.
 
 use std::time::Instant;
 
@@ -21,11 +20,11 @@ use crate::pools::Pools;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FoundCatalogue {
     pub(crate) cluster: ClusterId,
-    /// It never had a table.
+    /// Whether the catalogue has never had a table.
     pub(crate) young: bool,
 }
 
-/// Asks a catalogue who it is.
+/// Asks the catalogue for its cluster id and whether it has ever had a table.
 pub(crate) async fn find_catalogue(
     catalogue: &CatalogueLink,
     by: Instant,
@@ -36,14 +35,14 @@ pub(crate) async fn find_catalogue(
     }
 }
 
-/// What a node remembers, cut into messages.
+/// A node's records, split into parts that each fit a message.
 pub(crate) struct RememberedTables {
     head: NodeRecords,
     parts: Vec<Vec<RememberedTable>>,
 }
 
 impl RememberedTables {
-    /// What a node remembers of its cluster in a term.
+    /// Collects the node's records of its cluster in `term`.
     pub(crate) fn new(
         registration: &Registration,
         term: u64,
@@ -89,7 +88,7 @@ impl RememberedTables {
         Self { head, parts }
     }
 
-    /// Tells all that the catalogue does not know yet.
+    /// Sends the parts that the catalogue does not have yet.
     pub(crate) async fn tell(&self, catalogue: &CatalogueLink) -> Result<(), CatalogueError> {
         let mut part = None;
         loop {

@@ -11,7 +11,7 @@ use super::DataError;
 
 const TEMPORARY: &str = "tmp";
 
-/// Names and paths in a directory; one that is not there has none.
+/// The names and paths in a directory. A missing directory counts as empty.
 pub(super) fn entries(dir: &Path) -> Result<Vec<(String, PathBuf)>, DataError> {
     let read = match fs::read_dir(dir) {
         Ok(read) => read,
@@ -40,7 +40,7 @@ pub(super) fn replace(
         file.sync_all()
     });
     if let Err(e) = written {
-        // The fault of the write counts; a left-over is overwritten by the next one.
+        // Report the write's error. The next write overwrites a leftover file.
         let _ = fs::remove_file(&temporary);
         return Err(DataError::file(path, e));
     }

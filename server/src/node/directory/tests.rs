@@ -1,4 +1,4 @@
-//! What was put is found, in any format that a release wrote, and damage is named.
+//! Stored records are read back, in the format of any release, and damage is reported.
 
 use mneme_proto::ids::Epoch;
 

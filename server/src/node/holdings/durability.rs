@@ -13,8 +13,8 @@ use crate::node::error::internal;
 use crate::tables::Table;
 
 impl Holdings {
-    /// Records durably that pushes are let in to these shards, before the first one is: from then
-    /// on the next process knows that rows were lost with this one.
+    /// Durably records that these shards accept pushes, before the first push is ordered. After a
+    /// restart, the record tells the next process that rows were lost.
     ///
     /// # Errors
     /// [`Refusal::Internal`] when the data directory cannot be written.

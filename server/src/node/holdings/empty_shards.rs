@@ -49,7 +49,7 @@ impl Holdings {
             let Some(shard) = &mut table.places[index.0 as usize].mutable else {
                 continue;
             };
-            // A map that could not be followed to its end may have replaced the served shard.
+            // If applying a map failed halfway, the served shard may have been replaced.
             let is_held = held
                 .mutable
                 .get(&index)

@@ -1,5 +1,5 @@
-//! Loads and seals that are not published: which are under way, which keep their table from taking
-//! pushes, and which were left alone for too long.
+//! Unpublished loads and seals: which are in progress, which block pushes to their table, and which
+//! have been idle for too long.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,12 +29,12 @@ pub(crate) type LoadKey = (TableId, TableGeneration);
 /// The loads of a node, and the seals that wait to be published.
 #[derive(Debug)]
 pub(crate) struct OpenLoads {
-    /// Shared by the principals that load (I-13).
+    /// Limits the concurrent loads and shares them fairly among principals (I-13).
     places: FairSemaphore,
     open: Mutex<BTreeMap<LoadKey, Arc<OpenLoad>>>,
-    /// Seals that keep a table from taking pushes until they are published or given up, by the
-    /// time since which they wait; none while rows are copied. A finished load keeps nobody and
-    /// waits for as long as it takes.
+    /// The seals that block pushes until they are published or aborted, each with the time since
+    /// which it has been idle, or `None` while its rows are copied. A finished load blocks nothing
+    /// and so has no timeout.
     seals: Mutex<BTreeMap<LoadKey, Option<u64>>>,
     /// Loads that are being finished, and whether their loader gave them up meanwhile.
     finishing: Mutex<BTreeMap<LoadKey, bool>>,
@@ -62,10 +62,10 @@ impl OpenLoad {
         self.row_bytes
     }
 
-    /// A shard that is filled.
+    /// Locks the builder of one shard.
     ///
     /// # Errors
-    /// [`Refusal::NotServed`] for one that was not named when the load began.
+    /// [`Refusal::NotServed`] if the shard was not named when the load began.
     pub(crate) fn shard(
         &self,
         shard: ShardIndex,
@@ -104,7 +104,7 @@ impl OpenLoads {
     /// A permit for a load of `loader`. A load that begins anew keeps its permit.
     ///
     /// # Errors
-    /// [`Refusal::Limit`] if the node takes as many at a time as it may.
+    /// [`Refusal::Limit`] if the node is at its limit of concurrent loads.
     pub(crate) fn permit(
         &self,
         key: LoadKey,
@@ -126,10 +126,10 @@ impl OpenLoads {
         lock(&self.open).insert(key, Arc::new(load));
     }
 
-    /// A load that somebody goes on with.
+    /// Looks up an open load and resets its idle time.
     ///
     /// # Errors
-    /// [`Refusal::Conflict`] for one that is not known.
+    /// [`Refusal::Conflict`] if the load is unknown.
     pub(crate) fn get(&self, key: LoadKey) -> Result<Arc<OpenLoad>, Refusal> {
         let load = lock(&self.open).get(&key).cloned();
         let load = load.ok_or_else(|| unknown(key))?;
@@ -137,10 +137,10 @@ impl OpenLoads {
         Ok(load)
     }
 
-    /// Takes a load out, to be finished until the answer is dropped.
+    /// Removes an open load. It counts as being finished until the returned guard is dropped.
     ///
     /// # Errors
-    /// [`Refusal::Conflict`] for one that is not known.
+    /// [`Refusal::Conflict`] if the load is unknown.
     pub(crate) fn finish(&self, key: LoadKey) -> Result<(Arc<OpenLoad>, Finishing<'_>), Refusal> {
         let load = lock(&self.open).remove(&key);
         let load = load.ok_or_else(|| unknown(key))?;
@@ -161,31 +161,31 @@ impl OpenLoads {
         }
     }
 
-    /// Begins a seal, whose rows are copied until the answer is dropped.
+    /// Begins a seal. Its rows count as being copied until the returned guard is dropped.
     pub(crate) fn copying(&self, key: LoadKey) -> Copying<'_> {
         lock(&self.seals).insert(key, None);
         Copying { loads: self, key }
     }
 
-    /// The client of a seal that is copied still waits for other nodes.
+    /// Resets the idle time of a copied seal whose client is still waiting for other nodes.
     pub(crate) fn renew_seal(&self, key: LoadKey, now_ms: u64) {
         if let Some(Some(since)) = lock(&self.seals).get_mut(&key) {
             *since = now_ms;
         }
     }
 
-    /// Forgets a seal. Answers whether it kept pushes out.
+    /// Forgets a seal. Returns whether it was blocking pushes.
     pub(crate) fn end_seal(&self, key: LoadKey) -> bool {
         lock(&self.seals).remove(&key).is_some()
     }
 
-    /// Forgets all of a table.
+    /// Forgets all loads and seals of a table.
     pub(crate) fn forget_table(&self, table: TableId) {
         lock(&self.open).retain(|(of, _), _| *of != table);
         lock(&self.seals).retain(|(of, _), _| *of != table);
     }
 
-    /// Forgets those of a table that nobody can publish any more.
+    /// Forgets a table's loads and seals whose generations are not `wanted`.
     pub(crate) fn keep(&self, table: TableId, wanted: impl Fn(TableGeneration) -> bool) {
         let unwanted = |(of, generation): &LoadKey| *of == table && !wanted(*generation);
         lock(&self.open).retain(|key, _| !unwanted(key));
@@ -222,8 +222,8 @@ impl Drop for Finishing<'_> {
     }
 }
 
-/// A seal whose rows are being copied: it waits from the end of that on, also when its request is
-/// dropped in the middle.
+/// Marks a seal's rows as being copied. Dropping it starts the seal's idle time, even if the
+/// request was cancelled in the middle of the copy.
 pub(crate) struct Copying<'a> {
     loads: &'a OpenLoads,
     key: LoadKey,

@@ -1,4 +1,4 @@
-//! Telling the catalogue what is here of a table.
+//! Reports this node's shards of a table to the catalogue.
 
 use mneme_proto::control::{ShardReport, ShardStatus};
 use mneme_proto::ids::{ShardIndex, TableGeneration};
@@ -10,7 +10,7 @@ use crate::node::storage::{Failures, HeldTable};
 use crate::tables::Table;
 
 impl Holdings {
-    /// Tells the catalogue what is here, if that is news.
+    /// Reports the table's shards if they have changed since the last report.
     pub(super) async fn report(
         &self,
         table: &Table,
@@ -38,7 +38,7 @@ impl Holdings {
         Ok(())
     }
 
-    /// Sends a report, whatever was sent before.
+    /// Sends a report even if it equals the previous one.
     pub(crate) async fn send_reports(&self, shards: Vec<ShardReport>) -> Result<(), Refusal> {
         self.catalogue.report(shards).await
     }
@@ -72,7 +72,8 @@ impl Holdings {
                 pools.describe_mutable(mutable.core().rows()),
             )
         });
-        // What waits to be published as well: a rebuilt catalogue has not heard of it.
+        // Staged generations are reported too, because a rebuilt catalogue does not know their
+        // regions.
         let known = |g: &TableGeneration| {
             [table.generation, table.previous].contains(g) || held.staged.contains(g)
         };

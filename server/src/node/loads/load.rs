@@ -21,7 +21,7 @@ use crate::tables::Table;
 use crate::tables::row_limit::check_load;
 
 impl Loads {
-    /// Takes the memory of a load, all of it or none.
+    /// Begins a load and allocates the memory for all its shards, or for none.
     pub(crate) async fn begin_load(
         &self,
         loader: &Principal,
@@ -33,7 +33,7 @@ impl Loads {
         let mut table = self.holdings.table(table).await?;
         let is_here = |shard: &ShardIndex| table.knows_epoch(shard.0, 0);
         if !shards.iter().all(|(shard, _)| is_here(shard)) {
-            // It may have become a stand-in a moment ago.
+            // This node may just have been chosen to stand in for a dead one.
             table = self.holdings.refresh(table.id).await?;
         }
         self.check_resources(shards.len())?;
@@ -63,8 +63,9 @@ impl Loads {
                 .map(|b| (shard, Mutex::new(b)))
                 .map_err(|error| refusal_of(&error))
         };
-        // Clearing pages is the largest part of a load. Among several pools, each shard's choice
-        // must see what the one before has taken.
+        // Clearing pages takes most of a load's time, so shards are built in parallel. With several
+        // pools they are built in turn, because each choice of a pool depends on the previous
+        // allocations.
         let shards = block_in_place(|| match maker.choice.count() {
             1 => parallel_map(specs, build),
             _ => specs.map(build).collect(),
@@ -73,7 +74,7 @@ impl Loads {
         let load = OpenLoad::new(table.rules.row_bytes as u32, shards, permit);
         self.open.insert((table.id, generation), load);
         if self.holdings.engine.tables.get(table.id).is_none() {
-            // Dropped while memory was taken: nobody will come for it.
+            // The table was dropped during the allocation, so the load will never be finished.
             self.open.forget_table(table.id);
             return Err(Refusal::UnknownTable {
                 table: table.spec.name.clone(),
@@ -82,7 +83,8 @@ impl Loads {
         Ok(NodeResponse::Done)
     }
 
-    /// Checks that a generation of so many shards finds open files, and a disk that is not full.
+    /// Checks that there are enough file descriptors for `shards` shards, and that the disk is not
+    /// full.
     pub(super) fn check_resources(&self, shards: usize) -> Result<(), Refusal> {
         let checked = self.storage.check_resources(shards as u64);
         checked.map_err(|why| Refusal::Unavailable {
@@ -145,7 +147,7 @@ impl Loads {
         }
         let load = self.open.get(key)?;
         for builder in load.shards() {
-            // Asked first, so that a load that misses rows can go on.
+            // Check before closing the load, so that a load with missing rows can continue.
             let complete = builder.check_complete();
             complete.map_err(|error| seal_refused(&error))?;
         }

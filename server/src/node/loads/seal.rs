@@ -47,7 +47,7 @@ impl Loads {
         )
         .await?;
         let maker = self.storage.shard_maker(&table.spec, &table.rules);
-        // Memory is asked for in turn, so that each shard sees the pools as the last one left them.
+        // Allocate in turn, so that each shard's choice of a pool sees the previous allocations.
         let begin = |(index, shard)| {
             let shard: &Arc<MutableShard> = shard;
             let rows = shard.core().rows().len();
@@ -79,7 +79,8 @@ impl Loads {
     }
 }
 
-/// Begins a seal or gives it up. Back when that is committed, and with it every push before.
+/// Begins or aborts a seal on `shards`. Returns when that entry, and so every earlier push, is
+/// committed.
 pub(super) async fn set_sealed(
     shards: Vec<&MutableShard>,
     load: TableGeneration,

@@ -1,4 +1,5 @@
-//! How one shard is made: a mutable one empty, a sealed one from its file or from what a pool kept.
+//! Creates single shards: an empty mutable one, or a sealed one from its file or from a region that
+//! survived in a pool.
 
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ use crate::shard::Shard;
 use crate::shard::rules::TableRules;
 use crate::tables::MutableShard;
 
-/// What all shards of a table are made with.
+/// The settings and pools that all shards of a table are created with.
 pub(crate) struct ShardMaker<'a> {
     cluster: ClusterId,
     pools: &'a Pools,
@@ -49,14 +50,14 @@ impl Storage {
 }
 
 impl ShardMaker<'_> {
-    /// Has shards that were here before go back to their pools.
+    /// Makes the shards that `record` lists return to their previous pools.
     pub(crate) fn by_record(mut self, record: &PoolRecord) -> Self {
         self.recorded = self.pools.recorded(record);
         self
     }
 
-    /// An empty mutable shard at an epoch, as what began in another; a dense one's rows are the
-    /// initializer's.
+    /// Creates an empty mutable shard at `epoch`, for the copy that was created in epoch `began`. A
+    /// dense shard gets its rows from the table's initializer.
     pub(crate) fn mutable(
         &self,
         shard: ShardIndex,
@@ -70,7 +71,7 @@ impl ShardMaker<'_> {
         Ok(Arc::new(MutableShard::new(core, began, generation)))
     }
 
-    /// Creates the store of such a shard. That of a hashed table takes no memory until its first
+    /// Creates the store of a mutable shard. A hashed table's store takes no memory until its first
     /// row.
     pub(crate) fn mutable_store(
         &self,
@@ -108,7 +109,7 @@ impl ShardMaker<'_> {
         Ok(create_filled(self.mutable_pool(&spec)?, &spec, fill)?.0)
     }
 
-    /// What a sealed shard of `rows` rows is made of.
+    /// The specification of a sealed shard with `rows` rows.
     pub(crate) fn sealed_spec(
         &self,
         shard: ShardIndex,
@@ -129,8 +130,8 @@ impl ShardMaker<'_> {
         }
     }
 
-    /// A sealed shard that an earlier process left in a pool, by the file that it was saved as. Its
-    /// rows are not read: they must be verified.
+    /// Adopts the region that an earlier process left in a pool for the shard saved as `file`. The
+    /// rows are not read here, so they must be verified later.
     pub(crate) fn adopt(
         &self,
         shard: ShardIndex,
@@ -145,7 +146,8 @@ impl ShardMaker<'_> {
                 None
             }
         };
-        // Not from a pool that the table was in for want of its tier: it may be shared now (I-13).
+        // Skip a pool that held the table only because its tier was missing: it may be shared now
+        // (I-13).
         self.choice.iter().find_map(adopt).map(Arc::new)
     }
 
@@ -166,7 +168,7 @@ impl ShardMaker<'_> {
         loop {
             let loaded = SealedShard::load(&file.path, pool, &load);
             tries -= 1;
-            // Shards that are loaded beside this one may have filled the pool.
+            // Shards that load concurrently may have filled the pool.
             let next = choose()?;
             if loaded.is_ok() || tries == 0 || Arc::ptr_eq(pool, next) {
                 return loaded.map(Arc::new);
@@ -193,7 +195,7 @@ impl ShardMaker<'_> {
     fn sealed_parts(&self, rows: u64) -> [u64; 2] {
         let keyed = self.rules.dense.is_none();
         let stride = plan::sealed_stride(self.rules.row_bytes as u32, keyed);
-        // More rows are refused when their memory is asked for.
+        // A larger row count is refused when the memory is allocated.
         let index = keyed.then(|| plan::sealed_index_bytes(rows.min(DENSE_ROWS_MAX)));
         [slab_bytes(rows, stride), index.unwrap_or(0)]
     }
@@ -241,7 +243,7 @@ impl ShardMaker<'_> {
     }
 }
 
-/// What a slab takes before it is rounded, whatever a loader claims of its rows.
+/// A slab's size before rounding. It saturates, because a loader may claim any number of rows.
 fn slab_bytes(rows: u64, stride: u64) -> u64 {
     match rows.saturating_mul(stride) {
         0 => 0,
