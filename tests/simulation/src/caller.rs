@@ -1,4 +1,5 @@
-//! Asks the catalogue as nodes and clients do: finds who leads, repeats what had no answer.
+//! Sends requests to the catalogue as nodes and clients do: finds the leader and retries unanswered
+//! requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use crate::group::{Group, MEMBERS};
 use crate::world::{Dice, Host, World};
 
-/// How long one try waits beyond what the request itself waits for.
+/// The timeout of one attempt, on top of any wait that the request itself asks for.
 const PATIENCE: Duration = Duration::from_millis(800);
 
 /// A principal on a host.
@@ -26,7 +27,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Somebody who begins with any member.
+    /// Creates a caller that starts at a random member.
     #[must_use]
     pub fn new(
         world: &Arc<World>,
@@ -47,8 +48,8 @@ impl Caller {
         }
     }
 
-    /// Asks until there is an answer that is final, a refusal included; none when the time is up:
-    /// then it may have been done or not.
+    /// Retries `request` until it gets a final answer, which may be a refusal. Returns `None` on
+    /// timeout; the request may or may not have taken effect then.
     pub async fn ask(
         &mut self,
         request: CatalogueRequest,
@@ -78,8 +79,8 @@ impl Caller {
                     self.look_at_revision(&answer);
                     return Some(answer);
                 }
-                // The next one, as `mneme_net::catalogue` does: choosing at random, one seed in a
-                // few hundred never hit the only member that led.
+                // Try the next member, as `mneme_net::catalogue` does. With a random choice, one
+                // seed in a few hundred never reaches the leader.
                 _ => self.at = MEMBERS[self.at as usize % MEMBERS.len()],
             }
             sleep(self.dice.millis(10, 200)).await;
@@ -87,7 +88,7 @@ impl Caller {
         None
     }
 
-    /// Whoever leads, nobody is answered with less than was shown before.
+    /// Checks that the revisions in answers never decrease, even across changes of leader.
     fn look_at_revision(&mut self, answer: &CatalogueResponse) {
         let revision = match answer {
             CatalogueResponse::Alive { revision, .. }
@@ -97,7 +98,7 @@ impl Caller {
             | CatalogueResponse::Compacted { revision } => *revision,
             _ => return,
         };
-        // A repeat of what was done before is answered as it was then.
+        // A repeated request is answered with the revision of its first execution.
         let repeated = matches!(answer, CatalogueResponse::Done { .. });
         if revision < self.seen && !repeated {
             let (host, seen) = (self.host, self.seen);

@@ -1,4 +1,5 @@
-//! What goes wrong, and when. Always so that a majority of the members has its disks.
+//! Fault injection: which faults happen, and when. A majority of the members always keeps its
+//! disks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::node::Nodes;
 use crate::reader;
 use crate::world::{Host, World};
 
-/// Lets things go wrong for a while; back when the last of them has run its course.
+/// Injects random faults for `length`, and returns when the last of them has ended.
 pub async fn storm(world: &Arc<World>, group: &Group, nodes: &Nodes, length: Duration) {
     let end = Instant::now() + length;
     let dice = world.dice("storm");
@@ -37,7 +38,7 @@ pub async fn storm(world: &Arc<World>, group: &Group, nodes: &Nodes, length: Dur
             }
             6 => nodes.restart(nodes.any(&dice)),
             7 | 8 => {
-                // A process that is thought dead, and its successor.
+                // Pause a node until it is taken for dead, and start a replacement.
                 let node = nodes.any(&dice);
                 running.spawn(stop_for_long(world, nodes.host(node)));
                 nodes.replace(node);
@@ -58,7 +59,7 @@ pub async fn storm(world: &Arc<World>, group: &Group, nodes: &Nodes, length: Dur
     while running.join_next().await.is_some() {}
 }
 
-/// Nothing is heard from the whole catalogue.
+/// Pauses all catalogue members for a few seconds.
 async fn silence(world: Arc<World>) {
     let dice = world.dice("silence");
     MEMBERS
@@ -112,9 +113,9 @@ async fn restart(world: Arc<World>, group: Group, member: Host) {
     }
 }
 
-/// A member's disk is lost. What starts in its place is let in by an operator.
+/// Wipes a member's disk. An operator then admits the member on its new disk.
 async fn lose_disk(world: Arc<World>, group: Group, member: Host) {
-    // With fewer votes it might be the only one.
+    // With fewer voters, this member might be the only one.
     if group.running(member).is_none() || group.votes() < MEMBERS.len() {
         return;
     }

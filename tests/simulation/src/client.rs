@@ -1,4 +1,4 @@
-//! Clients that make, resolve, load, reset and drop tables, and remember what they were told.
+//! Clients that create, resolve, load, reset and drop tables, and tell the oracle every answer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,7 +34,7 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Starts them.
+    /// Starts the clients.
     #[must_use]
     pub fn start(world: &Arc<World>, links: &Links) -> Self {
         let over = Arc::new(AtomicBool::new(false));
@@ -58,7 +58,7 @@ impl Clients {
         Self { tasks, over }
     }
 
-    /// Lets each end what it is at.
+    /// Stops the clients after their current round of operations.
     pub async fn finish(mut self) {
         self.over.store(true, Ordering::Relaxed);
         while self.tasks.join_next().await.is_some() {}
@@ -121,7 +121,7 @@ impl Client {
                 oracle.broken(&format!("{name} was made twice"));
                 None
             }
-            // Also after a refusal: a copy of the request may be on its way yet.
+            // Even after a refusal, a duplicate of the request may still be in flight.
             _ => {
                 oracle.fate(name, Fate::Unknown);
                 None
@@ -129,7 +129,7 @@ impl Client {
         }
     }
 
-    /// Whoever answers knows what was acknowledged.
+    /// Looks a table up and checks that the answer agrees with what was acknowledged.
     async fn resolve(&mut self, name: &str, wanted: Option<TableId>) {
         let get = CatalogueRequest::GetMap { table: named(name) };
         let found = match self.caller.ask(get, PATIENCE).await {

@@ -1,17 +1,17 @@
-//! A disk under a member's store. What was written and not synced may be lost when its host dies.
+//! A simulated disk for a member's store. Unsynced writes may be lost when its host dies.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use redb::StorageBackend;
 
-/// What is on the disk, whoever has it open.
+/// The disk's contents, shared by all handles.
 #[derive(Debug, Default)]
 struct Platter {
     bytes: Vec<u8>,
-    /// How to take back what is not synced, oldest first.
+    /// Undo records for the unsynced writes, oldest first.
     undo: Vec<Undo>,
-    /// Which opening is the last: earlier ones are dead processes'.
+    /// The number of the latest handle. Earlier handles belong to dead processes.
     opened: u64,
 }
 
@@ -21,7 +21,7 @@ enum Undo {
     Length(usize),
 }
 
-/// A disk. Clones are the same one.
+/// A disk. Clones share its contents.
 #[derive(Debug, Clone, Default)]
 pub struct Disk(Arc<Mutex<Platter>>);
 
@@ -33,7 +33,7 @@ pub struct OpenDisk {
 }
 
 impl Disk {
-    /// Opens it for a new process.
+    /// Opens the disk for a new process.
     #[must_use]
     pub fn open(&self) -> OpenDisk {
         let mut platter = self.platter();
@@ -44,8 +44,8 @@ impl Disk {
         }
     }
 
-    /// The host dies: its process reads and writes no more, and of what was not synced only the
-    /// first `kept` writes are there.
+    /// Simulates a power loss: the open handle stops working, and only the first `kept` unsynced
+    /// writes survive.
     pub fn lose_power(&self, kept: usize) {
         let mut platter = self.platter();
         platter.opened += 1;

@@ -1,4 +1,5 @@
-//! Three catalogue members over simulated disks, letters between them, requests to them.
+//! Three catalogue members on simulated disks, with the messages between them and the requests to
+//! them.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -23,7 +24,7 @@ use crate::world::{Host, World};
 /// The members' numbers.
 pub const MEMBERS: [Host; 3] = [1, 2, 3];
 
-/// Entries between snapshots: a few dozen commands must bring one.
+/// Log entries between snapshots: few enough that a run of a few dozen commands takes one.
 const SNAPSHOT_EVERY: u64 = 40;
 
 /// A member's process.
@@ -32,14 +33,14 @@ struct Process {
     lives: Arc<AtomicBool>,
 }
 
-/// A member's place: its disk stays when its process dies.
+/// A member's machine: the disk, which outlives a process, and the process if one runs.
 #[derive(Default)]
 struct Place {
     disk: Disk,
     process: Option<Process>,
 }
 
-/// The group. Clones are the same one.
+/// The group of members. Clones share it.
 #[derive(Clone)]
 pub struct Group {
     world: Arc<World>,
@@ -118,7 +119,7 @@ impl Group {
         member
     }
 
-    /// Asks for a member to be let in, as its process does, until it is.
+    /// Sends join requests on behalf of a member, as its process would, until it is admitted.
     pub async fn join(&self, id: Host) {
         let principal = Principal {
             role: Role::Catalogue,
@@ -151,12 +152,13 @@ impl Group {
         place.disk.lose_power(kept);
         if let Some(process) = place.process.take() {
             process.lives.store(false, Ordering::Relaxed);
-            // Nothing of it reaches a disk or another host any more: it may take its time to end.
+            // The process cannot reach its disk or another host any more, so it may shut down
+            // slowly.
             tokio::spawn(async move { process.member.raft().shutdown().await });
         }
     }
 
-    /// Puts an empty disk in a dead member's place.
+    /// Replaces a dead member's disk with an empty one.
     pub fn wipe(&self, id: Host) {
         if let Some(place) = self.places().get_mut(&id) {
             place.disk = Disk::default();
@@ -171,8 +173,8 @@ impl Group {
         Some(process.member.clone())
     }
 
-    /// How many members vote, as who leads knows it. During a change the smaller set counts: each
-    /// needs a majority of its own.
+    /// The number of voters in the newest membership. In a joint configuration the smaller set
+    /// counts, because each set needs its own majority.
     #[must_use]
     pub fn votes(&self) -> usize {
         let running = MEMBERS.iter().filter_map(|id| self.running(*id));
@@ -192,12 +194,12 @@ impl Group {
         processes.any(|process| Arc::ptr_eq(&process.member, member))
     }
 
-    /// Ends all processes: they know the group, and the group them.
+    /// Ends all processes, which breaks the reference cycle between them and the group.
     pub fn close(&self) {
         self.places().clear();
     }
 
-    /// Brings everybody back.
+    /// Ends all faults and restarts the members that are down.
     pub async fn heal(&self) {
         self.world.calm_down();
         for id in MEMBERS {
@@ -207,7 +209,7 @@ impl Group {
         }
     }
 
-    /// One try to ask a member; nothing comes back in time if anything on the way is lost.
+    /// Sends a request to a member once. Returns `None` if no answer arrives within `within`.
     pub async fn ask(
         &self,
         from: Host,
@@ -224,7 +226,7 @@ impl Group {
         answer.await
     }
 
-    /// Delivers something to a member, once or twice, and brings the first answer back.
+    /// Delivers a message to a member, once or twice, and returns the first answer.
     async fn exchange<T, F>(
         &self,
         from: Host,
@@ -242,7 +244,7 @@ impl Group {
         for copy in 0..1 + u64::from(self.world.comes_twice(message)) {
             let message = message.wrapping_add(copy);
             let (group, sender) = (self.clone(), sender.clone());
-            // What is there when the message arrives is asked, not what was there before.
+            // Only a process that still runs when the message arrives may answer it.
             let arrival = self.world.clone();
             let member = self.running(to);
             let Some(member) = member else { continue };
@@ -257,7 +259,7 @@ impl Group {
                 }
                 let first = sender.lock().unwrap_or_else(PoisonError::into_inner).take();
                 if let Some(first) = first {
-                    // Who asked may have given up.
+                    // The caller may have timed out.
                     let _ = first.send(answer);
                 }
             });
@@ -266,7 +268,7 @@ impl Group {
         let answered = async {
             match answer.await {
                 Ok(answer) => answer,
-                // Lost: nobody tells.
+                // A lost message shows only as a timeout.
                 Err(_) => std::future::pending().await,
             }
         };
@@ -274,7 +276,7 @@ impl Group {
     }
 }
 
-/// The wire of one process.
+/// The simulated transport of one member's process.
 struct Letters {
     from: Host,
     group: Group,
@@ -299,7 +301,7 @@ impl Wire for Letters {
                 sleep(within).await;
                 return Err("its process is dead".into());
             };
-            // Raft's own time-out comes first.
+            // Let Raft's own timeout fire first.
             let within = within + Duration::from_millis(1);
             let mut hasher = DefaultHasher::new();
             letter.hash(&mut hasher);

@@ -1,22 +1,24 @@
-//! A catalogue, its nodes and its clients on a virtual clock, a lossy network and disks that can be
-//! pulled. A seed decides what goes wrong, when, what becomes of each message, and whom tokio wakes
-//! first: it is one history, the same in every run.
+//! A deterministic simulation of a catalogue, its nodes and its clients, with a virtual clock, a
+//! lossy network and disks that lose power. A seed determines the faults and their times, the fate
+//! of each message, and the order in which tokio wakes tasks, so it gives the same history in every
+//! run.
 //!
 //! * [`world`]: hosts, clocks and what the network does to messages.
 //! * [`disk`]: storage that forgets what was not synced when its host dies.
-//! * [`group`]: catalogue members: the product's own, from the requests down to the log store.
-//! * [`caller`], [`node`], [`client`]: those who ask the catalogue.
+//! * [`group`]: catalogue members, which run the production code from requests down to the log
+//!   store.
+//! * [`caller`], [`node`], [`client`]: the actors that send requests to the catalogue.
 //! * [`memory`], [`regions`]: what nodes hold, and who may read it in place.
 //! * [`links`], [`reader`]: clients that read rows, in place and by asking nodes.
 //! * [`pushes`], [`pusher`]: logs of mutable shards, and clients that push to them.
-//! * [`chaos`]: what goes wrong, and when.
-//! * [`oracle`]: what must hold whatever goes wrong.
+//! * [`chaos`]: fault injection.
+//! * [`oracle`]: the invariants that must hold under all faults.
 //!
-//! The oracle knows every answer that anybody got: what was acknowledged is there and took effect
-//! once, pushes included (I-2), revisions never go back, no generation or incarnation is given
-//! twice (I-6), of a node's lives only the newest serves (I-3), and who watches misses nothing. It
-//! knows whose each piece of memory is: no reader returns what it read of a region that was
-//! released (I-6, I-7), and none waits for the catalogue while its node serves the rows (I-9).
+//! The oracle sees every answer and checks that acknowledged changes, including pushes, persist and
+//! take effect once (I-2), revisions never decrease, no generation or incarnation is reused (I-6),
+//! only a node's newest incarnation serves (I-3), and watchers miss no change. It also tracks the
+//! owner of each piece of memory and checks that no reader returns data from a released region
+//! (I-6, I-7), and that no reader waits for the catalogue while its node serves the rows (I-9).
 
 #![forbid(unsafe_code)]
 
@@ -46,20 +48,21 @@ use tokio::time::timeout;
 
 use crate::world::World;
 
-/// A mistake built in on purpose, so that it is known that such mistakes are found.
+/// A deliberately planted bug, used to show that the simulation detects bugs of its kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// A node looks at its lease, is paused, and serves without another look.
+    /// A node checks its lease, is paused, and then serves without checking again.
     LeaseNotChecked,
-    /// A node goes on with the generations of its earlier life.
+    /// A node reuses the generations of its previous incarnation.
     GenerationReused,
     /// A node's watch drops a change now and then.
     ChangeDropped,
-    /// A client does not look at its lease after it has read in place.
+    /// A client does not check its lease after reading a region directly.
     ReadersLeaseIgnored,
-    /// A client counts a lease that is renewed while it reads for regions that its node wants back.
+    /// A client whose lease is renewed during a read applies the new lease to regions that the node
+    /// has recalled.
     NewLeaseForOldRegions,
-    /// A node releases a region's memory without waiting for those who read it.
+    /// A node releases a region's memory without waiting for its readers.
     ReadersNotAwaited,
     /// A pull asks the catalogue whether its map still holds.
     MapAskedFirst,
@@ -67,19 +70,20 @@ pub enum Fault {
     SessionsCounted,
     /// A push that is repeated while its entry waits for its commit is ordered again.
     RepeatOrdered,
-    /// Pushes that wait together are each worked out on the rows before all of them.
+    /// Each uncommitted push is computed from the committed rows, ignoring the other uncommitted
+    /// pushes.
     GroupUnseen,
-    /// A client whose session has expired pushes again what may have taken effect.
+    /// A client whose session has expired resends a push that may already have taken effect.
     DoubtForgotten,
 }
 
-/// The chaos lasts as long, in virtual time.
+/// How long faults are injected, in virtual time.
 const STORM: Duration = Duration::from_secs(12);
 
-/// Everything must be over and well within.
+/// The virtual time within which the run must finish and the cluster must recover.
 const RECOVERY: Duration = Duration::from_secs(120);
 
-/// One history: its fingerprint, or what did not hold.
+/// Runs the history of `seed`, with `fault` planted if given, and returns its fingerprint.
 ///
 /// # Errors
 /// The broken rule, with the virtual time.

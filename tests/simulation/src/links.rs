@@ -1,4 +1,4 @@
-//! What readers ask of nodes' processes. These links are reliable: what is lost is sent again.
+//! Requests from clients to node processes. These links are reliable: lost messages are resent.
 
 use std::collections::BTreeMap;
 use std::hash::Hash;
@@ -12,25 +12,25 @@ use tokio::time::timeout;
 use crate::node::Registered;
 use crate::world::{Host, World};
 
-/// One life of a node, and the host that it is on.
+/// One incarnation of a node, and its host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Process {
-    /// Where.
+    /// The host that the process runs on.
     pub host: Host,
-    /// Which life.
+    /// The process's incarnation.
     pub incarnation: Incarnation,
 }
 
 type Lives = BTreeMap<Process, Arc<Registered>>;
 
-/// The way to all processes that serve. Clones are the same one.
+/// The registry of reachable node processes. Clones share it.
 #[derive(Clone)]
 pub struct Links {
     world: Arc<World>,
     lives: Arc<Mutex<Lives>>,
 }
 
-/// A process that can be reached, until this is dropped.
+/// Keeps a process reachable until it is dropped.
 pub(crate) struct Reachable {
     links: Links,
     process: Process,
@@ -79,8 +79,8 @@ impl Links {
         self.lives().get(&process).cloned()
     }
 
-    /// Has a process do something and brings its answer; none when the time is up or it is dead.
-    /// What was sent arrives all the same.
+    /// Runs `answer` on a process and returns its result, or `None` on timeout or if the process is
+    /// dead. The request is delivered even after a timeout.
     pub async fn ask<T: Send + 'static>(
         &self,
         (from, to): (Host, Process),

@@ -1,25 +1,24 @@
-//! The memory of a node's process as those see it who read it in place: places, each with a header
-//! that says whose bytes stand there.
+//! The memory of a node's process as direct readers see it: a list of blocks, each with a header
+//! that names the region which occupies it.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mneme_proto::ids::RegionId;
 
-/// What stands at the head of a place.
+/// The header of a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Header {
-    /// Whose bytes follow.
+    /// The region that occupies the block.
     pub region: RegionId,
-    /// Whether they may be read: not once the region is to be dropped.
+    /// Whether the region may be read. False once it is about to be dropped.
     pub is_open: bool,
 }
 
-/// The memory of one process. Clones are the same one. Who has mapped it can read it though the
-/// process is dead.
+/// The memory of one process. Clones share it. A mapping stays readable after the process has died.
 #[derive(Debug, Clone, Default)]
 pub struct Memory(Arc<Mutex<Vec<Option<Header>>>>);
 
-/// A place that somebody has mapped.
+/// A reader's mapping of one block.
 #[derive(Debug, Clone)]
 pub struct Mapping {
     memory: Memory,
@@ -31,7 +30,8 @@ impl Memory {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives a region the first place that is free: what is released is soon another's.
+    /// Gives a region the first free block, so that released memory is soon reused by another
+    /// region.
     #[must_use]
     pub fn take(&self, region: RegionId) -> Mapping {
         let mut places = self.places();
@@ -59,7 +59,7 @@ impl Memory {
         }
     }
 
-    /// Takes a region's place from it.
+    /// Frees a region's block.
     pub fn release(&self, region: RegionId) {
         for place in self.places().iter_mut() {
             place.take_if(|header| header.region == region);
@@ -68,7 +68,7 @@ impl Memory {
 }
 
 impl Mapping {
-    /// Whose bytes stand there now.
+    /// The block's current header, or `None` if the block is free.
     #[must_use]
     pub fn header(&self) -> Option<Header> {
         self.memory.places()[self.place]

@@ -1,10 +1,10 @@
 //! Storage nodes as the catalogue knows them: registration, lease, and serving.
 //!
-//! A node's process may be killed, frozen, or replaced by another one on an empty disk while it
-//! is frozen: two lives of one node, of which only one may serve at a time (I-3).
+//! A node's process may be killed, frozen, or replaced by another one on an empty disk while it is
+//! frozen. Two incarnations of the node then exist, of which only one may serve at a time (I-3).
 //!
-//! * [`assigned`]: the shards that lease renewals leave to a node.
-//! * [`follow`]: the regions that the catalogue's maps want of a node.
+//! * [`assigned`]: the shards that lease renewals assign to a node.
+//! * [`follow`]: the regions that a node must hold according to the catalogue's maps.
 //! * [`push`]: pushes to its mutable shards.
 
 mod assigned;
@@ -77,18 +77,18 @@ impl Kept {
     }
 }
 
-/// A node's place: who has its name, and its directory.
+/// One node name, with its data directory and the processes started under it.
 struct Place {
     name: String,
     kept: Arc<Mutex<Kept>>,
     host: Host,
-    /// The host of the newest process: others do not start again when they are told to stop.
+    /// The host of the newest process. Older processes do not restart when they are told to stop.
     newest: Arc<AtomicU64>,
     tasks: Vec<AbortHandle>,
     followed: Followed,
 }
 
-/// The tables that a life of a node follows.
+/// The tables that one incarnation of a node follows.
 type Followed = Arc<Mutex<BTreeSet<TableId>>>;
 
 /// All nodes.
@@ -105,7 +105,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Nodes {
-    /// Starts them.
+    /// Starts the nodes.
     #[must_use]
     pub fn start(world: &Arc<World>) -> Self {
         let nodes = Self {
@@ -164,7 +164,7 @@ impl Nodes {
         self.begin_life(number);
     }
 
-    /// Ends processes that others were started to replace: those that live on keep their places.
+    /// Kills the processes for which replacements were started, leaving the newest of each node.
     pub fn end_replaced(&self) {
         for place in lock(&self.places).iter_mut() {
             let replaced = place.tasks.len().saturating_sub(1);
@@ -172,7 +172,7 @@ impl Nodes {
         }
     }
 
-    /// The way to their processes.
+    /// The links to the nodes' processes.
     #[must_use]
     pub const fn links(&self) -> &Links {
         &self.links
@@ -184,13 +184,13 @@ impl Nodes {
         lock(&self.places)[number].host
     }
 
-    /// Any node.
+    /// Picks a node at random.
     #[must_use]
     pub fn any(&self, dice: &Dice) -> usize {
         dice.below(NODES as u64) as usize
     }
 
-    /// What each node follows: its name and tables.
+    /// Each node's name and the tables that it follows.
     #[must_use]
     pub fn followed(&self) -> Vec<(String, BTreeSet<TableId>)> {
         let places = lock(&self.places);
@@ -219,7 +219,7 @@ pub struct Registered {
     life: Life,
     node: NodeId,
     incarnation: Incarnation,
-    /// As the node counts it, by its own clock.
+    /// The node's lease, measured by its own clock.
     lease: Lease,
     /// When the lease was last seen to be over.
     lapsed: Mutex<Instant>,
@@ -236,7 +236,7 @@ impl Life {
         Caller::new(&self.world, &self.group, self.host, principal, purpose)
     }
 
-    /// A process that is told to stop is started again, unless another has its place.
+    /// Runs the process, and restarts it whenever it is told to stop, unless it has been replaced.
     async fn live(self) {
         while self.newest.load(Ordering::Relaxed) == self.host {
             self.clone().live_once().await;
@@ -274,7 +274,8 @@ impl Life {
         self.world.oracle.incarnation(incarnation);
         let mut generations = (first, first + u64::from(count));
         if self.world.fault == Some(Fault::GenerationReused) && last.generations.1 > 0 {
-            // The block was kept, but not how far it was used.
+            // The planted bug: the node remembers its block of generations, but not how much of it
+            // is used.
             generations = (last.generations.0.saturating_sub(1), last.generations.1);
         }
         let last_life = last.incarnation;
@@ -315,7 +316,7 @@ impl Registered {
         self.life.world.clock(self.life.host).as_millis() as u64
     }
 
-    /// Does something with what is held, under the lease as it is now.
+    /// Calls `work` with the node's regions, the current time and the remaining lease.
     pub fn with<T>(&self, work: impl FnOnce(&mut Regions, Moment) -> T) -> T {
         let now_ms = self.now_ms();
         let moment = Moment {
@@ -328,7 +329,7 @@ impl Registered {
         work(&mut lock(&self.regions), moment)
     }
 
-    /// Whether rows were served in an epoch from `since` on until now, without a break.
+    /// Whether `rows` have been served in `epoch` without interruption since `since`.
     #[must_use]
     pub fn served_since(&self, rows: Rows, epoch: Epoch, since: Instant) -> bool {
         let stood = rows.generation != MUTABLE || *lock(&self.lapsed) < since;
@@ -339,7 +340,7 @@ impl Registered {
             })
     }
 
-    /// Renews the lease; ends when this life is told that it is over.
+    /// Renews the lease until the catalogue says that this incarnation is stale.
     async fn renew(&self) {
         let mut caller = self.life.caller("renew");
         loop {

@@ -1,4 +1,4 @@
-//! What must hold, checked against every answer that anybody got.
+//! The invariants, checked against every answer that any actor receives.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -20,18 +20,18 @@ use crate::pushes::Found;
 use crate::regions::{MUTABLE, Rows};
 use crate::world::{Dice, Host, World};
 
-/// What became of a table, as its client was told last.
+/// The state of a table according to the last answer that its client got.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
-    /// It is there.
+    /// The table exists.
     There(TableId),
-    /// It was dropped.
+    /// The table was dropped.
     Gone,
-    /// Nobody answered in time: either.
+    /// The request had no definite answer, so the table may or may not exist.
     Unknown,
 }
 
-/// Loads begun of a table.
+/// The loads that were begun for a table.
 #[derive(Debug, Default)]
 struct Loads {
     given: BTreeSet<TableGeneration>,
@@ -43,7 +43,7 @@ struct Loads {
 struct Known {
     generations: BTreeSet<Generation>,
     incarnations: BTreeSet<Incarnation>,
-    /// The newest life of each node that served.
+    /// The newest incarnation of each node that has served.
     serving: BTreeMap<String, Incarnation>,
     /// The newest region in which each mutable shard was served, and since when.
     owners: BTreeMap<ShardId, (RegionId, Instant)>,
@@ -53,11 +53,11 @@ struct Known {
     loads: BTreeMap<String, Loads>,
     /// A digest of all events so far, messages included.
     history: u64,
-    /// What is waited for.
+    /// What the run is waiting for, to be reported on a timeout.
     awaited: String,
 }
 
-/// Knows what everybody was told.
+/// Records what every actor was told, and checks the invariants.
 pub struct Oracle {
     start: Instant,
     known: Mutex<Known>,
@@ -72,7 +72,8 @@ impl std::fmt::Debug for Oracle {
 }
 
 impl Known {
-    /// Orders the regions of one shard. Their numbers alone do so on one node only.
+    /// A sort key for the regions of one shard, oldest first. Region ids alone are ordered only
+    /// within one node.
     fn age(&self, region: RegionId) -> (Option<Epoch>, RegionId) {
         (self.began.get(&region).copied(), region)
     }
@@ -88,12 +89,12 @@ impl Oracle {
         }
     }
 
-    /// The group that everybody asks.
+    /// Registers the catalogue group.
     pub(crate) fn know(&self, group: &Group) {
         *self.group.lock().unwrap_or_else(PoisonError::into_inner) = Some(group.clone());
     }
 
-    /// The group that everybody asks.
+    /// The catalogue group.
     ///
     /// # Panics
     /// If none was founded.
@@ -103,7 +104,7 @@ impl Oracle {
         group.clone().expect("founded first")
     }
 
-    /// Ends the group, which knows the world that knows it.
+    /// Closes the group, which breaks the reference cycle between it and the world.
     pub(crate) fn forget_group(&self) {
         let group = self
             .group
@@ -124,24 +125,24 @@ impl Oracle {
         known
     }
 
-    /// A message has arrived, or would have.
+    /// Records a message's arrival time, even if the message was lost.
     pub fn message(&self, from: Host, to: Host, message: u64) {
         drop(self.note((from, to, message)));
     }
 
-    /// What the history waits for, told if it does not come.
+    /// Records what the run is waiting for, to be reported on a timeout.
     pub fn awaits(&self, what: impl Into<String>) {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         known.awaited = what.into();
     }
 
-    /// The time is up.
+    /// Fails the run because its time is up.
     pub fn gives_up(&self) {
         let awaited = self.note("end").awaited.clone();
         self.broken(&format!("it does not recover: it waits for {awaited}"));
     }
 
-    /// A rule does not hold. The first one counts.
+    /// Fails the run with the violated `rule`. Only the first violation is kept.
     pub fn broken(&self, rule: &str) {
         let after = self.start.elapsed();
         self.rule.send_if_modified(|first| {
@@ -169,21 +170,22 @@ impl Oracle {
         }
     }
 
-    /// I-6: a region's generation is nobody else's, ever.
+    /// I-6: checks that a region's generation has never been used before.
     pub fn generation(&self, generation: Generation) {
         if !self.note(generation.0).generations.insert(generation) {
             self.broken(&format!("I-6: generation {generation} is used twice"));
         }
     }
 
-    /// I-6: so is a process's incarnation.
+    /// I-6: checks that an incarnation has never been used before.
     pub fn incarnation(&self, incarnation: Incarnation) {
         if !self.note(incarnation.0).incarnations.insert(incarnation) {
             self.broken(&format!("I-6: incarnation {incarnation} is given twice"));
         }
     }
 
-    /// I-3: a life of a node serves mutable rows. Once a newer one did, it may not.
+    /// I-3: checks that an incarnation does not serve mutable rows after a newer one of its node
+    /// has.
     pub fn serves(&self, node: &str, incarnation: Incarnation) {
         let mut known = self.note((node, incarnation.0));
         let newest = known.serving.entry(node.into()).or_default();
@@ -195,12 +197,13 @@ impl Oracle {
         *newest = incarnation;
     }
 
-    /// A region is made for rows that began in this epoch.
+    /// Records that `region` holds rows that were created in epoch `began`.
     pub fn begins(&self, region: RegionId, began: Epoch) {
         self.note((region, began.0)).began.insert(region, began);
     }
 
-    /// I-3: a mutable shard is served in a region. Once it was in a newer one, it may not be.
+    /// I-3: checks that a mutable shard is not served from `region` after a newer region has served
+    /// it.
     pub fn owns(&self, shard: ShardId, region: RegionId) {
         let mut known = self.note((shard, region));
         let new = (region, Instant::now());
@@ -215,7 +218,8 @@ impl Oracle {
         }
     }
 
-    /// A client returns a row of a region, which it began to read at `begun`.
+    /// I-3: checks that a read which started at `begun` did not return mutable rows from a region
+    /// that had already been superseded by then.
     pub fn returned(&self, rows: Rows, region: RegionId, begun: Instant) {
         let known = self.note((rows, region));
         let owner = known.owners.get(&rows.shard).copied();
@@ -232,7 +236,8 @@ impl Oracle {
         }
     }
 
-    /// I-6, I-7: a client returns what it read in place. Its memory is `now` somebody's.
+    /// I-6, I-7: checks that the memory from which a client returns a direct read still belongs to
+    /// `region`. `now` is the memory's current header.
     pub fn returned_in_place(&self, region: RegionId, now: Option<Header>) {
         if now.is_none_or(|header| header.region != region) {
             let now = now.map(|header| header.region);
@@ -243,7 +248,7 @@ impl Oracle {
         }
     }
 
-    /// I-9: a pull waited, though its node served the rows all along.
+    /// I-9: fails the run because a pull waited although its node served the rows all along.
     pub fn waited(&self, rows: Rows, waited: Duration) {
         let shard = rows.shard;
         self.broken(&format!(
@@ -251,7 +256,8 @@ impl Oracle {
         ));
     }
 
-    /// I-2: a push of 1 to a key of its own, and to one that all share, was answered as applied.
+    /// I-2: checks the rows after a push was answered as applied. Each push adds 1 to its own key
+    /// and 1 to a key that all pushes share.
     pub fn pushed(&self, shard: ShardId, key: u64, found: Found) {
         drop(self.note((shard, key)));
         if found.own != Some(1.0) || found.shared != Some(found.pushes as f32) {
@@ -261,7 +267,7 @@ impl Oracle {
         }
     }
 
-    /// Any table that is there.
+    /// Picks a random existing table.
     #[must_use]
     pub fn any_table(&self, dice: &Dice) -> Option<TableId> {
         let known = self.note("any table");
@@ -280,7 +286,7 @@ impl Oracle {
         self.note(name).tables.insert(name.into(), fate);
     }
 
-    /// A client began a load, and was told its generation or nothing.
+    /// Records a load with its generation, or with `None` if the request got no answer.
     pub fn load(&self, name: &str, generation: Option<TableGeneration>) {
         let mut known = self.note(name);
         let loads = known.loads.entry(name.into()).or_default();
@@ -297,7 +303,7 @@ impl Oracle {
         }
     }
 
-    /// What was acknowledged, against what is there.
+    /// Checks the catalogue's state against what was acknowledged.
     fn check(&self, state: &State) {
         let known = self.note(state.revision().0);
         let mut wrong = Vec::new();

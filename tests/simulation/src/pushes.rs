@@ -1,8 +1,9 @@
 //! The logs of a node's mutable shards: the same [`Replica`] as a node runs, over rows in a map and
 //! a store whose entries become durable when the simulation says so.
 //!
-//! Each push adds 1 to a key of its own, so that a row tells how often its push took effect, and to
-//! a key that all pushes to a shard share, so that it tells whether any was left out.
+//! Each push adds 1 to a key of its own, whose row thus shows how often the push took effect. It
+//! also adds 1 to a key that all pushes to the shard share, whose row shows whether any update was
+//! lost.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -25,20 +26,20 @@ use crate::Fault;
 /// One push, as its client numbers it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Push {
-    /// Whose push it is.
+    /// The push's session.
     pub session: SessionId,
-    /// Its number there.
+    /// The push's sequence number in the session.
     pub sequence: u64,
-    /// Nobody else pushes to it.
+    /// A key that no other push uses.
     pub key: u64,
 }
 
-/// What stands in the rows of a push that took effect.
+/// The values in a shard's rows after a push has taken effect.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Found {
-    /// In its own.
+    /// The value of the push's own key.
     pub own: Option<f32>,
-    /// In the one that all pushes share.
+    /// The value of the key that all pushes share.
     pub shared: Option<f32>,
     /// How many pushes have a row of their own.
     pub pushes: usize,
@@ -81,12 +82,12 @@ pub struct Log {
     rules: Arc<TableRules>,
     /// The key that all pushes share.
     shared: u64,
-    /// Entries that wait where the core does not see them, by mistake.
+    /// Uncommitted entries that the planted bug `GroupUnseen` hides from the replica.
     unseen: Vec<Entry>,
 }
 
 impl Log {
-    /// An empty one.
+    /// Creates an empty log.
     ///
     /// # Panics
     /// Never: every shard has keys.
@@ -109,13 +110,13 @@ impl Log {
         }
     }
 
-    /// Whose log it is.
+    /// The shard that the log belongs to.
     #[must_use]
     pub const fn shard(&self) -> ShardId {
         self.shard
     }
 
-    /// The entries so far.
+    /// The number of applied entries.
     #[must_use]
     pub fn entries(&self) -> u64 {
         self.core.last().0
@@ -131,8 +132,8 @@ impl Log {
         Ok(session)
     }
 
-    /// Takes a push, or its repeat. With the outcome comes what stands in the rows then; none while
-    /// the push waits for its commit.
+    /// Handles a push or a repeat of one. Returns the outcome with the rows' current values, or
+    /// `None` while the push waits for its commit.
     ///
     /// # Errors
     /// As [`Replica::push`].
@@ -205,7 +206,7 @@ impl Log {
         }
     }
 
-    /// Ends sessions that were not used for so long.
+    /// Expires the sessions that have been idle for `idle_ms`.
     pub fn expire(&mut self, idle_ms: u64, now_ms: u64) {
         self.core.expire_sessions(idle_ms, now_ms);
     }
@@ -221,7 +222,7 @@ impl Log {
     /// Commits every entry that waits.
     ///
     /// # Panics
-    /// Never: what waits unseen is renumbered.
+    /// Never: hidden entries are renumbered to follow the log.
     pub fn commit(&mut self) {
         self.sync();
         for entry in self.unseen.drain(..) {

@@ -1,5 +1,6 @@
-//! What one life of a node holds: regions, their memory, and the leases of those who read them in
-//! place. As `mneme_server::sharing`, around the same [`ClientLeases`]; no clock, nobody to ask.
+//! What one node process holds: regions, their memory, and the leases of clients that read them
+//! directly. It mirrors `mneme_server::sharing` and uses the same [`ClientLeases`], without a clock
+//! or I/O.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ pub const MUTABLE: TableGeneration = TableGeneration(0);
 /// The rows of a shard in one of the table's generations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Rows {
-    /// Whose.
+    /// The shard.
     pub shard: ShardId,
     /// [`MUTABLE`], or the sealed generation.
     pub generation: TableGeneration,
@@ -33,25 +34,25 @@ impl Rows {
     }
 }
 
-/// A region that stands.
+/// A region that the node holds.
 #[derive(Debug, Clone)]
 pub struct Region {
-    /// Its number, and its generation's: each is given once.
+    /// The region's id, which is also its generation. Ids are never reused.
     pub id: RegionId,
     /// The epoch in which its shard is served.
     pub epoch: Epoch,
     /// The epoch in which its rows began.
     pub began: Epoch,
-    /// The epoch in which the catalogue was last told of it.
+    /// The epoch in which the region was last reported to the catalogue.
     pub reported: Option<Epoch>,
-    /// Since when it is served in this epoch: the catalogue knows of it.
+    /// Since when the region has been served in this epoch. `None` until the catalogue knows of it.
     pub served: Option<Instant>,
     mapping: Mapping,
     announced: bool,
 }
 
 impl Region {
-    /// The same rows go on in another epoch.
+    /// Moves the region to `epoch`, keeping its rows.
     pub fn enter(&mut self, epoch: Epoch) {
         if self.epoch != epoch {
             self.epoch = epoch;
@@ -65,18 +66,19 @@ impl Region {
 pub struct Moment {
     /// Now, in ms.
     pub now_ms: u64,
-    /// Left of the lease, in ms: mutable rows are served while there is any (I-3).
+    /// The remaining time of the node's lease, in ms. Mutable rows are served only while it is
+    /// positive (I-3).
     pub own_ms: u64,
 }
 
 /// A region handed to a reader.
 #[derive(Debug, Clone)]
 pub struct Attached {
-    /// The newest list of regions wanted back by then.
+    /// The number of the node's latest list of recalled regions at the time of attaching.
     pub drained: u64,
-    /// Which it is.
+    /// The region's id.
     pub region: RegionId,
-    /// Where it stands.
+    /// The mapping of the region's memory.
     pub mapping: Mapping,
 }
 
@@ -86,7 +88,7 @@ pub struct Regions {
     leases: ClientLeases,
     memory: Memory,
     held: BTreeMap<Rows, Region>,
-    /// Of mutable rows that are held.
+    /// The logs of the mutable shards.
     logs: BTreeMap<ShardId, Log>,
 }
 
@@ -131,7 +133,7 @@ impl Regions {
         self.logs.values_mut()
     }
 
-    /// All that is held of a table.
+    /// All of a table's shards and generations that the node holds.
     pub fn of(&self, table: TableId) -> impl Iterator<Item = Rows> {
         let shard = ShardIndex(0);
         let first = Rows::mutable(ShardId { table, shard });
@@ -147,8 +149,8 @@ impl Regions {
         tables
     }
 
-    /// Serves rows no more. Their memory is released once nobody can be reading it (I-6);
-    /// `at_once` is the mistake of not waiting for that.
+    /// Stops serving `rows`. Their memory is released once no client can be reading it (I-6).
+    /// `at_once` plants the bug of releasing it immediately.
     pub fn retire(&mut self, rows: Rows, now_ms: u64, at_once: bool) {
         let Some(Region { id, .. }) = self.held.remove(&rows) else {
             return;
@@ -169,7 +171,7 @@ impl Regions {
         }
     }
 
-    /// Mutable shards that are served under the node's lease from now on; each is named once.
+    /// The mutable shards that have started to be served since the last call.
     pub fn newly_served(&mut self) -> Vec<(ShardId, RegionId)> {
         let mutable = |(rows, region): &(&Rows, &mut Region)| {
             rows.generation == MUTABLE && region.served.is_some() && !region.announced
@@ -182,7 +184,7 @@ impl Regions {
         .collect()
     }
 
-    /// The region that is served to those who ask by a map with this epoch.
+    /// The region that serves `rows` to a client whose map has this `epoch`.
     #[must_use]
     pub fn source(&self, rows: Rows, epoch: Epoch, moment: Moment) -> Option<&Region> {
         let region = self.held.get(&rows).filter(|r| r.served.is_some())?;
@@ -190,7 +192,7 @@ impl Regions {
         (rows.generation != MUTABLE || mutable).then_some(region)
     }
 
-    /// Lets a session read what [`Regions::source`] finds in place.
+    /// Lets a session directly read the region that [`Regions::source`] returns.
     pub fn attach(
         &mut self,
         session: SessionNumber,

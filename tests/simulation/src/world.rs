@@ -16,14 +16,15 @@ use crate::oracle::Oracle;
 /// A host: members have the numbers 1 to 3, nodes those from 20, clients those from 77.
 pub type Host = u64;
 
-/// Messages of different senders never arrive in the same millisecond: who of two is first must not
-/// hang on the order in which tasks are woken, which nobody promises.
+/// Each sender's messages arrive only in its own one of this many milliseconds. The order of
+/// arrivals thus does not depend on the order in which tasks are woken, which is unspecified.
 const SLOTS: u64 = 16;
 
-/// A reliable link sends again what was lost.
+/// The delay after which a reliable link resends a lost message.
 const RESENT_AFTER: Duration = Duration::from_millis(30);
 
-/// The choices of one actor. Nobody else draws from them, so that they are the same in every run.
+/// One actor's random number generator. No other actor draws from it, so its numbers are the same
+/// in every run.
 #[derive(Debug, Clone)]
 pub struct Dice(Arc<Mutex<StdRng>>);
 
@@ -33,7 +34,7 @@ impl Dice {
         lock(&self.0).random_range(0..end)
     }
 
-    /// A duration between two, in milliseconds.
+    /// A random duration between `from` and `to` milliseconds.
     pub fn millis(&self, from: u64, to: u64) -> Duration {
         Duration::from_millis(from + self.below(to - from))
     }
@@ -44,33 +45,33 @@ impl Dice {
     }
 }
 
-/// What the network and the hosts do at the moment.
+/// The faults that are currently in effect.
 #[derive(Debug, Default)]
 struct Weather {
     /// Messages from the first to the second are lost.
     cuts: BTreeSet<(Host, Host)>,
     frozen: BTreeSet<Host>,
-    /// When a host was last cut off, stopped, or let go on.
+    /// When each host was last partitioned, reconnected, frozen or resumed.
     touched: BTreeMap<Host, Instant>,
-    /// Nothing goes wrong any more.
+    /// Whether fault injection has ended.
     calm: bool,
 }
 
 /// Everything that the hosts share.
 #[derive(Debug)]
 pub struct World {
-    /// What must hold.
+    /// The checker of the invariants.
     pub oracle: Oracle,
-    /// The mistake that is built in.
+    /// The planted bug, if any.
     pub fault: Option<Fault>,
     start: Instant,
     seed: u64,
     weather: Mutex<Weather>,
     changed: watch::Sender<()>,
-    /// Of a thousand messages so many are lost, and so many arrive twice.
+    /// How many of a thousand messages are lost, and how many are duplicated.
     lost: u64,
     twice: u64,
-    /// Clocks run up to so many thousandths too fast or too slow.
+    /// The maximum drift of a clock, in thousandths.
     drift: i64,
 }
 
@@ -97,7 +98,7 @@ impl World {
         }
     }
 
-    /// The dice of whoever is described.
+    /// A generator seeded by the run's seed, the current time and `who`.
     #[must_use]
     pub fn dice(&self, who: impl Hash) -> Dice {
         let mut hasher = DefaultHasher::new();
@@ -109,13 +110,13 @@ impl World {
     #[must_use]
     pub fn clock(&self, host: Host) -> Duration {
         let passed = self.start.elapsed();
-        // Some run fast, some slow, some true.
+        // A third of the clocks run slow, a third exactly, and a third fast.
         let thousandths = 1000 + self.drift * ((host % 3) as i64 - 1);
         Duration::from_secs(1000 * host) + passed * thousandths as u32 / 1000
     }
 
-    /// A message's way: whether it arrives, after the time that it takes. What becomes of it hangs
-    /// on what it is, and when and between whom it is sent.
+    /// Waits for a message's delay and returns whether it arrives. Both depend only on the seed,
+    /// the message, its hosts, its time of sending and the current faults.
     pub async fn travel(&self, from: Host, to: Host, message: u64) -> bool {
         let dice = self.dice((from, to, message));
         let slow = dice.once_in(20);
@@ -133,7 +134,7 @@ impl World {
         arrives
     }
 
-    /// The way of a message that is sent again until it arrives.
+    /// Resends a message until it arrives.
     pub async fn carry(&self, from: Host, to: Host, message: u64) {
         while !self.travel(from, to, message).await {
             sleep(RESENT_AFTER).await;
@@ -149,12 +150,12 @@ impl World {
     pub async fn awake(&self, host: Host) {
         let mut changed = self.changed.subscribe();
         while lock(&self.weather).frozen.contains(&host) {
-            // The sender is part of the world.
+            // This cannot fail: `self` owns the sender.
             let _ = changed.changed().await;
         }
     }
 
-    /// Loses whatever goes from one host to another, or no longer.
+    /// Starts or stops dropping all messages from `from` to `to`.
     pub fn cut(&self, from: Host, to: Host, cut: bool) {
         let weather = &mut *lock(&self.weather);
         if cut {
@@ -167,7 +168,7 @@ impl World {
         }
     }
 
-    /// Stops a host in the middle of whatever it does, or lets it go on.
+    /// Freezes a host wherever it is, or resumes it.
     pub fn freeze(&self, host: Host, freeze: bool) {
         let weather = &mut *lock(&self.weather);
         if freeze {
@@ -179,7 +180,7 @@ impl World {
         self.changed.send_replace(());
     }
 
-    /// Whether a host was neither stopped nor cut off since then.
+    /// Whether a host has been neither frozen nor partitioned since `since`.
     #[must_use]
     pub fn is_well_since(&self, host: Host, since: Instant) -> bool {
         let weather = lock(&self.weather);
@@ -188,7 +189,7 @@ impl World {
         !(cut || touched || weather.frozen.contains(&host))
     }
 
-    /// Ends everything that goes wrong.
+    /// Ends all faults.
     pub fn calm_down(&self) {
         let weather = &mut *lock(&self.weather);
         let cut = weather.cuts.iter().flat_map(|(from, to)| [*from, *to]);
@@ -203,7 +204,7 @@ impl World {
         self.changed.send_replace(());
     }
 
-    /// Whether nothing goes wrong any more.
+    /// Whether fault injection has ended.
     #[must_use]
     pub fn is_calm(&self) -> bool {
         lock(&self.weather).calm

@@ -1,19 +1,19 @@
-//! Histories without a broken rule, and mistakes that are found.
+//! Checks that no history violates an invariant, and that planted bugs are detected.
 //!
-//! `MNEME_SIM_SEEDS=N` tries N seeds; `MNEME_SIM_SEED=S` runs that one again, as a failure says.
+//! `MNEME_SIM_SEEDS=N` tries N seeds. `MNEME_SIM_SEED=S` replays the seed that a failure printed.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use mneme_simulation::{Fault, run};
 
-/// Seeds of a usual run: seconds.
+/// The default number of seeds, which takes seconds.
 const SEEDS: u64 = 300;
 
-/// Seeds whose histories are compared with themselves.
+/// The number of seeds that are run twice to check determinism.
 const TWICE: u64 = 10;
 
-/// Within so many seeds each planted fault must be found.
+/// Each planted bug must be detected within this many seeds.
 const FOUND_WITHIN: u64 = 2000;
 
 fn number(variable: &str) -> Option<u64> {
@@ -24,7 +24,7 @@ fn number(variable: &str) -> Option<u64> {
     )
 }
 
-/// The first seeds that break a rule, on all processors.
+/// Searches on all processors for a seed that violates an invariant.
 fn search(seeds: u64, fault: Option<Fault>) -> Option<(u64, String)> {
     let (next, over) = (AtomicU64::new(0), AtomicBool::new(false));
     let found = Mutex::new(None);
@@ -37,7 +37,7 @@ fn search(seeds: u64, fault: Option<Fault>) -> Option<(u64, String)> {
                     if seed >= seeds {
                         return;
                     }
-                    // For those who wait for a long run.
+                    // Progress output for long runs.
                     if seed > 0 && seed.is_multiple_of(1000) {
                         println!("{seed} histories are begun");
                     }
@@ -66,7 +66,7 @@ fn no_seed_breaks_a_rule() {
     }
 }
 
-/// What fails can be looked at again: a seed is one history, message by message.
+/// A failure can be replayed: a seed gives the same history, message by message.
 #[test]
 fn a_seed_is_one_history() {
     for seed in 0..TWICE {

@@ -1,19 +1,20 @@
-//! What a lease renewal takes from a node: shards that moved to another while it was dead (I-3).
+//! The shard assignments in lease renewals. They take away shards that were moved to another node
+//! while this one was considered dead (I-3).
 
 use std::collections::BTreeMap;
 
 use mneme_proto::heartbeat::{AssignedShard, Assignments};
 use mneme_proto::ids::{Epoch, Revision, ShardId, TableId};
 
-/// What renewals have said, ahead of the maps that are followed.
+/// The assignments from lease renewals, which may be newer than the maps that the node has applied.
 #[derive(Debug, Default)]
 pub(super) struct Assigned {
-    /// All assignments up to here are known.
+    /// All assignments up to this revision are known.
     pub(super) revision: Revision,
-    /// When the node had no tables but those that were listed.
+    /// The revision of the last complete list of assignments.
     complete: Revision,
     tables: BTreeMap<TableId, (Revision, Vec<AssignedShard>)>,
-    /// The map that each table is served by.
+    /// The revision of the map by which each table is served.
     pub(super) served: BTreeMap<TableId, Revision>,
 }
 
@@ -29,7 +30,7 @@ impl Assigned {
         }
     }
 
-    /// Whether mutable rows that began in this epoch are still the node's.
+    /// Whether the copy of `shard` that was created in epoch `began` still belongs to the node.
     pub(super) fn keeps(&self, shard: ShardId, began: Epoch) -> bool {
         let (revision, kept) = match self.tables.get(&shard.table) {
             Some((revision, kept)) => (*revision, kept.as_slice()),

@@ -25,7 +25,7 @@ impl Registered {
     pub(super) async fn follow(&self) {
         let mut caller = self.life.caller("follow");
         loop {
-            // As many tables as there can be here fit one answer.
+            // All tables of a simulation fit into one answer.
             let all = CatalogueRequest::NodeTables {
                 node: self.node,
                 after: TableId(0),
@@ -50,7 +50,7 @@ impl Registered {
         }
     }
 
-    /// Follows changes until the catalogue no longer keeps them, or could not be told something.
+    /// Follows changes until the catalogue has compacted them, or a report to it fails.
     async fn watch(&self, caller: &mut Caller, mut from: Revision) {
         loop {
             let wait_ms = 1000;
@@ -97,7 +97,7 @@ impl Registered {
         }
     }
 
-    /// The table is gone, or nowhere here: so are its rows.
+    /// Drops the rows of a table that was dropped or has no shard on this node.
     fn forget(&self, table: TableId) {
         lock(&self.life.followed).remove(&table);
         let held: Vec<Rows> = lock(&self.regions).of(table).collect();
@@ -139,15 +139,15 @@ impl Registered {
         mine
     }
 
-    /// Makes what a map wants of this node, and drops what it does not. False if the catalogue
-    /// did not hear of it.
+    /// Creates the regions that a map assigns to this node, and drops the others. Returns false if
+    /// reporting them to the catalogue failed.
     async fn take(&self, caller: &mut Caller, map: &TableMap) -> bool {
         let mine = self.mine(map);
         if mine.is_empty() {
             self.forget(map.table);
             return true;
         }
-        // What is said of another life says nothing about this one.
+        // Ignore a map that refers to another incarnation of this node.
         if mine
             .iter()
             .any(|(_, _, r)| r.incarnation != self.incarnation)
@@ -181,7 +181,8 @@ impl Registered {
         self.report(caller, map).await
     }
 
-    /// Some shards are pushed to, and are lost with their process; others are made anew.
+    /// Starts a mutable shard's log. At random, half of the shards are marked untouched and are
+    /// recreated after a restart; the others count as pushed to and are lost with their process.
     fn begin_log(&self, rows: Rows, epoch: Epoch, spec: &TableSpec) {
         if rows.generation == MUTABLE {
             lock(&self.regions).begin_log(Log::new(rows.shard, epoch, spec));
@@ -193,8 +194,8 @@ impl Registered {
         }
     }
 
-    /// Drops mutable rows that began anew or were sealed, and generations that nobody reads, goes
-    /// back to or will publish.
+    /// Drops mutable rows that were reset or sealed, and generations that are not current, previous
+    /// or staged.
     fn drop_unwanted(&self, map: &TableMap, mine: &[(ShardId, &ShardEntry, &ReplicaEntry)]) {
         let wanted = wanted(map);
         let stays = |rows: &Rows, region: Option<&Region>| {
@@ -221,7 +222,8 @@ impl Registered {
         lock(&self.life.kept).forget(gone);
     }
 
-    /// Tells the catalogue what is here, if that is news. What it knows of is served.
+    /// Reports new or changed regions to the catalogue. A region is served once it has been
+    /// reported.
     async fn report(&self, caller: &mut Caller, map: &TableMap) -> bool {
         let wanted = wanted(map);
         let news = |regions: &Regions| {
@@ -265,7 +267,8 @@ impl Registered {
         true
     }
 
-    /// Seals rows that were loaded here, and keeps them on disk; none without a region for them.
+    /// Seals loaded rows and keeps them on disk. Returns `None` if the node does not follow the
+    /// table or has no region generation left.
     pub fn seal(&self, rows: Rows) -> Option<SealedReplica> {
         if !lock(&self.life.followed).contains(&rows.shard.table) {
             return None;
@@ -295,7 +298,7 @@ impl Registered {
         })
     }
 
-    /// A generation for a region: of this block, or of the next.
+    /// Takes a generation for a new region, fetching a new block of them if needed.
     async fn generation(&self, caller: &mut Caller) -> RegionId {
         loop {
             // Some blocks are left early, so that new ones are asked for.
@@ -326,7 +329,7 @@ fn wanted(map: &TableMap) -> Vec<TableGeneration> {
     [map.generation].into_iter().chain(previous).collect()
 }
 
-/// What stands for the contents of sealed rows.
+/// A digest that stands in for the contents of sealed rows.
 fn digest(rows: Rows) -> u64 {
     let mut hasher = DefaultHasher::new();
     rows.hash(&mut hasher);

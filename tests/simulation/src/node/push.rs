@@ -1,4 +1,4 @@
-//! Pushes to the mutable shards of one life of a node.
+//! Pushes to the mutable shards of one node process.
 
 use mneme_proto::ids::{Epoch, SessionId, ShardId};
 use mneme_proto::refusal::Refusal;
@@ -9,15 +9,15 @@ use crate::Fault;
 use crate::pushes::{Log, Push};
 use crate::regions::Rows;
 
-/// Sessions end early here, so that many do.
+/// A short idle timeout, so that many sessions expire.
 const SESSION_IDLE_MS: u64 = 100;
 
 /// What a client is told of its push.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Answer {
-    /// It took effect, now or before.
+    /// The push took effect, now or in an earlier attempt.
     Applied,
-    /// Other replicas do not hold it yet: ask again.
+    /// The push is not committed yet, and the client must ask again.
     Waits,
     /// The shard is not served here, or not in that epoch: the client's map is old.
     NotServed,
@@ -26,7 +26,7 @@ pub enum Answer {
 }
 
 impl Registered {
-    /// Does something with a shard's log, if it is served to those who know this epoch (I-3).
+    /// Calls `work` with a shard's log, if the node serves the shard in `epoch` (I-3).
     fn with_log<T>(
         &self,
         shard: ShardId,
@@ -67,7 +67,8 @@ impl Registered {
         });
     }
 
-    /// Takes a push. I-2: one that is answered as applied took effect, and once.
+    /// Handles a push. A push that is answered as applied must have taken effect exactly once
+    /// (I-2).
     #[must_use]
     pub fn push(&self, shard: ShardId, epoch: Epoch, push: Push) -> Answer {
         let pushed = self.with_log(shard, epoch, |log, now_ms| {

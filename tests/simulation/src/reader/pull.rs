@@ -13,26 +13,26 @@ use crate::caller::Caller;
 use crate::memory::Header;
 use crate::world::Dice;
 
-/// A pull is given up after this.
+/// The timeout of a pull.
 const DEADLINE: Duration = Duration::from_secs(8);
 
 /// How long a node may take to answer; far above what a lossy network needs.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
-/// No pull waits longer for a node that serves its rows all the while (I-9): a renewal, an
-/// attachment, and an answer.
+/// The longest that a pull may take if its node serves the rows throughout (I-9): enough for a
+/// lease renewal, an attachment and an answer.
 const WAITED_MAX: Duration = Duration::from_millis(2500);
 
-/// A thread.
+/// One simulated thread of a reader.
 pub(super) struct Thread {
     reader: Arc<Reader>,
     dice: Dice,
     caller: Caller,
-    /// For how long it did not run though it could.
+    /// The total time for which the thread was descheduled.
     idle: Duration,
 }
 
-/// What a pull does while it goes by the same map.
+/// The part of a pull during which its map names the same source.
 struct Stretch {
     source: Source,
     begun: Instant,
@@ -67,8 +67,8 @@ impl Thread {
         self.reader.fetch(&mut self.caller, table).await;
     }
 
-    /// Pulls a row by the map that is known. Only a refusal, which says that the map is old, lets
-    /// it wait for the catalogue.
+    /// Pulls a row using the cached map. It waits for the catalogue only after a refusal has shown
+    /// that the map is stale.
     async fn pull(&mut self, shard: ShardId) {
         let deadline = Instant::now() + DEADLINE;
         let mut stretch: Option<Stretch> = None;
@@ -95,7 +95,7 @@ impl Thread {
         }
     }
 
-    /// I-9: whoever has a map that holds waits for the node alone.
+    /// I-9: checks that a reader with a valid map has waited only for the node.
     fn check_wait(&self, stretch: &Stretch) {
         let Source { node, rows, epoch } = stretch.source;
         let since = stretch.begun;
@@ -113,7 +113,8 @@ impl Thread {
         }
     }
 
-    /// Reads what is mapped; false if it is not, or what was read may not be returned.
+    /// Reads the row from the mapped region. Returns false if the region is not mapped or the read
+    /// turns out to be invalid.
     async fn read_in_place(&mut self, source: Source) -> bool {
         let Some(mapped) = self.ready(source).await else {
             return false;
@@ -144,7 +145,7 @@ impl Thread {
         true
     }
 
-    /// What is mapped under a valid lease.
+    /// Returns the source's mapping under a valid lease, attaching or renewing if needed.
     async fn ready(&self, source: Source) -> Option<Arc<Mapped>> {
         let reader = &self.reader;
         let of_map = || {
@@ -161,7 +162,7 @@ impl Thread {
             drop(found); // what is to be taken out must not be held here
             reader.renew(&session, source.kind()).await;
         }
-        // A renewal may have taken regions out.
+        // The renewal may have unmapped regions.
         let found = of_map()?;
         let is_valid = found.session.lease.is_valid(source.kind(), reader.now_ns());
         is_valid.then_some(found)
@@ -189,7 +190,8 @@ impl Thread {
         false
     }
 
-    /// The thread does not run for a moment, and now and then for long; or its host is frozen.
+    /// Simulates scheduling delays: often short, occasionally long. Also waits while the host is
+    /// frozen.
     async fn pause(&mut self) {
         let begun = Instant::now();
         if self.dice.once_in(100) {
