@@ -6,32 +6,34 @@ use std::time::Duration;
 /// state itself is in memory anyway.
 pub const STORE_CACHE_BYTES: usize = 16 << 20;
 
-/// A member whose disk has less room takes no commands: elections and the store's own upkeep must
-/// find some.
+/// A member with less free disk space accepts no commands. The rest is kept for elections and the
+/// store's own maintenance.
 pub const DISK_FREE_MIN_BYTES: u64 = 16 << 20;
 
-/// How often a snapshot that waits for room looks for some.
+/// How often a snapshot that waits for disk space checks again.
 pub const DISK_FULL_PAUSE: Duration = Duration::from_secs(1);
 
 /// Raft heartbeat. openraft sends one every 150 ms at this figure, and it is the time that
 /// followers have to answer a quorum round.
 pub const HEARTBEAT_MS: u64 = 100;
 
-/// Nobody votes against a leader that was heard within this time: two heartbeats may be lost.
+/// A member refuses votes for this long after it has heard from a leader, so two heartbeats may be
+/// lost.
 pub const LEAD_LEASE: Duration = Duration::from_millis(400);
 
-/// Shortest silence after which a member asks whether it would be elected.
+/// The shortest silence of the leader after which a member starts a pre-vote.
 pub const ELECTION_MIN_MS: u64 = LEAD_LEASE.as_millis() as u64;
 
-/// Longest one; the spread keeps members from asking at the same time.
+/// The longest such silence. The random spread keeps members from starting pre-votes at the same
+/// time.
 pub const ELECTION_MAX_MS: u64 = 550;
 
-/// Time for others to answer that question. A leader that runs says so within it, however busy its
-/// host is; one that is killed is replaced when it is over.
+/// The timeout of a pre-vote. A running leader answers within it, however busy its host is, and a
+/// killed one is replaced when it expires.
 pub const ELECTION_ASK: Duration = Duration::from_millis(200);
 
-/// A leader that says that it leads, and was not heard for so long, has a disk that hangs: others
-/// stand against it.
+/// A leader that answers pre-votes but has sent no heartbeat for this long has a hanging disk, and
+/// the others start an election.
 pub const LEAD_BUSY: Duration = Duration::from_secs(2);
 
 /// Time for a vote: two syncs, of the candidate's disk and of the voter's.
@@ -57,7 +59,7 @@ pub const MEMBER_DIAL: Duration = Duration::from_secs(2);
 /// Bytes of a snapshot in one message: a few of them fill a link without blocking heartbeats.
 pub const SNAPSHOT_PIECE_BYTES: usize = 1 << 20;
 
-/// A snapshot as a member takes it from another: ten times that of the largest cluster.
+/// The largest snapshot that a member accepts: ten times that of the largest cluster.
 pub const SNAPSHOT_BYTES_MAX: usize = 1 << 30;
 
 /// The largest message: one frame.
@@ -71,53 +73,55 @@ const _: () = assert!(ELECTION_MIN_MS < ELECTION_MAX_MS);
 const _: () = assert!(VOTES_MAX % 2 == 1);
 const _: () = assert!(ENTRIES_KEPT < SNAPSHOT_EVERY_ENTRIES);
 
-/// Silence of its followers after which a leader doubts that it leads: they have had the time to
-/// elect another.
+/// A leader that has not heard from a quorum for this long stops acting as leader: its followers
+/// have had time to elect another.
 pub const LEAD_DOUBT_MS: u64 = 2 * ELECTION_MAX_MS;
 
 /// The longest quorum round: a member that was elected just now must commit an entry first.
 pub const ROUND_WAIT: Duration = Duration::from_secs(1);
 
-/// Tries of a quorum round: a client that asks a leader without followers must not wait much longer
-/// to hear so.
+/// Attempts of a quorum round. More would delay telling a client that the leader has lost its
+/// followers.
 pub const ROUND_TRIES: u32 = 3;
 
-/// Requests that wait for one quorum round; more wait for a place.
+/// The capacity of the queue of requests that wait for a quorum round. Further requests wait to
+/// enter it.
 pub const ROUNDS_WAITING_MAX: usize = 4096;
 
 /// The longest wait for a command to be committed: beyond it the quorum is gone, and another
 /// member may lead.
 pub const WRITE_WAIT: Duration = Duration::from_secs(3);
 
-/// Members with a vote: five outlive any two, more only make commands slower.
+/// The most voters: five tolerate any two failures, and more only slow commands down.
 pub const VOTES_MAX: usize = 5;
 
 /// How long a member that joins may take for the snapshot and the log behind it.
 pub const CATCH_UP_WAIT: Duration = Duration::from_secs(60);
 
-/// Time for a member to say that it is there.
+/// The timeout of a ping to another member.
 pub const PING_WAIT: Duration = Duration::from_millis(500);
 
-/// How often a member that starts looks whether its group is complete.
+/// The polling interval while a member waits for its group to be ready, or a rebuild for its nodes.
 pub const SETTLE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often a member compares addresses with the stored ones. One that moved waits for that.
+/// How often a member compares addresses with the stored ones. A member that has moved is not ready
+/// until its address is stored.
 pub const ADDRESS_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Entries in one message: a member that catches up must have them on its disk before the next
 /// heartbeat is due, or it is sent the same ones again.
 pub const ENTRIES_AT_ONCE: u64 = 32;
 
-/// How long a member that is back waits for those that it was told to join to say who they are.
+/// How long a restarted member waits for the members named by `--join` to report their cluster id.
 pub const SEEDS_WAIT: Duration = Duration::from_secs(1);
 
-/// A member that wants to be let in says so this often.
+/// How often a joining member repeats its request.
 pub const OFFER_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An offer is over when it was not repeated for as long.
+/// A join request from a new disk expires if it is not repeated within this time.
 pub const OFFER_KEPT: Duration = Duration::from_secs(10);
 
-/// How often a leader looks whether a change of members is left to be made.
+/// How often the leader checks for an unfinished membership change.
 pub const TEND_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long a member that is taken out waits before it ends, so that its last answer arrives.
@@ -127,11 +131,11 @@ pub const LEAVE_PAUSE: Duration = Duration::from_millis(200);
 /// and its maps; at a few changes a second this covers a quarter of an hour.
 pub const EVENTS_KEPT: usize = 4096;
 
-/// Answers of `create table` kept for retries: a client retries within its deadline, so this many
-/// creations in between would have to happen in seconds.
+/// The number of table creations remembered for retries. A client retries within its deadline, so
+/// to evict an entry too early, this many creations would have to happen within seconds.
 pub const CREATES_KEPT: usize = 1024;
 
-/// Outcomes of clients' commands kept for retries, as long as those of creations.
+/// The number of outcomes of clients' commands remembered for retries; the same as for creations.
 pub const ANSWERS_KEPT: usize = 1024;
 
 /// Storage nodes of a cluster.
@@ -145,63 +149,67 @@ pub const SERVER_LINKS_MAX: usize = 2 * NODES_MAX;
 /// fit.
 pub const CLIENT_LINKS_MAX: usize = 65_536;
 
-/// Pools of one node: one per NUMA node and tier, with room.
+/// Pools of one node: one per NUMA node and tier, with a margin.
 pub const POOLS_MAX: usize = 64;
 
 /// Tables of a cluster.
 pub const TABLES_MAX: usize = 16_384;
 
-/// Grants of one table: they travel with its map to its nodes, and so many are 150 KB of it.
+/// Grants of one table. They travel to its nodes in its map, where this many take 150 KB.
 pub const GRANTS_MAX: usize = 1024;
 
-/// Names whose certificates are revoked. Every node keeps the list, and so many are some 400 KB.
+/// Names whose certificates are revoked. Every node keeps the list, which is about 400 KB at this
+/// size.
 pub const REVOCATIONS_MAX: usize = 4096;
 
 /// How long a revocation is kept: no certificate that `mneme cert issue` makes lives longer.
 pub const REVOCATION_KEPT: Duration = mneme_net::limits::AUTHORITY_VALIDITY;
 
-/// How far ahead of this member's clock that of a revoking host may be. One that is years ahead
-/// would revoke what is issued for years.
+/// How far the clock of a revoking host may be ahead of this member's. A clock that is years ahead
+/// would revoke the certificates issued in those years.
 pub const REVOCATION_AHEAD_MAX: Duration = Duration::from_secs(3600);
 
 /// Shards of all tables: a million were seen to work, in a few hundred bytes each of a member's
 /// memory.
 pub const SHARDS_TOTAL_MAX: usize = 1 << 20;
 
-/// Bytes of one table that a node is given while other nodes have room: it reloads as many within
-/// seconds, and a table of 200 GB costs a pull a dozen frames.
+/// The most bytes of one table that a node is given while other nodes have space. A node reloads
+/// this much within seconds, and a pull from a table of 200 GB takes a dozen frames.
 pub const PLACED_NODE_BYTES: u64 = 16 << 30;
 
-/// A table's nodes have this many times its size free, where the cluster has: three versions fit,
-/// and may grow.
+/// Where the cluster allows it, a table's nodes have this many times its size free, so that three
+/// versions fit and may grow.
 pub const PLACED_HEADROOM: u64 = 4;
 
 /// A small table gets a shard for so many bytes. Each shard rounds its memory up to 2 MiB.
 pub const PLACED_SHARD_BYTES: u64 = 16 << 20;
 
-/// Shards per node of a table on several nodes, at least: fewer could not follow free memory.
+/// The minimum number of shards per node of a table on several nodes. Fewer could not be divided in
+/// proportion to free memory.
 pub const SPREAD_SHARDS_MIN: u32 = 8;
 
-/// Nodes of a hashed table of unknown size. It cannot get more later, and each costs a pull a
-/// frame.
+/// The most nodes for a hashed table of unknown size. The table cannot gain nodes later, and each
+/// node adds a frame to a pull.
 pub const UNSIZED_NODES_MAX: usize = 8;
 
-/// Its shards: all tables of a cluster may have as many.
+/// The most shards for a hashed table of unknown size: few enough that all tables of a cluster may
+/// have this many.
 pub const UNSIZED_SHARDS_MAX: u32 = (SHARDS_TOTAL_MAX / TABLES_MAX) as u32;
 
 /// A node whose free memory is below the average divided by this takes no new shards.
 pub const NEARLY_FULL_PART: u64 = 8;
 
-/// Open loads of one table. A loader that died leaves one behind; the oldest gives way.
+/// Open loads of one table. A loader that died leaves one behind, so the oldest is dropped at the
+/// limit.
 pub const LOADS_OPEN_MAX: usize = 4;
 
-/// Paths of one region: each kind once per network, with room.
+/// Paths of one region: each kind once per network, with a margin.
 pub const PATHS_MAX: usize = 8;
 
 /// Length of an address, a failure domain, a pool's specification or a path's locator.
 pub const TEXT_BYTES_MAX: usize = 256;
 
-/// Length kept of a node's line about a shard that failed.
+/// The length to which a node's message about a failure is truncated.
 pub const FAILURE_BYTES_MAX: usize = 512;
 
 /// Region generations that a registration brings along: enough for a node's first tables.
@@ -215,27 +223,29 @@ const _: () = assert!(SHARDS_TOTAL_MAX >= mneme_proto::limits::SHARDS_MAX as usi
 
 pub use mneme_proto::limits::TERM_NUMBERS_BITS;
 
-/// Maps in one answer to a node that starts: a quarter of a frame, which the last one may go over.
+/// The bytes of maps in one answer to a starting node: a quarter of a frame. The last map may
+/// exceed it.
 pub const MAPS_BYTES: usize = LETTER_BYTES_MAX / 4;
 
 /// Longest wait of one watch; watchers ask again, and a dead one is noticed by its link.
 pub const WATCH_WAIT: Duration = Duration::from_secs(30);
 
-/// How long a creation or reset waits for the nodes before it says how many are missing. Shorter
-/// than the deadline of a call that names none; the same request may be repeated.
+/// How long a creation or reset waits for the nodes before it reports how many shards are missing.
+/// It is shorter than a call's default deadline, and the request may be repeated.
 pub const SERVE_WAIT: Duration = Duration::from_secs(4);
 
 /// How long a rebuild of the catalogue waits for its nodes to serve again what they have.
 pub const RETURN_WAIT: Duration = Duration::from_secs(10);
 
-/// A node's lease (DESIGN 10): silent for as long, it is not given new shards.
+/// A node's lease. A node that is silent for this long gets no new shards.
 pub const NODE_LEASE: Duration = Duration::from_secs(3);
 
-/// How often the controller looks: a dead node is declared so soon after its lease.
+/// How often the controller runs: a node is declared dead at most this long after its lease
+/// expires.
 pub const CONTROL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Parts in which one node tells what it remembers of a lost catalogue: at some megabytes each more
-/// than the largest cluster's tables.
+/// The most parts in which one node sends its records for a rebuild. At a few megabytes each, they
+/// hold more than the tables of the largest cluster.
 pub const REMEMBER_PARTS_MAX: u32 = 64;
 
 /// Time given to links and files to close.

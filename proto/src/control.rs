@@ -75,8 +75,9 @@ pub enum Held {
     },
     /// A mutable shard that never took a push since its last reset: nothing can be lost.
     Untouched,
-    /// Mutable rows that began in this epoch (see [`ShardEntry::began`](crate::map::ShardEntry)),
-    /// in the memory or on the disk of the process that says so.
+    /// Mutable rows that were created in this epoch (see
+    /// [`ShardEntry::began`](crate::map::ShardEntry)), in the reporting process's memory or on its
+    /// disk.
     Rows { began: Epoch },
 }
 
@@ -95,7 +96,7 @@ pub enum Held {
 pub struct HeldShard {
     /// The shard.
     pub shard: ShardId,
-    /// What of it.
+    /// What the node holds of the shard.
     pub held: Held,
 }
 
@@ -118,18 +119,18 @@ pub struct NodeRegistration {
     pub address: String,
     /// Failure domain.
     pub domain: String,
-    /// Its memory.
+    /// The node's memory pools.
     pub pools: Vec<PoolReport>,
-    /// The same, as readers find it.
+    /// The same pools, described for clients that read them directly.
     pub media: Vec<Medium>,
     /// What survived in its data directory.
     pub held: Vec<HeldShard>,
-    /// The life of this node that is known to have ended: the data directory was its, and is
-    /// locked by this process now. Any other is replaced only when it is dead.
+    /// The incarnation that is known to have ended, because this process holds the lock on its data
+    /// directory. Any other incarnation is replaced only after it is declared dead.
     pub succeeds: Option<Incarnation>,
 }
 
-/// What became of a shard on a node.
+/// The status of a shard on a node.
 #[derive(
     Debug,
     Clone,
@@ -142,9 +143,9 @@ pub struct NodeRegistration {
     serde::Deserialize,
 )]
 pub enum ShardStatus {
-    /// Served; the region is the node's word on itself.
+    /// The shard is served from this region, as the node describes it.
     Serving(Descriptor),
-    /// It could not be made; the line says why (for example a full pool).
+    /// The shard could not be created. The message says why, for example a full pool.
     Failed(String),
 }
 
@@ -167,7 +168,7 @@ pub struct ShardReport {
     pub epoch: Epoch,
     /// The table generation that the region holds; 0 for mutable.
     pub generation: TableGeneration,
-    /// What became of it.
+    /// The shard's status.
     pub status: ShardStatus,
 }
 
@@ -188,13 +189,13 @@ pub struct SealedReplica {
     pub shard: ShardIndex,
     /// On which node.
     pub node: NodeId,
-    /// In which of its lives.
+    /// The node's incarnation.
     pub incarnation: Incarnation,
     /// Its region, with generation and digest.
     pub region: Descriptor,
 }
 
-/// Asked of the catalogue.
+/// A request to the catalogue.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
 pub enum CatalogueRequest {
     /// Which cluster is this?
@@ -223,9 +224,9 @@ pub enum CatalogueRequest {
     },
     /// Node only: maps of all tables with a replica on this node.
     NodeTables { node: NodeId, after: TableId },
-    /// Make a table. `request` makes a retry harmless: a random number of the caller's. With
-    /// `loading` it has no rows until a generation is published.
-    /// A hashed table is placed for `expected_rows`.
+    /// Create a table. `request` is a random number from the caller that makes retries idempotent.
+    /// With `loading` the table has no rows until a generation is published. `expected_rows` sizes
+    /// the placement of a hashed table.
     CreateTable {
         request: u64,
         spec: TableSpec,
@@ -237,11 +238,11 @@ pub enum CatalogueRequest {
     DropTable { table: TableRef },
     /// Empty a mutable or lost table: a new epoch, no rows.
     ResetTable { table: TableRef },
-    /// Allocate a generation to load, or to seal a mutable table into.
-    /// With `stand_ins`, each shard of a dead node gets a replica on a live one. The map lists it
-    /// last and as lost; it takes the shard over if the generation is published with it.
+    /// Allocate a generation to load, or to seal a mutable table into. With `stand_ins`, each shard
+    /// of a dead node gets a stand-in replica on a live node. The map lists the stand-in last and
+    /// as lost. It takes the shard over if the generation is published with it.
     BeginLoad { table: TableRef, stand_ins: bool },
-    /// Flip the table to a generation whose every replica is as named (I-8).
+    /// Switch the table to a sealed generation, if every replica matches `replicas` (I-8).
     Publish {
         table: TableId,
         generation: TableGeneration,
@@ -251,8 +252,8 @@ pub enum CatalogueRequest {
     ListTables,
     /// A table's map.
     GetMap { table: TableRef },
-    /// What changed after `from`, of what the principal may read; waits up to `wait_ms` for
-    /// something to. A node hears only of what it must act on.
+    /// The changes after `from` that the principal may read. If there are none, waits up to
+    /// `wait_ms` for one. A node receives only the changes that it must act on.
     Watch { from: Revision, wait_ms: u32 },
     /// The state of the cluster.
     Status,
@@ -263,7 +264,7 @@ pub enum CatalogueRequest {
         table: TableRef,
         options: Vec<(String, String)>,
     },
-    /// Say what a client principal may do with a table; nothing without a level.
+    /// Set a client's access level for a table; no `level` removes the grant.
     Grant {
         table: TableRef,
         principal: String,
@@ -271,26 +272,26 @@ pub enum CatalogueRequest {
     },
     /// A table's grants.
     Grants { table: TableRef },
-    /// Catalogue member only: it wants to be one of the group, on this disk, at this address.
+    /// Catalogue member only: ask to join the group with this disk and address.
     Join {
         member: u64,
         disk: u64,
         address: String,
     },
-    /// Let in the new disk that offers itself as this member, and finish a change of members that
-    /// was cut short.
+    /// Admit the new disk that asks to join as this member, and finish any interrupted membership
+    /// change.
     AddMember { member: u64 },
     /// Take a member out of the group, for ever.
     RemoveMember { member: u64 },
     /// The members, and whether they answer.
     Members,
-    /// Node only: what it remembers of a cluster whose catalogue is lost.
+    /// Node only: send the node's records of a cluster whose catalogue is lost.
     Remember(NodeRecords),
-    /// Make the catalogue again of what nodes remember; without `sure` only when all nodes have
-    /// answered, with `dry_run` not at all.
+    /// Rebuild the catalogue from the nodes' records. Without `sure` this happens only if all nodes
+    /// have answered. `dry_run` only returns the plan.
     Rebuild { dry_run: bool, sure: bool },
-    /// The members as the one that is asked knows them, and whether they answer it: for when nobody
-    /// leads.
+    /// The members as the receiving member knows them, and whether it can reach them. This works
+    /// without a leader.
     Answering,
     /// Refuse certificates from now on.
     Revoke(Revocation),
@@ -302,14 +303,14 @@ pub enum CatalogueRequest {
     ReleasePrevious { table: TableRef },
     /// Forget a dead node, and the rows that only it held.
     RemoveNode { name: String },
-    /// Make a sealed table the mutable table again that it replaced. The published version becomes
-    /// a staged one. Answered with the map.
+    /// Turn a sealed table back into the mutable table that it replaced. The published version
+    /// becomes a staged one. The answer is the table's map.
     RestoreMutable { table: TableRef },
     /// Delete the mutable rows that a sealed version replaced.
     ReleaseMutable { table: TableRef },
     /// What the catalogue knows of a node's data directory. Any node may ask.
     NodeState { node: NodeId },
-    /// Node only: how far its mutable copies have come.
+    /// Node only: report the log positions of the node's mutable copies.
     ReportPositions {
         node: NodeId,
         incarnation: Incarnation,
@@ -317,7 +318,7 @@ pub enum CatalogueRequest {
     },
     /// Give a dead node another name; it keeps its data directory.
     RenameNode { from: String, to: String },
-    /// Begin the lost shards of dead and removed nodes anew, empty, on live nodes.
+    /// Recreate the lost shards of dead and removed nodes as empty shards on live nodes.
     ReplaceLostShards { table: TableRef },
 }
 
@@ -334,12 +335,12 @@ pub struct TableVersions {
     pub staged: Vec<SealedVersion>,
 }
 
-/// A sealed generation of which every replica stands.
+/// A sealed generation whose replicas are all present.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
 pub struct SealedVersion {
-    /// Which.
+    /// The generation.
     pub generation: TableGeneration,
-    /// What `Publish` names.
+    /// Its replicas, as `Publish` expects them.
     pub replicas: Vec<SealedReplica>,
 }
 
@@ -360,11 +361,11 @@ pub enum Change {
     Table(TableId),
     /// A table is gone.
     Dropped(TableId),
-    /// A node registered, died, returned or was removed: so changed the maps of all its tables.
+    /// A node registered, died, returned or was removed, which changes the maps of all its tables.
     Node(NodeId),
 }
 
-/// Answered by the catalogue.
+/// A response from the catalogue.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
 pub enum CatalogueResponse {
     /// To `Hello`.
@@ -376,7 +377,8 @@ pub enum CatalogueResponse {
         members: Vec<String>,
         /// How often the catalogue was rebuilt.
         term: u64,
-        /// Whether it never had a table: it may stand in the place of one that was lost.
+        /// Whether the catalogue has never had a table, and so may be the replacement of a lost
+        /// one.
         young: bool,
     },
     /// To `Register`: generations `first..first + count` are this incarnation's to use.
@@ -389,7 +391,8 @@ pub enum CatalogueResponse {
         revision: Revision,
         term: u64,
     },
-    /// To `Heartbeat`. The lease counts once the node has let go of what was taken from it by then.
+    /// To `Heartbeat`. The renewed lease takes effect once the node has stopped serving the shards
+    /// that were reassigned up to `revision`.
     Alive {
         revision: Revision,
         term: u64,
@@ -397,7 +400,7 @@ pub enum CatalogueResponse {
         revoked: Revision,
         /// What changed for the node after the revision that it named.
         assignments: Assignments,
-        /// If the node has another one.
+        /// The list of all nodes, if the node's copy differs from it.
         roster: Option<Roster>,
         /// Where all members are.
         members: Vec<String>,
@@ -409,8 +412,9 @@ pub enum CatalogueResponse {
     Generations { first: Generation, count: u32 },
     /// To `CreateTable`, `ResetTable`, `GetMap`: an archived `TableMap`.
     Map(Vec<u8>),
-    /// To `NodeTables`: archived `TableMap`s at this revision, as many as an answer holds, by id;
-    /// none when there are no more. They tell a node of its own shards, and of others their epochs.
+    /// To `NodeTables`: archived `TableMap`s at this revision, in order of id, as many as fit into
+    /// an answer; empty when there are no more. They have the regions of the node's own shards, and
+    /// the epochs of the others.
     Maps {
         revision: Revision,
         maps: Vec<Vec<u8>>,
@@ -439,9 +443,9 @@ pub enum CatalogueResponse {
     Versions(TableVersions),
     /// To `Grants`: by principal.
     Grants(Vec<Grant>),
-    /// To `Members`, `Answering`, `AddMember` and `RemoveMember`: by number.
+    /// To `Members`, `Answering`, `AddMember` and `RemoveMember`: ordered by member id.
     Members(Vec<MemberStatus>),
-    /// To `Remember`: the next part to tell; none if all is known.
+    /// To `Remember`: the next part to send; `None` if all parts have arrived.
     Remembered { missing: Option<u32> },
     /// To `Rebuild`.
     Rebuilt(RebuildPlan),

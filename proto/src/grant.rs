@@ -1,8 +1,8 @@
 //! Grants: what a principal may do with a table, and what each request to a node needs.
 //!
-//! A grant stands with its table in the catalogue. Nodes learn it with the table's map and check
-//! it on every request; a principal without one learns nothing of the table, not even whether it
-//! is there (I-13).
+//! The catalogue stores grants with their table. Nodes receive them with the table's map and check
+//! them on every request. A principal without a grant learns nothing about the table, not even
+//! whether it exists (I-13).
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -29,11 +29,11 @@ use crate::rdma::RdmaRequest;
 )]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
-    /// Its map, its rows, its figures.
+    /// Read the table's map, rows and statistics.
     Read,
-    /// Its rows: pushes, new rows of `missing = init`, loads and what is published.
+    /// Change its rows: push, create rows with `missing = init`, load and publish.
     Write,
-    /// The table as a whole: seal, set, reset, drop, and grants.
+    /// Administer the table: seal, set, reset, drop, and grant.
     Admin,
 }
 
@@ -41,7 +41,7 @@ impl Level {
     /// All of them, the lowest first.
     pub const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Admin];
 
-    /// Its word on the command line and in JSON.
+    /// The level's name on the command line and in JSON.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -61,7 +61,7 @@ impl Level {
         }
     }
 
-    /// What a pull needs: rows that it makes are written.
+    /// The level that a pull needs. A pull that creates missing rows counts as a write.
     #[must_use]
     pub const fn of_pull(missing: Missing) -> Self {
         match missing {
@@ -84,15 +84,15 @@ impl Level {
     serde::Deserialize,
 )]
 pub struct Grant {
-    /// The name in its certificate, of the role client.
+    /// The name in the client's certificate.
     pub principal: String,
-    /// What it may do.
+    /// The client's access level.
     pub level: Level,
 }
 
 impl NodeRequest {
-    /// The table that it is about and the grant that it needs; none where it is about no table. A
-    /// seal ends a table's pushes for everybody, so it is an admin's.
+    /// The request's table and the level that it needs, or `None` if it concerns no table. A seal
+    /// ends a table's pushes for everybody, so it needs admin access.
     #[must_use]
     pub const fn needs(&self) -> Option<(TableId, Level)> {
         let (table, level) = match self {

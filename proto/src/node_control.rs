@@ -14,7 +14,7 @@ use crate::recovery::{Inspection, Salvaged};
 use crate::refusal::Refusal;
 use crate::table_options::ReplacedShard;
 
-/// Asked of a node. Pulls, pushes and loads are data frames, not these.
+/// A request to a node. Pulls, pushes and loads travel in data frames instead.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
 pub enum NodeRequest {
     /// Open push sessions on shards of a table, all or none (I-2).
@@ -29,7 +29,7 @@ pub enum NodeRequest {
         session: SessionId,
         sequence: u64,
     },
-    /// Make room for a generation: rows to come per shard of this node.
+    /// Allocate memory for a generation, given the number of rows of each shard on this node.
     BeginLoad {
         table: TableId,
         generation: TableGeneration,
@@ -64,15 +64,14 @@ pub enum NodeRequest {
     },
     /// Rows and bytes of the table's shards on this node, now.
     Describe { table: TableId },
-    /// A way to the node's local socket, for a client on its host. Over QUIC: the certificate
-    /// says who asks.
+    /// Get a ticket for the node's local socket, for a client on its host. It is sent over QUIC, so
+    /// that the certificate identifies the client.
     LocalAccess,
     /// First on each connection to the local socket: the ticket of a `LocalAccess`, or the
     /// session that a ticket opened.
     LocalHello { ticket: [u8; 32] },
-    /// Over the local socket: renew the session's lease (DESIGN 10). `applied` is the newest
-    /// `drained` of a `Lease` after which every pull that was begun with a region in its `detach`
-    /// has ended.
+    /// Over the local socket: renew the session's lease. `applied` is the `drained` number of the
+    /// newest `Lease` whose `detach` regions are not used by any running pull.
     Renew { applied: u64 },
     /// Over the local socket: the regions of a sealed generation's shards, or with generation 0 of
     /// the mutable ones; at most `LOCAL_FILES_MAX` shards.
@@ -81,7 +80,7 @@ pub enum NodeRequest {
         generation: TableGeneration,
         shards: Vec<ShardIndex>,
     },
-    /// Follow the table's map of now, and answer when its rows are as durable as that says.
+    /// Apply the table's current map, and answer when its rows are as durable as that map requires.
     Persist { table: TableId },
     /// Open a session for a client on another host that maps the node's shared pools.
     PoolAccess,
@@ -115,7 +114,7 @@ pub enum NodeRequest {
     Salvage { table: TableId, apply: bool },
 }
 
-/// Answered by a node.
+/// A response from a node.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
 pub enum NodeResponse {
     /// To `OpenSessions`, in request order.
@@ -139,19 +138,19 @@ pub enum NodeResponse {
     /// To `LocalAccess`: the abstract name of the node's socket, and a ticket that is good once
     /// and for a few seconds.
     LocalAccess { socket: String, ticket: [u8; 32] },
-    /// To `LocalHello`: what further connections of this client present.
+    /// To `LocalHello`: the token that this client's further connections present.
     LocalSession { session: [u8; 32] },
-    /// To `Renew`: for how long regions may be read, from when the renewal was sent, and what the
-    /// client must take out of its map before it counts on that. `drained` numbers this answer's
-    /// `detach` for the next `Renew`.
+    /// To `Renew`: how long regions may be read, counted from the sending of the renewal. The
+    /// client must stop using the regions in `detach` before it relies on the new lease. `drained`
+    /// numbers this `detach` list for the next `Renew`.
     Lease {
         sealed_ms: u32,
         mutable_ms: u32,
         drained: u64,
         detach: Vec<RegionId>,
     },
-    /// To `Attach`, in request order; the files come along in the same order. It counts only if
-    /// the client has seen no newer `drained` by then: else it asks again.
+    /// To `Attach`, in request order, with the files in the same order. If the client has seen a
+    /// newer `drained` by then, the answer is stale and the client must ask again.
     Attached {
         drained: u64,
         shards: Vec<AttachedShard>,

@@ -1,5 +1,5 @@
-//! Refusals: why a catalogue or a node did not do what was asked. They cross the wire whole,
-//! so that the user sees the same one line wherever the check stands.
+//! Refusals: why a catalogue or a node did not do what was asked. They are sent as structured
+//! values, so that the user sees the same one-line message wherever the check is made.
 
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
@@ -151,8 +151,8 @@ pub enum Refusal {
         needs: Level,
         has: Option<Level>,
     },
-    /// A table is as large as it may be. `share` is what the node that refuses may hold of
-    /// `limit`: all of it where it has all shards.
+    /// A table has reached its size limit. `share` is the part of `limit` that the refusing node
+    /// may hold, which is all of it if the node has all shards.
     #[error("{}", table_limit_line(table, option, *asked, *used, *share, *limit))]
     TableLimit {
         table: String,
@@ -163,18 +163,18 @@ pub enum Refusal {
         share: u64,
         limit: u64,
     },
-    /// All disks of the catalogue were lost: what nodes remember must be put into the new one
-    /// before anything is allocated (DESIGN 9).
+    /// All disks of the catalogue were lost. The new catalogue must be rebuilt from the nodes'
+    /// records before anything is allocated.
     #[error(
         "nothing is allocated until `mneme catalogue rebuild`: the catalogue lost its disks, and \
          {who} remembers what was on them"
     )]
     AwaitsRebuild {
-        /// A node, or the first of several.
+        /// The waiting node, or the first of several.
         who: String,
     },
-    /// Another process is this node, and its lease may live: it is replaced when it is known to
-    /// have ended, or dead (I-3).
+    /// Another process runs as this node, and its lease may still be valid. It can be replaced only
+    /// when it is known to have ended or is declared dead (I-3).
     #[error(
         "node '{node}' runs at {address}: a certificate is one node, so stop that process, or give \
          this one a certificate of its own (`mneme cert issue`)"
@@ -186,8 +186,8 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// The same of a table that the caller knows by name: a request that names a table by its id
-    /// is refused by its id.
+    /// Replaces a table id in the refusal by `name`. A request that names a table by id is refused
+    /// with that id, but its caller knows the table by name.
     #[must_use]
     pub fn of_table(self, name: &str) -> Self {
         match self {
@@ -244,7 +244,7 @@ impl From<SchemaError> for Refusal {
     }
 }
 
-/// How a key with its highest bit set was most likely given.
+/// Shows a key whose highest bit is set as an int64, which is most likely how it was given.
 fn as_int64(key: u64) -> String {
     match key.cast_signed() {
         0.. => String::new(),
@@ -288,7 +288,7 @@ fn limit_line(what: &str, asked: u64, used: u64, limit: u64) -> String {
     line
 }
 
-/// What follows exact counts of bytes, for people.
+/// The rounded, human-readable sizes that follow the exact byte counts in a message.
 fn in_units(asked: u64, used: u64, limit: u64) -> String {
     let [asked, free, limit] = [asked, limit.saturating_sub(used), limit].map(bytes);
     format!(" ({asked} asked, {free} of {limit} free)")

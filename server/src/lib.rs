@@ -27,11 +27,11 @@
 //!   one sealed generation or is refused (I-8); an answer holds bytes of the asked rows, of the
 //!   table's default row, or zeros (I-5, I-13).
 //! * A push to a table of durability `disk` is applied and acknowledged after its fsync (I-1).
-//! * Rows that were lost with an earlier life of the process are never served as if empty.
-//! * A frame is answered as the grants of its table allow, and without one as if there were no
-//!   such table (I-13).
-//! * Requests are checked against limits before anything is allocated for them; answers have a
-//!   memory of their own (I-12).
+//! * Rows that were lost with an earlier process of the node are never served as an empty shard.
+//! * A request is answered only as far as its table's grants allow. A client without a grant is
+//!   answered as if the table did not exist (I-13).
+//! * Requests are checked against limits before anything is allocated for them, and replies have
+//!   their own memory budget (I-12).
 
 #![forbid(unsafe_code)]
 

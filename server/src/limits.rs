@@ -7,32 +7,38 @@ use mneme_proto::limits::{CONTROL_BODY_BYTES_MAX, FRAME_BODY_BYTES_MAX};
 /// Push sessions of one shard, in bytes: 40,000 clients that push to every shard fit twice.
 pub const SESSIONS_BYTES_MAX: u64 = 8 << 20;
 
-/// What one session counts: 48 bytes in a hash map that is half empty after it has grown.
+/// The memory accounted for one session: 48 bytes in a hash map that is half empty after it has
+/// grown.
 pub const SESSION_BYTES: u64 = 96;
 
-/// Where no session fits, one in so many is ended at a time, so that all are rarely looked through.
+/// When no further session fits, one in this many sessions is expired at once, so that scans of all
+/// sessions are rare.
 pub const SESSIONS_EXPIRED_PART: usize = 8;
 
-/// What is noted of one shard's sessions beyond what became of each push, in bytes: the reasons of
-/// tens of thousands of refusals. Beyond it a repeat is told that its push was refused, not why.
+/// Bytes of one shard's session notes, the details of push outcomes: enough for the reasons of tens
+/// of thousands of refusals. Beyond it, a repeat is told that its push was refused, but not why.
 pub const SESSION_NOTES_BYTES_MAX: u64 = 4 << 20;
 
-/// What a note counts beside its text.
+/// The memory accounted for a session note, in addition to its text.
 pub const SESSION_NOTE_BYTES: u64 = 96;
 
-/// Text that a shard's log keeps of a refusal: names and figures, with room to spare.
+/// The bytes of a refusal's text that a shard's log keeps: enough for names and numbers, with a
+/// margin.
 pub const REFUSED_TEXT_BYTES_MAX: usize = 1024;
 
-/// Memory of applied entries that a serving thread keeps for the next ones, and one entry more.
+/// Bytes of applied entries' buffers that a serving thread keeps for reuse. One entry may exceed
+/// it.
 pub const SPARE_ENTRIES_BYTES: usize = 8 << 20;
 
-/// The first segment of a log, and the least of any: a node with few pushes takes little disk.
+/// The size of a log's first segment, and the minimum of any, so that a node with few pushes uses
+/// little disk.
 pub const SEGMENT_BYTES_MIN: u64 = if cfg!(test) { 32 << 10 } else { 1 << 20 };
 
-/// The size that segments grow to: the fsyncs of making one are a hundredth of filling it.
+/// The size that segments grow to. Creating one then costs a hundredth of the fsyncs of filling it.
 pub const SEGMENT_BYTES_MAX: u64 = 64 << 20;
 
-/// The least log between two checkpoints of a shard, by default: it is replayed within a second.
+/// The default minimum of log between two checkpoints of a shard. This much is replayed within a
+/// second.
 pub const LOG_BUDGET_BYTES_MIN: u64 = 256 << 20;
 
 /// Bytes of entries that wait for the disk; more pushes wait before they are ordered (I-12).
@@ -41,30 +47,32 @@ pub const LOG_BACKLOG_BYTES_MAX: u64 = 128 << 20;
 /// How long a push waits for a disk that is behind, before it is refused.
 pub const LOG_STALL: Duration = Duration::from_secs(10);
 
-/// How often the log's threads look for work that nobody has told them of, such as room on a disk.
+/// How often the log's threads poll for changes that nothing signals, such as freed disk space.
 pub const LOG_TICK: Duration = Duration::from_millis(500);
 
-/// What log and checkpoints leave free on their disk: for the manifest and the records of tables,
-/// without which nothing could be cut or dropped.
+/// The disk space that the log and checkpoints leave free for the manifest and the tables' records.
+/// Without it the log could not be truncated, nor a table dropped.
 pub const DISK_RESERVE_BYTES: u64 = 2 << 20;
 
-/// Rows that a checkpoint copies under a shard's lock, in bytes. A pull that shares its core
-/// waits for a piece too: four times as much more than doubles their p99.
+/// Bytes of rows that a checkpoint copies each time it takes a shard's lock. Pulls on the same core
+/// wait for a piece too: four times this size more than doubles their p99.
 pub const CHECKPOINT_PIECE_BYTES: u64 = if cfg!(test) { 2 << 10 } else { 64 << 10 };
 
 /// A checkpoint is synced after so many bytes, so that no fsync of the log queues behind more.
 pub const CHECKPOINT_SYNC_BYTES: u64 = 64 * CHECKPOINT_PIECE_BYTES;
 
-/// The rate of checkpoints beside a log that does not grow: a small part of any SSD's.
+/// The write rate of checkpoints while the log is not growing: a small fraction of any SSD's
+/// bandwidth.
 pub const CHECKPOINT_BYTES_PER_S: u64 = 64 << 20;
 
-/// A node without a push for so long shortens its log, and with it the next recovery.
+/// After this long without a push, a node checkpoints early, which shortens its log and its next
+/// recovery.
 pub const CHECKPOINT_IDLE_MS: u64 = 30_000;
 
 /// For so long after a start, requests wait for the recovery of their table.
 pub const RECOVERY_WAIT: Duration = Duration::from_secs(15);
 
-/// How often a recovery says how far it is.
+/// How often a recovery logs its progress.
 pub const RECOVERY_PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
 /// How long one request waits for the first checkpoints of a table.
@@ -74,8 +82,8 @@ pub const PERSIST_WAIT: Duration = Duration::from_secs(3600);
 /// push and its retries.
 pub const SESSION_IDLE_MS_MIN: u64 = 30_000;
 
-/// Bytes of answers under way to clients, of all links together (I-12, B048). Accounted apart
-/// from the pools, so that slow readers can never cost rows their place.
+/// Bytes of replies in flight, over all links (I-12). They are accounted separately from the pools,
+/// so that slow readers never take memory from rows.
 pub const REPLY_BYTES_MAX: usize = 512 << 20;
 
 /// Answers are accounted in pieces of this size.
@@ -84,21 +92,21 @@ pub const REPLY_UNIT_BYTES: usize = 4096;
 /// Bytes of idle answer buffers that a serving thread keeps for its next pulls.
 pub const REPLY_IDLE_BYTES_MAX: usize = 32 << 20;
 
-/// How long a pull waits for a place among the answers before it is refused.
+/// How long a pull waits for reply memory before it is refused.
 pub const REPLY_WAIT: Duration = Duration::from_secs(2);
 
 /// Requests of one link that are worked on at a time; more wait in their streams.
 pub const REQUESTS_PER_LINK: usize = 256;
 
-/// How long a serving thread looks for the next request before it sleeps, default. A client
-/// that calls again at once is back within it, the way of a large answer included.
+/// The default time for which a serving thread busy-polls for the next request before it sleeps. A
+/// client that calls again immediately is back within it, even after receiving a large answer.
 pub const BUSY_POLL_US_DEFAULT: u64 = 1000;
 
 /// Serving threads of a node: the cores of the largest hosts.
 pub const SERVING_THREADS_MAX: usize = 512;
 
-/// Serving threads for which there is one that checks certificates: when all clients of a job
-/// connect at once, most cores keep answering pulls.
+/// The number of serving threads per thread that checks certificates. When all clients of a job
+/// connect at once, most cores thus keep answering pulls.
 pub const SERVING_THREADS_PER_HANDSHAKE_THREAD: usize = 4;
 
 /// Cache lines of a counter that all serving threads add to. More threads share them.
@@ -117,7 +125,7 @@ pub fn links_max(threads: usize) -> usize {
     (threads * LINKS_PER_THREAD).min(LINKS_MAX)
 }
 
-/// Local connections on their way to one serving thread; more wait in the socket's backlog.
+/// Accepted local connections queued for one serving thread. More wait in the socket's backlog.
 pub const LOCAL_ARRIVALS_MAX: usize = 16;
 
 /// Rows of one scan answer, in bytes: half a control frame leaves room for keys and archive.
@@ -131,39 +139,41 @@ pub const CURSOR_SLOT_BITS: u32 = 39;
 /// memory, nor keep a table from taking pushes.
 pub const LOAD_IDLE: Duration = Duration::from_secs(120);
 
-/// A seal that is copied, and neither published nor asked for again within this time, is given up:
-/// until then its table takes no pushes. Clients ask again while they wait for slower nodes.
+/// A seal whose rows are copied is aborted if it is neither published nor requested again within
+/// this time. Its table takes no pushes until then. Clients repeat the request while they wait for
+/// slower nodes.
 pub const SEAL_IDLE: Duration = Duration::from_secs(20);
 
 /// Rows copied at a time when a mutable shard is sealed: the shard's lock is held for well under
 /// a millisecond.
 pub const ROWS_PER_COPY: usize = 1024;
 
-/// Rows that a push asks the processor for ahead of the one it works on: a few hundred
-/// nanoseconds of arithmetic, about what memory takes to answer.
+/// How many rows ahead a push prefetches: a few hundred nanoseconds of arithmetic, which is about
+/// the latency of memory.
 pub const EFFECTS_AHEAD: usize = 8;
 
-/// Steps of an index's growth at a time in an idle moment: a push waits for no more.
+/// Steps of an index resize that run at once while the shard is idle. A push waits for at most this
+/// many.
 pub const INDEX_STEPS_AT_ONCE: u32 = 32;
 
-/// Memory of one shard that is made of huge pages at a time: one request for all of it waits for
-/// the machine's processors once.
+/// Bytes of one shard that are converted to huge pages at once. A single request for all of them
+/// has to wait for the machine's processors only once.
 pub const GATHERED_BYTES_AT_ONCE: u64 = 64 << 20;
 
 /// Loads under way on one node.
 pub const LOADS_MAX: usize = 64;
 
-/// The node renews its lease this often (DESIGN 10).
+/// How often the node renews its lease.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The catalogue's lease on a node (DESIGN 10). A holder stops 10 % early.
+/// The length of the lease that the catalogue grants a node. The node stops using it 10 % early.
 pub const NODE_LEASE: Duration = Duration::from_secs(3);
 
-/// The same as the node counts it, from when it sent the renewal.
+/// The node's lease as the node counts it, from the time when it sent the renewal.
 pub const NODE_LEASE_HELD: Duration = Duration::from_millis(2700);
 
-/// The node's lease to a client that reads regions in place (DESIGN 10). A region that is dropped
-/// waits for no longer than this.
+/// The lease that the node grants a client which reads regions directly. Releasing a dropped region
+/// waits at most this long.
 pub const CLIENT_LEASE: Duration = Duration::from_secs(2);
 
 /// Regions that one session may have attached: several tables of the largest number of shards.
@@ -172,23 +182,23 @@ pub const REGIONS_PER_SESSION_MAX: usize = 65_536;
 /// Connections to the local socket. Each is a file of this process, and so is each region.
 pub const LOCAL_CONNECTIONS_MAX: usize = 4096;
 
-/// Connections to it that have not said yet who they are. Any process of the host can make one.
+/// Local connections that have not authenticated yet. Any process on the host can open one.
 pub const LOCAL_STRANGERS_MAX: usize = 256;
 
-/// More of these that wait for their turn. Each holds a file of this process.
+/// Further unauthenticated connections that wait for their turn. Each holds a file descriptor.
 pub const LOCAL_STRANGERS_WAITING_MAX: usize = 1024;
 
-/// How long a ticket to the local socket is good: it is used at once.
+/// How long a ticket for the local socket is valid. A client uses it immediately.
 pub const TICKET_LIFE: Duration = Duration::from_secs(10);
 
-/// Tickets that one principal may have unused; more take the place of its oldest ones.
+/// Unused tickets of one principal. Further tickets replace its oldest ones.
 pub const TICKETS_PER_PRINCIPAL_MAX: usize = 64;
 
-/// A local session without a connection is forgotten after this: calls that are given up close
-/// theirs, and the next call comes back.
+/// A local session without a connection is forgotten after this time. A cancelled call closes its
+/// connection, and the next call resumes the session.
 pub const LOCAL_SESSION_IDLE: Duration = Duration::from_secs(30);
 
-/// Local sessions. As many as connections, and those that were given up lately.
+/// Local sessions: one per connection, plus those whose connections were closed recently.
 pub const LOCAL_SESSIONS_MAX: usize = 2 * LOCAL_CONNECTIONS_MAX;
 
 /// Sessions of clients on other hosts that read shared pools: a CXL fabric joins some tens of
@@ -209,10 +219,11 @@ pub const BACKGROUND_THREADS: usize = 2;
 /// How long a stopping node waits for its peers to hear of it.
 pub const CLOSE_WAIT: Duration = Duration::from_millis(500);
 
-/// Sets of `--memory` for which a node remembers its shards' pools: an operator's few tries.
+/// How many different `--memory` configurations a node remembers its shards' pools for: enough for
+/// a few attempts by an operator.
 pub const POOL_SETS_RECORDED: usize = 4;
 
-/// How often a node looks whether its devices are still its own: one cache line each.
+/// How often a node checks that it still owns its devices, by reading one cache line of each.
 pub const CLAIM_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often rows are counted and idle loads looked for.
@@ -226,7 +237,7 @@ pub const POSITIONS_INTERVAL: Duration = Duration::from_secs(1);
 /// a second, however many nodes there are.
 pub const POSITIONS_INTERVAL_PER_NODE: Duration = Duration::from_millis(50);
 
-/// One question to the catalogue. Above an election of its leader.
+/// The deadline of one request to the catalogue. It is longer than a leader election.
 pub const CATALOGUE_DEADLINE: Duration = Duration::from_secs(5);
 
 /// How long the catalogue may hold a watch open.
@@ -239,48 +250,48 @@ pub const RETRY_PAUSE: [Duration; 2] = [Duration::from_millis(50), Duration::fro
 /// catalogue's log.
 pub const TABLES_AT_ONCE: usize = 32;
 
-/// How long the change of one table keeps the next change waiting.
+/// How long the change of one table may delay the next change.
 pub const CHANGE_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a node that has tables waits for its catalogue before it serves sealed rows without.
 pub const MAJORITY_WAIT: Duration = Duration::from_millis(500);
 
-/// A starting node says so when its catalogue was silent for as long.
+/// A starting node reports that its catalogue is silent after this time.
 pub const SILENCE_TOLD: Duration = Duration::from_secs(3);
 
 /// How long a starting node tries to reach the catalogue for its registration.
 pub const REGISTER_DEADLINE: Duration = Duration::from_secs(60);
 
-/// How long a node without its old disk waits for the place of the process that had it. A dead one
-/// is declared so within its lease and a second, and who is alive by then goes on.
+/// How long a node that lost its disk waits to replace its previous process. A dead process is
+/// declared dead within its lease plus a second; one that is still alive by then keeps the name.
 pub const REPLACE_WAIT: Duration = Duration::from_secs(5);
 
-/// How often a node without a lease looks whether a new catalogue stands in the place of its own.
+/// How often a node without a lease checks whether a new catalogue has replaced its own.
 pub const REMEMBER_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a node tells a new catalogue in one message: a table's record is a quarter of a megabyte at
-/// most, but for its spec.
+/// Bytes of records that a node sends to a new catalogue in one message. A table's record takes at
+/// most a quarter of a megabyte, not counting its spec.
 pub const REMEMBER_PART_BYTES: usize = CONTROL_BODY_BYTES_MAX as usize / 2;
 
 /// Generations asked for at a time: several tables of the largest number of shards.
 pub const GENERATIONS_PER_BLOCK: u32 = 16_384;
 
-/// Distance between looks at the catalogue for one table: a client with a wrong map or id must
-/// not turn the node into a flood.
+/// The minimum interval between fetches of one table's map, so that a client with a wrong map or id
+/// cannot make the node flood the catalogue.
 pub const REFRESH_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Shards in one report to the catalogue: its members pass so many on within one of their
-/// heartbeats.
+/// Shards in one report to the catalogue. Its members replicate this many within one Raft
+/// heartbeat.
 pub const REPORTED_SHARDS_AT_ONCE: usize = 2048;
 
-/// A node whose disk has less room takes no new shards and is not ready: the records of the tables
-/// that it has must find some.
+/// A node with less free disk space takes no new shards and is not ready. The rest is kept for the
+/// records of its existing tables.
 pub const DISK_FREE_MIN_BYTES: u64 = 16 << 20;
 
 /// Open files that new tables leave for sockets and records.
 pub const FILES_SPARE: u64 = 64;
 
-/// Tables with series of their own on `/metrics` (B111).
+/// Tables with series of their own on `/metrics`.
 pub const METRIC_TABLES_MAX: usize = 1000;
 
 /// The limit of the pool in which `mneme server check` loads one sealed shard: above any shard.
@@ -317,8 +328,10 @@ pub const RDMA_CALLS_AT_ONCE: usize = 16;
 /// again at least twice a minute.
 pub const RDMA_WARNINGS_APART: Duration = Duration::from_secs(300);
 
-/// A slab gets another window when it has grown by one part in so many: a hundred up to 32 GiB.
+/// A slab gets another registered window when it has grown by 1/N of its size. That makes about a
+/// hundred windows up to 32 GiB.
 pub const RDMA_GROWTH_SHARE: u64 = 8;
 
-/// Windows of a slab up to which less growth gets one too, when it pauses.
+/// While a slab has fewer windows than this, smaller growth also gets a window once the growth
+/// pauses.
 pub const RDMA_SMALL_WINDOWS_MAX: usize = 64;

@@ -1,4 +1,5 @@
-//! Starting and stopping a node: the only place that knows the node, its service and its HTTP.
+//! Starting and stopping a node. This is the only module that knows the node, its serving threads
+//! and its HTTP server.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -36,15 +37,16 @@ use crate::tables::Table;
 pub struct NodeOptions {
     /// Where it listens; port 0 takes a free one.
     pub listen: SocketAddr,
-    /// What others are told instead of the address that it listens on.
+    /// The address to give to peers instead of `listen`.
     pub advertise: Option<HostPort>,
     /// Members of the catalogue, at least one.
     pub catalogue: Vec<HostPort>,
-    /// Its memory, at least one pool.
+    /// The node's memory pools, at least one.
     pub pools: Vec<PoolSpec>,
     /// Its data directory.
     pub data: PathBuf,
-    /// Bytes of log between two checkpoints of a shard; by default as many as all checkpoints have.
+    /// Bytes of log between two checkpoints of a shard. The default is the total size of all
+    /// checkpoints.
     pub checkpoint_after: Option<u64>,
     /// Its certificate.
     pub identity: Identity,
@@ -63,7 +65,7 @@ pub struct NodeOptions {
     pub local: bool,
     /// Whether clients may use RDMA, and on which device.
     pub rdma: Rdma,
-    /// Of its links, to clients and to the catalogue.
+    /// Options of the node's links to clients and to the catalogue.
     pub links: LinkOptions,
 }
 
@@ -107,7 +109,7 @@ impl NodeOptions {
     }
 }
 
-/// A started node. Dropped, it stops.
+/// A started node. Dropping the handle stops it.
 pub struct NodeHandle {
     node: Arc<Node>,
     local_addr: SocketAddr,
@@ -120,8 +122,8 @@ pub struct NodeHandle {
 }
 
 impl Node {
-    /// Starts a node: back when it is registered and listens; its shards are made after. Blocks
-    /// the calling thread, which may be a runtime's.
+    /// Starts a node. Returns once it is registered and listens; its shards are created afterwards.
+    /// Blocks the calling thread, which may belong to a runtime.
     ///
     /// # Errors
     /// [`NodeError`]; everything that was started is stopped again.
@@ -232,7 +234,7 @@ async fn enter(
         guards,
     })
     .await?;
-    // Not before: a start that fails says one line.
+    // Announced only now, so that a failed start prints nothing but its error.
     node.sharing().rdma().announce();
     let shown = Shown {
         node: Arc::clone(&node),
@@ -273,8 +275,9 @@ impl Background for Node {
     }
 }
 
-/// Ends a node's tasks, then their runtime: a task at work on shards goes on after it, and would
-/// find no timers there. One that takes too long keeps its runtime, until the process ends.
+/// Ends a node's tasks before their runtime, because a task that is working on shards would outlive
+/// the runtime and find no timers. If a task takes too long, the runtime is leaked until the
+/// process ends.
 fn end_background(background: Runtime, mut tasks: JoinSet<()>) {
     let ended = background.block_on(async { timeout(CLOSE_WAIT, tasks.shutdown()).await });
     match ended {
@@ -296,7 +299,7 @@ impl NodeHandle {
         self.http.as_ref().map(HttpServer::local_addr)
     }
 
-    /// What the catalogue and clients are told.
+    /// The address that the node advertises to clients and the catalogue.
     #[must_use]
     pub fn address(&self) -> &str {
         self.node.address()
@@ -344,7 +347,7 @@ impl NodeHandle {
     }
 
     fn end(&mut self) {
-        // Whatever is dropped from now on is dropped because the process ends.
+        // Regions that are dropped from here on are dropped only because the process ends.
         self.node.pools().iter().for_each(|pool| pool.leave());
         drop(self.stop.take());
         if let Some(thread) = self.serving.take() {

@@ -1,8 +1,8 @@
-//! Who may ask what (I-13). The certificate is the principal; a node speaks for itself only, a
-//! client may what it is granted, an admin everything.
+//! Access control in the catalogue (I-13). The certificate identifies the principal. A node may act
+//! only for itself, a client may do what it is granted, and an admin may do everything.
 //!
-//! A client without a grant is answered the same whether a table is there or not. One thing a
-//! name tells: whoever creates a table learns that its name is taken.
+//! A client without a grant gets the same answer whether or not a table exists. The one exception
+//! is that creating a table reveals whether its name is taken.
 
 use mneme_net::{Principal, Role};
 use mneme_proto::control::{CatalogueRequest, Change, TableRef};
@@ -13,7 +13,7 @@ use mneme_proto::refusal::Refusal;
 use crate::state::State;
 use crate::state::record::TableRecord;
 
-/// A request's word in metrics and refusals.
+/// A request's name in metrics and refusals.
 pub(super) fn word(request: &CatalogueRequest) -> &'static str {
     match request {
         CatalogueRequest::Hello => "hello",
@@ -55,7 +55,8 @@ pub(super) fn word(request: &CatalogueRequest) -> &'static str {
     }
 }
 
-/// Whether a request changes something once, however often its caller repeats it.
+/// Whether a request must be deduplicated, so that it takes effect once however often it is
+/// retried.
 pub(super) const fn takes_effect_once(request: &CatalogueRequest) -> bool {
     matches!(
         request,
@@ -79,7 +80,7 @@ pub(super) const fn takes_effect_once(request: &CatalogueRequest) -> bool {
 
 /// Who may ask a request.
 enum Rule<'a> {
-    /// Every principal; the answer holds what it may read.
+    /// Every principal. The answer is filtered to what the principal may read.
     Anyone,
     /// Clients and admins.
     Clients,
@@ -91,9 +92,9 @@ enum Rule<'a> {
     Members,
     /// The node of this name.
     NodeNamed(&'a str),
-    /// This node.
+    /// The node with this id.
     Node(NodeId),
-    /// Whoever may do this with the table.
+    /// Principals with at least this level for the table.
     Table(&'a mut TableRef, Level),
     /// Whoever may load a new version of the table.
     NewVersion(&'a mut TableRef),
@@ -101,7 +102,8 @@ enum Rule<'a> {
     Publish(TableId),
 }
 
-/// Every request has a rule: one without does not compile.
+/// The rule for a request. The match is exhaustive, so a new request without a rule does not
+/// compile.
 fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
     use CatalogueRequest as Ask;
     match request {
@@ -139,8 +141,8 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
     }
 }
 
-/// What a principal may do with a table. Nodes and members of the catalogue read what they keep
-/// and serve; they change it by their reports alone.
+/// A principal's access level for a table. Nodes and catalogue members may read; they change a
+/// table only through their reports.
 fn level(peer: &Principal, table: &TableRecord) -> Option<Level> {
     match peer.role {
         Role::Admin => Some(Level::Admin),
@@ -154,8 +156,8 @@ pub(super) fn may_read(peer: &Principal, table: &TableRecord) -> bool {
     level(peer, table).is_some()
 }
 
-/// Whether a principal is told of a change. A table that is gone took its grants along: clients
-/// hear of it from its nodes, when they ask for its rows.
+/// Whether a principal is told of a change. A dropped table has no grants left, so clients learn of
+/// the drop from its nodes when they ask for its rows.
 pub(super) fn may_hear(peer: &Principal, change: &Change, state: &State) -> bool {
     match change {
         Change::Table(id) => {
@@ -167,13 +169,13 @@ pub(super) fn may_hear(peer: &Principal, change: &Change, state: &State) -> bool
     }
 }
 
-/// Checks a request against its principal, before anything of it is done. A table named in it is
-/// from then on named by its id: what is done is done to the table that was checked, though its
-/// name may pass to another meanwhile.
+/// Checks that `peer` may send `request`, before any of it is executed. A table name in the request
+/// is replaced by the table's id, so that the request acts on the table that was checked even if
+/// the name passes to another table meanwhile.
 ///
 /// # Errors
-/// [`Refusal::PermissionDenied`] for what is not this principal's kind to ask;
-/// [`Refusal::NotPermitted`], [`Refusal::UnknownTable`].
+/// [`Refusal::PermissionDenied`] if the principal's role or name does not allow the request;
+/// [`Refusal::NotPermitted`] without a sufficient grant; [`Refusal::UnknownTable`].
 pub(super) fn check(
     peer: &Principal,
     request: &mut CatalogueRequest,
@@ -188,7 +190,7 @@ pub(super) fn check(
         Rule::Members => peer.role == Role::Catalogue,
         Rule::NodeNamed(name) => peer.role == Role::Node && peer.name == name,
         Rule::Node(node) => {
-            // A node that is not known is told so by its incarnation, not by its certificate.
+            // An unknown node passes here and is refused later, by the check of its incarnation.
             let name = state.node(node).map(|n| n.entry.name.as_str());
             peer.role == Role::Node && name.is_none_or(|name| name == peer.name)
         }
@@ -218,7 +220,7 @@ fn denied(peer: &Principal, action: &str) -> Refusal {
     }
 }
 
-/// The table, if the principal may do this with it.
+/// Returns the table's id if the principal has the level `needs` for it.
 fn permitted(
     peer: &Principal,
     table: &TableRef,
@@ -234,7 +236,7 @@ fn permitted(
         _ if peer.role != Role::Client => return Err(denied(peer, action)),
         _ => {}
     }
-    // Its name is told to those only who may see it in a list.
+    // Only a principal that may list the table is told its name.
     let named = found.ok().filter(|_| has.is_some());
     Err(Refusal::NotPermitted {
         principal: peer.name.clone(),
@@ -244,10 +246,10 @@ fn permitted(
     })
 }
 
-/// The table, if the principal may replace its rows by a version. Whoever may write rows may bring
-/// them as a version, and go back to the one before. The first version of a mutable table ends its
-/// pushes for everybody, as a seal does, so it takes an admin; loading one too, so that nobody
-/// uploads rows that will be refused.
+/// Returns the table's id if the principal may replace its rows by a version. Write access suffices
+/// to load a version or to roll back. But the first version of a mutable table ends pushes for
+/// everybody, as a seal does, so publishing it needs admin access. So does loading it, so that
+/// nobody uploads rows that will be refused.
 fn may_replace(
     peer: &Principal,
     table: &TableRef,
@@ -262,11 +264,12 @@ fn may_replace(
     Ok(id)
 }
 
-/// Checks what a creation is answered with. A repeat gets the table that was made the first time:
-/// it must still be the caller's to read, and the one that it asks for.
+/// Checks the table that a creation returns. A retry gets the table that the first attempt created,
+/// so the caller must still be allowed to read it, and its name must be the requested one.
 ///
 /// # Errors
-/// [`Refusal::NotPermitted`]; [`Refusal::Conflict`] where the request's number made another table.
+/// [`Refusal::NotPermitted`]; [`Refusal::Conflict`] if the request's number was used to create
+/// another table.
 pub(super) fn check_made(
     peer: &Principal,
     table: TableId,

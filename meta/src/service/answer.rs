@@ -1,8 +1,8 @@
 //! Requests and their answers.
 //!
-//! Only the leader answers, after a quorum round begun when the request was there: nobody is told
-//! what was true before the last acknowledged change. Members that do not lead say who does, and,
-//! where nobody may lead, whom they hear.
+//! Only the leader answers, after a quorum round that began after the request arrived, so no answer
+//! is older than the last acknowledged change. Other members redirect to the leader. For when there
+//! is no leader, any member reports which members it can reach.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ use crate::state::record::{NodeRecord, TableRecord};
 
 pub(super) type Answer = Result<CatalogueResponse, Declined>;
 
-/// An outcome that the command cannot have; reported, not guessed around.
+/// The internal error for an outcome that the command cannot have.
 pub(super) fn unexpected(outcome: &Outcome) -> Declined {
     Refusal::Internal {
         why: format!("the catalogue answered {outcome:?}"),
@@ -56,14 +56,15 @@ pub(super) fn done(outcome: Outcome) -> Answer {
     }
 }
 
-/// Who asked, and the request's identity: the same in every retry, and no other request's.
+/// A request's sender and identity. The identity is the same in every retry and differs from that
+/// of any other request.
 pub(super) struct Asked<'a> {
     pub(super) peer: &'a Principal,
     pub(super) identity: u64,
 }
 
 impl Asked<'_> {
-    /// A command that the caller may repeat.
+    /// Wraps a command so that a retry of this request does not apply it again.
     pub(super) fn once(&self, command: Command) -> Command {
         Command::Once {
             caller: self.peer.to_string(),
@@ -73,8 +74,8 @@ impl Asked<'_> {
     }
 }
 
-/// The identity of a request that takes effect once: a digest of what its caller calls it and of
-/// all that it says. Callers choose their numbers, so a number alone does not tell a repeat.
+/// The identity of a deduplicated request: a digest of the caller's request number and the whole
+/// request. Callers choose their own numbers, so a number alone does not identify a retry.
 fn identity(number: u64, request: &CatalogueRequest) -> u64 {
     let mut digest = Context::new(&SHA256);
     digest.update(&number.to_le_bytes());
@@ -109,7 +110,7 @@ impl Member {
         answer.unwrap_or_else(|declined| self.response(declined))
     }
 
-    /// The same, encoded.
+    /// Like `answer`, but returns the encoded response.
     pub(super) async fn answer_encoded(
         self: &Arc<Self>,
         peer: &Principal,
@@ -149,7 +150,7 @@ impl Member {
             let map = || map_for(state, record, peer);
             let encode = || codec::encode_bytes(&CatalogueResponse::Map(map()));
             Ok::<_, Refusal>(match peer.role {
-                // Each is told of its own shards.
+                // Each node gets a map with its own shards, which cannot be shared.
                 Role::Node => encode(),
                 _ => self.maps.get(state.revision(), record.id, encode),
             })
@@ -164,9 +165,10 @@ impl Member {
         self.member_list(false).await
     }
 
-    /// Whatever is answered, also who may ask, is of a state that is not older than the question.
-    /// The first time may have taken the table or the caller's grant along, so that a repeat is
-    /// refused: then it is told that it was done, and nothing else.
+    /// Answers a request as the leader. Both the access check and the answer use a state that is at
+    /// least as new as the request. The first attempt may have removed the table or the caller's
+    /// grant, so that a retry fails the access check; the retry is then told only that the request
+    /// was done.
     async fn lead(
         self: &Arc<Self>,
         peer: &Principal,
@@ -254,7 +256,7 @@ impl Member {
         }
     }
 
-    /// What clients change takes effect once, however often it is asked.
+    /// Executes a client's change. It takes effect once, however often it is retried.
     async fn change_table(&self, asked: &Asked<'_>, request: CatalogueRequest) -> Answer {
         use CatalogueRequest as Ask;
         let command = match request {
@@ -410,8 +412,8 @@ impl Member {
         }
     }
 
-    /// The quorum round before this began after the renewal arrived (DESIGN 10), so a deposed
-    /// leader renews nobody.
+    /// Renews a node's lease. The preceding quorum round began after the heartbeat arrived, so a
+    /// deposed leader renews no lease.
     async fn heartbeat(
         &self,
         node: NodeId,
@@ -423,7 +425,7 @@ impl Member {
         check_pools(&pools)?;
         let (assigned, roster) = (vitals.assigned, vitals.roster);
         let dead = {
-            // Checked and noted as one: whoever registers next finds this renewal.
+            // Check and record under one lock, so that the next registration sees this renewal.
             let (mut leases, now) = self.leases();
             let dead = self.view.read(|state| {
                 let record = state.check_incarnation(node, incarnation)?;
@@ -467,7 +469,7 @@ impl Member {
                 .tables()
                 .filter(|table| table.id > after && table.is_on(node));
             let maps = here.map(|table| codec::encode(&state.map_on(table, node)).to_vec());
-            // The last one may go over, so that there is always one.
+            // The last map may exceed the budget, so that an answer always holds at least one.
             let fits = |map: &Vec<u8>| {
                 let fits = room > 0;
                 room = room.saturating_sub(map.len());
@@ -494,7 +496,7 @@ impl Member {
         Ok(CatalogueResponse::Grants(grants))
     }
 
-    /// The map of a table whose shards are being made, when its nodes have made them.
+    /// Waits until the nodes have created a table's shards, and returns its map.
     pub(super) async fn until_served(
         &self,
         peer: &Principal,
@@ -513,8 +515,8 @@ impl Member {
         })
     }
 
-    /// Members, nodes and how full they are is everybody's to know who may make tables; of the
-    /// tables, those that the principal may read.
+    /// The cluster's status. Every principal sees the members, the nodes and their usage, but only
+    /// the tables that it may read.
     fn status(&self, peer: &Principal) -> Answer {
         let waiting = self.memories().waiting();
         let certs = self.transport.cert_ends();

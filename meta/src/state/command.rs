@@ -26,7 +26,7 @@ use crate::state::stored_spec;
 pub struct Candidate {
     /// The node.
     pub node: NodeId,
-    /// What its pools have left.
+    /// Free space in the node's pools.
     pub free_bytes: u64,
 }
 
@@ -40,39 +40,39 @@ pub type Move = (ShardIndex, NodeId);
     reason = "commands are few, and each is moved only into the log"
 )]
 pub enum Command {
-    /// Gives the cluster its id; the first one stays.
+    /// Sets the cluster's id. It has no effect if the cluster has one.
     Found {
         /// Drawn at random by whoever initialised the catalogue.
         cluster: ClusterId,
     },
-    /// [`Command::Register`] as logs up to format 3 have it. It also gives up the previous version
-    /// of every table of which the node does not hold it.
+    /// [`Command::Register`] as logs up to format 3 record it. It also drops the previous version
+    /// of every table whose part of that version the node does not hold.
     RegisterV3(NodeRegistration),
     /// A node takes a block of region generations.
     TakeGenerations {
         /// Which node.
         node: NodeId,
-        /// In which of its lives.
+        /// The node's incarnation.
         incarnation: Incarnation,
         /// How many.
         count: u32,
     },
-    /// A node says what became of shards.
+    /// A node reports the status of shards.
     Report {
         /// Which node.
         node: NodeId,
-        /// In which of its lives.
+        /// The node's incarnation.
         incarnation: Incarnation,
-        /// What became of which.
+        /// The status of each shard.
         shards: Vec<ShardReport>,
     },
     /// Makes a table and places its shards.
     CreateTable {
-        /// The client that will be its admin; none when a cluster's admin makes it.
+        /// The client that becomes the table's admin; `None` if a cluster admin creates it.
         creator: Option<String>,
         /// A random number of the caller's; a repeat is answered with the same table.
         request: u64,
-        /// What the table is.
+        /// The table's specification.
         #[serde(with = "stored_spec")]
         spec: TableSpec,
         /// Whether it has no rows until a generation is published.
@@ -86,7 +86,7 @@ pub enum Command {
         #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
         options: TableOptions,
     },
-    /// Removes a table that could not be made; harmless once it serves.
+    /// Removes a table whose shards could not be created. It has no effect once the table serves.
     AbandonTable {
         /// The table.
         table: TableId,
@@ -105,11 +105,11 @@ pub enum Command {
     BeginLoad {
         /// The table.
         table: TableRef,
-        /// Where shards of dead nodes are loaded.
+        /// The live nodes onto which the shards of dead nodes are loaded.
         #[serde(deserialize_with = "mneme_proto::since::version::<3, _, _>")]
         stand_ins: Vec<Move>,
     },
-    /// Flips a table to a generation whose every replica is as named (I-8).
+    /// Switches a table to a sealed generation, if every replica matches `replicas` (I-8).
     Publish {
         /// The table.
         table: TableId,
@@ -128,45 +128,45 @@ pub enum Command {
         /// Names and values.
         options: Vec<(String, String)>,
     },
-    /// Says what a client may do with a table.
+    /// Sets a client's access level for a table.
     Grant {
         /// The table.
         table: TableRef,
         /// The client.
         principal: String,
-        /// What it may do; nothing without one.
+        /// The new level; `None` removes the grant.
         level: Option<Level>,
     },
     /// A node was silent for its lease.
     NodeDied {
         /// Which node.
         node: NodeId,
-        /// The life whose lease is over.
+        /// The incarnation whose lease has expired.
         incarnation: Incarnation,
     },
     /// A node that was declared dead is heard from again.
     NodeReturned {
         /// Which node.
         node: NodeId,
-        /// The same life.
+        /// The incarnation that was declared dead.
         incarnation: Incarnation,
     },
-    /// Makes the catalogue of what nodes remember of one that is lost.
+    /// Installs the state that was rebuilt from the nodes' records of a lost catalogue.
     Rebuild(Rebuilt),
     /// A command that its caller may repeat: a repeat changes nothing and is answered the same.
     Once {
         /// Who asked.
         caller: String,
-        /// What the caller calls it.
+        /// The identity of the caller's request.
         number: u64,
         /// What to do.
         command: Box<Command>,
     },
     /// Revokes certificates.
     Revoke {
-        /// Which.
+        /// The certificates to revoke.
         revocation: Revocation,
-        /// The leader's time: revocations that are over by then leave the list.
+        /// The leader's time. Revocations whose certificates have all expired by then are dropped.
         now_ms: u64,
     },
     /// Takes all revocations of a name back.
@@ -176,7 +176,7 @@ pub enum Command {
     },
     /// Changes a shard's replica set.
     ChangeSet(SetChange),
-    /// Takes shards of a table that is being made away from dead nodes.
+    /// Moves the shards of a table that is being created from dead nodes to live ones.
     MoveShards {
         /// The table.
         table: TableId,
@@ -193,7 +193,7 @@ pub enum Command {
         /// Its name.
         name: String,
     },
-    /// Makes a sealed table the mutable table again that it replaced.
+    /// Turns a sealed table back into the mutable table that it replaced.
     RestoreMutable {
         /// The table.
         table: TableRef,
@@ -205,7 +205,7 @@ pub enum Command {
     },
     /// A node enters with a new incarnation.
     Register(NodeRegistration),
-    /// A node says how far its mutable copies have come.
+    /// A node reports the log positions of its mutable copies.
     ReportPositions {
         /// The node.
         node: NodeId,
@@ -221,7 +221,7 @@ pub enum Command {
         /// The new name.
         to: String,
     },
-    /// Begins lost shards of dead nodes anew, empty, on live nodes.
+    /// Recreates the lost shards of dead nodes as empty shards on live nodes.
     ReplaceLostShards {
         /// The table.
         table: TableRef,
@@ -233,18 +233,18 @@ pub enum Command {
 /// What applying a command answers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// To entries that are Raft's own.
+    /// The outcome of Raft's internal entries.
     Nothing,
     /// Done, at this revision.
     Done {
         /// The state's revision.
         revision: Revision,
     },
-    /// A node is in.
+    /// A node is registered.
     Registered {
         /// Its id: the same for the same name.
         node: NodeId,
-        /// Its new life.
+        /// Its new incarnation.
         incarnation: Incarnation,
         /// Its first block of region generations.
         generations: GenerationBlock,
@@ -269,11 +269,12 @@ pub enum Outcome {
         /// The state's revision.
         revision: Revision,
     },
-    /// Refused; the state is what it was.
+    /// The command was refused, and the state is unchanged.
     Refused(Refusal),
 }
 
-/// Generations `first..first + count`, one node's to use and nobody's ever after (I-6).
+/// The generations `first..first + count`. They belong to one node and are never given out again
+/// (I-6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GenerationBlock {
     /// The first of them.

@@ -50,7 +50,8 @@ struct Given {
     generation: Generation,
 }
 
-/// A creation that its caller may repeat. Another's request of the same number is another.
+/// A table creation, remembered for retries. The same request number from another creator is a
+/// different request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct Creation {
     creator: Option<String>,
@@ -164,7 +165,8 @@ impl State {
         }
     }
 
-    /// What was refused changed nothing, so that it may be tried again.
+    /// Applies `command` unless it was applied before. A refusal is not remembered: it changed
+    /// nothing, so the command may be tried again.
     fn once(&mut self, caller: String, number: u64, command: Command) -> Result<Outcome, Refusal> {
         if let Some(outcome) = self.answered(&caller, number) {
             return Ok(outcome.clone());
@@ -216,7 +218,7 @@ impl State {
         self.note_to(nodes.unwrap_or_default(), change);
     }
 
-    /// The same for clients and for these nodes.
+    /// Like `note`, but for clients and for exactly `nodes`.
     fn note_to(&mut self, nodes: BTreeSet<NodeId>, change: Change) {
         self.feeds.push(nodes, self.revision, &change);
         self.events.push(self.revision, change);
@@ -240,7 +242,7 @@ impl State {
         self.term
     }
 
-    /// Whether it never had a table: it may stand in the place of a catalogue that was lost.
+    /// Whether the catalogue has never had a table, and so may be the replacement of a lost one.
     #[must_use]
     pub fn is_young(&self) -> bool {
         self.term == 0 && self.given.table == TableId(0)
@@ -320,7 +322,8 @@ impl State {
         }
     }
 
-    /// What changed after `from`. A revision from the future is another history's: reload.
+    /// The changes after `from`. A revision in the future belongs to another history, so its
+    /// watcher must reload.
     #[must_use]
     pub fn since(&self, from: Revision) -> Since {
         if from > self.revision {

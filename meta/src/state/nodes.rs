@@ -19,13 +19,14 @@ use crate::state::State;
 use crate::state::command::{GenerationBlock, Outcome};
 use crate::state::record::{MUTABLE, NodeRecord, ReplicaRecord, TableRecord};
 
-/// What a node says it holds, by shard: a sealed shard may stand in several generations.
+/// What a node reports holding, by shard. A sealed shard may be held in several generations.
 type HeldByShard = BTreeMap<ShardId, Vec<Held>>;
 
 impl State {
-    /// The same name is the same node in a new life: the old one is fenced by its incarnation,
-    /// and its shards keep what the new one still holds. The old one must have ended, or be dead:
-    /// else two would serve (I-3), and rows would go that nobody gave up.
+    /// Registers a node. A known name gets a new incarnation, which fences the old one, and its
+    /// replicas keep the contents that the new process still holds. The old incarnation must have
+    /// ended or be declared dead: otherwise two processes would serve (I-3), and rows would be
+    /// dropped that nobody gave up.
     ///
     /// With `keeps_previous` a previous version stays on record while the node lacks its part: the
     /// node may have been started over the wrong directory.
@@ -90,7 +91,7 @@ impl State {
             }
             without_previous.extend((table.previous != previous).then_some(table.id));
         }
-        // The other nodes release their parts of it.
+        // Tell the other nodes, so that they release their parts of the previous version.
         for table in without_previous {
             self.note(Change::Table(table));
         }
@@ -102,8 +103,9 @@ impl State {
         })
     }
 
-    /// A node's lease is over and was not renewed: shards whose primary it is get new epochs, so
-    /// that nobody takes what it serves later for what it served before. Its copies stay listed.
+    /// Marks a node dead after its lease has expired. The shards whose primary it is get new
+    /// epochs, so that what it serves later cannot be mistaken for what it served before. Its
+    /// copies stay listed.
     pub(super) fn node_died(
         &mut self,
         node: NodeId,
@@ -114,7 +116,8 @@ impl State {
         Ok(self.done())
     }
 
-    /// The process that was declared dead is back, and nobody took its place.
+    /// Marks a node alive again: the process that was declared dead is back and has not been
+    /// replaced.
     pub(super) fn node_returned(
         &mut self,
         node: NodeId,
@@ -142,7 +145,8 @@ impl State {
         }
     }
 
-    /// The node's data directory learns the new name when it is started with that certificate.
+    /// Renames a dead node. Its data directory adopts the new name when the node is started with a
+    /// certificate of that name.
     pub(super) fn rename_node(&mut self, from: &str, to: String) -> Result<Outcome, Refusal> {
         let node = self.dead_node_named(from)?;
         validate_name("node", &to)?;
@@ -186,10 +190,10 @@ impl State {
 }
 
 impl TableRecord {
-    /// Takes a node's new process into the sets that list its copies. Those that it does not hold
-    /// are gone, never served as if empty. Copies of other nodes stay as they are. Where the last
-    /// process was the primary, what it began is fenced by a new epoch (I-3).
-    /// Answers whether the node holds its part of the previous version.
+    /// Moves a node's replicas of this table to its new incarnation. Copies that the new process
+    /// does not hold are marked gone, never served as if empty. Other nodes' copies are unchanged.
+    /// Where the old process was the primary, a new epoch fences its unfinished work (I-3). Returns
+    /// whether the node holds its part of the previous version.
     fn rejoin(&mut self, node: NodeId, incarnation: Incarnation, held: &HeldByShard) -> bool {
         let (table, current, previous) = (self.id, self.generation, self.previous);
         let mut previous_held = true;
@@ -237,13 +241,14 @@ impl TableRecord {
 }
 
 impl ReplicaRecord {
-    /// Whether the node's new process holds the copy's mutable rows. If not, they ended with the
-    /// last process, and the node's copy is another one from now on: it is empty if the last one
-    /// was, and else gone. Rows that were not reported are none: a node serves them after its
-    /// report.
+    /// Returns whether the node's new process holds the copy's mutable rows. If not, they ended
+    /// with the old process, and the copy gets the new id `next`. It is then empty if the old copy
+    /// was, and otherwise gone. A copy that was never reported has no rows, because a node serves
+    /// it only after reporting it.
     ///
-    /// A shard's only copy on disk `may_return`: it keeps its id while it is gone, since nothing is
-    /// pushed meanwhile. A start over the wrong directory thus costs no rows.
+    /// `may_return` is set for a shard's only copy if it is stored on disk. Such a copy keeps its
+    /// id while it is gone, since nothing is pushed meanwhile. A start over the wrong directory
+    /// thus loses no rows.
     fn keep_rows(&mut self, held: &[Held], next: CopyId, may_return: bool) -> bool {
         let began = Epoch(self.copy.0);
         let kept = held.contains(&Held::Rows { began });

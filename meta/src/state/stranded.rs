@@ -1,4 +1,4 @@
-//! Shards whose nodes are dead, and the three ways to go on without these.
+//! Shards whose nodes are all dead, and the three ways to continue without those nodes.
 //!
 //! A dead node may return with its rows, so they are given up only when something replaces them or
 //! an operator says so:
@@ -6,7 +6,7 @@
 //! * A table that is being made or reset has no rows: its shards move at once.
 //! * A new version is loaded onto *stand-ins*, which take the shards over when it is published. A
 //!   load that fails leaves the table as it was.
-//! * A node that is removed takes its rows with it.
+//! * Removing a node gives up the rows that only it held.
 
 use mneme_proto::control::{Change, TableRef};
 use mneme_proto::ids::{CopyId, NodeId, ShardIndex, TableId};
@@ -34,7 +34,8 @@ impl State {
         stranded.map(|(index, _)| ShardIndex(index)).collect()
     }
 
-    /// Empty copies for the moves that still lead from dead nodes to a live one, by shard.
+    /// Creates an empty replica for each move that is still valid, from dead nodes to a live one.
+    /// Returns each with its shard's index.
     fn arrivals(&self, table: TableId, moves: &[Move]) -> Vec<(usize, ReplicaRecord)> {
         let arrival = |&(index, node): &Move| {
             let shard = self.tables.get(&table)?.shards.get(index.0 as usize)?;
@@ -45,7 +46,8 @@ impl State {
         moves.iter().filter_map(arrival).collect()
     }
 
-    /// The lease of a dead node is over, so the shard has one primary at a time (I-3).
+    /// Moves the shards of a table that is being created off dead nodes. Their leases have expired,
+    /// so a shard never has two primaries (I-3).
     pub(super) fn move_shards(&mut self, id: TableId, moves: &[Move]) -> Result<Outcome, Refusal> {
         let state = self.table(&TableRef::Id(id))?.state();
         let arrivals = self.arrivals(id, moves);
@@ -70,7 +72,8 @@ impl State {
         });
     }
 
-    /// Begins the lost shards among `moves` anew. An operator has accepted the loss of their rows.
+    /// Recreates the lost shards among `moves`, empty. An operator has accepted the loss of their
+    /// rows.
     pub(super) fn replace_lost(
         &mut self,
         table: &TableRef,
@@ -152,8 +155,8 @@ impl State {
             .retain(|_, node| !node.removed || node.shards > 0);
     }
 
-    /// Makes a change that may add or remove replicas of a table. Nodes that had one hear of it,
-    /// and those that have one.
+    /// Applies a change that may add or remove replicas of a table, and notifies the nodes that had
+    /// a replica before or have one afterwards.
     pub(super) fn reshape(&mut self, id: TableId, change: impl FnOnce(&mut TableRecord)) {
         let table = self.tables.get_mut(&id).expect("its caller found it");
         let mut count = |table: &TableRecord, by| {

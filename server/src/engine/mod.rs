@@ -1,7 +1,7 @@
-//! The node's engine: requests in, answers out, without a network. It waits for the log, and where
-//! pushes must be counted at a table's limit; it holds no lock and no memory of its thread
-//! meanwhile. The service around it reads frames, waits for maps and buffers, and sends what this
-//! returns.
+//! The node's engine: turns requests into answers, without a network. It may wait for the
+//! write-ahead log, or for rows to be counted near a table's limit, and meanwhile holds no lock and
+//! none of its thread's scratch memory. The service around it reads frames, waits for maps and
+//! buffers, and sends what the engine returns.
 
 pub mod pull;
 pub mod push;
@@ -32,7 +32,7 @@ use pull::{Ask, Layout, Pulled};
 use push::{Pushed, refusals_archive};
 use replies::{Replies, ReplyBuffers, ReplyPlace};
 
-/// Memory that a serving thread uses again for each request.
+/// Buffers that a serving thread reuses for each request.
 #[derive(Debug, Default)]
 pub struct Scratch {
     replies: Arc<ReplyBuffers>,
@@ -47,23 +47,23 @@ impl AsMut<Work> for Scratch {
     }
 }
 
-/// What requests work on.
+/// The state that requests operate on.
 #[derive(Debug, Default)]
 pub struct Engine {
     /// The tables.
     pub tables: Tables,
-    /// The bound on answers under way.
+    /// The memory budget for replies in flight.
     pub replies: Arc<Replies>,
     /// Counters.
     pub metrics: Arc<Metrics>,
     /// The node's lease.
     pub lease: Arc<Lease>,
-    /// Where tables of durability `disk` write; none for an engine without a node.
+    /// The write-ahead log of tables with durability `disk`; `None` for an engine without a node.
     log: Option<Arc<Log>>,
 }
 
 impl Engine {
-    /// Without tables, under a lease.
+    /// Creates an engine with this lease and log, and no tables.
     #[must_use]
     pub fn under(lease: Lease, log: Arc<Log>) -> Self {
         Self {
@@ -73,19 +73,19 @@ impl Engine {
         }
     }
 
-    /// Now, and whether the lease is live.
+    /// The current time, and whether the node's lease is valid.
     #[must_use]
     pub fn moment(&self) -> Moment {
         self.lease.moment()
     }
 
-    /// What is left of the node's lease: for so long clients may read mutable rows in place.
+    /// The remaining time of the node's lease, for which clients may read mutable rows directly.
     #[must_use]
     pub fn lease_left_ms(&self) -> u64 {
         self.lease.left_ms(now_ms())
     }
 
-    /// What the node's disk holds, and what is wrong with it.
+    /// The usage and faults of the node's disk.
     #[must_use]
     pub fn disk(&self) -> DiskReport {
         let Some(log) = &self.log else {
@@ -100,7 +100,7 @@ impl Engine {
             outages.partition(|(_, outage)| matches!(outage, Outage::Recovering));
         let out = || {
             let (table, outage) = failed.first()?;
-            // Everybody reads a node's status, so it names no table (I-13).
+            // Every principal may read a node's status, so it names no table (I-13).
             let why = outage.explain("NAME", table.is_sealed());
             Some(format!("{} of its shards {why}", failed.len()))
         };
@@ -127,7 +127,7 @@ impl Engine {
         }
     }
 
-    /// The table of a pull; none if the node must look at a newer map first.
+    /// The table of a pull, or `None` if the node must fetch a newer map first.
     #[must_use]
     pub fn table_of_pull(&self, view: &PullView<'_>) -> Option<Arc<Table>> {
         let generation = TableGeneration(view.header.generation.get());
@@ -142,7 +142,7 @@ impl Engine {
         known.then_some(table)
     }
 
-    /// The table of a push; none if the node must look at a newer map first.
+    /// The table of a push, or `None` if the node must fetch a newer map first.
     #[must_use]
     pub fn table_of_push(&self, view: &PushView<'_>) -> Option<Arc<Table>> {
         let table = self.tables.get(TableId(view.header.table.get()))?;
@@ -153,8 +153,8 @@ impl Engine {
         known.then_some(table)
     }
 
-    /// Answers a pull into a buffer of `layout.bytes`. Rows that it asks to be made are written
-    /// between two readings; `scratch` is not borrowed while that waits.
+    /// Answers a pull into a buffer of `layout.bytes`. If the pull creates missing rows, it reads,
+    /// inserts them and reads again. `scratch` is not borrowed across that wait.
     pub async fn pull(
         &self,
         table: &Table,
@@ -221,7 +221,8 @@ impl Engine {
         if !ask.moment.lease_live || after.lease_live {
             return pulled;
         }
-        // A process that was stopped in between may have a successor (I-3).
+        // Check the lease again: if the process was paused during the read, it may have a successor
+        // by now (I-3).
         let moment = after;
         pull::answer(Ask { moment, ..ask }, made, reply, scratch)
     }
@@ -269,8 +270,9 @@ impl Engine {
         drop(admission);
         match committed {
             Ok(()) => settled,
-            // The push may be on the disk that failed, and a refusal would say that it is not. It
-            // gets no answer, as from a process that has ended: its client reports it as in doubt.
+            // The push may have reached the failed disk, and a refusal would claim that it has not.
+            // So it gets no answer, as if the process had died, and its client reports it as in
+            // doubt.
             Err(_) => std::future::pending().await,
         }
     }
@@ -278,7 +280,7 @@ impl Engine {
     /// Opens sessions on shards of a table, all or none (I-2).
     ///
     /// # Errors
-    /// The first shard's refusal; no session is open then that anybody knows of.
+    /// The first refusal of a shard. No client then learns of any session that was opened.
     pub async fn open_sessions(
         &self,
         table: &Table,
@@ -361,10 +363,10 @@ impl Engine {
     }
 }
 
-/// The table and generation that a load frame is of, whatever follows its header.
+/// Reads the table and generation from a load frame's header, without checking the rest.
 ///
 /// # Errors
-/// [`Refusal::Malformed`] for less than a header.
+/// [`Refusal::Malformed`] if `body` is shorter than a header.
 pub fn load_of(body: &[u8]) -> Result<(TableId, TableGeneration), Refusal> {
     let (header, _) = LoadHeader::ref_from_prefix(body).map_err(|_| Refusal::Malformed {
         why: format!("malformed load: {} B are less than its header", body.len()),

@@ -1,8 +1,9 @@
 //! A checkpoint: a copy of a shard (`shard::copy`) in a file.
 //!
-//! It is written a piece at a time while pushes go on, so its rows are of no single moment. They
-//! are exact once the log is replayed from its head, because an entry says what rows become. The
-//! index is not stored: it is built again as the rows are read.
+//! A checkpoint is written a piece at a time while pushes continue, so it is fuzzy: its rows come
+//! from different moments. They become exact when the log is replayed from the index in its head,
+//! because entries hold the rows' new values. The hash index is not stored; it is rebuilt as the
+//! rows are read.
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -26,18 +27,19 @@ const SUFFIX: &str = ".checkpoint";
 pub(super) const TEMPORARY: &str = "checkpoint.tmp";
 const MAGIC: [u8; 8] = *b"mnemeckp";
 
-/// Written last. Behind it stand the copy's head and its pieces, each after its length as u32.
+/// The file's header, which is written last. The copy's head and pieces follow it, each preceded by
+/// its length as u32.
 #[derive(Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 struct Header {
     magic: [u8; 8],
     version: U32,
     journal: U64,
-    /// Of all pieces.
+    /// The number of rows in all pieces.
     rows: U64,
-    /// Of the file.
+    /// The length of the file.
     bytes: U64,
-    /// Of the fields before it.
+    /// The checksum of the preceding fields.
     crc: U32,
 }
 
@@ -70,7 +72,7 @@ pub(super) fn write(
     let expected_bytes = journal.state().shard_bytes;
     disk.check_room(expected_bytes)?;
     let written = copy(&*disk.create(TEMPORARY)?, journal, shard, between);
-    // What stays is overwritten by the next one.
+    // A leftover temporary file is overwritten by the next checkpoint.
     let (index, bytes) = written.inspect_err(|_| drop(disk.remove(TEMPORARY)))?;
     disk.rename(TEMPORARY, &name(journal.id))?;
     disk.sync()?;
@@ -85,7 +87,8 @@ fn copy(
     shard: &Mutex<Primary>,
     between: &mut Between<'_>,
 ) -> Result<(LogIndex, u64)> {
-    // Rows that were changed beside the journal must not reach its checkpoint.
+    // Stop if the shard has left this journal: rows changed since then must not reach its
+    // checkpoint.
     let locked = || {
         let shard = Some(lock(shard)).filter(|shard| shard.writes_to(journal));
         shard.ok_or(LogError::Interrupted)
@@ -144,9 +147,9 @@ pub(super) fn write_copy<'a>(
     Ok(offset)
 }
 
-/// Reads a checkpoint into a shard that has had no entry. Answers the last entry that any of its
-/// rows has seen: the log must be replayed at least that far. `rows_after` says how many rows the
-/// entries behind an index need memory for.
+/// Reads a checkpoint into a new shard. Returns the last entry that any of its rows reflects; the
+/// log must be replayed at least that far. `rows_after` gives the number of rows that the entries
+/// after an index need memory for.
 pub(super) fn read(
     file: &dyn DiskFile,
     journal: JournalId,
@@ -184,9 +187,9 @@ pub(super) fn read(
 /// What could be read of a checkpoint.
 #[derive(Debug, Default)]
 pub(super) struct Readable {
-    /// The last entry that all its rows have seen; 0 if its head is damaged.
+    /// The last entry that all rows reflect; 0 if the checkpoint's head is damaged.
     pub(super) index: LogIndex,
-    /// The last entry that any of its rows has seen.
+    /// The last entry that any row reflects.
     pub(super) seen: LogIndex,
     /// The first damage.
     pub(super) damage: Option<LogError>,
@@ -241,7 +244,7 @@ pub(super) fn read_intact(
 struct Reader<'a> {
     file: &'a dyn DiskFile,
     bytes: u64,
-    /// Of the record that is being read.
+    /// The offset of the record that is being read.
     start: u64,
     offset: u64,
 }

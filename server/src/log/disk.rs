@@ -1,5 +1,5 @@
-//! The folder of the log: all that the log asks of a file system. Tests put a folder in its place
-//! that fails at any call and loses what was not synced.
+//! The file system interface of the log. Tests substitute an implementation that can fail at any
+//! call and loses unsynced writes.
 
 use std::fmt::Debug;
 use std::fs::{self, File};
@@ -20,7 +20,7 @@ pub(super) trait Disk: Debug + Send + Sync {
     fn path(&self) -> &Path;
     /// Names and lengths of all files.
     fn list(&self) -> Result<Vec<(String, u64)>>;
-    /// An empty file, in place of one of that name.
+    /// Creates an empty file, replacing any file of that name.
     fn create(&self, name: &str) -> Result<Box<dyn DiskFile>>;
     fn open(&self, name: &str) -> Result<Option<Box<dyn DiskFile>>>;
     fn rename(&self, from: &str, to: &str) -> Result<()>;
@@ -35,7 +35,7 @@ pub(super) trait Disk: Debug + Send + Sync {
         self.open(name)?.ok_or_else(missing)
     }
 
-    /// Checks that a new file leaves the reserve to others.
+    /// Checks that a new file of `bytes` leaves `DISK_RESERVE_BYTES` free.
     fn check_room(&self, bytes: u64) -> Result<()> {
         let (asked, free) = (bytes + DISK_RESERVE_BYTES, self.free_bytes()?);
         if asked <= free {
@@ -54,7 +54,7 @@ pub(super) trait DiskFile: Debug + Send {
     fn read(&self, offset: u64, into: &mut [u8]) -> Result<()>;
     /// Writes all parts, one behind the other.
     fn write(&self, offset: u64, parts: &[&[u8]]) -> Result<()>;
-    /// Makes the file `bytes` long, and takes their room on the disk.
+    /// Sets the file's length to `bytes` and allocates its disk space.
     fn allocate(&self, bytes: u64) -> Result<()>;
     fn sync(&self) -> Result<()>;
     /// Says that what was synced need not stay in the page cache.
@@ -197,7 +197,7 @@ impl DiskFile for OpenFile {
     }
 
     fn evict(&self) {
-        // Advice: a file system that does not take it works as well.
+        // This is only advice, so a file system may reject it.
         let _ = fadvise(&self.file, 0, None, Advice::DontNeed);
     }
 }

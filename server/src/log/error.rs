@@ -1,4 +1,4 @@
-//! What goes wrong with the files of the log, as an operator reads it.
+//! Errors of the log's files, worded for an operator.
 
 use std::fmt::Display;
 use std::io;
@@ -39,7 +39,7 @@ pub enum LogError {
     Full {
         /// The folder.
         path: PathBuf,
-        /// Bytes of the file and of the reserve that is left to others.
+        /// The size of the file plus the reserve that must stay free.
         asked: u64,
         /// Bytes that are free.
         free: u64,

@@ -1,12 +1,13 @@
 //! The bytes of a segment: groups of records. A group is what one fsync made durable.
 //!
 //! Groups are numbered without gaps, and each begins on a page of its own, so that a torn write
-//! never touches an earlier one. A group is written only after the one before it is durable: a
-//! header with a higher number proves that what stands before it was whole. An empty group, the
-//! *end mark*, gives this proof for the last one; the next group takes its place and its number.
+//! never touches an earlier group. A group is written only after the previous one is durable, so a
+//! header with a higher number proves that the groups before it were complete. An empty group, the
+//! *end mark*, gives this proof for the last group. The next group overwrites the end mark and
+//! takes its number.
 //!
-//! An entry has a checksum of its own. The group's checksum covers the heads of the records and
-//! these checksums, so rows are summed once, and damage within an entry costs its shard alone.
+//! Each entry has its own checksum. The group's checksum covers only the records' heads and those
+//! checksums, so rows are checksummed once, and damage inside an entry affects only its shard.
 
 use crc32c::{crc32c, crc32c_append};
 use mneme_proto::ids::LogIndex;
@@ -29,13 +30,13 @@ pub(super) const HEADER_BYTES: usize = size_of::<Header>();
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub(super) struct Header {
-    /// Of the fields behind it.
+    /// The checksum of the following fields.
     crc: U32,
     records_crc: U32,
     /// The log's random id. No client knows it, so no row can pose as a header.
     pub(super) log: U64,
     pub(super) number: U64,
-    /// Of all records.
+    /// The total size of the group's records.
     pub(super) bytes: U64,
 }
 
@@ -53,15 +54,15 @@ struct RecordHead {
 pub(super) struct Record<'a> {
     pub(super) journal: JournalId,
     pub(super) index: LogIndex,
-    /// Rows that the shard had memory for with this entry.
+    /// The number of rows that the shard needs memory for once this entry is applied.
     pub(super) rows: u64,
-    /// Of its entry, from the group's header.
+    /// The offset of the entry from the start of the group's header.
     pub(super) offset: u64,
     /// Empty in the record that begins a journal.
     pub(super) entry: &'a [u8],
 }
 
-/// The bytes of a record. Without an entry it says that a journal begins behind `index`.
+/// Encodes a record. A record without an entry marks that a journal begins after `index`.
 pub(super) fn record(
     journal: JournalId,
     index: LogIndex,
@@ -83,7 +84,7 @@ pub(super) fn record(
     bytes
 }
 
-/// What a group takes of its segment, by the bytes of its records.
+/// The space that a group with `bytes` of records occupies in its segment.
 pub(super) const fn span(bytes: u64) -> u64 {
     (HEADER_BYTES as u64 + bytes).next_multiple_of(PAGE_BYTES)
 }
@@ -110,19 +111,20 @@ impl Header {
         crc32c(&self.as_bytes()[size_of::<U32>()..])
     }
 
-    /// The header that `bytes` begin with, if they do with one of this log.
+    /// Parses the header at the start of `bytes`, if it is valid and belongs to the log `log`.
     pub(super) fn parse(log: u64, bytes: &[u8]) -> Option<Self> {
         Self::parse_any(bytes).filter(|header| header.log == log)
     }
 
-    /// The same for any log. Only the start of a segment may be read so: no row stands there.
+    /// Like `parse`, but accepts any log's id. Use it only at the start of a segment, where no row
+    /// can pose as a header.
     pub(super) fn parse_any(bytes: &[u8]) -> Option<Self> {
         let (header, _) = Self::read_from_prefix(bytes).ok()?;
         (header.crc == header.own_crc()).then_some(header)
     }
 
-    /// The records behind this header, with which `bytes` begin; none unless all their heads are
-    /// whole. Their entries are not checked.
+    /// Parses the records of this header's group, with which `bytes` begin. Returns `None` unless
+    /// all record heads are intact. The entries are not checked.
     pub(super) fn records<'a>(&self, bytes: &'a [u8]) -> Option<Vec<Record<'a>>> {
         let end = HEADER_BYTES.checked_add(self.bytes.get().try_into().ok()?)?;
         let mut left = bytes.get(HEADER_BYTES..end)?;

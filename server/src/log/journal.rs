@@ -12,8 +12,8 @@ use super::queue::Queue;
 use super::{Position, group, lock};
 use crate::shard::entry::Entry;
 
-/// Names a journal. It is random: what a shard wrote before a reset, or before its table was in
-/// memory for a while, is never taken for what it writes now.
+/// A journal's id. It is random, so that records which a shard wrote before a reset, or before a
+/// period of durability `memory`, are never mistaken for current ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Archive, Serialize, Deserialize)]
 pub struct JournalId(pub u64);
 
@@ -40,17 +40,18 @@ pub(super) struct Journal {
 pub(super) struct State {
     /// Its shard; none until that is recovered.
     pub(super) shard: Weak<Mutex<Primary>>,
-    /// Its first record that no checkpoint holds. The log is never cut behind it (I-1).
+    /// The position of the journal's first record that no checkpoint covers. The log is never
+    /// truncated past it (I-1).
     pub(super) pin: Option<Position>,
-    /// The same once the checkpoint that is being written is durable.
+    /// The value of `pin` once the checkpoint in progress is durable.
     next_pin: Option<Position>,
     /// Entries that are not applied yet.
     waiting: VecDeque<Appended>,
-    /// The last entry in the head of its checkpoint, as far as is known.
+    /// The index in the head of the journal's checkpoint, as far as it is known.
     pub(super) checkpointed: LogIndex,
-    /// Of its checkpoint's file.
+    /// The size of the checkpoint file.
     pub(super) checkpoint_bytes: u64,
-    /// About what a checkpoint would take now.
+    /// The approximate size that a new checkpoint would have.
     pub(super) shard_bytes: u64,
 }
 
@@ -75,12 +76,14 @@ impl Journal {
         lock(&self.state)
     }
 
-    /// Queues the shard's next entry, with which it has `rows` rows at most.
+    /// Queues the shard's next entry. `rows` is an upper bound on the shard's rows once it is
+    /// applied.
     pub(super) fn append(&self, entry: &Entry, rows: u64) {
         let index = entry.index;
         let record = group::record(self.id, index, rows, Some(entry));
         let bytes = record.len() as u64;
-        // Held meanwhile: who reads the queue's end and then the pin sees the record in either.
+        // Hold the lock while appending: a thread that reads the queue's end and then the pin must
+        // find the record covered by one of them.
         let mut state = self.state();
         let end = self.queue.append(record);
         let start = end - bytes;
@@ -96,18 +99,19 @@ impl State {
         self.waiting.back().map(|appended| appended.end)
     }
 
-    /// The last of the entries that have become durable: they are to be applied.
+    /// Removes the entries that have become durable and returns the index of the last, up to which
+    /// the shard must apply them.
     pub(super) fn take_durable(&mut self, durable: Position) -> Option<LogIndex> {
         let count = self.waiting.partition_point(|entry| entry.end <= durable);
         self.waiting.drain(..count).next_back().map(|e| e.index)
     }
 
-    /// A checkpoint begins with what is applied now.
+    /// Records that a checkpoint of the currently applied state begins.
     pub(super) fn begin_checkpoint(&mut self) {
         self.next_pin = self.waiting.front().map(|appended| appended.start);
     }
 
-    /// That checkpoint is durable.
+    /// Records that the checkpoint in progress is durable.
     pub(super) fn end_checkpoint(&mut self, index: LogIndex, bytes: u64) {
         self.pin = self.next_pin;
         (self.checkpointed, self.checkpoint_bytes) = (index, bytes);

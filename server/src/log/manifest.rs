@@ -93,7 +93,7 @@ impl FoundSegment {
 }
 
 impl Manifest {
-    /// Of a log without files.
+    /// The manifest of a new log without files.
     pub(super) fn new() -> Self {
         Self {
             log: rand::random(),
@@ -168,7 +168,8 @@ impl Manifest {
         file.sync()
     }
 
-    /// Puts the prepared manifest in place. After a failure nobody knows which one counts.
+    /// Renames the prepared manifest into place. After a failure it is unknown which manifest is on
+    /// disk.
     pub(super) fn install(disk: &dyn Disk) -> Result<()> {
         disk.rename(TEMPORARY, NAME)?;
         disk.sync()

@@ -60,7 +60,7 @@ pub use primary::{Flush, JournalStore, Primary};
 /// The version of manifest, segments and checkpoint files. Entries and copies have their own.
 pub const LOG_VERSION: u32 = 1;
 
-/// Counts the bytes of the log within one process. It is never stored.
+/// A byte position in the log. It is valid only within one process and is never stored.
 type Position = u64;
 
 /// A node's log.
@@ -97,14 +97,14 @@ struct Counters {
     checkpoints: AtomicU64,
 }
 
-/// What a log takes of its disk, and what it has done.
+/// A log's disk usage and counters.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LogFigures {
-    /// Of all segments, spare ones included.
+    /// The size of all segments, spare ones included.
     pub log_bytes: u64,
-    /// Of all checkpoints.
+    /// The size of all checkpoints.
     pub checkpoint_bytes: u64,
-    /// What the disk has left.
+    /// Free space on the disk.
     pub free_bytes: u64,
     /// Groups that were written and synced.
     pub syncs: u64,
@@ -112,7 +112,7 @@ pub struct LogFigures {
     pub checkpoints: u64,
 }
 
-/// The threads of a log. Dropped, they end.
+/// The threads of a log. Dropping this value stops them.
 #[derive(Debug)]
 pub struct LogThreads {
     queue: Arc<Queue>,
@@ -188,7 +188,7 @@ impl Log {
         for record in records {
             let bytes = files.remove(&checkpoint::name(record.id));
             let index = checkpointed.remove(&record.id);
-            // One that still waited for its first checkpoint holds no shard.
+            // A journal that was still waiting for its first checkpoint cannot restore its shard.
             if record.base.0 == 0 || bytes.is_some() || index.is_some() {
                 let journal = Journal::new(*record, &queue);
                 journals.insert(record.id, Arc::clone(&journal));
@@ -255,8 +255,9 @@ impl Log {
         self.journal(id).is_some()
     }
 
-    /// Gives a shard a new journal: its entries are logged from here on, and the rows that it has
-    /// follow in a checkpoint. The answer must be recorded, or the journal ends with the process.
+    /// Gives a shard a new journal. Later entries are logged, and the existing rows follow in a
+    /// checkpoint. The caller must store the returned record, or the journal is lost when the
+    /// process ends.
     pub fn begin(&self, shard: &Arc<Mutex<Primary>>) -> JournalRecord {
         let mut primary = lock(shard);
         let (id, base) = (JournalId(rand::random()), primary.last());
@@ -265,13 +266,13 @@ impl Log {
         journal.state().shard = Arc::downgrade(shard);
         primary.attach(&journal);
         lock(&self.journals).insert(id, journal);
-        // It tells a recovery that no earlier gap in the log is this journal's.
+        // This record tells a recovery that no earlier gap in the log concerns this journal.
         self.queue.append(group::record(id, base, 0, None));
         self.queue.writer.ring();
         record
     }
 
-    /// Gives a journal up, with its checkpoint and its claim on the log.
+    /// Discards a journal: deletes its checkpoint and lets the log drop its records.
     pub fn discard(&self, id: JournalId) {
         if lock(&self.journals).remove(&id).is_some() {
             self.queue.state().garbage.push(checkpoint::name(id));
@@ -327,13 +328,13 @@ impl Log {
         self.queue.state().fault()
     }
 
-    /// What has ended the log for this process, if anything has.
+    /// The error that has stopped the log until the next restart, if any.
     #[must_use]
     pub fn failure(&self) -> Option<LogError> {
         self.queue.state().failed.clone()
     }
 
-    /// Its figures, at most a checkpoint old.
+    /// The log's statistics, which may lag by one checkpoint.
     #[must_use]
     pub fn figures(&self) -> LogFigures {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -358,7 +359,8 @@ impl Log {
         self.queue.state().closed
     }
 
-    /// Ends long work on a journal that nobody needs any more.
+    /// Fails with `Interrupted` if the journal was discarded or the log is closed, to end long work
+    /// on it.
     fn check_wanted(&self, journal: &Journal) -> Result<(), LogError> {
         match self.holds(journal.id) && !self.is_closed() {
             true => Ok(()),
@@ -374,7 +376,7 @@ impl LogThreads {
         Ok(())
     }
 
-    /// Ends them and any recovery. No file is written after this.
+    /// Stops the threads and any recovery. No file is written after this returns.
     pub fn close(&self) {
         self.queue.state().closed = true;
         self.queue.writer.ring();

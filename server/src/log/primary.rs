@@ -51,7 +51,7 @@ pub struct Flush {
 }
 
 impl Flush {
-    /// The one of both that ends later.
+    /// Returns whichever of the two flushes ends later.
     pub fn max(self, other: Self) -> Self {
         std::cmp::max_by_key(self, other, |flush| flush.end)
     }

@@ -1,5 +1,6 @@
-//! Where serving threads, the writer and the checkpointer meet: records on their way to the disk,
-//! how far the log is durable, and whether it takes more. No I/O happens under its lock.
+//! The state that serving threads, the writer and the checkpointer share: the records queued for
+//! the disk, how far the log is durable, and whether it accepts more. No I/O happens under its
+//! lock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -28,7 +29,7 @@ pub(super) struct State {
     pub(super) last_record_end: Position,
     /// Pushes wait from here on, until checkpoints have caught up.
     pub(super) limit: Position,
-    /// For the writer to make.
+    /// The next truncation for the writer to carry out.
     pub(super) cut: Option<Cut>,
     /// Files for the checkpointer to remove.
     pub(super) garbage: Vec<String>,
@@ -36,7 +37,7 @@ pub(super) struct State {
     pub(super) no_segment: Option<LogError>,
     /// Why the last checkpoint was not made.
     pub(super) no_checkpoint: Option<LogError>,
-    /// What has ended the log.
+    /// The error that has stopped the log.
     pub(super) failed: Option<LogError>,
     pub(super) closed: bool,
 }
@@ -45,7 +46,7 @@ pub(super) struct State {
 pub(super) struct Queue {
     state: Mutex<State>,
     durable: AtomicU64,
-    /// Tells tasks of a change in either.
+    /// Notifies tasks of a change in `state` or `durable`.
     changed: Notify,
     pub(super) writer: Wakeup,
     pub(super) checkpointer: Wakeup,
@@ -85,7 +86,7 @@ impl State {
 }
 
 impl Queue {
-    /// Of a log whose records end here.
+    /// Creates the queue of a log whose records end at `end`.
     pub(super) fn new(end: Position) -> Self {
         Self {
             state: Mutex::new(State {
@@ -104,7 +105,7 @@ impl Queue {
         lock(&self.state)
     }
 
-    /// Changes what tasks may be waiting for.
+    /// Changes the state and wakes the tasks that wait for it.
     pub(super) fn announce(&self, change: impl FnOnce(&mut State)) {
         change(&mut self.state());
         self.changed.notify_waiters();

@@ -52,8 +52,8 @@ impl Found {
         lock(&self.records).get(&id).cloned().unwrap_or_default()
     }
 
-    /// Checks that `records` are all entries behind `last`. A gap has taken none if the journal
-    /// goes on behind it, with the index that it had before.
+    /// Checks that `records` include all entries after `last`. A gap in the log has lost none of
+    /// them if the journal continues after the gap with consecutive indexes.
     pub(super) fn check(&self, records: &[Located], last: u64) -> Result<()> {
         let Some(gap) = &self.gap else {
             return Ok(());
@@ -82,8 +82,8 @@ impl Log {
         logged + self.journal(id).map_or(0, |j| j.state().checkpoint_bytes)
     }
 
-    /// Gives a shard that has had no entry all that its journal holds; the shard then goes on with
-    /// that journal. `progress` counts up to [`Log::bytes_to_recover`].
+    /// Recovers a journal's checkpoint and entries into a new shard, which then continues with that
+    /// journal. `progress` counts up to [`Log::bytes_to_recover`].
     ///
     /// # Errors
     /// [`LogError`]. The shard must be dropped then; the files stay as they are.

@@ -1,5 +1,5 @@
-//! Reading the log at start: where it ends, where each journal's entries stand, and whether groups
-//! are missing that were once durable. It changes no file.
+//! Scans the log at start-up to find where it ends, where each journal's entries are, and whether
+//! groups that were once durable are missing. It changes no file.
 
 use mneme_proto::ids::LogIndex;
 use rustc_hash::FxHashMap;
@@ -11,7 +11,7 @@ use super::{JournalId, LogError};
 use crate::shard::entry::Entry;
 use crate::shard::work::Work;
 
-/// A byte of the log.
+/// The location of a byte in the log's files.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Location {
     /// Index into the manifest's segments.
@@ -19,7 +19,7 @@ pub(super) struct Location {
     pub(super) offset: u64,
 }
 
-/// Where an entry stands.
+/// The location of an entry.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Located {
     pub(super) index: LogIndex,
@@ -64,7 +64,7 @@ pub(super) struct Scan {
     /// Where the next group goes, and its number.
     pub(super) end: Location,
     pub(super) next_group: u64,
-    /// Where the last group stands, and its span: it may be in the page cache only.
+    /// The location and span of the last group, which may exist only in the page cache.
     pub(super) tail: Option<(Location, u64)>,
     /// The number that each segment begins with.
     pub(super) first_groups: Vec<u64>,
@@ -76,9 +76,10 @@ struct Scanner<'a> {
     disk: &'a dyn Disk,
     manifest: &'a Manifest,
     scan: Scan,
-    /// Whether an end mark stands at the end: what follows, follows in another segment.
+    /// Whether the groups so far end with an end mark, so that any later group is in another
+    /// segment.
     marked: bool,
-    /// The first segment since the end that lacks pages.
+    /// The error for the first truncated segment since the last group.
     short: Option<LogError>,
 }
 
@@ -147,7 +148,7 @@ impl Scanner<'_> {
         Ok(())
     }
 
-    /// A header that is no left-over of the segment's last use.
+    /// Parses a header, ignoring leftovers from the segment's previous use.
     fn header(&self, bytes: &[u8]) -> Option<Header> {
         let header = Header::parse(self.manifest.log, bytes)?;
         (header.number.get() >= self.scan.next_group).then_some(header)
@@ -176,7 +177,7 @@ impl Scanner<'_> {
         }
     }
 
-    /// The log goes at least as far as this header.
+    /// Records that the log extends at least to this header.
     fn reach(&mut self, here: Location, header: &Header) {
         let (expected, short) = (self.scan.next_group, self.short.take());
         let is_restart = here.offset == 0 && header.number.get().is_multiple_of(RESTART_STEP);

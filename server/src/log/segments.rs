@@ -1,8 +1,8 @@
 //! Writing the log's files. One thread owns them and the manifest.
 //!
-//! A segment takes its room on the disk before it is listed, so a write never finds the disk full.
-//! Segments that are cut off the front are used again at the back: to overwrite a file is faster
-//! than to fill a new one, since no fsync has to record where its blocks are.
+//! A segment's disk space is allocated before the manifest lists it, so a write never finds the
+//! disk full. Segments that are truncated from the front are recycled at the back: overwriting a
+//! file is faster than filling a new one, because no fsync has to record where its blocks are.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,17 +24,17 @@ static ZEROS: [u8; PAGE_BYTES as usize] = [0; _];
 pub(super) enum WriteFailure {
     /// Nothing has happened, and it may be tried again.
     Transient(LogError),
-    /// Nobody knows what is on the disk. After a failed fsync the kernel may call pages clean that
-    /// it never wrote, so a second one would prove nothing.
+    /// The contents of the disk are unknown. After a failed fsync the kernel may mark pages clean
+    /// that it never wrote, so a second fsync would prove nothing.
     Fatal(LogError),
 }
 
-/// What the log may give up, as the checkpointer finds it.
+/// A truncation of the log, as the checkpointer plans it.
 #[derive(Debug, Clone)]
 pub(super) struct Cut {
     /// No record before this is needed.
     pub(super) floor: Position,
-    /// The checkpoints that make it so.
+    /// The checkpoints that make those records unnecessary.
     pub(super) checkpoints: Vec<(JournalId, LogIndex)>,
     /// Spare segments beyond the first are kept while all files are no larger than this.
     pub(super) kept_bytes: u64,
@@ -46,7 +46,7 @@ pub(super) struct Cut {
 #[derive(Debug, Clone, Copy)]
 struct Used {
     first_group: u64,
-    /// Behind its last record.
+    /// The position after its last record.
     end: Position,
 }
 
@@ -147,8 +147,8 @@ impl Segments {
         bytes.saturating_sub(self.offset + PAGE_BYTES + HEADER_BYTES as u64)
     }
 
-    /// Writes records that have [`Segments::free_bytes`] as one group, and syncs it. `end` is the
-    /// position behind them. A failure is [`WriteFailure::Fatal`].
+    /// Writes `records`, which must fit [`Segments::free_bytes`], as one group and syncs it. `end`
+    /// is the position after them. A failure is [`WriteFailure::Fatal`].
     pub(super) fn write(&mut self, records: &[&[u8]], end: Position) -> Result<()> {
         let (Some(file), Some(used)) = (&self.file, self.used.back_mut()) else {
             unreachable!("a log without a segment has no room");
@@ -165,7 +165,7 @@ impl Segments {
         file.write(self.offset, &[&self.end_mark()])
     }
 
-    /// A whole page, so that the kernel need not read it first.
+    /// The end mark as a whole page, so that the kernel need not read the page before writing it.
     fn end_mark(&self) -> [u8; PAGE_BYTES as usize] {
         let mut page = ZEROS;
         let header = Header::new(self.manifest.log, self.next_group, &[]);
@@ -190,7 +190,7 @@ impl Segments {
         Ok(())
     }
 
-    /// Sees to it that the next segment is there, with room for `record_bytes` at least.
+    /// Ensures that the next segment exists and has space for at least `record_bytes`.
     pub(super) fn provide(&mut self, record_bytes: u64) -> std::result::Result<(), WriteFailure> {
         let needed = span(record_bytes) + PAGE_BYTES;
         let spare = self.manifest.segments.get(self.used.len());
@@ -208,7 +208,7 @@ impl Segments {
         let made = self.make(segment).map_err(WriteFailure::Transient);
         let listed = made.and_then(|()| self.replace(manifest));
         if let Err(WriteFailure::Transient(_)) = listed {
-            // What stays is removed at the next start.
+            // A leftover file is removed at the next start.
             let _ = self.disk.remove(&segment.name());
         }
         self.next_id += u64::from(listed.is_ok());
@@ -223,7 +223,7 @@ impl Segments {
         self.disk.sync()
     }
 
-    /// Cuts segments off the front. Answers the names of files that are no part of the log then.
+    /// Truncates segments from the front. Returns the names of the files that have left the log.
     pub(super) fn cut(&mut self, cut: Cut) -> std::result::Result<Vec<String>, WriteFailure> {
         self.segment_bytes = cut.segment_bytes;
         let closed = self.used.iter().take(self.used.len().saturating_sub(1));

@@ -114,7 +114,7 @@ impl Writer {
         Ok(true)
     }
 
-    /// Does all that is to be done. An error ends the log.
+    /// Does all pending work. An error stops the log.
     pub(super) fn turn(&mut self) -> Result<()> {
         let log = Arc::clone(&self.log);
         let cut = {
@@ -128,7 +128,7 @@ impl Writer {
             return Ok(());
         }
         let written = split_fatal(self.write_backlog())?;
-        // A cut that finds no room comes again.
+        // A truncation that fails for lack of space is planned again.
         if let Some(cut) = cut
             && let Ok(unlisted) = split_fatal(self.segments.cut(log.sparing_unclaimed(cut)))?
         {

@@ -28,7 +28,7 @@ pub enum NodeError {
     /// The manifest of the write-ahead log is of a newer format.
     #[error(transparent)]
     DamagedLog(LogError),
-    /// Its folder cannot be used.
+    /// The folder of the write-ahead log cannot be used.
     #[error(transparent)]
     Log(LogError),
     /// The network cannot be used.
@@ -48,7 +48,7 @@ pub enum NodeError {
         /// What the system said.
         source: io::Error,
     },
-    /// The catalogue that the node waited for was rebuilt: it can begin anew.
+    /// The catalogue that the node waited for was rebuilt, and the node can be started again.
     #[error("the catalogue was rebuilt: start the node again")]
     Rebuilt,
     /// A thread or runtime could not be made.
@@ -101,7 +101,7 @@ impl Stop {
         let reason = reasons.wait_for(Option::is_some).await;
         match reason.map(|reason| reason.clone()) {
             Ok(Some(error)) => error,
-            // The sender is here: it cannot be gone while this runs.
+            // The sender is in `self`, so the channel cannot close.
             Ok(None) | Err(_) => std::future::pending().await,
         }
     }

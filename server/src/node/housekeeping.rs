@@ -84,12 +84,13 @@ fn count(table: &Table) -> Option<TableCount> {
     })
 }
 
-/// Ends the growth of indexes whose last push is over: two of them would stand until the next. Then
-/// makes huge pages of some of what has grown.
+/// Finishes index resizes that no push is advancing, since both tables would otherwise stay
+/// allocated until the next push. Then converts some newly grown memory to huge pages.
 fn maintain_memory(table: &Table) {
     for (shard, mutable) in table.shards() {
         let maintain = || {
-            // What a request has left that was given up while it waited for the disk.
+            // Commit the entries left by requests that were cancelled while they waited for the
+            // disk.
             mutable.core().commit(&mut Work::default());
             while mutable
                 .core()

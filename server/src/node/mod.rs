@@ -58,7 +58,7 @@ pub use error::NodeError;
 
 /// A running node.
 pub struct Node {
-    /// First, so that they have ended when the data directory is unlocked.
+    /// Declared first, so that the threads have stopped before the data directory is unlocked.
     log_threads: LogThreads,
     catalogue: Arc<CatalogueConnection>,
     storage: Arc<Storage>,
@@ -66,21 +66,21 @@ pub struct Node {
     loads: Loads,
     recovery: Arc<Recovery>,
     positions: Arc<PositionReporter>,
-    /// Of a process that starts unregistered.
+    /// The outstanding registration of a process that started unregistered.
     pending: Option<Pending>,
 }
 
-/// What a process brings to be a node.
+/// The identity and resources with which a process becomes a node.
 pub(crate) struct Process {
-    /// As in its certificate.
+    /// The node's name, as in its certificate.
     pub(crate) name: String,
     /// Where others reach it.
     pub(crate) address: String,
     /// Its failure domain.
     pub(crate) domain: String,
-    /// Names its host, if clients there may read its memory in place.
+    /// The host's identity, if clients on the host may read the node's memory directly.
     pub(crate) host: Option<String>,
-    /// Its socket for them.
+    /// The local socket for those clients.
     pub(crate) socket: Option<String>,
     pub(crate) rdma: RdmaSharing,
     pub(crate) pools: Vec<Arc<Pool>>,
@@ -88,7 +88,7 @@ pub(crate) struct Process {
     /// Bytes of log between two checkpoints of a shard, if an operator says so.
     pub(crate) checkpoint_after: Option<u64>,
     pub(crate) catalogue: CatalogueLink,
-    /// Of the endpoints that listen and dial: they refuse revoked certificates.
+    /// The guards of the listening and the dialling endpoint, which refuse revoked certificates.
     pub(crate) guards: [Arc<Guard>; 2],
 }
 
@@ -96,14 +96,15 @@ impl Node {
     /// Registers a process as a node, if its catalogue is there.
     ///
     /// # Errors
-    /// [`NodeError`].
+    /// [`NodeError`]: the data directory, the log or a pool cannot be used, or the catalogue is
+    /// silent or refuses the node.
     pub(crate) async fn enter(process: Process) -> Result<Arc<Self>, NodeError> {
         let directory = process.directory;
         let revoked = Revoked::new(directory.revocations()?, process.guards);
         let began_ms = now_ms();
         let (found, mut damage) = (directory.stored_tables()?, Vec::new());
         let ownership = Ownership::read(&directory, &found, &mut damage)?;
-        // Nothing is written before this has found the directory to be this node's.
+        // Nothing is written until this has confirmed that the directory belongs to this node.
         let own = ownership
             .find_catalogue(&process.catalogue, &process.name)
             .await?;
@@ -166,7 +167,7 @@ impl Node {
         }))
     }
 
-    /// Starts what runs for as long as the node does.
+    /// Spawns the background tasks that run for the node's lifetime.
     pub(crate) fn spawn_tasks(self: &Arc<Self>, background: &Handle) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
         if let Some(pending) = self.pending.clone() {
@@ -203,13 +204,13 @@ impl Node {
         tasks
     }
 
-    /// What requests work on.
+    /// The engine that answers requests.
     #[must_use]
     pub fn engine(&self) -> &Arc<Engine> {
         &self.holdings.engine
     }
 
-    /// What clients on this host are given.
+    /// The regions and leases of clients that read this node's memory directly.
     #[must_use]
     pub fn sharing(&self) -> &Arc<Sharing> {
         &self.storage.sharing
@@ -231,13 +232,13 @@ impl Node {
         self.positions.record_final().await;
     }
 
-    /// Its memory.
+    /// The node's memory pools.
     #[must_use]
     pub fn pools(&self) -> &Pools {
         &self.storage.pools
     }
 
-    /// What clients and the catalogue are told.
+    /// The address that the node advertises to clients and the catalogue.
     #[must_use]
     pub fn address(&self) -> &str {
         &self.catalogue.registration.address
@@ -261,10 +262,10 @@ impl Node {
             && self.engine().moment().lease_live
     }
 
-    /// Whether it serves and takes new shards.
+    /// Checks that the node serves and takes new shards.
     ///
     /// # Errors
-    /// A line that says why not.
+    /// The reason why it does not, for example that it has no lease or is still loading its shards.
     pub fn health(&self) -> Result<(), String> {
         if !self.engine().moment().lease_live {
             return Err("not ready: it has no lease from the catalogue".into());

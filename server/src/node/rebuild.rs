@@ -1,5 +1,5 @@
-//! A catalogue that lost its disks: how a node recognises a new one in its place, and
-//! tells it what it remembers, until an operator has it rebuilt.
+//! The node's side of rebuilding a catalogue that lost its disks: it recognises the new catalogue,
+//! and sends it its records until an operator runs the rebuild.
 //!
 //! Until then the node allocates nothing. It goes on serving sealed rows, which cannot change, and
 //! mutable ones to the end of its lease.
@@ -24,7 +24,8 @@ pub(super) fn say_that_it_waits() {
 }
 
 impl Node {
-    /// Looks who answers in the catalogue's place whenever the lease is over, until the node stops.
+    /// Whenever the lease has expired, checks whether a new catalogue has replaced the node's. Runs
+    /// until the node stops.
     pub(crate) async fn watch_for_rebuild(self: Arc<Self>) {
         let awaits_rebuild = &self.catalogue.awaits_rebuild;
         let mut other: Option<CatalogueLink> = None;
@@ -59,7 +60,7 @@ impl Node {
 
     pub(super) async fn remembered(&self) -> RememberedTables {
         let (mut tables, mut ids) = (Vec::new(), self.holdings.table_ids());
-        // The same digest as long as nothing changes.
+        // Sorted, so that the digest stays the same while nothing changes.
         ids.sort_unstable();
         for table in ids {
             let cell = self.holdings.table_cell(table);

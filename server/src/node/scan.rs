@@ -22,8 +22,8 @@ struct Page {
 }
 
 impl Page {
-    /// Takes rows from `found` until `rows_max`; each comes with the slot after it, and is
-    /// a row and its state.
+    /// Takes up to `rows_max` rows from `found`. Each item has the next slot, the key, and the row
+    /// with its state.
     fn fill<'a>(found: impl Iterator<Item = (u64, u64, [&'a [u8]; 2])>, rows_max: usize) -> Self {
         let mut page = Self::default();
         let mut cursor = 0;

@@ -25,7 +25,7 @@ impl Node {
     /// Serves what is on record until the node is registered, or stops.
     pub(super) async fn serve_unregistered(self: Arc<Self>, pending: Pending) {
         tracing::warn!("this node's catalogue does not answer yet: only sealed rows are served");
-        // What it remembers is what it found: taken before rows are loaded, which may take long.
+        // Collect the records before loading rows, which may take a long time.
         let remembered = self.remembered().await;
         let (mut loading, node) = (JoinSet::new(), Arc::clone(&self));
         loading.spawn(async move { node.holdings.follow_records().await });

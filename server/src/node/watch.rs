@@ -1,7 +1,7 @@
 //! Watching the catalogue: all tables once, then every change, as long as the node runs.
 //!
-//! Each table is followed by a task of its own. One that loads for minutes, or fails again and
-//! again, holds no other up.
+//! Each table is followed by its own task, so a table that loads for minutes or keeps failing
+//! delays no other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -105,7 +105,8 @@ impl Node {
         }
     }
 
-    /// In their order, unless one takes long: a new table may need the memory of a dropped one.
+    /// Applies changes in order, because a new table may need the memory of a dropped one. A slow
+    /// change continues in the background.
     async fn follow_changes(
         self: &Arc<Self>,
         revision: Revision,

@@ -1,9 +1,9 @@
-//! A copy of a shard: what a replica that joins begins with. First its *head*, which is all but
-//! the rows: the log's position, the shard's time, seals and sessions. Then rows, in entries of
-//! their own kind, in one sequence with the log's entries that come meanwhile.
+//! A copy of a shard, from which a new replica starts. First comes its *head*, which holds
+//! everything but the rows: the log's position, the shard's time, seals and sessions. The rows
+//! follow in entries of their own kind, interleaved with the log's new entries.
 //!
-//! An entry says what rows become, so it does no harm that a piece of rows has seen entries that
-//! the copy applies after it.
+//! Entries hold the rows' new values, so it is harmless if a piece of rows already reflects entries
+//! that the copy applies after it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -62,7 +62,7 @@ struct NoteRecord {
 }
 
 impl Applied {
-    /// Appends its bytes: equal ones of equal states.
+    /// Appends the encoded state to `out`. Equal states give equal bytes.
     fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
         let (sessions, notes) = self.sessions.parts();
@@ -115,7 +115,7 @@ impl Applied {
         let damaged = |why: &str| FormatError::damaged(WHAT, why);
         let short = || damaged("it is cut off");
         let (head, rest) = Head::ref_from_prefix(bytes).map_err(|_| short())?;
-        // A slice is lent, not copied: nothing is allocated for more than there is (I-12).
+        // The slices are borrowed, not copied, so a false count allocates nothing (I-12).
         let (seals, rest) = <[U64]>::ref_from_prefix_with_elems(rest, head.seals.get() as usize)
             .map_err(|_| short())?;
         let (sessions, mut rest) =
@@ -201,11 +201,11 @@ impl<R: Rows> Shard<R> {
         })
     }
 
-    /// A shard that begins with a copy's head, over `rows` without any row, or a dense shard's
-    /// initial ones.
+    /// Creates a shard from a copy's head. `rows` must be empty, or hold a dense shard's initial
+    /// rows.
     ///
     /// # Errors
-    /// [`FormatError`].
+    /// [`FormatError`]: the head is damaged or of an unknown version.
     pub fn of_copy(
         rules: Arc<TableRules>,
         shard: u32,
@@ -221,15 +221,15 @@ impl<R: Rows> Shard<R> {
     /// Makes a shard that has had no entry begin with a copy's head. It stays at its own epoch.
     ///
     /// # Errors
-    /// [`FormatError`].
+    /// [`FormatError`]: the head is damaged or of an unknown version.
     pub fn take_head(&mut self, head: &[u8]) -> Result<(), FormatError> {
         self.applied = Applied::decode(head)?;
         Ok(())
     }
 
-    /// Removes the rows that an entry, `work.entry`, will set or remove when it is replayed. A copy
-    /// may hold rows that never existed together; without those it never has more than the shard
-    /// that it was made of.
+    /// Removes the rows that `work.entry` will set or remove when it is replayed. A fuzzy copy may
+    /// hold rows that never existed at the same time; without these rows it never has more than the
+    /// original shard had.
     pub fn clear_for(&mut self, work: &Work) {
         for place in &work.entry.effects.places {
             self.rows.remove(*place);
@@ -287,7 +287,7 @@ pub(crate) fn index_of_head(head: &[u8]) -> Result<LogIndex, FormatError> {
     Applied::decode(head).map(|applied| applied.index)
 }
 
-/// What a fuzzer calls: a head's decoder over any bytes.
+/// The fuzz target for the decoder of a copy's head.
 pub(super) fn decode_any(bytes: &[u8]) {
     if let Ok(applied) = Applied::decode(bytes) {
         let mut again = Vec::new();

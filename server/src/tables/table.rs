@@ -25,7 +25,7 @@ pub struct LocalShard {
     /// Whether a lease renewal has raised `epoch` ahead of the map. The node may have been dead and
     /// missed a change of options or grants, so it fetches the map before it serves the shard.
     pub is_ahead_of_map: bool,
-    /// The epoch in which its mutable rows began.
+    /// The epoch in which the shard's mutable rows were created.
     pub began: Epoch,
     /// Whether a replica of it belongs here.
     pub mine: bool,
@@ -89,13 +89,13 @@ pub type SealedSet = BTreeMap<ShardIndex, Arc<SealedShard>>;
 pub struct Table {
     /// Its id.
     pub id: TableId,
-    /// What it is.
+    /// The table's specification.
     pub spec: Arc<TableSpec>,
-    /// Its arithmetic.
+    /// The table's row sizes, update rule and placement of keys.
     pub rules: Arc<TableRules>,
-    /// Who may do what with it.
+    /// The clients' access levels.
     pub grants: Arc<Grants>,
-    /// What it may still grow by here; the same through all changes of the table.
+    /// This node's share of the row limit. All snapshots of the table share it.
     pub allowance: Arc<Allowance>,
     /// The published generation; 0 while mutable.
     pub generation: TableGeneration,
@@ -131,7 +131,8 @@ impl Table {
         !self.is_sealed() && !self.loading
     }
 
-    /// Whether a request that names this generation comes from a newer map than the node's.
+    /// Whether the node knows this generation. If not, the request may come from a newer map than
+    /// the node's.
     #[must_use]
     pub fn knows_generation(&self, asked: TableGeneration) -> bool {
         asked == self.generation || self.sealed.contains_key(&asked)
@@ -220,7 +221,7 @@ impl Table {
         )
     }
 
-    /// Refuses what goes over all rows while some are on disk alone.
+    /// Refuses an operation on all rows while some shards are on disk but not in memory.
     ///
     /// # Errors
     /// [`Refusal::Unavailable`].
@@ -249,7 +250,7 @@ impl Table {
         })
     }
 
-    /// The refusal of a table whose rows went with an earlier life of the node.
+    /// The refusal for a table whose rows were lost with an earlier process of the node.
     #[must_use]
     pub fn lost(&self) -> Refusal {
         Refusal::TableLost {

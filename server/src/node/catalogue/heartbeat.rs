@@ -17,8 +17,8 @@ use crate::limits::{HEARTBEAT_INTERVAL, NODE_LEASE_HELD};
 use crate::resources::check_disk;
 
 impl CatalogueConnection {
-    /// Renews the lease until the node stops. A renewal that waits for a leader which is gone does
-    /// not keep the next one from finding another.
+    /// Renews the lease until the node stops. Renewals overlap, so one that waits for a dead leader
+    /// does not keep the next from finding the new one.
     pub(crate) async fn heartbeats(self: Arc<Self>) {
         let mut tick = tokio::time::interval(HEARTBEAT_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -41,7 +41,8 @@ impl CatalogueConnection {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The node's disk. It takes no new shards a while before the log finds it full.
+    /// The node's disk report. The node stops taking new shards some time before the log finds the
+    /// disk full.
     pub(crate) fn disk(&self) -> DiskReport {
         let mut disk = self.engine.disk();
         if !disk.unwritable
@@ -61,7 +62,7 @@ impl CatalogueConnection {
             disk: self.disk(),
             vitals: Vitals {
                 assigned,
-                // No heartbeat waits for the disk.
+                // The lock is held during disk writes, and a heartbeat must not wait for the disk.
                 roster: self.roster.try_lock().map_or(0, |roster| roster.digest),
                 counts: self.counts().take(),
             },
@@ -94,7 +95,7 @@ impl CatalogueConnection {
         }
     }
 
-    /// What is not written comes again with the next heartbeat.
+    /// Stores a new roster. If that fails, the next heartbeat's answer brings it again.
     fn record_roster(&self, roster: Roster) {
         if let Ok(mut kept) = self.roster.try_lock()
             && kept.digest != roster.digest
@@ -106,8 +107,8 @@ impl CatalogueConnection {
         }
     }
 
-    /// Writes the node's record again after a rebuild of the catalogue has raised the term, and
-    /// until a full disk has taken it.
+    /// Rewrites the node's record if a rebuild of the catalogue has raised the term, or if an
+    /// earlier write failed on a full disk.
     fn record_term(&self, term: u64) {
         // Several answers may arrive at once; one of them writes.
         let is_new = self.term.fetch_max(term, Ordering::Relaxed) < term;

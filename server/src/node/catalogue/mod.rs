@@ -40,7 +40,7 @@ pub(crate) use ownership::{OwnCatalogue, Ownership};
 pub(crate) use registration::{Applicant, Registered, Registration, find_majority};
 pub(crate) use remembered::{FoundCatalogue, RememberedTables, find_catalogue};
 
-/// The connection of a node that runs.
+/// A running node's connection to its catalogue.
 pub(crate) struct CatalogueConnection {
     pub(super) registration: Arc<Registration>,
     pub(super) link: CatalogueLink,
@@ -52,17 +52,18 @@ pub(crate) struct CatalogueConnection {
     term: AtomicU64,
     /// Whether the data directory records this incarnation and term.
     is_recorded: AtomicBool,
-    /// Whether a new catalogue stands in the place of this node's, and nothing is allocated.
+    /// Whether a new catalogue has replaced this node's and awaits a rebuild. Nothing is allocated
+    /// meanwhile.
     pub(super) awaits_rebuild: AtomicBool,
     numbers: tokio::sync::Mutex<NumberBlock>,
     assigned: Assigned,
     outbox: Outbox,
-    /// As the data directory has it.
+    /// The roster that is stored in the data directory.
     pub(super) roster: tokio::sync::Mutex<Roster>,
-    /// For the next heartbeat.
+    /// The row counts for the next heartbeat.
     counts: Mutex<Option<Vec<TableCount>>>,
     pub(super) revoked: Revoked,
-    /// Its sessions end with their certificates.
+    /// Used to end sessions whose certificates have expired or were revoked.
     sharing: Arc<Sharing>,
     pub(super) stop: Stop,
 }
@@ -113,7 +114,8 @@ impl CatalogueConnection {
         self.ask_until(deadline, request).await
     }
 
-    /// Asks the catalogue. A node whose place another process has taken stops.
+    /// Sends a request to the catalogue. The node stops if the answer says that another process has
+    /// replaced it.
     pub(super) async fn ask_until(
         &self,
         deadline: Instant,

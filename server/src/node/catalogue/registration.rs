@@ -25,20 +25,20 @@ use crate::node::directory::{DataDir, IncarnationRecord};
 use crate::node::error::NodeError;
 use crate::pools::Pools;
 
-/// Who this process is in its cluster.
+/// This process's identity in its cluster.
 #[derive(Debug)]
 pub(crate) struct Registration {
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
-    /// As in its certificate.
+    /// The node's name, as in its certificate.
     pub(crate) name: String,
     /// Where clients and the catalogue reach it.
     pub(crate) address: String,
     /// Its failure domain.
     pub(crate) domain: String,
-    /// The incarnation of the last process, which stands for it until it is registered.
+    /// The previous process's incarnation, which is used until this process has registered.
     last: Incarnation,
-    /// Its own, with its first region generation.
+    /// This process's incarnation and first region generation, once it has registered.
     own: watch::Sender<Option<(Incarnation, Generation)>>,
 }
 
@@ -58,13 +58,13 @@ impl Registration {
         self.own.borrow().is_some()
     }
 
-    /// Waits until it is.
+    /// Waits until the process has registered.
     pub(crate) async fn registered(&self) {
-        // The sender is here: it cannot be gone while this runs.
+        // The sender is in `self`, so the channel cannot close.
         let _ = self.own.subscribe().wait_for(Option::is_some).await;
     }
 
-    /// What the data directory keeps of it.
+    /// The record of this registration for the data directory.
     pub(super) fn record(&self, term: u64) -> IncarnationRecord {
         IncarnationRecord {
             cluster: self.cluster,
@@ -75,7 +75,7 @@ impl Registration {
     }
 }
 
-/// What a process has when it starts to serve.
+/// The result of registration, with which a process starts to serve.
 pub(crate) struct Registered {
     pub(crate) registration: Arc<Registration>,
     pub(crate) pools: Arc<Pools>,
@@ -86,19 +86,19 @@ pub(crate) struct Registered {
     pub(super) revision: Revision,
     /// Whether the data directory records this incarnation.
     pub(super) is_recorded: bool,
-    /// What it has still to ask for, if it is unregistered.
+    /// The registration that remains to be sent, if the process started unregistered.
     pub(crate) pending: Option<NodeRegistration>,
 }
 
-/// A process that is to be a node.
+/// A process that is about to register as a node.
 pub(crate) struct Applicant<'a> {
-    /// As in its certificate.
+    /// The node's name, as in its certificate.
     pub(crate) name: String,
     /// Where others reach it.
     pub(crate) address: String,
     /// Its failure domain.
     pub(crate) domain: String,
-    /// What names its host to clients that may read its memory in place.
+    /// The host's identity, by which clients tell whether they can read the node's memory directly.
     pub(crate) host: Option<String>,
     /// Its RDMA device, if it offers one.
     pub(crate) rdma: Option<&'a str>,
@@ -186,7 +186,8 @@ impl Applicant<'_> {
         }
     }
 
-    /// Its memory, if what stands in it is of this cluster and, on a device, of this node.
+    /// The node's pools, after checking that their contents belong to this cluster and, on a
+    /// device, to this node.
     fn pools(&self, cluster: ClusterId) -> Result<Pools, NodeError> {
         for pool in self
             .pools
@@ -221,7 +222,7 @@ impl CatalogueConnection {
         let is_recorded = record(&self.directory, ownership, &entered, name)?;
         self.is_recorded.store(is_recorded, Ordering::Relaxed);
         if entered.node != self.registration.node {
-            // It was removed, or a rebuild did not know it: it is another node.
+            // The node was removed, or a rebuild did not know it, so it now has another id.
             return Err(NodeError::Rebuilt);
         }
         let own = (entered.incarnation, numbers.first());
@@ -261,7 +262,7 @@ pub(crate) async fn find_majority(
     let by = Instant::now() + within;
     let found = async {
         let found = find_catalogue(catalogue, by).await?;
-        // Any member says who it is. Only a leader answers this.
+        // Any member answers `Hello`, but only a leader answers a watch.
         let (from, wait_ms) = (Revision(u64::MAX), 0);
         catalogue
             .ask(CatalogueRequest::Watch { from, wait_ms }, by)
@@ -287,9 +288,9 @@ pub(super) async fn wait_for_catalogue(
     finding.await
 }
 
-/// Registers. A new node waits while others await a rebuild of the catalogue, and one whose disk
-/// was lost until its old lease is over. Where another process goes on under the name, it is
-/// refused.
+/// Sends the registration. A new node waits while other nodes await a rebuild of the catalogue, and
+/// a node that lost its disk waits until its old lease has expired. The registration is refused if
+/// another process keeps running under the name.
 async fn ask_to_register(
     catalogue: &CatalogueLink,
     registration: NodeRegistration,

@@ -1,4 +1,4 @@
-//! What goes wrong with a data directory, as an operator reads it.
+//! Errors of a data directory, worded for an operator.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ pub enum DataError {
         /// What the system said.
         source: io::Error,
     },
-    /// Another process has it.
+    /// Another process has locked the directory.
     #[error("{} is in use by another node: give each node a directory of its own", path.display())]
     Locked {
         /// The directory.

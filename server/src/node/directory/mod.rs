@@ -157,8 +157,9 @@ impl DataDir {
     pub fn log_folder(&self) -> Result<PathBuf, DataError> {
         let folder = self.root.join("wal");
         make_dir(&folder)?;
-        // Names of a directory that was just made must last as long as what is acknowledged in it.
-        // Folders above that this user may not read were not made by it.
+        // Sync the ancestors: a newly created directory's name must be as durable as the data
+        // acknowledged in it. Errors are ignored, because this user did not create folders that it
+        // may not read.
         let root = self.root.canonicalize();
         let root = root.map_err(|e| DataError::file(&self.root, e))?;
         let _ = root.ancestors().try_for_each(sync_dir);
@@ -171,7 +172,8 @@ impl DataDir {
         &self.root
     }
 
-    /// Why a node of this directory cannot be one of another cluster.
+    /// The error for a directory that belongs to cluster `found` while the catalogue is that of
+    /// `wanted`.
     #[must_use]
     pub fn other_cluster(&self, found: ClusterId, wanted: ClusterId) -> DataError {
         DataError::OtherCluster {
@@ -181,10 +183,10 @@ impl DataDir {
         }
     }
 
-    /// A random number that tells it from all other directories, drawn when it is first asked for.
+    /// The directory's random unique id, which is created on first use.
     ///
     /// # Errors
-    /// Those of records.
+    /// [`DataError`]: the record is damaged, of a newer format, or cannot be read or written.
     pub fn id(&self) -> Result<u64, DataError> {
         let path = self.root.join("id");
         if let Some(id) = read_record(&path)? {
@@ -194,18 +196,19 @@ impl DataDir {
         write_record(&path, &id).map(|()| id)
     }
 
-    /// The last life of the node that had this directory. It has ended: the directory is locked.
+    /// The last incarnation that used this directory. It has ended, because this process holds the
+    /// lock.
     ///
     /// # Errors
-    /// Those of records.
+    /// [`DataError`]: the record is damaged, of a newer format, or cannot be read.
     pub fn last_life(&self) -> Result<Option<IncarnationRecord>, DataError> {
         read_record(&self.root.join("life"))
     }
 
-    /// Remembers whose the directory is now.
+    /// Records the incarnation that uses the directory.
     ///
     /// # Errors
-    /// Those of records.
+    /// [`DataError::File`]: the record cannot be written.
     pub fn begin_life(&self, life: &IncarnationRecord) -> Result<(), DataError> {
         write_record(&self.root.join("life"), life)
     }
@@ -244,7 +247,7 @@ impl DataDir {
         read_record(&self.root.join("positions")).map(Option::unwrap_or_default)
     }
 
-    /// Records them.
+    /// Records the last entry of each journal.
     pub(crate) fn put_positions(
         &self,
         positions: &Vec<(JournalId, LogIndex)>,
@@ -255,7 +258,7 @@ impl DataDir {
     /// The certificates that were revoked when the catalogue was last heard.
     ///
     /// # Errors
-    /// Those of records.
+    /// [`DataError`]: the record is damaged, of a newer format, or cannot be read.
     pub fn revocations(&self) -> Result<Revocations, DataError> {
         let read = read_record(&self.root.join("revoked"));
         let remedy = "put it back, or remove it: the node fetches the list from the catalogue";
@@ -263,10 +266,10 @@ impl DataDir {
             .map_err(|error| error.with_remedy(remedy))
     }
 
-    /// Remembers them.
+    /// Stores the revocation list.
     ///
     /// # Errors
-    /// Those of records.
+    /// [`DataError::File`]: the record cannot be written.
     pub fn put_revocations(&self, revocations: &Revocations) -> Result<(), DataError> {
         write_record(&self.root.join("revoked"), revocations)
     }
@@ -274,15 +277,15 @@ impl DataDir {
     /// The nodes of the cluster when the catalogue was last heard.
     ///
     /// # Errors
-    /// Those of records.
+    /// [`DataError`]: the record is damaged, of a newer format, or cannot be read.
     pub fn roster(&self) -> Result<Roster, DataError> {
         read_record(&self.root.join("roster")).map(Option::unwrap_or_default)
     }
 
-    /// Remembers them.
+    /// Stores the list of the cluster's nodes.
     ///
     /// # Errors
-    /// Those of records.
+    /// [`DataError::File`]: the record cannot be written.
     pub fn put_roster(&self, roster: &Roster) -> Result<(), DataError> {
         write_record(&self.root.join("roster"), roster)
     }

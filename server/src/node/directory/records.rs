@@ -58,13 +58,13 @@ pub(crate) struct OwnerRecord {
 pub struct MutableRecord {
     /// The epoch in which its rows began.
     pub began: Epoch,
-    /// Whether a push was let in: from then on, rows can be lost.
+    /// Whether the shard has accepted a push, and so has rows that can be lost.
     pub touched: bool,
     /// What the log holds of it, where its table's durability is `disk`.
     pub journal: Option<JournalRecord>,
 }
 
-/// The same in format 1.
+/// A `MutableRecord` in format 1.
 #[derive(Debug, Archive, Serialize, Deserialize)]
 struct MutableRecord1 {
     began: Epoch,

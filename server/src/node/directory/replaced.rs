@@ -59,7 +59,7 @@ impl DataDir {
         self.table_dir(table).join(FOLDER)
     }
 
-    /// Returns the same, and creates it.
+    /// Creates the folder of a table's replaced shards and returns it.
     pub(crate) fn replaced_folder(&self, table: TableId) -> Result<PathBuf, DataError> {
         let folder = self.replaced_path(table);
         make_dir(&folder).map(|()| folder)

@@ -25,8 +25,8 @@ use crate::tables::row_limit::share;
 use crate::tables::{LocalShard, Table};
 
 impl Holdings {
-    /// Follows `map`, unless a newer one was followed already. Back when what it asks for is
-    /// made, reported and served.
+    /// Applies `map`, unless a newer one was applied already. Returns when its shards are created,
+    /// reported and served.
     ///
     /// # Errors
     /// [`Refusal`]; the table stays as it was, and the map may be followed again.
@@ -80,10 +80,11 @@ impl Holdings {
             self.log_lost_shards(&table);
         }
         if begins {
-            // A node that has stopped meanwhile has no timers: its tasks end here.
+            // Yield first: a stopped node has no timers, so its tasks must end here before they
+            // sleep.
             yield_now().await;
-            // Who asked for them pushes as soon as they are reported: a process that was just
-            // started waits for the readers of the one before it.
+            // The table's creator pushes as soon as the shards are reported, so a newly started
+            // process must first wait out the readers of its predecessor.
             sleep(self.engine.lease.begins_in(now_ms())).await;
         }
         self.delete_replaced(&table, &mut held).await?;
@@ -119,7 +120,7 @@ impl Holdings {
         })
     }
 
-    /// Checks that a new table finds room on the disk, and the files that its rows will take.
+    /// Checks that there are enough disk space and file descriptors for a new table.
     fn can_make(&self, table: &Table, held: &HeldTable) -> Result<(), String> {
         let shards = table.places.iter().filter(|place| place.mine).count();
         let regions = 1 + u64::from(table.rules.state_bytes > 0);
@@ -138,8 +139,8 @@ impl Holdings {
         }
     }
 
-    /// Keeps what the map says beside the rows, for a catalogue that loses its disks. A table that
-    /// is on disk already is served though the disk is too full for that.
+    /// Stores the table's record beside its rows, for rebuilding a lost catalogue. A table that is
+    /// already on disk is served even if the disk is too full for the update.
     fn put_record(&self, map: &TableMap, held: &mut HeldTable) -> Result<(), Refusal> {
         let (record, directory) = (TableRecord::from(map), &self.storage.directory);
         if held
@@ -182,9 +183,9 @@ impl Holdings {
         }
     }
 
-    /// Drops loads that the catalogue has given up, or never knew: their bytes are nobody's. Of
-    /// later ones than the map knows the node hears from their loaders first. Shards that were
-    /// sealed for one take pushes again.
+    /// Drops the loads that the catalogue has aborted or never knew. Loads newer than the map are
+    /// kept, because the node hears of them from their loaders first. Shards that were sealed for a
+    /// dropped load take pushes again.
     pub(crate) fn drop_unwanted_loads(&self, map: &TableMap, held: &mut HeldTable) {
         let wanted = |generation: TableGeneration| {
             generation > map.allocated
@@ -233,7 +234,8 @@ fn bytes_needed(table: &Table, held: &HeldTable) -> u64 {
     rows * (table.rules.row_bytes + table.rules.state_bytes) as u64
 }
 
-/// Numbers that making and loading may take: two for each shard, two for each file.
+/// The most region numbers that creating and loading the table may need: two per shard and two per
+/// file.
 fn numbers_needed(table: &Table, held: &HeldTable) -> u64 {
     let shards = table.places.iter().filter(|place| place.mine).count();
     let mutable = if table.is_mutable() {

@@ -1,5 +1,5 @@
-//! Serving sealed tables by their records, without a catalogue. A record may be old, so nothing is
-//! removed, written or reported on its word.
+//! Serves sealed tables from their stored records when there is no catalogue. A record may be
+//! stale, so it never causes anything to be removed, written or reported.
 
 use std::sync::Arc;
 
@@ -21,7 +21,8 @@ impl Holdings {
         self.storage.unverified.begin();
     }
 
-    /// Loads one; none if it is not sealed, or the node has registered meanwhile.
+    /// Loads one table from its record. Returns `None` if it is not sealed, or the node has
+    /// registered meanwhile.
     pub(super) async fn follow_record(&self, table: TableId) -> Option<Arc<Table>> {
         let cell = self.known_cell(table)?;
         let mut held = cell.lock().await;

@@ -1,5 +1,4 @@
-//! Looks at the catalogue for a table that a request named: it may come from a newer map than the
-//! node's.
+//! Fetches a table's map on demand, because a request may be based on a newer map than the node's.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
@@ -13,7 +12,7 @@ use crate::limits::REFRESH_INTERVAL;
 use crate::node::retry::until_done;
 use crate::tables::Table;
 
-/// One look.
+/// The result of one fetch of a table's map.
 #[derive(Debug)]
 struct Lookup {
     begun: Instant,
@@ -22,7 +21,7 @@ struct Lookup {
 
 type LookupCell = Arc<tokio::sync::Mutex<Option<Lookup>>>;
 
-/// The last look at each table.
+/// The latest lookup of each table.
 #[derive(Debug, Default)]
 pub(super) struct Lookups(Mutex<FxHashMap<TableId, LookupCell>>);
 
@@ -33,15 +32,15 @@ impl Lookup {
 }
 
 impl Lookups {
-    /// Forgets the last look at a table that has changed since: it holds on to shards that may be
-    /// dropped now.
+    /// Forgets the latest lookup of a changed table, because it keeps shards alive that may have
+    /// been dropped.
     fn forget(&self, table: TableId) {
         let mut looks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         looks.remove(&table);
     }
 
-    /// The last look at a table. Old ones are dropped, so that ids which do not exist leave
-    /// nothing behind (I-12).
+    /// The cell for a table's latest lookup. Old cells are dropped, so that requests for unknown
+    /// ids leave nothing behind (I-12).
     fn at(&self, table: TableId) -> LookupCell {
         let mut looks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         looks.retain(|_, cell| {
@@ -65,7 +64,8 @@ impl Holdings {
         }
         match self.catalogue.map_of(table).await {
             Ok(map) => self.follow(map).await,
-            // The watch drops its rows: it knows at which revision the table is gone.
+            // The watch drops the rows, because it knows the revision at which the table was
+            // dropped.
             Err(refusal @ Refusal::UnknownTable { .. }) => {
                 self.engine.tables.remove(table);
                 Err(refusal)
@@ -77,7 +77,7 @@ impl Holdings {
     /// Follows a change of a table.
     pub(crate) async fn follow_change(&self, table: TableId) -> Result<(), Refusal> {
         match self.fetch(table).await {
-            // Dropped meanwhile: its own change says so.
+            // The table was dropped meanwhile, and a later change will say so.
             Ok(_) | Err(Refusal::UnknownTable { .. }) => Ok(()),
             Err(refusal) => Err(refusal),
         }
@@ -89,17 +89,17 @@ impl Holdings {
         until_done(&what, || self.follow_change(table)).await;
     }
 
-    /// Forgets the last look at a table that has changed.
+    /// Forgets the latest lookup of a changed table.
     pub(crate) fn forget_lookup(&self, table: TableId) {
         self.lookups.forget(table);
     }
 
-    /// The table after a look at the catalogue that began after this was asked. Callers share a
-    /// look, and looks at one table keep a distance, so that a client with a wrong map or id does
-    /// not flood the catalogue.
+    /// Returns the table as of a fetch from the catalogue that began after this call. Concurrent
+    /// callers share a fetch, and fetches of one table are rate-limited, so that a client with a
+    /// wrong map or id cannot flood the catalogue.
     ///
     /// # Errors
-    /// [`Refusal::UnknownTable`], or the catalogue's silence.
+    /// [`Refusal::UnknownTable`], or the catalogue does not answer.
     pub(crate) async fn refresh(&self, table: TableId) -> Result<Arc<Table>, Refusal> {
         self.recovering.wait_for(table).await;
         let asked = Instant::now();

@@ -27,7 +27,8 @@ impl Loads {
     ) -> Result<NodeResponse, Refusal> {
         let cell = self.holdings.table_cell(table.id);
         let mut held = cell.lock().await;
-        // Who gives it up from now on waits for the lock, and finds it.
+        // An abort after this check waits for the table's lock, and then finds the staged
+        // generation.
         if self.open.was_given_up((table.id, generation)) {
             return Err(Refusal::Conflict {
                 what: format!("the load of generation {generation}"),
@@ -64,7 +65,7 @@ impl Loads {
         Ok(NodeResponse::Sealed(replicas))
     }
 
-    /// The replicas of a generation that was finished before: a repeat is answered the same.
+    /// The replicas of an already finished generation, so that a retry gets the same answer.
     pub(super) async fn finished_replicas(
         &self,
         table: &Table,
@@ -101,7 +102,7 @@ impl Loads {
         if table.sealed.contains_key(&generation) {
             return Ok(NodeResponse::Done);
         }
-        // One shard is enough for the catalogue to give it up, and tell all nodes.
+        // A report on one shard suffices for the catalogue to abort the load and tell all nodes.
         let mut places = table.places.iter().zip(0..);
         if let Some((place, shard)) = places.find(|(place, _)| place.mine) {
             let report = ShardReport {
@@ -129,8 +130,8 @@ impl Loads {
         Ok(NodeResponse::Done)
     }
 
-    /// Forgets what was left alone for too long. What was published meanwhile is only taken off
-    /// the list.
+    /// Aborts the loads and seals that have been idle for too long. Those that were published
+    /// meanwhile are only removed from the list.
     pub(crate) async fn forget_idle_loads(&self) {
         for (table, generation) in self.open.idle(now_ms()) {
             let published = self

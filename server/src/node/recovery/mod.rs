@@ -124,7 +124,7 @@ impl Recovery {
     /// Reads a table's shards into memory.
     ///
     /// # Errors
-    /// The catalogue gave no numbers for their regions; nothing was begun.
+    /// The catalogue gave out no numbers for the shards' regions. Recovery has not started.
     async fn recover(&self, table: TableId) -> Result<Recovered, Refusal> {
         let cell = self.holdings.table_cell(table);
         if cell.lock().await.record.is_none() {
@@ -177,7 +177,8 @@ impl Recovery {
                 _ if !self.storage.log.holds(journal) => {}
                 Err(LogError::Interrupted) => {}
                 Ok(shard) => {
-                    // The client of an interrupted seal got no answer, so the seal times out.
+                    // The client of an interrupted seal got no answer, so start the seal's idle
+                    // timeout.
                     for seal in shard.core().seals() {
                         drop(self.holdings.open_loads.copying((table, *seal)));
                     }

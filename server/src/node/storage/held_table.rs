@@ -19,11 +19,11 @@ use crate::tables::{MutableShard, Outage, SealedSet};
 pub(crate) struct HeldTable {
     /// Revision of the newest map that was followed.
     pub(crate) revision: Revision,
-    /// What the newest map says of it; at first what the data directory does.
+    /// The table's record from the newest map, or initially from the data directory.
     pub(crate) record: Option<TableRecord>,
     /// Its mutable shards as they are to be recorded.
     pub(crate) records: MutableRecords,
-    /// The same as the data directory has them.
+    /// The records of the mutable shards that are stored in the data directory.
     pub(crate) recorded: MutableRecords,
     /// The pools of its shards, as the data directory has them.
     pub(crate) pools: PoolRecord,
@@ -76,7 +76,7 @@ impl HeldTable {
             .collect()
     }
 
-    /// What a registration says of it.
+    /// The table's contents as a registration lists them.
     pub(crate) fn contents(&self, table: TableId) -> Vec<HeldShard> {
         let shard = |(shard, held): (ShardIndex, HeldContents)| HeldShard {
             shard: ShardId { table, shard },
@@ -85,7 +85,8 @@ impl HeldTable {
         self.whole().into_iter().map(shard).collect()
     }
 
-    /// What is whole of it: rows in memory, and what a process that starts finds on its disk.
+    /// The table's intact contents: rows in memory, and those that a starting process finds on
+    /// disk.
     pub(crate) fn whole(&self) -> Vec<(ShardIndex, HeldContents)> {
         let mutable = self.records.iter().filter_map(|(shard, record)| {
             let began = record.began;
@@ -111,8 +112,8 @@ impl HeldTable {
         mutable.chain(files).chain(loaded).collect()
     }
 
-    /// Finds what waited to be published when an earlier process ended: loads that are open still,
-    /// of which files of all `shards` of this node are there.
+    /// Finds the generations that an earlier process had staged: loads that are still open and have
+    /// files for all `shards` of this node.
     pub(crate) fn find_staged(&mut self, loads: &[TableGeneration], shards: usize) {
         self.open_loads = loads.to_vec();
         let files = self.files.iter();
@@ -139,7 +140,7 @@ impl HeldTable {
             .is_some_and(|record| record.options.replaced.is_some())
     }
 
-    /// What the node remembers of it.
+    /// The table's record and intact contents, for rebuilding a lost catalogue.
     pub(crate) fn remembered(&self) -> Option<RememberedTable> {
         Some(RememberedTable {
             record: self.record.clone()?,

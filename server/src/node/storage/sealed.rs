@@ -16,8 +16,8 @@ use crate::sharing::Dropped;
 use crate::tables::{Outage, SealedSet, Table};
 
 impl Storage {
-    /// Loads the versions that are wanted, the published one first, and gives `table` those that
-    /// are read. A file that cannot be loaded stays on disk, and its shard is out of service.
+    /// Loads the wanted versions, the published one first, and puts those that pulls may read into
+    /// `table`. A file that cannot be loaded stays on disk, and its shard is out of service.
     ///
     /// Only damage to the published version is among the `failures`. The catalogue would give up
     /// any other version that it hears of, and call a table lost that only lacks memory.
