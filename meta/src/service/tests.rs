@@ -47,7 +47,7 @@ async fn register(member: &Member) -> NodeId {
     register_after(member, None).await.0
 }
 
-/// Registers the node's next life; `last` is the one whose process is known to have ended.
+/// Registers the node's next incarnation. `last` is the one whose process is known to have ended.
 async fn register_after(member: &Member, last: Option<Incarnation>) -> (NodeId, Incarnation) {
     let registration = NodeRegistration {
         name: "n1".into(),
@@ -102,8 +102,8 @@ async fn ask(member: &Arc<Member>, name: &str, request: CatalogueRequest) -> Byt
     member.answer_encoded(&peer, 1, request).await
 }
 
-/// All of them are woken by one change, and are then sent the same bytes: not one copy of the map
-/// for each.
+/// One change wakes all watchers, and they all get the same buffer rather than a copy of the map
+/// each.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn thousands_of_watchers_share_one_map() {
     let folder = tempfile::tempdir().unwrap();
@@ -179,7 +179,7 @@ async fn a_gap_in_the_changes_is_told() {
     };
     assert_eq!(changes.len(), tables as usize);
 
-    // Each new life of a node is one change.
+    // Each new incarnation of a node is one change.
     for _ in 0..=EVENTS_KEPT - tables as usize {
         life = register_after(member, Some(life)).await.1;
     }

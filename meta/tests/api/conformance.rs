@@ -25,7 +25,8 @@ fn openraft_suite() {
     Suite::test_all(InTemporaryDirectory).unwrap();
 }
 
-/// Its log may end with entries that are committed later, and without which it must not answer.
+/// A restarted leader must be elected again: its log may end with entries that are committed later,
+/// and it must not answer without them.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_led_asks_for_votes_again_when_it_starts() {
     let (_dir, mut log, _) = InTemporaryDirectory.build().await.expect("a store");

@@ -66,7 +66,7 @@ fn grants_are_bounded_and_go_with_their_table() {
     }
     let one_more = refusal_of(cluster.grant(table, "ann", Some(Level::Read)));
     assert!(matches!(one_more, Refusal::Limit { .. }), "{one_more}");
-    // Whoever has a grant can be given another, and room can be made.
+    // At the limit, an existing grant can still be changed, and removing one makes room.
     cluster.grant(table, "c7", Some(Level::Write));
     cluster.grant(table, "c8", None);
     cluster.grant(table, "ann", Some(Level::Read));
@@ -79,7 +79,8 @@ fn grants_are_bounded_and_go_with_their_table() {
     assert_eq!(grants(&cluster, again), vec![]);
 }
 
-/// A creator's own retry finds the table; another's request of the same number is another.
+/// A creator's retry finds its table. The same request number from another creator is a different
+/// request.
 #[test]
 fn a_creator_is_admin_of_what_it_made() {
     let mut cluster = Cluster::new();
@@ -173,7 +174,7 @@ async fn what_is_not_granted_is_not_there() {
     };
     assert!(changes.is_empty() && revision > from, "{changes:?}");
 
-    // A grant wakes its principal's watch; it is no licence to grant.
+    // A grant wakes its principal's watch, but does not allow the principal to grant.
     let waiting = CatalogueRequest::Watch {
         from: revision,
         wait_ms: 10_000,
@@ -194,7 +195,8 @@ async fn what_is_not_granted_is_not_there() {
          can run `mneme grant t bob admin`"
     );
 
-    // A table that is gone took its grants along: its nodes are told, and clients by them.
+    // A dropped table has no grants left, so only its nodes are told; clients learn of it from
+    // them.
     done(&ann, CatalogueRequest::DropTable { table: named("t") }).await;
     let CatalogueResponse::Changes { changes, .. } = ann.ask(watch).await else {
         panic!("no changes");

@@ -1,4 +1,5 @@
-//! `kill -9` of a member's process, again and again over one directory: what it answered is there.
+//! Kills a member's process repeatedly over one directory, and checks that everything it
+//! acknowledged survives.
 
 // A panic in starting or killing is a failed test.
 
@@ -59,7 +60,7 @@ fn start(path: &Path) -> Child {
         .unwrap()
 }
 
-/// The last generation of `answers` that the process printed, and its end.
+/// Kills the process after it has printed `answers` generations, and returns the last of them.
 fn kill_after(mut child: Child, answers: usize) -> Generation {
     let lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let taken = lines.map_while(Result::ok).filter_map(|line| {

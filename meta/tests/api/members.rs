@@ -1,4 +1,4 @@
-//! Three members over QUIC: who leads may go, a disk may be lost, members come and leave.
+//! Three members over QUIC: the leader fails, a disk is lost, members join and leave.
 
 // A panic here is a failed test.
 
@@ -37,7 +37,7 @@ fn roles(members: &[MemberStatus]) -> Vec<(u64, MemberRole)> {
     members.iter().map(|m| (m.member, m.role)).collect()
 }
 
-/// One that founds, two that join it.
+/// Starts three members: one founds the group and two join it.
 async fn three(site: &Site) -> Vec<Catalogue> {
     let first = site.open(true).await;
     let second = Catalogue::open(site.member(2, &[&first])).await.unwrap();
@@ -107,7 +107,7 @@ async fn the_group_outlives_its_leader() {
     assert!(!left[0].answers && left[1].answers && left[2].answers);
     assert_ne!(left[0].role, MemberRole::Leader);
 
-    // Back at another address: it tells the others where it is.
+    // The member restarts at another address and announces it.
     let back = CatalogueOptions {
         identity: site.identity(Role::Catalogue, "m1"),
         ..site.options(&site.data(), false)
@@ -115,7 +115,7 @@ async fn the_group_outlives_its_leader() {
     group.push(Catalogue::open(back).await.unwrap());
     node.take().await;
     assert!(members(&way).await.iter().all(|m| m.answers));
-    // With the one that came back, one of the two that stayed may go.
+    // With the restarted member back, the group survives the loss of another.
     group.remove(0).shutdown().await;
     node.take().await;
 }
@@ -136,8 +136,8 @@ async fn without_a_majority_a_member_is_not_ready() {
     }
 }
 
-/// A disk that was lost took its votes along: what starts in its place is nobody until an operator
-/// says so. It is brought up by a snapshot.
+/// A member that lost its disk has lost its votes, so it is not admitted until an operator confirms
+/// it. It then catches up from a snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wiped_member_is_a_new_one() {
     let site = Site::new();
@@ -176,7 +176,7 @@ async fn a_wiped_member_is_a_new_one() {
     );
     assert_eq!(added[2].role, MemberRole::Voter);
 
-    // It counts: with it, one of the others may go.
+    // The new member votes: the group survives the loss of another.
     group.remove(0).shutdown().await;
     node.take().await;
     assert!(wiped.cluster() == group[0].cluster());
@@ -196,7 +196,7 @@ async fn members_leave_for_ever() {
     ask(&way, CatalogueRequest::RemoveMember { member: 3 }).await;
     assert!(gone.await.contains("taken out"));
     assert_eq!(members(&way).await.len(), 2);
-    // The leader itself: the other one leads on.
+    // Remove the leader itself: the remaining member takes over.
     let gone = group[0].failed();
     ask(&way, CatalogueRequest::RemoveMember { member: 1 }).await;
     assert!(gone.await.contains("taken out"));
@@ -205,8 +205,8 @@ async fn members_leave_for_ever() {
     assert!(last.to_string().contains("it is the last one"), "{last}");
 }
 
-/// One that was taken out while it was away hears of it when it is back, and stays out, though it
-/// is told to join; also a standby, which asks nobody for votes.
+/// A member that was removed while it was down learns so when it restarts, and stays out even with
+/// `--join`. So does a standby, which never asks for votes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_taken_out_while_away_stay_out() {
     let site = Site::new();

@@ -1,4 +1,4 @@
-//! A catalogue that lost its disks, made again of what nodes remember (DESIGN 9, B073).
+//! Rebuilding a catalogue that lost its disks from the nodes' records.
 
 // A panic in the making of the cluster is a failed test.
 
@@ -39,7 +39,8 @@ impl Lost {
         }
     }
 
-    /// What a node remembers: its process lives, or it started again after pushes.
+    /// A node's records. With `lives` its process is still running; otherwise it has restarted
+    /// after pushes.
     fn records(&self, node: usize, lives: bool) -> NodeRecords {
         let process = &self.nodes[node];
         let entry = self.cluster.state.node(process.node).unwrap().entry.clone();
@@ -120,7 +121,7 @@ fn what_living_nodes_remember_comes_back_whole() {
         assert_eq!((&old.spec, &old.grants), (&new.spec, &new.grants));
         assert_eq!((old.state(), old.generation), (new.state(), new.generation));
         for (old, new) in old.shards.iter().zip(&new.shards) {
-            // The same rows, and nobody's old map fits them.
+            // The copies keep their ids, but the new epochs invalidate all old maps.
             assert_eq!(old.replicas[0].copy, new.replicas[0].copy);
             assert!(new.epoch > old.epoch);
         }
@@ -134,7 +135,7 @@ fn what_living_nodes_remember_comes_back_whole() {
     assert!(map.shards.iter().all(|s| s.replicas[0].region.is_some()));
 }
 
-/// Of a certificate that was revoked twice one node may have heard once.
+/// A node may know only one of two revocations of a certificate.
 #[test]
 fn what_was_revoked_stays_revoked() {
     let lost = Lost::new();
@@ -149,11 +150,11 @@ fn what_was_revoked_stays_revoked() {
     let (cluster, _) = rebuild(&records);
     let remembered = cluster.state.revocations();
     assert_eq!(remembered.list, [revoked("ann", 7), revoked("bob", 6)]);
-    // So that nodes fetch it.
+    // The list has a newer revision, so that nodes fetch it.
     assert!(remembered.changed > lost.cluster.state.revocations().changed);
 }
 
-/// A version that waits to be published goes on waiting, if all processes that hold it live.
+/// A staged version stays staged if all processes that hold it are still running.
 #[test]
 fn versions_that_wait_are_remembered_by_those_who_hold_them() {
     let mut lost = Lost::new();
@@ -188,7 +189,7 @@ fn versions_that_wait_are_remembered_by_those_who_hold_them() {
     assert!(matches!(published, Outcome::Done { .. }), "{published:?}");
 }
 
-/// I-6: nobody remembers the last numbers that were given out, and none is given out again.
+/// I-6: no id is reused, although no node knows the last ones that were given out.
 #[test]
 fn numbers_go_on_above_all_that_were_seen() {
     let lost = Lost::new();
@@ -201,7 +202,7 @@ fn numbers_go_on_above_all_that_were_seen() {
     assert!(table_of(&cluster.create(1, spec("new"))) > lost.sealed);
     assert!(cluster.begin_load(lost.sealed).0 > 1 << 30);
 
-    // The next time as well.
+    // The same holds for a second rebuild.
     let mut records = lost.records(0, true);
     records.term = 1;
     let (again, _) = rebuild(&[records]);
@@ -233,7 +234,7 @@ fn a_node_that_has_not_answered_is_named_and_awaited() {
         fates(&plan),
         [("mutable", Fate::Partly, 1), ("sealed", Fate::Partly, 1)]
     );
-    // Its process may still live, with its rows.
+    // The node's process may still be running, with its rows.
     let [_, n2] = &lost.nodes;
     assert!(cluster.state.node(n2.node).unwrap().entry.dead);
     let back = Command::NodeReturned {
@@ -242,7 +243,7 @@ fn a_node_that_has_not_answered_is_named_and_awaited() {
     };
     assert!(matches!(cluster.state.apply(back), Outcome::Done { .. }));
     assert_eq!(cluster.table_state(lost.mutable), TableState::Mutable);
-    // Or it starts again: what it holds on its disk counts.
+    // If the node restarts instead, only what is on its disk counts.
     cluster.register("n2", vec![]);
     assert_eq!(cluster.table_state(lost.mutable), TableState::Lost);
     assert_eq!(cluster.table_state(lost.sealed), TableState::Lost);
@@ -291,7 +292,7 @@ fn only_a_new_catalogue_is_rebuilt_and_of_one_cluster() {
     assert!(nobody.contains("no node remembers"), "{nobody}");
 }
 
-/// B079: a dead node's rows wait for its process, at an epoch that old maps do not name.
+/// A dead node's rows are kept for its process, at an epoch that old maps do not name.
 #[test]
 fn a_dead_node_comes_back_with_its_rows() {
     let mut lost = Lost::new();

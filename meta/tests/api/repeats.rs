@@ -1,5 +1,5 @@
-//! Repeats of requests. A caller chooses its requests' numbers, so a number alone is no licence: a
-//! repeat is told what became of the first time, and everything else is checked (I-13).
+//! Retried requests. Callers choose their own request numbers, so a number alone authorises
+//! nothing: a true retry gets the first outcome, and any other request is checked as usual (I-13).
 
 use std::sync::Arc;
 
@@ -104,7 +104,7 @@ async fn a_number_is_no_licence() {
     ] {
         ann.denied(7, request).await;
     }
-    // What she may do is done, and not taken for what was done before.
+    // A permitted request is executed, and not mistaken for a retry of the earlier one.
     ann.done(7, give("hers", "eve", None)).await;
     let grants = ann.ask(
         7,
@@ -118,8 +118,8 @@ async fn a_number_is_no_licence() {
     assert!(grants.iter().all(|grant| grant.principal == "ann"));
 }
 
-/// The first time took the grant or the table along: the repeat is told that it was done. What
-/// would show the table as it is now is refused.
+/// If the first attempt removed the grant or the table, the retry is told only that it was done. A
+/// retry whose answer would reveal the table's current state is refused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repeat_shows_nothing_new() {
     let site = Site::new();

@@ -128,7 +128,7 @@ async fn a_killed_member_comes_back_with_what_it_answered() {
     let after = client.table("t").await;
     assert_eq!(after, before);
 
-    // A retry of the creation, and the node's next life, go on where they were (I-6).
+    // A retry of the creation and the node's next incarnation continue from the stored state (I-6).
     assert_eq!(client.map(create(1, "t")).await.table, before.table);
     let again = TestNode::enter(&site, &back, "n1").await;
     assert_eq!(again.node, id);
@@ -243,7 +243,7 @@ async fn nobody_speaks_for_another_node() {
         n1.caller.ask(n1.heartbeat()).await,
         CatalogueResponse::Alive { .. }
     ));
-    // I-6: an old life is told to stop.
+    // I-6: an old incarnation is told to stop.
     let _newer = TestNode::enter(&site, &catalogue, "n1").await;
     let refused = n1.caller.refused(n1.heartbeat()).await;
     assert_eq!(refused, Refusal::StaleIncarnation { node: "n1".into() });

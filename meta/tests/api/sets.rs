@@ -1,5 +1,5 @@
-//! Replica sets of two and three copies (DESIGN 8): placement makes one copy, and a set's primary
-//! asks for more.
+//! Replica sets of two and three copies. Placement creates one copy, and the set's primary asks for
+//! more.
 
 // A panic in a step is a failed test.
 
@@ -46,7 +46,7 @@ impl Sets {
         }
     }
 
-    /// The same with copies on the first `copies` nodes.
+    /// Like `new`, with copies on the first `copies` nodes.
     fn of(copies: u8) -> Self {
         let mut sets = Self::new();
         for node in 1..copies {
@@ -109,7 +109,7 @@ impl Sets {
         SetStep::Promote { node, incarnation }
     }
 
-    /// A step as somebody asks for it who knows the set as it is.
+    /// The change for `step` from a sender that knows the set's current state.
     fn change(&self, step: SetStep) -> SetChange {
         let shard = self.shard();
         SetChange {
@@ -141,7 +141,7 @@ impl Sets {
         refusal_of(self.apply(change))
     }
 
-    /// A node's process ends, and another starts that holds this.
+    /// Restarts a node with a process that holds `held`.
     fn restart(&mut self, node: u8, held: &[Held]) {
         let shard = self.id();
         let held = held.iter().cloned().map(|held| HeldShard { shard, held });
@@ -161,7 +161,7 @@ impl Sets {
     }
 }
 
-/// A process takes its own copies with it, and nobody else's.
+/// When a process ends, only its own copies are lost.
 #[test]
 fn a_copy_outlives_the_processes_of_other_nodes() {
     for ended in [0, 1] {
@@ -182,7 +182,8 @@ fn a_copy_outlives_the_processes_of_other_nodes() {
     }
 }
 
-/// As in version 2, whose logs are applied again: another copy takes its place, and another epoch.
+/// As in format 2, whose logs are still replayed, the only copy is replaced by a new one in a new
+/// epoch.
 #[test]
 fn an_only_copy_ends_with_its_process() {
     for (held, state) in [
@@ -205,7 +206,7 @@ fn a_copy_that_its_node_still_holds_counts() {
     // Nothing ended, so the primary's pushes go on.
     assert_eq!(sets.told(1), (epoch, began));
     assert!(!sets.replica(1).gone);
-    // What an ended primary began is over, and its copy is not.
+    // Restarting the primary starts a new epoch but keeps its copy.
     let (epoch, began) = sets.told(0);
     sets.restart(0, &[Held::Rows { began }]);
     assert_eq!(sets.told(0), (Epoch(epoch.0 + 1), began));
@@ -225,13 +226,13 @@ fn the_next_primary_is_a_copy_that_is_there() {
         let refused = sets.refusal(sets.change(sets.promote(gone)));
         assert!(matches!(refused, Refusal::Conflict { .. }), "{refused}");
     }
-    // Without its copy nobody adds or removes others.
+    // A primary that has lost its copy cannot add or remove others.
     sets.refusal(sets.change(sets.remove(2)));
     sets.refusal(sets.change(sets.add(3)));
     sets.apply(sets.change(sets.promote(2)));
     let order: Vec<_> = sets.shard().replicas.iter().map(|r| r.node).collect();
     assert_eq!(order, [2, 0, 1].map(|node| sets.node(node).0));
-    // It takes out what is gone, and may take in another copy of the same node.
+    // The primary removes the lost copies, and may then add a new copy on the same node.
     for gone in [0, 1] {
         sets.refusal(sets.change(sets.add(gone)));
         sets.apply(sets.change(sets.remove(gone)));
@@ -267,7 +268,7 @@ fn a_change_is_refused_when_anything_that_it_names_is_over() {
     assert_eq!(refused, Refusal::StaleIncarnation { node: "n0".into() });
 }
 
-/// Only the primary's end is a reason to fence the set.
+/// Only the death of the primary starts a new epoch.
 #[test]
 fn a_dead_node_stays_in_its_sets() {
     let mut sets = Sets::of(2);
@@ -298,7 +299,7 @@ fn sealed_rows_are_lost_with_their_last_copy() {
 #[derive(Debug, Clone, Copy)]
 enum Step {
     Push,
-    /// Somebody asks for a change, which the catalogue gets later.
+    /// A change is requested, and reaches the catalogue later.
     Ask(Ask, u8),
     /// The catalogue gets one of the requests, or gets it again.
     Get(u8),
@@ -362,8 +363,8 @@ impl World {
         }
     }
 
-    /// A push is acknowledged when every copy holds it: of the set, and of the sets that the
-    /// primary has asked for since it knows this one.
+    /// A push is acknowledged when it is held by every copy of the current set, and of every set
+    /// that the primary has requested since.
     fn push(&mut self) {
         self.sets.serve();
         let shard = self.sets.shard();

@@ -26,7 +26,7 @@ fn the_first_cluster_id_stays() {
     assert_eq!(cluster.state.cluster(), Some(ClusterId(77)));
 }
 
-/// I-6: the same name is the same node, in a life of its own.
+/// I-6: the same name is the same node, with a new incarnation.
 #[test]
 fn a_node_that_registers_again_is_fenced_from_its_old_life() {
     let mut cluster = Cluster::new();
@@ -50,13 +50,13 @@ fn a_node_that_registers_again_is_fenced_from_its_old_life() {
     ));
 }
 
-/// I-3: a process that is not known to have ended keeps its place until it is dead.
+/// I-3: a process that is not known to have ended is replaced only once it is declared dead.
 #[test]
 fn only_what_ended_or_died_is_replaced() {
     let mut cluster = Cluster::new();
     let old = cluster.register("n1", vec![]);
     let before = cluster.state.clone();
-    // On another disk, or on one that an earlier life left.
+    // The new process has another disk, or one that a different incarnation left.
     let other_disks = [None, Some(Incarnation(old.incarnation.0 + 1))];
     let strangers = other_disks.map(|succeeds| NodeRegistration {
         succeeds,
@@ -140,7 +140,7 @@ fn shards_without_a_number_follow_the_nodes() {
     assert_eq!((map.spec.shards, map.shards.len()), (64, 64));
 }
 
-/// B058: of two creators one wins; and a creator's own retry is told of its table.
+/// Only one of two creators succeeds, and that creator's retry gets its table.
 #[test]
 fn creating_is_once_per_name_and_repeatable_per_request() {
     let mut cluster = Cluster::new();
@@ -297,7 +297,8 @@ fn mutable_rows_are_lost_with_their_process_until_reset() {
     });
     assert_eq!(cluster.table_state(table), TableState::Creating);
     cluster.serve(table, &mut nodes[0]);
-    // Its retry, while the nodes are at it, does not start them again.
+    // A retry of the reset, while the nodes are recreating their shards, does not make them start
+    // over.
     let before = cluster.state.clone();
     cluster.state.apply(Command::ResetTable {
         table: TableRef::Id(table),
@@ -350,7 +351,7 @@ fn sealed_rows_come_back_with_their_digest_only() {
     };
     cluster.register("n1", damaged);
     assert_eq!(cluster.table_state(table), TableState::Lost);
-    // A later life that holds everything brings it back.
+    // A later incarnation that holds all shards brings the table back.
     cluster.register("n1", held);
     assert_eq!(cluster.table_state(table), TableState::Sealed);
 }
@@ -389,7 +390,7 @@ fn a_sealed_table_is_not_reset_and_a_lost_one_is_imported_again() {
         (map.state, map.generation),
         (TableState::Sealed, generation)
     );
-    // What was lost is nothing to roll back to.
+    // A lost version cannot be rolled back to.
     assert_eq!(map.previous, TableGeneration(0));
 }
 

@@ -79,8 +79,8 @@ fn assign(engine: &Engine, session: SessionId, sequence: u64, keys: &[u64], valu
     assert_eq!(view.outcomes[0].refusal.get(), 0);
 }
 
-/// B040, B042: present, absent and all-zero rows are told apart; answers never hold bytes of an
-/// earlier one (I-13), although their memory is reused.
+/// Present, absent and all-zero rows are told apart. An answer never holds bytes of an earlier one
+/// (I-13), although its buffer is reused.
 #[test]
 fn missing_keys_and_reused_buffers() {
     let engine = engine(vec![table(1, hashed(2, sgd(1.0)))]);
@@ -163,7 +163,7 @@ fn keys_of_other_shards_are_refused() {
     );
 }
 
-/// B114's neighbours: rows at the end of a dense table, one past it, and far past it.
+/// Rows at the end of a dense table, one past it, and far past it.
 #[test]
 fn dense_rows_out_of_range_are_named() {
     let kind = TableKind::Dense { rows: 1000 };
@@ -194,7 +194,7 @@ fn dense_rows_out_of_range_are_named() {
     }
 }
 
-/// B037: the padding key reads as zeros, found, in every kind of pull.
+/// The padding key reads as zeros and counts as found, in every kind of pull.
 #[test]
 fn the_padding_key_reads_as_zeros() {
     let optimizer = Optimizer::Adagrad {
@@ -287,7 +287,7 @@ fn an_answer_over_the_limit_is_refused() {
     assert_eq!(engine.replies.used_bytes(), 0);
 }
 
-/// B052, B058, B004: many threads, one key; nothing is lost, no row is made twice.
+/// Many threads push to one key: no update is lost, and no row is created twice.
 #[test]
 fn no_update_is_lost_between_threads() {
     let init = Initializer::Uniform {
@@ -360,7 +360,7 @@ fn hostile_engine() -> Engine {
 }
 
 proptest! {
-    /// I-12: whatever bytes come, nothing panics and no place among the answers is kept.
+    /// I-12: no input causes a panic or leaks reply memory.
     #[test]
     fn random_bytes_are_survived(body in prop::collection::vec(any::<u8>(), 0..400)) {
         let engine = hostile_engine();

@@ -1,4 +1,4 @@
-//! What a node keeps and what it lets go when the catalogue's word on a table changes.
+//! What a node keeps and what it releases when a table's map changes.
 
 use std::thread;
 
@@ -64,7 +64,7 @@ fn a_load_given_up_while_it_is_sealed_leaves_nothing() {
         };
         assert_eq!(client.control(abandon).unwrap(), NodeResponse::Done);
         let sealed = sealing.join().unwrap();
-        // Whichever came first.
+        // The memory is released whether the abort or the seal came first.
         until("its bytes to go", || used(&node) == before);
         sealed.is_err_and(|refusal| refusal.to_string().contains("while it was being sealed"))
     });
@@ -95,7 +95,8 @@ fn a_load_that_the_catalogue_gave_up_is_dropped() {
     until("all to go", || used(&node) == before);
 }
 
-/// B079: rows, log and sessions go on at a later epoch; who names the old one is told (I-3).
+/// Rows, log and sessions continue in a later epoch, and a request with the old epoch is told the
+/// new one (I-3).
 #[test]
 fn rows_live_on_in_a_later_epoch() {
     let world = World::new();

@@ -151,7 +151,8 @@ fn every_frame_needs_its_level() {
         let mut grants = vec![("c1", Level::Admin)];
         grants.extend(has.map(|level| ("ann", level)));
         grant(&world, &grants);
-        // What it loses is checked once the node has heard; what it gains is found by a look.
+        // A revocation applies once the node has heard of it. A new grant is found by fetching the
+        // map.
         until("the node to follow", || {
             let refused = matches!(
                 ann.control(NodeRequest::Describe { table: TABLE }),
@@ -175,8 +176,8 @@ fn every_frame_needs_its_level() {
     }
 }
 
-/// A grant is found by the first request after it, and ends with the next frame once the node has
-/// heard; links and sessions that stand change nothing about it.
+/// A grant applies to the first request after it. A revocation applies to the first frame after the
+/// node has heard of it, even on open links and sessions.
 #[test]
 fn a_grant_comes_and_goes_under_a_link() {
     let world = World::new();

@@ -160,7 +160,7 @@ fn a_dropped_region_waits_for_its_reader() {
             here.renew(told().1);
         }
         until("the memory", || metric(&node, "mneme_pool_used_bytes") == 0);
-        // `client_leases` proves the bound to the millisecond; this is a busy machine's.
+        // `client_leases` tests the exact bound. This one allows for a busy machine.
         assert!(dropped.elapsed() < 3 * CLIENT_LEASE);
         assert_eq!(metric(&node, "mneme_draining_regions"), 0);
         assert_eq!(read(&attached, 7).0, 0, "asked of the node, by RPC");
@@ -223,7 +223,7 @@ fn a_superseded_generation_drains() {
     assert!(sealed[1].1.is_live() && sealed[2].1.is_live());
 }
 
-/// I-13: a grant that goes takes the regions along at the next renewal.
+/// I-13: when a grant is revoked, the next renewal recalls the table's regions.
 #[test]
 fn without_a_grant_there_is_no_lease_on_its_regions() {
     let world = World::new();

@@ -15,7 +15,7 @@ const DEFAULT: u8 = Status::Default as u8;
 const MISSING: u8 = Status::Missing as u8;
 const SHARD: ShardIndex = ShardIndex(0);
 
-/// Pushes and pulls from end to end: exactly once (I-2), what is missing (B040), state.
+/// Pushes and pulls end to end: exactly once (I-2), missing keys, and optimizer state.
 #[test]
 fn pushes_are_applied_once_and_pulled() {
     let world = World::new();
@@ -168,8 +168,8 @@ fn a_reset_begins_a_new_epoch() {
     );
 }
 
-/// I-3: a renewal counts once the node has let go of what was taken from it by then, whether or not
-/// it follows changes meanwhile.
+/// I-3: a renewal takes effect only after the node has stopped serving its reassigned shards,
+/// whether or not its watch delivers changes meanwhile.
 #[test]
 fn a_renewal_does_not_outlive_what_was_taken() {
     let world = World::new();
@@ -208,7 +208,7 @@ fn a_compacted_watch_reloads_the_maps() {
     until("the change in the gap", || world.reports_of(2, 0) == 1);
 }
 
-/// B041, B058: a pull with `init` inserts the initializer's row, the same after a restart.
+/// A pull with `init` inserts the initializer's row, which is the same after a restart.
 #[test]
 fn initial_rows_are_inserted_by_a_pull() {
     let world = World::new();
@@ -252,7 +252,7 @@ fn initial_rows_are_inserted_by_a_pull() {
     );
 }
 
-/// Rows that went with an earlier life are never served as if empty.
+/// Rows that were lost with an earlier process are never served as an empty shard.
 #[test]
 fn lost_rows_are_refused_until_a_reset() {
     let world = World::new();
@@ -534,7 +534,7 @@ fn hostile_requests_are_refused() {
     );
 }
 
-/// Only clients have business with rows.
+/// Principals with the node or catalogue role have no access to rows.
 #[test]
 fn other_principals_are_denied() {
     let world = World::new();
@@ -548,7 +548,7 @@ fn other_principals_are_denied() {
     );
 }
 
-/// B017's counter, and the health of a node, over HTTP.
+/// The counter of non-finite pushes, and the node's health, over HTTP.
 #[test]
 fn http_tells_health_and_metrics() {
     let world = World::new();

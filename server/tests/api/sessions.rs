@@ -1,5 +1,5 @@
-//! Push sessions of a log that is gone, over real links beside a scripted catalogue: no session of
-//! the log that follows is taken for one of them (I-2).
+//! After a shard's log starts over, no session of the new log is mistaken for one of the old log
+//! (I-2). These tests use real links and a scripted catalogue.
 
 use mneme_proto::frame::{Missing, PushMode, Status};
 use mneme_proto::ids::{SessionId, ShardIndex};

@@ -69,7 +69,7 @@ impl FakeDisk {
         Self(Arc::new(Mutex::new(state)))
     }
 
-    /// The same after a loss of power: of what was not synced, any part is there.
+    /// The disk after a power loss: any subset of the unsynced writes may have survived.
     pub(super) fn after_power_loss(&self, rng: &mut impl Rng) -> Self {
         let (disk, chance) = (self.after_kill(), [0.0, 0.5, 0.9][rng.random_range(0..3)]);
         let mut state = disk.state();

@@ -31,7 +31,7 @@ fn worked(seed: u64) -> (FakeDisk, Rig) {
     (disk, rig)
 }
 
-/// The next process: it must have all that `before` has shown to anybody.
+/// Restarts the log and checks that it has everything that `before` made visible.
 fn restart(before: &Rig, disk: &FakeDisk, model: &Model, case: &str) -> Rig {
     let rig = Rig::start(disk.clone(), &before.records).unwrap_or_else(|e| panic!("{case}: {e}"));
     for (shard, acknowledged) in rig.shards.iter().zip(before.acknowledged()) {
@@ -40,8 +40,8 @@ fn restart(before: &Rig, disk: &FakeDisk, model: &Model, case: &str) -> Rig {
     rig
 }
 
-/// Fails `count` calls from each call on in turn. Then the power goes at once; or the process is
-/// started again first, and shows what it found in the page cache.
+/// Makes `count` calls fail, starting at each call in turn. Then the power fails, either at once or
+/// after a restarted process has served what it found in the page cache.
 fn fail_every_call(count: usize) {
     let model = Model::new();
     for seed in seeds() {

@@ -121,7 +121,7 @@ pub(super) struct Rig {
 }
 
 impl Rig {
-    /// With the log read and no shard recovered.
+    /// Opens and scans the log without recovering any shard.
     pub(super) fn open(disk: impl Disk + 'static, records: &[JournalRecord]) -> Result<Self> {
         let (log, manifest) = Log::open(Arc::new(disk), records)?;
         Ok(Self {
@@ -133,7 +133,7 @@ impl Rig {
         })
     }
 
-    /// With these journals recovered; with new shards if there are none.
+    /// Opens the log and recovers these journals, or creates new shards if there are none.
     pub(super) fn start(disk: impl Disk + 'static, records: &[JournalRecord]) -> Result<Self> {
         let mut rig = Self::open(disk, records)?;
         records.iter().try_for_each(|record| rig.recover(*record))?;

@@ -60,7 +60,7 @@ fn a_full_shard_expires_the_sessions_that_are_idle_longest() {
     assert!(matches!(refusal, Refusal::Limit { .. }), "{refusal}");
     let (idle, late) = (SESSION_IDLE_MS_MIN + 2, 10 * SESSION_IDLE_MS_MIN);
     assert_eq!(sessions.to_expire(idle).expect("idle"), Some(2));
-    // Those that are used go on, and their notes with them.
+    // Sessions in use survive with their notes.
     sessions.settle(SessionId(1), 1, &refused("kept"), late);
     sessions.settle(SessionId(2), 1, &refused("dropped"), 2);
     let until_ms = sessions.to_expire(late).expect("idle").expect("full");
@@ -94,7 +94,7 @@ fn refusals_beyond_their_room_are_kept_without_a_reason() {
     assert_eq!(last, Some(Standing::Settled(reasonless)));
     let first = sessions.standing(SessionId(1), 1);
     assert_eq!(first, Some(Standing::Settled(refused(&long))));
-    // Sessions that go on let go of theirs.
+    // As sessions advance, their old notes are released.
     for id in 1..=100 {
         for sequence in SESSION_WINDOW + 1..=2 * SESSION_WINDOW {
             sessions.settle(SessionId(id), sequence, &APPLIED, 0);

@@ -39,7 +39,7 @@ impl<R: Rows> Member<R> {
         }
     }
 
-    /// All of it: sessions and time as bytes, and the rows.
+    /// The replica's whole state: sessions and time as bytes, and the rows.
     pub(super) fn state(&self) -> (Vec<u8>, Content) {
         let (mut head, mut rows) = (Vec::new(), Content::new());
         self.shard.copy_head(&mut head);
@@ -71,7 +71,7 @@ impl<R: Rows> Member<R> {
         self.shard.unlogged().commit(to, &mut self.work);
     }
 
-    /// Applies an entry as often as this, without a look at its index.
+    /// Applies an entry `times` times, ignoring its index.
     pub(super) fn apply(&mut self, bytes: &[u8], times: u32) {
         for _ in 0..times {
             self.work.entry.decode(bytes).expect("an entry");
@@ -204,8 +204,8 @@ fn parts_of_one_group_build_on_each_other() {
     assert_eq!(repeat, Ok((1, 0)), "a repeat is told that key 8 had no row");
 }
 
-/// I-2: a session that ends takes nothing any more, also while its end waits; one that waits for an
-/// outcome does not end.
+/// I-2: an expiring session takes no push, even while the expiry is uncommitted. A session that
+/// waits for an outcome does not expire.
 #[test]
 fn a_session_that_ends_takes_no_push() {
     let mut t = Member::new(&counter(), PlainRows::default());
@@ -262,7 +262,7 @@ fn entries_that_wait_do_not_share_their_room() {
     assert_eq!(backup.shard.rows().len(), 0);
     backup.commit(LogIndex(u64::MAX));
     assert_eq!(backup.shard.rows().len(), held);
-    // The same of a primary: the part is refused, what waits is applied.
+    // On a primary, the part is refused and the waiting entries are still applied.
     let mut full = Member::new(&counter(), PlainRows::default());
     let session = opened(&mut full, 3);
     full.shard.rows.room = Some(3);

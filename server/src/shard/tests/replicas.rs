@@ -7,7 +7,7 @@ use mneme_proto::schema::Rounding;
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// A push of a session, `back` before its next sequence.
+    /// A push of a session, whose sequence is `back` less than the session's next one.
     Push {
         session: usize,
         back: u64,
@@ -185,7 +185,7 @@ impl Group {
             joiner.work.entry.decode(&piece).expect("a piece");
             joiner.shard.take_rows(&mut joiner.work).expect("room");
         }
-        // Whatever comes again changes nothing.
+        // Repeated entries change nothing.
         for entry in self.sent.drain(..) {
             self.backup.commit(LogIndex(last));
             self.backup.receive(&entry).expect("it is there");

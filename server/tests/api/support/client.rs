@@ -25,7 +25,7 @@ fn soon() -> Instant {
     Instant::now() + Duration::from_secs(20)
 }
 
-/// The way to the node.
+/// The connection to the node.
 pub enum Door {
     Quic(Link),
     Local(LocalLink),

@@ -156,7 +156,7 @@ impl World {
         script.media[usize::from(region.medium)].clone()
     }
 
-    /// Makes a table whose shards all belong to node 1 in its present life.
+    /// Creates a table whose shards all belong to node 1's current incarnation.
     pub fn create(&self, spec: TableSpec) {
         let mut script = self.script.lock().unwrap();
         script.revision += 1;

@@ -28,7 +28,7 @@ pub struct Script {
     pub held: Vec<HeldShard>,
     pub media: Vec<Medium>,
     pub reports: Vec<ShardReport>,
-    /// Whether a registration finds the rows of its earlier life lost.
+    /// Whether a registration marks the rows of the node's previous incarnation as lost.
     pub loses: bool,
     /// Answers nothing while set.
     pub silent: bool,
@@ -36,7 +36,7 @@ pub struct Script {
     pub deaf: bool,
     /// Changes up to this revision are no longer kept.
     pub compacted: u64,
-    /// Refuses the heartbeats of every incarnation below.
+    /// Heartbeats of incarnations below this one are refused.
     pub stale_below: u64,
 }
 
