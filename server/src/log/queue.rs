@@ -72,7 +72,7 @@ impl Wakeup {
 }
 
 impl State {
-    /// The line that pushes are refused with, if they are.
+    /// The reason why pushes are refused, if they are.
     pub(super) fn fault(&self) -> Option<String> {
         if let Some(error) = &self.failed {
             let remedy = error.remedy();

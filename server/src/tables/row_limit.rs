@@ -2,8 +2,8 @@
 //!
 //! A request that may insert rows spends one unit of a credit per key. Only when the credit runs
 //! out are the keys looked up and the rows counted, with inserts blocked. A push far from the limit
-//! thus costs one atomic update, and the limit is still exact. Invariant: rows + inserts in flight
-//! + credit never exceed the node's share.
+//! thus costs one atomic update, and the limit is still exact. The sum of rows, inserts in flight
+//! and credit never exceeds the node's share.
 //!
 //! A frame is admitted as a whole, before any of its parts changes a row (I-12). It holds its
 //! permit until its parts are settled, however long that takes. A request that must count rows

@@ -186,7 +186,7 @@ impl DataDir {
     /// The directory's random unique id, which is created on first use.
     ///
     /// # Errors
-    /// [`DataError`]: the record is damaged, of a newer format, or cannot be read or written.
+    /// `DataError`: the record is damaged, of a newer format, or cannot be read or written.
     pub fn id(&self) -> Result<u64, DataError> {
         let path = self.root.join("id");
         if let Some(id) = read_record(&path)? {
@@ -200,7 +200,7 @@ impl DataDir {
     /// lock.
     ///
     /// # Errors
-    /// [`DataError`]: the record is damaged, of a newer format, or cannot be read.
+    /// `DataError`: the record is damaged, of a newer format, or cannot be read.
     pub fn last_life(&self) -> Result<Option<IncarnationRecord>, DataError> {
         read_record(&self.root.join("life"))
     }
@@ -258,7 +258,7 @@ impl DataDir {
     /// The certificates that were revoked when the catalogue was last heard.
     ///
     /// # Errors
-    /// [`DataError`]: the record is damaged, of a newer format, or cannot be read.
+    /// `DataError`: the record is damaged, of a newer format, or cannot be read.
     pub fn revocations(&self) -> Result<Revocations, DataError> {
         let read = read_record(&self.root.join("revoked"));
         let remedy = "put it back, or remove it: the node fetches the list from the catalogue";
@@ -277,7 +277,7 @@ impl DataDir {
     /// The nodes of the cluster when the catalogue was last heard.
     ///
     /// # Errors
-    /// [`DataError`]: the record is damaged, of a newer format, or cannot be read.
+    /// `DataError`: the record is damaged, of a newer format, or cannot be read.
     pub fn roster(&self) -> Result<Roster, DataError> {
         read_record(&self.root.join("roster")).map(Option::unwrap_or_default)
     }
