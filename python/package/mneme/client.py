@@ -316,7 +316,7 @@ class Client:
         """Removes a table and its rows. Raises `NoTableError`."""
         self._link.drop_table(name)
 
-    def grant(self, name: str, principal: str, level: Optional[Level]) -> list[str]:
+    def grant(self, name: str, principal: str, level: Optional[Level]) -> Sequence[str]:
         """Lets another client "read", "write" or "admin" a table, by the name in its certificate.
 
         `None` takes the grant away. Raises `NotPermittedError` unless this client may. It waits
