@@ -1,5 +1,5 @@
-//! The memory limit of this process's cgroup (v1 and v2), and pools that keep to it. A pool beyond
-//! it would end in the OOM killer instead of a limit error.
+//! Finds the memory limit of this process's cgroup (v1 and v2) and shrinks the pools to fit it. A
+//! larger pool would trigger the OOM killer instead of returning a limit error.
 
 use std::fs::read_to_string;
 use std::path::Path;
@@ -13,8 +13,8 @@ use crate::output::bytes;
 /// `f_type` of a tmpfs, from statfs(2).
 const TMPFS_MAGIC: u64 = 0x0102_1994;
 
-/// Cuts the pools of each of the `nodes` in this process to what its cgroup allows, with one
-/// warning.
+/// Shrinks the pools, which each of the process's `nodes` has, to fit the cgroup's limit. Logs one
+/// warning if it does.
 pub fn fit(pools: &mut [PoolSpec], nodes: usize) {
     let read = |path| read_to_string(path).unwrap_or_default();
     let limit = limit_bytes(&read("/proc/self/cgroup"), &read("/proc/self/mountinfo"));
@@ -22,7 +22,7 @@ pub fn fit(pools: &mut [PoolSpec], nodes: usize) {
     let Some(limit) = limit.filter(|limit| *limit < machine) else {
         return;
     };
-    // One that is larger than the machine is a slip, and is refused when it is opened.
+    // A pool that is larger than the machine is a mistake, and is refused when it is opened.
     let counts = |pool: &&mut PoolSpec| is_charged(pool) && pool.limit_bytes <= machine;
     let charged: Vec<_> = pools.iter_mut().filter(counts).collect();
     let asked = charged.iter().map(|pool| pool.limit_bytes).sum::<u64>() * nodes as u64;
@@ -41,7 +41,7 @@ pub fn fit(pools: &mut [PoolSpec], nodes: usize) {
     );
 }
 
-/// What pools may take of a limit. The rest is for links, buffers and page tables.
+/// How much of a cgroup's limit the pools may use. The rest is for links, buffers and page tables.
 fn for_pools(limit: u64) -> u64 {
     let [least, usual] = BESIDE_POOLS_BYTES;
     let beside = (limit / 4)
@@ -50,8 +50,9 @@ fn for_pools(limit: u64) -> u64 {
     limit - beside.min(limit / 2)
 }
 
-/// Whether a pool's memory counts and cannot be reclaimed. Explicit huge pages have a controller of
-/// their own, a device's memory is not the system's, and files on a disk are written back.
+/// Whether a pool's memory is charged to the cgroup and cannot be reclaimed. Explicit huge pages
+/// have their own controller, device memory is not system memory, and files on disk can be written
+/// back.
 fn is_charged(pool: &PoolSpec) -> bool {
     let Some(folder) = &pool.folder else {
         return !pool.huge && pool.device.is_none();
@@ -61,7 +62,8 @@ fn is_charged(pool: &PoolSpec) -> bool {
     system.is_some_and(|system| system.f_type as u64 == TMPFS_MAGIC)
 }
 
-/// The lowest limit of a process's cgroup and those above it, by its `cgroup` and `mountinfo`.
+/// The lowest memory limit of a process's cgroup and its ancestors. The arguments are the contents
+/// of the process's `cgroup` and `mountinfo` files.
 fn limit_bytes(groups: &str, mounts: &str) -> Option<u64> {
     let under = |mount: &str| {
         let (place, system) = mount.split_once(" - ")?;

@@ -72,8 +72,8 @@ enum Command {
     Demo(demo::DemoArgs),
 }
 
-/// Runs a command line, the program's name first, and returns its exit code. Prints at most one
-/// line of error. Once in a process: it sets up the log.
+/// Runs a command line, whose first element is the program's name, and returns its exit code. It
+/// prints at most one line of error. Call it only once per process, because it sets up logging.
 #[must_use]
 pub fn run(arguments: Vec<OsString>) -> u8 {
     let (cli, file) = match parse(&arguments) {
@@ -112,7 +112,8 @@ fn tenant_note(error: &anyhow::Error, session: &Session) -> String {
         .unwrap_or_default()
 }
 
-/// The arguments with what the environment and the file add, or the code to exit with.
+/// Parses the arguments, with defaults from the environment and the configuration file. Returns the
+/// exit code instead if there is nothing to run.
 fn parse(arguments: &[OsString]) -> Result<(Cli, Option<ConfigFile>), u8> {
     let fail = |error: anyhow::Error| {
         eprintln!("error: {}", line(&error));
@@ -137,7 +138,7 @@ fn parse(arguments: &[OsString]) -> Result<(Cli, Option<ConfigFile>), u8> {
             Err(USAGE)
         }
         Err(help) => {
-            // Help and version; a reader that went away is no error.
+            // Help or version text. A closed pipe is not an error.
             let _ = help.print();
             Err(0)
         }
@@ -152,7 +153,7 @@ fn start_log(cli: &Cli) -> Result<(), String> {
     };
     let filter = match (&cli.log, quiet) {
         (Some(filter), _) => filter.as_str(),
-        // Raft repeats each try to reach a member that is away; the catalogue says so once.
+        // Raft logs every attempt to reach an absent member, whereas the catalogue logs it once.
         (None, true) => "warn,openraft=off,mneme::recovery=info",
         (None, false) => "info,openraft=off",
     };

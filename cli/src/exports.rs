@@ -1,4 +1,4 @@
-//! `mneme export` for programs: the same file. New programs use [`mneme_admin::Export`].
+//! `mneme export` as a library function. New programs use [`mneme_admin::Export`].
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,12 +7,11 @@ pub use mneme_admin::Exported;
 use mneme_admin::{Export, ExportError};
 use mneme_client::blocking::Table;
 
-/// Writes a table's rows to a file; `deadline` is that of each step. [`crate::imports::line`] tells
-/// an error in the words of the command.
+/// Writes a table's rows to a file. `deadline` applies to each step. [`crate::imports::line`]
+/// formats an error as the command does.
 ///
 /// # Errors
-/// [`crate::files::FileError`], `ClientError` or a line that is neither; the file then is what it
-/// was before.
+/// [`crate::files::FileError`], `ClientError`, or another export error. The file is then unchanged.
 pub fn export_file(
     table: &Table,
     file: &Path,

@@ -8,13 +8,13 @@ pub const FAILED: u8 = 1;
 /// Exit code of wrong usage.
 pub const USAGE: u8 = 2;
 
-/// Wrong usage that shows only when the table is known.
+/// A usage error that can be detected only once the table is known.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}; see --help")]
 pub struct Usage(pub String);
 
-/// The line of an error with its causes: `outer: inner`, whatever line breaks they contain. A
-/// cause that the outer text tells already is not told again.
+/// Formats an error and its causes as one line, `outer: inner`. A cause whose text is already part
+/// of the line is omitted.
 #[must_use]
 pub fn line(error: &anyhow::Error) -> String {
     let mut line = String::new();
@@ -65,7 +65,7 @@ mod tests {
         assert_eq!(super::line(&outer), "writing: no room");
     }
 
-    /// What a file or a peer put into an error is shown, not obeyed.
+    /// Terminal escape sequences that a file or a peer put into an error are printed harmlessly.
     #[test]
     fn escapes_in_errors_are_shown() {
         let error = anyhow::anyhow!("no tensor 'a\x1b]0;title\x07b'");

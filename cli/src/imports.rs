@@ -1,4 +1,4 @@
-//! `mneme import` for programs: the same checks. New programs use [`mneme_admin::Import`].
+//! `mneme import` as a library function. New programs use [`mneme_admin::Import`].
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use mneme_client::blocking::Client;
 pub use crate::commands::import::ImportArgs;
 pub use crate::failure::line;
 
-/// Imports a file through this client; `deadline` is that of each step. [`line`] tells an error in
-/// the words of the command.
+/// Imports a file through this client. `deadline` applies to each step. [`line`] formats an error
+/// as the command does.
 ///
 /// # Errors
-/// [`Told`], [`crate::files::FileError`], `ClientError` or a line that is none of these; nothing is
-/// stored when the file, its keys or the room are at fault.
+/// [`Told`], [`crate::files::FileError`], `ClientError`, or another import error. Nothing is stored
+/// if the file or its keys are invalid, or if the cluster has too little memory.
 pub fn import_file(
     client: &Client,
     args: &ImportArgs,

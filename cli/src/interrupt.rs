@@ -1,4 +1,4 @@
-//! SIGINT and SIGTERM while a command stores rows: it takes back what it began, then it ends.
+//! Catches SIGINT and SIGTERM while a command stores rows, so that it can clean up before it exits.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,15 +7,16 @@ use anyhow::Context;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag;
 
-/// Whether somebody wants the command to end; by default nobody does.
+/// A flag that a termination signal sets. It is initially clear.
 #[derive(Debug, Clone, Default)]
 pub struct Interrupt(Arc<AtomicBool>);
 
 impl Interrupt {
-    /// From now on the first signal is only noted; another one ends the process at once.
+    /// Installs the handlers. The first signal only sets the flag, and a second one ends the
+    /// process at once.
     ///
     /// # Errors
-    /// The operating system's word.
+    /// The operating system refuses to install a handler.
     pub fn watch() -> anyhow::Result<Self> {
         let seen = Arc::new(AtomicBool::new(false));
         for (signal, name) in [(SIGINT, "SIGINT"), (SIGTERM, "SIGTERM")] {

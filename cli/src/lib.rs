@@ -1,14 +1,14 @@
 //! The command line as a library: the binary `mneme` runs it, and so does the Python package.
 //!
-//! * [`run`]: everything that users and scripts type, one command line at a time.
+//! * [`run`]: runs one command line.
 //! * [`client_config`]: how clients find their cluster. [`reports`]: what commands print as JSON.
-//! * [`imports`]: files into tables, as `mneme import` brings them. [`exports`]: the way back.
+//! * [`imports`]: imports files into tables, like `mneme import`. [`exports`]: the reverse.
 //! * [`files`]: the crate `mneme_files`. [`limits`]: every bound of the command line.
 //!
-//! Inside: `cli` is the command line as a whole, `settings` its options from the environment and a
-//! file, `commands` one module per command, its arguments beside what it does, `cluster` a whole
-//! cluster in one process, for `dev` and `demo`, `members` its catalogue; `interrupt` what a signal
-//! does to an import; `values`, `output`, `failure` and `log` what is printed.
+//! Internal modules: `cli` parses and dispatches; `settings` adds options from the environment and
+//! a file; `commands` has one module per command; `cluster` runs a whole cluster in one process for
+//! `dev` and `demo`, and `members` runs its catalogue; `interrupt` handles signals during an
+//! import; `values`, `output`, `failure` and `log` format what is printed.
 //!
 //! It promises: exit code 0 only for success, 1 for failure, 2 for wrong usage; errors are one
 //! line on stderr; stdout holds results only, with `--json` one JSON document; a file that is

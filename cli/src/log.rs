@@ -1,7 +1,7 @@
-//! The log on stderr: what goes there, and how often lines of one kind do.
+//! Logging to stderr, with a rate limit for each call site.
 //!
-//! Whatever is logged for as long as a peer is away would fill a disk in the end (B112). What
-//! cannot be written, because that disk is full, is lost: nothing else depends on it.
+//! Without the limit, a line that repeats while a peer is down would eventually fill the disk. A
+//! line that cannot be written, for example to a full disk, is dropped and affects nothing else.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -22,32 +22,32 @@ use crate::output::plain;
 /// Logs what `filter` lets through to stderr from now on.
 ///
 /// # Errors
-/// One line: what is wrong with the filter.
+/// The filter cannot be parsed.
 pub(crate) fn start(filter: &str) -> Result<(), String> {
     let filter = EnvFilter::try_new(filter).map_err(|e| format!("'{filter}': {e}"))?;
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_ansi(false)
         .with_writer(std::io::stderr)
-        // It would complain on stderr that stderr cannot be written, and panic.
+        // Otherwise a failed write to stderr would be reported on stderr, which panics.
         .log_internal_errors(false)
         .event_format(Sparing::default())
         .init();
     Ok(())
 }
 
-/// The library's format, without most of the lines that come again and again. A kind of line is a
-/// place in the code; what only debugging shows is shown whole.
+/// The default log format with a rate limit for each call site. Debug and trace lines are not
+/// limited.
 #[derive(Default)]
 struct Sparing {
     format: format::Format,
     kinds: Mutex<HashMap<Identifier, Kind>>,
 }
 
-/// What was written of one kind of line.
+/// The rate limiter's state for one call site.
 #[derive(Debug)]
 struct Kind {
-    /// When all lines written so far would have come, had they kept their distance.
+    /// When the last line would have been written if all lines had been `LOG_LINES_APART` apart.
     even_at: Instant,
     left_out: u64,
 }
@@ -60,7 +60,8 @@ impl Kind {
         }
     }
 
-    /// Whether a line is written, and then how many were left out before it.
+    /// Returns `None` to suppress a line. Otherwise returns how many lines were suppressed before
+    /// it.
     fn admit(&mut self, now: Instant) -> Option<u64> {
         let even_at = self.even_at.max(now) + LOG_LINES_APART;
         if even_at > now + LOG_LINES_APART * LOG_LINES_AT_ONCE {
@@ -102,7 +103,7 @@ where
                 }
             }
         }
-        // Names and refusals stand in lines as others chose them.
+        // Lines contain names and refusals from other parties, so escape control characters.
         let mut line = String::new();
         self.format
             .format_event(context, Writer::new(&mut line), event)?;
@@ -116,7 +117,7 @@ mod tests {
 
     use super::*;
 
-    /// B112: a minute of two lines a second.
+    /// One minute of two lines per second.
     #[test]
     fn lines_that_repeat_are_counted_instead() {
         let start = Instant::now();
@@ -131,7 +132,7 @@ mod tests {
         );
         let left_out = written.iter().sum::<u64>() + kind.left_out;
         assert_eq!(written.len() as u64 + left_out, 120);
-        // Long after, all is as it was at the start.
+        // After a long pause the full burst is allowed again.
         let later = start + Duration::from_secs(3600);
         assert!(kind.admit(later).is_some_and(|left_out| left_out > 0));
         assert!((1..LOG_LINES_AT_ONCE).all(|_| kind.admit(later) == Some(0)));

@@ -4,8 +4,8 @@
 
 use std::process::ExitCode;
 
-/// The system's own gives packet buffers back to the kernel after each answer and has them cleared
-/// again for the next.
+/// The system allocator returns packet buffers to the kernel after each response, so that they have
+/// to be zeroed again for the next one.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

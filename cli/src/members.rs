@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use crate::limits::MEMBERS_WAIT;
 
-/// Running members by their numbers, the one with the cluster's address first.
+/// The running members with their numbers. The first one listens at the cluster's address.
 #[derive(Debug)]
 pub struct Members(Vec<(u64, Catalogue)>);
 
@@ -32,8 +32,9 @@ pub(crate) fn number(name: &str) -> Option<u64> {
     }
 }
 
-/// The numbers of the members that a directory is started with. Those that have data are never left
-/// out: they have votes. New ones come after them: without data, the first one would found a group.
+/// The numbers of the members to start in `dir`. Members that have data are always included,
+/// because they are voters. New members get higher numbers, because member 1 without data would
+/// found a new group.
 fn numbers(dir: &Path, asked: Option<u32>) -> anyhow::Result<Vec<u64>> {
     let named = || dir.display().to_string();
     let mut numbers = Vec::new();
@@ -57,11 +58,12 @@ fn numbers(dir: &Path, asked: Option<u32>) -> anyhow::Result<Vec<u64>> {
 }
 
 impl Members {
-    /// Starts the members of `dir`; back when all of them belong to one group. The first listens
-    /// at `listen` and serves HTTP at `http`, the others take free ports there.
+    /// Starts the members of `dir`, and returns when all belong to one group. The first listens at
+    /// `listen` and serves HTTP at `http`. The others take free ports on the same addresses.
     ///
     /// # Errors
-    /// One line; what was started is stopped again.
+    /// `dir` holds more members than `asked`, a member cannot start, or no leader is elected in
+    /// time. Members that had started are stopped again.
     pub async fn start(
         dir: &Path,
         asked: Option<u32>,
@@ -90,14 +92,16 @@ impl Members {
                     let data = data(dir, *member);
                     std::fs::remove_dir_all(&data).with_context(|| data.display().to_string())?;
                 }
-                // It has just heard so from the others. Its disk knows it now.
+                // A member has just learned of its removal and stored it. The next round deletes
+                // its data.
                 _ if removed => {}
                 _ => return Err(error),
             }
         }
     }
 
-    /// Starts one member. One without data joins those that run; the very first founds their group.
+    /// Starts one member. A member without data joins the running ones, except member 1, which
+    /// founds the group.
     async fn add(
         &mut self,
         dir: &Path,
@@ -127,7 +131,8 @@ impl Members {
 
     /// Waits until all belong to one group.
     async fn settle(&self, dir: &Path) -> anyhow::Result<()> {
-        // Ports may be others than last time, and nobody leads who could be asked.
+        // Introduce the members directly: their ports may have changed, and there is no leader to
+        // ask.
         for (id, member) in &self.0 {
             let others = self.0.iter().filter(|(other, _)| other != id);
             others.for_each(|(_, other)| member.meet(other));
@@ -147,7 +152,7 @@ impl Members {
         Ok(())
     }
 
-    /// Where they answer.
+    /// The members' addresses.
     #[must_use]
     pub fn addresses(&self) -> Vec<HostPort> {
         let addresses = self.0.iter().map(|(_, m)| m.local_addr().into());
@@ -160,8 +165,8 @@ impl Members {
         members.filter_map(|(id, member)| Some((name(*id), member.http_addr()?)))
     }
 
-    /// Waits until one stops by itself, and says which and why. One that was taken out is missed by
-    /// nobody.
+    /// Waits until a member stops by itself, and returns which one and why. A member that stops
+    /// because it was removed is not a failure.
     pub async fn failed(&self) -> String {
         let mut members = JoinSet::new();
         for (at, (_, member)) in self.0.iter().enumerate() {
@@ -178,7 +183,7 @@ impl Members {
         std::future::pending().await
     }
 
-    /// Closes all at once.
+    /// Shuts all members down concurrently.
     pub async fn shutdown(self) {
         let mut closing = JoinSet::new();
         for (_, member) in self.0 {
@@ -202,7 +207,7 @@ mod tests {
         let numbers = |asked| numbers(dir.path(), asked);
         assert_eq!(numbers(None).expect("one"), [1]);
         assert_eq!(numbers(Some(3)).expect("three"), [1, 2, 3]);
-        // The first was taken out, and a start was cut short before there was any data.
+        // Member 1 was removed, and a start was interrupted before it wrote any data.
         for id in [2, 3] {
             drop(CatalogueStore::open(&data(dir.path(), id), id).expect("made"));
         }

@@ -16,7 +16,7 @@ impl Output {
     /// Prints a result: `value` as JSON, or what `text` makes of it.
     ///
     /// # Errors
-    /// Stdout's, except that a reader that went away (`| head`) is no error.
+    /// Stdout cannot be written. A closed pipe (`| head`) is not an error.
     pub fn print<T: Serialize>(self, value: &T, text: impl FnOnce() -> String) -> io::Result<()> {
         let mut out = BufWriter::new(io::stdout().lock());
         let written = if self.json {

@@ -35,7 +35,7 @@ const CLIENT_KEYS: [&str; 13] = [
 pub struct ConfigFile {
     path: PathBuf,
     keys: toml::Table,
-    /// It was not there: an error for those who need a client's part of it.
+    /// Whether the file does not exist. That is an error only if the client's settings are needed.
     absent: bool,
 }
 
@@ -43,7 +43,7 @@ impl ConfigFile {
     /// The file that the command line or the environment names, if any.
     ///
     /// # Errors
-    /// One line naming the file.
+    /// The file cannot be read or is not valid TOML.
     pub fn named(arguments: &[OsString]) -> anyhow::Result<Option<Self>> {
         if let Some(path) = config_argument(arguments) {
             return Self::load(Path::new(&path)).map(Some);
@@ -53,8 +53,8 @@ impl ConfigFile {
             .transpose()
     }
 
-    /// The environment is set for every command, and not each needs the file: `mneme dev` may have
-    /// to write it first.
+    /// Loads the file that `MNEME_CONFIG` names, and tolerates its absence. The variable applies to
+    /// every command, including the `mneme dev` that has yet to write the file.
     fn of_environment(path: &Path) -> anyhow::Result<Self> {
         match path.try_exists() {
             Ok(false) => Ok(Self {
@@ -69,7 +69,7 @@ impl ConfigFile {
     /// Reads a file.
     ///
     /// # Errors
-    /// One line naming it.
+    /// The file cannot be read or is not valid TOML.
     pub fn load(path: &Path) -> anyhow::Result<Self> {
         let text = std::fs::read_to_string(path)
             .with_context(|| format!("cannot read the configuration '{}'", path.display()))?;
@@ -86,7 +86,7 @@ impl ConfigFile {
     /// The client's part of the file. A relative `identity` is taken from the file's directory.
     ///
     /// # Errors
-    /// One line naming the file and what is wrong.
+    /// The file is missing, or its client settings are invalid.
     pub fn client(&self) -> anyhow::Result<ClientConfig> {
         if self.absent {
             return Self::load(&self.path)?.client();
@@ -110,7 +110,7 @@ impl ConfigFile {
 /// The client's configuration: that of the named file, else of the last `mneme dev`.
 ///
 /// # Errors
-/// One line: which file, or how to get one.
+/// No file is named and no `mneme dev` has run, or the file is unreadable or invalid.
 pub fn client_config(named: Option<&ConfigFile>) -> anyhow::Result<ClientConfig> {
     if let Some(file) = named {
         return file.client();
@@ -128,7 +128,7 @@ pub fn client_config(named: Option<&ConfigFile>) -> anyhow::Result<ClientConfig>
 /// last `mneme dev`.
 ///
 /// # Errors
-/// One line: which file, or how to get one.
+/// No file is named and no `mneme dev` has run, or the file is unreadable or invalid.
 pub fn default_client_config(file: Option<&Path>) -> anyhow::Result<ClientConfig> {
     let named = match file {
         Some(path) => Some(ConfigFile::load(path)?),
@@ -146,7 +146,8 @@ pub fn data_dir() -> Option<PathBuf> {
 /// Remembers the `client.toml` of a `mneme dev` for later clients.
 ///
 /// # Errors
-/// One line; nothing else depends on it.
+/// There is no state directory, or the record cannot be written. Nothing else depends on the
+/// record.
 pub fn remember_dev(config: &Path) -> anyhow::Result<()> {
     use std::os::unix::ffi::OsStrExt;
     let config = std::path::absolute(config).with_context(|| config.display().to_string())?;
@@ -194,7 +195,7 @@ pub fn with_environment(command: Command) -> Command {
 /// the environment.
 ///
 /// # Errors
-/// A key that no command has, or whose value is no option's, by name.
+/// A key is not an option of any command, or its value is a TOML table. The message names the key.
 pub fn with_file(command: Command, file: &ConfigFile) -> anyhow::Result<Command> {
     let mut values = Vec::new();
     for (key, value) in &file.keys {
@@ -279,7 +280,7 @@ mod tests {
         }
     }
 
-    /// A client's refusal of a key lists those that it takes.
+    /// The client's error for an unknown key lists all the keys that it accepts.
     #[test]
     fn every_key_of_a_client_is_known() {
         let error = toml::from_str::<ClientConfig>("other = 1").unwrap_err();

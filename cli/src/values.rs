@@ -11,9 +11,9 @@ use crate::limits::VALUES_SHOWN_MAX;
 /// The values of one row, planes concatenated in schema order.
 #[derive(Debug, Clone, Copy)]
 pub struct RowValues<'a> {
-    /// What the bytes are.
+    /// Which part of the optimizer state this is.
     pub schema: &'a RowSchema,
-    /// `row_bytes` of them, little-endian.
+    /// The row's `row_bytes` bytes, little-endian.
     pub bytes: &'a [u8],
     /// Write bits as hex strings instead of numbers.
     pub bits: bool,
@@ -22,7 +22,7 @@ pub struct RowValues<'a> {
 /// A part of a row's state.
 #[derive(Debug, Clone, Copy)]
 pub struct StateValues<'a> {
-    /// What the bytes are.
+    /// Which part of the optimizer state this is.
     pub part: StatePart,
     /// 4 B an element, little-endian.
     pub bytes: &'a [u8],
@@ -33,11 +33,11 @@ pub struct StateValues<'a> {
 /// One element of a row or a state.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Element {
-    /// Of a float dtype, by its bits.
+    /// A float, as its bits.
     Float(Dtype, u32),
-    /// Of i8 or u8.
+    /// An i8 or u8.
     Whole(Dtype, u8),
-    /// A count of a state.
+    /// A counter in the optimizer state.
     Count(u32),
 }
 
@@ -176,7 +176,8 @@ fn serialize<S: Serializer>(
 /// `Infinity` and `-Infinity`, and bits as `pull --bits` shows them are taken.
 ///
 /// # Errors
-/// A line that names the row, the element and what is wrong with it.
+/// The JSON is not a list of lists, a row has the wrong length, or an element is invalid. The
+/// message names the row and the element.
 pub fn parse_rows(json: &str, schema: &RowSchema) -> Result<Vec<Vec<u8>>, String> {
     let rows: Vec<Vec<&RawValue>> = serde_json::from_str(json)
         .map_err(|error| format!("it is not a JSON list of lists: {error}"))?;
@@ -202,8 +203,8 @@ pub fn parse_rows(json: &str, schema: &RowSchema) -> Result<Vec<Vec<u8>>, String
     rows.iter().enumerate().map(parse_row).collect()
 }
 
-/// Reads one element. Numbers of float dtypes are read as f32 and rounded from there to nearest
-/// even, as every f32 is that reaches the table.
+/// Parses one element. A number for a float dtype is parsed as f32 and then rounded to nearest
+/// even, like every other f32 that is pushed to the table.
 fn parse_element(token: &str, dtype: Dtype, out: &mut Vec<u8>) -> Result<(), String> {
     let bad = || format!("{token} is no {dtype}");
     let quoted = token.strip_prefix('"').and_then(|t| t.strip_suffix('"'));
@@ -226,7 +227,7 @@ fn parse_element(token: &str, dtype: Dtype, out: &mut Vec<u8>) -> Result<(), Str
                 Some("Infinity") => f32::INFINITY,
                 Some("-Infinity") => f32::NEG_INFINITY,
                 Some(_) => return Err(bad()),
-                // From the decimal to f32 at once: by way of f64 it would be rounded twice.
+                // Parse directly to f32. Going through f64 would round twice.
                 None => match token.parse::<f32>() {
                     Ok(value) if value.is_finite() => value,
                     Ok(_) => return Err(format!("{token} is out of range of f32")),

@@ -1,4 +1,4 @@
-//! The client: connects, opens tables, and does what concerns whole tables.
+//! The client: connects, opens tables, and creates, changes and drops them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ use crate::settings::ClientSettings;
 use crate::table::Table;
 use crate::table::open::Tables;
 
-/// How a table is made, beside what it is.
+/// Options for creating a table that are not part of its spec.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CreateOptions {
     expected_rows: Option<u64>,
@@ -32,8 +32,8 @@ pub struct CreateOptions {
 }
 
 impl CreateOptions {
-    /// The rows that a hashed table will grow to. They decide its nodes and shards, and are no
-    /// limit. Without them it gets up to 8 nodes.
+    /// Sets the number of rows that a hashed table is expected to reach. It decides the table's
+    /// nodes and shards, and is not a limit. Without it the table gets up to 8 nodes.
     #[must_use]
     pub const fn expected_rows(mut self, rows: Option<u64>) -> Self {
         self.expected_rows = rows;
@@ -55,8 +55,8 @@ impl CreateOptions {
         self
     }
 
-    /// Gives the table the initial rows of another table, whose seed this is. By default initial
-    /// rows depend on the seed in the spec and on the table's name.
+    /// Sets the row seed, so that the table has the same initial rows as the table that the seed
+    /// came from. By default initial rows depend on the spec's seed and on the table's name.
     #[must_use]
     pub const fn row_seed(mut self, seed: Option<RowSeed>) -> Self {
         self.row_seed = seed;
@@ -70,19 +70,20 @@ impl CreateOptions {
     }
 }
 
-/// A client of one cluster. Clones are cheap and share everything: one client serves all threads
-/// and tasks of a process. [`ClientConfig::io_threads`] lets it move more than one core can.
+/// A client of one cluster. Clones are cheap and share all state, so one client serves all threads
+/// and tasks of a process. For more throughput than one core gives, set
+/// [`ClientConfig::io_threads`].
 #[derive(Debug, Clone)]
 pub struct Client(Arc<Tables>);
 
 impl Client {
-    /// Loads the identity and greets the catalogue. Must be called within a tokio runtime, which
-    /// then carries the client's links.
+    /// Loads the identity and connects to the catalogue. Must be called within a tokio runtime,
+    /// which then drives the client's links.
     ///
     /// # Errors
     /// [`ClientError::Config`], [`ClientError::Identity`], [`ClientError::Socket`];
-    /// [`ClientError::Catalogue`] if no member answers within `connect_timeout`, or one turns this
-    /// identity away.
+    /// [`ClientError::Catalogue`] if no member answers within `connect_timeout`, or one rejects
+    /// this identity.
     #[tracing::instrument(level = "debug", skip_all)]
     pub async fn connect(config: ClientConfig) -> Result<Self, ClientError> {
         Self::connect_with_settings(config.into()).await
@@ -124,7 +125,7 @@ impl Client {
         self.0.pushers.order()
     }
 
-    /// A table of the client's tenant, by name.
+    /// Opens a table of the client's tenant by name.
     ///
     /// # Errors
     /// [`Refusal::UnknownTable`]; [`ClientError::Catalogue`].
@@ -141,7 +142,7 @@ impl Client {
         self.0.open(&map)
     }
 
-    /// A table by its id, of whichever tenant: lists name tables of all tenants to an admin.
+    /// Opens a table of any tenant by id. An admin's table list includes the tables of all tenants.
     ///
     /// # Errors
     /// As [`Client::table`].
@@ -157,10 +158,10 @@ impl Client {
         self.0.open(&map)
     }
 
-    /// Makes a table and waits until its nodes serve it; a dense one's rows are all made then, for
-    /// which the deadline is longer the more they are. An empty tenant in `spec` means the
-    /// client's own; `shards` 0 asks for the default. [`Table::spec`] then tells what is
-    /// effective.
+    /// Creates a table and waits until its nodes serve it. All rows of a dense table are
+    /// initialised first, so the deadline grows with its size. An empty tenant in `spec` means the
+    /// client's own, and `shards` 0 means the default. [`Table::spec`] returns the effective
+    /// values.
     ///
     /// # Errors
     /// [`Refusal::Schema`] before anything is sent; [`Refusal::TableExists`] and the catalogue's
@@ -170,8 +171,8 @@ impl Client {
         self.create_table_with(spec, CreateOptions::default()).await
     }
 
-    /// Makes a table that takes no memory and serves nothing until a generation is loaded and
-    /// published ([`Table::load`]), or until it is reset, which makes it a mutable one.
+    /// Creates a table that takes no memory and serves nothing until a generation is loaded and
+    /// published ([`Table::load`]), or until it is reset, which makes it mutable.
     ///
     /// # Errors
     /// As [`Client::create_table`].
@@ -181,7 +182,7 @@ impl Client {
             .await
     }
 
-    /// Makes a table in one of these two ways, and places it for an expected size.
+    /// Creates a table with `options`, such as its expected size or whether it is to be loaded.
     ///
     /// # Errors
     /// As [`Client::create_table`].
@@ -195,7 +196,7 @@ impl Client {
         }
         spec.validate().map_err(Refusal::from)?;
         let deadline = self.0.cluster.deadline(None) + making(&spec);
-        // The same number in every retry, so that one table is made.
+        // Every retry carries the same request id, so only one table is created.
         let request = CatalogueRequest::CreateTable {
             request: rand::random(),
             spec,
@@ -227,8 +228,8 @@ impl Client {
         {
             Ok(CatalogueResponse::Done { .. }) => Ok(()),
             Ok(other) => Err(unexpected(&other)),
-            // It was there a moment ago: an earlier try of this request dropped it, and with it
-            // this client's grant.
+            // The table existed a moment ago, so an earlier attempt of this request dropped it,
+            // together with this client's grant.
             Err(ClientError::Refused(
                 Refusal::UnknownTable { .. } | Refusal::NotPermitted { has: None, .. },
             )) => Ok(()),
@@ -251,15 +252,15 @@ impl Client {
         self.0.open_served(&map, deadline).await
     }
 
-    /// Changes options of a table while pushes run: of its optimizer's `lr`, and `max-rows` and
-    /// `max-bytes`, which `none` lifts.
+    /// Changes a table's options while pushes continue: the optimizer's `lr`, `max-rows` and
+    /// `max-bytes`. The value `none` removes a limit.
     ///
     /// It returns when each node of the table has confirmed the change or has lost its lease, so
     /// every later push uses the new options. Nodes that were not reached are logged as a warning;
     /// [`Client::set_table_with_report`] returns them.
     ///
     /// `durability` is `memory` or `disk`. With `disk` the call returns when all rows are on disk.
-    /// The nodes go on writing them beyond its deadline, and the same call waits again.
+    /// If the deadline passes first, the nodes keep writing, and repeating the call waits again.
     ///
     /// # Errors
     /// [`Refusal::UnknownTable`], [`Refusal::Schema`]; [`ClientError::Catalogue`];
@@ -275,7 +276,7 @@ impl Client {
         Ok(())
     }
 
-    /// [`Client::set_table`], and which nodes have confirmed the change.
+    /// Like [`Client::set_table`], but also returns which nodes have confirmed the change.
     ///
     /// # Errors
     /// As [`Client::set_table`].
@@ -310,8 +311,9 @@ impl Client {
         }
     }
 
-    /// Says what another client may do with a table, by the name in its certificate. Without a
-    /// level the grant is taken back. It waits for the table's nodes as [`Client::set_table`] does.
+    /// Sets another client's access level for a table. `principal` is the name in that client's
+    /// certificate, and `None` revokes the grant. The call waits for the table's nodes as
+    /// [`Client::set_table`] does.
     ///
     /// # Errors
     /// [`Refusal::NotPermitted`] unless this client is an admin of the table or of the cluster;
@@ -328,7 +330,7 @@ impl Client {
         Ok(())
     }
 
-    /// [`Client::grant`], and which nodes have confirmed the change.
+    /// Like [`Client::grant`], but also returns which nodes have confirmed the change.
     ///
     /// # Errors
     /// As [`Client::grant`].
@@ -339,7 +341,7 @@ impl Client {
         principal: &str,
         level: Option<Level>,
     ) -> Result<ChangeReport, ClientError> {
-        // A client that takes back its own grant gets no map afterwards.
+        // Open the table first: a client that revokes its own grant cannot get the map afterwards.
         let before = match level {
             None => self.table(name).await.ok(),
             Some(_) => None,
@@ -358,7 +360,7 @@ impl Client {
         table.cached().confirm(deadline).await
     }
 
-    /// What clients may do with a table, by their names.
+    /// Lists a table's grants: each client's name and access level.
     ///
     /// # Errors
     /// [`Refusal::NotPermitted`] unless this client is an admin of the table or of the cluster;
@@ -413,7 +415,7 @@ impl Client {
         }
     }
 
-    /// Closes all links and tells the peers. Calls under way fail.
+    /// Closes all links and notifies the peers. Calls in flight fail.
     pub async fn close(self) {
         self.0.stop_watching();
         let deadline = Instant::now() + Duration::from_secs(1);
@@ -435,7 +437,7 @@ fn warn_of_unreached(table: &str, report: &ChangeReport) {
     }
 }
 
-/// How long nodes may take to make the rows of a new table.
+/// How long nodes may take to initialise the rows of a new table.
 fn making(spec: &TableSpec) -> Duration {
     let rows = match spec.kind {
         TableKind::Hashed => 0,

@@ -1,19 +1,20 @@
-//! The clock of leases: `CLOCK_BOOTTIME` runs on while the machine sleeps, so that a lease that
-//! ended during a suspend is over when the client wakes (DESIGN 10).
+//! The clock for leases. `CLOCK_BOOTTIME` keeps running while the machine is suspended, so a client
+//! that wakes up sees that its lease has expired.
 
 use std::time::Instant;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Nanoseconds since the machine started. Asks no system call: the kernel's page answers it.
+/// Nanoseconds since boot. The vDSO answers this without a system call.
 #[inline]
 pub(crate) fn now_ns() -> u64 {
     let time = clock_gettime(ClockId::Boottime);
-    // Neither is negative: the machine started before this process.
+    // Neither field is negative, because the time counts from boot.
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// Until when one path may take of a call's time: the rest is for the next.
+/// The midpoint between now and `deadline`. One path may use the time until then, which leaves the
+/// rest for the next path.
 pub(crate) fn halfway(deadline: Instant) -> Instant {
     deadline - deadline.saturating_duration_since(Instant::now()) / 2
 }

@@ -1,6 +1,6 @@
-//! What a client is connected with: one identity, one link to the catalogue, links to nodes.
+//! A client's connections: its identity, its link to the catalogue and its links to nodes.
 //!
-//! All that is done for a table is done over these. It knows no tables.
+//! All table operations use these links, but this module knows nothing about tables.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -27,7 +27,7 @@ pub(crate) struct ClusterLinks {
     pub(crate) catalogue: CatalogueLink,
     pub(crate) nodes: NodeLinks,
     pub(crate) budget: Budget,
-    /// Where work that outlives a call is done.
+    /// The runtime for tasks that outlive a call.
     pub(crate) runtime: Handle,
     is_closed: AtomicBool,
 }
@@ -70,7 +70,7 @@ impl ClusterLinks {
         self.is_closed.load(Ordering::Relaxed)
     }
 
-    /// When a call with this option has to end.
+    /// The deadline of a call that starts now and may take `option`, or else the configured time.
     pub(crate) fn deadline(&self, option: Option<Duration>) -> Instant {
         Instant::now() + option.unwrap_or(self.config.deadline)
     }
@@ -81,7 +81,7 @@ impl ClusterLinks {
         request: CatalogueRequest,
         deadline: Instant,
     ) -> Result<CatalogueResponse, ClientError> {
-        // What it says at the deadline tells more than that the deadline passed.
+        // Wait a little past the deadline: the link's own error says more than a plain timeout.
         let at_last = deadline + LAST_WORD;
         match timeout_at(at_last.into(), self.catalogue.ask(request, deadline)).await {
             Ok(answer) => Ok(answer?),
@@ -89,7 +89,7 @@ impl ClusterLinks {
         }
     }
 
-    /// Asks for something that is answered with a map.
+    /// Sends a request that the catalogue answers with a table map, and returns the encoded map.
     pub(crate) async fn ask_map(
         &self,
         request: CatalogueRequest,
@@ -113,7 +113,7 @@ impl ClusterLinks {
     }
 }
 
-/// The catalogue answered something else than was asked.
+/// The error for a catalogue response that does not match the request.
 pub(crate) fn unexpected(answer: &CatalogueResponse) -> ClientError {
     ClientError::unexpected("the catalogue".into(), answer)
 }

@@ -111,7 +111,7 @@ pub enum ConfigError {
     Read {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         source: io::Error,
     },
     /// The file's contents are wrong; unknown keys are refused by name.
@@ -221,7 +221,7 @@ impl ClientConfig {
         })
     }
 
-    /// Checks what types cannot.
+    /// Checks that the values are usable: a catalogue address, timeouts, thread count and tenant.
     ///
     /// # Errors
     /// [`ConfigError::Value`] naming the field.
@@ -287,7 +287,7 @@ fn yes() -> bool {
     true
 }
 
-/// `HOST:PORT` strings.
+/// Serialises addresses as `HOST:PORT` strings.
 mod addresses {
     use super::{AddrError, Deserialize, Deserializer, HostPort, Serialize, Serializer};
     use serde::de::Error;
@@ -308,7 +308,7 @@ mod addresses {
     }
 }
 
-/// The device in words.
+/// Serialises the RDMA setting as a string, such as `auto` or `mlx5_0,port=1`.
 mod rdma {
     use super::{Deserialize, Deserializer, Rdma, Serializer};
     use serde::de::Error;
@@ -322,7 +322,7 @@ mod rdma {
     }
 }
 
-/// Durations as people write them.
+/// Serialises durations as strings, such as `500ms`.
 mod duration {
     use super::{Deserialize, Deserializer, Duration, Serializer, Span};
     use serde::de::Error;

@@ -1,4 +1,5 @@
-//! What a call can end with. One line each: what, where, what to do.
+//! The errors of client calls. Each message is one line that says what failed, where, and what to
+//! do.
 
 use std::any::Any;
 use std::fmt;
@@ -23,13 +24,13 @@ pub enum ClientError {
     /// The identity's files cannot be used.
     #[error(transparent)]
     Identity(#[from] CertError),
-    /// No socket to dial from.
+    /// The client's socket could not be opened.
     #[error(transparent)]
     Socket(NetError),
-    /// The catalogue did not do what was asked.
+    /// A request to the catalogue failed.
     #[error("{0}")]
     Catalogue(CatalogueError),
-    /// A map that cannot be used.
+    /// The catalogue sent an invalid table map.
     #[error("the catalogue sent {0}")]
     Map(#[from] MapError),
     /// Refused by the catalogue, by a node, or before anything was sent; nothing changed.
@@ -63,30 +64,30 @@ pub enum ClientError {
     /// applied.
     #[error(transparent)]
     PartlyRefused(PushFailure),
-    /// The caller ended the call while it waited ([`crate::Interrupt`]): a pull brought nothing,
-    /// each part of a push was applied once or not at all.
+    /// The caller interrupted the call ([`crate::Interrupt`]). A pull returned no rows. Each part
+    /// of a push was applied once or not at all.
     #[error("the call was interrupted")]
     Interrupted,
-    /// Prefetched rows were not there when they were needed.
+    /// Prefetched rows had not arrived when they were needed.
     #[error("table '{table}': {why}")]
     Prefetch {
         /// The table.
         table: String,
-        /// Why.
+        /// Why the node did not serve them.
         why: NodeFault,
     },
-    /// A peer answered something else than was asked.
+    /// A peer's response does not match the request.
     #[error("{from} answered {what}: is it another version?")]
     Unexpected {
         /// Which peer.
         from: String,
-        /// What came.
+        /// The kind of response that arrived.
         what: String,
     },
 }
 
 impl ClientError {
-    /// Whether this is because a deadline passed.
+    /// Whether the error was caused by a deadline.
     #[must_use]
     pub fn is_deadline(&self) -> bool {
         match self {
@@ -101,7 +102,7 @@ impl ClientError {
         }
     }
 
-    /// The refusal, where it is one.
+    /// The refusal, if the error is one.
     #[must_use]
     pub fn refusal(&self) -> Option<&Refusal> {
         match self {
@@ -121,7 +122,7 @@ impl ClientError {
         }
     }
 
-    /// The same of a table that the caller named: requests go by its id, and so do refusals.
+    /// Puts the table's name into a refusal. Requests and refusals identify tables only by id.
     #[must_use]
     pub(crate) fn of_table(self, name: &str) -> Self {
         match self {
@@ -130,7 +131,8 @@ impl ClientError {
         }
     }
 
-    /// A peer answered something else than was asked: its kind is named, not what it holds.
+    /// The error for a response that does not match the request. It names the response's kind and
+    /// omits its contents.
     pub(crate) fn unexpected(from: String, answer: &impl fmt::Debug) -> Self {
         let what = format!("'{}'", kind_of(answer));
         Self::Unexpected { from, what }
@@ -165,22 +167,22 @@ impl From<CatalogueError> for ClientError {
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeFault {
-    /// The deadline passed while this was waited for.
+    /// The deadline passed. The field says what the call was waiting for.
     #[error("deadline exceeded while waiting for {0}")]
     Deadline(&'static str),
-    /// It cannot be reached.
+    /// The node cannot be reached.
     #[error("{0}")]
     Unreachable(String),
-    /// The path that the caller insists on does not lead there.
+    /// The path that the caller requires does not reach this node.
     #[error("no `{path}` path: {why}")]
     NoPath {
-        /// Its word.
+        /// The path's name.
         path: &'static str,
-        /// What is in its way, and what to do.
+        /// Why the path is unavailable, and what to do.
         why: String,
     },
-    /// The catalogue has not heard of it for longer than its lease. Mutable rows live as long as
-    /// its process.
+    /// The node's lease at the catalogue has expired. Its mutable rows survive as long as its
+    /// process does.
     #[error(
         "it is dead: its mutable rows are back with its process, and lost if that ended (see \
          `mneme node list`)"
@@ -189,13 +191,14 @@ pub enum NodeFault {
     /// The link was lost while the call was under way.
     #[error("{0}")]
     Lost(String),
-    /// It answered nonsense.
+    /// The node's response is malformed.
     #[error("{0}")]
     Malformed(String),
-    /// It refused for a reason that a new map or a little time may cure, and they did not.
+    /// The node refused for a reason that a newer map or a short wait may resolve, but retries
+    /// failed.
     #[error("{0}")]
     Refused(Refusal),
-    /// The handshake failed because of a certificate or a version. Waiting does not mend that.
+    /// The handshake failed because of a certificate or a version. Waiting does not help.
     #[error("{0}")]
     Rejected(String),
     /// The shard cannot tell whether it applied a part of a push: its push session has expired, or
@@ -205,7 +208,8 @@ pub enum NodeFault {
          assign them"
     )]
     Forgotten,
-    /// It holds its lease, and did not confirm a change of options or grants for this reason.
+    /// The node holds its lease but did not confirm a change of options or grants. The field is the
+    /// cause.
     #[error(
         "the change is stored, but the node has not confirmed it ({0}): repeat the call to wait"
     )]
@@ -222,7 +226,7 @@ impl NodeFault {
         }
     }
 
-    /// Whether the path that the caller insists on does not exist.
+    /// Whether the fault is final, which it is if the path that the caller requires does not exist.
     pub(crate) const fn is_final(&self) -> bool {
         matches!(self, Self::NoPath { .. })
     }
@@ -238,7 +242,7 @@ pub struct UnavailableKeys {
     pub address: String,
     /// Indices into the call's keys, ascending.
     pub positions: Vec<u32>,
-    /// Why.
+    /// Why the node did not serve them.
     pub why: NodeFault,
 }
 
@@ -248,7 +252,7 @@ pub struct UnavailableKeys {
 pub struct Unavailable {
     /// The table.
     pub table: String,
-    /// By node and reason.
+    /// The keys that were not served, grouped by node and reason.
     pub faults: Vec<UnavailableKeys>,
     /// The parts, if the call was a push.
     pub(crate) push: Option<Box<PushFailure>>,
@@ -309,7 +313,7 @@ impl Fate {
         matches!(self, Self::InDoubt(_))
     }
 
-    /// Its word in reports: `applied`, `refused`, `not sent` or `in doubt`.
+    /// The outcome's name in reports: `applied`, `refused`, `not sent` or `in doubt`.
     #[must_use]
     pub const fn word(&self) -> &'static str {
         match self {
@@ -352,7 +356,7 @@ pub struct PartFate {
 pub struct PushFailure {
     /// The table.
     pub table: String,
-    /// In order of shards.
+    /// The outcome of each part, ordered by shard.
     pub parts: Vec<PartFate>,
     source: Source,
 }
@@ -365,7 +369,7 @@ pub(crate) trait PushSource: Any + Send + Sync {
     fn ids(&self, part: usize) -> Vec<String>;
 }
 
-/// It takes no part in comparing or printing a failure.
+/// The failed push, kept for resuming it. Comparing and printing a failure ignore it.
 #[derive(Clone)]
 struct Source(Option<Arc<dyn PushSource>>);
 
@@ -471,7 +475,7 @@ impl fmt::Display for PushFailure {
             count(|fate| matches!(fate, Fate::NotSent(_))),
             count(Fate::is_in_doubt),
         )?;
-        // A node says the same of all its shards: each reason stands once.
+        // A node gives the same reason for all its shards, so print each reason once.
         let mut reasons: Vec<(String, Vec<u32>)> = Vec::new();
         for part in &self.parts {
             let Some(why) = part.fate.why() else {

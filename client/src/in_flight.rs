@@ -7,7 +7,7 @@ use rustc_hash::FxHashMap;
 
 use crate::limits::FRAMES_IN_FLIGHT;
 
-/// By node: how many frames it was given at the start, and those that wait.
+/// For each node: the number of frames sent at the start, and the frames that are still queued.
 #[derive(Debug)]
 pub(crate) struct Backlog<F>(FxHashMap<u32, (usize, VecDeque<F>)>);
 

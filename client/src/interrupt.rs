@@ -1,4 +1,4 @@
-//! How the thread that waits for a blocking call may end it, as a shell's Ctrl-C does.
+//! Lets the thread that waits in a blocking call cancel that call, for example on Ctrl-C.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -12,7 +12,8 @@ use crate::config::ClientConfig;
 use crate::error::ClientError;
 use crate::limits::INTERRUPT_EVERY;
 
-/// Asked now and then, on the thread that waits, whether its call shall end.
+/// A function that a blocking call polls periodically on the waiting thread. The call is cancelled
+/// when it returns true.
 #[derive(Clone, Copy)]
 pub struct Interrupt(pub fn() -> bool);
 
@@ -44,7 +45,7 @@ impl Eq for Interrupt {}
 pub struct SharedInterrupt(Arc<dyn Fn() -> bool + Send + Sync>);
 
 impl SharedInterrupt {
-    /// Ends a call that waits when `shall_end` returns true.
+    /// Creates an interrupt that cancels a waiting call when `shall_end` returns true.
     pub fn new(shall_end: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self(Arc::new(shall_end))
     }
@@ -81,8 +82,8 @@ impl Interrupts {
     }
 }
 
-/// The same call, given up as soon as `interrupt` says so. It is asked only of calls that wait:
-/// those that are done at once take no timer.
+/// Runs `call`, and cancels it as soon as `interrupt` fires. Only calls that have to wait poll the
+/// interrupt, so a call that completes at once needs no timer.
 ///
 /// # Errors
 /// [`ClientError::Interrupted`], and the call's own.
@@ -118,7 +119,7 @@ mod tests {
 
     use super::*;
 
-    /// A call that never ends is ended at the third question.
+    /// A call that never completes is cancelled when the interrupt is polled for the third time.
     #[tokio::test]
     async fn a_call_that_waits_is_ended_when_asked() {
         static ASKED: AtomicU32 = AtomicU32::new(0);

@@ -1,4 +1,4 @@
-//! What a caller can say with a pull or a push, and what it gets back.
+//! The options and results of pulls and pushes.
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,7 +17,7 @@ use crate::error::UnavailableKeys;
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum PathChoice {
-    /// The cheapest that there is, by what calls have cost.
+    /// The cheapest available path, judged by the measured cost of earlier calls.
     #[default]
     Auto,
     /// Only `local`: nodes on this host, whose memory is read in place. Calls that need another
@@ -25,8 +25,8 @@ pub enum PathChoice {
     Local,
     /// Only `quic`.
     Quic,
-    /// `rdma`, whatever it costs. Calls fail where it cannot be set up. Once it has worked to a
-    /// node, they go by `quic` while it does not.
+    /// `rdma`, regardless of cost. Calls fail if it cannot be set up. Once it has worked for a
+    /// node, calls fall back to `quic` during an RDMA outage.
     Rdma,
 }
 
@@ -62,9 +62,9 @@ pub struct PullOptions {
     /// `row_bytes + state_bytes` (`row_bytes` of a sealed table, which has no state). See
     /// [`crate::Table::pulled_row_bytes`].
     pub with_state: bool,
-    /// The call's deadline; the client's without one.
+    /// The call's deadline. `None` means the client's default.
     pub deadline: Option<Duration>,
-    /// The path to take; the client's without one.
+    /// The path to take. `None` means the client's default.
     pub path: Option<PathChoice>,
 }
 
@@ -84,12 +84,12 @@ impl PullOptions {
 pub struct PushOptions {
     /// Step number, for optimizers whose step comes with the push; else 0.
     pub step: u64,
-    /// For `assign` of [`Values::Rows`]: each row has its optimizer state behind it, as a pull
-    /// [`PullOptions::with_state`] brings it, and both are set.
+    /// For `assign` of [`Values::Rows`]: each row is followed by its optimizer state, as in a pull
+    /// with [`PullOptions::with_state`], and both are assigned.
     pub with_state: bool,
-    /// The call's deadline; the client's without one.
+    /// The call's deadline. `None` means the client's default.
     pub deadline: Option<Duration>,
-    /// The path to take; the client's without one.
+    /// The path to take. `None` means the client's default.
     pub path: Option<PathChoice>,
 }
 
@@ -99,8 +99,8 @@ pub enum Values<'a> {
     /// `dim` numbers per key: gradients, sums, and rows of tables of float planes, which are
     /// rounded to the planes' dtypes by nearest even.
     F32(&'a [f32]),
-    /// `dim` numbers per key of this dtype, little-endian: rows of tables whose planes are all of
-    /// it. f32 is as [`Values::F32`].
+    /// `dim` little-endian numbers of this dtype per key, for tables whose planes all have that
+    /// dtype. With f32 it is the same as [`Values::F32`].
     Of(Dtype, &'a [u8]),
     /// `row_bytes` bytes per key, in the table's own dtypes: for `assign`, and for `gradient`
     /// and `add` as little-endian f32.
@@ -155,11 +155,11 @@ pub struct PushReport {
     pub rows: u64,
     /// Keys ignored: the padding key.
     pub ignored: u64,
-    /// Parts that it was split into, each atomic.
+    /// The number of parts that the push was split into. Each part is atomic.
     pub parts: u32,
 }
 
-/// Which nodes have taken over a change of a table's options or grants.
+/// Which nodes have applied a change of a table's options or grants.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct ChangeReport {
@@ -171,14 +171,15 @@ pub struct ChangeReport {
     pub unreached: Vec<String>,
 }
 
-/// A pull that delivered what it could.
+/// The result of a pull that tolerates unavailable nodes.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct PartialPull {
-    /// One per key; `None` where the row's node did not answer, and the buffer then holds
-    /// nothing of meaning.
+    /// One status per key. `None` means that the row's node did not answer, and that the row's
+    /// bytes in the buffer are meaningless.
     pub statuses: Vec<Option<Status>>,
-    /// Who did not answer, and for which positions. Empty when all rows were delivered.
+    /// The nodes that did not answer, with the positions of their keys. Empty when all rows were
+    /// delivered.
     pub unavailable: Vec<UnavailableKeys>,
 }
 
@@ -198,7 +199,7 @@ pub struct WhereReport {
     pub region: Option<u64>,
     /// The region's generation.
     pub generation: Option<u64>,
-    /// Offset of the row within the region, where arithmetic gives it: dense tables.
+    /// The row's offset within the region. It can be computed only for dense tables.
     pub offset: Option<u64>,
     /// Kind of memory.
     pub tier: Option<Tier>,
@@ -214,10 +215,10 @@ pub struct PathReport {
     pub path: PathKind,
     /// Predicted time of a pull of this one row over a connected path, µs.
     pub predicted_us: f64,
-    /// The same as calls of this client have shown it; `None` before the first.
+    /// The time of such a pull as measured by this client, µs. `None` before the first call.
     pub observed_us: Option<f64>,
     /// Whether a pull would take it now.
     pub chosen: bool,
-    /// Why it would, or why not: a few words.
+    /// A short reason why the path is or is not chosen.
     pub why: &'static str,
 }

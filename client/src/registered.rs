@@ -1,4 +1,4 @@
-//! Buffers of callers that RDMA READs land in without a copy.
+//! Caller-owned buffers that RDMA READs write into directly, without a copy.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -17,8 +17,8 @@ pub struct Registered<T> {
 }
 
 impl<T> Registered<T> {
-    /// Why the device does not write the buffer itself, if it does not. Pulls then copy rows into
-    /// it, as into any other.
+    /// Why registration with the device failed, if it did. Pulls then copy rows into the buffer, as
+    /// they do for an ordinary one.
     #[must_use]
     pub fn fault(&self) -> Option<&RdmaError> {
         self.landing.as_ref().err()
@@ -40,9 +40,9 @@ impl<T> DerefMut for Registered<T> {
 }
 
 impl Client {
-    /// Pins a buffer for this client's RDMA device, so that rows which are READ into it are not
-    /// copied. That blocks, longer for a larger buffer: register once, and pull many times. Without
-    /// a device the buffer serves all the same.
+    /// Pins a buffer for this client's RDMA device, so that RDMA READs write rows into it without a
+    /// copy. The call blocks, longer for a larger buffer, so register once and pull many times.
+    /// Without a device the result works as an ordinary buffer.
     ///
     /// Nothing writes the buffer after a pull has ended or its future was dropped. A pull that ends
     /// before its READs do waits for them for a millisecond, and then destroys their queue pair.
@@ -59,13 +59,13 @@ impl Client {
         }
     }
 
-    /// The same for bindings, with memory of their language's.
+    /// Registers memory that a language binding owns.
     #[doc(hidden)]
     pub fn register_memory(&self, memory: Memory) -> Result<Arc<Landing>, RdmaError> {
         self.cluster().nodes.adapter().register(memory)
     }
 
-    /// What this client has done over RDMA.
+    /// This client's RDMA statistics.
     #[must_use]
     pub fn rdma_stats(&self) -> RdmaStats {
         self.cluster().nodes.adapter().stats()

@@ -34,7 +34,7 @@ impl Budget {
         }))
     }
 
-    /// A call earns its share.
+    /// Adds one call's share of a retry to the budget.
     pub(crate) fn earn(&self) {
         let mut bucket = self.bucket();
         bucket.tokens = (bucket.tokens + RETRY_SHARE).min(RETRY_RESERVE);
@@ -167,8 +167,8 @@ impl Tries {
         Self { made: 0, deadline }
     }
 
-    /// Begins a try and says until when it may take: half of what is left while others may
-    /// follow, so that a peer that fell silent does not use up the whole deadline.
+    /// Begins a try and returns its deadline. A try that is not the last gets half of the remaining
+    /// time, so that a silent peer does not use up the whole deadline.
     pub(crate) fn begin(&mut self, now: Instant) -> Instant {
         self.made += 1;
         if self.made >= TRIES_MAX {
@@ -186,19 +186,19 @@ impl Tries {
     }
 }
 
-/// A pause of at most `full`, half of it jitter: tries spread, and none comes at once. `chance` is
-/// uniform in `[0, 1)`.
+/// A pause between half of `full` and `full`, so that retries spread out and none is immediate.
+/// `chance` is uniform in `[0, 1)`.
 pub(crate) fn jittered(full: Duration, chance: f64) -> Duration {
     full.mul_f64(0.5 + 0.5 * chance.clamp(0.0, 1.0))
 }
 
-/// Whether a node's fault may be cured by a newer map, which the next try is to wait for.
+/// Whether a newer map may resolve the fault, so that the next try should wait for one.
 pub(crate) fn wants_new_map(fault: &NodeFault) -> bool {
     match fault {
         NodeFault::Refused(refusal) => refusal.wants_new_map(),
         // An answer of another shape may be that of a table that was sealed meanwhile.
         NodeFault::Malformed(_) => true,
-        // It may be back.
+        // The node may have come back.
         NodeFault::Dead => true,
         // Another node may have taken over its address.
         NodeFault::Rejected(_) => true,

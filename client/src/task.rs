@@ -1,16 +1,16 @@
-//! The task of a call: it goes on while the call's future is not polled, and ends when that is
-//! dropped.
+//! A task that belongs to a call. It runs even while the call's future is not polled, and is
+//! aborted when that future is dropped.
 
 use std::panic::resume_unwind;
 
 use tokio::task::JoinHandle;
 
-/// A task that ends when this is dropped.
+/// A task that is aborted when this handle is dropped.
 #[derive(Debug)]
 pub(crate) struct OwnTask<T>(pub(crate) JoinHandle<T>);
 
 impl<T> OwnTask<T> {
-    /// What it came to; `None` if its runtime ended before.
+    /// Waits for the task's output. Returns `None` if its runtime shut down first.
     pub(crate) async fn ended(mut self) -> Option<T> {
         match (&mut self.0).await {
             Ok(output) => Some(output),

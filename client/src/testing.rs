@@ -21,7 +21,7 @@ pub(crate) fn spec(kind: TableKind, dim: u32, shards: u32) -> TableSpec {
     }
 }
 
-/// A map of this table over `nodes` nodes, shards dealt round.
+/// A map of this table over `nodes` nodes, with shards assigned round-robin.
 pub(crate) fn map(spec: TableSpec, nodes: u32) -> TableMap {
     let node = |n: u32| NodeEntry {
         node: NodeId(u64::from(n) + 1),

@@ -1,10 +1,10 @@
 //! Memory of numpy arrays: where Rust reads and writes it, and what makes that sound.
 //!
-//! Keys are copied before anything is done with them: their range is checked once, and another
-//! thread of Python might change them while the call runs without the GIL. Rows and values are read
-//! and written in place. They are bytes and floats of which every pattern is valid, and nothing but
-//! their own contents depends on them, so that a program that changes an array while a call works
-//! on it gets mixed rows, as from numpy's own functions, and nothing worse.
+//! Keys are copied first. Their range is checked only once, and another Python thread could change
+//! them while the call runs without the GIL. Rows and values are read and written in place. Every
+//! bit pattern is valid for them, and nothing else depends on their contents. A program that
+//! changes an array during a call therefore gets mixed rows, as with numpy's own functions, and
+//! nothing worse.
 
 #![allow(unsafe_code)]
 
@@ -49,7 +49,8 @@ impl Shape {
         Ok(shape)
     }
 
-    /// The shape of the keys' rows: an axis more, unless a row is one element of its dtype.
+    /// The shape of the keys' rows. It has one more axis, unless `dim` is `None` because a row is a
+    /// single element.
     #[must_use]
     pub const fn of_rows(mut self, dim: Option<usize>) -> Self {
         if let Some(dim) = dim {
@@ -64,21 +65,22 @@ impl Shape {
     }
 }
 
-/// A C-contiguous array that this call may read, and write where it says so.
+/// A C-contiguous array that this call may read, and may write if it has checked that it is
+/// writeable.
 #[derive(Debug)]
 pub struct Plain<'py>(Bound<'py, PyUntypedArray>);
 
 impl<'py> Plain<'py> {
-    /// A new array, its contents not set.
+    /// Creates an uninitialised array.
     ///
     /// # Errors
     /// `MemoryError`.
     pub fn new(dtype: &Bound<'py, PyArrayDescr>, shape: &Shape) -> PyResult<Self> {
         let py = dtype.py();
         let mut sizes = shape.sizes.map(|size| size as npy_intp);
-        // SAFETY: the type is numpy's own, the reference to the dtype is one that is given away as
-        // the function takes it, and `sizes` has as many entries as are announced. Strides and data
-        // are left to numpy.
+        // SAFETY: the type is numpy's array type, the function steals the dtype reference and is
+        // given an owned one, and `sizes` has at least `axes` entries. numpy chooses the strides
+        // and allocates the data.
         let made = unsafe {
             let class = PyUntypedArray::type_object_raw(py);
             let (dtype, axes) = (dtype.clone().into_dtype_ptr(), shape.axes as c_int);
@@ -115,7 +117,7 @@ impl<'py> Plain<'py> {
         // SAFETY: the pointer is that of a live array object.
         let data = unsafe { (*self.0.as_array_ptr()).fields.data }.cast::<u8>();
         if bytes == 0 {
-            // A slice needs an address even where there is nothing.
+            // Even an empty slice needs a non-null pointer.
             return (std::ptr::NonNull::<u64>::dangling().as_ptr().cast(), 0);
         }
         (data, bytes)
@@ -137,8 +139,8 @@ impl<'py> Plain<'py> {
     /// Its elements as bytes.
     pub fn bytes(&self) -> &[u8] {
         let (data, bytes) = self.extent();
-        // SAFETY: a C-contiguous array has that many bytes from there on, and lives as long as
-        // `self`. For writers elsewhere see the head of this file.
+        // SAFETY: a C-contiguous array has `bytes` bytes at `data`, and lives as long as `self`.
+        // The module's documentation covers concurrent writers.
         unsafe { slice::from_raw_parts(data, bytes) }
     }
 
@@ -150,13 +152,13 @@ impl<'py> Plain<'py> {
         unsafe { slice::from_raw_parts_mut(data, bytes) }
     }
 
-    /// Its elements as f32, if they are and are aligned.
+    /// The elements as f32, if the array is f32 and aligned.
     pub fn floats(&self) -> Option<&[f32]> {
         let own = is_f32(&self.0).then(|| self.bytes())?;
         <[f32]>::ref_from_bytes(own).ok()
     }
 
-    /// Its elements as f32 to be written, if they are and are aligned. As `bytes_mut`.
+    /// The elements as mutable f32, if the array is f32 and aligned. The array must be writeable.
     pub fn floats_mut(&mut self) -> Option<&mut [f32]> {
         let own = is_f32(&self.0).then(|| self.bytes_mut())?;
         <[f32]>::mut_from_bytes(own).ok()
@@ -182,9 +184,9 @@ pub fn is_writeable(array: &Bound<'_, PyUntypedArray>) -> bool {
     flags & numpy::npyffi::NPY_ARRAY_WRITEABLE != 0
 }
 
-/// Copies keys out of whatever a caller brings, and says what shape they had. Arrays of 64 and 32
-/// bits and lists of Python's own ints are read here; `mneme.arrays` makes such an array of all
-/// else, or says what is wrong with it.
+/// Copies the caller's keys into `to` and returns their shape. Arrays of 64-bit and 32-bit integers
+/// and lists of plain ints are read here. `mneme.arrays` converts anything else to such an array,
+/// or raises an error.
 ///
 /// # Errors
 /// `TypeError`, `OverflowError`, `InvalidError`.
@@ -210,16 +212,17 @@ pub fn read_keys(keys: &Bound<'_, PyAny>, to: &mut Vec<u64>) -> PyResult<Shape> 
     Shape::of_keys(py, array.shape())
 }
 
-/// Copies the keys of a plain array; `false` if it is none.
+/// Copies the keys of a contiguous, aligned array of native integers. Returns `false` for any
+/// other.
 fn copy_keys(array: &Bound<'_, PyUntypedArray>, to: &mut Vec<u64>) -> bool {
     use NPY_TYPES::{NPY_INT, NPY_LONG, NPY_LONGLONG, NPY_UINT, NPY_ULONG, NPY_ULONGLONG};
     let Some(plain) = Plain::of(array).filter(|_| array.ndim() > 0) else {
         return false;
     };
     let bytes = plain.bytes();
-    // An array that is not aligned for its elements is none that can be read like this.
+    // The casts below fail for an unaligned array.
     if is_native(array, &[NPY_LONG, NPY_ULONG, NPY_LONGLONG, NPY_ULONGLONG]) {
-        // Negative ones are meant as their two's complement.
+        // Negative keys are taken as their two's complement.
         <[u64]>::ref_from_bytes(bytes).is_ok_and(|keys| {
             to.extend_from_slice(keys);
             true

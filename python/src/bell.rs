@@ -1,5 +1,5 @@
-//! How an event loop hears that background calls have ended: a descriptor that it watches becomes
-//! readable. So no background thread ever takes the GIL.
+//! Notifies an event loop that background calls have ended, by making a file descriptor readable.
+//! No background thread therefore needs the GIL.
 
 use std::io::{Read, Write};
 use std::os::fd::AsRawFd;
@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use pyo3::prelude::*;
 
-/// The bell of one event loop.
+/// The receiving end of the notifications. Each event loop has one.
 #[pyclass(frozen, module = "mneme._mneme")]
 #[derive(Debug)]
 pub struct Bell {
@@ -16,18 +16,18 @@ pub struct Bell {
     rope: Rope,
 }
 
-/// What rings it, from any thread.
+/// The sending end of the notifications. Any thread may use it.
 #[derive(Debug, Clone)]
 pub struct Rope(Arc<(UnixStream, Mutex<Vec<u64>>)>);
 
 impl Rope {
-    /// Tells the loop of `token`.
+    /// Queues `token` and wakes the event loop.
     pub fn ring(&self, token: u64) {
         let (wire, rung) = &*self.0;
         let mut rung = rung.lock().unwrap_or_else(PoisonError::into_inner);
         rung.push(token);
         if rung.len() == 1 {
-            // It fails only if the loop's end is closed, or full and therefore readable.
+            // The write fails only if the loop's end is closed, or is full and so already readable.
             let _ = (&mut &*wire).write(&[1]);
         }
     }
@@ -54,7 +54,7 @@ impl Bell {
     /// The tokens of the calls that have ended since the last time.
     fn take(&self) -> Vec<u64> {
         let mut sink = [0; 64];
-        // Nothing to read is fine: what rang is in the list.
+        // An empty socket is fine: the tokens are in the list.
         let _ = (&mut &self.heard).read(&mut sink);
         let mut rung = self.rope.0.1.lock().unwrap_or_else(PoisonError::into_inner);
         std::mem::take(&mut *rung)

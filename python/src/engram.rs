@@ -13,19 +13,19 @@ use crate::errors;
 use crate::own::Own;
 use crate::table::{Opened, Table, deadline_of};
 
-/// Rows of a table by tokens; `mneme.engram.Engram` is around it.
+/// Looks up a table's rows by tokens. `mneme.engram.Engram` wraps it.
 #[pyclass(frozen, module = "mneme._mneme")]
 #[derive(Debug)]
 pub struct Lookup {
     table: Py<Table>,
     vocabulary: Vocabulary,
-    /// Of the table as it was opened last. Locked as `Link::live` is.
+    /// The lookup for the table as it was last opened. Locked in the same way as `Link::live`.
     made: Mutex<Made>,
 }
 
 type Made = (Arc<Opened>, Arc<Own<blocking::Engram>>);
 
-/// Which rows are wanted: of the last tokens of each text, in one layer or in all.
+/// Which rows are wanted: those of each text's `last` tokens, in one layer or in all layers.
 #[derive(Debug, FromPyObject)]
 pub struct Wanted {
     #[pyo3(item)]
@@ -34,7 +34,7 @@ pub struct Wanted {
     layer: Option<u32>,
 }
 
-/// Texts of one length, one after the other.
+/// Texts of equal length, concatenated.
 struct Texts {
     ids: Vec<i64>,
     length: usize,
@@ -185,7 +185,7 @@ impl Lookup {
     }
 }
 
-/// Rows on their way.
+/// A prefetch in flight.
 #[pyclass(frozen, module = "mneme._mneme")]
 #[derive(Debug)]
 pub struct Ticket {
@@ -196,7 +196,8 @@ pub struct Ticket {
 
 #[pymethods]
 impl Ticket {
-    /// Waits for the rows, once; `within` seconds at most. As `Lookup.pull`.
+    /// Waits at most `within` seconds for the rows, which can be taken only once. `sizes` and `out`
+    /// are as for `Lookup.pull`.
     fn wait<'py>(
         &self,
         py: Python<'py>,

@@ -1,4 +1,4 @@
-//! The client's errors as exceptions of `mneme.errors`, with what they are about as attributes.
+//! Converts client errors to exceptions of `mneme.errors`, with their details as attributes.
 
 use std::cell::Cell;
 use std::fmt::Display;
@@ -16,9 +16,9 @@ thread_local! {
     static RAISED: Cell<Option<PyErr>> = const { Cell::new(None) };
 }
 
-/// Lets Python's signal handlers run while the main thread waits; one that raises ends the call.
+/// Runs Python's signal handlers while the main thread waits. A handler that raises ends the call.
 pub const SIGNALS: Interrupt = Interrupt(|| {
-    // An interpreter that ends has no more handlers.
+    // An interpreter that is shutting down runs no handlers.
     let handled = Python::try_attach(|py| py.check_signals());
     match handled {
         Some(Err(raised)) => {
@@ -50,17 +50,18 @@ pub fn exception(
     made().unwrap_or_else(|failed: PyErr| failed)
 }
 
-/// An error that is about nothing in particular.
+/// An exception without attributes.
 pub fn plain(py: Python<'_>, class: &str, line: impl Display) -> PyErr {
     exception(py, class, &line.to_string(), &[])
 }
 
-/// What a call on `table` ended with.
+/// The exception for a client error of a call on `table`.
 pub fn of_client(py: Python<'_>, table: Option<&str>, error: &ClientError) -> PyErr {
     in_words(py, table, error, error.to_string())
 }
 
-/// The same for a call that names its table. If there is none, the message names the tenant.
+/// Like `of_client`, for a call that looks a table up by name. If the table does not exist, the
+/// message names the tenant.
 pub fn of_lookup(
     py: Python<'_>,
     client: &Client,
@@ -71,7 +72,7 @@ pub fn of_lookup(
     in_words(py, table, error, line)
 }
 
-/// The same in the words of `line`.
+/// Like `of_client`, with `line` as the message.
 pub fn in_words(py: Python<'_>, table: Option<&str>, error: &ClientError, line: String) -> PyErr {
     if matches!(error, ClientError::Interrupted) {
         let raised = RAISED.take();
@@ -170,7 +171,7 @@ fn of_refusal(about: &About<'_>, refusal: &Refusal) -> PyErr {
     }
 }
 
-/// What became of each part of a push: a list of dicts.
+/// A `PushError` whose `parts` attribute has a dict with the outcome of each part.
 fn of_push(about: &About<'_>, failure: &PushFailure) -> PyErr {
     let part = |part: &mneme_client::PartFate| {
         let told = PyDict::new(about.py);

@@ -1,4 +1,4 @@
-//! Files of rows into tables and back, with the meaning of `mneme import` and `mneme export`.
+//! Imports and exports files as `mneme import` and `mneme export` do.
 
 use std::path::PathBuf;
 
@@ -11,7 +11,7 @@ use crate::errors;
 use crate::link::Link;
 use crate::table::deadline_of;
 
-/// The options of the command, by their names there.
+/// The options of `mneme import`, under the same names.
 #[derive(Debug, FromPyObject)]
 pub struct Options {
     #[pyo3(item)]
@@ -131,7 +131,7 @@ fn json(py: Python<'_>, report: &impl serde::Serialize) -> PyResult<String> {
     serde_json::to_string(report).map_err(|error| errors::plain(py, "InvalidError", error))
 }
 
-/// The message of an error, without characters that a terminal would obey.
+/// The message of an error, with terminal control characters escaped.
 fn line(error: &impl ToString) -> String {
     mneme_admin::text::plain(&error.to_string()).into_owned()
 }

@@ -1,4 +1,5 @@
-//! The rule of `mneme import` for the columns of a data frame, and its reader of vectors in text.
+//! Exposes two parts of `mneme import` for data frames: the choice of columns, and the parser for
+//! vectors in text.
 
 use mneme_client::{Dtype, KeyType, Plane};
 use mneme_files::cells;
@@ -57,7 +58,7 @@ pub fn choose_columns(
         field
     };
     let fields: Vec<Field> = columns.into_iter().map(field).collect();
-    // The rule looks at no plane's dtype.
+    // The choice of columns ignores the planes' dtypes.
     let plane = |(name, width): (String, u32)| Plane {
         name,
         width,

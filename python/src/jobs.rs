@@ -1,8 +1,8 @@
 //! Calls that go on in the background while Python does something else.
 //!
-//! They run on one thread of the client's own, with links of their own. That thread never takes the
-//! GIL: it leaves what a call brought in the [`Job`], and wakes who waits for it. Pushes begin in
-//! the order in which Python asked for them, and go on when their client is garbage-collected.
+//! The calls run on one thread per client, which has its own links. That thread never takes the
+//! GIL: it stores a call's result in the [`Job`] and wakes the waiters. Pushes begin in the order
+//! in which Python submitted them, and continue when their client is garbage-collected.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -37,11 +37,11 @@ pub struct Background {
     runtime: Arc<Thread>,
     client: Arc<OnceCell<Client>>,
     config: ClientConfig,
-    /// The pushes of the foreground client. Neither client overtakes one that the other gave up.
+    /// The foreground client's push order. Neither client overtakes a push that the other gave up.
     order: PushOrder,
 }
 
-/// A runtime that ends with the last who needs it: its client, or a push that is under way.
+/// A runtime that is shared by the client and its pushes in flight, and ends with the last of them.
 #[derive(Debug)]
 struct Thread(Option<Runtime>);
 
@@ -58,21 +58,23 @@ impl Drop for Thread {
 pub struct BackgroundTable {
     /// Opened by its first call.
     opened: OnceCell<Table>,
-    /// Held by the push that is about to begin.
+    /// A push holds this lock until it has begun, which keeps pushes in order.
     beginning: Arc<tokio::sync::Mutex<()>>,
     /// Pushes that have not ended.
     pushes: AtomicUsize,
 }
 
 impl BackgroundTable {
-    /// Whether pushes are under way: a later one that does not go along might overtake them.
+    /// Whether background pushes are in flight. A later push that skips their queue could overtake
+    /// them.
     pub fn has_pushes(&self) -> bool {
         self.pushes.load(Ordering::Acquire) > 0
     }
 
-    /// The table, with no older version than the caller's own client serves (I-4).
+    /// Returns the table, at a version no older than the one that the foreground client serves
+    /// (I-4).
     async fn open(&self, client: &Client, seen: &Seen) -> Result<&Table, ClientError> {
-        // By id: the name may be another table's by now.
+        // Open by id, because the name may belong to another table by now.
         let fetch = || async {
             client
                 .table_by_id(seen.id)
@@ -85,14 +87,14 @@ impl BackgroundTable {
         let table = self.opened.get_or_try_init(fetch).await?;
         let (revision, generation) = table.cached_version();
         if revision < seen.version.0 && generation != seen.version.1 {
-            // Handles of a client share the map that this brings.
+            // The result is not needed: all handles of a client share the map that this refreshes.
             fetch().await?;
         }
         Ok(table)
     }
 }
 
-/// A table as the caller's own client knew it when a call began.
+/// A table as the foreground client knew it when a call began.
 struct Seen {
     id: TableId,
     name: String,
@@ -105,7 +107,7 @@ type Admission = Pin<Box<dyn Future<Output = OwnedMutexGuard<()>> + Send>>;
 struct QueuedPush {
     table: Arc<BackgroundTable>,
     admission: Admission,
-    /// Goes on until the push has ended, also without its client.
+    /// Keeps the runtime alive until the push has ended, even if the client is dropped.
     _thread: Arc<Thread>,
 }
 
@@ -113,7 +115,7 @@ impl QueuedPush {
     fn new(table: &Arc<BackgroundTable>, thread: &Arc<Thread>) -> Self {
         table.pushes.fetch_add(1, Ordering::AcqRel);
         let mut admission = Box::pin(Arc::clone(&table.beginning).lock_owned());
-        // The first poll queues up.
+        // The first poll takes a position in the lock's queue.
         let admission: Admission = match first_poll(admission.as_mut()) {
             Poll::Ready(held) => Box::pin(std::future::ready(held)),
             Poll::Pending => admission,
@@ -132,12 +134,12 @@ impl Drop for QueuedPush {
     }
 }
 
-/// Polls a future that is polled again later, by whoever waits for it.
+/// Polls a future once with a no-op waker. The caller must poll it again later.
 fn first_poll<F: Future + ?Sized>(future: Pin<&mut F>) -> Poll<F::Output> {
     future.poll(&mut Context::from_waker(Waker::noop()))
 }
 
-/// What is to be done. The arrays of the caller were copied: it may change them meanwhile.
+/// A background call. It owns copies of the caller's arrays, so the caller may change them.
 #[derive(Debug)]
 pub enum Call {
     Pull {
@@ -190,7 +192,7 @@ enum Brought {
 }
 
 impl Call {
-    /// `begun` is dropped as soon as the next push may begin.
+    /// Runs the call. `begun` is released as soon as the next push may begin.
     async fn make(
         self,
         table: &Table,
@@ -221,7 +223,7 @@ impl Call {
                         }
                     }
                 });
-                // It is made when it is polled first.
+                // The first poll submits the push.
                 if let Poll::Ready(pushed) = first_poll(push.as_mut()) {
                     return pushed.map(Brought::Report);
                 }
@@ -234,7 +236,7 @@ impl Call {
 
 impl Background {
     /// # Errors
-    /// The system gives no thread.
+    /// The operating system cannot start the thread.
     pub fn new(config: ClientConfig, order: PushOrder) -> io::Result<Self> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
@@ -302,21 +304,21 @@ impl Background {
         }
     }
 
-    /// Begins to close its links and to tell the peers; calls under way fail. What it returns waits
-    /// for that.
+    /// Starts to close the links and notify the peers; calls in flight fail. The returned closure
+    /// waits until that is done.
     pub fn close(&self) -> impl FnOnce() + '_ {
         let client = self.client.get().cloned();
         let closing = client.map(|client| self.runtime().spawn(client.close()));
         move || {
             if let Some(closed) = closing {
-                // It can only have been given up together with this.
+                // The task can only have been cancelled together with this runtime.
                 let _ = self.runtime().block_on(closed);
             }
         }
     }
 }
 
-/// How far a call has come.
+/// The progress of a call, shared between its task and its waiters.
 #[derive(Debug, Default)]
 struct State {
     progress: Mutex<Progress>,
@@ -349,7 +351,7 @@ impl State {
     }
 }
 
-/// Ends the call for those who wait for it, also when its task is dropped.
+/// Marks the call as ended when dropped, so that waiters wake even if the task is aborted.
 struct Ending(Arc<State>);
 
 impl Drop for Ending {
@@ -377,10 +379,10 @@ impl Job {
 }
 
 impl Job {
-    /// Waits for a push as a call in the foreground does: a signal's handler that raises ends it.
+    /// Waits for a push like a foreground call: a signal handler that raises cancels it.
     ///
     /// # Errors
-    /// What it ended with.
+    /// The push's error, or the exception of a signal handler.
     pub fn pushed(&self, py: Python<'_>) -> PyResult<Pushed> {
         if let Err(raised) = self.wait(py, None) {
             self.cancel();
@@ -421,7 +423,8 @@ impl Job {
         Ok(progress.ended && !matches!(progress.outcome, Some(Ok(_))))
     }
 
-    /// Waits until it has ended, `timeout` seconds at most; whether it has. Signals are handled.
+    /// Waits at most `timeout` seconds for the call, and returns whether it has ended. Signal
+    /// handlers run meanwhile.
     #[pyo3(signature = (timeout=None))]
     pub fn wait(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<bool> {
         let state = self.state(py)?;
@@ -448,7 +451,7 @@ impl Job {
         }
     }
 
-    /// Has the bell ring with this token when the call has ended; at once if it has.
+    /// Sends `token` to the event loop when the call ends, or at once if it has ended.
     fn ring(&self, py: Python<'_>, bell: &Bell, token: u64) -> PyResult<()> {
         let mut progress = self.state(py)?.lock();
         if progress.ended {
@@ -459,14 +462,14 @@ impl Job {
         Ok(())
     }
 
-    /// Gives the call up: a pull brings nothing, each part of a push is applied once or not at all.
+    /// Cancels the call. A pull returns no rows. Each part of a push is applied once or not at all.
     pub fn cancel(&self) {
         if let Some((_, abort)) = self.own.get() {
             abort.abort();
         }
     }
 
-    /// What the call brought, once: bytes and statuses of a pull, the report of a push.
+    /// Takes the result, which is possible once: a pull's bytes and statuses, or a push's report.
     fn take<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         match self.brought(py)? {
             Brought::Rows(rows, statuses) => {

@@ -11,7 +11,7 @@ use crate::arrays::{Shape, read_keys};
 #[derive(Debug, Clone, Default)]
 pub struct Keys {
     pub numbers: Vec<u64>,
-    /// Stand in the place of `numbers`.
+    /// String ids. If present, they are used instead of `numbers`.
     pub strings: Option<Vec<String>>,
 }
 
@@ -21,7 +21,7 @@ impl Keys {
         strings: None,
     };
 
-    /// Takes a caller's keys, and says what shape they had.
+    /// Copies a caller's keys and returns their shape.
     ///
     /// # Errors
     /// `TypeError`, `OverflowError`, `InvalidError`.

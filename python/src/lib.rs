@@ -1,17 +1,17 @@
 //! The Rust half of the Python package `mneme`: arrays in and out of the client, the GIL released.
 //!
-//! * `link`: one client of a cluster, remade in a forked child. `own`: why it has to be.
+//! * `link`: one client of a cluster, recreated after a fork. `own`: values bound to one process.
 //! * `table`: pulls and pushes of numpy arrays. `arrays`: their memory, the only unsafe code.
-//! * `jobs`, `bell`: calls that go on in the background, and how an event loop hears of them.
-//! * `engram`: rows by the tokens of texts. `files`: files of rows into tables and back.
+//! * `jobs`, `bell`: background calls, and notifying an event loop of their end.
+//! * `engram`: row lookup by tokens. `files`: import and export.
 //! * `errors`: the client's errors as the package's exceptions. `resume`: failed pushes.
-//! * `spec`: tables to be made.
+//! * `spec`: the specs of new tables.
 //!
-//! The package around it (`package/mneme`) has all that is not in the way of a row: types,
-//! conversions of unusual arrays, asyncio, the embedded cluster.
+//! The Python package (`package/mneme`) holds everything that is not on the data path: types,
+//! conversions of unusual arrays, asyncio and the embedded cluster.
 //!
-//! What it promises: no thread but those of Python ever takes the GIL, so that an interpreter that
-//! ends waits for nobody; nothing that a forked child inherited is used or dropped there.
+//! The module promises two things. Only Python's own threads take the GIL, so the interpreter never
+//! waits for another thread at exit. A forked child neither uses nor drops what it inherited.
 
 #![deny(unsafe_code)]
 

@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
-/// Axes of an array of keys: batches of texts of tokens have three, and more are a slip.
+/// The most axes of a key array. Batches of token texts have three, and many more suggest a
+/// mistake.
 pub const KEY_AXES_MAX: usize = 7;
 
-/// Keys whose room is kept by a thread for its next call; beyond that it is given back.
+/// The largest key buffer, in keys, that a thread keeps for its next call. A larger one is freed.
 pub const KEYS_KEPT: usize = 1 << 20;
 
 /// How often a thread that waits for a background call looks for signals: as often as the client
 /// does (`mneme_client::limits::INTERRUPT_EVERY`).
 pub const SIGNALS_EVERY: Duration = mneme_client::limits::INTERRUPT_EVERY;
 
-/// Longest deadline that a call may be given: a day. What is meant to be longer has none in mind.
+/// The longest deadline that a call may be given: one day.
 pub const DEADLINE_MAX_S: f64 = 86_400.0;

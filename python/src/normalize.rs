@@ -7,10 +7,11 @@ use pyo3::prelude::*;
 use unicode_normalization_alignments::UnicodeNormalization;
 use unicode_normalization_alignments::char::is_combining_mark;
 
-/// The published steps put this character in the place of a lone space, and a space in its place.
+/// The published normaliser swaps a lone space for this character, and finally swaps it back.
 const LONE_SPACE: char = '\u{e000}';
 
-/// NFKC, NFD, no accents, lower case, single spaces, and none at an end unless it is all.
+/// Applies NFKC and NFD, strips accents, lowers the case, collapses whitespace, and trims the text
+/// unless it is a single space.
 #[pyfunction]
 pub fn normalize(text: &str) -> String {
     let decomposed = text.nfkc().map(|(c, _)| c).nfd().map(|(c, _)| c);

@@ -1,6 +1,6 @@
-//! What belongs to one process. A forked child inherits sockets, an epoll instance and locks that
-//! its parent goes on using: to use them, or only to drop them, would cut the parent's links or
-//! wait for threads that the child does not have.
+//! Values that belong to one process. A forked child inherits sockets, an epoll instance and locks
+//! that its parent still uses. Using or even dropping them in the child would close the parent's
+//! links, or wait for threads that the child does not have.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,17 +10,17 @@ use pyo3::prelude::*;
 /// Forks between the process that loaded the module and this one.
 static FORKS: AtomicU64 = AtomicU64::new(0);
 
-/// Counts the forks from now on, whoever makes them.
+/// Installs a handler that counts every later fork, including those not made by Python.
 ///
 /// # Errors
-/// The system has no memory for it.
+/// `pthread_atfork` is out of memory.
 #[allow(unsafe_code)]
 pub fn watch_forks() -> PyResult<()> {
     extern "C" fn in_child() {
         FORKS.fetch_add(1, Ordering::Relaxed);
     }
-    // SAFETY: the handler lives as long as the process, for the module is never unloaded, and does
-    // what a child of a process with threads may do: it changes an atomic.
+    // SAFETY: the module is never unloaded, so the handler lives as long as the process. It only
+    // changes an atomic, which is allowed in the child of a multi-threaded process.
     let failed = unsafe { libc::pthread_atfork(None, None, Some(in_child)) };
     match failed {
         0 => Ok(()),
@@ -28,21 +28,21 @@ pub fn watch_forks() -> PyResult<()> {
     }
 }
 
-/// Gives the thread that a fork has left random numbers of its own. Else children of one parent
-/// would choose the same identifiers for their connections and requests, and peers take them for
-/// one.
+/// Reseeds this thread's random number generators after a fork. Otherwise the children of one
+/// parent would choose the same connection and request ids, and peers would confuse them.
 ///
 /// # Errors
-/// The system gives no randomness.
+/// The operating system's random source fails.
 #[pyfunction]
 pub fn reseed() -> PyResult<()> {
     let ours = rand::rng().reseed().map_err(|e| e.to_string());
-    // The QUIC library's.
+    // The QUIC library has its own generator.
     let theirs = rand_of_quinn::rng().reseed().map_err(|e| e.to_string());
     ours.and(theirs).map_err(PyOSError::new_err)
 }
 
-/// A value of the process that made it. In a forked child it is out of reach and never dropped.
+/// A value that belongs to the process which created it. A forked child can neither access nor drop
+/// it.
 #[derive(Debug)]
 pub struct Own<T> {
     value: Option<T>,

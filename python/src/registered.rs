@@ -23,7 +23,7 @@ pub struct Registration {
 
 impl Registration {
     /// # Errors
-    /// The array is not one that a pull could fill.
+    /// The array is not C-contiguous and writeable.
     pub fn new(client: &Client, array: &Bound<'_, PyUntypedArray>) -> PyResult<Self> {
         let py = array.py();
         let Some(plain) = Plain::of(array).filter(|_| arrays::is_writeable(array)) else {

@@ -1,5 +1,4 @@
-//! `mneme catalogue rebuild`: a catalogue that lost all its disks, made again of what nodes
-//! remember.
+//! `mneme catalogue rebuild`: rebuilds a catalogue that lost all its disks from the nodes' records.
 
 use anyhow::bail;
 use clap::{Args, Subcommand};
@@ -121,11 +120,11 @@ impl Rebuild {
 /// Runs the command.
 ///
 /// # Errors
-/// One line.
+/// The catalogue is unreachable or refuses, or nodes have not answered and `--yes` was not given.
 pub fn run(args: &CatalogueArgs, session: &Session) -> anyhow::Result<()> {
     let CatalogueCommand::Rebuild { dry_run, yes } = args.command;
     let request = CatalogueRequest::Rebuild { dry_run, sure: yes };
-    // The leases of the lost catalogue are waited for.
+    // A rebuild needs a longer deadline: it waits for the lost catalogue's leases to expire.
     let usual = (!dry_run).then_some(MEMBERS_DEADLINE);
     let answer = session.ask_catalogue(request, usual)?;
     let CatalogueResponse::Rebuilt(plan) = answer else {

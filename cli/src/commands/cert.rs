@@ -82,8 +82,8 @@ impl IssueArgs {
         })
     }
 
-    /// A new certificate takes the place of an old one of the same principal only: another's
-    /// process would come back under a strange name.
+    /// Refuses to overwrite the certificate of another principal, whose process would otherwise
+    /// restart under the wrong name.
     fn check_free(&self, role: Role) -> anyhow::Result<()> {
         let Ok(there) = Identity::load(&self.out) else {
             return Ok(());
@@ -99,7 +99,7 @@ impl IssueArgs {
     }
 }
 
-/// The role that a name tells: `node1` and `node` are nodes, `nodejs-frontend` is a client.
+/// Infers the role from a name: `node1` and `node` are nodes, `nodejs-frontend` is a client.
 fn role_of_name(name: &str) -> Role {
     let words = [
         ("meta", Role::Catalogue),
@@ -156,7 +156,8 @@ struct Made<'a> {
 /// Runs the command.
 ///
 /// # Errors
-/// One line.
+/// The authority is missing, a file cannot be written, `--out` holds another principal's
+/// certificate, or a revocation request fails.
 pub fn run(args: &CertArgs, session: &Session) -> anyhow::Result<()> {
     match &args.command {
         CertCommand::Init { dir } => {
@@ -202,7 +203,7 @@ pub fn run(args: &CertArgs, session: &Session) -> anyhow::Result<()> {
 mod tests {
     use super::*;
 
-    /// I-13: a name that only begins like a role's word makes nobody more than a client.
+    /// I-13: a name that merely begins with a role's name gets the role client.
     #[test]
     fn only_a_whole_word_tells_a_role() {
         for (name, role) in [

@@ -86,7 +86,7 @@ struct HttpLine {
 /// Runs the command.
 ///
 /// # Errors
-/// One line.
+/// No data directory is known, the cluster cannot start, or one of its nodes or members fails.
 pub fn run(args: DevArgs, session: &Session) -> anyhow::Result<()> {
     let dir = args
         .data
@@ -128,7 +128,7 @@ pub fn run(args: DevArgs, session: &Session) -> anyhow::Result<()> {
     ended
 }
 
-/// Prints `ready` when everything serves, then waits for ever; back with what went wrong.
+/// Prints `ready` once the whole cluster serves, then waits for ever. It returns only on an error.
 async fn announce(cluster: &Cluster, session: &Session) -> anyhow::Error {
     match try_announce(cluster, session).await {
         Ok(()) => std::future::pending().await,

@@ -167,7 +167,7 @@ pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
         .dry_run(command.dry_run)
         .deadline(session.deadline);
     let checked = import.check(&client)?;
-    // Up to here a signal ends the process at once: there is nothing to take back.
+    // Until here a signal ends the process at once, because there is nothing to undo.
     let interrupt = Interrupt::watch()?;
     let imported = with_progress(session, |show| {
         checked.store(&mut |progress| {
@@ -194,7 +194,7 @@ pub fn with_progress<T>(session: &Session, work: impl FnOnce(&mut dyn FnMut(Prog
     done
 }
 
-/// A bar on a terminal's stderr, nothing elsewhere.
+/// A progress bar on stderr. It is hidden with `--json`, or if stderr is not a terminal.
 pub fn progress(session: &Session, rows: u64) -> ProgressBar {
     if session.output.json || !std::io::stderr().is_terminal() {
         return ProgressBar::hidden();

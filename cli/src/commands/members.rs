@@ -1,4 +1,4 @@
-//! `mneme meta add|remove|list`: who is a member of the catalogue.
+//! `mneme meta add|remove|list`: changes and lists the catalogue's members.
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ impl From<MemberStatus> for Member {
 }
 
 impl Members {
-    /// What to do if too few answer for the catalogue to go on.
+    /// A message that says what to do, if fewer than a majority of the voters answer.
     fn lacks_majority(&self) -> Option<String> {
         let has_vote = |member: &&Member| matches!(member.role, "leader" | "voter");
         let voters = self.members.iter().filter(has_vote);
@@ -88,10 +88,11 @@ impl Members {
 /// Runs the command.
 ///
 /// # Errors
-/// One line.
+/// No member answers, a change is asked for without a majority, or the catalogue refuses the
+/// change.
 pub fn run(command: &MembersCommand, session: &Session) -> anyhow::Result<()> {
     let members = match ask(session, CatalogueRequest::Members, None) {
-        // Nobody leads, or nobody is there at all.
+        // There is no leader, or no member runs. Ask any one member which others it can reach.
         Err(silence) => {
             let hears = ask(session, CatalogueRequest::Answering, Some(MEMBER_DEADLINE));
             hears.map_err(|_| silence)?
@@ -106,7 +107,7 @@ pub fn run(command: &MembersCommand, session: &Session) -> anyhow::Result<()> {
             return Ok(());
         }
     };
-    // A change would wait for them until its deadline.
+    // Without a majority the change would only wait until its deadline.
     if let Some(why) = members.lacks_majority() {
         bail!(why);
     }

@@ -78,7 +78,8 @@ impl Serialize for State<'_> {
 /// Runs the command.
 ///
 /// # Errors
-/// One line.
+/// The keys are invalid, `--state` is given for a sealed table, the pull fails, or the output file
+/// cannot be written.
 pub fn run(args: &PullArgs, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(&args.name)?;
     let options = PullOptions {
@@ -173,7 +174,7 @@ mod tests {
 
     use super::*;
 
-    /// The document of `CLI.md`, for every key that there is.
+    /// The JSON output of a pull, with every field.
     #[test]
     fn json_of_a_pull() {
         let spec = TableSpec {

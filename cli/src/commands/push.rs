@@ -146,7 +146,7 @@ pub fn run(args: &PushArgs, session: &Session) -> anyhow::Result<()> {
         ..PushOptions::default()
     };
     if args.file.is_some() {
-        // It may be of any size, and is one push all the same.
+        // A file may be of any size but is sent as one push, so it gets the longer deadline.
         options.deadline = session.step_deadline();
     }
     let pushed = mneme_admin::keyed::push(&table, mode, &batch.keys, values, &options);
@@ -186,11 +186,11 @@ pub fn run(args: &PushArgs, session: &Session) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Keys and what is pushed to them.
+/// The keys and values of a push.
 struct Batch {
     keys: RowKeys,
     values: Vec<u8>,
-    /// Of the values, where they are not what the table wants anyway.
+    /// The values' dtype. `None` if they are already encoded as the table expects.
     dtype: Option<Dtype>,
 }
 
@@ -258,7 +258,7 @@ impl Batch {
     }
 }
 
-/// The rows to send: of the table's dtypes for assign, of f32 for gradients and sums.
+/// Encodes `--values`: in the table's dtypes for assign, and as f32 for gradient and add.
 fn payload(args: &PushArgs, keys: usize, spec: &TableSpec) -> anyhow::Result<Vec<u8>> {
     let Some(json) = &args.values else {
         if args.mode == Mode::Delete || keys == 0 {

@@ -68,9 +68,9 @@ struct Unrevoked<'a> {
 /// Runs `cert revoke`.
 ///
 /// # Errors
-/// One line.
+/// The catalogue is unreachable or refuses the request.
 pub fn revoke(args: &RevokeArgs, session: &Session) -> anyhow::Result<()> {
-    // This host's time: what it issues after this command is later.
+    // Use this host's clock, so that certificates which it issues afterwards are not revoked.
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
     let revocation = Revocation {
         name: args.name.clone(),
@@ -95,7 +95,7 @@ pub fn revoke(args: &RevokeArgs, session: &Session) -> anyhow::Result<()> {
 /// Runs `cert unrevoke`.
 ///
 /// # Errors
-/// One line.
+/// The catalogue is unreachable or refuses the request.
 pub fn unrevoke(args: &UnrevokeArgs, session: &Session) -> anyhow::Result<()> {
     let name = args.name.clone();
     change(session, CatalogueRequest::Unrevoke { name })?;
@@ -108,7 +108,7 @@ pub fn unrevoke(args: &UnrevokeArgs, session: &Session) -> anyhow::Result<()> {
 /// Runs `cert revoked`.
 ///
 /// # Errors
-/// One line.
+/// The catalogue is unreachable or refuses the request.
 pub fn list(session: &Session) -> anyhow::Result<()> {
     let revocations = match session.ask_catalogue(CatalogueRequest::Revocations, None)? {
         CatalogueResponse::Revocations(revocations) => revocations,

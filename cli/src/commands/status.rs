@@ -7,7 +7,7 @@ use super::Session;
 /// Runs the command.
 ///
 /// # Errors
-/// One line.
+/// No cluster is configured, or the catalogue is unreachable.
 pub fn run(session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
     let status = Status::of(&client)?;

@@ -2,7 +2,7 @@
 
 use mneme_client::ChangeReport;
 
-/// The end of the command's line; empty if every node has confirmed.
+/// A suffix for the command's output that names the unreached nodes. Empty if there are none.
 pub fn note(report: &ChangeReport) -> String {
     let names = report.unreached.join(", ");
     match report.unreached.len() {

@@ -20,7 +20,7 @@ pub struct WhereArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// One line.
+/// The key is invalid, the table does not exist, or the cluster is unreachable.
 pub fn run(args: &WhereArgs, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(&args.name)?;
     let path = client.config().path;

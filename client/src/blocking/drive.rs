@@ -1,8 +1,9 @@
-//! Who drives a blocking client's runtime: its calls, and a thread between them.
+//! Drives a blocking client's runtime: on the caller's thread during a call, and on a background
+//! thread between calls.
 //!
-//! Connections are made beside calls that have no time to wait for them, rows are prefetched while
-//! their caller computes: the thread drives such work at once. It also takes over when calls pause,
-//! so that links outlast a slow training step, and steps back when the next call comes.
+//! Some work outlives the call that started it, such as a connection attempt or a prefetch. The
+//! background thread drives that work at once. It also takes over when no call has come for a
+//! while, so that links survive a slow training step, and stops when the next call comes.
 
 use std::fmt;
 use std::pin::{Pin, pin};
@@ -32,13 +33,13 @@ pub(super) struct Drive {
     pause: Arc<Pause>,
 }
 
-/// How the thread learns that calls pause, and go on. A race costs time only: the runtime lets
-/// several threads wait on it, and one of them drive.
+/// Tells the background thread when calls pause and when they resume. A race only costs time:
+/// several threads may wait on the runtime, and one of them drives it.
 #[derive(Default)]
 struct Pause {
-    /// Since the thread last looked.
+    /// Whether a call was made since the background thread last checked.
     called: AtomicBool,
-    /// The thread drives until it is told that the pause is `over`.
+    /// Whether the background thread is driving the runtime. It stops when `over` is notified.
     begun: AtomicBool,
     over: Notify,
 }
@@ -54,7 +55,7 @@ impl Pause {
 
 impl Drop for Drive {
     fn drop(&mut self) {
-        // Hung up first: the thread must not begin another pause.
+        // Close the channel first, so that the thread cannot begin another pause.
         self.thread = channel().0;
         self.pause.over.notify_one();
     }
@@ -120,15 +121,15 @@ impl Drive {
         output
     }
 
-    /// Drives the runtime beside calls until `ended`.
+    /// Has the background thread drive the runtime until `ended` completes.
     pub(super) fn go_on_until(&self, ended: impl Future<Output = ()> + Send + 'static) {
         self.pause.end();
-        // Without the thread all goes on with the next call.
+        // If there is no background thread, the work continues during the next call.
         let _ = self.thread.send(Box::pin(ended));
     }
 
-    /// Lets the client's links and its watch of the catalogue go on, now and then: pulls that need
-    /// no runtime would leave them alone until the thread takes over.
+    /// Runs the runtime briefly, at most once per `TENDED_EVERY`. Pulls that need no runtime would
+    /// otherwise starve the links and the catalogue watch until the background thread takes over.
     pub(super) fn tend(&self, at_ns: u64) {
         if at_ns >= self.tended.load(Ordering::Relaxed) && !self.pause.begun.load(Ordering::Relaxed)
         {
@@ -143,7 +144,7 @@ impl Drive {
     }
 }
 
-/// Starts the thread. It ends with the last handle that can send.
+/// Starts the background thread, which ends when the returned sender is dropped.
 fn start(runtime: Arc<Runtime>, pause: Arc<Pause>) -> Sender<Ended> {
     let (sender, work) = channel();
     let drive = move || drive(&runtime, &work, &pause);

@@ -1,8 +1,8 @@
 //! [`crate::Engram`] for blocking callers.
 //!
-//! A blocking client's runtime rests for a while after a call, and a prefetch is to travel while
-//! its caller computes. So a thread drives the runtime while tickets are on their way that a path
-//! does not answer at once.
+//! A blocking client's runtime is idle for a while after a call, but a prefetch must make progress
+//! while its caller computes. A background thread therefore drives the runtime until each prefetch
+//! that was not answered at once has ended.
 
 use std::time::Duration;
 
@@ -94,7 +94,7 @@ impl Engram {
         };
         if let Some(ended) = inner.take_ended() {
             self.table.drive.go_on_until(async {
-                // It closes when the fetch has ended, and brings nothing.
+                // The channel carries no value. It closes when the fetch has ended.
                 let _ = ended.await;
             });
         }

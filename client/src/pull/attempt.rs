@@ -1,4 +1,4 @@
-//! One try of a pull: its frames are sent to their nodes, and what comes is taken in.
+//! One attempt of a pull: sends its frames to their nodes and processes the responses.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -22,28 +22,28 @@ use crate::paths::frames::{Exchanged, Outgoing, exchange};
 use crate::paths::remote::hints::SlotHints;
 use crate::router::Router;
 
-/// One try of a pull: everything but its keys.
+/// The context of one attempt of a pull, without the keys.
 #[derive(Clone, Copy)]
 pub(super) struct Try<'a> {
     pub(super) cluster: &'a Arc<ClusterLinks>,
     pub(super) plans: &'a Arc<PlanPool>,
-    /// Of small pulls, which may share frames.
+    /// The coalescer's lanes, if the pull is small enough to share a frame.
     pub(super) lanes: Option<&'a Lanes>,
     pub(super) router: &'a Arc<Router>,
     pub(super) ask: Ask,
-    /// Where the slots of its keys go, if later pulls will READ them.
+    /// Where to record the keys' slots, if later pulls will use RDMA READ.
     pub(super) hints: Option<&'a Arc<SlotHints>>,
-    /// When it began.
+    /// When the attempt began.
     pub(super) now: Instant,
-    /// Until when it may take.
+    /// The attempt's deadline.
     pub(super) by: Instant,
 }
 
 impl Try<'_> {
-    /// Pulls `keys`, or those at `pending` only. Returns those that did not come.
+    /// Pulls `keys`, or only those at the positions in `pending`. Returns the keys that failed.
     ///
-    /// A small pull of rows that are all of one node joins others and is not planned: their frame
-    /// is, as a whole.
+    /// A small pull whose rows are all on one node may join a shared frame. It then needs no plan
+    /// of its own, because the shared frame is planned as a whole.
     pub(super) async fn make(
         mut self,
         keys: &[u64],
@@ -73,13 +73,14 @@ impl Try<'_> {
         }
         let mut plan = self.plans.take();
         plan.group(self.router, keys, pending, out.row_bytes)?;
-        // Its state takes kilobytes, which a task that pulls small batches is not to carry along.
+        // Boxed, because this future takes kilobytes that would enlarge every small pull's task.
         let mut failed = Box::pin(self.send(&plan, out)).await;
         fill_duplicates_but(&plan.duplicates, &mut failed, out);
         Ok(failed)
     }
 
-    /// Finds a way for a small pull. Must be awaited by the task that then awaits the seat.
+    /// Asks the coalescer whether a small pull goes alone or joins a shared frame. The task that
+    /// awaits this must also be the one that awaits the returned seat.
     async fn enter(
         self,
         lanes: &Lanes,
@@ -100,7 +101,7 @@ impl Try<'_> {
         .await
     }
 
-    /// Has a joint frame carried that this pull opened.
+    /// Spawns the task that sends the shared frame which this pull opened.
     fn carry(self, carrier: Carrier) {
         let (cluster, plans) = (self.cluster.clone(), self.plans.clone());
         let (router, ask, hints) = (self.router.clone(), self.ask, self.hints.cloned());
@@ -158,7 +159,7 @@ impl Try<'_> {
     }
 }
 
-/// Pulls the keys of a joint frame; `None` if they are not of this map.
+/// Pulls the keys of a shared frame. Returns `None` if they do not fit this map.
 async fn fetch_joint(
     cluster: Arc<ClusterLinks>,
     plans: Arc<PlanPool>,
@@ -177,7 +178,7 @@ async fn fetch_joint(
     };
     let mut plan = plans.take();
     let pending = wanted.wanted.as_deref();
-    // Each pull found its node by the same map.
+    // Every pull in the frame was routed with this same map.
     plan.group(&router, &wanted.keys, pending, row_bytes).ok()?;
     let all = Try {
         cluster: &cluster,
@@ -198,13 +199,13 @@ async fn fetch_joint(
     })
 }
 
-/// How the answer to a cut arrives.
+/// The response for one frame of the plan: a whole frame, or a share of a coalesced one.
 enum Reply {
     Frame(Exchanged),
     Share(Result<Served, NodeFault>),
 }
 
-/// Takes in what came for one cut.
+/// Copies the rows of one frame's response into `out`, and adds keys that failed to `failed`.
 fn receive(
     Try { router, hints, .. }: Try<'_>,
     plan: &Plan,

@@ -1,7 +1,8 @@
-//! A pull: read what is mapped here; plan the rest, send one frame per node (more where limits ask
-//! for it), scatter what comes, and try again for what did not.
+//! Pulls. A pull first reads locally mapped rows. It then plans the remaining keys, sends one frame
+//! per node (more if frame limits require it), scatters the responses and retries the keys that
+//! failed.
 //!
-//! * [`in_place`]: rows of nodes on this host, read without asking.
+//! * [`in_place`]: reads rows of nodes on this host directly from memory.
 //! * [`one_sided`]: rows of other hosts, by RDMA READ.
 //! * [`plan`]: the other keys without duplicates, by shard and node, cut into frames.
 //! * [`attempt`]: sends the frames of one try.
@@ -9,9 +10,9 @@
 //! * [`scatter`]: from an answer into the caller's buffer.
 //! * [`widen`]: rows as f32.
 //!
-//! A pull of a sealed table keeps one generation through its splits and tries; where that is
-//! gone, or the map has moved to another, it starts over whole (I-8). It asks the catalogue only
-//! after a node's refusal says that the map is old (I-9).
+//! A pull of a sealed table uses one generation for all its frames and attempts. If that generation
+//! is gone, or the map names another, the whole pull starts over (I-8). A pull contacts the
+//! catalogue only after a node's refusal shows that the map is stale (I-9).
 
 mod attempt;
 mod coalesce;
@@ -49,17 +50,17 @@ use scatter::Failed;
 pub(crate) struct Puller {
     pub(crate) cluster: Arc<ClusterLinks>,
     map: Arc<CachedMap>,
-    /// Its shards that are mapped here.
+    /// The table's shards that are mapped into this process.
     pub(crate) mapped: Arc<MappedTable>,
-    /// Those that are READ.
+    /// The table's shards that are read by RDMA READ.
     pub(crate) remote: RemoteTable,
-    /// Small pulls on their way.
+    /// The coalescer's state for small pulls in flight.
     lanes: Lanes,
     plans: Arc<PlanPool>,
 }
 
-/// A pull's map, and the positions that are left after what was mapped here was read by it; `None`
-/// where nothing was.
+/// A pull's map, and the positions that remain after locally mapped rows were read with that map.
+/// `None` means that no row has been read yet.
 pub(crate) type Begun = (Arc<Router>, Option<Vec<u32>>);
 
 /// How long a pull waits for nodes that do not answer.
@@ -72,7 +73,7 @@ pub(crate) struct RetryLimit {
 }
 
 impl RetryLimit {
-    /// How long a pull with these failures goes on.
+    /// How long a pull with these failures is retried.
     fn retry(self, router: &Router, failed: &[Failed]) -> Retry {
         let of = |failed: &Failed| {
             let is_dead = router
@@ -117,7 +118,7 @@ impl Puller {
     /// serve.
     ///
     /// # Errors
-    /// Refusals that no retry cures.
+    /// Refusals that a retry cannot resolve.
     pub(crate) async fn pull(
         &self,
         keys: &[u64],
@@ -215,7 +216,8 @@ fn keep_causes(causes: &mut Vec<(u32, NodeFault)>, failed: &mut [Failed]) {
     *causes = failed.iter().map(|f| (f.node, f.why.clone())).collect();
 }
 
-/// The buffer was sized by an older map: a table that was sealed meanwhile has no state to send.
+/// Checks the buffer's row size, which came from an older map. A table that was sealed since then
+/// has no optimizer state, so its rows are shorter.
 fn check_shape(router: &Router, ask: Ask, out: &Out<'_>) -> Result<(), ClientError> {
     let row_bytes = ask.row_bytes(router);
     if row_bytes == out.row_bytes {
@@ -239,7 +241,7 @@ fn is_gone(failed: &Failed) -> bool {
     )
 }
 
-/// A refusal that stays, whatever is tried.
+/// Returns the refusal if neither a retry nor a newer map can resolve it.
 fn permanent(failed: &Failed) -> Option<&Refusal> {
     match &failed.why {
         NodeFault::Refused(r) if !r.wants_new_map() && !r.is_transient() => Some(r),

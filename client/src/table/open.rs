@@ -1,5 +1,5 @@
-//! The tables that a client has in use: handles to one table share its map, its pulls and its
-//! pushes, and maps follow what the catalogue announces.
+//! A client's open tables. All handles to one table share its map, puller and pusher, and the maps
+//! are refreshed when the catalogue announces a change.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -27,7 +27,7 @@ pub(crate) struct TableShared {
     pub(super) map: Arc<CachedMap>,
     pub(super) puller: Puller,
     pub(super) pusher: Arc<Pusher>,
-    /// While a table is in use its map follows the catalogue, also without a client's handle.
+    /// Keeps the catalogue watch running while the table is in use, even if the client is dropped.
     pub(super) all: Arc<Tables>,
 }
 
@@ -45,13 +45,13 @@ pub(crate) struct Tables {
     by_id: DashMap<TableId, Weak<TableShared>>,
     mapped: Arc<MappedTables>,
     plans: Arc<PlanPool>,
-    /// Changes up to this revision were announced.
+    /// The latest revision that the catalogue has announced.
     announced: AtomicU64,
     watching: Mutex<Option<AbortHandle>>,
 }
 
 impl Tables {
-    /// No tables yet. The catalogue is watched for changes after `revision`.
+    /// Creates an empty set of tables, and watches the catalogue for changes after `revision`.
     pub(crate) fn new(cluster: ClusterLinks, revision: Revision) -> Arc<Self> {
         let tables = Arc::new(Self {
             cluster: Arc::new(cluster),
@@ -95,13 +95,13 @@ impl Tables {
         });
         *entry = Arc::downgrade(&shared);
         drop(entry);
-        // Its map may have been on the way while a change was announced.
+        // A change may have been announced while this map was in flight.
         let announced = self.announced.load(Ordering::SeqCst);
         shared.map.follow(Revision(announced));
         Ok(Table::new(shared))
     }
 
-    /// The same, once its nodes serve it.
+    /// Opens the table of this map, and waits until its nodes serve it.
     pub(crate) async fn open_served(
         self: &Arc<Self>,
         map: &[u8],
@@ -114,10 +114,10 @@ impl Tables {
         Ok(table)
     }
 
-    /// Some tables have changed: their maps follow.
+    /// Refreshes the maps of the open tables that the announcement concerns.
     fn announce(&self, announcement: &Announcement) {
         let revision = announcement.revision;
-        // Before tables are looked at: one that is opened now finds it there.
+        // Store the revision first, so that a table that is being opened concurrently sees it.
         self.announced.fetch_max(revision.0, Ordering::SeqCst);
         for table in self.in_use() {
             if announcement.concerns(&table.map.router()) {

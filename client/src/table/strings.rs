@@ -14,10 +14,10 @@ use crate::error::ClientError;
 use crate::options::{PullOptions, PushOptions, PushReport, Values};
 use crate::push::merge::Extras;
 
-/// Ids that are to be stored, and their keys.
+/// Checks the lengths of ids that will be stored, and returns the ids with their keys.
 ///
 /// # Errors
-/// [`Refusal::Shape`] for one that is too long.
+/// [`Refusal::Shape`] if an id is too long.
 pub(crate) fn to_store(ids: &[impl AsRef<str>]) -> Result<(Vec<&str>, Vec<u64>), ClientError> {
     let ids: Vec<&str> = ids.iter().map(AsRef::as_ref).collect();
     if let Some(id) = ids.iter().find(|id| id.len() > ID_BYTES_MAX) {
@@ -32,7 +32,7 @@ pub(crate) fn to_store(ids: &[impl AsRef<str>]) -> Result<(Vec<&str>, Vec<u64>),
     Ok((ids, keys))
 }
 
-/// Names missing keys by their ids.
+/// Converts an error about missing keys into one that names their string ids.
 pub(crate) fn by_ids(error: ClientError, ids: &[impl AsRef<str>]) -> ClientError {
     let ClientError::Refused(Refusal::MissingKeys { keys, total }) = error else {
         return error;
@@ -47,7 +47,7 @@ pub(crate) fn by_ids(error: ClientError, ids: &[impl AsRef<str>]) -> ClientError
 }
 
 impl Table {
-    /// The keys of ids that are pulled.
+    /// Hashes string ids to keys. Fails if the table does not have string ids.
     pub(crate) fn keys_of(&self, ids: &[impl AsRef<str>]) -> Result<Vec<u64>, Refusal> {
         self.spec().key_type.check(KeyType::String)?;
         Ok(ids.iter().map(|id| string_key(id.as_ref())).collect())
@@ -56,7 +56,7 @@ impl Table {
     /// [`Table::pull`] from a table of [`KeyType::String`].
     ///
     /// # Errors
-    /// As there, with [`ClientError::MissingIds`] for ids without a row.
+    /// As `Table::pull`, with [`ClientError::MissingIds`] for ids without a row.
     pub async fn pull_strings(
         &self,
         ids: &[impl AsRef<str>],
@@ -119,7 +119,7 @@ impl Table {
     /// [`Table::push`] to a table of [`KeyType::String`].
     ///
     /// # Errors
-    /// As there; [`Refusal::IdCollision`] for an id whose hash is another id's.
+    /// As `Table::push`; [`Refusal::IdCollision`] if an id has the same hash as another id.
     pub async fn push_strings(
         &self,
         mode: PushMode,

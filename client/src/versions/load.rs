@@ -1,5 +1,5 @@
-//! Loading a new generation beside the one that is served. Nothing of it is seen before it is
-//! published whole (I-8); how is in [`super::seal`].
+//! Loads a new generation beside the one that is served. Readers see none of it until it is
+//! published as a whole (I-8), which [`super::seal`] does.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,7 +29,7 @@ use crate::router::Router;
 use crate::table::Table;
 use crate::table::strings::to_store;
 
-/// What a load will bring, so that every node can make room, or refuse, before the first row.
+/// The rows that a load will send, so that every node can reserve memory, or refuse, in advance.
 #[derive(Debug, Clone, Copy)]
 pub enum LoadRows<'a> {
     /// All rows of a dense table, as many as it has; [`Table::load_dense`] takes another number.
@@ -40,7 +40,7 @@ pub enum LoadRows<'a> {
     PerShard(&'a [u64]),
 }
 
-/// Which rows a [`Loader::put`] brings.
+/// Which rows a [`Loader::put`] sends.
 #[derive(Debug, Clone, Copy)]
 pub enum LoadAt<'a> {
     /// Rows of a dense table from this id on.
@@ -49,21 +49,21 @@ pub enum LoadAt<'a> {
     Keys(&'a [u64]),
 }
 
-/// A generation being loaded. Nothing of it is seen before [`Loader::publish`]. Dropped
-/// unfinished, its nodes are told to forget it.
+/// A generation being loaded. Readers see none of it before [`Loader::publish`]. Dropping an
+/// unfinished loader tells the nodes to discard the load.
 #[derive(Debug)]
 pub struct Loader {
     table: Table,
     router: Arc<Router>,
     generation: TableGeneration,
-    /// Where the rows of a dense version go.
+    /// The layout of the new version, if the table is dense.
     dense: Option<DenseLayout>,
     deadline: Duration,
-    /// Of the steps that go over all rows.
+    /// The timeout of the steps that process all rows.
     whole: Duration,
-    /// Rows put so far, per shard: the slot of a hashed shard's next one.
+    /// The number of rows put so far, per shard. For a hashed shard it is the next row's slot.
     put: Vec<u64>,
-    /// Frames on their way, a few of them; they go on while the caller makes the next rows.
+    /// The frames in flight. They are sent while the caller prepares the next rows.
     sending: JoinSet<Result<(), ClientError>>,
     replicas: Vec<SealedReplica>,
     over: bool,
@@ -86,8 +86,8 @@ impl Table {
         Ok(rows)
     }
 
-    /// Begins to load a new generation. `deadline` is that of each step; the client's without
-    /// one. Steps that go over all rows have longer, the more they are.
+    /// Begins to load a new generation. `deadline` applies to each step, and `None` means the
+    /// client's default. Steps that process all rows get extra time according to their size.
     ///
     /// # Errors
     /// [`Refusal::Limit`] if a node has no room; [`Refusal::TableState`]; [`Refusal::Shape`] for
@@ -176,7 +176,7 @@ impl Table {
 }
 
 impl Table {
-    /// Rows to come, per shard.
+    /// The number of rows that each shard will receive.
     fn load_counts(
         &self,
         rows: LoadRows<'_>,
@@ -215,14 +215,14 @@ impl Loader {
     /// Sends rows, `row_bytes` each; they are copied. See [`Loader::put_bytes`].
     ///
     /// # Errors
-    /// As there.
+    /// As `Loader::put_bytes`.
     pub async fn put(&mut self, at: LoadAt<'_>, rows: &[u8]) -> Result<(), ClientError> {
         self.put_bytes(at, Bytes::copy_from_slice(rows)).await
     }
 
-    /// Sends rows, `row_bytes` each; those of a dense table are not copied. May be called many
-    /// times; every row of the load comes exactly once. Returns when few enough frames are on
-    /// their way for the next call: [`Loader::finish`] waits for all of them.
+    /// Sends rows of `row_bytes` each. Rows of a dense table are not copied. Call it as often as
+    /// needed, and send every row of the load exactly once. It returns when few enough frames are
+    /// in flight for the next call; [`Loader::finish`] waits for all of them.
     ///
     /// # Errors
     /// [`Refusal::Shape`], [`Refusal::RowOutOfRange`], refusals of nodes,
@@ -285,7 +285,7 @@ impl Loader {
         Ok(())
     }
 
-    /// Waits for one of the frames on their way.
+    /// Waits until one frame in flight has completed.
     async fn sent(&mut self) -> Result<(), ClientError> {
         match self.sending.join_next().await {
             Some(Ok(sent)) => sent,
@@ -301,7 +301,7 @@ impl Loader {
         }
     }
 
-    /// Has all nodes check, seal and keep what they got.
+    /// Waits for all frames, then has every node verify, seal and keep the rows that it received.
     ///
     /// # Errors
     /// Refusals of nodes: rows missing, a key twice; [`ClientError::Unavailable`].
@@ -323,8 +323,7 @@ impl Loader {
         Ok(&self.replicas)
     }
 
-    /// Makes the finished generation the one that everybody reads, whole (I-8). Finishes first
-    /// where that was not done.
+    /// Publishes the generation atomically to all readers (I-8). Calls `finish` first if needed.
     ///
     /// # Errors
     /// [`Refusal::Conflict`] if a replica changed since it was finished.
@@ -337,7 +336,7 @@ impl Loader {
             .table
             .publish_replicas(self.generation, replicas, self.until())
             .await;
-        // Unless the catalogue refused it is, or may be, published: not to be forgotten.
+        // Unless the catalogue refused, the generation may be published and must not be discarded.
         self.over = !matches!(published, Err(ClientError::Refused(_)));
         let generation = self.generation;
         if !self.over {
@@ -346,7 +345,7 @@ impl Loader {
         published.map(|()| generation)
     }
 
-    /// Forgets the load.
+    /// Cancels the load and tells the nodes to discard it.
     pub async fn abandon(mut self) {
         self.over = true;
         self.sending.shutdown().await;
@@ -355,8 +354,8 @@ impl Loader {
             .await;
     }
 
-    /// Leaves the finished generation to wait for [`Table::publish`]: what waited before it is
-    /// forgotten. Finishes first where that was not done. It waits for as long as its nodes live.
+    /// Stages the generation for a later [`Table::publish`], and discards any generation that was
+    /// staged before. Calls `finish` first if needed. It stays staged for as long as its nodes run.
     ///
     /// # Errors
     /// As [`Loader::finish`].
@@ -531,10 +530,10 @@ impl Drop for Loader {
     }
 }
 
-/// Rows of one shard, on their way.
+/// The rows of one shard that are sent in one frame.
 struct LoadFrame {
     shard: u32,
-    /// Local row or slot of the first one.
+    /// The local row number or slot of the first row.
     first: u64,
     count: usize,
     keys: Vec<U64>,

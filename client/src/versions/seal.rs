@@ -23,12 +23,12 @@ impl Table {
     /// are refused from then on.
     ///
     /// # Errors
-    /// `Refusal::TableState`, `Refusal::Limit`, [`ClientError::Unavailable`]; pushes are
-    /// taken again then.
+    /// `Refusal::TableState`, `Refusal::Limit`, [`ClientError::Unavailable`]. After an error the
+    /// table accepts pushes again.
     #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
     pub async fn seal(&self, deadline: Option<Duration>) -> Result<TableGeneration, ClientError> {
         let mut until = self.cluster().deadline(deadline);
-        // The step goes over all rows, so it gets the time that these take on top.
+        // Sealing copies all rows, so extend the deadline according to the table's size.
         until += made_within(self.describe().await?.bytes);
         let (generation, router) = self.begin_generation(false, until).await?;
         let table = router.table;
@@ -39,7 +39,7 @@ impl Table {
             Ok(answers) => {
                 let replicas = sealed_of(answers)?;
                 let published = self.publish_replicas(generation, replicas, until).await;
-                // Unless the catalogue refused it may be published: not to be forgotten.
+                // Unless the catalogue refused, the generation may be published: keep it.
                 let refused = matches!(published, Err(ClientError::Refused(_)));
                 (published, refused)
             }
@@ -51,8 +51,8 @@ impl Table {
         published.map(|()| generation)
     }
 
-    /// Has all nodes seal. A node gives a seal up that nobody attends to, so those that have
-    /// finished are asked again for as long as the slowest takes.
+    /// Has all nodes seal their shards. A node abandons a seal that is not renewed, so the request
+    /// is repeated to the nodes that have finished until the slowest one has.
     async fn seal_on(
         &self,
         nodes: &[Arc<NodeRoute>],
@@ -67,14 +67,14 @@ impl Table {
         let (mut renewing, mut answers, mut failed) = (FuturesUnordered::new(), Vec::new(), None);
         let mut due = tokio::time::interval(SEAL_RENEWED_EVERY);
         due.reset();
-        // Renewals are awaited too: one that came after the seal was given up would seal again.
+        // Wait for renewals too: one that arrived after the seal was abandoned would seal again.
         while !sealing.is_empty() || !renewing.is_empty() {
             tokio::select! {
                 Some(sealed) = sealing.next() => match sealed {
                     Ok(answer) => answers.extend(answer),
                     Err(error) => failed = failed.or(Some(error)),
                 },
-                // If a node gave up, publishing says so.
+                // The result is ignored: if a node has abandoned the seal, publishing reports it.
                 Some(_) = renewing.next() => {}
                 _ = due.tick(), if !sealing.is_empty() && failed.is_none() => {
                     for (node, _) in &answers {
@@ -86,8 +86,8 @@ impl Table {
         failed.map_or(Ok(answers), Err)
     }
 
-    /// A generation that nobody has used, and a router of now. With `stand_ins` live nodes take its
-    /// rows in the place of dead ones.
+    /// Allocates a new generation, and returns it with the current router. With `stand_ins`, live
+    /// nodes receive the rows that belong to dead ones.
     pub(crate) async fn begin_generation(
         &self,
         stand_ins: bool,
@@ -123,7 +123,8 @@ impl Table {
         let CatalogueResponse::Done { .. } = answer else {
             return Err(unexpected(&answer));
         };
-        // So that this client reads what it published; others hear of it by their watch.
+        // Refresh the map, so that this client reads what it published. Other clients learn of the
+        // change through their catalogue watch.
         if let Err(error) = cached.fetch(until).await {
             tracing::debug!(%error, "published, and no newer map yet");
         }
@@ -139,7 +140,7 @@ impl Table {
         let until = Instant::now() + self.cluster().config.deadline;
         let forget =
             |node: &Arc<NodeRoute>| (node.clone(), NodeRequest::AbandonLoad { table, generation });
-        // A node that cannot be told forgets the load by itself after a while.
+        // A node that cannot be reached discards the load by itself after a while.
         if let Err(error) = self
             .cached()
             .ask_nodes(

@@ -45,7 +45,7 @@ pub struct CreateArgs {
     dry_run: bool,
 }
 
-/// A table with its numbers; `--metadata` takes this JSON.
+/// A table with its Engram parameters. `--metadata` accepts this JSON.
 #[derive(Debug, Serialize)]
 struct Made<'a> {
     table: &'a str,
@@ -58,7 +58,8 @@ struct Made<'a> {
 /// Runs the command.
 ///
 /// # Errors
-/// One line; nothing is made where the rows would find no room.
+/// The parameters are missing or invalid, the cluster has too little memory, or the catalogue
+/// refuses. No table is created if the rows would not fit.
 pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
     let Some(numbers) = args.numbers.spec()? else {
         bail!(

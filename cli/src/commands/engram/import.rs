@@ -77,7 +77,8 @@ pub struct ImportArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// One line; nothing is stored when the numbers, the file or the room are at fault.
+/// The Engram parameters or the file are invalid, or the cluster has too little memory; nothing is
+/// stored in these cases. A call to the cluster can also fail.
 pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
     let given = args.numbers.spec()?;
     if given.is_some() && args.raw_index {
@@ -116,7 +117,7 @@ pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
         .with_context(|| args.file.display().to_string())
         .and_then(|()| args.store(session, &mut layers, &table, rows));
     if stored.is_err() && existing.is_none() {
-        // Best effort: the error that is reported is the one that counts.
+        // Best effort: the import's error is the one to report.
         let _ = client.drop_table(&args.name);
     }
     let state = if args.no_publish { "waiting" } else { "sealed" };
@@ -127,7 +128,7 @@ pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
 }
 
 impl ImportArgs {
-    /// The numbers that the table has or will have.
+    /// The Engram parameters to use: the existing table's or the given ones, which must agree.
     fn agreed(
         &self,
         existing: Option<&TableSummary>,
@@ -158,7 +159,7 @@ impl ImportArgs {
         }
     }
 
-    /// The rows of each tensor, in the order of the layers, checked against their numbers.
+    /// Opens each tensor, in layer order, and checks its row count against the Engram parameters.
     fn open(&self, numbers: Option<&EngramSpec>) -> anyhow::Result<Vec<RowFile>> {
         if !self.scale.is_empty() && self.scale.len() != self.tensor.len() {
             let (scales, tensors) = (self.scale.len(), self.tensor.len());
@@ -218,7 +219,7 @@ impl ImportArgs {
         Ok(files)
     }
 
-    /// Checks that the rows are those of a table that is there.
+    /// Checks that the file's row count and row layout match the existing table.
     fn fits(&self, spec: &TableSpec, columns: &[Column], rows: u64) -> anyhow::Result<TableSpec> {
         let (file, name) = (self.file.display(), &self.name);
         if spec.kind != (TableKind::Dense { rows }) {
@@ -233,7 +234,7 @@ impl ImportArgs {
         Ok(spec.clone())
     }
 
-    /// Sends all rows; the generation that they are in.
+    /// Sends all rows and returns their generation.
     fn store(
         &self,
         session: &Session,
@@ -256,7 +257,7 @@ impl ImportArgs {
     }
 }
 
-/// One layer's rows after the other's.
+/// Sends the rows of all layers in order.
 fn put_all(
     layers: &mut [RowFile],
     loader: &mut Loader,
@@ -277,7 +278,7 @@ fn put_all(
     Ok(())
 }
 
-/// What a row of these columns is: planes of its own names, or bytes alone.
+/// The row schema for these columns: one named plane per column, or a single plane of bytes.
 fn schema(columns: &[Column], one_plane: bool) -> RowSchema {
     let plane = |(column, name): (&Column, &str)| Plane {
         name: name.into(),

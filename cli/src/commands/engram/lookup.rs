@@ -64,7 +64,8 @@ struct Layer<'a> {
 /// Runs the command.
 ///
 /// # Errors
-/// One line.
+/// The vocabulary file cannot be read, the tokens or the layer do not fit the table, or the pull
+/// fails.
 pub fn run(args: &LookupArgs, session: &Session) -> anyhow::Result<()> {
     let vocabulary = match &args.vocabulary {
         Some(path) => Vocabulary::Map(files::read_keys(path)?.into()),

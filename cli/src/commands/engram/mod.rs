@@ -1,4 +1,4 @@
-//! `mneme engram`: tables of n-gram rows, made, loaded and looked up by tokens.
+//! `mneme engram`: creates and loads tables of n-gram rows, and looks rows up by tokens.
 
 mod create;
 mod import;
@@ -26,7 +26,7 @@ enum EngramCommand {
 /// Runs the command.
 ///
 /// # Errors
-/// One line.
+/// The subcommand's error.
 pub fn run(args: &EngramArgs, session: &Session) -> anyhow::Result<()> {
     match &args.command {
         EngramCommand::Create(args) => create::run(args, session),

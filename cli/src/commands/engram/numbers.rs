@@ -1,5 +1,5 @@
-//! The numbers of an Engram table on the command line: from a file, or made from the parameters
-//! that its model was configured with.
+//! The multipliers, primes and offsets of an Engram table, read from a file or derived from the
+//! model's parameters.
 
 use std::path::{Path, PathBuf};
 
@@ -47,10 +47,10 @@ pub struct NumbersArgs {
 }
 
 impl NumbersArgs {
-    /// The numbers, checked against each other; nothing where nothing was said.
+    /// Returns the validated Engram spec, or `None` if none of these options was given.
     ///
     /// # Errors
-    /// One line: which file or option, and what is wrong.
+    /// A file cannot be read, or a parameter is missing or invalid. The message names it.
     pub fn spec(&self) -> anyhow::Result<Option<EngramSpec>> {
         let vocabulary = match &self.vocabulary {
             Some(path) => Some(VocabularyDigest::of(&files::read_keys(path)?)),

@@ -130,10 +130,10 @@ enum Master {
     F32,
 }
 
-/// `NAME:DTYPE:WIDTH`.
+/// Parses a plane given as `NAME:DTYPE:WIDTH`.
 ///
 /// # Errors
-/// A line that says what is wanted.
+/// The text does not have three parts, or its dtype or width is invalid.
 pub fn parse_plane(text: &str) -> Result<Plane, String> {
     let parts: Vec<&str> = text.split(':').collect();
     let [name, dtype, width] = parts[..] else {
@@ -151,7 +151,7 @@ pub fn parse_plane(text: &str) -> Result<Plane, String> {
 /// The rows that --dtype and --dim, or --plane describe.
 ///
 /// # Errors
-/// None of them is there.
+/// Neither `--dtype` with `--dim` nor `--plane` was given.
 pub fn row_schema(single: Option<(Dtype, u32)>, planes: &[Plane]) -> anyhow::Result<RowSchema> {
     match single {
         Some((dtype, dim)) => Ok(RowSchema::single(dtype, dim)),
@@ -166,7 +166,7 @@ impl CreateArgs {
     /// The table that these arguments describe, in the client's tenant.
     fn spec(&self, tenant: &str) -> anyhow::Result<TableSpec> {
         let kind = match (self.kind, self.rows) {
-            // An import of no rows makes such a table; by hand it is a slip.
+            // Importing an empty file creates such a table, but typed by hand it is a mistake.
             (Kind::Dense, Some(0)) => bail!("rows: it must be at least 1"),
             (Kind::Dense, Some(rows)) => TableKind::Dense { rows },
             (Kind::Dense, None) => bail!("--rows is missing: a dense table has a fixed number"),
@@ -217,7 +217,7 @@ impl CreateArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// One line.
+/// The options do not describe a valid table, or the catalogue is unreachable or refuses.
 pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
     let tenant = session.client_config()?.tenant;
     let spec = args.spec(&tenant)?;

@@ -7,7 +7,7 @@ use crate::commands::Session;
 /// Runs the command.
 ///
 /// # Errors
-/// One line.
+/// The table does not exist, access is denied, or the cluster is unreachable.
 pub fn run(name: &str, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(name)?;
     let description = Description::of(&client, &table)?;

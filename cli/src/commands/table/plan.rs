@@ -1,4 +1,4 @@
-//! What a table would take: `mneme table create --dry-run`.
+//! `mneme table create --dry-run`: estimates the memory that a table would need.
 
 use mneme_admin::reports::kind_word;
 use mneme_admin::room::{free_bytes, page_bytes, table_bytes};
@@ -25,7 +25,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Plans `spec`; a hashed table as it is placed for `expected_rows` and holds `rows` keys.
+    /// Estimates the memory for `spec`. A hashed table is placed for `expected_rows` and is assumed
+    /// to hold `rows` keys.
     #[must_use]
     pub fn of(
         mut spec: TableSpec,
@@ -72,7 +73,7 @@ impl Plan {
         }
     }
 
-    /// The plan for people.
+    /// The plan as human-readable text.
     #[must_use]
     pub fn text(&self) -> String {
         fields([

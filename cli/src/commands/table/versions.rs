@@ -1,5 +1,5 @@
-//! `mneme table rollback` and `mneme table release`: going back to what a version replaced, and
-//! deleting it.
+//! `mneme table rollback` and `mneme table release`: restore or delete the rows that a published
+//! version replaced.
 
 use clap::{ArgGroup, Args};
 
