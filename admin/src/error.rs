@@ -6,7 +6,7 @@ use mneme_client::ClientError;
 use mneme_files::{FileError, KeysError};
 use mneme_proto::refusal::Refusal;
 
-/// A refusal that was foreseen before the cluster was asked, with a message that fits the import.
+/// A refusal that the import predicted without asking the cluster, with a message about the import.
 #[derive(Debug, thiserror::Error)]
 #[error("{line}")]
 pub struct Refused {

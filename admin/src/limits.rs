@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-/// Tables of a list whose nodes are asked for their rows. A longer list shows what heartbeats
-/// brought, which is up to three seconds old.
+/// The longest table list for which nodes are asked for exact row counts. A longer list shows the
+/// counts from heartbeats, which are up to three seconds old.
 pub const TABLES_COUNTED_MAX: usize = 32;
 
 /// Deadline of one step of an import, export or seal when none is given: a step may copy or
 /// sync gigabytes.
 pub const LONG_STEP_DEADLINE: Duration = Duration::from_secs(600);
 
-/// How long an import waits for memory that is on its way back: a table that was dropped just now
-/// gives its regions back within moments.
+/// How long an import waits for memory that is being freed. A table that was just dropped returns
+/// its regions within moments.
 pub const MEMORY_FREED_WITHIN: Duration = Duration::from_secs(2);
 
-/// How often it asks meanwhile.
+/// How often an import checks the free memory while it waits.
 pub const MEMORY_ASKED_EVERY: Duration = Duration::from_millis(200);
 
 /// Pulls of a key that `where` makes to measure a path. The first one opens the connection.
@@ -27,5 +27,5 @@ pub const MEMORY_DRAINED_WITHIN: Duration = Duration::from_secs(60);
 /// Rows that a dry run shows.
 pub const PREVIEW_ROWS: u64 = 5;
 
-/// Values of each of these rows that its text shows. Its JSON has all.
+/// The number of values per row in a dry run's text output. Its JSON has all of them.
 pub const PREVIEW_VALUES: usize = 8;

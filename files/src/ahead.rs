@@ -1,4 +1,4 @@
-//! A file's rows in pieces, the next one read while its caller is busy with the one before.
+//! Reads a file's rows in chunks, one chunk ahead of the caller.
 
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
@@ -9,7 +9,7 @@ use crate::limits::{FILE_CHUNK_BYTES, PIECES_AHEAD};
 /// Calls `take` with all rows in order: the index of a piece's first row, and the piece.
 ///
 /// # Errors
-/// [`FileError`], or what `take` ends with; nothing is taken after either.
+/// [`FileError`], or the error of `take`. `take` is not called again after either.
 pub fn read_ahead<E: From<FileError>>(
     file: &mut RowFile,
     mut take: impl FnMut(u64, Vec<u8>) -> Result<(), E>,
@@ -25,7 +25,7 @@ pub fn read_ahead<E: From<FileError>>(
     })
 }
 
-/// Reads until all pieces are taken, or nobody takes them any more.
+/// Reads and sends chunks until the file ends, a read fails or the receiver is dropped.
 fn read_all(file: &mut RowFile, pieces: &SyncSender<Result<(u64, Vec<u8>), FileError>>) {
     let stride = file.row_bytes();
     let piece_rows = (FILE_CHUNK_BYTES / stride).max(1) as u64;

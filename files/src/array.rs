@@ -1,4 +1,4 @@
-//! An array where it stands in a file, and positioned reads of it.
+//! An array's location in a file, and positioned reads of it.
 
 use std::fs::File;
 use std::io;
@@ -12,11 +12,11 @@ use super::{FileError, RowKeys, listed};
 /// Bytes that a pass over a whole array reads at once.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// Git LFS leaves no longer pointers.
+/// The largest size of a Git LFS pointer file.
 const LFS_POINTER_BYTES_MAX: u64 = 1024;
 
-/// An open file with its name. What stands in it was checked against `bytes` when it was opened;
-/// one that is cut later fails a read.
+/// An open file with its name. Its layout is checked against `bytes` when it is opened. If the file
+/// is truncated later, reads fail.
 #[derive(Debug)]
 pub(crate) struct Source {
     /// Its name, for error lines.
@@ -52,7 +52,7 @@ impl Source {
         Ok(Arc::new(source))
     }
 
-    /// Whether it is the short text that stands for a file of a repository that was not fetched.
+    /// Whether the file is a Git LFS pointer, which stands in for a file that was not fetched.
     fn is_lfs_pointer(&self) -> Result<bool, FileError> {
         if self.bytes > LFS_POINTER_BYTES_MAX {
             return Ok(false);
@@ -69,7 +69,7 @@ impl Source {
         read.map_err(FileError::io(&self.path))
     }
 
-    /// The first `N` bytes from `offset` on.
+    /// Reads `N` bytes at `offset`.
     pub fn read_array<const N: usize>(&self, offset: u64) -> Result<[u8; N], FileError> {
         let mut out = [0; N];
         self.read(&mut out, offset)?;
@@ -108,7 +108,7 @@ pub(crate) struct Array {
     pub name: String,
     /// What its elements are.
     pub element: Element,
-    /// The same, as the format writes it.
+    /// The element type as the format names it.
     pub written: String,
     /// Lengths of the axes.
     pub shape: Vec<u64>,
@@ -116,9 +116,9 @@ pub(crate) struct Array {
     pub fortran: bool,
     /// Big-endian in the file.
     pub swap: bool,
-    /// Where its elements are.
+    /// The file that holds the elements.
     pub source: Arc<Source>,
-    /// Where they start.
+    /// The offset of the first element in that file.
     pub offset: u64,
 }
 
@@ -132,7 +132,7 @@ impl Array {
     /// Reads the keys.
     ///
     /// # Errors
-    /// [`FileError::Unsuitable`] if these are none.
+    /// [`FileError::Unsuitable`] if the array does not hold 1-D integers or valid strings.
     pub fn read_keys(&self) -> Result<RowKeys, FileError> {
         if let (&[count], Element::Text { bytes, wide }) = (&self.shape[..], self.element) {
             return self
@@ -210,7 +210,7 @@ pub(crate) fn widen(word: &[u8], signed: bool, swap: bool) -> u64 {
     }
 }
 
-/// Bytes of rows that stand together in a file: one column group, or all of them.
+/// The part of every row that is stored together in a file: one column group, or the whole row.
 #[derive(Debug, Clone)]
 pub(crate) struct Part {
     source: Arc<Source>,
@@ -253,8 +253,8 @@ impl Part {
         self.width * self.element
     }
 
-    /// Reads the part of rows `first..` (of `rows` in the file) to byte `at` of each row of `out`,
-    /// rows being `stride` bytes.
+    /// Reads this part of the rows from `first` on, and writes it at byte `at` of each row of
+    /// `out`. `rows` is the file's row count, and `stride` is the size of a row of `out`.
     pub fn read(
         &self,
         rows: u64,
@@ -269,7 +269,7 @@ impl Part {
             self.swap_elements(out);
             return Ok(());
         }
-        // Contiguous runs of so many elements, and the bytes that one has of a row.
+        // The number of contiguous runs in the file, and the bytes that each run holds of a row.
         let (runs, piece) = match self.fortran {
             true => (self.width, self.element),
             false => (1, bytes),

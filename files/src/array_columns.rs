@@ -230,7 +230,7 @@ impl Decoder for Doubles {
     }
 }
 
-/// The keys in an array. Floats count if they are whole, and are read at once.
+/// The keys in an array. Floats are accepted if they are whole numbers, and are read at once.
 pub(crate) fn keys(
     array: Option<&Array>,
     options: &ReadOptions<'_>,

@@ -56,7 +56,7 @@ impl BadRows {
 }
 
 impl Selection {
-    /// The keys of the rows that were not skipped, of one key for each row of the file.
+    /// Drops the keys of skipped rows from `keys`, which has one key for each row of the file.
     #[must_use]
     pub fn without_skipped(&self, keys: RowKeys) -> RowKeys {
         if self.skipped_rows.is_empty() {

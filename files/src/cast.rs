@@ -128,8 +128,8 @@ impl Buffers {
     }
 }
 
-/// The f32 that rounds to a narrower float as `value` itself would: rounding to nearest twice would
-/// make ties of values that are none.
+/// Rounds to f32 by round-to-odd, so that rounding the result to a narrower float equals rounding
+/// `value` directly. Rounding to nearest twice could create a false tie.
 fn round_to_odd(value: f64) -> f32 {
     let nearest = value as f32;
     if !nearest.is_finite() || f64::from(nearest) == value {

@@ -134,7 +134,7 @@ fn sparse(cell: &str) -> Option<Sparse<'_>> {
 /// numbers that are joined by blanks, commas, semicolons or bars.
 ///
 /// # Errors
-/// What is wrong, as the part of a message that follows the cell's place.
+/// The cell is not a valid vector. The text is meant to follow the cell's location in a message.
 pub fn push_vector(cell: &str, row: &mut Vec<f32>) -> Result<(), String> {
     let (cell, start) = (cell.trim(), row.len());
     let too_long = || format!("has more than the {ROW_BYTES_MAX} numbers that a row may have");

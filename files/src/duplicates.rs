@@ -7,7 +7,7 @@ use mneme_proto::refusal::Refusal;
 use super::RowKeys;
 use crate::limits::NAMES_LISTED_MAX;
 
-/// What an import does when a key stands in its file more than once.
+/// What an import does when a key occurs in its file more than once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 pub enum OnDuplicate {
@@ -36,24 +36,24 @@ impl FromStr for OnDuplicate {
     }
 }
 
-/// Why the keys of a file are not taken.
+/// Why the keys of a file are refused.
 #[derive(Debug, thiserror::Error)]
 pub enum KeysError {
-    /// Keys stand more than once.
+    /// Some keys occur more than once.
     #[error(transparent)]
     Duplicates(DuplicateKeys),
-    /// Two string ids have one key, which no policy decides.
+    /// Two different string ids have the same hash. No duplicate policy resolves that.
     #[error(transparent)]
     Collision(Refusal),
 }
 
-/// Keys that stand in a file more than once.
+/// Keys that occur in a file more than once.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.line())]
 pub struct DuplicateKeys {
-    /// Key and its first two positions, ascending by key; not all of them.
+    /// The first few duplicate keys, ascending, each with its first two positions.
     pub named: Vec<(String, usize, usize)>,
-    /// How many keys stand more than once.
+    /// The number of keys that occur more than once.
     pub total: usize,
 }
 
@@ -80,7 +80,7 @@ impl DuplicateKeys {
 /// Which positions of `keys` are imported: `None` when every key is there once.
 ///
 /// # Errors
-/// [`DuplicateKeys`] when `policy` is to refuse and a key stands more than once.
+/// [`DuplicateKeys`] if `policy` is to refuse and a key occurs more than once.
 pub fn keep_mask(all: &RowKeys, policy: OnDuplicate) -> Result<Option<Vec<bool>>, KeysError> {
     let keys = &all.numbers;
     let mut order: Vec<usize> = (0..keys.len()).collect();

@@ -19,18 +19,18 @@ const NAMES: [(Dtype, &str, &str); 7] = [
 /// What an array's elements are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Element {
-    /// A type that rows have.
+    /// A dtype that tables support.
     Row(Dtype),
-    /// A whole number of so many bytes that no row has.
+    /// An integer type that tables do not support.
     Integer {
         /// 2, 4 or 8.
         bytes: u32,
-        /// Negative ones are keys by their two's complement.
+        /// Whether the type is signed. Negative keys are taken as their two's complement.
         signed: bool,
     },
-    /// So many bytes without a type.
+    /// This many untyped bytes.
     Untyped(u32),
-    /// f64: no row has it, and vectors are often kept so by mistake.
+    /// f64. Tables do not support it, but vectors are often saved in it by mistake.
     Double,
     /// Strings. In arrays each is padded with zeros to the same length.
     Text {
@@ -87,7 +87,7 @@ impl Element {
         Self::Integer { bytes, signed }
     }
 
-    /// Bytes of a whole number, and whether it is signed; `None` for what no key is made of.
+    /// An integer type's size in bytes and whether it is signed. `None` for other types.
     pub const fn integer(self) -> Option<(u32, bool)> {
         match self {
             Self::Row(Dtype::I8) => Some((1, true)),
@@ -97,8 +97,8 @@ impl Element {
         }
     }
 
-    /// Whether arrays of these elements are meant as rows, though a table may not take them.
-    /// `asked` is what whole numbers may hold the bits of.
+    /// Whether arrays of these elements are meant as row values, even if a table cannot store them.
+    /// Integers count only if they are as wide as `asked`, whose bits they may hold.
     pub fn is_value(self, asked: Option<Dtype>) -> bool {
         match self {
             Self::Row(_) | Self::Untyped(_) | Self::Double => true,
@@ -144,7 +144,7 @@ impl Element {
             "U16" => Self::whole(2, false),
             "I16" => Self::whole(2, true),
             "F64" => Self::Double,
-            // Exponents of microscaled rows: bytes to whoever does not reckon with them.
+            // The exponents of microscaled rows. They are only stored, so they count as bytes.
             "F8_E8M0" => Self::Row(Dtype::U8),
             _ => NAMES
                 .iter()
@@ -153,12 +153,13 @@ impl Element {
         }
     }
 
-    /// The dtype of rows of these elements. `asked` (`--dtype`) names untyped bytes. Whole numbers
-    /// count as untyped too: what a program has no type for, it keeps as integers of the same
-    /// bits. Nothing is ever converted.
+    /// The table dtype for these elements. `asked` (`--dtype`) gives the type of untyped bytes. It
+    /// also applies to integers, because programs store types that they lack as integers with the
+    /// same bits. Nothing is converted.
     ///
     /// # Errors
-    /// What is wrong, as part of an error line about "its elements", which are `written`.
+    /// The elements have no table dtype, or contradict `asked`. The text is meant to follow "its
+    /// elements" in a message, and names the type as `written`.
     pub fn row_dtype(self, written: &str, asked: Option<Dtype>) -> Result<Dtype, String> {
         match (self, asked) {
             (Self::Row(found), None) => Ok(found),
@@ -183,7 +184,7 @@ impl Element {
                     "are {written}, bytes without a type: say which by --dtype {words}"
                 ))
             }
-            // npy's word; others have no such elements.
+            // `|O` is npy's type for objects. Other formats have none.
             (Self::Other, _) if written.starts_with("|O") => {
                 Err("are pickled Python objects, which are never read: save numbers".into())
             }

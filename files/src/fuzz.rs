@@ -1,5 +1,5 @@
-//! What fuzzers call: every parser of a file format over any bytes. A parser refuses or reads
-//! them; it never panics, and allocates no more than the bytes justify (I-12).
+//! Fuzz targets that run each file parser on arbitrary bytes. A parser must refuse or read them
+//! without a panic, and must not allocate more than the input's size justifies (I-12).
 //!
 //! `fuzz/` has a libFuzzer target for each, and the tests run all of them over the kept corpora
 //! with seeded mutations.
@@ -88,7 +88,7 @@ pub fn manifest(data: &[u8]) {
     beside(&files, read);
 }
 
-/// A folder of HugeCTR; the first byte says how many of the others are the keys'.
+/// A HugeCTR folder. The first byte says how many of the remaining bytes go into the key file.
 pub fn hugectr(data: &[u8]) {
     let Some((&keys, rest)) = data.split_first() else {
         return;
@@ -101,7 +101,7 @@ fn alone(name: &str, data: &[u8]) {
     beside(&[(name, data)], |folder| read(&folder.join(name)));
 }
 
-/// Makes a folder of these files for a moment.
+/// Writes these files into a temporary folder and calls `look` with it.
 fn beside(files: &[(&str, &[u8])], look: impl FnOnce(&Path)) {
     let folder = tempfile::tempdir().expect("a fuzzer's machine has room for a folder");
     for (name, data) in files {

@@ -1,11 +1,11 @@
-//! JSON documents that people write: read whole, up to a bound, however they were saved.
+//! Reads hand-written JSON documents of bounded size, with or without a byte order mark.
 
 use std::path::Path;
 
 use super::FileError;
 use super::array::Source;
 
-/// What some editors write before UTF-8 text.
+/// The UTF-8 byte order mark, which some editors write.
 const MARK: &[u8] = b"\xEF\xBB\xBF";
 
 /// The text of a document of at most `bytes_max` bytes, without a byte order mark.

@@ -72,15 +72,15 @@ pub use write::RowWriter;
 
 use array::Source;
 
-/// Why a file is not read or written. One line: which file, what, what to do.
+/// Why a file cannot be read or written. The message is one line: the file, the fault, the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// The operating system's word.
+    /// An I/O error.
     #[error("{}: {source}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// What the operating system said.
+        /// The I/O error.
         source: std::io::Error,
     },
     /// Not a file of its format, or a damaged one.
@@ -93,7 +93,7 @@ pub enum FileError {
         /// What is wrong with it.
         why: String,
     },
-    /// A valid file that holds something else than rows that a table takes.
+    /// The file is valid, but does not hold rows that a table accepts.
     #[error("{}: {why}", path.display())]
     Unsuitable {
         /// The file.
@@ -132,7 +132,7 @@ impl FileError {
 pub enum Format {
     /// <https://huggingface.co/docs/safetensors>
     Safetensors,
-    /// Several of them with an index.
+    /// Several safetensors files with an index.
     SafetensorsIndex,
     /// <https://numpy.org/doc/stable/reference/generated/numpy.lib.format.html>
     Npy,
@@ -201,7 +201,7 @@ impl Format {
         })
     }
 
-    /// The format of a file or folder that is there, and the file to open.
+    /// Detects the format of an existing file or folder, and returns it with the file to open.
     fn of_existing(path: &Path) -> Result<(Self, PathBuf), FileError> {
         let about = std::fs::metadata(path).map_err(FileError::io(path))?;
         if about.is_file() {
@@ -446,7 +446,7 @@ pub struct Column {
     pub dtype: Dtype,
     /// Elements per row.
     pub width: u32,
-    /// What the elements are beside their dtype.
+    /// Whether the column is a plane or optimizer state, and how it is stored.
     pub form: Form,
 }
 
@@ -455,7 +455,7 @@ pub struct Column {
 pub enum Form {
     /// A plane of its dtype.
     Plain,
-    /// A plane of f64, which is cast before anybody reads it.
+    /// A plane of f64, which is cast before its rows are returned.
     Double,
     /// Optimizer state of f32.
     State,

@@ -1,7 +1,7 @@
 //! Every bound on files, with its reason.
 
-/// Bytes of rows that an import or export holds at once: large enough that a chunk spreads over
-/// many shards, small enough to be nothing beside the table.
+/// The bytes of rows that an import or export holds at once. A chunk is large enough to spread over
+/// many shards, and small compared with the table.
 pub const FILE_CHUNK_BYTES: usize = 8 << 20;
 
 /// The longest header of a `.npy` file that is read. NumPy itself refuses to parse more than
@@ -14,13 +14,13 @@ pub const SAFETENSORS_HEADER_BYTES_MAX: u64 = 100_000_000;
 /// The longest manifest of raw rows: a few lines of JSON.
 pub const MANIFEST_BYTES_MAX: u64 = 1 << 20;
 
-/// The most members of a `.npz` file: each has a name in an error line's memory.
+/// The most members of a `.npz` file. It bounds the memory for their names.
 pub const ZIP_MEMBERS_MAX: u64 = 1 << 16;
 
 /// The longest directory of a `.npz` file that is read.
 pub const ZIP_DIRECTORY_BYTES_MAX: u64 = 16 << 20;
 
-/// Bytes that deflate makes of one byte at most: 258 B for two bits, and a little is lost.
+/// The most bytes that one deflated byte can expand to: 258 B for every two bits.
 pub const DEFLATE_RATIO_MAX: u64 = 1032;
 
 /// Rows of a parquet file that are decoded at once, by their bytes.
@@ -71,7 +71,7 @@ pub const FOLDER_DEPTH_MAX: usize = 16;
 /// the file. A dictionary or a run lets a few bytes stand for any number of values.
 pub const CLAIM_RATIO_MAX: u64 = 100;
 
-/// Memory that they may take beyond that ratio.
+/// Memory that a parquet file's keys or pages may take beyond `CLAIM_RATIO_MAX`.
 pub const CLAIM_FREE_BYTES: u64 = 64 << 20;
 
 /// Memory of a string id beside its text: its hash, its `String` and the allocator's share.

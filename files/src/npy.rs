@@ -1,8 +1,8 @@
 //! Headers of `.npy` files, versions 1.0 to 3.0: a small strict parser and a writer.
 //!
 //! The header is a Python dict literal with exactly the keys `descr`, `fortran_order` and `shape`
-//! (NumPy's format specification). Nothing is ever evaluated: pickled objects and structured types
-//! are elements that no row has.
+//! (NumPy's format specification). Nothing is evaluated. Pickled objects and structured types are
+//! not accepted as rows.
 
 use std::sync::Arc;
 
@@ -30,8 +30,8 @@ struct Header {
     data_offset: u64,
 }
 
-/// The array of a file, `bytes` of `source` from `offset` on (all of it, or a member of an npz
-/// file), with its size checked.
+/// Parses the npy array in the `bytes` bytes of `source` at `offset`, which are a whole file or a
+/// member of an npz file, and checks its size.
 ///
 /// # Errors
 /// [`FileError::Malformed`].
@@ -63,8 +63,9 @@ pub(crate) fn array(source: &Arc<Source>, offset: u64, bytes: u64) -> Result<Arr
     })
 }
 
-/// Checks that the elements are as many bytes as the header says. The element's size is the number
-/// that ends its descr, in characters for text; what has none is no element that is ever read.
+/// Checks that the data has the size that the header describes. An element's size is the number at
+/// the end of its descr, which counts characters for text. Types without a size are never read, so
+/// they are not checked.
 fn check_size(header: &Header, bytes: u64) -> Result<(), String> {
     let unit = match header.descr.get(1..2) {
         Some("U") => 4,
@@ -92,7 +93,7 @@ fn check_size(header: &Header, bytes: u64) -> Result<(), String> {
 /// How many bytes of a file's start hold its header, from the first 12 of them.
 ///
 /// # Errors
-/// What is wrong, as part of an error line.
+/// The header is not a dict with exactly the three expected keys and valid values.
 fn header_end(start: &[u8; 12]) -> Result<u64, String> {
     if &start[..6] != MAGIC {
         return Err("it does not start with the npy magic".into());
@@ -120,7 +121,7 @@ fn header_end(start: &[u8; 12]) -> Result<u64, String> {
 /// Parses the first [`header_end`] bytes of a file.
 ///
 /// # Errors
-/// What is wrong, as part of an error line.
+/// The header is not a dict with exactly the three expected keys and valid values.
 fn parse(start: &[u8]) -> Result<Header, String> {
     let fixed = if start[6] == 1 { 10 } else { 12 };
     let text = start
@@ -294,7 +295,7 @@ mod tests {
         Literal { rest: text }.dict()
     }
 
-    /// B086: key order, spaces and quotes are free.
+    /// Key order, spaces and the kind of quotes do not matter.
     #[test]
     fn headers_in_any_order_and_spacing() {
         let want = Header {

@@ -1,7 +1,7 @@
 //! npz files: a zip container of npy members, as `numpy.savez` and `savez_compressed` write.
 //!
-//! Every member's checksum is checked when the file is opened. Deflated members are unpacked into
-//! a temporary file without a name, which takes their size on disk while the import runs.
+//! Every member's checksum is verified when the file is opened. Deflated members are unpacked into
+//! an anonymous temporary file, which takes disk space while the import runs.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -24,7 +24,7 @@ use crate::limits::DEFLATE_RATIO_MAX;
 pub(crate) fn arrays(path: &Path) -> Result<Vec<Array>, FileError> {
     let source = Source::open(path)?;
     let members = zip::members(&source)?;
-    // Whatever else somebody has put into the container is no array.
+    // Members that are not npy files are ignored.
     let arrays = members.iter().filter_map(|member| {
         let name = member.name.strip_suffix(".npy")?;
         Some(array(&source, member, name))
@@ -53,7 +53,7 @@ fn array(source: &Arc<Source>, member: &Member, name: &str) -> Result<Array, Fil
     Ok(array)
 }
 
-/// Unpacks a member into a file without a name.
+/// Unpacks a member into an anonymous temporary file.
 fn unpack(
     source: &Source,
     member: &Member,
@@ -71,7 +71,7 @@ fn unpack(
         source,
         left: member.span.clone(),
     };
-    // One byte more than there should be, to see that there is none.
+    // Allow one extra byte, to detect a member that is longer than it claims.
     let mut unpacked = DeflateDecoder::new(packed).take(member.bytes.saturating_add(1));
     let mut file = tempfile::tempfile().map_err(FileError::io(&source.path))?;
     let mut piece = vec![0; 1 << 20];

@@ -1,4 +1,4 @@
-//! What a file is read for, and the type that its values get.
+//! The options for reading a file, and the choice of its values' type.
 
 use std::ops::Deref;
 
@@ -8,27 +8,27 @@ use crate::columns::{KeysFrom, Request};
 use crate::element::Element;
 use crate::{Column, Form};
 
-/// What a file is read for.
+/// Which rows, keys and types to read from a file.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Wanted<'a> {
-    /// The array or column that holds the rows; without it a file must hold one alone, or one for
-    /// each of `planes`.
+    /// The array or column that holds the rows. With `None` the file must hold exactly one, or one
+    /// for each of `planes`.
     pub tensor: Option<&'a str>,
-    /// A second array whose rows go behind those of `tensor`, row by row.
+    /// A second array. Each of its rows is appended to the same row of `tensor`.
     pub beside: Option<&'a str>,
-    /// The planes of the table that it is read for, where it has several.
+    /// The target table's planes, if it has several.
     pub planes: Option<&'a [Plane]>,
-    /// What untyped bytes are.
+    /// The dtype of untyped bytes.
     pub dtype: Option<Dtype>,
     /// Where the keys are looked for.
     pub keys: KeysFrom<'a>,
-    /// What the table's keys are, where that is known.
+    /// The table's key type, if it is known.
     pub key_type: Option<KeyType>,
-    /// What the planes are converted to.
+    /// The dtype that the planes are converted to.
     pub cast: Option<Dtype>,
     /// Whether planes of f64 become f32 without `cast`.
     pub cast_doubles: bool,
-    /// What numbers in text become without `cast` and `dtype`; else f32.
+    /// The dtype for numbers in text if neither `cast` nor `dtype` is set. The default is f32.
     pub text_dtype: Option<Dtype>,
     /// Optimizer state that is read behind each row.
     pub state: &'a [Column],

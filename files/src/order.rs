@@ -1,5 +1,5 @@
-//! Rows in the order of their ids. A version of a dense table is loaded from its first row to its
-//! last, and files keep rows in any order: a temporary file without a name takes them as they come.
+//! Sorts rows by their ids. A dense table's version is loaded from its first row to its last, but a
+//! file may hold rows in any order, so they are written to their offsets in a temporary file.
 
 use std::fs::File;
 use std::io;
@@ -10,8 +10,8 @@ use super::rows::{Body, Keys};
 use super::{FileError, RowFile, read_ahead};
 
 impl RowFile {
-    /// Puts each row to the place that its id names. The ids are those of as many rows, none twice
-    /// among those that are kept; without `keep` that is all of them.
+    /// Reorders the rows so that each one is at the position of its id. `ids` has one id per row,
+    /// and those of kept rows must be distinct. Without `keep` all rows are kept.
     ///
     /// # Errors
     /// [`FileError::Io`], of the file or of the temporary one.
@@ -38,7 +38,7 @@ impl RowFile {
     }
 }
 
-/// Writes rows to their places; neighbours that stay neighbours in one go.
+/// Writes rows at the offsets of their ids, with one write for each run of consecutive ids.
 fn write(
     to: &File,
     ids: &[u64],

@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use super::FileError;
 use crate::limits::LINKS_MAX;
 
-/// A file under its temporary name; removed unless finished. Errors name the file that was asked
-/// for: the other name means nothing to anybody.
+/// A file that is written under a temporary name, and removed unless it is finished. Errors name
+/// the final path, because the temporary one means nothing to the user.
 #[derive(Debug)]
 pub(crate) struct Pending {
     file: File,
     temporary: PathBuf,
     path: PathBuf,
-    /// What `path` leads to: a symbolic link stays one.
+    /// `path` with symbolic links resolved, so that the rename does not replace a link.
     target: PathBuf,
     finished: bool,
 }
@@ -25,7 +25,7 @@ impl Pending {
     pub fn create(path: &Path, header: &[u8]) -> Result<Self, FileError> {
         let target = behind_links(path).map_err(FileError::io(path))?;
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        // A name that nobody can guess, and no file that somebody made: rows are written into it.
+        // A random name and `create_new` keep the rows out of a file that somebody else planted.
         let temporary =
             target.with_file_name(format!(".{name}.{:016x}.tmp", rand::random::<u64>()));
         let file = OpenOptions::new()
@@ -55,14 +55,14 @@ impl Pending {
         &self.path
     }
 
-    /// Writes bytes at their place.
+    /// Writes `bytes` at `offset`.
     pub fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), FileError> {
         self.file
             .write_all_at(bytes, offset)
             .map_err(FileError::io(&self.path))
     }
 
-    /// Makes it durable under its name.
+    /// Syncs the file, renames it to its final name and syncs the folder.
     pub fn finish(mut self) -> Result<PathBuf, FileError> {
         let io = FileError::io;
         self.file.sync_all().map_err(io(&self.path))?;
@@ -79,9 +79,9 @@ impl Pending {
     }
 }
 
-/// The file that a name leads to, whether it exists or not.
+/// Follows symbolic links from `path` to the final target, which need not exist.
 fn behind_links(path: &Path) -> std::io::Result<PathBuf> {
-    // The kernel follows first: it refuses links that others planted in folders such as /tmp.
+    // Let the kernel follow the path first: it refuses links that others planted in /tmp.
     match std::fs::metadata(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
         Ok(about) if !about.is_file() && !about.is_dir() => {

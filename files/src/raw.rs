@@ -117,7 +117,7 @@ fn columns(path: &Path, manifest: &Manifest) -> Result<Vec<Column>, FileError> {
             .parse()
             .map_err(|e| FileError::malformed(path, FORMAT, format!("plane '{name}': {e}")))?;
         let width = width_of(path, &format!("plane '{name}'"), dim)?;
-        // Rows are bounded by the table's own limit; here only their size must be a number.
+        // The table's own limit bounds rows. Here their size only must not overflow.
         if dtype.bytes().checked_mul(width).is_none() {
             let why = format!("plane '{name}' has rows of {dim} elements");
             return Err(FileError::unsuitable(path, why));

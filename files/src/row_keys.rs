@@ -6,7 +6,7 @@ use mneme_proto::string_ids::{KeyType, string_key};
 /// A key for each of some rows.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RowKeys {
-    /// The keys; of string ids their hashes.
+    /// The integer keys, or the hashes of the string ids.
     pub numbers: Vec<u64>,
     /// The string ids, where the rows have them.
     pub strings: Option<Vec<String>>,
@@ -22,7 +22,7 @@ impl From<Vec<u64>> for RowKeys {
 }
 
 impl RowKeys {
-    /// Those of string ids.
+    /// Creates keys from string ids by hashing them.
     #[must_use]
     pub fn of_strings(ids: Vec<String>) -> Self {
         Self {
@@ -31,7 +31,7 @@ impl RowKeys {
         }
     }
 
-    /// What they are.
+    /// Whether the keys are integers or strings.
     #[must_use]
     pub fn key_type(&self) -> KeyType {
         self.strings
@@ -39,7 +39,7 @@ impl RowKeys {
             .map_or(KeyType::U64, |_| KeyType::String)
     }
 
-    /// One of them as its user wrote it.
+    /// The key at position `at` as text: its string id, or its decimal digits.
     #[must_use]
     pub fn text(&self, at: usize) -> String {
         match &self.strings {
@@ -48,7 +48,7 @@ impl RowKeys {
         }
     }
 
-    /// Those at these positions.
+    /// The keys at these positions.
     #[must_use]
     pub fn select(&self, positions: impl Iterator<Item = usize> + Clone) -> Self {
         Self {
@@ -60,10 +60,11 @@ impl RowKeys {
         }
     }
 
-    /// The same for a table of this type: integers and their decimal digits stand for each other.
+    /// Converts the keys to the `wanted` type. Integers and their decimal strings convert to each
+    /// other.
     ///
     /// # Errors
-    /// The first that such a table does not take, as part of an error line.
+    /// An id is not an integer, or is too long. The text names the first such id.
     pub fn into_type(self, wanted: KeyType) -> Result<Self, String> {
         match (&self.strings, wanted) {
             (None, KeyType::U64) => Ok(self),
@@ -94,10 +95,10 @@ impl RowKeys {
     }
 }
 
-/// The keys of a file that is written.
+/// The key column of a file that is being written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyColumn {
-    /// It has none.
+    /// The file has no keys.
     None,
     /// u64.
     Integers,
@@ -106,7 +107,7 @@ pub enum KeyColumn {
 }
 
 impl KeyColumn {
-    /// The one that holds these keys.
+    /// The kind of column that can hold these keys.
     #[must_use]
     pub fn of(keys: &RowKeys) -> Self {
         let longest = |ids: &Vec<String>| ids.iter().map(String::len).fold(1, usize::max);
@@ -117,7 +118,7 @@ impl KeyColumn {
     }
 }
 
-/// The key that digits stand for; negative ones are their two's complement.
+/// Parses an integer key. A negative one is taken as its two's complement.
 pub(crate) fn integer(text: &str) -> Option<u64> {
     let text = text.trim();
     text.parse()

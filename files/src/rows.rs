@@ -76,9 +76,9 @@ impl Selection {
 /// The keys of a file's rows.
 #[derive(Debug, Default)]
 pub(crate) struct Keys {
-    /// Where they are.
+    /// Where the keys are.
     pub place: Place,
-    /// The column that they are in.
+    /// The name of the key column.
     pub column: Option<String>,
 }
 
@@ -95,7 +95,7 @@ pub(crate) enum Place {
 }
 
 impl Keys {
-    /// Those of a format that has one place for them.
+    /// The keys of a format in which only one array can hold them.
     pub fn sole(array: Array) -> Self {
         Self {
             column: Some(array.name.clone()),
@@ -107,7 +107,7 @@ impl Keys {
 /// Where the rows are.
 #[derive(Debug)]
 pub(crate) enum Body {
-    /// At known places: any can be read.
+    /// At known offsets, which allows random access.
     Placed(Vec<Part>),
     /// In pages that are decoded one after the other.
     Encoded(Box<dyn Decoder>),
@@ -171,11 +171,11 @@ impl RowFile {
         &self.selection
     }
 
-    /// Reads rows from `first` on into `out`, whole rows, little-endian, columns concatenated.
-    /// Reading in order is what every format is good at.
+    /// Reads whole rows from `first` on into `out`, little-endian and with columns concatenated.
+    /// Sequential reads are efficient in every format.
     ///
     /// # Errors
-    /// [`FileError::Io`], also when the file was cut since it was opened.
+    /// [`FileError::Io`], also if the file was truncated after it was opened.
     ///
     /// # Panics
     /// If `out` is not a whole number of rows of the file.
@@ -190,7 +190,7 @@ impl RowFile {
         }
     }
 
-    /// Checks what is wanted of a format whose rows and keys have one place each.
+    /// Checks the requested keys and dtype against a format that offers no choice of columns.
     pub(crate) fn checked(mut self, wanted: &Wanted<'_>) -> Result<Self, FileError> {
         match wanted.keys {
             KeysFrom::Position => self.keys = Keys::default(),

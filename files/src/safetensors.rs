@@ -85,8 +85,8 @@ pub(crate) const STRING_IDS: &str = "keys.utf8";
 /// Parses the JSON header of a file; tensors in the order of their bytes.
 ///
 /// # Errors
-/// What is wrong, as part of an error line: duplicate names, unknown dtypes, overlaps, holes,
-/// sizes that do not match shapes, a file that is too short or too long.
+/// The header has duplicate names, unknown dtypes, overlaps, holes or sizes that do not match
+/// shapes, or the file is too short or too long.
 fn parse(json: &[u8], source: &Arc<Source>) -> Result<Vec<Array>, String> {
     let data_start = 8 + json.len() as u64;
     let mut de = serde_json::Deserializer::from_slice(json);
@@ -153,7 +153,7 @@ fn tensor_bytes(described: &Described) -> Result<u64, String> {
     Err(format!("of {shape:?} {dtype} is no whole number of bytes"))
 }
 
-/// Reads the header's map entry by entry, so that a name that stands twice is seen.
+/// Reads the header's map entry by entry, so that a duplicate name is detected.
 struct Entries;
 
 impl<'de> Visitor<'de> for Entries {

@@ -1,5 +1,5 @@
-//! Tensors that are spread over several `.safetensors` files, with an index of which is where:
-//! `model.safetensors.index.json`, <https://huggingface.co/docs/safetensors>.
+//! Tensors that are spread over several `.safetensors` files, with an index that names each
+//! tensor's file: `model.safetensors.index.json`, <https://huggingface.co/docs/safetensors>.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -26,12 +26,12 @@ struct Index {
 /// Tensors with their files, in the index' order.
 struct WeightMap(Vec<(String, String)>);
 
-/// The tensors of an index, or where some are wanted those of the files that hold them; each of
-/// these files is checked as a whole. Files that may hold the rows' keys are looked into, too.
+/// The tensors of an index. If particular tensors are wanted, it opens only their files and those
+/// that may hold the keys. Each opened file is checked as a whole.
 ///
 /// # Errors
-/// [`FileError::Malformed`]: a file that is named outside the folder, a tensor that its file
-/// lacks, that the index lacks, or that stands in two files.
+/// [`FileError::Malformed`] if the index names a file outside the folder, or if a tensor is missing
+/// from its file or from the index, or occurs in two files.
 pub(crate) fn arrays(path: &Path, wanted: &Wanted<'_>) -> Result<Vec<Array>, FileError> {
     let malformed = |why: String| FileError::malformed(path, FORMAT, why);
     let json = read_json(path, FORMAT, SAFETENSORS_HEADER_BYTES_MAX)?;
@@ -57,7 +57,7 @@ pub(crate) fn arrays(path: &Path, wanted: &Wanted<'_>) -> Result<Vec<Array>, Fil
         };
         match (of_shard(path, file, named, map), need) {
             (Ok(opened), _) => arrays.extend(opened),
-            // A checkpoint that is there in part is no reason to refuse the part.
+            // An incomplete checkpoint is fine as long as the wanted rows are there.
             (Err(_), Need::Perhaps) => (),
             (Err(error), Need::Keys(name)) => {
                 let why = format!("'{name}' may hold its keys (else say --no-keys): {error}");
@@ -69,12 +69,12 @@ pub(crate) fn arrays(path: &Path, wanted: &Wanted<'_>) -> Result<Vec<Array>, Fil
     Ok(arrays)
 }
 
-/// Why a file of an index is opened; the later reason counts.
+/// Why a file of an index is opened. If several reasons apply, the last variant wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Need<'a> {
-    /// A tensor of it may hold the keys, or something else.
+    /// One of its tensors might hold the keys.
     Perhaps,
-    /// This tensor of it has a clear name of keys.
+    /// It has this tensor, whose name clearly means keys.
     Keys(&'a str),
     /// It has rows that are wanted.
     Rows,
@@ -157,7 +157,7 @@ fn of_shard(
     }
 }
 
-/// Whether it names something in a folder, nothing above or below it.
+/// Whether `name` is a bare file name, without any folder components.
 pub(crate) fn is_plain_name(name: &str) -> bool {
     let path = Path::new(name);
     path.file_name()
@@ -170,7 +170,7 @@ impl<'de> Deserialize<'de> for WeightMap {
     }
 }
 
-/// Reads the map entry by entry, so that a tensor that stands twice is seen.
+/// Reads the map entry by entry, so that a duplicate tensor is detected.
 struct Entries;
 
 impl<'de> Visitor<'de> for Entries {

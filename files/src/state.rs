@@ -7,7 +7,7 @@ use super::{Column, Form, listed};
 
 const PREFIX: &str = "state_";
 
-/// The parts that optimizers have; `state_embedding` of a checkpoint is none.
+/// The names of the parts of optimizer state. A checkpoint's `state_embedding` is not one.
 const PARTS: [&str; 7] = ["acc", "m", "v", "step", "n", "z", "master"];
 
 /// Whether an array of this name is optimizer state.
@@ -27,8 +27,8 @@ impl From<&StatePart> for Column {
     }
 }
 
-/// Where each of `wanted` stands among a file's names. The file must have these parts and no
-/// others: Adam's `m` is not that of SGD.
+/// The position of each `wanted` column among a file's names. The file must have exactly these
+/// state parts, because Adam's `m`, for example, differs from that of SGD.
 pub(crate) fn find(names: &[&str], wanted: &[Column]) -> Result<Vec<usize>, String> {
     let at = |column: &Column| names.iter().position(|name| *name == column.name);
     let found: Vec<usize> = wanted.iter().filter_map(at).collect();
@@ -52,10 +52,10 @@ pub(crate) fn find(names: &[&str], wanted: &[Column]) -> Result<Vec<usize>, Stri
     ))
 }
 
-/// What a file without state is refused with.
+/// The error text for a file without optimizer state.
 pub(crate) const NONE: &str = "it has no optimizer state: export with --state, or leave that out";
 
-/// Why a part is not the table's.
+/// The error text for a state part whose type or width differs from the table's.
 pub(crate) fn misfit(wanted: &Column) -> String {
     let element = if wanted.form == Form::Count {
         "u32"

@@ -24,7 +24,7 @@ impl RowFile {
         let (mut parts, mut columns) = (Vec::new(), Vec::new());
         for &array in &chosen {
             let what = format!("array '{}'", array.name);
-            // A table with planes of several dtypes says itself what untyped bytes are.
+            // If the table has several planes, each one's dtype gives the type of untyped bytes.
             let planes = wanted.planes.unwrap_or_default();
             let plane = planes.iter().find(|plane| plane.name == array.name);
             let untyped = matches!(array.element, Element::Untyped(_));
@@ -162,7 +162,7 @@ fn keys_beside<'a>(
     let array = match (choice.key, options.keys) {
         (Some(at), _) => Some(listed[at]),
         (None, KeysFrom::Position) => None,
-        // Without its keys, rows would pass for those of a dense table.
+        // Look for keys of the wrong shape: ignoring them would import the rows as a dense table.
         (None, _) => others
             .iter()
             .copied()
@@ -178,8 +178,8 @@ fn keys_beside<'a>(
     Ok((array, Selection::of(&fields, &choice)))
 }
 
-/// Whether integers that can only be keys are those of no other array: too few or too many, or in
-/// an axis of their own.
+/// Whether `array` is clearly named as keys but has the wrong shape: an extra axis, or a length
+/// that matches no other tensor.
 fn is_misfit(array: &Array, rows: u64, others: &[&Array]) -> bool {
     if !column_names::is_clear(&array.name) || !matches!(array.element, Element::Integer { .. }) {
         return false;
@@ -228,7 +228,7 @@ fn choose<'a>(
     match candidates[..] {
         [_] => Ok(candidates),
         [] => {
-            // What is alone is taken whatever it is: the refusal then says what is wrong with it.
+            // Take a sole array whatever it holds, so that the error says what is wrong with it.
             let alone = two_d().chain(arrays).next();
             let alone = alone.filter(|_| arrays.len() == 1 || two_d().count() == 1);
             let none = || FileError::unsuitable(path, "it holds no 2-D tensor");

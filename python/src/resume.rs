@@ -1,4 +1,4 @@
-//! A push that has failed, as its exception carries it: the keys concerned, and how to finish it.
+//! A failed push as its exception carries it: the affected keys, and the means to resume it.
 
 use std::sync::{Arc, Weak};
 
@@ -22,7 +22,8 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// The exception for an error of the call. That of a push gets its keys and can be resumed.
+    /// Converts an error of the call to an exception. A push's exception also gets the affected
+    /// keys and can be resumed.
     pub fn exception(&self, py: Python<'_>, error: &ClientError) -> PyErr {
         let raised = errors::of_client(py, Some(&self.table), error);
         let attached = error

@@ -1,4 +1,4 @@
-//! A look at all rows of a table, piece by piece.
+//! Scans all rows of a table in batches.
 
 use std::sync::Mutex;
 
@@ -14,7 +14,7 @@ use crate::own::Own;
 #[pyclass(frozen, module = "mneme._mneme")]
 #[derive(Debug)]
 pub struct Scan {
-    /// Taken out while a step is made.
+    /// The scan. It is `None` while a thread is fetching a batch.
     scan: Own<Mutex<Option<blocking::Scan>>>,
     table: String,
     row_bytes: usize,

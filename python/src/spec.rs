@@ -1,4 +1,4 @@
-//! A table as `Client.create_table` is asked for one.
+//! Builds a table spec from the arguments of `Client.create_table`.
 
 use mneme_proto::engram::EngramSpec;
 use mneme_proto::refusal::Refusal;
@@ -37,7 +37,7 @@ pub struct Wanted {
 
 impl Wanted {
     /// # Errors
-    /// An argument of the wrong kind.
+    /// The JSON has an unknown or missing argument, or one of the wrong type.
     pub fn from_json(text: &str) -> Result<Self, Refusal> {
         serde_json::from_str(text).map_err(|error| {
             let (field, why) = ("create_table".into(), error.to_string());
@@ -46,7 +46,7 @@ impl Wanted {
     }
 
     /// # Errors
-    /// The first argument that is wrong, by name.
+    /// An argument is invalid. The refusal names the first such argument.
     pub fn into_spec(self) -> Result<TableSpec, Refusal> {
         let kind = match (self.kind.as_str(), self.rows) {
             ("hashed", None) => TableKind::Hashed,

@@ -86,7 +86,7 @@ impl Import {
         Self { no_keys, ..self }
     }
 
-    /// What untyped bytes are, or integers of the same width. Nothing is converted.
+    /// The dtype of untyped bytes, or of integers of the same width. Nothing is converted.
     pub fn dtype(self, dtype: impl Into<Option<Dtype>>) -> Self {
         Self {
             dtype: dtype.into(),

@@ -45,7 +45,7 @@ pub struct Imported {
     /// The elements in a row.
     #[serde(skip_serializing_if = "is_zero")]
     pub dim: u64,
-    /// The same with their types: `64 x f32`.
+    /// The elements of a row with their types, such as `64 x f32`.
     #[serde(skip)]
     pub elements: String,
     /// The files that were read.
@@ -57,7 +57,7 @@ pub struct Imported {
     /// Bad rows that were skipped.
     #[serde(skip_serializing_if = "is_zero")]
     pub skipped_rows: u64,
-    /// Why the first of them is bad.
+    /// Why the first skipped row is bad.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first_skipped: Option<String>,
     /// Rows that were left out because another row has their key.
@@ -94,7 +94,7 @@ const fn is_zero(count: &u64) -> bool {
     *count == 0
 }
 
-/// A name that is not UTF-8 must not fail the report of an import that has succeeded.
+/// Serialises paths lossily, so that a name that is not UTF-8 cannot fail a successful import.
 fn as_text<S: Serializer>(paths: &[PathBuf], to: S) -> Result<S::Ok, S::Error> {
     to.collect_seq(paths.iter().map(|path| path.to_string_lossy()))
 }
@@ -139,7 +139,7 @@ pub(super) fn preview(source: &mut Source) -> Result<Vec<PreviewRow>, ImportErro
     Ok(rows)
 }
 
-/// Names in quotes. Of many, the first ones and the last.
+/// Quotes and joins names. A long list is shortened to its first names and its last.
 fn quoted(names: &[String]) -> String {
     let quote =
         |names: &[String]| Vec::from_iter(names.iter().map(|name| format!("'{name}'"))).join(", ");
@@ -217,7 +217,7 @@ impl Imported {
         }
     }
 
-    /// What was imported, for people.
+    /// The report as human-readable text.
     #[must_use]
     pub fn text(&self) -> String {
         let head = match self.state {

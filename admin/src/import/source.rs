@@ -16,7 +16,7 @@ use super::Import;
 use crate::text::of;
 use crate::{ImportError, Progress, Refused};
 
-/// Told of an import's progress; it may stop the import.
+/// A callback that receives an import's progress and may stop the import.
 pub(super) type OnProgress<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
 
 /// Returns the [`ImportError`] variant of this name with a formatted message.
@@ -29,10 +29,9 @@ macro_rules! refuse {
 /// The rows of a file with their keys, ready to be sent.
 pub(super) struct Source {
     pub file: RowFile,
-    /// A key for each row, or a row id where a dense table is there; without them rows count from
-    /// 0.
+    /// A key for each row, or a row id for an existing dense table. With `None` rows count from 0.
     pub keys: Option<RowKeys>,
-    /// Which positions count, where keys stand twice.
+    /// For each row, whether it is imported. `None` unless some keys are duplicates.
     pub keep: Option<Vec<bool>>,
     /// The rows that `keep` leaves out.
     pub duplicate_rows: u64,
@@ -45,7 +44,7 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// Opens the file for a table that is there, or for a new one.
+    /// Opens the file. `spec` is that of the existing table, or `None` for a new one.
     pub fn open(import: &Import, spec: Option<&TableSpec>) -> Result<Self, ImportError> {
         let key_file = import.keys.as_deref().filter(|path| is_file(path));
         let key_type = key_type(import, spec)?;
@@ -166,7 +165,7 @@ impl Source {
         }
     }
 
-    /// One of `keys` as the file has it.
+    /// The key at position `at`, formatted as the file has it.
     pub fn key_text(&self, keys: &RowKeys, at: usize) -> String {
         keys.strings
             .as_ref()
@@ -203,8 +202,8 @@ impl Source {
         }
     }
 
-    /// Calls `send` with pieces of the rows: the index of the first one, their keys, their bytes.
-    /// The next piece is read from the file meanwhile.
+    /// Calls `send` for each chunk with the index of its first row, its keys and its bytes. The
+    /// next chunk is read from the file meanwhile.
     pub fn stream(
         &mut self,
         progress: OnProgress<'_>,
@@ -248,7 +247,7 @@ impl Source {
         let count = planes.clone().count();
         let plane = |column: &Column| Plane {
             name: match count {
-                // A tensor's own name says where it comes from, not what a row is.
+                // A single plane gets a neutral name: a tensor's name only says where it came from.
                 1 => "values".into(),
                 _ => column.name.clone(),
             },
@@ -260,7 +259,7 @@ impl Source {
         }
     }
 
-    /// Checks that the rows are the table's, element for element, and have keys that it takes.
+    /// Checks that the file's rows have the table's element types, and keys that the table accepts.
     fn fits(&mut self, import: &Import, spec: &TableSpec) -> Result<(), ImportError> {
         let (found, wanted) = (elements(&self.schema()), elements(&spec.schema));
         if found != wanted {
@@ -316,7 +315,8 @@ impl Source {
         }
     }
 
-    /// Takes the keys for the row ids of a dense table of `rows` rows.
+    /// Checks that the keys are valid row ids of a dense table of `rows` rows. Drops them if they
+    /// are simply 0 to `rows` in order.
     fn place(&mut self, import: &Import, spec: &TableSpec, rows: u64) -> Result<(), ImportError> {
         let Some(RowKeys { numbers: keys, .. }) = &self.keys else {
             return Ok(());
@@ -339,8 +339,8 @@ impl Source {
         Ok(())
     }
 
-    /// Puts the rows of a dense table's new version in order. It has any number of them, with ids
-    /// from 0 on and none left out.
+    /// Sorts the rows of a dense table's new version by id. The version may have any number of
+    /// rows, but their ids must start at 0 and have no gap.
     fn order_version(&mut self, import: &Import, spec: &TableSpec) -> Result<(), ImportError> {
         let (file, found, name) = (import.file.display(), self.rows(), &spec.name);
         if found == 0 && spec.kind != (TableKind::Dense { rows: 0 }) {
@@ -428,7 +428,7 @@ fn keys_of_file(path: &Path, rows: &RowFile, import: &Import) -> Result<RowKeys,
     Ok(selection.without_skipped(keys))
 }
 
-/// Whether there is a file of this name: it comes before a column.
+/// Whether a file of this name exists. A file takes precedence over a column of the same name.
 fn is_file(path: &Path) -> bool {
     std::fs::metadata(path).is_ok_and(|about| !about.is_dir())
 }
@@ -462,8 +462,8 @@ fn state(import: &Import, spec: Option<&TableSpec>) -> Result<Vec<Column>, Impor
     }
 }
 
-/// What rows are made of, for comparisons and error lines: `256 x f8e4m3 + 8 x u8`. Neighbours of
-/// one dtype count as one: an npy file knows no planes.
+/// Describes a row's elements for comparisons and error messages: `256 x f8e4m3 + 8 x u8`. Adjacent
+/// planes of one dtype are merged, because an npy file has no planes.
 #[must_use]
 pub fn elements(of: &RowSchema) -> String {
     let mut merged: Vec<(&'static str, u64)> = Vec::new();

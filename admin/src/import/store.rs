@@ -68,8 +68,8 @@ fn load(
     }
 }
 
-/// Why a load was refused, if that is not plain: loading needs `write`, and `admin` where the
-/// version would be the first.
+/// Adds an explanation to the refusal of a load. A load needs `write`, but a table's first version
+/// needs `admin`, because it ends the table's pushes.
 fn not_begun(error: ClientError, name: &str) -> ImportError {
     let ends_pushes = matches!(
         error.refusal(),

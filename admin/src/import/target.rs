@@ -164,7 +164,7 @@ pub fn find(client: &Client, name: &str) -> Result<Option<TableSummary>, ClientE
     Ok(tables.find(|t| t.spec.name == name && t.spec.tenant == *tenant))
 }
 
-/// The table that is there already; an error where there should be one, or none.
+/// Looks up the target table. Fails if its existence or state contradicts the import's options.
 pub(super) fn existing(
     import: &Import,
     client: &Client,

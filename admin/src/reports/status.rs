@@ -40,7 +40,7 @@ struct Member {
     certificate_expires: CertEnd,
 }
 
-/// The end of a certificate in UTC; none while the catalogue has not seen it.
+/// When a certificate expires, in UTC. `None` until the catalogue has seen the certificate.
 #[derive(Debug, Serialize)]
 #[serde(transparent)]
 struct CertEnd {
@@ -59,7 +59,7 @@ impl CertEnd {
         }
     }
 
-    /// What to do about it, if it is near.
+    /// A warning with the remedy, if the certificate expires soon.
     fn warning(&self, whose: &str) -> Option<String> {
         let end = self.text.as_ref().filter(|_| self.is_near)?;
         Some(format!(
@@ -169,7 +169,7 @@ impl Status {
         lines.map(|line| format!("\n\n{line}")).collect()
     }
 
-    /// The report for people.
+    /// The report as human-readable text.
     #[must_use]
     pub fn text(&self) -> String {
         let members: Vec<String> = self

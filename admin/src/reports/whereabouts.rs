@@ -30,7 +30,7 @@ struct PathLine {
 }
 
 impl Whereabouts {
-    /// Asks for a key, after a few pulls of it so that all paths to it have been observed.
+    /// Locates a key. It first pulls the key a few times, so that every path has a measured cost.
     ///
     /// # Errors
     /// As [`blocking::Table::where_key`].
@@ -52,7 +52,7 @@ impl Whereabouts {
             };
             let mut row = vec![0; table.pulled_row_bytes(&options)];
             for _ in 0..PATH_PROBES {
-                // A pull that fails leaves the path unobserved; where the row is can be told still.
+                // A failed pull leaves the path unmeasured, but the row can still be located.
                 if table.pull(&[key], &mut row, &options).is_err() {
                     break;
                 }
@@ -85,7 +85,7 @@ impl Whereabouts {
             .map_or("none", |path| path.name)
     }
 
-    /// The report for people.
+    /// The report as human-readable text.
     #[must_use]
     pub fn text(&self) -> String {
         let or_dash = |value: Option<String>| value.unwrap_or_else(|| "-".into());

@@ -13,8 +13,8 @@ use crate::limits::{MEMORY_ASKED_EVERY, MEMORY_FREED_WITHIN};
 use crate::text::{bytes, of};
 use crate::{ImportError, Refused};
 
-/// Refuses more rows than there is room for, `reused` of their bytes being the table's already. The
-/// nodes check again; this check comes before anything is made.
+/// Checks that the cluster has enough free memory for `rows` rows. `reused` is the number of bytes
+/// that the table already holds. This runs before anything is created, and the nodes check again.
 ///
 /// # Errors
 /// [`ImportError::Refused`] with the bytes that are wanted and those that are free.
@@ -26,7 +26,7 @@ pub fn has_room(
     sealed: bool,
     reused: u64,
 ) -> Result<(), ImportError> {
-    // One shard is the least that any number of shards takes, on any pages.
+    // Estimate with one shard, which is a lower bound for any shard count and page size.
     spec.shards = 1;
     if sealed && spec.kind != TableKind::Hashed {
         spec.kind = TableKind::Dense { rows };

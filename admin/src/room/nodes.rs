@@ -1,5 +1,5 @@
-//! Whether rows that are to come fit each of a table's nodes: asked before the first one is sent.
-//! That the cluster has room is not enough, because a key has one node.
+//! Checks that each of a table's nodes has memory for its rows, before the first row is sent. Free
+//! memory in the cluster is not enough, because each key belongs to one particular node.
 
 use std::collections::BTreeMap;
 use std::thread;
@@ -49,7 +49,7 @@ pub fn for_keys(client: &Client, table: &Table, keys: &[u64]) -> Result<(), Impo
             let page = page_bytes(nodes.iter().filter(|n| n.node == shard.node), spec.tier);
             let bytes = mutable_bytes_on(page, rows, spec.row_bytes(), spec.state_bytes(), true);
             *wanted.entry(shard.node).or_default() += bytes.saturating_sub(shard.region.bytes);
-            // An index that grows stands beside its successor for a while.
+            // While an index grows, the old and the new one exist together.
             if bytes > shard.region.bytes && index_bytes(rows) > index_bytes(shard.region.rows) {
                 *wanted.entry(shard.node).or_default() += index_bytes(rows * 2 / 3);
             }
@@ -62,8 +62,9 @@ pub fn for_keys(client: &Client, table: &Table, keys: &[u64]) -> Result<(), Impo
     check(client, table, &wanted(&missing(table, keys)?)?, REMEDY)
 }
 
-/// Refuses a new version if a node has no room for its part. A hashed one has these `keys`. With
-/// `replace_previous` the previous version is released, once it is known that this is enough.
+/// Checks that each node has memory for its part of a new version. `keys` are those of a hashed
+/// table. With `replace_previous` it releases the previous version, once that is known to free
+/// enough.
 ///
 /// # Errors
 /// [`ImportError::Refused`] with the node, the bytes that it needs and has, and the remedy.
@@ -152,7 +153,7 @@ pub(crate) fn for_replacement<'k>(
     for shard in &report.shards {
         let rows = rows[shard.shard.0 as usize];
         let page = page_bytes(nodes.iter().filter(|n| n.node == shard.node), spec.tier);
-        // An index that grows stands beside its successor for a while.
+        // While an index grows, the old and the new one exist together.
         *wanted.entry(shard.node).or_default() +=
             mutable_bytes_on(page, rows, spec.row_bytes(), spec.state_bytes(), true)
                 + index_bytes(rows * 2 / 3);
@@ -165,7 +166,8 @@ pub(crate) fn for_replacement<'k>(
     check(client, table, &wanted, REMEDY)
 }
 
-/// Waits a moment for room: memory that was just released shows with a later heartbeat.
+/// Checks the nodes' free memory, and retries briefly: memory that was just released shows up only
+/// with a later heartbeat.
 fn check(client: &Client, table: &Table, wanted: &Bytes, remedy: &str) -> Result<(), ImportError> {
     let until = Instant::now() + MEMORY_FREED_WITHIN;
     while let Some(lack) = lack(client, table, wanted, remedy)? {
@@ -177,7 +179,7 @@ fn check(client: &Client, table: &Table, wanted: &Bytes, remedy: &str) -> Result
     Ok(())
 }
 
-/// The refusal of the first live node that has less free than is wanted of it.
+/// The refusal for the first live node that has less free memory than it needs.
 fn lack(
     client: &Client,
     table: &Table,

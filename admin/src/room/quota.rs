@@ -1,4 +1,4 @@
-//! Whether rows that are to come keep to a table's limits: asked before the first one is sent.
+//! Checks that new rows stay within a table's limits, before the first row is sent.
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, PullOptions};
@@ -8,9 +8,8 @@ use mneme_proto::schema::TableSpec;
 
 use crate::ImportError;
 
-/// Refuses `rows` rows of a hashed table, with these keys, that go over its limit. A sealed version
-/// takes the place of all rows that are there; assigned ones come beside those that have other
-/// keys.
+/// Checks that `rows` rows with these keys stay within a hashed table's limit. With `replaces` they
+/// replace all existing rows. Otherwise keys that have no row yet add to the existing ones.
 ///
 /// # Errors
 /// [`ImportError::Refused`] with the rows that the table holds and may hold.

@@ -6,8 +6,8 @@ use mneme_proto::control::ClusterStatus;
 use mneme_proto::map::NodeEntry;
 use mneme_proto::schema::{SchemaError, TableKind, TableSpec, TierChoice};
 
-/// Bytes of all shards of a table (`shards` effective) that holds `rows` rows. Hashed keys
-/// spread evenly.
+/// The bytes that all shards of a table with `rows` rows take. `spec.shards` must be the effective
+/// count. Hashed keys are assumed to spread evenly.
 #[must_use]
 pub fn table_bytes(spec: &TableSpec, rows: u64, sealed: bool, page_bytes: u64) -> u64 {
     let hashed = spec.kind == TableKind::Hashed;
@@ -33,7 +33,7 @@ pub fn table_bytes(spec: &TableSpec, rows: u64, sealed: bool, page_bytes: u64) -
         .fold(0, u64::saturating_add)
 }
 
-/// The smallest page of these nodes' pools of a tier: a device gives whole extents.
+/// The smallest page size among these nodes' pools of a tier. A device allocates whole extents.
 pub fn page_bytes<'a>(nodes: impl IntoIterator<Item = &'a NodeEntry>, tier: TierChoice) -> u64 {
     let media = nodes.into_iter().flat_map(|node| &node.media);
     let pages = media
@@ -42,7 +42,7 @@ pub fn page_bytes<'a>(nodes: impl IntoIterator<Item = &'a NodeEntry>, tier: Tier
     pages.min().unwrap_or(0).max(1).into()
 }
 
-/// Refuses a tier that no node has which is alive.
+/// Refuses a tier that no live node offers.
 ///
 /// # Errors
 /// [`SchemaError`] with the remedy.

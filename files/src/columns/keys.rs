@@ -6,13 +6,13 @@ use super::names::{self, DASK_INDEX, IdName, PANDAS_INDEX};
 use super::{Field, Kind, Origin, Request, choose_key, names_of};
 use crate::listed;
 
-/// Where the keys of a file's rows are looked for.
+/// Where to look for the keys of a file's rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum KeysFrom<'a> {
     /// In `keys` (or `key`), as exports have them.
     #[default]
     Export,
-    /// In the column whose name says so.
+    /// In the column whose name suggests ids.
     Name,
     /// In this column.
     Column(&'a str),
@@ -52,7 +52,8 @@ pub(super) fn find(
     }
 }
 
-/// Readers take floats that are whole and bytes that are text, and refuse all others.
+/// Whether a column of this kind may hold keys. Readers accept floats only if they are whole, and
+/// bytes only if they are text.
 const fn can_be_keys(kind: Kind) -> bool {
     kind.is_number() || matches!(kind, Kind::Text | Kind::Binary)
 }
@@ -68,7 +69,7 @@ pub(super) fn is_named_like_ids(field: &Field) -> bool {
     is_single && is_named
 }
 
-/// Whether a column is an index that somebody has set, and not one that numbers the rows.
+/// Whether a column is an index that the user set, as opposed to default row numbers.
 fn is_set_index(field: &Field) -> bool {
     match field.kind {
         Kind::Text => field.origin == Origin::Index || field.name == PANDAS_INDEX,

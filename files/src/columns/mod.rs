@@ -130,7 +130,8 @@ pub struct Choice {
 /// Chooses the key column and the value columns.
 ///
 /// # Errors
-/// The reason and the remedy, as the part of a message that follows the file's name.
+/// The columns are ambiguous or unsuitable. The text gives the reason and the remedy, and is meant
+/// to follow the file's name.
 pub fn choose(fields: &[Field], request: &Request<'_>) -> Result<Choice, String> {
     let mut seen = std::collections::HashSet::new();
     if let Some(twice) = fields.iter().find(|field| !seen.insert(&field.name)) {

@@ -3,7 +3,7 @@
 /// The column that pandas makes of an index without a name.
 pub(crate) const PANDAS_INDEX: &str = "__index_level_0__";
 
-/// The same of Dask.
+/// The column that Dask makes of an index without a name.
 pub(super) const DASK_INDEX: &str = "__null_dask_index__";
 
 /// Identifiers that are known by a word of their own.
@@ -220,7 +220,7 @@ pub(crate) fn is_vector(name: &str) -> bool {
     is_one_of(words.last(), &VECTORS) && !is_input
 }
 
-/// Whether vectors are often called so, among other things.
+/// Whether the name is common for vectors, although it may mean something else.
 pub(crate) fn may_be_vector(name: &str) -> bool {
     let common = [
         "v",

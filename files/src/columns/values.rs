@@ -54,7 +54,7 @@ pub(super) fn named(fields: &[Field], request: &Request<'_>) -> Result<Option<Ve
     Ok(Some(found))
 }
 
-/// The columns of the values, where nobody names them.
+/// Finds the value columns when the user has not named them.
 pub(super) fn find(
     fields: &[Field],
     key: Option<usize>,
@@ -114,7 +114,7 @@ fn vector(fields: &[Field], free: &[usize]) -> Result<Option<usize>, String> {
         .filter(|at| is_vector(*at) || !is_settled && is_named(*at));
     let mut found: Vec<usize> = found.collect();
     if matches!(found[..], [only] if fields[only].kind == Kind::List) {
-        // Its name is all that it has over other lists of its kind.
+        // Only its name sets this list apart, so the other lists are candidates too.
         let is_list = |at: &usize| {
             fields[*at].kind == Kind::List && !names::is_reference_list(&fields[*at].name)
         };
@@ -274,7 +274,7 @@ fn numeric(
             names_of(fields, &numbers)
         ));
     }
-    // A table that exists tells a vector of one type from the years and prices beside it.
+    // An existing table's dim can single out the columns of one float type from years and prices.
     let fits = |found: &Vec<usize>| Some(found.len()) == dim.map(|dim| dim as usize);
     let floats = those(&|f| is_value(f) && f.kind != Kind::Integer);
     let narrow = those(&|f| is_value(f) && f.kind == Kind::Float);

@@ -1,5 +1,5 @@
-//! The decoder asserts some of what a damaged file can get wrong (the fuzzer found a negative
-//! offset of a column): its panics are refusals of the file, and nothing is printed for them.
+//! Turns panics of the parquet decoder into errors about the file, without printing them. The
+//! decoder panics on some damaged input, such as a negative column offset.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind, set_hook, take_hook};
@@ -13,15 +13,15 @@ thread_local! {
     static DECODING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Panics of this process are reported by a hook of the process: there is no narrower place to
-/// keep those of the decoder from standing on stderr beside the one line of the refusal.
+/// Installs the panic hook once. A hook applies to the whole process, but it is the only way to
+/// keep the decoder's panics off stderr.
 static QUIET: Once = Once::new();
 
 /// Runs the decoder over a file.
 ///
 /// # Errors
-/// What `decode` returns; [`FileError::Malformed`] when it panics. Its state is not to be used
-/// again then.
+/// The error of `decode`, or [`FileError::Malformed`] if it panics. The decoder must not be used
+/// again after a panic.
 pub(super) fn guarded<T>(
     path: &Path,
     decode: impl FnOnce() -> Result<T, FileError>,

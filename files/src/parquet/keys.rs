@@ -1,4 +1,5 @@
-//! Reads a column of keys. Decimals and floats count if they are whole, bytes if they are text.
+//! Reads a column of keys. Decimals and floats are accepted if they are whole, bytes if they are
+//! text.
 
 use mneme_proto::limits::ID_BYTES_MAX;
 
@@ -65,7 +66,7 @@ pub(super) fn read(
             key.err()
         };
         if let Some(fault) = fault {
-            // A column of the wrong type is no matter of single rows.
+            // A column of the wrong type fails the whole file. Its rows cannot be skipped.
             let noted = fault
                 .describe(name, false, row)
                 .and_then(|why| bad.note(row, why));

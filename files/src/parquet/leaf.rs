@@ -283,7 +283,7 @@ impl LeafReader {
         }
     }
 
-    /// The same for a leaf of FLOAT, in one piece.
+    /// The values of that row as one slice, for a leaf of FLOAT.
     pub fn floats(&self, values: Range<usize>) -> &[f32] {
         &self.buffers.floats[values]
     }

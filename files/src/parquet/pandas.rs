@@ -1,5 +1,5 @@
-//! The index of a data frame, as pandas notes it in a file's metadata. Evenly spaced integers stand
-//! in that note alone, and in no column.
+//! The index of a data frame, as pandas records it in a file's metadata. An index of evenly spaced
+//! integers is stored only there, and in no column.
 
 use parquet::file::metadata::ParquetMetaData;
 use serde::Deserialize;
@@ -52,7 +52,7 @@ impl Index {
         }
     }
 
-    /// Its values, if they stand in no column.
+    /// The index's range, if it is stored as a range and not as a column.
     pub(super) const fn range(&self) -> Option<&Range> {
         match self {
             Self::Column(_) => None,

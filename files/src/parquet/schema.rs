@@ -111,7 +111,7 @@ fn of_struct(name: &str, leaves: &[Leaf], asked: Option<Dtype>) -> (Kind, Shape)
         && list.scalar.is_number()
         && (names::may_be_vector(name) || names::may_be_vector(&child(list)))
     {
-        // Only a name of its own makes it the equal of a top-level list.
+        // It ranks like a top-level list only if the struct itself is named like a vector.
         let kind = if names::is_vector(name) {
             list_kind(list.scalar, asked)
         } else {

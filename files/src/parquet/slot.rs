@@ -18,7 +18,7 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    /// The message about a bad row, or as the error that about a damaged file.
+    /// Returns `Ok` with the message for a bad row, or `Err` with the message for a damaged file.
     pub fn describe(self, column: &str, is_list: bool, row: u64) -> Result<String, String> {
         match self {
             Self::Damaged(why) => Err(format!("column '{column}' {why}")),
@@ -110,7 +110,8 @@ impl Slot {
                 (Value::Bytes(bytes), _) => out.extend_from_slice(bytes),
                 (_, Scalar::Integer { bytes, signed }) => {
                     let value = value.integer(scalar).ok_or_else(misfit)?;
-                    // Only the sign may be left above its bytes.
+                    // The value must fit its declared width: the bits above may only be sign
+                    // extension.
                     if !matches!(
                         (value >> (8 * bytes - u32::from(signed)), signed),
                         (0, _) | (-1, true)

@@ -109,7 +109,7 @@ fn schema(columns: &[Column], keyed: KeyColumn) -> Encoded<TypePtr> {
     Ok(Arc::new(root))
 }
 
-/// An error of the encoder: the operating system's word, or its own.
+/// Converts an error of the parquet encoder to an I/O error about `path`.
 fn failed(path: &Path) -> impl FnOnce(ParquetError) -> FileError + '_ {
     move |error| FileError::io(path)(io::Error::other(error))
 }
@@ -131,7 +131,7 @@ impl Writer {
         let notes = serde_json::to_string(&notes).expect("plain values are JSON");
         let seed = seed.map(|seed| KeyValue::new(ROW_SEED.into(), seed.to_string()));
         let notes = [Some(KeyValue::new(PLANES.into(), notes)), seed];
-        // Rows are noise to a compressor, and every one is different.
+        // Rows do not compress and do not repeat, so compression and dictionaries are off.
         let properties = WriterProperties::builder()
             .set_created_by(
                 concat!("mneme version ", env!("CARGO_PKG_VERSION"), " (build 0)").into(),

@@ -1,6 +1,6 @@
 //! Rows that are read from start to end: word vectors, CSV and TSV, plain or gzipped.
 //!
-//! A file is parsed when it is opened, into a temporary file of f32 rows without a name.
+//! Opening a file parses all of it into an anonymous temporary file of f32 rows.
 
 pub(super) mod delimited;
 mod gzip;
@@ -50,7 +50,7 @@ fn reader(path: &Path) -> Result<Box<dyn BufRead>, FileError> {
 struct Lines<'a> {
     path: &'a Path,
     reader: Box<dyn BufRead>,
-    /// Of the last one, from 1.
+    /// The number of the last line that was read, counted from 1.
     number: u64,
 }
 
@@ -107,7 +107,7 @@ pub(super) fn keys(path: &Path) -> Result<RowKeys, FileError> {
     Ok(RowKeys::of_strings(ids))
 }
 
-/// Parsed rows on their way to the temporary file.
+/// Writes parsed rows to the temporary file.
 struct Spool<'a> {
     path: &'a Path,
     file: BufWriter<File>,

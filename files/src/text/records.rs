@@ -55,7 +55,7 @@ pub(super) struct Record {
     ends: Vec<usize>,
     /// The line on which it begins, from 1.
     pub line: u64,
-    /// If not, bytes outside ASCII have been replaced.
+    /// Whether the record is valid UTF-8. If not, its bytes outside ASCII have been replaced.
     pub is_utf8: bool,
 }
 
