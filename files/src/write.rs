@@ -56,11 +56,11 @@ enum Writer {
     Parquet(Box<super::parquet::Writer>),
 }
 
-/// Rows whose places in the file are known beforehand.
+/// A writer for formats in which each row's offset is known in advance.
 #[derive(Debug)]
 struct Placed {
     values: Pending,
-    /// The file of the keys where it is one of their own (npy).
+    /// The separate file for keys, which npy needs.
     key_file: Option<Pending>,
     keys: Option<Slot>,
     columns: Vec<Slot>,
@@ -71,14 +71,14 @@ struct Placed {
     zipped: bool,
 }
 
-/// Where an array's rows go.
+/// The location of one array in the file.
 #[derive(Debug)]
 struct Slot {
     name: String,
-    /// Where its first row goes.
+    /// The offset of its first row.
     start: u64,
     row_bytes: usize,
-    /// Bytes of the member that it is of a zip container, its npy header included.
+    /// The array's size as a member of a zip container, including its npy header.
     member_bytes: u64,
     crc: crc32fast::Hasher,
 }
@@ -94,8 +94,7 @@ impl RowWriter {
     /// told by the name of `path`.
     ///
     /// # Errors
-    /// [`FileError`]: an unknown format, columns that the format cannot hold, or the operating
-    /// system's word.
+    /// [`FileError`] for an unknown format, columns that the format cannot hold, or an I/O error.
     pub fn create(
         path: &Path,
         columns: &[Column],
@@ -189,7 +188,7 @@ impl RowWriter {
     /// Makes the file (and that of its keys) durable under its name. Returns the names.
     ///
     /// # Errors
-    /// [`FileError::Io`]; the names then hold what they held before.
+    /// [`FileError::Io`]. Existing files of these names are then unchanged.
     pub fn finish(self) -> Result<Vec<PathBuf>, FileError> {
         match self.0 {
             Writer::Placed(placed) => placed.finish(),
@@ -406,7 +405,7 @@ impl Placed {
             self.values.write(end, &zip::end(&members, end))?;
         }
         let mut done = Vec::new();
-        // Keys first: whoever sees the new rows finds their keys.
+        // Finish the keys first, so that a reader who sees the new rows also finds their keys.
         if let Some(keys) = self.key_file {
             done.push(keys.finish()?);
         }
@@ -417,7 +416,7 @@ impl Placed {
 }
 
 impl Slot {
-    /// Itself as a member of a zip container, complete once all rows are written.
+    /// The array as a zip member. Its checksum is complete once all rows are written.
     fn member(&self) -> Member {
         Member {
             name: format!("{}.npy", self.name),

@@ -30,7 +30,7 @@ const DATE: u16 = 0x21;
 /// How a member's bytes are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Method {
-    /// As they are.
+    /// Uncompressed.
     Stored,
     /// RFC 1951.
     Deflated,
@@ -43,7 +43,7 @@ pub(crate) struct Member {
     pub name: String,
     /// How it is kept.
     pub method: Method,
-    /// Where its bytes stand in the file.
+    /// The range of its bytes in the file.
     pub span: Range<u64>,
     /// Bytes of its content.
     pub bytes: u64,
@@ -51,7 +51,8 @@ pub(crate) struct Member {
     pub crc: u32,
 }
 
-/// Little-endian numbers at offsets; 0 past the end, which lengths exclude beforehand.
+/// Reads little-endian numbers at offsets. A field past the end reads as 0; callers check lengths
+/// first.
 struct Fields<'a>(&'a [u8]);
 
 impl Fields<'_> {
@@ -86,8 +87,8 @@ struct Directory {
 /// The members of a file, in the order of their bytes.
 ///
 /// # Errors
-/// [`FileError::Malformed`]: no zip file, bounds that do not hold, members that overlap, a name
-/// that stands twice, methods that are not known.
+/// [`FileError::Malformed`] if it is not a zip file, or has bad bounds, overlapping members, a
+/// duplicate name or an unknown compression method.
 pub(crate) fn members(source: &Source) -> Result<Vec<Member>, FileError> {
     let malformed = |why: String| FileError::malformed(&source.path, "npz", why);
     let directory = directory(source)?;
@@ -131,7 +132,8 @@ fn directory(source: &Source) -> Result<Directory, FileError> {
     let tail_start = source.bytes - tail_bytes;
     let mut tail = vec![0; tail_bytes as usize];
     source.read(&mut tail, tail_start)?;
-    // The comment that ends the file may hold anything: the mark counts whose comment fits.
+    // The trailing comment may contain anything, so accept only an end record whose comment length
+    // matches the rest of the file.
     let is_end = |at: &usize| {
         let end = &tail[*at..];
         let comment = usize::from(Fields(end).u16(20));
@@ -179,8 +181,8 @@ fn directory(source: &Source) -> Result<Directory, FileError> {
     Ok(found)
 }
 
-/// What the directory says of a member: where its local header is, and the member with an empty
-/// span of its kept length.
+/// A member's directory entry: the offset of its local header, its stored length, and the member
+/// with its span still empty.
 struct Entry {
     header: u64,
     kept: u64,
@@ -309,7 +311,7 @@ impl Written {
         out
     }
 
-    /// Flags to the length of the extra field: the same in both headers.
+    /// Appends the fields from the flags to the extra field's length, which both headers share.
     fn shared_fields(&self, out: &mut Vec<u8>, extra: u16) {
         for half in [0, 0, 0, DATE] {
             out.extend_from_slice(&half.to_le_bytes());

@@ -1,4 +1,4 @@
-//! `mneme` commands that end: what they print, and how.
+//! Runs `mneme` commands to completion and captures their output and exit code.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -19,7 +19,7 @@ pub struct Mneme {
     namespace: Option<String>,
 }
 
-/// What a command left behind.
+/// The result of a finished command.
 #[derive(Debug, Clone)]
 pub struct Output {
     /// The command line, for messages.
@@ -48,14 +48,14 @@ impl Mneme {
         }
     }
 
-    /// The same, run in a network namespace.
+    /// Runs the commands in a network namespace.
     #[must_use]
     pub fn in_namespace(mut self, namespace: String) -> Self {
         self.namespace = Some(namespace);
         self
     }
 
-    /// The same, run in `folder`.
+    /// Runs the commands in `folder`.
     #[must_use]
     pub fn in_folder(mut self, folder: impl Into<PathBuf>) -> Self {
         self.folder = Some(folder.into());

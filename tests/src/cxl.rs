@@ -1,5 +1,5 @@
-//! What must hold of a `dax:` pool. The same steps run over a regular file on the host and over a
-//! device in a guest (B066). Every function panics if it does not hold.
+//! Checks of a `dax:` pool. The same steps run on a regular file on the host and on a device in a
+//! guest. Every function panics if its check fails.
 
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -20,7 +20,7 @@ use crate::{Dev, Mneme, http, wait_until};
 pub const ROWS: u64 = 10_000;
 const DIM: usize = 8;
 
-/// The rows that tokens 5, 9 and 2 end in, of the table that [`import_engram`] makes.
+/// The row ids for the tokens 5, 9 and 2 in the table that [`import_engram`] creates.
 pub const ENGRAM_ROWS: [u64; 4] = [42, 147, 260, 374];
 
 /// Runs a command, whose words have no spaces, with `--json`.
@@ -28,7 +28,7 @@ pub fn run(mneme: &Mneme, line: &str) -> Value {
     mneme.json(&line.split_whitespace().collect::<Vec<_>>())
 }
 
-/// A metric of all nodes together, by its name behind `mneme_`.
+/// The sum of a metric over all nodes. `name` omits the prefix `mneme_`.
 pub fn metric(dev: &mut Dev, name: &str) -> u64 {
     let (text, name) = (dev.process().metrics(), format!("mneme_{name}"));
     assert!(
@@ -71,7 +71,8 @@ pub fn import(dev: &Dev, table: &str, version: u32) {
     );
 }
 
-/// Pulls all rows of such a table and returns their version, which is one (I-5, I-8).
+/// Pulls all rows of an imported table, checks that they have one version (I-5, I-8), and returns
+/// it.
 pub fn version(rows: &Rows) -> u32 {
     let keys: Vec<u64> = (0..ROWS).map(|at| at * 7919 % ROWS).collect();
     let pulled = rows.pull(&keys);
@@ -91,7 +92,7 @@ pub fn import_engram(dev: &Dev) {
     run(&dev.mneme().in_folder(dev.data()), line);
 }
 
-/// Looks tokens up in it, by the command and by a ticket.
+/// Looks tokens up in the table `engram`, with the command and with a prefetch.
 pub fn look_up_engram(mneme: &Mneme, client: &Client) {
     let found = run(mneme, "engram lookup engram --tokens 5,9,2");
     assert_eq!(
@@ -129,7 +130,7 @@ pub fn survives_kills(device: &Path) {
         loads_equal_frames(&mut dev);
         assert_eq!(metric(&mut dev, "pool_damaged_regions"), 0);
     }
-    // The extent table has all that the accounts say.
+    // All memory that the metrics report as free can really be allocated.
     let rows = (metric(&mut dev, "pool_limit_bytes") - sealed_bytes) / 4096 - 1;
     let rest =
         dev.client()
@@ -148,7 +149,7 @@ fn loads_equal_frames(dev: &mut Dev) {
     for path in [PathChoice::Local, PathChoice::Quic] {
         let client = dev.client_by(path);
         let tables = ["dense", "hashed"].map(|name| Rows::open(&client, name));
-        // A lease that comes late on a busy machine leaves one pull to frames.
+        // On a busy machine a lease may arrive late, so that one pull falls back to frames.
         wait_until(SOON, "rows come by the path that is asked for", || {
             let before = metric(dev, "pulls_total");
             assert_eq!(tables.each_ref().map(version), [1, 1]);

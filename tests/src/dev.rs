@@ -38,7 +38,7 @@ impl Dev {
         Self::start_in(None, options)
     }
 
-    /// The same in a network namespace, if one is named.
+    /// Starts a cluster with these options, in a network namespace if one is named.
     ///
     /// # Panics
     /// If it does not become ready.
@@ -48,7 +48,7 @@ impl Dev {
         Self::over(data, namespace, options)
     }
 
-    /// The same over files that are there already.
+    /// Starts a cluster on an existing data directory.
     ///
     /// # Panics
     /// If it does not become ready.
@@ -143,7 +143,7 @@ impl Dev {
         self.client_by(PathChoice::Auto)
     }
 
-    /// The same, which takes this path.
+    /// A new client that uses this path.
     ///
     /// # Panics
     /// If it cannot connect.

@@ -1,5 +1,5 @@
-//! safetensors and npy files, made and read here without the product's own code: a second
-//! opinion on the formats.
+//! Writes and reads safetensors and npy files without the product's code, as an independent check
+//! of the formats.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! A catalogue of three members and one node by hand, each a process of its own.
+//! A manually started cluster of three catalogue members and one node, each in its own process.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,19 +15,18 @@ use crate::process::Process;
 use crate::trio::{alive, free_port};
 use crate::wait::{wait_for, wait_until};
 
-/// The host of commands and clients, in a group that has hosts; members have those of their
-/// numbers.
+/// The host of commands and clients, if the group has hosts. Member N runs on host N.
 pub const CLIENT_HOST: u32 = 4;
 
 /// The host of the node.
 pub const NODE_HOST: u32 = 5;
 
-/// Where a group's processes run, if not all on one host and disk.
+/// Optional separate hosts and a small disk for a group's processes.
 #[derive(Debug, Default)]
 pub struct Places {
-    /// Hosts for each, and more if the test wants them.
+    /// One host for each process, and any others that the test needs.
     pub hosts: Option<Hosts>,
-    /// Member 2 has its data there.
+    /// The disk for the data of member 2.
     pub disk: Option<SmallDisk>,
 }
 
@@ -37,7 +36,7 @@ pub struct Group {
     pub members: BTreeMap<u64, Process>,
     /// The node.
     pub server: Process,
-    /// Where they run.
+    /// The hosts and the disk that the processes use.
     pub places: Places,
     addresses: Vec<String>,
     config: PathBuf,
@@ -72,7 +71,7 @@ impl Group {
         Self::start_at(Places::default())
     }
 
-    /// The same, elsewhere.
+    /// Starts the group on the given hosts and disk.
     ///
     /// # Panics
     /// If anything of it fails.
@@ -135,7 +134,7 @@ impl Group {
         group
     }
 
-    /// Starts a member's process, which says that it is ready once it is let in.
+    /// Starts a member's process, which prints `ready` once it has been admitted.
     fn launch(
         folder: &TempDir,
         places: &Places,
@@ -181,17 +180,17 @@ impl Group {
         write_client(&self.config, &self.addresses);
     }
 
-    /// Starts a member again that is told of no other one.
+    /// Restarts a member without `--join`, and does not wait for it.
     pub fn begin_alone(&mut self, id: u64) -> &mut Process {
         self.begin_as(id, false)
     }
 
-    /// The same, without waiting until it is let in.
+    /// Restarts a member without waiting until it is admitted.
     pub fn begin(&mut self, id: u64) -> &mut Process {
         self.begin_as(id, id > 1)
     }
 
-    /// The same for any member, told to join the others.
+    /// Restarts any member with `--join`, and does not wait for it.
     pub fn begin_joining(&mut self, id: u64) -> &mut Process {
         self.begin_as(id, true)
     }
@@ -216,7 +215,7 @@ impl Group {
         Process::start_in(None, "another member", process)
     }
 
-    /// Starts the next member after the first three; where there are hosts it has none.
+    /// Starts a further member after the first three. It is not put on a host of its own.
     ///
     /// # Panics
     /// If it does not become ready.
@@ -237,7 +236,7 @@ impl Group {
         self.members.get_mut(&id).expect("it was started")
     }
 
-    /// Takes the disk of a member away that does not run.
+    /// Deletes the data directory of a stopped member.
     ///
     /// # Panics
     /// If it has none.
@@ -246,7 +245,7 @@ impl Group {
         std::fs::remove_dir_all(disk).expect("its disk");
     }
 
-    /// Commands that know these members alone.
+    /// Runs commands that know only these members' addresses.
     ///
     /// # Panics
     /// If their file cannot be written.
@@ -272,7 +271,7 @@ impl Group {
         }
     }
 
-    /// Who leads.
+    /// Waits for a leader and returns its number.
     ///
     /// # Panics
     /// If nobody does for long.
@@ -291,7 +290,7 @@ impl Group {
         self.mneme_at(CLIENT_HOST)
     }
 
-    /// The same, on another host.
+    /// Runs commands as the client `admin` on `host`.
     #[must_use]
     pub fn mneme_at(&self, host: u32) -> Mneme {
         let mneme = Mneme::on(&self.config);

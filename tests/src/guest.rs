@@ -134,7 +134,7 @@ fn passed(exchange: &Path, id: usize) -> PathBuf {
 
 /// Boots the guests and waits until all have passed.
 fn supervise(guests: &[Guest], call: usize) {
-    // Guests of several tests would starve each other until leases run out.
+    // Run one test's guests at a time. Several would starve each other until leases expire.
     static MACHINE: Mutex<()> = Mutex::new(());
     let _alone = MACHINE.lock().unwrap_or_else(PoisonError::into_inner);
     let exchange = TempDir::new().expect("a temporary directory");

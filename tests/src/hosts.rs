@@ -1,6 +1,6 @@
-//! Hosts of a test's own: network namespaces around a router that can cut the way between any two,
-//! lose packets and be narrow; and disks that are small. They need root, and the packages iproute2
-//! and nftables; without these they say so and the test is left out.
+//! Simulated hosts for a test: network namespaces around a router that can partition them, drop
+//! packets and limit the MTU. The module also has small disks and cgroups. They need root and the
+//! packages iproute2 and nftables. Without these the test prints why and is skipped.
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -26,7 +26,7 @@ fn system(line: &str) -> Result<String, String> {
     }
 }
 
-/// What was made, or none with a line that says why the test is left out.
+/// Returns the value, or prints why the test is skipped and returns `None`.
 fn or_left_out<T>(made: Result<T, String>) -> Option<T> {
     made.inspect_err(|why| println!("SKIP: {why}")).ok()
 }
@@ -39,7 +39,7 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    /// Makes them; none where that is not permitted.
+    /// Creates the hosts. Returns `None` if that is not permitted.
     #[must_use]
     pub fn new(count: u32) -> Option<Self> {
         static MADE: AtomicU32 = AtomicU32::new(0);
@@ -69,7 +69,7 @@ impl Hosts {
             system(&format!("ip -n {name} link set lo up"))?;
             system(&format!("ip -n {name} route add default via {subnet}.1"))?;
         }
-        // Each namespace has its own.
+        // Each namespace has its own forwarding setting.
         let forward = "sh -c 'echo 1 > /proc/sys/net/ipv4/ip_forward'";
         system(&format!("ip netns exec {router} {forward}"))?;
         self.try_filter("")
@@ -87,8 +87,8 @@ impl Hosts {
         format!("10.77.{host}.2")
     }
 
-    /// Loses every packet between the hosts of one side and those of the other, without a word to
-    /// who sent it; or no longer.
+    /// Silently drops all packets between the two sets of hosts. With `cut` false it stops doing
+    /// so.
     ///
     /// # Panics
     /// If the router refuses.
@@ -104,8 +104,8 @@ impl Hosts {
         }
     }
 
-    /// Gives the router these rules of nftables for what it forwards, in place of earlier ones. The
-    /// counter `seen` is there for them.
+    /// Replaces the router's nftables rules for forwarded packets. The rules may use the counter
+    /// `seen`.
     ///
     /// # Panics
     /// If the router refuses.
@@ -120,7 +120,7 @@ impl Hosts {
         system(&format!("ip netns exec {router} nft '{table}'")).map(drop)
     }
 
-    /// Packets that the filter's rules gave to its counter.
+    /// The number of packets that the counter `seen` has counted.
     ///
     /// # Panics
     /// If the router does not tell.
@@ -136,7 +136,7 @@ impl Hosts {
         packets.unwrap_or_else(|| panic!("no packets in {text}"))
     }
 
-    /// Sets the MTU of the router's way to a host; the host itself knows nothing of it.
+    /// Sets the MTU of the router's link to a host, without changing the host's own MTU.
     ///
     /// # Panics
     /// If the router refuses.
@@ -146,7 +146,8 @@ impl Hosts {
         system(&set).expect("an MTU of the router");
     }
 
-    /// Does something on a thread of a host: sockets that it makes are that host's.
+    /// Runs `work` on a thread in a host's network namespace, so that its sockets belong to that
+    /// host.
     ///
     /// # Panics
     /// If the host is not there, or `work` panics.
@@ -176,7 +177,7 @@ impl Drop for Hosts {
 pub struct SmallDisk(TempDir);
 
 impl SmallDisk {
-    /// Makes one; none where that is not permitted.
+    /// Mounts the disk. Returns `None` if that is not permitted.
     ///
     /// # Panics
     /// If there is no temporary directory.
@@ -194,7 +195,7 @@ impl SmallDisk {
         self.0.path()
     }
 
-    /// Fills it to the last byte; what is returned makes room again when it is removed.
+    /// Fills the disk with a file and returns its path. Removing the file frees the space.
     ///
     /// # Panics
     /// If it cannot be written.
@@ -210,7 +211,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Lazily: a process that was just killed may hold it yet.
+        // Unmount lazily, because a process that was just killed may still use the disk.
         let _ = system(&format!("umount -l {}", self.path().display()));
     }
 }
@@ -220,7 +221,8 @@ impl Drop for SmallDisk {
 pub struct SmallCgroup(std::path::PathBuf);
 
 impl SmallCgroup {
-    /// Makes one; none where that is not permitted, or the memory controller is not delegated.
+    /// Creates the cgroup. Returns `None` if that is not permitted, or if the memory controller is
+    /// not delegated.
     #[must_use]
     pub fn new(megabytes: u64) -> Option<Self> {
         let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();

@@ -6,10 +6,10 @@
 //! * [`trio`]: a catalogue, two nodes and certificates, started by hand as the README shows.
 //! * [`group`]: a catalogue of three members, and a node.
 //! * [`fleet`]: one member, and any number of nodes that differ.
-//! * [`hosts`]: hosts whose ways to each other can be cut, disks that fill up.
+//! * [`hosts`]: hosts that can be partitioned from each other, and disks that fill up.
 //! * [`guest`]: emulated machines with RDMA and CXL devices, for the tests in `vm/`.
 //! * [`command`]: `mneme` commands that end: exit code, stdout (JSON), stderr.
-//! * [`rows`]: tables as tests want them, over the blocking client.
+//! * [`rows`]: small test tables on the blocking client.
 //! * [`cxl`]: what must hold of a `dax:` pool, over a file and over a device.
 //! * [`files`]: safetensors and npy, written and read without the product's own code.
 //! * [`raw`]: QUIC connections that misbehave.

@@ -3,25 +3,26 @@
 
 use std::time::Duration;
 
-/// A process says that it is ready.
+/// How long a process may take to print that it is ready.
 pub const READY: Duration = Duration::from_secs(60);
 
-/// A command ends.
+/// How long a command may run.
 pub const COMMAND: Duration = Duration::from_secs(120);
 
-/// A clean end after SIGTERM or SIGINT: two seconds are promised, one more is the machine's.
+/// How long a shutdown after SIGTERM or SIGINT may take: the promised 2 s, and 1 s for a slow
+/// machine.
 pub const CLEAN_END: Duration = Duration::from_secs(3);
 
-/// Anything else comes to be.
+/// How long any other condition may take to become true.
 pub const SOON: Duration = Duration::from_secs(30);
 
-/// A guest boots, runs a test's body and powers off.
+/// How long a guest may take to boot, run a test's body and power off.
 pub const GUEST: Duration = Duration::from_secs(600);
 
 /// In a guest, whose CPU is emulated, deadlines and pauses are this many times as long.
 pub const GUEST_SLOWDOWN: u32 = 5;
 
-/// Pause between two looks at a condition.
+/// The pause between two checks of a condition.
 pub const POLL: Duration = Duration::from_millis(10);
 
 const _: () = assert!(POLL.as_millis() < CLEAN_END.as_millis() / 10);

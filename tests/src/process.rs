@@ -1,5 +1,5 @@
-//! One child process: where the binary is, its output kept in files, signals, and an end in any
-//! case.
+//! A child process: finds the binary, keeps its output in files, sends it signals, and kills it on
+//! drop.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -66,7 +66,7 @@ pub fn command(home: &Path) -> Command {
     command_of(&binary(), None, home)
 }
 
-/// The same, in a network namespace.
+/// A command like that of `command`, in a network namespace.
 #[must_use]
 pub fn command_in(namespace: &str, home: &Path) -> Command {
     command_of(&binary(), Some(namespace), home)
@@ -264,7 +264,7 @@ impl Process {
         std::fs::read_dir(path).expect("a live process").count()
     }
 
-    /// Its metrics, if it serves HTTP; of several parts in one process one after the other.
+    /// Its metrics, concatenated from all the HTTP ports that it serves.
     #[must_use]
     pub fn metrics(&self) -> String {
         let pages = self.tcp_ports().into_iter();

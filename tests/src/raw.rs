@@ -82,8 +82,8 @@ pub fn client(dir: Option<&Path>, alpn: &[u8]) -> quinn::ClientConfig {
     quinn::ClientConfig::new(Arc::new(crypto))
 }
 
-/// Whether a stream on a new connection with `config` gets anything but an end: with TLS 1.3 a
-/// client may believe that it is connected before the server refuses its certificate.
+/// Whether the server admits a connection with `config`. It tries a stream, because with TLS 1.3 a
+/// client may consider itself connected before the server refuses its certificate.
 pub async fn is_let_in(server: SocketAddr, config: quinn::ClientConfig) -> bool {
     let endpoint = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).expect("a free port");
     let connecting = endpoint
@@ -114,7 +114,7 @@ pub async fn exchange(connection: &quinn::Connection, bytes: &[u8]) -> Exchange 
     let Ok((mut send, mut recv)) = connection.open_bi().await else {
         return Exchange::Closed;
     };
-    // The peer may stop reading early; what it answers tells.
+    // The peer may stop reading early. Only its response matters.
     let _ = send.write_all(bytes).await;
     let _ = send.finish();
     let answer = tokio::time::timeout(PATIENCE, recv.read_to_end(1 << 20)).await;

@@ -1,4 +1,4 @@
-//! Tables as the tests want them: small specs, and rows as plain vectors of f32.
+//! Helpers for test tables: small specs, and rows as plain vectors of f32.
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, PullOptions, PushOptions, PushReport};
@@ -14,7 +14,7 @@ pub fn hashed(name: &str, dim: u32, optimizer: Optimizer) -> TableSpec {
     }
 }
 
-/// The same, dense.
+/// A dense f32 table with the same defaults as `hashed`.
 #[must_use]
 pub fn dense(name: &str, rows: u64, dim: u32, optimizer: Optimizer) -> TableSpec {
     TableSpec {
@@ -23,7 +23,7 @@ pub fn dense(name: &str, rows: u64, dim: u32, optimizer: Optimizer) -> TableSpec
     }
 }
 
-/// The same table, whose rows end with their node's process.
+/// Sets a spec's durability to memory, so that its rows are lost with their node's process.
 #[must_use]
 pub fn in_memory(spec: TableSpec) -> TableSpec {
     TableSpec {
@@ -122,7 +122,7 @@ impl Rows {
     /// Rows and statuses, with a policy for absent keys.
     ///
     /// # Errors
-    /// The client's.
+    /// The push's error.
     pub fn pull_with(
         &self,
         keys: &[u64],
@@ -200,7 +200,7 @@ impl Rows {
     /// Any push of f32 values.
     ///
     /// # Errors
-    /// The client's.
+    /// The push's error.
     pub fn push(
         &self,
         mode: PushMode,

@@ -24,8 +24,8 @@ pub struct Trio {
     folder: TempDir,
 }
 
-/// A UDP port that was free a moment ago. It is none of those that the system gives to whoever asks
-/// for any: a client of another test would take it before its server has started.
+/// A UDP port that was free a moment ago. It is below the ephemeral range, so that another test's
+/// client cannot take it before the server has started.
 #[must_use]
 pub fn free_port() -> u16 {
     let mut drawn = std::iter::repeat_with(|| 10_000 + rand::random::<u16>() % 20_000);
@@ -139,7 +139,7 @@ impl Trio {
         process
     }
 
-    /// The same, without waiting until it serves.
+    /// Starts node `index` without waiting until it serves.
     #[must_use]
     pub fn launch(&self, index: usize) -> Process {
         self.launch_over(
@@ -149,7 +149,7 @@ impl Trio {
         )
     }
 
-    /// Another process with the certificate of node `index`: over another directory, elsewhere.
+    /// Starts a second process with the certificate of node `index`, on another directory and port.
     #[must_use]
     pub fn launch_twin(&self, index: usize, data: &str) -> Process {
         self.launch_over(index, data, &format!("127.0.0.1:{}", free_port()))
@@ -240,7 +240,7 @@ impl Trio {
         self.client_by(PathChoice::Auto)
     }
 
-    /// The same, which takes this path.
+    /// A new client that uses this path.
     ///
     /// # Panics
     /// If it cannot connect.

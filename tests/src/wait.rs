@@ -1,4 +1,4 @@
-//! Waiting for a condition, with a deadline and a name for what did not come to be.
+//! Waits for a condition until a deadline, and names the condition if it times out.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ pub fn wait_until(within: Duration, what: &str, mut condition: impl FnMut() -> b
     wait_for(within, what, || condition().then_some(()));
 }
 
-/// The same, for a condition that yields something.
+/// Polls `look` every few milliseconds until it returns a value.
 ///
 /// # Panics
 /// After `within`, naming `what`.

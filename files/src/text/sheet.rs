@@ -23,8 +23,8 @@ pub(super) struct Sheet<'a> {
     pub rows: u64,
 }
 
-/// The delimiters of the first lines: tab, semicolon or bar if one stands outside quotes, else the
-/// comma.
+/// The delimiter of each of the first lines: a tab, semicolon or bar if one occurs outside quotes,
+/// else a comma.
 fn delimiters(path: &Path) -> Result<Vec<u8>, FileError> {
     let lines = reader(path)?
         .take(LINE_BYTES_MAX)
@@ -151,7 +151,7 @@ impl<'a> Sheet<'a> {
             rows += 1;
             quoted += u64::from(quoting == Quoting::None && is_quoted(&record));
         }
-        // A file that quotes its cells and has one stray mark must not keep all of its marks.
+        // Do not read a file that quotes its cells as unquoted because of one stray quotation mark.
         let uses_quotes =
             2 * quoted > rows || quoting == Quoting::None && header.as_ref().is_some_and(is_quoted);
         if uses_quotes || quoting != Quoting::Doubled && ragged > 0 {
@@ -195,7 +195,8 @@ fn fields(header: Option<&Record>, surveys: &[Survey]) -> Vec<Field> {
     surveys.iter().enumerate().map(field).collect()
 }
 
-/// The line on which the table begins, if title lines stand above it. It explains a refusal.
+/// The line on which the table begins, if there are title lines above it. Only error messages use
+/// it.
 pub(super) fn table_start(path: &Path) -> Option<u64> {
     let delimiter = delimiters(path).ok()?.pop()?;
     let mut records = Records::open(path, delimiter, Quoting::Doubled).ok()?;

@@ -32,8 +32,8 @@ fn is_number(field: &str) -> bool {
     field.parse::<f32>().is_ok()
 }
 
-/// Puts the last `dim` fields of a line into `row`, and returns what stands before them. Some words
-/// of GloVe have blanks; one that ends in a number is taken for a row that is too long.
+/// Parses the last `dim` fields of a line into `row`, and returns the word before them. Some GloVe
+/// words contain blanks. A word that ends in a number is reported as a row that is too long.
 fn split<'l>(
     line: &'l str,
     dim: usize,

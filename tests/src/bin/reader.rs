@@ -1,8 +1,8 @@
 //! A client in a process of its own, to be stopped and killed by tests: pulls rows of one table
 //! without pause and checks that every element of every row has one value.
 //!
-//! `reader CONFIG TABLE PATH BATCH VALUE` says `reading` once it does, and ends with the first
-//! error (`ended: ...`, code 0) or with a row that is another's (code 3).
+//! `reader CONFIG TABLE PATH BATCH VALUE` prints `reading` once it has warmed up. It exits at the
+//! first error (`ended: ...`, code 0) or at a row with another value (code 3).
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientConfig, PullOptions};
 
-/// Rows pulled before it says that it reads, in 200 pulls at most: all is warm by then.
+/// The rows that are pulled as a warm-up before `reading` is printed, in at most 200 pulls.
 const WARM_ROWS: u64 = 400_000;
 
 fn main() -> ExitCode {
