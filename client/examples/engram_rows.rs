@@ -1,5 +1,5 @@
-//! Serves Engram rows: for every new token of a text the rows of its n-grams in two layers, asked
-//! for before they are needed and taken when they are.
+//! Serves Engram rows. For every new token of a text it prefetches the rows of its n-grams in two
+//! layers, and waits for them when they are needed.
 //!
 //! ```text
 //! MNEME_CONFIG=data/client.toml cargo run --release -p mneme-client --example engram_rows
@@ -32,7 +32,7 @@ fn run() -> Result<(), ClientError> {
     let mut rows = Vec::new();
     let mut took_us = Vec::with_capacity(TOKENS);
     for _ in 0..TOKENS {
-        // Where a model puts out the next token, this makes one up.
+        // A model would generate the next token here. This example makes one up.
         text.push((text[text.len() - 1] * 31 + 7) % VOCAB);
         let step = [Tokens::last(&text, 1)];
         let begun = Instant::now();

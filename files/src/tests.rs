@@ -18,7 +18,7 @@ use proptest::prelude::*;
 use super::write::keys_path;
 use super::{open as open_wanted, *};
 
-/// Opens a file for nothing but itself, or for one of its tensors.
+/// Opens a file with default options, optionally for one tensor or for a table's planes.
 fn open(path: &Path, tensor: Option<&str>, planes: Option<&[Plane]>) -> Result<RowFile, FileError> {
     let wanted = Wanted {
         tensor,

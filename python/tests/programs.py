@@ -1,4 +1,4 @@
-"""Programs of their own: how long they take, how they end, and what they say."""
+"""Runs Python programs in subprocesses, and reports their time, exit code and output."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PACKAGE = str(pathlib.Path(mneme.__file__).parent.parent)
 
 
 class Ended(NamedTuple):
-    """What is left of a program."""
+    """The result of a finished program."""
 
     code: int
     out: str
@@ -27,7 +27,7 @@ class Ended(NamedTuple):
 
 
 def environment(client: mneme.Embedded) -> dict[str, str]:
-    """For programs that connect to the same cluster."""
+    """The environment for programs that connect to the same cluster."""
     return {**os.environ, "MNEME_CONFIG": client.config, "PYTHONPATH": PACKAGE}
 
 

@@ -86,7 +86,7 @@ def _shape(member: Any) -> Shape:
 
 
 def differences(record: dict[str, Shape], found: dict[str, Shape]) -> list[str]:
-    """What a program could have used and does not find any more."""
+    """Lists what a program could have used and is now missing."""
     wrong = []
     for name, was in record.items():
         now = found.get(name)
@@ -101,7 +101,7 @@ def differences(record: dict[str, Shape], found: dict[str, Shape]) -> list[str]:
 
 
 def _takes(now: list[str], was: list[str]) -> bool:
-    """Whether every call that was right still is: by position and by name."""
+    """Whether every call that was valid still is, with positional and keyword arguments."""
     positional = was[: was.index("*")] if "*" in was else was
     added = [p for p in now if p not in was and p != "*"]
     optional = all("=" in p or p.startswith("*") for p in added)

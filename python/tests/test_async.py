@@ -80,7 +80,7 @@ def test_flush_waits_for_pushes_that_nobody_awaits(table: mneme.Table) -> None:
 
 
 def test_pushes_of_one_key_keep_their_order(table: mneme.Table) -> None:
-    """Whether they wait in the background or for their answer."""
+    """The order holds for background pushes and for blocking ones."""
     for first in range(0, 1000, 10):
         calls = [
             table.push_async([3001], [[float(n), 0.0]], mode="assign")

@@ -38,7 +38,7 @@ def test_configuration_that_cannot_be_used(cluster: mneme.Embedded) -> None:
 
 
 def test_what_is_missing_is_named(monkeypatch: pytest.MonkeyPatch, tmp_path: pathlib.Path) -> None:
-    """Where no file has the rest of the configuration."""
+    """The error names the missing setting if no file supplies it."""
     monkeypatch.delenv("MNEME_CONFIG", raising=False)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     with pytest.raises(mneme.ConfigError, match="identity is missing: .*key.pem"):

@@ -1,4 +1,4 @@
-"""Engram rows by tokens (cases B035, B117)."""
+"""Engram rows by tokens."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def rows(cluster: mneme.Embedded) -> engram.Engram:
 
 
 def test_tokens_become_the_rows_of_the_model(rows: engram.Engram) -> None:
-    """B035: every vector, one layer and all of them."""
+    """Every golden vector matches, for one layer and for all layers."""
     first = 0
     for at, layer in enumerate(GOLDEN["demo"]["layers"]):
         for tokens, wanted in zip(GOLDEN["demo"]["sequences"], layer["row_ids"]):
@@ -50,7 +50,7 @@ def test_tokens_become_the_rows_of_the_model(rows: engram.Engram) -> None:
 
 @pytest.mark.parametrize("dtype", [np.int64, np.int32])
 def test_no_n_gram_reaches_over_an_image(rows: engram.Engram, dtype: type) -> None:
-    """B035: all ways of asking agree, in batches and for the last token alone."""
+    """All ways of asking agree, in batches and for the last token alone."""
     texts = np.array([[5, -1, 9], [7, 5, 9]], dtype)
     wanted = [[58, 199, 259, 418], [94, 195, 248, 419], [50, 201, 207, 321]]
     assert rows.row_ids(texts, layer=1)[0].tolist() == wanted
@@ -71,7 +71,7 @@ def test_ids_outside_the_vocabulary_are_refused(rows: engram.Engram) -> None:
 
 
 def test_rows_stand_by_text_token_and_head(rows: engram.Engram) -> None:
-    """B117."""
+    """The result's axes are text, token and head."""
     tokens = np.array([[5, 9, 2], [999, 0, 999]])
     found = rows.lookup(tokens, layer=1)
     assert (found.shape, found.dtype) == ((2, 3, 4, 2), np.float32)

@@ -18,7 +18,7 @@ LIBRARIES = pytest.mark.parametrize("library", [pd, pl], ids=["pandas", "polars"
 def test_vectors_come_under_the_ids_of_the_frame(
     cluster: mneme.Embedded, name: str, library: Any
 ) -> None:
-    """By the rule of `mneme import`, and come back as they were."""
+    """Columns are chosen as `mneme import` does, and the rows come back unchanged."""
     table = cluster.create_table(name, dim=2)
     frame = library.DataFrame(
         {"item_id": [7, -9, 5], "year": [1, 2, 3], "vector": [[1.0, 2.0], [3.0, 4.0], [5.0, 6.0]]}
@@ -40,7 +40,7 @@ def test_vectors_come_under_the_ids_of_the_frame(
 
 @LIBRARIES
 def test_columns_of_numbers_are_rows(cluster: mneme.Embedded, name: str, library: Any) -> None:
-    """All that are left, or those that are named."""
+    """The values are all remaining numeric columns, or the named ones."""
     table = cluster.create_table(name, "dense", 2, rows=3)
     frame = library.DataFrame({"id": [2, 0], "x": [1.0, 2.0], "y": [3.0, 4.0], "z": [5.0, 6.0]})
     with pytest.raises(mneme.InvalidError, match="3 of numbers; a row has 2: name them by values"):
@@ -84,7 +84,7 @@ def test_what_is_unclear_is_refused(
 
 
 def test_frames_of_pandas_have_an_index(cluster: mneme.Embedded, name: str) -> None:
-    """One with a name holds the keys, as any column of that name would."""
+    """A named index holds the keys, as a column of that name would."""
     table = cluster.create_table(name, dim=1)
     frame = pd.DataFrame({"item_id": [4, 5], "x": [1.0, 2.0]}).set_index("item_id")
     table.import_dataframe(frame)

@@ -1,4 +1,4 @@
-"""Which keys are meant by the arrays and lists that users bring (cases B030, B045, B051)."""
+"""Which keys are meant by the arrays and lists that users bring."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def halves(key: int) -> list[float]:
 
 
 def test_signed_keys_are_their_twos_complement(rows: mneme.Table) -> None:
-    """B030: -1, 2^64 - 1 and an int32 of -1 are one row."""
+    """-1, 2^64 - 1 and an int32 of -1 are one row."""
     last = np.float32(halves(2**64 - 1))
     for keys in (
         np.array([-1], np.int64),
@@ -75,7 +75,6 @@ def test_what_is_no_key_is_refused(rows: mneme.Table, keys: Any, error: type[Exc
 
 
 def test_strides_and_byte_orders(rows: mneme.Table) -> None:
-    """B051."""
     keys = np.array([1, 2, 3, 4], np.uint64)
     low = [1, 2, 3, 4]
     for given_keys, wanted in (
@@ -99,7 +98,6 @@ def test_keys_of_any_shape(rows: mneme.Table) -> None:
 
 
 def test_no_keys(rows: mneme.Table) -> None:
-    """B045."""
     for keys in ([], np.array([], np.int64), np.zeros((0,), np.uint32)):
         pulled, status = rows.pull(keys, return_status=True)
         assert (pulled.shape, pulled.dtype, status.shape) == ((0, 2), np.float32, (0,))
@@ -108,7 +106,7 @@ def test_no_keys(rows: mneme.Table) -> None:
 
 
 def test_a_dense_table_has_no_row_before_the_first(cluster: mneme.Embedded, name: str) -> None:
-    """B030: -1 is not the last row."""
+    """-1 is not the last row."""
     table = cluster.create_table(name, kind="dense", rows=10, dim=1)
     for keys in ([-1], np.array([-1]), [10]):
         with pytest.raises(mneme.OutOfRangeError) as caught:

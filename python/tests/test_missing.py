@@ -1,4 +1,4 @@
-"""Keys without a row, and the padding key (cases B037, B040)."""
+"""Keys without a row, and the padding key."""
 
 from __future__ import annotations
 
@@ -58,7 +58,6 @@ def test_missing_keys_can_be_made(table: mneme.Table) -> None:
 
 
 def test_the_padding_key(cluster: mneme.Embedded, name: str) -> None:
-    """B037."""
     options = {"dim": 1, "optimizer": "sgd", "options": {"lr": 1.0}}
     padded = cluster.create_table(f"{name}-padded", padding_key=0, **options)
     pushed = padded.push([0, 1], np.float32([[1], [1]]))

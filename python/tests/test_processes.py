@@ -1,4 +1,4 @@
-"""Forks, pickles, Ctrl-C and ends (cases B103, B104, B107)."""
+"""Forks, pickles, Ctrl-C and process exit."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def pull_some(table: mneme.Table, first: int) -> list[float]:
 
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_workers_pull(table: mneme.Table, method: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """B104: four workers, begun with the client connected; the parent pulls all along."""
+    """Four workers start while the client is connected, and the parent keeps pulling."""
     monkeypatch.syspath_prepend(os.path.dirname(__file__))
     context: Any = multiprocessing.get_context(method)
     table.pull([1])
@@ -48,7 +48,7 @@ def test_workers_pull(table: mneme.Table, method: str, monkeypatch: pytest.Monke
 
 
 def test_a_forked_child_leaves_its_parent_alone(table: mneme.Table) -> None:
-    """It uses what it inherited, drops it, and ends as any Python program does."""
+    """The child uses the inherited client, drops it, and exits normally."""
     waiting = table.pull_async([1])
     assert waiting.result().tolist() == [[1, 1]]
     for _ in range(5):
@@ -116,7 +116,7 @@ WAITS = """
     ],
 )
 def test_ctrl_c_ends_a_call_that_waits(own_cluster: mneme.Embedded, call: str) -> None:
-    """Within half a second of the signal, and the client is of use afterwards."""
+    """The call ends within half a second of the signal, and the client stays usable."""
     own_cluster.create_table("t", dim=1, optimizer="sgd")
     servers = own_cluster._process
     with start(own_cluster, WAITS.format(call=call)) as process:
@@ -139,7 +139,7 @@ def test_ctrl_c_ends_a_call_that_waits(own_cluster: mneme.Embedded, call: str) -
 
 
 def test_a_forked_child_that_ends_takes_nothing_along(cluster: mneme.Embedded) -> None:
-    """It runs its exit handlers, and its parent's cluster goes on."""
+    """The child runs its exit handlers, and its parent's cluster keeps running."""
     program = """
     import mneme, os, sys
     client = mneme.dev(memory="dram:64MiB")
@@ -174,7 +174,7 @@ def push_and_return(table: mneme.Table, config: str, how: str) -> None:
 def test_pushes_of_a_worker_arrive(
     cluster: mneme.Embedded, name: str, method: str, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It returns with a thousand of them under way."""
+    """The worker returns with a thousand pushes in flight."""
     monkeypatch.syspath_prepend(os.path.dirname(__file__))
     counted = cluster.create_table(name, dim=2, optimizer=None)
     context: Any = multiprocessing.get_context(method)
@@ -186,7 +186,7 @@ def test_pushes_of_a_worker_arrive(
 
 
 def test_pushes_of_a_client_that_is_gone_arrive(cluster: mneme.Embedded, name: str) -> None:
-    """Garbage-collected, or closed without a word to its pushes."""
+    """The client is garbage-collected or closed without waiting for its pushes."""
     counted = cluster.create_table(name, dim=1, optimizer=None)
     for closed in (False, True):
         client = mneme.connect(cluster.config)
@@ -221,7 +221,7 @@ BEGIN = """
     ],
 )
 def test_an_end_with_a_push_in_flight(table: mneme.Table, end: str, code: int) -> None:
-    """B107: it takes no time, keeps the exit code, and the push has arrived."""
+    """The process exits promptly with its own exit code, and the push has arrived."""
     before = table.pull([900])[0, 0]
     push = '    table.push_async([900], [[1.0, 1.0]])\n    print("ends", flush=True)\n'
     ended = run(table._client, BEGIN + push + f"    {end}\n")  # type: ignore[arg-type]
@@ -231,7 +231,7 @@ def test_an_end_with_a_push_in_flight(table: mneme.Table, end: str, code: int) -
 
 
 def test_an_end_while_the_servers_are_silent(own_cluster: mneme.Embedded) -> None:
-    """Nothing can be flushed: that is said, and the end waits for nobody."""
+    """The process reports that it cannot flush, and exits without waiting."""
     own_cluster.create_table("processes", dim=1, optimizer="sgd")
     program = f"""
     import os, signal
@@ -249,7 +249,7 @@ def test_an_end_while_the_servers_are_silent(own_cluster: mneme.Embedded) -> Non
 
 
 def test_the_embedded_cluster_ends_with_its_parent(cluster: mneme.Embedded) -> None:
-    """Also when that is killed."""
+    """The cluster also ends if the parent is killed."""
     process = start(
         cluster,
         """

@@ -16,7 +16,6 @@ GOLDEN = pathlib.Path(__file__).parents[2] / "proto/golden/string_ids.json"
 
 
 def test_keys_are_those_of_every_client() -> None:
-    """B034."""
     for text, key in json.loads(GOLDEN.read_text("utf-8")):
         assert mneme.string_key(text) == int(key)
 

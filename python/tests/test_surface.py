@@ -16,7 +16,7 @@ def test_what_was_offered_is_offered() -> None:
 
 
 def test_differences_are_found() -> None:
-    """Only what a program may notice is one."""
+    """Only changes that a program can notice count as differences."""
     was: dict[str, surface.Shape] = {"f": ["a", "b=1", "*", "c=2"], "C": "class", "D": "class"}
 
     def wrong(**now: surface.Shape) -> int:

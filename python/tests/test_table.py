@@ -12,7 +12,7 @@ import pytest
 
 
 def test_a_table_is_a_container(cluster: mneme.Embedded, name: str) -> None:
-    """Its length is the number of its rows; it is true without any."""
+    """A table's length is its number of rows, and an empty table is still truthy."""
     table = cluster.create_table(name, dim=1)
     assert len(table) == 0
     assert table
@@ -57,7 +57,7 @@ def test_reset(cluster: mneme.Embedded, name: str) -> None:
 
 
 def test_limits(cluster: mneme.Embedded, name: str) -> None:
-    """A push beyond them is refused with their figures, and says how to raise them in Python."""
+    """The refusal of a push over a limit has the figures, and says how to raise it in Python."""
     table = cluster.create_table(name, dim=1, shards=1, max_rows=np.int64(2))
     table.push([1, 2], [[1], [2]], mode="assign")
     with pytest.raises(mneme.LimitError, match=r"`table\.set\(max_rows=N\)`") as refused:
@@ -109,7 +109,7 @@ def test_what_is_shown(cluster: mneme.Embedded, name: str) -> None:
 
 
 def test_completion_offers_what_is_public(cluster: mneme.Embedded, name: str) -> None:
-    """Neither modules that the package is made of, nor calls between its halves."""
+    """Completion offers neither internal modules nor internal methods of the Rust module."""
     assert set(mneme.__all__) <= set(dir(mneme))
     assert not {"arrays", "calls", "words"} & set(dir(mneme))
     assert not {"np", "json", "arrays"} & set(dir(mneme.engram))
@@ -119,7 +119,7 @@ def test_completion_offers_what_is_public(cluster: mneme.Embedded, name: str) ->
 
 
 def test_the_package_has_a_version() -> None:
-    """And its module for Engram tables without a second import."""
+    """The package also exposes its Engram module without a second import."""
     assert mneme.__version__.count(".") == 2
     assert mneme.engram.Geometry([1000], 1, [1], 0, 10).numbers()
 

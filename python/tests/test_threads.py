@@ -1,4 +1,4 @@
-"""Threads: no call holds the interpreter's lock while it waits or works (case B105)."""
+"""Threads: no call holds the interpreter's lock while it waits or works."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import numpy as np
 
 
 def test_a_call_that_waits_holds_nobody_up(own_cluster: mneme.Embedded) -> None:
-    """B105: two pulls of silent servers wait side by side, and a third thread computes."""
+    """Two pulls of silent servers wait side by side, and a third thread computes."""
     table = own_cluster.create_table("t", dim=1)
     table.pull([1])
     idle = counted_within(0.3)
@@ -31,7 +31,7 @@ def test_a_call_that_waits_holds_nobody_up(own_cluster: mneme.Embedded) -> None:
         resume.join()
         servers.send_signal(signal.SIGCONT)
     assert 0.9 < time.monotonic() - begun < 1.9, "one pull waited for the other"
-    # Half would do to tell a lock that is held; the machine may have other work as well.
+    # Half would already reveal a held GIL, but the machine may have other work as well.
     assert busy > idle / 2, (busy, idle)
 
 
@@ -44,7 +44,7 @@ def counted_within(seconds: float) -> int:
 
 
 def test_threads_share_a_table(cluster: mneme.Embedded, name: str) -> None:
-    """B052: no push is lost, none counts twice, and each thread reads its own rows."""
+    """No push is lost, none counts twice, and each thread reads its own rows."""
     table = cluster.create_table(name, dim=4, optimizer="sgd", options={"lr": 1.0})
 
     def work(thread: int) -> None:

@@ -1,4 +1,4 @@
-"""Rows and values: dtypes, shapes, and where they are written (cases B050, B051)."""
+"""Rows and values: dtypes, shapes, and where they are written."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ G = np.arange(8, dtype=np.float32).reshape(2, 4)
 def test_what_does_not_fit_is_refused(
     table: mneme.Table, values: Any, error: type[Exception], both: list[str]
 ) -> None:
-    """B050: by an error that names both sides, and nothing is applied."""
+    """The error names what was given and what is wanted, and nothing is applied."""
     before = table.pull([1, 2])
     with pytest.raises(error) as caught:
         table.push([1, 2], values)
@@ -44,7 +44,7 @@ def test_what_does_not_fit_is_refused(
 
 
 def test_any_layout_gives_the_same_rows(table: mneme.Table) -> None:
-    """B051: Fortran order, transposed, reversed and big-endian values."""
+    """Fortran order, transposed, reversed and big-endian values."""
     for key, values in enumerate(
         [G, np.asfortranarray(G), G.T.copy().T, G[::-1].copy()[::-1], G.astype(">f4")]
     ):
@@ -56,7 +56,7 @@ def test_any_layout_gives_the_same_rows(table: mneme.Table) -> None:
 def test_numbers_of_numpy_are_rounded_as_those_of_lists(
     cluster: mneme.Embedded, table: mneme.Table, name: str
 ) -> None:
-    """B050: float64 is what numpy makes when nobody names a dtype."""
+    """Float64 is what numpy makes when nobody names a dtype."""
     table.push([30, 31], G.astype(np.float64) / 3, mode="assign")
     np.testing.assert_array_equal(table.pull([30, 31]), (G.astype(np.float64) / 3).astype("f4"))
     for beyond in (np.full((1, 4), 1e300), [[1e300] * 4]):
@@ -90,7 +90,6 @@ def test_out_is_filled_in_place(table: mneme.Table) -> None:
     ],
 )
 def test_out_must_fit(table: mneme.Table, out: Any, error: type[Exception], says: str) -> None:
-    """B050."""
     with pytest.raises(error, match=says):
         table.pull([1, 2], out=out)
 
@@ -138,7 +137,7 @@ def test_planes_are_fields(cluster: mneme.Embedded, name: str) -> None:
 
 
 def test_rows_of_one_element(cluster: mneme.Embedded, name: str) -> None:
-    """B001: duplicates are summed, then one step; one number a key needs no axis of its own."""
+    """Duplicates are summed, then one step; one number a key needs no axis of its own."""
     table = cluster.create_table(name, dim=1, optimizer="sgd", options={"lr": 0.5})
     table.push([42], [1.0], mode="assign")
     table.push([42, 42, 42], [0.25, 0.5, 0.125])
@@ -146,7 +145,7 @@ def test_rows_of_one_element(cluster: mneme.Embedded, name: str) -> None:
 
 
 def test_not_finite(table: mneme.Table) -> None:
-    """B017: the whole push is refused, and the key named."""
+    """The whole push is refused, and the key named."""
     table.push([50, 51], G, mode="assign")
     bad = G.copy()
     bad[1, 2] = np.nan
@@ -157,6 +156,6 @@ def test_not_finite(table: mneme.Table) -> None:
 
 
 def test_subnormals_survive_in_this_thread(table: mneme.Table) -> None:
-    """B022: no call leaves the processor flushing them to zero."""
+    """No call leaves the processor flushing subnormals to zero."""
     table.push([60], np.ones((1, 4), "f4"))
     assert np.float32(1e-45) * np.float32(1) != 0

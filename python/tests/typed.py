@@ -25,13 +25,13 @@ def pulled(table: mneme.Table, either: bool) -> None:
 
 
 async def awaited(table: mneme.Table) -> None:
-    """The same of calls in the background."""
+    """The result types of background calls."""
     assert_type(await table.pull_async([1]), Array)
     assert_type(await table.pull_async([1], return_status=True), Both)
     assert_type(await table.push_async([1], [2], mode="add"), mneme.Pushed)
 
 
 def refused(table: mneme.Table) -> None:
-    """Words that no call takes."""
+    """Option values that the type checker must reject."""
     table.push([1], [2], mode="set")  # type: ignore[arg-type]
     table.pull_async([1], missing="zeros")  # type: ignore[call-overload]

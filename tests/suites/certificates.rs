@@ -1,4 +1,4 @@
-//! Certificates that end, are renewed and are revoked under a running cluster (B095).
+//! Certificates that expire, are renewed and are revoked while a cluster runs.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,8 +25,8 @@ fn client(trio: &Trio, path: PathChoice) -> Client {
     Client::connect(config).expect("the catalogue answers")
 }
 
-/// No pull and no push fails while the certificate under them is renewed and the old one ends; once
-/// it is not renewed, calls end with it, on every path.
+/// No pull or push fails while a certificate is renewed and the old one expires. If it is not
+/// renewed, calls fail once it expires, on every path.
 #[test]
 fn calls_end_with_a_certificate_that_is_not_renewed() {
     let trio = Trio::start();
@@ -66,7 +66,7 @@ fn calls_end_with_a_certificate_that_is_not_renewed() {
             .all(|pushed| pushed.load(Ordering::Relaxed) > 0)
     );
 
-    // The first one is waited for: the others cannot open anything then.
+    // Open all tables first: once the first client has seen the expiry, the others cannot open any.
     let tables = clients
         .each_ref()
         .map(|client| client.table("emb").expect("it is granted"));
@@ -85,7 +85,7 @@ fn calls_end_with_a_certificate_that_is_not_renewed() {
     }
 }
 
-/// What `ann` is told who dials a server directly.
+/// Dials servers directly with a client's certificate.
 struct Dialer {
     runtime: tokio::runtime::Runtime,
     endpoint: Endpoint,

@@ -12,8 +12,8 @@ use rand::{Rng, SeedableRng};
 /// Sockets and epoll instances that a process may have more than before.
 const DESCRIPTORS_MORE: usize = 5;
 
-/// B048: readers with large answers under way that nobody takes. The pool's rows keep their memory,
-/// and others are served.
+/// Stopped readers leave large responses unread. The pool's rows keep their memory, and other
+/// clients are served.
 #[test]
 fn stopped_readers_cost_no_rows() {
     const ROWS: u64 = 100_000;
@@ -47,7 +47,7 @@ fn stopped_readers_cost_no_rows() {
     });
 }
 
-/// B057, I-2: of a push whose client is killed in the middle a shard has all or nothing.
+/// I-2: if a client is killed during a push, a shard applies all of its part or none.
 #[test]
 fn killed_clients_leave_no_half_push() {
     const KEYS: u64 = 1500;
@@ -75,7 +75,7 @@ fn killed_clients_leave_no_half_push() {
             assert!(!rows.pull(&keys[..8]).is_empty());
         }
         writer.kill();
-        // What the node had received whole is applied yet, beside this.
+        // A push that the node received completely may still be applied during this pull.
         wait_until(
             SOON,
             &format!("rows of one push after round {round}"),

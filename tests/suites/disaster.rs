@@ -1,4 +1,4 @@
-//! All disks of the catalogue are lost (DESIGN 9, B073), and nodes that die and come back (B079).
+//! The catalogue loses all its disks, and nodes die and come back.
 
 use std::time::{Duration, Instant};
 
@@ -103,7 +103,7 @@ fn a_catalogue_without_its_disks_is_rebuilt_by_living_nodes() {
     assert_eq!(Rows::open(&client, "mutable").pull(&KEYS), [2.0; 16]);
     assert_eq!(sealed.pull(&KEYS), [1.0; 16]);
     assert_eq!(mutable.pull(&KEYS), [2.0; 16]);
-    // A version that waited goes on waiting.
+    // A staged version stays staged.
     let versions = Rows::open(&client, "versions");
     assert_eq!(versions.pull(&[8]), [1.0]);
     mneme.ok(&["table", "publish", "versions"]);
@@ -156,7 +156,7 @@ fn nodes_that_started_again_are_awaited_and_missed_by_name() {
     assert_eq!(fate(&plan, "sealed"), "partly");
     trio.servers[1] = trio.launch(1);
     wait_until(limits::SOON, "both wait", || waiting(&mneme).len() == 2);
-    // Who knows the sealed table reads it, though its nodes know no catalogue.
+    // A client that has the sealed table's map can read it, although its nodes are not registered.
     wait_until(limits::SOON, "sealed rows of waiting nodes", || {
         let mut rows = [0.0; 16];
         let pulled = sealed
@@ -204,7 +204,7 @@ fn a_node_at_the_wrong_catalogue_is_refused() {
     );
 }
 
-/// B079: a node that fell silent is dead within its lease and a second, and back with its rows.
+/// A silent node is declared dead within its lease plus a second, and returns with its rows.
 #[test]
 fn a_dead_node_is_named_and_returns_with_its_rows() {
     let trio = Trio::start();

@@ -50,7 +50,7 @@ fn kill_dev_and_start_again() {
     let mneme = dev.mneme();
     let described = mneme.json(&["table", "describe", "pushed"]);
     assert_eq!(schema(&described), before);
-    // Those of the two keys; the others never took a push.
+    // Only the shards of the two keys are lost. The others never took a push.
     assert_eq!(described["lost_shards"], json!([7, 22]));
     mneme.refused(
         1,
@@ -93,8 +93,7 @@ fn schema(described: &Value) -> Value {
         .collect()
 }
 
-/// Tables are made on a node that starts again, before it says that it serves: whoever made one
-/// pushes to it at once.
+/// A table that is created while a node is still restarting accepts pushes at once.
 #[test]
 fn tables_made_while_a_node_starts_take_pushes() {
     let mut trio = Trio::start();
@@ -198,8 +197,8 @@ fn after_a_clean_end_mutable_rows_are_lost_too() {
     assert_eq!(state(&dev, "t"), "lost");
 }
 
-/// I-3: a certificate is one node. Who comes second is refused while the first one lives, and its
-/// rows stay. When it is gone for ever, with its disk, the next one has its place.
+/// I-3: a certificate identifies one node. A second process with it is refused while the first
+/// lives, whose rows stay. Once the first is gone with its disk, the next process takes its place.
 #[test]
 fn a_nodes_place_is_taken_when_it_is_free() {
     let mut trio = Trio::start();

@@ -117,7 +117,7 @@ fn run(target: &str, parse: fn(&[u8])) {
     }
 }
 
-/// I-12: a claim in a file is worth no allocation and no panic.
+/// I-12: a size that a file claims causes neither a large allocation nor a panic.
 #[test]
 fn file_formats() {
     for (target, parse) in mneme_files::fuzz::TARGETS {

@@ -1,4 +1,4 @@
-//! Three members as processes: the catalogue outlives any one of them (DESIGN 9).
+//! Three members as processes: the catalogue outlives any one of them.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -8,9 +8,8 @@ use mneme_tests::group::Group;
 use mneme_tests::rows::{Rows, dense, hashed, sgd};
 use mneme_tests::{Dev, Signal, limits, wait_until};
 
-/// The goal for the longest time without a command that succeeds. Every run demands that commands
-/// succeed within their deadline; the goal is demanded of `make soak`, on a machine that does
-/// nothing else, and printed elsewhere.
+/// The goal for the longest time without a successful command. Only `make soak`, on an idle
+/// machine, enforces it. Other runs print the time, and require that commands meet their deadline.
 const OUTAGE_GOAL: Duration = Duration::from_secs(3);
 
 /// How often `make soak` kills the leader.
@@ -27,8 +26,8 @@ fn check_outage(outage: Duration) {
     );
 }
 
-/// Must be seen 1: a client that makes and resolves tables and pulls rows notices no more than a
-/// delay when who leads is killed, and when all members are started anew one after the other.
+/// A client that creates and opens tables and pulls rows notices only a delay when the leader is
+/// killed, and during a rolling restart of all members.
 #[test]
 fn commands_go_on_when_members_are_killed_or_restarted() {
     let mut group = Group::start();
@@ -64,7 +63,7 @@ fn commands_go_on_when_members_are_killed_or_restarted() {
             });
             group.restart(leader);
         }
-        // All three in turn, in good order, as for a new version.
+        // Restart all three cleanly in turn, as in an upgrade.
         for id in 1..=3 {
             let before = made.load(Ordering::Relaxed);
             group.member(id).signal(Signal::TERM);
@@ -85,7 +84,7 @@ fn commands_go_on_when_members_are_killed_or_restarted() {
     check_outage(longest);
 }
 
-/// B069, B075: a leader that is stopped for three elections has nothing to say when it wakes.
+/// A leader that is paused for three election timeouts gives no stale answers when it wakes.
 #[test]
 fn a_leader_that_slept_does_not_speak_for_the_others() {
     let group = Group::start();
@@ -101,7 +100,7 @@ fn a_leader_that_slept_does_not_speak_for_the_others() {
         stopped.elapsed() > Duration::from_millis(2400)
     });
     group.members[&leader].resume();
-    // Whoever is asked, and whatever the sleeper believes.
+    // The answer is current whichever member is asked, including the old leader.
     for _ in 0..20 {
         let client = group.client();
         client.table("meanwhile").expect("it was acknowledged");
@@ -110,7 +109,7 @@ fn a_leader_that_slept_does_not_speak_for_the_others() {
     assert_ne!(group.leader(), leader);
 }
 
-/// Must be seen 3: with two of three gone commands fail in time and say why; warm pulls go on, of
+/// With two of three members gone, commands fail in time and say why. Warm pulls continue, those of
 /// mutable rows until the node's lease ends (I-3, I-9).
 #[test]
 fn a_minority_answers_no_command() {
@@ -136,7 +135,7 @@ fn a_minority_answers_no_command() {
         "{:?}",
         start.elapsed()
     );
-    // Who is down is said by whoever is there, and what needs the others is not begun.
+    // The remaining member reports which ones are down, and refuses a change that needs them.
     let list = group.list();
     let there: Vec<_> = list.iter().filter(|m| m["answers"] == true).collect();
     assert!(there.len() == 1 && there[0]["id"] == 3, "{list:?}");
@@ -180,8 +179,8 @@ fn dev_has_three_members() {
     assert_eq!(last["members"].as_array().expect("a list").len(), 2);
 }
 
-/// Whoever was taken out of a cluster in one process: it starts again, with those who are left or
-/// with new ones in their places.
+/// A cluster in one process restarts whichever members were removed, with the remaining ones or
+/// with new ones.
 #[test]
 fn a_cluster_in_one_process_outlives_members_that_were_taken_out() {
     for removed in [&["1"][..], &["2"], &["3", "1"]] {

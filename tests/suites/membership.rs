@@ -1,5 +1,5 @@
-//! Members of the catalogue that come and go, lose their disks and are killed meanwhile: whose vote
-//! counts, and whose does not (DESIGN 9).
+//! Catalogue members join, leave, lose their disks and are killed meanwhile. The tests check whose
+//! vote counts.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use mneme_tests::{Mneme, limits, wait_until};
 /// Commands after which a member that was away needs a snapshot: one is taken every 2000.
 const COMMANDS: usize = 2_100;
 
-/// Callers that give them side by side.
+/// The number of callers that send these commands concurrently.
 const CALLERS: usize = 8;
 
 /// Members with a vote, ascending; none while nobody leads.
@@ -79,7 +79,8 @@ fn leaves(group: &mut Group, id: u64) {
     assert!(group.member(id).stderr().contains("taken out"));
 }
 
-/// B070, B072: whose vote counts is what the last change says, and a disk votes, not a number.
+/// The last membership change decides who votes, and a vote belongs to a disk, not to a member
+/// number.
 #[test]
 fn votes_follow_changes_and_disks() {
     let mut group = Group::start();
@@ -103,7 +104,7 @@ fn votes_follow_changes_and_disks() {
     }
 }
 
-/// {1, 2, 3} has become {3, 4, 5}, which 3 hears by a snapshot alone.
+/// The members change from {1, 2, 3} to {3, 4, 5}, and member 3 learns this only from a snapshot.
 fn replaced_while_one_is_away(group: &mut Group) {
     group.member(3).kill();
     for id in [1, 2] {
@@ -133,8 +134,8 @@ fn replaced_while_one_is_away(group: &mut Group) {
     goes_on(&group.mneme(), "3 and 4");
 }
 
-/// 4 loses its disk while 5 is down. What starts in its place is nobody until an operator says so;
-/// then it takes a snapshot, and is one of three over its own restarts.
+/// Member 4 loses its disk while 5 is down. Its replacement has no vote until an operator adds it.
+/// It then receives a snapshot, and keeps its vote across its own restarts.
 fn wiped(group: &mut Group) {
     group.member(4).kill();
     group.wipe(4);
@@ -155,7 +156,7 @@ fn wiped(group: &mut Group) {
     group.restart(5);
 }
 
-/// Whenever who leads is killed in the middle of a change of members, the change can be finished.
+/// A membership change can be finished no matter when the leader is killed during it.
 fn cut_short(group: &mut Group) {
     for after_ms in [5, 15, 45] {
         let leader = group.leader();
@@ -185,8 +186,8 @@ fn cut_short(group: &mut Group) {
     goes_on(&group.mneme(), "all three");
 }
 
-/// A member that lost its disk and founds a cluster anew is believed by nobody who can ask others,
-/// though it is named first; told to join them over that disk, it says why it does not.
+/// A member that lost its disk and founds a new cluster misleads no client that can reach the
+/// others, even if it is listed first. Told to join them with that disk, it refuses and says why.
 #[test]
 fn who_founds_anew_misleads_nobody() {
     let mut group = Group::start();
@@ -212,7 +213,7 @@ fn who_founds_anew_misleads_nobody() {
     wait_until(limits::SOON, "an offer of 1", || somebody_waits(&group));
 }
 
-/// Nobody takes the place of a member that answers, whatever an operator says.
+/// An operator cannot replace a member that still answers.
 fn doubled(group: &mut Group) {
     let _second = group.second(4);
     wait_until(limits::SOON, "an offer of another 4", || {

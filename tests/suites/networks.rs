@@ -1,5 +1,5 @@
-//! Networks that are narrow, lose packets or fall silent, as clients notice them. They take root:
-//! CI has it, elsewhere this test says that it is left out.
+//! How clients behave on networks that have a small MTU, lose packets or fall silent. The test
+//! needs root, which CI has. Elsewhere it prints that it is skipped.
 
 use std::time::{Duration, Instant};
 
@@ -19,10 +19,10 @@ const CLIENT: u32 = 2;
 const ROWS: u64 = 10 << 10;
 const DIM: u32 = 256;
 
-/// What a pull of all of them may take on a bad network (B093).
+/// How long a pull of all rows may take on a bad network.
 const ALL_WITHIN: Duration = Duration::from_secs(10);
 
-/// Packets that only a wide way carries.
+/// A filter rule that counts packets which need a large MTU.
 const LARGE: &str = "meta length > 1400 counter name seen;";
 
 struct Far {
@@ -94,7 +94,7 @@ fn a_bad_network_costs_time_and_no_more() {
     });
 }
 
-/// Soon all rows come in packets as large as the way carries.
+/// Checks that packets soon grow to the path's MTU.
 fn grows(far: &Far, rows: &Rows, network: &str) {
     far.hosts.filter(LARGE);
     wait_until(SOON, "large packets", || {
@@ -104,7 +104,7 @@ fn grows(far: &Far, rows: &Rows, network: &str) {
     });
 }
 
-/// B093: a way that is narrower than its ends know, and no ICMP to tell them.
+/// The path's MTU is smaller than its ends assume, and ICMP is blocked.
 fn narrow(far: &Far, old: &Rows) {
     far.hosts.filter("ip protocol icmp drop;");
     far.narrow(1280);
@@ -113,15 +113,15 @@ fn narrow(far: &Far, old: &Rows) {
     far.narrow(1500);
 }
 
-/// B093: 15 % of the packets are lost, each way.
+/// 15 % of the packets are lost, each way.
 fn lossy(far: &Far, old: &Rows) {
     far.hosts.filter("numgen random mod 100 < 15 drop;");
     arrives(old, "an old link with losses");
     arrives(&far.open(), "a new link with losses");
 }
 
-/// B075, B092, B096: everything is lost from the middle of an answer on. Calls end at their
-/// deadline, also after a reconnect, and whoever is new hears why.
+/// All packets are lost from the middle of a response on. Calls end at their deadline, also after a
+/// reconnect, and a new client is told why it cannot connect.
 fn silent(far: &Far, rows: &Rows) {
     let deadline = Duration::from_millis(500);
     for _ in 0..2 {

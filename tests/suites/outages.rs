@@ -1,5 +1,5 @@
-//! What a catalogue does on a network that is cut and on a disk that is full. Both take root: CI
-//! has it, elsewhere these tests say that they are left out.
+//! How a catalogue behaves in a network partition and on a full disk. The tests need root, which CI
+//! has. Elsewhere they print that they are skipped.
 
 use mneme_tests::group::{CLIENT_HOST, Group, NODE_HOST, Places};
 use mneme_tests::hosts::{Hosts, SmallDisk};
@@ -22,8 +22,8 @@ fn tables(mneme: &Mneme) -> Vec<String> {
     tables.iter().map(name).collect()
 }
 
-/// B070, B075, B092: a leader that is cut off with a node and a client answers neither: no list
-/// that is out of date, no lease. The majority goes on; when the network is whole, all agree.
+/// A leader that is cut off together with a node and a client gives them neither a stale list nor a
+/// lease. The majority continues, and all agree once the partition heals.
 #[test]
 fn a_leader_without_its_majority_says_nothing() {
     let Some(hosts) = Hosts::new(OTHER_CLIENT) else {
@@ -69,8 +69,7 @@ fn a_leader_without_its_majority_says_nothing() {
     });
 }
 
-/// A member whose disk is full costs nobody else anything, and is one of three again when there is
-/// room.
+/// A member with a full disk does not affect the others, and votes again once there is space.
 #[test]
 fn a_member_with_a_full_disk_waits_for_room() {
     let Some(disk) = SmallDisk::new(64) else {
@@ -88,7 +87,7 @@ fn a_member_with_a_full_disk_waits_for_room() {
         group.mneme().ok(&create(name));
     }
     std::fs::remove_file(filler).expect("it is there");
-    // From now on every command needs it.
+    // From now on every command needs the vote of the member whose disk was full.
     let other = [1, 3].into_iter().find(|id| *id != group.leader());
     group
         .members

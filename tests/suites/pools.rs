@@ -14,7 +14,7 @@ use tempfile::TempDir;
 const ROWS: usize = 40_000;
 const DIM: usize = 16;
 
-/// A cluster over a pool in memory that has a name, and its two sealed tables.
+/// A cluster with a file pool in `/dev/shm`, and its two sealed tables.
 struct Kept {
     dev: Dev,
     pool: TempDir,
@@ -79,8 +79,8 @@ impl Kept {
     }
 }
 
-/// Issue 4, "must be seen" 7, with a smaller pool: sealed rows are served in place by the next
-/// process, bit for bit, whether the last was killed or stopped.
+/// The next process serves sealed rows in place, bit for bit, whether the last one was killed or
+/// stopped.
 #[test]
 fn sealed_rows_stay_where_they_are() {
     let mut kept = Kept::start();
@@ -196,7 +196,7 @@ fn copies(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// What cannot be a pool is one line at the start.
+/// An unusable pool is refused at the start with a one-line error.
 #[test]
 fn pools_that_cannot_be_are_refused_at_the_start() {
     let data = TempDir::new().expect("a folder");

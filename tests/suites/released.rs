@@ -67,7 +67,7 @@ fn unpack(version: &str, folder: &str) -> TempDir {
     target
 }
 
-/// Where `now` says something else than `then` did; what it says beside that is new.
+/// Collects the places where `now` differs from `then`. Keys that only `now` has are allowed.
 fn differences(at: &str, then: &Value, now: &Value, found: &mut Vec<String>) {
     let key = at.rsplit('.').next().unwrap_or_default();
     // The demo makes its tables anew, in a cluster of its own: any node may get their first shard.

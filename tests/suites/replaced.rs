@@ -62,7 +62,7 @@ fn a_rollback_restores_rows_and_state() {
         assert!(printed.contains("replaced a mutable table of"), "{printed}");
         assert_eq!(Rows::open(&dev.client(), name).pull(&KEYS), [9.0; 3]);
         dev.mneme().ok(&["table", "rollback", name]);
-        // This client still holds a session of the time before.
+        // This client still holds a push session from before the table was replaced.
         rows.gradient(&KEYS, &[1.0; 3]);
     }
     twin.gradient(&KEYS, &[1.0; 3]);

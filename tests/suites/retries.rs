@@ -1,5 +1,5 @@
-//! Nodes and a catalogue that are down for a while: what that costs those who live, what is logged
-//! meanwhile, and how soon all goes on.
+//! Nodes and the catalogue are down for a while. The tests check the load on the survivors, the
+//! logs, and how soon service resumes.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -10,10 +10,10 @@ use mneme_tests::rows::{Rows, dense, hashed, sgd};
 use mneme_tests::{Dev, Process, Signal, Trio, http, limits, wait_until};
 use tempfile::TempDir;
 
-/// Rows on both nodes: so many never fall to one.
+/// Enough keys to have rows on both nodes.
 const KEYS: [u64; 16] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15];
 
-/// How long a client may take to find a cluster that is back (B077); a busy machine gets more.
+/// How long a client may take to find a cluster that is back. A busy machine gets more time.
 const FOUND_WITHIN: Duration = Duration::from_secs(5);
 
 fn within(ms: u64) -> PullOptions {
@@ -38,7 +38,7 @@ fn an_outage_is_no_storm_and_ends_soon() {
     a_dead_node_costs_the_others_little(&mut trio, &rows);
     a_long_outage_is_logged_briefly(&mut trio, &rows);
 
-    // Everything was down at last, and is found again by its old addresses.
+    // Finally everything is down, and the client finds the cluster again at its old addresses.
     trio.servers[0].kill();
     rows.table
         .pull_f32(&KEYS, &mut [0.0; 16], &within(100))
@@ -55,8 +55,7 @@ fn an_outage_is_no_storm_and_ends_soon() {
     assert!(back.elapsed() < 2 * FOUND_WITHIN, "{:?}", back.elapsed());
 }
 
-/// Nodes that are stopped and started again one after the other cost no read that may wait as long
-/// as that takes.
+/// A rolling restart of the nodes fails no read whose deadline outlasts a restart.
 #[test]
 fn a_rolling_restart_fails_no_read() {
     let mut trio = Trio::start();
@@ -90,8 +89,8 @@ fn a_rolling_restart_fails_no_read() {
     });
 }
 
-/// B077: calls that need a dead node make no more than half as many requests again, of the node
-/// that lives and of the catalogue together.
+/// Calls that need a dead node cause at most 50 % more requests, counting those to the live node
+/// and to the catalogue.
 fn a_dead_node_costs_the_others_little(trio: &mut Trio, rows: &Rows) {
     const CALLS: u32 = 200;
     let requests = |trio: &Trio| {
@@ -111,8 +110,8 @@ fn a_dead_node_costs_the_others_little(trio: &mut Trio, rows: &Rows) {
     assert!(made <= 1.5 * f64::from(CALLS), "{made}");
 }
 
-/// B112: a node without its catalogue says so, and not twice a second for as long as that lasts.
-/// `make soak` waits until lines are left out; elsewhere the log's own test has to do.
+/// A node without its catalogue logs that, but not twice a second for the whole outage. Only `make
+/// soak` waits until lines are suppressed; otherwise the log's unit test covers this.
 fn a_long_outage_is_logged_briefly(trio: &mut Trio, rows: &Rows) {
     let lines = |trio: &Trio| trio.servers[0].stderr().lines().count();
     trio.meta.kill();
@@ -134,7 +133,7 @@ fn a_long_outage_is_logged_briefly(trio: &mut Trio, rows: &Rows) {
     assert!(more < 30, "{more} lines");
 }
 
-/// B095: new files that cannot be used are counted, and the old certificate stays.
+/// New files that cannot be used are counted, and the old certificate stays.
 #[test]
 fn a_bad_certificate_is_counted_and_not_used() {
     let dev = Dev::start_with(&["--nodes", "1", "--memory", "dram:64MiB"]);
@@ -170,7 +169,7 @@ fn a_bad_certificate_is_counted_and_not_used() {
     assert_eq!(Rows::open(&dev.client(), "t").pull(&[1]), [0.0]);
 }
 
-/// B112: whoever cannot write its log serves all the same.
+/// A process that cannot write its log still serves.
 #[test]
 fn a_full_disk_of_logs_stops_nobody() {
     let data = TempDir::new().expect("a temporary directory");

@@ -1,4 +1,4 @@
-//! Many clients that connect within a moment, and again when their catalogue is back (B098).
+//! Many clients that connect within a moment, and again when their catalogue is back.
 
 use std::time::{Duration, Instant};
 
@@ -10,8 +10,8 @@ use tokio::task::JoinSet;
 /// Clients a second.
 const RATE: u32 = 960;
 
-/// A second of them for `make soak`; a quarter elsewhere, where the build is slow and the machine
-/// small.
+/// One second's worth of clients for `make soak`. Other runs, which have slow builds and small
+/// machines, use a quarter.
 fn clients() -> u32 {
     match std::env::var_os("MNEME_KILLS") {
         Some(_) => RATE,

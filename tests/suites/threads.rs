@@ -77,7 +77,7 @@ fn all_threads_serve_and_no_push_is_lost() {
 fn links_go_to_the_threads_in_turn() {
     let dev = node();
     let _ = Rows::create(&dev.client(), hashed("t", 1, Optimizer::None));
-    // A first packet that is sent twice takes two turns.
+    // Retry, because a retransmitted first packet advances the round-robin twice.
     wait_until(SOON, "every thread once, twice in the same order", || {
         let threads: [_; 2 * THREADS] = std::array::from_fn(|_| {
             let before = answered(&dev);

@@ -16,7 +16,7 @@ use mneme_tests::{Mneme, wait_until};
 const ROWS: u64 = 20_000;
 const DIM: usize = 8;
 
-/// Loads a version whose every element is `stamp`, and leaves it to wait.
+/// Loads and stages a version whose every element is `stamp`.
 fn stage(table: &Table, stamp: f32) -> TableGeneration {
     let rows = f32_bytes(&vec![stamp; ROWS as usize * DIM]);
     let mut loader = table.load(LoadRows::Dense, None).expect("a load begins");
@@ -86,7 +86,7 @@ fn stamp_of(client: &Client) -> f32 {
     Rows::open(client, "t").lane(3)
 }
 
-/// What waits is not read, a newer one takes its place, and nothing is published twice.
+/// A staged version is not read, a newer one replaces it, and nothing is published twice.
 #[test]
 fn staged_versions_wait_and_replace_each_other() {
     let dev = Dev::start();
@@ -118,7 +118,7 @@ fn staged_versions_wait_and_replace_each_other() {
     assert!(error.contains("it has no version to go back to"), "{error}");
 }
 
-/// I-2, I-8: a push that was acknowledged while its table was sealed stands in the sealed rows.
+/// I-2, I-8: a push that was acknowledged during a seal is contained in the sealed rows.
 #[test]
 fn no_push_is_lost_to_a_seal() {
     let dev = Dev::start();
@@ -148,8 +148,8 @@ fn no_push_is_lost_to_a_seal() {
     }
 }
 
-/// The same by hand: import beside the live version, publish, go back, go forth. What waits to be
-/// published waits over a restart too.
+/// Versions on the command line: import beside the live version, publish, roll back and forth. A
+/// staged version stays staged across a restart.
 #[test]
 fn by_the_command_line() {
     let mut dev = Dev::start_with(&["--nodes", "2"]);
@@ -181,8 +181,8 @@ fn by_the_command_line() {
     mneme.refused(2, &["import", "t", &two, "--no-publish"], &["--seal"]);
 }
 
-/// A table that an import makes to seal holds its rows once, serves nothing before it is published
-/// and says so, over a restart too.
+/// A table that `import --seal` creates holds its rows only once. It serves nothing until it is
+/// published, and says so, also after a restart.
 #[test]
 fn a_table_made_to_be_loaded() {
     let mut dev = Dev::start_with(&["--nodes", "2", "--memory", "dram:96MiB"]);

@@ -10,7 +10,7 @@ impl Client {
     /// See [`crate::Client::set_table_with_report`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn set_table_with_report(
         &self,
         name: &str,
@@ -22,7 +22,7 @@ impl Client {
     /// See [`crate::Client::grant_with_report`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn grant_with_report(
         &self,
         name: &str,

@@ -28,7 +28,7 @@ impl Table {
     /// See [`crate::Table::engram`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn engram(&self, vocabulary: Vocabulary) -> Result<Engram, ClientError> {
         Ok(Engram {
             inner: self.inner.engram(vocabulary)?,
@@ -47,7 +47,7 @@ impl Engram {
     /// See [`crate::Engram::shape`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn shape(&self, texts: &[Tokens<'_>], layer: Option<u32>) -> Result<Shape, ClientError> {
         self.inner.shape(texts, layer)
     }
@@ -55,7 +55,7 @@ impl Engram {
     /// See [`crate::Engram::row_ids`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn row_ids(
         &self,
         texts: &[Tokens<'_>],
@@ -67,7 +67,7 @@ impl Engram {
     /// See [`crate::Engram::pull_into`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn pull_into(
         &self,
         texts: &[Tokens<'_>],
@@ -82,7 +82,7 @@ impl Engram {
     /// See [`crate::Engram::prefetch`]. The rows travel while this thread does something else.
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn prefetch(
         &self,
         texts: &[Tokens<'_>],
@@ -115,7 +115,7 @@ impl Ticket {
     /// See [`crate::Ticket::wait_into`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn wait_into(self, out: &mut [u8], within: Option<Duration>) -> Result<(), ClientError> {
         self.table.wait(self.inner.wait_into(out, within))
     }

@@ -11,7 +11,7 @@ impl Table {
     /// See [`crate::Table::resume`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn resume(
         &self,
         failure: &PushFailure,

@@ -11,7 +11,7 @@ impl Table {
     /// See [`crate::Table::pull_strings`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn pull_strings(
         &self,
         ids: &[impl AsRef<str>],
@@ -28,7 +28,7 @@ impl Table {
     /// See [`crate::Table::pull_strings_f32`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn pull_strings_f32(
         &self,
         ids: &[impl AsRef<str>],
@@ -45,7 +45,7 @@ impl Table {
     /// See [`crate::Table::push_strings`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn push_strings<'v>(
         &self,
         mode: PushMode,
@@ -61,7 +61,7 @@ impl Loader {
     /// See [`crate::Loader::put_strings`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn put_strings(&mut self, ids: &[impl AsRef<str>], rows: &[u8]) -> Result<(), ClientError> {
         super::drive::block_on(&self.runtime, self.inner.put_strings(ids, rows))
     }

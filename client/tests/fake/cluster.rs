@@ -1,5 +1,5 @@
-//! A fake cluster over real links: a catalogue of one member and nodes that answer frames from
-//! plain maps, misbehave when told to, and remember what they were asked.
+//! A fake cluster over real links: a catalogue of one member, and nodes that serve rows from hash
+//! maps, misbehave on demand and record their requests.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -41,7 +41,7 @@ pub struct World {
     /// Changes up to this revision are no longer kept.
     pub compacted: AtomicU64,
     changed: Notify,
-    /// So many questions for a map get no answer.
+    /// The number of map requests that will get no answer.
     pub maps_unanswered: AtomicU64,
     /// How often a map was asked for.
     pub maps_asked: AtomicU64,
@@ -75,7 +75,7 @@ impl World {
             TableRef::Name { tenant, name } => map.spec.name == *name && map.spec.tenant == *tenant,
         };
         let mut map = lock(&self.maps).iter().find(is).cloned()?;
-        // A map says when it was made.
+        // A map carries the revision at which it was served.
         map.revision = Revision(self.revision.load(Ordering::SeqCst));
         Some(map)
     }
@@ -222,7 +222,7 @@ impl Cluster {
         Client::connect(self.config()).await.expect("connected")
     }
 
-    /// A table `t` of f32 rows with sgd at rate 0.5, shards dealt over all nodes.
+    /// Creates a table `t` of f32 rows with sgd at rate 0.5, its shards spread over all nodes.
     pub fn table(&self, kind: TableKind, dim: u32, shards: u32) -> u64 {
         let nodes = self.nodes.iter().map(|node| NodeEntry {
             node: NodeId(node.number() as u64 + 1),

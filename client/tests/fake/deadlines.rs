@@ -1,4 +1,5 @@
-//! Calls that have less time than a connection takes: they end in time, and connect all the same.
+//! Calls whose deadline is shorter than a handshake: they end in time, and the connection is still
+//! made.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,7 @@ fn config(cluster: &Cluster) -> ClientConfig {
     }
 }
 
-/// What such a call may end with.
+/// Checks that the error is a plain timeout which does not blame a firewall.
 fn check(error: &ClientError) {
     assert!(error.is_deadline(), "{error}");
     assert!(!error.to_string().contains("firewall"), "{error}");
@@ -49,7 +50,7 @@ async fn a_client_with_short_deadlines_connects() {
     }
 }
 
-/// A blocking client's runtime rests between calls; its connections are made all the same.
+/// A blocking client's runtime is idle between calls, but its connections are still completed.
 #[test]
 fn a_blocking_client_connects_between_its_calls() {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -78,7 +79,7 @@ fn a_blocking_client_connects_between_its_calls() {
     }
 }
 
-/// Nobody answers: each call ends in its own time, and none says more than it can know.
+/// With a silent node each call ends at its own deadline, and its error does not guess at a cause.
 #[tokio::test]
 async fn a_silent_node_costs_no_more_than_the_deadline() {
     let cluster = Cluster::start(1).await;

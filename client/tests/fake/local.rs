@@ -1,4 +1,5 @@
-//! A fake node's local socket: files of real regions, leases and regions wanted back by script.
+//! A fake node's local socket. It serves files of real regions, and tests script its leases and
+//! recalls.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -25,7 +26,7 @@ pub struct Local {
     pub name: String,
     /// For how long regions may be read.
     pub lease_ms: AtomicU64,
-    /// What the next renewals want back, under which number.
+    /// The sequence number and the regions that the next renewals recall.
     pub wanted: Mutex<(u64, Vec<RegionId>)>,
     /// The `applied` of each renewal.
     pub renewals: Mutex<Vec<u64>>,
@@ -39,7 +40,7 @@ pub struct Local {
 
 impl Cluster {
     /// Gives the only node a local socket, and the table's shards memory in which each of `keys`
-    /// has a row of ones: by frames all rows are absent, so that it shows how one was read.
+    /// has a row of ones. Frames report all rows as absent, so a result shows which path was used.
     pub fn map_here(&self, table: u64, keys: &[u64]) -> Arc<Local> {
         let state = &self.nodes[0].state;
         let local = state.local.get_or_init(|| Local::start(state.clone()));

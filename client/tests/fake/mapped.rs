@@ -1,4 +1,4 @@
-//! Rows that are mapped here: read without frames, under a lease, and let go when wanted back.
+//! Locally mapped rows: read without frames under a lease, and unmapped when the node recalls them.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -60,7 +60,8 @@ async fn mapped_rows_need_no_frame() {
     assert_eq!(cluster.nodes[0].pulls(), Vec::<Vec<u64>>::new());
 }
 
-/// Left to itself a client connects nothing for a call or two, and maps what it goes on reading.
+/// With automatic paths a client sets nothing up for a few calls, and maps rows that it keeps
+/// reading.
 #[tokio::test]
 async fn rows_are_mapped_once_it_pays() {
     let cluster = Cluster::start(1).await;
@@ -100,8 +101,7 @@ async fn without_a_lease_frames_are_sent() {
     while found(&pull(&table, PathChoice::Local).await) == 0 {}
 }
 
-/// I-6: a region that its node wants back is let go at the next renewal, and the node is told at
-/// once that nobody reads it.
+/// I-6: a recalled region is unmapped at the next renewal, and the node is told at once.
 #[tokio::test]
 async fn a_region_that_is_wanted_back_is_let_go() {
     let cluster = Cluster::start(1).await;
@@ -120,7 +120,7 @@ async fn a_region_that_is_wanted_back_is_let_go() {
     );
 }
 
-/// A socket that fails costs no call: frames go by QUIC, and it is tried again ever more rarely.
+/// A failing local socket fails no call. Frames use QUIC, and the socket is retried with back-off.
 #[tokio::test]
 async fn a_broken_socket_fails_no_call() {
     let cluster = Cluster::start(1).await;

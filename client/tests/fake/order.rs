@@ -114,7 +114,7 @@ fn a_push_in_doubt_is_closed_before_the_next_one() {
     );
 }
 
-/// Neither a key of their own nor the padding key makes pushes wait.
+/// Pushes to different keys do not wait for each other, even if they share the padding key.
 #[tokio::test]
 async fn others_do_not_wait() {
     let cluster = Cluster::start(1).await;
@@ -135,7 +135,7 @@ async fn others_do_not_wait() {
     }
 }
 
-/// A push goes on though its future is not polled: one that waits for it would wait in vain.
+/// A push proceeds while its future is not polled. Otherwise a later push would wait for ever.
 #[tokio::test]
 async fn a_future_that_rests_holds_nobody_up() {
     let (cluster, _, table) = one_shard().await;
@@ -148,7 +148,8 @@ async fn a_future_that_rests_holds_nobody_up() {
     rests.await.expect("applied");
 }
 
-/// What waits for one key travels together: a popular key does not cost a round trip each.
+/// Pushes that wait for one key share a frame, so a popular key does not cost a round trip per
+/// push.
 #[tokio::test]
 async fn pushes_that_wait_share_frames() {
     let (cluster, _, table) = one_shard().await;
@@ -174,7 +175,7 @@ async fn pushes_that_wait_share_frames() {
     assert_eq!(node.row(7), Some(vec![50.0]));
 }
 
-/// A call that is dropped while it waits takes nobody along and lets nobody past.
+/// Dropping a waiting push neither cancels other pushes nor lets one overtake.
 #[tokio::test]
 async fn dropped_calls_do_not_disturb_the_order() {
     let (cluster, _, table) = one_shard().await;

@@ -65,7 +65,7 @@ async fn failed_push(table: &Table) -> PushFailure {
     error.push_failure().expect("it can be resumed").clone()
 }
 
-/// I-2: whether or not the part in doubt was applied, every key is in the end, and once.
+/// I-2: whether or not the part in doubt was applied, every key is finally applied exactly once.
 #[tokio::test]
 async fn a_resumed_push_is_applied_once() {
     for first in [Fault::Silence, Fault::CutAfter] {

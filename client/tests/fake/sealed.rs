@@ -131,7 +131,7 @@ async fn one_pull_sees_one_generation() {
     assert!(reader.map().revision > seen.revision);
 }
 
-/// A node gives a seal up that nobody attends to.
+/// A node abandons a seal that is not renewed, so the client must renew it.
 #[tokio::test]
 async fn a_seal_is_renewed_while_another_node_is_slow() {
     let cluster = Cluster::start(2).await;

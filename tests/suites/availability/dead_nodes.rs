@@ -27,7 +27,7 @@ fn fleet(mutable: &[&str], sealed: &[&str]) -> Fleet {
 fn tables_go_on_without_a_node_that_is_gone() {
     let mut fleet = fleet(&["reset", "dropped", "saved"], &["sealed"]);
     fleet.nodes[1].kill();
-    // It is placed before the catalogue knows.
+    // The table is created before the catalogue knows that the node is dead.
     fleet.ok(&format!("table create new {HASHED} --deadline 20s"));
     fleet.refused(
         "import reset twos.npy --keys keys.npy",
@@ -62,7 +62,7 @@ fn tables_go_on_without_a_node_that_is_gone() {
     assert!(fleet.node(1).is_null());
     assert_eq!(fleet.ok("export saved out.npy --partial"), exported);
     fleet.ok("import saved twos.npy --keys keys.npy");
-    // It is back after all, as a node without shards.
+    // The node returns after all, without shards.
     fleet.restart(1).line("ready");
     assert_eq!(fleet.node(1)["shards"], 0);
     assert_rows(&fleet, "saved", 2.0);

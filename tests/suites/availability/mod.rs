@@ -1,4 +1,5 @@
-//! The service goes on where it can: without a node, with one that is full, with members that move.
+//! The service keeps running where it can: without a node, with a full node, and with members that
+//! move.
 
 mod capacity;
 mod dead_nodes;

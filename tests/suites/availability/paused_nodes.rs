@@ -137,7 +137,7 @@ fn commands_name_the_node_and_the_keys_that_they_did_not_reach() {
     keys.sort();
     assert_eq!(named, keys);
 
-    // The node takes no push by the rate that it knew when it was paused.
+    // The node must not apply a push with the learning rate that it had when it was paused.
     trio.servers[index].resume();
     let pushed = rows
         .table

@@ -111,14 +111,14 @@ fn a_node_serves_sealed_rows_before_it_can_register() {
         probe(&fleet.nodes[0], "/readyz") == Some(200)
     });
     assert_rows(&fleet, "mutable", 2.0);
-    // Its record did not know the staged version.
+    // The node's record did not include the staged version.
     fleet.ok("table publish t");
     assert_rows(&fleet, "t", 2.0);
     fleet.ok("table rollback t");
     assert_rows(&fleet, "t", 1.0);
 }
 
-/// A named pipe in the place of a shard's file is a disk that takes for ever.
+/// A named pipe in place of a shard's file simulates a disk that never answers.
 #[test]
 fn a_table_that_loads_slowly_holds_no_other_up() {
     let mut fleet = Fleet::start(&[64]);

@@ -48,7 +48,7 @@ fn three_processes_serve_one_table() {
     assert_eq!(nodes.len(), 2, "{nodes:?}");
 }
 
-/// B042: present, absent and unreachable are three different answers; the deadline holds.
+/// Present, absent and unreachable are three different answers; the deadline holds.
 #[test]
 fn a_dead_node_is_not_an_absent_key() {
     let mut trio = Trio::start();

@@ -34,7 +34,7 @@ fn dense_safetensors_there_and_back() {
     let other = Tensor::f32("other", &[2, 2], [1.0; 4]);
     let wanted = Tensor::f32("emb.weight", &[1000, 16], sample(1000, 16));
     write_safetensors(&from, &[other, wanted.clone()]);
-    // Two tensors: which one must be said.
+    // The file has two tensors, so the user must name one.
     mneme.refused(1, &["import", "t", &from_text, "--create"], &["emb.weight"]);
     mneme.ok(&[
         "import",
@@ -145,7 +145,7 @@ fn exported_rows(file: &Path, dim: usize) -> Vec<(u64, Vec<u8>)> {
         .collect()
 }
 
-/// B089: a key twice in a file is refused, naming it, unless the user says which counts.
+/// A key twice in a file is refused, naming it, unless the user says which counts.
 #[test]
 fn duplicate_keys_in_a_file() {
     let dev = Dev::start();

@@ -1,4 +1,4 @@
-//! Files that are not what they claim: each refused by name, with nothing stored (B086).
+//! Files that are not what they claim: each refused by name, with nothing stored.
 
 use mneme_tests::files::{f32_bytes, write_npy_raw, write_safetensors_raw};
 use mneme_tests::{Dev, Mneme};

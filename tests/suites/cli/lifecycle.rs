@@ -77,7 +77,7 @@ fn a_second_dev_on_the_directory_is_refused() {
     dev.mneme().ok(&["status"]);
 }
 
-/// B090: IPv6 in brackets serves a whole push and pull; bare IPv6 is refused as ambiguous.
+/// IPv6 in brackets serves a whole push and pull; bare IPv6 is refused as ambiguous.
 #[test]
 fn ipv6_in_brackets_works() {
     let dev = Dev::start_with(&["--listen", "[::1]:0", "--memory", "dram:256MiB"]);

@@ -162,7 +162,7 @@ fn several_nodes_share_a_limit() {
         let pushed = rows.push(PushMode::Assign, &keys, &[1.0; 100]);
         pushed.is_err().then(|| rows.count())
     });
-    // Half of them each, and four times the root of a quarter of them.
+    // Each node may hold half of the limit, plus four times the square root of a quarter of it.
     let held = held.expect("the limit is met");
     assert!((10_000..=10_400).contains(&held), "{held}");
 

@@ -131,7 +131,7 @@ fn modes_do_what_they_say() {
     );
 }
 
-/// B040: `--missing error` exits 1, names up to ten keys, and prints no rows.
+/// `--missing error` exits 1, names up to ten keys, and prints no rows.
 #[test]
 fn missing_keys_are_named() {
     let dev = Dev::start();

@@ -57,7 +57,7 @@ fn tables_come_and_go() {
     assert_eq!(mneme.json(&["table", "describe", "a"])["rows"], 0);
 }
 
-/// B005: everything effective is shown, defaults included.
+/// Everything effective is shown, defaults included.
 #[test]
 fn describe_shows_what_is_effective() {
     let dev = Dev::start();
@@ -98,7 +98,7 @@ fn describe_shows_what_is_effective() {
     }
 }
 
-/// B014, B050: what cannot be is refused by name, and nothing is made.
+/// An invalid schema is refused with the option's name, and no table is created.
 #[test]
 fn bad_schemas_are_refused_by_name() {
     let dev = Dev::start();

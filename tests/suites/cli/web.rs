@@ -33,7 +33,7 @@ fn metrics_count_what_happens() {
     assert_eq!(missing.status, 404);
 }
 
-/// Each process of a cluster by hand has its own, when asked to.
+/// Processes that are started by hand serve HTTP only if `--http` is given.
 #[test]
 fn without_the_option_nothing_listens() {
     let group = Group::start();

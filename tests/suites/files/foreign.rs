@@ -41,7 +41,7 @@ const FOREIGN: [Foreign; 19] = [
     ("parquet", "binary", "x.parquet", &["--dtype", "bf16"], LAST),
 ];
 
-/// B086 and more: the own files of numpy, pandas and pyarrow, with whatever else stands in them.
+/// Files that numpy, pandas and pyarrow wrote are imported, whatever else they contain.
 #[test]
 fn files_of_numpy_and_pyarrow() {
     let site = Site::start();
@@ -57,7 +57,7 @@ fn files_of_numpy_and_pyarrow() {
     }
 }
 
-/// B086: `<V2` bytes of bf16.
+/// Untyped `<V2` bytes need `--dtype` to be read as bf16.
 #[test]
 fn untyped_bytes_want_a_word() {
     let site = Site::start();

@@ -1,5 +1,5 @@
-//! Files of rows through a running cluster: every format and dtype there and back bit for bit, and
-//! each refused file leaving nothing (`cases.md` B086, B089).
+//! Files of rows through a running cluster. Every format and dtype makes a bit-exact round trip,
+//! and a refused file leaves nothing behind.
 
 mod foreign;
 mod keys;

@@ -109,7 +109,7 @@ fn tables_stay_as_they_were() {
     site.mneme.ok(&[&import[..], &["--create"]].concat());
     let before = site.mneme.json(&["table", "describe", "t"]);
     write_npy(&rows, "<f4", &[3, 1], &f32_bytes(&[11.0, 21.0, 31.0]));
-    // B089, two keys for three rows, rows without keys.
+    // A duplicate key, two keys for three rows, and rows without keys.
     write_keys(&[1, 2, 1]);
     site.mneme.refused(
         1,
@@ -124,7 +124,7 @@ fn tables_stay_as_they_were() {
         site.values("t", "1,2,3"),
         [json!([10.0]), json!([20.0]), json!([30.0])]
     );
-    // B089: which of two rows counts is the user's to say, also into a table that is there.
+    // The user chooses which of two duplicate rows counts, also for an existing table.
     write_keys(&[1, 2, 1]);
     for (policy, value) in [("first", 11.0), ("last", 31.0)] {
         site.mneme
@@ -154,8 +154,7 @@ fn more_than_there_is_room_for() {
     site.refused(&file, &[], &["free"]);
 }
 
-/// Rows of a table that is there take the place of its rows, and those of a table dropped just now
-/// the memory that it gave back.
+/// An import may reuse the memory of the rows that it overwrites, and that of a table just dropped.
 #[test]
 fn memory_that_is_used_again_is_no_reason() {
     let site = Site::with("dram:16MiB");

@@ -134,7 +134,7 @@ fn planes_through_every_format_with_names() {
     let npy = site.text("out.npy");
     site.mneme
         .refused(1, &["export", "t", &npy], &["one dtype"]);
-    // A new table has one plane: which, must be said.
+    // A new table has one plane, so the user must name it.
     for format in formats {
         let file = site.text(&format!("planes.{format}"));
         site.mneme.ok(&["export", "t", &file]);
@@ -143,7 +143,7 @@ fn planes_through_every_format_with_names() {
     }
 }
 
-/// A table without rows keeps its shape through every format; B086: no rows is a number of rows.
+/// A table without rows keeps its shape through every format.
 #[test]
 fn tables_without_rows() {
     let site = Site::start();
@@ -162,7 +162,7 @@ fn tables_without_rows() {
     assert_eq!(read_safetensors(&site.path("out.safetensors")), tensors);
 }
 
-/// The same of dense tables, sealed and mutable: what they lack is rows, not a place.
+/// Empty dense tables, sealed and mutable, keep their shape through every format.
 #[test]
 fn dense_tables_without_rows() {
     let site = Site::start();

@@ -96,8 +96,8 @@ fn a_level_allows_what_it_says() {
     admin.refused(2, &["grant", "emb", "ann", "all"], &["all"]);
 }
 
-/// Whoever may write rows may bring them as versions. The first version of a table that takes
-/// pushes ends these for everybody: it takes an admin, who is asked for before a row is sent.
+/// A client with the write grant may import versions. A table's first version ends everybody's
+/// pushes, so it needs an admin, and that is checked before any row is sent.
 #[test]
 fn a_writer_ends_nobodys_pushes() {
     let trio = Trio::start();
