@@ -56,7 +56,7 @@ impl RowValues<'_> {
         })
     }
 
-    /// The first values and how many more there are, for people.
+    /// The first values as text, followed by the number of omitted ones.
     #[must_use]
     pub fn text(&self) -> String {
         text(self.elements(), self.schema.dim() as usize, self.bits)
@@ -73,7 +73,7 @@ impl StateValues<'_> {
         })
     }
 
-    /// The first values and how many more there are, for people.
+    /// The first values as text, followed by the number of omitted ones.
     #[must_use]
     pub fn text(&self) -> String {
         text(self.elements(), self.bytes.len() / 4, self.bits)

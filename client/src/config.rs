@@ -125,7 +125,7 @@ pub enum ConfigError {
     /// A value that cannot be used.
     #[error("{field}: {why}")]
     Value {
-        /// Which field.
+        /// The field's name.
         field: &'static str,
         /// What is wrong with it.
         why: String,

@@ -79,7 +79,7 @@ pub enum ClientError {
     /// A peer's response does not match the request.
     #[error("{from} answered {what}: is it another version?")]
     Unexpected {
-        /// Which peer.
+        /// The peer that answered.
         from: String,
         /// The kind of response that arrived.
         what: String,

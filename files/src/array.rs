@@ -106,7 +106,7 @@ impl Source {
 pub(crate) struct Array {
     /// Its name.
     pub name: String,
-    /// What its elements are.
+    /// The element type.
     pub element: Element,
     /// The element type as the format names it.
     pub written: String,

@@ -47,7 +47,7 @@ pub(crate) fn is_number(cell: &str) -> bool {
             && cell.trim_matches('-').chars().all(is_mark)
 }
 
-/// The items of a list without its brackets. Between two commas stands an empty item.
+/// Splits a list without brackets into its items. Two adjacent commas give an empty item.
 fn items(list: &str) -> impl Iterator<Item = &str> {
     let list = list.trim();
     let list = list.strip_suffix(',').unwrap_or(list);

@@ -39,7 +39,7 @@ pub struct Selection {
     pub value_columns: Vec<String>,
     /// The columns that are neither keys nor values.
     pub left_out: Vec<String>,
-    /// Those among them that are named like ids.
+    /// The left-out columns that are named like ids.
     pub other_ids: Vec<String>,
     /// The files that hold the rows.
     pub files: Vec<PathBuf>,

@@ -76,7 +76,7 @@ enum Need<'a> {
     Perhaps,
     /// It has this tensor, whose name clearly means keys.
     Keys(&'a str),
-    /// It has rows that are wanted.
+    /// The file has rows that are wanted.
     Rows,
 }
 

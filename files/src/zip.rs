@@ -332,8 +332,8 @@ fn extension(out: &mut Vec<u8>, words: &[u64]) {
     }
 }
 
-/// The end of a file whose members, local headers included, stand one after the other up to
-/// `start`. Everything is written in 64 bits, whatever its size.
+/// The central directory and end records of a file whose members, with their local headers, fill it
+/// up to `start`. All sizes are written in 64 bits.
 pub(crate) fn end(members: &[Written], start: u64) -> Vec<u8> {
     let mut out = Vec::new();
     let mut header = 0u64;

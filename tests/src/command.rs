@@ -127,7 +127,7 @@ impl Mneme {
     /// of `words`, nothing on stdout.
     ///
     /// # Panics
-    /// If it is not.
+    /// If the command is not refused in that way.
     pub fn refused<S: AsRef<OsStr>>(&self, code: i32, args: &[S], words: &[&str]) -> Output {
         let output = self.run(args);
         assert_eq!(output.code, code, "{output:#?}");
@@ -149,7 +149,7 @@ impl Output {
     /// Its stdout as JSON.
     ///
     /// # Panics
-    /// If it is none.
+    /// If stdout is not JSON.
     #[must_use]
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.stdout).unwrap_or_else(|e| panic!("{e} in {self:#?}"))

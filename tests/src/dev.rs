@@ -89,7 +89,7 @@ impl Dev {
         args
     }
 
-    /// The same directory, started again. The process must have ended.
+    /// Restarts the cluster on the same directory. The process must have ended.
     ///
     /// # Panics
     /// If it does not become ready.
@@ -102,7 +102,7 @@ impl Dev {
         (self.process, self.config) = Self::launch(self.data.path(), &self.options, namespace);
     }
 
-    /// The same directory, started again with other options.
+    /// Restarts the cluster on the same directory with other options.
     ///
     /// # Panics
     /// If it does not become ready.

@@ -239,7 +239,7 @@ impl Group {
     /// Deletes the data directory of a stopped member.
     ///
     /// # Panics
-    /// If it has none.
+    /// If the member has no data directory.
     pub fn wipe(&self, id: u64) {
         let disk = self.folder.path().join(format!("d{id}"));
         std::fs::remove_dir_all(disk).expect("its disk");
@@ -274,7 +274,7 @@ impl Group {
     /// Waits for a leader and returns its number.
     ///
     /// # Panics
-    /// If nobody does for long.
+    /// If no leader appears in time.
     #[must_use]
     pub fn leader(&self) -> u64 {
         wait_for(READY, "a leader", || {

@@ -35,7 +35,7 @@ pub enum Dax {
     Device,
     /// NUMA node 1, which has no CPU.
     SystemRam,
-    /// The same in the movable zone, which is the default of `daxctl`.
+    /// NUMA node 1 in the movable zone, which is the default of `daxctl`.
     Movable,
 }
 

@@ -14,11 +14,11 @@ use crate::http;
 use crate::limits::{READY, SOON};
 use crate::wait::{wait_for, wait_until};
 
-/// The `mneme` binary of this build: it stands beside a benchmark's binary, and beside the
+/// The `mneme` binary of this build. It is found next to a benchmark's binary, or next to the
 /// folder of the test binaries.
 ///
 /// # Panics
-/// If it is not built, with the command that builds it.
+/// If the program is not built. The message names the command that builds it.
 #[must_use]
 pub fn binary() -> PathBuf {
     built("mneme")
@@ -27,7 +27,7 @@ pub fn binary() -> PathBuf {
 /// A program of an `examples` folder.
 ///
 /// # Panics
-/// If it is not built, with the command that builds it.
+/// If the program is not built. The message names the command that builds it.
 #[must_use]
 pub fn example(name: &str) -> PathBuf {
     built(&format!("examples/{name}"))
@@ -36,7 +36,7 @@ pub fn example(name: &str) -> PathBuf {
 /// Another program of this workspace.
 ///
 /// # Panics
-/// If it is not built, with the command that builds it.
+/// If the program is not built. The message names the command that builds it.
 #[must_use]
 pub fn program(name: &str) -> PathBuf {
     built(name)

@@ -85,7 +85,7 @@ impl Rows {
     /// Opens a table that is there.
     ///
     /// # Panics
-    /// If it is not.
+    /// If the table cannot be opened.
     #[must_use]
     pub fn open(client: &Client, name: &str) -> Self {
         Self::of(

@@ -98,7 +98,7 @@ fn a_catalogue_without_its_disks_is_rebuilt_by_living_nodes() {
     let rebuilt = mneme.ok(&["catalogue", "rebuild"]);
     assert!(rebuilt.stdout.ends_with("rebuilt\n"), "{rebuilt:#?}");
 
-    // Old clients and new ones find everything at once; nobody started anything again.
+    // Old and new clients find everything at once, without any restart.
     let client = trio.client();
     assert_eq!(Rows::open(&client, "mutable").pull(&KEYS), [2.0; 16]);
     assert_eq!(sealed.pull(&KEYS), [1.0; 16]);

@@ -117,7 +117,7 @@ fn replaced_while_one_is_away(group: &mut Group) {
     group.member(5).kill();
     goes_on(&group.mneme(), "the vote of 3");
 
-    // Cut off from the new ones, the old ones elect nobody.
+    // The removed members cannot elect a leader while the new ones are paused.
     for id in [3, 4] {
         group.member(id).pause();
     }

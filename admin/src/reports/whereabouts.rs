@@ -61,7 +61,7 @@ impl Whereabouts {
         Ok(table.where_key(key)?.into())
     }
 
-    /// The same for a string id.
+    /// Like `of`, for a string id.
     ///
     /// # Errors
     /// As [`blocking::Table::where_key`].

@@ -37,7 +37,7 @@ pub(crate) fn within_limits(
     Err(max.refusal(&spec.name, new, there, max.rows).into())
 }
 
-/// Those of the keys that have no row, each once.
+/// The keys that have no row in the table, without duplicates.
 pub(crate) fn missing(table: &Table, keys: &[u64]) -> Result<Vec<u64>, ClientError> {
     let mut keys = keys.to_vec();
     keys.sort_unstable();

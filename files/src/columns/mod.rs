@@ -121,7 +121,7 @@ pub struct Choice {
     pub as_planes: bool,
     /// The names of all other columns.
     pub left_out: Vec<String>,
-    /// Those among them that are named like ids.
+    /// The left-out columns that are named like ids.
     pub other_ids: Vec<String>,
     /// What the user should check.
     pub warnings: Vec<String>,

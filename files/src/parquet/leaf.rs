@@ -79,7 +79,7 @@ impl Scalar {
         )
     }
 
-    /// What it is as an element of a row. Text is parsed to f32.
+    /// The row element type for this scalar. Text is parsed to f32.
     pub const fn element(self) -> Element {
         match self {
             Self::Half => Element::Row(Dtype::F16),

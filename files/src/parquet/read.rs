@@ -46,7 +46,7 @@ pub(crate) fn open(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, Fi
     })
 }
 
-/// The same for a part of a folder. `None` stands for a part without rows.
+/// Opens one part of a folder. Returns `None` if the part has no rows.
 pub(super) fn open_part(
     path: &Path,
     options: &ReadOptions<'_>,

@@ -13,11 +13,11 @@ use crate::{FileError, cells};
 /// What a quotation mark at the start of a cell means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Quoting {
-    /// It quotes the cell, and `""` is a mark inside it (RFC 4180).
+    /// The mark quotes the cell, and `""` is a literal mark inside it (RFC 4180).
     Doubled,
-    /// It quotes the cell, and `\"` is a mark inside it, as Spark writes.
+    /// The mark quotes the cell, and `\"` is a literal mark inside it, as Spark writes.
     Backslash,
-    /// It is an ordinary character.
+    /// The mark is an ordinary character.
     None,
 }
 

@@ -8,7 +8,7 @@ use mneme_tests::trio::alive;
 use mneme_tests::{Trio, limits, wait_until};
 use serde_json::json;
 
-/// So many keys have rows on both nodes.
+/// Enough keys to have rows on both nodes.
 const KEYS: [u64; 16] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15];
 
 fn within(deadline: Duration) -> PushOptions {

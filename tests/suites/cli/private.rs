@@ -63,7 +63,8 @@ fn other_users_cannot_read_a_cluster() {
     dev.mneme().ok(&["pull", "words", "--keys", "1"]);
 }
 
-/// I-13: `cert issue` makes nobody a node whose name only begins like one, and says what it made.
+/// I-13: `cert issue` does not give the role node to a name that merely begins with `node`, and
+/// prints what it issued.
 #[test]
 fn a_certificate_says_its_role_and_its_end() {
     let folder = tempfile::tempdir().expect("a folder");

@@ -72,11 +72,11 @@ fn every_command_of_the_documents_exists() {
     }
 }
 
-/// As the service starts it: all options stand in the file.
+/// A member starts as the systemd service starts it, with all options in the file.
 #[test]
 fn a_member_starts_from_a_file_alone() {
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/meta.toml");
-    // It gets as far as the certificate, which this machine has not.
+    // The start gets as far as the certificate, which this machine does not have.
     Mneme::new().refused(1, &["meta", "--config", file], &["/etc/mneme/certs/m1"]);
     Mneme::new().refused(2, &["meta", "--id", "1"], &["--listen"]);
 }

@@ -43,7 +43,7 @@ impl Site {
         folder.join(name)
     }
 
-    /// The same as text.
+    /// The path of a test file, as a string.
     fn text(&self, name: &str) -> String {
         self.path(name).to_str().expect("UTF-8").to_owned()
     }
