@@ -6,11 +6,11 @@ use comfy_table::{Table, presets};
 use mneme_client::{ClientError, Refusal};
 pub use mneme_proto::readable::bytes;
 
-/// Text for a terminal or a log. It may hold what others chose: names of tensors, files and
-/// domains, refusals. Characters that a terminal would obey, and line breaks, are shown as escapes.
+/// Escapes line breaks and terminal control characters. Use it for text from other parties, such as
+/// names of tensors, files and domains, or refusals.
 #[must_use]
 pub fn plain(text: &str) -> Cow<'_, str> {
-    // Beside control characters those that break lines or reverse the order of what follows.
+    // Besides control characters, escape Unicode line separators and bidirectional overrides.
     let obeyed =
         |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     if !text.contains(obeyed) {
@@ -64,7 +64,7 @@ fn trimmed(table: &Table) -> String {
     lines.join("\n")
 }
 
-/// What to add to an error that says that there is no such table. The refusal names no tenant.
+/// A suffix that names the tenant, for errors about an unknown table. The refusal itself does not.
 #[must_use]
 pub fn tenant_note(error: &ClientError, tenant: &str) -> String {
     match error.refusal() {
@@ -75,7 +75,7 @@ pub fn tenant_note(error: &ClientError, tenant: &str) -> String {
     }
 }
 
-/// So many of something: `1 row`, `1,234 rows`.
+/// Formats a count with its noun: `1 row`, `1,234 rows`.
 #[must_use]
 pub fn of(number: u64, what: &str) -> String {
     let plural = if number == 1 { "" } else { "s" };

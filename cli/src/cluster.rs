@@ -60,7 +60,7 @@ pub struct ClusterOptions {
 }
 
 impl ClusterOptions {
-    /// `share` is its part of the cores.
+    /// The options of one node. `share` is its default number of serving threads.
     fn of_node(&self, identity: Identity, catalogue: Vec<HostPort>, share: usize) -> NodeOptions {
         let name = identity.principal().name.clone();
         let free_port = |addr: SocketAddr| SocketAddr::new(addr.ip(), 0);
@@ -95,10 +95,12 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts everything; back when all processes listen. Within a multi-threaded runtime.
+    /// Starts the catalogue and the nodes, and returns when all listen. Needs a multi-threaded
+    /// runtime.
     ///
     /// # Errors
-    /// One line; what was started is stopped again.
+    /// The directory is in use or does not fit the options, a certificate cannot be made, or a
+    /// member or node cannot start. Whatever had started is stopped again.
     pub async fn start(mut options: ClusterOptions) -> anyhow::Result<Self> {
         let dir = &options.dir;
         private::directory(dir, is_own).with_context(|| dir.display().to_string())?;
@@ -116,10 +118,11 @@ impl Cluster {
         let (members, listen) = (options.members, options.listen);
         let catalogue = Members::start(dir, members, listen, options.http, identity).await?;
         let addresses = catalogue.addresses();
-        // Before the nodes: they may wait for `mneme catalogue rebuild`, which needs it.
+        // Write the client's files before the nodes start: they may wait for `mneme catalogue
+        // rebuild`, which needs these files.
         certs.identity(Role::Admin, "client")?;
         write_client_config(&config, &settings, addresses.clone())?;
-        // Said once when all have started, not by every node.
+        // Check for a device here, so that the warning is logged once and not by every node.
         let absent = options
             .rdma
             .open()
@@ -143,7 +146,7 @@ impl Cluster {
             }
         }
         if let Some(error) = refused {
-            // In order, so that the one line is not lost among complaints of what is cut off.
+            // Shut down in order, so that the error is not buried under logs about lost links.
             drop(nodes);
             catalogue.shutdown().await;
             return Err(error.into());
@@ -176,12 +179,12 @@ impl Cluster {
     /// Waits until every shard of every table serves, except those that are lost or out of service.
     ///
     /// # Errors
-    /// One line, if the cluster does not answer.
+    /// The client cannot connect, or the cluster does not answer.
     pub async fn served(&self) -> anyhow::Result<()> {
         while !self.nodes.iter().all(|(_, node)| node.ready()) {
             tokio::time::sleep(READY_POLL).await;
         }
-        // Not by the file, which holds the user's settings.
+        // Do not use `client.toml`, which may hold the user's own settings.
         let identity = self.config.with_file_name(CLIENT_IDENTITY);
         let client =
             Client::connect(ClientConfig::new(self.catalogue.addresses(), identity)).await?;
@@ -216,7 +219,7 @@ impl Cluster {
                     node
                 });
             }
-            // All at once: each waits a while for its peers to hear of it.
+            // Shut down concurrently, because each part waits a while to notify its peers.
             let mut closing = JoinSet::new();
             while let Some(Ok(node)) = finishing.join_next().await {
                 closing.spawn_blocking(|| node.shutdown());
@@ -240,7 +243,7 @@ async fn all_served(client: &Client, nodes: usize) -> anyhow::Result<bool> {
     Ok(states.all(|state| state != TableState::Creating))
 }
 
-/// [`lock`], with patience for a process that was killed a moment ago and is not gone yet.
+/// Calls [`lock`], and retries briefly in case a killed process has not exited yet.
 async fn lock_soon(dir: &Path) -> anyhow::Result<File> {
     let until = Instant::now() + LOCK_WAIT;
     loop {
@@ -264,7 +267,7 @@ fn lock(dir: &Path) -> anyhow::Result<File> {
         .with_context(named)?;
     if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
         let mut holder = String::new();
-        // The number is for people; without it the refusal stands as well.
+        // The process id only improves the message, so a failed read is ignored.
         let _ = file.read_to_string(&mut holder);
         bail!(
             "{} is in use by another mneme (process {}): stop it, or give another --data",
@@ -295,7 +298,7 @@ fn node_names(dir: &Path, asked: Option<u32>) -> anyhow::Result<Vec<String>> {
     Ok((1..=nodes).map(name).collect())
 }
 
-/// The certificates of a cluster in one process, made as they are missed.
+/// The certificates of a cluster in one process. Missing ones are issued on demand.
 struct Certificates {
     dir: PathBuf,
 }
@@ -335,7 +338,7 @@ impl Certificates {
     }
 }
 
-/// Whether a file of a cluster's directory is the cluster's, by its name.
+/// Whether a file of this name belongs in a cluster's directory.
 fn is_own(name: &str) -> bool {
     let files = ["lock", "client.toml", "client.toml.tmp", "nodes", "certs"];
     files.contains(&name) || members::number(name).is_some()

@@ -1,4 +1,5 @@
-//! The client: rows by key, over the cheapest path there is, with the catalogue off the way.
+//! The client: pulls and pushes rows by key over the cheapest path, without involving the
+//! catalogue.
 //!
 //! ```no_run
 //! use mneme_client::{ClientConfig, PullOptions, PushMode, PushOptions, blocking::Client};
@@ -31,25 +32,25 @@
 //!   waited for, and where. Futures may be dropped at any time: no other call notices, and no
 //!   session keeps a gap.
 //!
-//! Rows of Engram layers are also had by the tokens of a text: [`Table::engram`].
+//! Rows of Engram layers can also be looked up by the tokens of a text: [`Table::engram`].
 //!
 //! # Where what is
 //!
-//! * `client`, `table`, `blocking`, `engram`: what callers see. `config`, `options`, `error`: what
-//!   they say and are told.
+//! * `client`, `table`, `blocking`, `engram`: the public API. `config`, `options`, `error`: its
+//!   settings, arguments, results and errors.
 //! * `pull`: plans keys by shard and node, lets small pulls share frames, copies answers once.
 //! * `push`: merges, orders, numbers and sends, so that each part takes effect once.
 //! * `versions`: versions of sealed tables: loaded, sealed, published, rolled back.
-//! * `maps`: the cached map of each table, and how it follows the catalogue. `router`: a map made
-//!   ready, from key to shard to node.
+//! * `maps`: the cached map of each table, and how it follows the catalogue. `router`: routes a key
+//!   to its shard and node.
 //! * `retry`: whether a failed call is tried again.
 //! * `paths`: which path a call takes, and the paths: frames by QUIC, RDMA or a Unix socket, rows
 //!   read in place or by RDMA READ.
 //! * `cluster`: links to the catalogue and to nodes.
 //!
-//! Each imports only what stands below it. The state machines do no I/O: `pull::plan`,
-//! `pull::coalesce`, `push::merge`, `push::dispatcher`, `maps::follow`,
-//! `retry`, `paths::choice`, `paths::lease`.
+//! Each module imports only those listed below it. The state machines do no I/O: `pull::plan`,
+//! `pull::coalesce`, `push::merge`, `push::dispatcher`, `maps::follow`, `retry`, `paths::choice`,
+//! `paths::lease`.
 
 #![forbid(unsafe_code)]
 

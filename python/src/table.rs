@@ -24,7 +24,8 @@ use crate::resume::Origin;
 use crate::scan::Scan;
 
 thread_local! {
-    /// This thread's buffers. Taken out while one runs: a signal's handler may make another.
+    /// This thread's reusable buffers. A call takes them out, because a signal handler may make a
+    /// nested call.
     static BUFFERS: Cell<Buffers> =
         const { Cell::new(Buffers { keys: Keys::NONE, statuses: Vec::new() }) };
 }
@@ -44,13 +45,14 @@ impl Buffers {
     }
 }
 
-/// A table by name. The package's `mneme.Table` adds what is not in the way of a row.
+/// A table, opened by name. The package's `mneme.Table` adds everything that is not on the data
+/// path.
 #[pyclass(frozen, subclass, module = "mneme._mneme")]
 #[derive(Debug)]
 pub struct Table {
     link: Py<Link>,
     name: String,
-    /// None before the first call of an unpickled table. Locked as `Link::live` is.
+    /// `None` until the first call of an unpickled table. Locked in the same way as `Link::live`.
     opened: Mutex<Option<Arc<Opened>>>,
 }
 
@@ -63,7 +65,7 @@ pub struct Opened {
     key_type: KeyType,
 }
 
-/// What a row is to numpy.
+/// The numpy representation of a row.
 #[derive(Debug)]
 pub struct RowType {
     dtype: Py<PyArrayDescr>,
@@ -116,13 +118,13 @@ impl Opened {
         &self.rows
     }
 
-    /// Whether a push must go along with those in the background, not to overtake them.
+    /// Whether background pushes are in flight. A new push must then queue behind them.
     fn has_background_pushes(&self) -> bool {
         self.own.get().is_some_and(|(_, table)| table.has_pushes())
     }
 }
 
-/// A fork between two lines of a call is not possible, but the types do not know.
+/// Unwraps a process-bound value. It cannot be missing, because no fork happens within a call.
 fn of_this_process<T>(py: Python<'_>, found: Option<T>) -> PyResult<T> {
     found.ok_or_else(|| errors::plain(py, "MnemeError", "the process was forked in this call"))
 }
@@ -166,10 +168,10 @@ impl Table {
         self.opened.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The table as it is open now: anew in a forked child.
+    /// Returns the open table. It is opened on first use, and again in a forked child.
     ///
     /// # Errors
-    /// As opening it.
+    /// The client is closed, or the table cannot be opened.
     pub fn opened(&self, py: Python<'_>) -> PyResult<Arc<Opened>> {
         let link = self.link.get();
         let found = self.lock().clone();
@@ -181,15 +183,15 @@ impl Table {
         Ok(made)
     }
 
-    /// What a call on this table ended with.
+    /// Converts the error of a call on this table to an exception.
     pub fn error(&self, py: Python<'_>, error: &ClientError) -> PyErr {
         errors::of_client(py, Some(&self.name), error)
     }
 
-    /// The array that rows are written to as they are: the caller's, or a new one.
+    /// The array for rows in the table's own dtype: `out`, or a new one.
     ///
     /// # Errors
-    /// It does not fit.
+    /// `out` has the wrong shape, dtype or layout.
     pub fn own_rows_for<'py>(
         &self,
         py: Python<'py>,
@@ -293,7 +295,7 @@ impl Table {
     }
 }
 
-/// Values as the client takes them.
+/// Borrows an array as the client's `Values`.
 fn lend<'a>(values: Option<&'a Plain<'_>>, rows: &RowType) -> Values<'a> {
     match (values, rows.element) {
         (None, _) => Values::None,
@@ -308,7 +310,7 @@ fn lend<'a>(values: Option<&'a Plain<'_>>, rows: &RowType) -> Values<'a> {
 /// A deadline in seconds.
 ///
 /// # Errors
-/// `InvalidError` for what is none.
+/// `InvalidError` unless `seconds` is positive and at most `DEADLINE_MAX_S`.
 pub fn deadline_of(py: Python<'_>, seconds: Option<f64>) -> PyResult<Option<Duration>> {
     let Some(seconds) = seconds else {
         return Ok(None);
@@ -445,7 +447,8 @@ impl Table {
             let bytes = rows.bytes_mut();
             py.detach(|| keys.pull(table, bytes, statuses, &options))
         } else {
-            // `rows_for` lets nothing but f32 take more space than rows have.
+            // `rows_for` accepts only f32 arrays when the size differs from that of the stored
+            // rows.
             let numbers = rows.floats_mut().unwrap_or_default();
             let pulled = py.detach(|| keys.pull_f32(table, numbers, &options));
             pulled.map(|found| *statuses = found)

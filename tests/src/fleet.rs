@@ -63,7 +63,7 @@ impl Fleet {
     /// Starts the member, and nodes with pools of so many MiB.
     ///
     /// # Panics
-    /// If anything of it fails; so do all other functions.
+    /// If any step fails. All other methods also panic on failure.
     #[must_use]
     pub fn start(pools_mib: &[u64]) -> Self {
         let folder = TempDir::new().expect("a temporary directory");

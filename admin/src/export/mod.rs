@@ -1,8 +1,8 @@
 //! Exports: a table's rows into a file.
 //!
-//! The rows of a dense table stand in order of their ids, those of a hashed one in order of
-//! their keys: two exports of the same rows are the same bytes. Of a mutable table every row is
-//! as it was when it was read.
+//! A dense table's rows are written in id order and a hashed table's in key order, so two exports
+//! of the same rows are identical. Each row of a mutable table has the value that it had when it
+//! was read.
 
 mod partial;
 
@@ -57,7 +57,7 @@ pub struct Exported {
 }
 
 impl Exported {
-    /// What was exported, for people.
+    /// The report as human-readable text.
     #[must_use]
     pub fn text(&self) -> String {
         let files: Vec<String> = self.files.iter().map(|f| f.display().to_string()).collect();
@@ -197,7 +197,7 @@ fn sorted_keys(table: &Table, deadline: Option<Duration>) -> Result<RowKeys, Exp
     })
 }
 
-/// A key of a mutable table that was removed and made again may have been seen twice.
+/// Sorts and deduplicates keys. A scan may see a key twice if it was deleted and inserted again.
 fn sorted_once<T: Ord>(mut keys: Vec<T>) -> Vec<T> {
     keys.sort_unstable();
     keys.dedup();

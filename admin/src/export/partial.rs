@@ -73,7 +73,7 @@ pub(super) fn export_rest(
     })
 }
 
-/// Writes those rows of a piece whose keys are `left`, and takes these out.
+/// Writes the rows of a batch whose keys are in `left`, and removes those keys from `left`.
 fn write_piece(
     writer: &mut RowWriter,
     found: ScanRows,

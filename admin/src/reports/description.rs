@@ -56,7 +56,7 @@ pub struct Description {
     previous_generation: u64,
     /// Whether the mutable table that a sealed version replaced is kept for a rollback.
     keeps_mutable: bool,
-    /// Of whom is told to admins alone.
+    /// The grants by principal. Only admins may see them.
     #[serde(skip_serializing_if = "Option::is_none")]
     grants: Option<BTreeMap<String, Level>>,
     placement: Vec<ShardLine>,
@@ -232,7 +232,7 @@ impl Description {
         lines
     }
 
-    /// The table for people; of its shards, what each node holds.
+    /// The description as human-readable text, with the shards summed up per node.
     #[must_use]
     pub fn text(&self) -> String {
         let planes: Vec<String> = self
@@ -307,7 +307,7 @@ impl Description {
     }
 }
 
-/// What a table's numbers are made of, for people; the numbers themselves are many.
+/// Labelled lines that summarise an Engram table's parameters, without its many primes and offsets.
 #[must_use]
 pub fn engram_lines(numbers: &EngramSpec) -> Vec<(&'static str, String)> {
     let orders: Vec<String> = numbers.orders.iter().map(u32::to_string).collect();

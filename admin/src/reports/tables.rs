@@ -57,7 +57,7 @@ impl TableLine {
     fn find_outage(&mut self, client: &Client, summary: &TableSummary) -> Result<(), ClientError> {
         match client.table_by_id(summary.table) {
             Ok(table) => self.outage = Outage::of(&table.map(), &[]),
-            // It was dropped meanwhile, or its rows are not this client's to read.
+            // The table was dropped meanwhile, or this client may not read it.
             Err(ClientError::Refused(_)) => {}
             Err(error) => return Err(error),
         }
@@ -121,7 +121,7 @@ pub(super) fn lines(
     Ok(lines)
 }
 
-/// Tables for people. The tenant is named where there is more than one.
+/// Formats tables as aligned columns. Tenants are named if there is more than one.
 #[must_use]
 pub fn list_text(tables: &[TableLine]) -> String {
     if tables.is_empty() {

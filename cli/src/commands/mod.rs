@@ -51,7 +51,7 @@ impl Session {
     /// How to reach the cluster.
     ///
     /// # Errors
-    /// One line: which file, or how to get one.
+    /// No cluster is configured, or the configuration file is unreadable or invalid.
     pub fn client_config(&self) -> anyhow::Result<ClientConfig> {
         let mut config = settings::client_config(self.file.as_ref())?;
         if let Some(deadline) = self.deadline {
@@ -63,16 +63,16 @@ impl Session {
     /// A client of the cluster.
     ///
     /// # Errors
-    /// One line that names the file or the address.
+    /// The configuration is missing or invalid, or the catalogue is unreachable.
     pub fn client(&self) -> anyhow::Result<blocking::Client> {
         Ok(blocking::Client::connect(self.client_config()?)?)
     }
 
-    /// Asks the catalogue something that is no client's to ask. Without a deadline on the command
-    /// line it has `usual` to answer, or as long as any call.
+    /// Sends the catalogue a request that the client has no method for. The deadline is the one on
+    /// the command line, else `usual`, else the client's default.
     ///
     /// # Errors
-    /// One line that names the file, the address, or why it is refused.
+    /// The configuration or identity is invalid, or the catalogue is unreachable or refuses.
     pub fn ask_catalogue(
         &self,
         request: CatalogueRequest,
@@ -127,7 +127,7 @@ impl std::str::FromStr for Keys {
 /// One key.
 ///
 /// # Errors
-/// A line that says what a key is.
+/// The text is not an unsigned 64-bit integer.
 pub fn parse_key(text: &str) -> Result<u64, String> {
     text.parse().map_err(|_| match text.parse::<i64>() {
         Ok(signed) => {
@@ -162,7 +162,7 @@ impl From<MissingPolicy> for Missing {
 /// `k=v`.
 ///
 /// # Errors
-/// A line that says what is wanted.
+/// The text lacks the `=`, the name or the value.
 pub fn parse_assignment(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() && !value.is_empty() => {
@@ -176,7 +176,7 @@ pub fn parse_assignment(text: &str) -> Result<(String, String), String> {
 /// keys; `prlimit --core=unlimited --pid PID` allows one for debugging.
 ///
 /// # Errors
-/// The operating system's word.
+/// A resource limit cannot be set, or the runtime cannot start.
 pub fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     let core = Rlimit {
         current: Some(0),

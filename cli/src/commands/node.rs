@@ -104,7 +104,7 @@ impl Nodes {
 /// Runs the command.
 ///
 /// # Errors
-/// One line.
+/// The catalogue is unreachable or refuses the request.
 pub fn run(args: &NodeArgs, session: &Session) -> anyhow::Result<()> {
     match &args.command {
         NodeCommand::List => list(session),

@@ -201,7 +201,7 @@ impl Ready {
 /// Runs a member until SIGINT or SIGTERM.
 ///
 /// # Errors
-/// One line.
+/// The certificate or an address is unusable, or the node cannot start or fails while it runs.
 pub fn meta(args: MetaArgs, session: &Session) -> anyhow::Result<()> {
     match args.command {
         Some(command) => members::run(&command, session),
@@ -237,7 +237,7 @@ fn serve_member(args: MemberArgs, session: &Session) -> anyhow::Result<()> {
             catalogue.ready().await?;
             Ready::print(session, catalogue.local_addr(), catalogue.http_addr())
         };
-        // It may wait long for the others of its group.
+        // A member may wait long for the rest of its group, so signals must end the wait.
         let ready = tokio::select! {
             () = &mut terminated => None,
             ready = ready => Some(ready),
@@ -268,7 +268,7 @@ fn serve_member(args: MemberArgs, session: &Session) -> anyhow::Result<()> {
 /// Runs a node until SIGINT or SIGTERM.
 ///
 /// # Errors
-/// One line.
+/// The certificate or an address is unusable, or the node cannot start or fails while it runs.
 pub fn server(mut args: ServerArgs, session: &Session) -> anyhow::Result<()> {
     if let Some(ServerCommand::Check(args)) = &args.command {
         return check::run(args, session);
@@ -305,7 +305,8 @@ pub fn server(mut args: ServerArgs, session: &Session) -> anyhow::Result<()> {
             let options = options.clone();
             let starting = tokio::task::spawn_blocking(|| Node::start(options));
             let node = tokio::select! {
-                // A node that waits for its catalogue is abandoned: it has promised nothing yet.
+                // A node that still waits for its catalogue has acknowledged nothing, so it is
+                // abandoned.
                 () = &mut terminated => return Ok(()),
                 node = starting => node.context("starting the node")??,
             };
@@ -330,7 +331,7 @@ pub fn server(mut args: ServerArgs, session: &Session) -> anyhow::Result<()> {
     ended
 }
 
-/// Prints `ready` when the node serves, then waits for ever; back with what went wrong.
+/// Prints `ready` once the node serves, then waits for ever. It returns only on an error.
 async fn announce(node: &NodeHandle, session: &Session) -> anyhow::Error {
     while !node.ready() {
         tokio::time::sleep(READY_POLL).await;
@@ -341,10 +342,10 @@ async fn announce(node: &NodeHandle, session: &Session) -> anyhow::Error {
     }
 }
 
-/// Resolves on SIGINT or SIGTERM. Both are taken over at once.
+/// Returns a future that resolves on SIGINT or SIGTERM. Both handlers are installed immediately.
 ///
 /// # Errors
-/// The operating system's word.
+/// A signal handler cannot be installed.
 pub fn terminated() -> anyhow::Result<impl Future<Output = ()>> {
     let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT")?;
     let mut terminate = signal(SignalKind::terminate()).context("SIGTERM")?;
@@ -359,7 +360,7 @@ pub fn terminated() -> anyhow::Result<impl Future<Output = ()>> {
 /// The first address of a name.
 ///
 /// # Errors
-/// One line naming the address.
+/// The name cannot be resolved, or has no address.
 pub async fn socket_addr(addr: &HostPort) -> anyhow::Result<SocketAddr> {
     let found = addr.resolve().await.with_context(|| addr.to_string())?;
     found
@@ -368,10 +369,10 @@ pub async fn socket_addr(addr: &HostPort) -> anyhow::Result<SocketAddr> {
         .with_context(|| format!("{addr}: the name has no address"))
 }
 
-/// The same for an address that may be left out.
+/// Resolves an optional address to its first socket address.
 ///
 /// # Errors
-/// One line naming the address.
+/// The name cannot be resolved, or has no address.
 pub async fn optional_addr(addr: Option<&HostPort>) -> anyhow::Result<Option<SocketAddr>> {
     match addr {
         Some(addr) => socket_addr(addr).await.map(Some),

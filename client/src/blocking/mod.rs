@@ -1,12 +1,12 @@
-//! The same client for callers without a runtime: a thread, a loop, a call that returns.
+//! The blocking client, for callers without an async runtime.
 //!
 //! It owns a current-thread runtime and drives it from within each call, so that a call makes
 //! no hop to another thread or task. A pull of rows that are mapped here does not even enter the
 //! runtime. Between calls a thread of the client keeps its links and maps alive.
 //!
-//! Make one [`Client`] for all threads of a process: every client costs each node a link. Where
-//! they move more rows than one core decrypts, set [`ClientConfig::io_threads`]. Not to be used,
-//! nor dropped, within an async runtime.
+//! Create one [`Client`] for all threads of a process, because every client costs each node a link.
+//! If the threads move more rows than one core can decrypt, set [`ClientConfig::io_threads`]. Do
+//! not use or drop it within an async runtime.
 
 mod changes;
 mod drive;
@@ -71,7 +71,7 @@ impl Client {
     /// See [`crate::Client::connect`].
     ///
     /// # Errors
-    /// As there; [`ClientError::Config`] if the system gives no runtime.
+    /// As the async method; [`ClientError::Config`] if the runtime cannot be created.
     pub fn connect(config: ClientConfig) -> Result<Self, ClientError> {
         Self::connect_with_settings(config.into())
     }
@@ -131,7 +131,7 @@ impl Client {
     /// See [`crate::Client::table`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn table(&self, name: &str) -> Result<Table, ClientError> {
         let inner = self.drive(self.inner.table(name))?;
         Ok(self.handle(inner))
@@ -140,7 +140,7 @@ impl Client {
     /// See [`crate::Client::table_by_id`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn table_by_id(&self, id: TableId) -> Result<Table, ClientError> {
         let inner = self.drive(self.inner.table_by_id(id))?;
         Ok(self.handle(inner))
@@ -149,7 +149,7 @@ impl Client {
     /// See [`crate::Client::create_table`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn create_table(&self, spec: TableSpec) -> Result<Table, ClientError> {
         let inner = self.drive(self.inner.create_table(spec))?;
         Ok(self.handle(inner))
@@ -158,7 +158,7 @@ impl Client {
     /// See [`crate::Client::create_table_to_load`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn create_table_to_load(&self, spec: TableSpec) -> Result<Table, ClientError> {
         let inner = self.drive(self.inner.create_table_to_load(spec))?;
         Ok(self.handle(inner))
@@ -167,7 +167,7 @@ impl Client {
     /// See [`crate::Client::create_table_with`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn create_table_with(
         &self,
         spec: TableSpec,
@@ -180,7 +180,7 @@ impl Client {
     /// See [`crate::Client::drop_table`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn drop_table(&self, name: &str) -> Result<(), ClientError> {
         self.drive(self.inner.drop_table(name))
     }
@@ -188,7 +188,7 @@ impl Client {
     /// See [`crate::Client::reset_table`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn reset_table(&self, name: &str) -> Result<Table, ClientError> {
         let inner = self.drive(self.inner.reset_table(name))?;
         Ok(self.handle(inner))
@@ -197,7 +197,7 @@ impl Client {
     /// See [`crate::Client::set_table`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn set_table(&self, name: &str, options: &[(String, String)]) -> Result<(), ClientError> {
         self.drive(self.inner.set_table(name, options))
     }
@@ -205,7 +205,7 @@ impl Client {
     /// See [`crate::Client::grant`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn grant(
         &self,
         name: &str,
@@ -218,7 +218,7 @@ impl Client {
     /// See [`crate::Client::grants`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn grants(&self, name: &str) -> Result<Vec<Grant>, ClientError> {
         self.drive(self.inner.grants(name))
     }
@@ -226,7 +226,7 @@ impl Client {
     /// See [`crate::Client::list_tables`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn list_tables(&self) -> Result<Vec<TableSummary>, ClientError> {
         self.drive(self.inner.list_tables())
     }
@@ -234,7 +234,7 @@ impl Client {
     /// See [`crate::Client::status`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn status(&self) -> Result<ClusterStatus, ClientError> {
         self.drive(self.inner.status())
     }
@@ -258,7 +258,7 @@ impl Client {
 }
 
 impl Table {
-    /// Drives a call whose answers are expected soon.
+    /// Drives a call whose responses are expected soon, with busy polling.
     fn wait<T>(
         &self,
         call: impl Future<Output = Result<T, ClientError>>,
@@ -266,7 +266,7 @@ impl Table {
         self.drive.wait(self.inner.cluster(), call)
     }
 
-    /// Drives a call that is answered in its time.
+    /// Drives a call without busy polling.
     fn drive<T>(
         &self,
         call: impl Future<Output = Result<T, ClientError>>,
@@ -314,7 +314,7 @@ impl Table {
     /// See [`crate::Table::pull`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn pull(
         &self,
         keys: &[u64],
@@ -329,7 +329,7 @@ impl Table {
     /// See [`crate::Table::pull_into`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn pull_into(
         &self,
         keys: &[u64],
@@ -353,7 +353,7 @@ impl Table {
     /// See [`crate::Table::pull_f32`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn pull_f32(
         &self,
         keys: &[u64],
@@ -372,7 +372,7 @@ impl Table {
     /// See [`crate::Table::pull_partial`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn pull_partial(
         &self,
         keys: &[u64],
@@ -385,7 +385,7 @@ impl Table {
     /// See [`crate::Table::push`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn push<'v>(
         &self,
         mode: PushMode,
@@ -413,7 +413,7 @@ impl Table {
     /// See [`crate::Table::where_key`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn where_key(&self, key: u64) -> Result<WhereReport, ClientError> {
         self.drive(self.inner.where_key(key))
     }
@@ -421,7 +421,7 @@ impl Table {
     /// See [`crate::Table::describe`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn describe(&self) -> Result<TableReport, ClientError> {
         self.drive(self.inner.describe())
     }
@@ -429,7 +429,7 @@ impl Table {
     /// See [`crate::Table::rows_per_shard`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn rows_per_shard<'k>(
         &self,
         keys: impl IntoIterator<Item = &'k u64>,
@@ -440,7 +440,7 @@ impl Table {
     /// See [`crate::Table::load`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn load(
         &self,
         rows: LoadRows<'_>,
@@ -456,7 +456,7 @@ impl Table {
     /// See [`crate::Table::load_dense`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn load_dense(&self, rows: u64, deadline: Option<Duration>) -> Result<Loader, ClientError> {
         let inner = self.drive(self.inner.load_dense(rows, deadline))?;
         Ok(Loader {
@@ -468,7 +468,7 @@ impl Table {
     /// See [`crate::Table::seal`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn seal(&self, deadline: Option<Duration>) -> Result<TableGeneration, ClientError> {
         self.drive(self.inner.seal(deadline))
     }
@@ -476,7 +476,7 @@ impl Table {
     /// See [`crate::Table::versions`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn versions(&self) -> Result<TableVersions, ClientError> {
         self.drive(self.inner.versions())
     }
@@ -484,7 +484,7 @@ impl Table {
     /// See [`crate::Table::publish`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn publish(&self, deadline: Option<Duration>) -> Result<TableGeneration, ClientError> {
         self.drive(self.inner.publish(deadline))
     }
@@ -492,7 +492,7 @@ impl Table {
     /// See [`crate::Table::rollback`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn rollback(&self, deadline: Option<Duration>) -> Result<TableGeneration, ClientError> {
         self.drive(self.inner.rollback(deadline))
     }
@@ -500,7 +500,7 @@ impl Table {
     /// See [`crate::Table::rollback_to_mutable`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn rollback_to_mutable(&self, deadline: Option<Duration>) -> Result<u64, ClientError> {
         self.drive(self.inner.rollback_to_mutable(deadline))
     }
@@ -508,7 +508,7 @@ impl Table {
     /// See [`crate::Table::release_mutable`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn release_mutable(&self) -> Result<(), ClientError> {
         self.drive(self.inner.release_mutable())
     }
@@ -516,7 +516,7 @@ impl Table {
     /// See [`crate::Table::release_staged`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn release_staged(&self) -> Result<(), ClientError> {
         self.drive(self.inner.release_staged())
     }
@@ -524,7 +524,7 @@ impl Table {
     /// See [`crate::Table::release_previous`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn release_previous(&self) -> Result<(), ClientError> {
         self.drive(self.inner.release_previous())
     }
@@ -540,7 +540,7 @@ impl Loader {
     /// See [`crate::Loader::put`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn put(&mut self, at: LoadAt<'_>, rows: &[u8]) -> Result<(), ClientError> {
         drive::block_on(&self.runtime, self.inner.put(at, rows))
     }
@@ -548,7 +548,7 @@ impl Loader {
     /// See [`crate::Loader::put_bytes`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn put_bytes(&mut self, at: LoadAt<'_>, rows: Bytes) -> Result<(), ClientError> {
         drive::block_on(&self.runtime, self.inner.put_bytes(at, rows))
     }
@@ -556,7 +556,7 @@ impl Loader {
     /// See [`crate::Loader::finish`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn finish(&mut self) -> Result<&[SealedReplica], ClientError> {
         drive::block_on(&self.runtime, self.inner.finish())
     }
@@ -564,7 +564,7 @@ impl Loader {
     /// See [`crate::Loader::publish`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn publish(self) -> Result<TableGeneration, ClientError> {
         drive::block_on(&self.runtime, self.inner.publish())
     }
@@ -572,7 +572,7 @@ impl Loader {
     /// See [`crate::Loader::stage`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn stage(self) -> Result<TableGeneration, ClientError> {
         drive::block_on(&self.runtime, self.inner.stage())
     }

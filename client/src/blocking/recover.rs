@@ -11,7 +11,7 @@ impl Table {
     /// See [`crate::Table::missing_shards`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn missing_shards(&self) -> Result<Vec<MissingShard>, ClientError> {
         self.drive(self.inner.missing_shards())
     }
@@ -19,7 +19,7 @@ impl Table {
     /// See [`crate::Table::plan_recovery`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn plan_recovery(&self, deadline: Option<Duration>) -> Result<RecoveryReport, ClientError> {
         self.drive(self.inner.plan_recovery(deadline))
     }
@@ -27,7 +27,7 @@ impl Table {
     /// See [`crate::Table::recover_accepting_loss`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn recover_accepting_loss(
         &self,
         deadline: Option<Duration>,

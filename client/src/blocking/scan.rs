@@ -20,7 +20,7 @@ impl Table {
     /// See [`crate::Table::scan`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn scan(&self, deadline: Option<Duration>) -> Result<Scan, ClientError> {
         Ok(Scan {
             inner: self.drive(self.inner.scan(deadline))?,
@@ -32,7 +32,7 @@ impl Table {
     /// See [`crate::Table::scan_partial`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn scan_partial(&self, deadline: Option<Duration>) -> Result<Scan, ClientError> {
         Ok(Scan {
             inner: self.drive(self.inner.scan_partial(deadline))?,
@@ -71,7 +71,7 @@ impl Scan {
     /// See [`crate::Scan::next`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn next(&mut self, rows_max: u32) -> Result<Option<ScanRows>, ClientError> {
         self.table.drive(self.inner.next(rows_max))
     }

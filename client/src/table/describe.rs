@@ -1,4 +1,4 @@
-//! A table with its figures, as its nodes count them.
+//! Describes a table with the row and byte counts that its nodes report.
 
 use mneme_proto::ids::{NodeId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::{Descriptor, TableState, Tier};
@@ -8,15 +8,15 @@ use super::Table;
 use super::missing::MissingShard;
 use crate::error::ClientError;
 
-/// A table with its figures, as its nodes count them now.
+/// A table with the row and byte counts that its nodes currently report.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct TableReport {
-    /// What it is, everything effective included.
+    /// The table's spec, with all effective values.
     pub spec: TableSpec,
     /// Its id.
     pub table: TableId,
-    /// What its rows are doing.
+    /// The table's state.
     pub state: TableState,
     /// The published generation; 0 while mutable.
     pub generation: TableGeneration,
@@ -28,9 +28,9 @@ pub struct TableReport {
     pub bytes: u64,
     /// Every shard with its node and region, in order of shards.
     pub shards: Vec<ShardReport>,
-    /// Names of nodes that are dead: their shards are not among these.
+    /// The names of dead nodes. Their shards are missing from `shards`.
     pub dead: Vec<String>,
-    /// Shards whose rows are lost; the table is lost with one of them.
+    /// The shards whose rows are lost. One is enough to make the table lost.
     pub lost: Vec<ShardIndex>,
     /// Shards that a live node has on disk and does not serve. They are not among `shards`.
     pub out_of_service: Vec<MissingShard>,
@@ -43,7 +43,7 @@ pub struct TableReport {
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct ShardReport {
-    /// Which shard.
+    /// The shard's index.
     pub shard: ShardIndex,
     /// Its node.
     pub node: NodeId,
@@ -51,7 +51,7 @@ pub struct ShardReport {
     pub node_name: String,
     /// Its region.
     pub region: Descriptor,
-    /// What memory that is in, as far as the map knows the node's.
+    /// The memory tier of the region, if the map lists that pool of the node.
     pub tier: Option<Tier>,
 }
 

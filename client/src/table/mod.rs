@@ -1,7 +1,7 @@
 //! A table: its rows by pulls and pushes, and what can be asked about it.
 //!
 //! * [`open`]: the tables that a client has in use, and what their handles share.
-//! * [`describe`], [`whereabouts`], [`scan`]: figures, places of rows, all rows.
+//! * [`describe`], [`whereabouts`], [`scan`]: row counts, the location of a row, and all rows.
 
 pub(crate) mod describe;
 pub(crate) mod missing;
@@ -56,7 +56,7 @@ impl Table {
         &self.0.puller.cluster
     }
 
-    /// What the table is, by the cached map.
+    /// The table's spec, according to the cached map.
     #[must_use]
     pub fn spec(&self) -> Arc<TableSpec> {
         self.0.map.router().spec.clone()
@@ -68,7 +68,7 @@ impl Table {
         self.0.map.router().table
     }
 
-    /// What its rows are doing, by the cached map.
+    /// The table's state, according to the cached map.
     #[must_use]
     pub fn state(&self) -> TableState {
         self.0.map.router().state
@@ -101,7 +101,7 @@ impl Table {
     ///
     /// A node that does not answer is retried, with back-off, until the deadline.
     ///
-    /// Dropping the future takes the pull back; no other call notices.
+    /// Dropping the future cancels the pull and does not affect other calls.
     ///
     /// # Errors
     /// [`Refusal::Shape`] for a buffer of the wrong size, [`Refusal::RowOutOfRange`], with
@@ -133,7 +133,7 @@ impl Table {
         let span = self.pull_span(keys);
         let begun = match span.in_scope(|| self.pull_now(keys, out, statuses, options)) {
             Now::Done(result, _) => {
-                // A task that never waits must let others run all the same.
+                // Yield now and then, so that a task whose pulls never wait does not starve others.
                 tokio::task::coop::consume_budget().await;
                 return result;
             }
@@ -151,7 +151,7 @@ impl Table {
         tracing::debug_span!("pull", table = self.spec().name, keys = keys.len())
     }
 
-    /// A pull that asks nobody: see [`crate::pull::Puller::pull_now`].
+    /// Tries to pull from mapped memory without a request: see [`crate::pull::Puller::pull_now`].
     #[inline]
     pub(crate) fn pull_now(
         &self,
@@ -232,7 +232,8 @@ impl Table {
         })
     }
 
-    /// How a pull of `keys` keys fills `numbers` f32; `None` where rows are such already.
+    /// The conversion that fills `numbers` f32 from the rows of `keys` keys. `None` if the rows are
+    /// f32 already.
     ///
     /// # Errors
     /// [`Refusal::Shape`].
@@ -319,8 +320,9 @@ impl Table {
         }
     }
 
-    /// Pushes. Values stand in key order; a repeated key is merged first (sums in f32 in request
-    /// order, the last `assign`), so that it makes one step. A push of no keys is no step.
+    /// Pushes `values`, which are in key order. Repeats of a key are merged first, so that they
+    /// make one step: values are summed in f32 in request order, and the last `assign` wins. A push
+    /// without keys makes no step.
     ///
     /// The whole push is checked before anything is sent. What is sent is split by shard and
     /// size; each part is atomic and takes effect exactly once. Dropping the future leaves each
@@ -365,8 +367,8 @@ impl Table {
             .await
     }
 
-    /// Finishes a push to this table that has failed, so that each of its keys is applied exactly
-    /// once. `deadline` is the client's without one.
+    /// Finishes a failed push to this table, so that each of its keys is applied exactly once. A
+    /// `deadline` of `None` means the client's default.
     ///
     /// The shards are asked first whether they applied the parts in doubt. Then the parts that are
     /// known not to be applied are sent again; they take effect after the pushes that were made
@@ -443,7 +445,8 @@ fn extras<'a>(options: &PushOptions, ids: Option<&'a [&'a str]>) -> Extras<'a> {
     }
 }
 
-/// What a pull ends with that could not be had: where all nodes refused, their word.
+/// The error of a pull that failed for some keys. If all nodes refused for good, it is the first
+/// refusal.
 fn unavailable(table: String, faults: Vec<UnavailableKeys>) -> ClientError {
     let refusal = |fault: &UnavailableKeys| match &fault.why {
         NodeFault::Refused(refusal) if !refusal.is_transient() => Some(refusal.clone()),

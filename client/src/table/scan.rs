@@ -1,4 +1,4 @@
-//! A scan: all rows of a table, shard by shard, in slot order. For exports and a look.
+//! Scans all rows of a table, shard by shard and in slot order, for exports and inspection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +20,8 @@ use crate::maps::nodes::unexpected;
 use crate::retry::Tries;
 use crate::router::Router;
 
-/// A scan under way. It keeps the generation that it began with: of a sealed table it sees one
-/// whole (I-8); of a mutable one each row as it is when its turn comes.
+/// A scan in progress. It keeps the generation that it began with, so it sees one whole version of
+/// a sealed table (I-8). It sees each row of a mutable table as it is when the scan reaches it.
 #[derive(Debug)]
 pub struct Scan {
     table: Table,
@@ -53,14 +53,15 @@ pub struct ScanRows {
 }
 
 impl Table {
-    /// Begins a scan. `deadline` is that of each step; the client's without one.
+    /// Begins a scan. `deadline` applies to each step, and `None` means the client's default.
     ///
     /// # Errors
     /// [`Refusal::TableLost`]; [`ClientError::Catalogue`] if the table is not served by the
     /// cached map and no newer one can be had.
     pub async fn scan(&self, deadline: Option<Duration>) -> Result<Scan, ClientError> {
         let cached = self.cached();
-        // A step may be long because it copies rows. Waiting for a map is none.
+        // A step may have a long deadline because it copies rows. Waiting for a map does not need
+        // that.
         let until = self
             .cluster()
             .deadline(deadline)

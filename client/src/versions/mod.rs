@@ -39,11 +39,11 @@ impl Table {
         }
     }
 
-    /// Publishes the newest version that was loaded and left to wait ([`crate::Loader::stage`]);
-    /// older ones that wait are forgotten.
+    /// Publishes the newest staged version ([`crate::Loader::stage`]) and discards older staged
+    /// ones.
     ///
     /// # Errors
-    /// [`Refusal::Conflict`] if none waits, or a replica of it changed.
+    /// [`Refusal::Conflict`] if no version is staged, or if one of its replicas changed.
     #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
     pub async fn publish(
         &self,
@@ -61,7 +61,7 @@ impl Table {
         Ok(generation)
     }
 
-    /// Goes back to the version before the published one; a second call goes forth again.
+    /// Switches to the version before the published one. A second call switches back.
     ///
     /// If no sealed version came before, but a mutable table with rows did, it goes back to that
     /// one as [`Table::rollback_to_mutable`] does, and returns generation 0.
@@ -97,8 +97,8 @@ impl Table {
         Ok(previous.generation)
     }
 
-    /// Gives up the version before the published one, if there is one, so that the next one can
-    /// have its memory. There is no rollback until that is published.
+    /// Releases the version before the published one, if any, to free its memory for the next
+    /// version. No rollback is possible until that next version is published.
     ///
     /// # Errors
     /// [`Refusal::NotPermitted`]; [`ClientError::Catalogue`].
@@ -137,7 +137,7 @@ impl Table {
         self.refused(&format!("it has no version {why}"))
     }
 
-    /// Forgets the versions that waited before `generation` did.
+    /// Discards the versions that were staged before `generation`.
     pub(crate) async fn forget_staged_before(
         &self,
         generation: TableGeneration,

@@ -33,9 +33,9 @@ pub enum Fault {
     Refuse(Refusal),
     /// Never answers.
     Silence,
-    /// Does it, and cuts the link instead of answering.
+    /// Serves the request, and cuts the link instead of answering.
     CutAfter,
-    /// The same, and loses all sessions.
+    /// Like `CutAfter`, and also loses all sessions.
     CutAndForget,
 }
 

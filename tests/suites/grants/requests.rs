@@ -1,5 +1,5 @@
-//! Every request that there is, from a principal that may everything with one table and nothing
-//! with another: of the other it reaches nothing, and nothing of it is changed.
+//! A principal that is admin of one table sends every kind of request about another table. No
+//! request reveals or changes anything of that table.
 
 use std::time::{Duration, Instant};
 
@@ -283,13 +283,13 @@ fn frames(of: &Target) -> Vec<(FrameKind, Vec<u8>)> {
             .map(|mode| push_body(of, mode))
             .to_vec(),
         FrameKind::Load => vec![load_body(of)],
-        // Those about no table are answered to every client.
+        // Skip requests that concern no table, because every client may make them.
         FrameKind::Control => {
             let requests = node_requests(of).into_iter();
             let about_it = requests.filter(|request| request.needs().is_some());
             about_it.map(|r| encode_bytes(&r).to_vec()).collect()
         }
-        // Answers, and letters of the catalogue's: no node takes them, whatever they hold.
+        // Responses and messages between catalogue members. A node accepts none of them.
         FrameKind::Pulled | FrameKind::Pushed | FrameKind::Refused | FrameKind::Member => {
             vec![vec![0; 64]]
         }
@@ -357,7 +357,7 @@ fn load_body(of: &Target) -> Vec<u8> {
 /// Whether an answer of the catalogue holds nothing of the table.
 fn tells_nothing(request: &CatalogueRequest, answer: &CatalogueResponse, of: &Target) -> bool {
     match answer {
-        // That its name is taken is all that a creator learns.
+        // A client that creates a table learns only that the name is taken.
         CatalogueResponse::Refused(Refusal::TableExists { .. }) => {
             matches!(request, CatalogueRequest::CreateTable { .. })
         }
@@ -379,7 +379,7 @@ fn denies(refusal: &Refusal) -> bool {
     )
 }
 
-/// What `ann` uses to talk without a client library between.
+/// The client `ann`'s raw links, which bypass the client library.
 struct Ann {
     runtime: tokio::runtime::Runtime,
     endpoint: Endpoint,
@@ -442,7 +442,7 @@ impl Ann {
         refusal_in(self.runtime.block_on(call).expect("an answer"))
     }
 
-    /// The same through the local socket, where no file may come along.
+    /// Like `refusal`, through the local socket. The response must not carry a file descriptor.
     fn refusal_here(&self, node: &LocalLink, kind: FrameKind, body: Vec<u8>) -> Option<Refusal> {
         let body = vec![body.into()];
         let call = node.call_with_files(kind, 1, body, Instant::now() + PATIENCE);
@@ -512,7 +512,7 @@ fn a_grant_on_one_table_reaches_nothing_of_another() {
     assert_eq!(b.pull(&keys), [2.0; 400]);
     assert_eq!(trio.mneme().json(&["table", "describe", "b"]), before);
 
-    // The same requests are understood: of the table that is granted they are not denied.
+    // As a control, the same requests succeed for the table that is granted.
     let of = &targets(&a.table.spec(), a.table.id())[1];
     for request in [
         CatalogueRequest::GetMap {

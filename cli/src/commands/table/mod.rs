@@ -149,7 +149,7 @@ struct Did<'a> {
 /// Runs the command.
 ///
 /// # Errors
-/// One line.
+/// The options are invalid, the table does not exist, or the cluster is unreachable or refuses.
 pub fn run(args: &TableArgs, session: &Session) -> anyhow::Result<()> {
     match &args.command {
         TableCommand::Create(args) => create::run(args, session),

@@ -1,4 +1,4 @@
-//! `mneme table scan`: a look at a table's rows.
+//! `mneme table scan`: shows a table's first rows.
 
 use anyhow::bail;
 use clap::Args;
@@ -40,7 +40,7 @@ struct ScannedRow<'a> {
 /// Runs the command.
 ///
 /// # Errors
-/// One line.
+/// The table does not exist or is not served, or a node does not answer.
 pub fn run(args: &ScanArgs, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(&args.name)?;
     let mut scan = match args.partial {
