@@ -95,7 +95,8 @@ impl Client {
     /// As [`Client::connect`].
     pub async fn connect_with_settings(settings: ClientSettings) -> Result<Self, ClientError> {
         let cluster = ClusterLinks::new(settings.config)?;
-        // However little time calls have: there is no later one that would find the link made.
+        // Not the deadline of calls, which may be too short to connect: no later call could finish
+        // the attempt.
         let deadline = Instant::now() + cluster.config.connect_timeout;
         let hello = cluster.ask(CatalogueRequest::Hello, deadline).await?;
         let CatalogueResponse::Hello { revision, .. } = hello else {

@@ -102,7 +102,7 @@ impl CheckedImport<'_> {
             // The import's own error matters more than a failure of this cleanup.
             let _ = client.drop_table(&import.name);
         }
-        // A cluster of release 0.2.0 keeps nothing.
+        // A cluster of release 0.2.0 does not keep the replaced table.
         if let Some((rows, is_whole)) = replaced.filter(|_| table.map().options.replaced.is_some())
         {
             (report.replaced_rows, report.replaced_incomplete) = (Some(rows), !is_whole);
@@ -126,7 +126,7 @@ fn mutable_rows(table: &Table, listed: Option<&TableSummary>) -> Option<(u64, bo
         return None;
     }
     let is_whole = map.state == TableState::Mutable && map.nodes.iter().all(|node| !node.dead);
-    // The catalogue's count is as old as a heartbeat, so it only serves if a node is silent.
+    // Prefer the nodes' count. The catalogue's is up to one heartbeat old, so it is a fallback.
     let rows = table.describe().map_or(listed?.rows, |report| report.rows);
     (rows > 0 || !is_whole).then_some((rows, is_whole))
 }

@@ -399,7 +399,7 @@ impl Table {
     /// See [`crate::Table::push_with_settings`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as the async method.
     pub fn push_with_settings<'v>(
         &self,
         mode: PushMode,
