@@ -139,6 +139,6 @@ def test_a_sealed_table_goes_back_to_its_mutable_rows(cluster):
 def test_a_protected_table_is_not_dropped(cluster):
     table = cluster.create_table("protected", protect=True)
     with pytest.raises(mneme.TableStateError, match="protected"):
-        cluster.drop_table("protected")
+        cluster.drop("protected")
     table.set(protect=False)
-    cluster.drop_table("protected")
+    cluster.drop("protected")

@@ -82,6 +82,8 @@ fn one_damaged_entry_is_found_shown_and_given_up() {
     );
     fleet.ok("table create copy --kind hashed --dtype f32 --dim 16 --optimizer adagrad");
     fleet.ok("import copy t.npz --state");
+    let seed = |table: &str| fleet.ok(&format!("table describe {table}"))["row_seed"].clone();
+    assert_eq!(seed("copy"), seed("t"));
     let key = |row: &serde_json::Value| row["key"].as_str()?.parse().ok();
     let trained = scanned.iter().filter_map(key).find(|key: &u64| *key < 100);
     let saved = Rows::open(&fleet.client(), "copy").row_and_state(trained.expect("a key"));

@@ -317,6 +317,30 @@ fn nothing_points_at_one_machine() {
 }
 
 #[test]
+fn nothing_cites_a_document_that_is_not_in_the_repository() {
+    let is_case_number = |word: &str| {
+        let digits = word.strip_prefix('B').filter(|digits| digits.len() == 3);
+        digits.is_some_and(|digits| digits.bytes().all(|digit| digit.is_ascii_digit()))
+    };
+    let is_checked = |path: &str| {
+        [".rs", ".py", ".md"].iter().any(|end| path.ends_with(end))
+            && path != "tests/suites/tidy/main.rs"
+    };
+    let found = lines_where(
+        &text_files(),
+        |file| is_checked(&file.path),
+        |_, _, line| {
+            let mut words = line.split(|c: char| !c.is_ascii_alphanumeric());
+            // B200 is a model of graphics card.
+            let tag =
+                words.find(|word| *word == "DESIGN" || is_case_number(word) && *word < "B200");
+            tag.map(str::to_owned)
+        },
+    );
+    report("state the fact instead of citing such a tag", &found);
+}
+
+#[test]
 fn links_between_documents_lead_somewhere() {
     let mut findings = Vec::new();
     for file in text_files().iter().filter(|f| f.path.ends_with(".md")) {
