@@ -21,7 +21,7 @@ pub const fn made_within(bytes: u64) -> Duration {
 }
 
 /// How long one attempt to reach a node may take: a handshake is a few round trips, so what is
-/// silent this long is not there (B092).
+/// silent this long is not there.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What the catalogue's link gets beyond a deadline to say why it did not answer.
@@ -111,7 +111,7 @@ pub(crate) const TRY_HALVED_ABOVE: Duration = Duration::from_secs(2);
 /// as dead. It is short against a node's lease.
 pub(crate) const DEAD_CHECKED_EVERY: Duration = Duration::from_millis(50);
 
-/// Default bound of the coalescer: how long a small pull waits for others to join (DESIGN 7).
+/// Default bound of the coalescer: how long a small pull waits for others to join.
 pub const COALESCE_US_DEFAULT: u64 = 20;
 
 /// Default bound of a blocking client's busy polling: calls of a thousand rows are answered within
@@ -164,7 +164,7 @@ pub const PREFETCH_BYTES_KEPT: usize = 8 << 20;
 /// Wait of one watch question; the catalogue answers earlier when something changes.
 pub const WATCH_WAIT_MS: u32 = 10_000;
 
-/// Pause after a failed watch. Clients recover within it once the catalogue is back (B077).
+/// Pause after a failed watch. Clients recover within it once the catalogue is back.
 pub const WATCH_PAUSE: Duration = Duration::from_millis(500);
 
 /// First pause before a client asks again for an announced map; it doubles, and is jittered.

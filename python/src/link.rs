@@ -27,12 +27,12 @@ use crate::table::deadline_of;
 pub struct Link {
     config: ClientConfig,
     /// Locked only by who holds the GIL, and never while that is given up: a fork finds it free.
-    live: Mutex<Place>,
+    live: Mutex<Connection>,
 }
 
 /// Where a client's links are.
 #[derive(Debug, Clone)]
-enum Place {
+enum Connection {
     /// They are made by the first call: an unpickled client must not fail before anybody asks it
     /// for something.
     Later,
@@ -89,7 +89,7 @@ impl Live {
 }
 
 impl Link {
-    fn lock(&self) -> MutexGuard<'_, Place> {
+    fn lock(&self) -> MutexGuard<'_, Connection> {
         self.live.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -98,19 +98,21 @@ impl Link {
     /// # Errors
     /// The client was closed; as connecting.
     pub fn live(&self, py: Python<'_>) -> PyResult<Arc<Live>> {
-        let place = self.lock().clone();
-        match place {
-            Place::Made(live) if live.links().is_some() => return Ok(live),
-            Place::Closed => return Err(errors::plain(py, "MnemeError", "the client is closed")),
-            Place::Made(_) | Place::Later => (),
+        let connection = self.lock().clone();
+        match connection {
+            Connection::Made(live) if live.links().is_some() => return Ok(live),
+            Connection::Closed => {
+                return Err(errors::plain(py, "MnemeError", "the client is closed"));
+            }
+            Connection::Made(_) | Connection::Later => (),
         }
         let made = connect(py, &self.config)?;
-        let mut place = self.lock();
-        match &*place {
+        let mut connection = self.lock();
+        match &*connection {
             // Another thread was faster.
-            Place::Made(theirs) if theirs.links().is_some() => Ok(theirs.clone()),
+            Connection::Made(theirs) if theirs.links().is_some() => Ok(theirs.clone()),
             _ => {
-                *place = Place::Made(made.clone());
+                *connection = Connection::Made(made.clone());
                 Ok(made)
             }
         }
@@ -118,7 +120,7 @@ impl Link {
 
     /// Whether these are still the client's links.
     pub fn is_live(&self, live: &Arc<Live>) -> bool {
-        let own = matches!(&*self.lock(), Place::Made(own) if Arc::ptr_eq(own, live));
+        let own = matches!(&*self.lock(), Connection::Made(own) if Arc::ptr_eq(own, live));
         own && live.links().is_some()
     }
 
@@ -180,13 +182,13 @@ impl Link {
         let read: Result<ClientConfig, _> = toml::from_str(config);
         let mut config = read.map_err(|e| errors::plain(py, "ConfigError", e.message()))?;
         config.interrupt = Some(SIGNALS);
-        let place = match now {
-            true => Place::Made(connect(py, &config)?),
-            false => Place::Later,
+        let connection = match now {
+            true => Connection::Made(connect(py, &config)?),
+            false => Connection::Later,
         };
         Ok(Self {
             config,
-            live: Mutex::new(place),
+            live: Mutex::new(connection),
         })
     }
 
@@ -203,7 +205,7 @@ impl Link {
         if self.config.tenant != TENANT_DEFAULT {
             about += &format!(", tenant '{}'", self.config.tenant);
         }
-        if matches!(*self.lock(), Place::Closed) {
+        if matches!(*self.lock(), Connection::Closed) {
             about += ", closed";
         }
         about
@@ -211,8 +213,10 @@ impl Link {
 
     /// Closes the links, if this process made them, and tells the peers.
     fn close(&self, py: Python<'_>) {
-        let place = std::mem::replace(&mut *self.lock(), Place::Closed);
-        let Place::Made(live) = place else { return };
+        let connection = std::mem::replace(&mut *self.lock(), Connection::Closed);
+        let Connection::Made(live) = connection else {
+            return;
+        };
         if let Some(links) = live.links() {
             py.detach(|| {
                 let background = links.background.get().map(Background::close);

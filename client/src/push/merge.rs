@@ -1,5 +1,5 @@
 //! What is done to a push before anything is sent: shapes and values are checked as a whole,
-//! repeated keys merged, and the rest put in order by shard and key (DESIGN 8, 16).
+//! repeated keys merged, and the rest put in order by shard and key.
 //!
 //! Pure: what comes out depends on the push's bytes alone (I-10).
 
@@ -376,7 +376,7 @@ fn narrowed(schema: &RowSchema, bytes: &[u8], keys: usize) -> Vec<u8> {
     rows
 }
 
-/// B017: every number of the push is looked at before any of it is sent.
+/// Every number of the push is looked at before any of it is sent.
 fn check_finite(
     mode: PushMode,
     keys: &[u64],

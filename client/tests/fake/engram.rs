@@ -12,7 +12,7 @@ use zerocopy::FromBytes;
 
 use crate::cluster::{Cluster, until};
 
-/// B035's model.
+/// A small Engram model.
 fn numbers(layers: &[u32], vocabulary: Option<VocabularyDigest>) -> EngramSpec {
     let geometry = EngramGeometry {
         vocab: 1000,
@@ -69,7 +69,7 @@ async fn take(engram: &Engram, texts: &[Tokens<'_>], layer: Option<u32>) -> Vec<
 /// Rows of tokens [5, 9, 2] in layer 1, token after token.
 const ROWS: [u64; 12] = [58, 199, 259, 418, 58, 172, 207, 383, 42, 147, 260, 374];
 
-/// B117: in the order of tokens and heads; the row that two tokens share travels once.
+/// In the order of tokens and heads; the row that two tokens share travels once.
 #[tokio::test]
 async fn a_shared_row_travels_once_and_is_delivered_to_each() {
     let cluster = Cluster::start(2).await;

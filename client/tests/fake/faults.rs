@@ -130,7 +130,7 @@ async fn warm_pulls_outlive_the_catalogue() {
     }
 }
 
-/// B096: a silent node costs the deadline and no more, also after one reconnect; then calls
+/// A silent node costs the deadline and no more, also after one reconnect; then calls
 /// work again.
 #[tokio::test]
 async fn silence_ends_at_the_deadline() {
@@ -160,7 +160,7 @@ async fn silence_ends_at_the_deadline() {
     }
 }
 
-/// B042: present, absent and unavailable are three things.
+/// Present, absent and unavailable are three things.
 #[tokio::test]
 async fn a_node_that_is_down_takes_only_its_own_keys() {
     let cluster = Cluster::start(2).await;
@@ -328,7 +328,7 @@ async fn only_a_whole_pull_waits_for_a_dead_node() {
     pulled.expect("the node has returned");
 }
 
-/// B092: nobody there is an error within the timeout, and says what was tried.
+/// Nobody there is an error within the timeout, and says what was tried.
 #[tokio::test]
 async fn connecting_to_nobody_fails_in_time() {
     let cluster = Cluster::start(1).await;

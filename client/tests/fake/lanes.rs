@@ -38,7 +38,7 @@ async fn pull(table: Table, keys: Vec<u64>) {
     assert_eq!(out, expected);
 }
 
-/// B117: a row that several ask for travels once and is delivered to each.
+/// A row that several ask for travels once and is delivered to each.
 #[tokio::test]
 async fn small_pulls_share_a_frame_while_the_link_is_busy() {
     let cluster = Cluster::start(1).await;
@@ -128,7 +128,7 @@ async fn a_joined_pull_keeps_its_deadline() {
     assert_eq!(node.pulls(), [vec![1], vec![2]]);
 }
 
-/// B094: with few streams and many dropped calls all others finish, and no stream leaks.
+/// With few streams and many dropped calls all others finish, and no stream leaks.
 #[tokio::test]
 async fn a_small_stream_limit_holds_nobody_for_ever() {
     let options = LinkOptions {

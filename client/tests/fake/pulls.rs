@@ -44,7 +44,7 @@ async fn rows_come_in_request_order_from_all_nodes() {
         .sum();
     assert_eq!(sent, 4, "a repeated key travels once");
 
-    // B040: missing = error names each key once.
+    // Missing = error names each key once.
     let error = table
         .pull_f32(&asked, &mut out, &PullOptions::missing(Missing::Error))
         .await;
@@ -56,7 +56,7 @@ async fn rows_come_in_request_order_from_all_nodes() {
     assert_eq!(error.refusal(), Some(&expected));
 }
 
-/// B045: no keys, no frame, no error.
+/// No keys, no frame, no error.
 #[tokio::test]
 async fn an_empty_pull_is_fine() {
     let cluster = Cluster::start(1).await;
@@ -93,7 +93,7 @@ async fn buffers_and_row_ids_are_checked_before_anything_is_sent() {
     assert!(cluster.nodes[0].pulls().is_empty());
 }
 
-/// B047: a batch over the limits of a frame is split by the client; the link stays usable.
+/// A batch over the limits of a frame is split by the client; the link stays usable.
 #[tokio::test]
 async fn a_large_batch_is_split() {
     let cluster = Cluster::start(2).await;
@@ -172,7 +172,7 @@ fn blocking_calls_from_a_thread() {
             table
                 .pull_f32(&[5], &mut out, &PullOptions::default())
                 .expect("pulled");
-            assert_eq!(out, [turn as f32], "B053: a client sees its own pushes");
+            assert_eq!(out, [turn as f32], "a client sees its own pushes");
         }
         (client, table) // they may be dropped on another thread
     });

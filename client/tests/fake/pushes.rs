@@ -25,7 +25,7 @@ async fn add(table: &Table, key: u64, value: f32) -> Result<PushReport, ClientEr
         .await
 }
 
-/// B001: the gradients of a repeated key make one step.
+/// The gradients of a repeated key make one step.
 #[tokio::test]
 async fn repeated_keys_make_one_step() {
     let (cluster, _, table) = one_shard().await;
@@ -53,7 +53,7 @@ async fn repeated_keys_make_one_step() {
     assert_eq!(cluster.nodes[0].row(42), None);
 }
 
-/// B045, B017: an empty push and a push with a NaN send nothing at all.
+/// An empty push and a push with a NaN send nothing at all.
 #[tokio::test]
 async fn what_is_empty_or_not_finite_is_not_sent() {
     let (cluster, _, table) = one_shard().await;
@@ -130,7 +130,7 @@ async fn a_session_that_expired_is_replaced() {
     assert_eq!(cluster.nodes[0].row(7), Some(vec![2.0]));
 }
 
-/// B076: the refusal of a wrong epoch brings a new map; the sequence stays.
+/// The refusal of a wrong epoch brings a new map; the sequence stays.
 #[tokio::test]
 async fn a_wrong_epoch_keeps_the_sequence() {
     let (cluster, id, table) = one_shard().await;

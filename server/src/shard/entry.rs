@@ -1,5 +1,5 @@
 //! Entries of a shard's log. An entry carries effects, never requests: what each key's row and
-//! state become, not what was asked (DESIGN 8). Applying one again changes nothing, and all
+//! state become, not what was asked. Applying one again changes nothing, and all
 //! replicas that apply the same entries are equal bit for bit.
 //!
 //! An entry that stays in this process is never encoded. Its bytes are for other replicas and for

@@ -37,7 +37,7 @@ pub struct TableRules {
     pub seed: RowSeed,
     /// Columns.
     pub schema: RowSchema,
-    /// Reads as zeros, ignores pushes (B037).
+    /// Reads as zeros, ignores pushes.
     pub padding_key: Option<u64>,
     /// The row that answers an absent key.
     pub default_row: Vec<u8>,
@@ -153,7 +153,7 @@ impl TableRules {
     /// number, 0 for none.
     ///
     /// # Errors
-    /// [`Refusal::Mode`] or [`Refusal::Shape`], which names both sides (B050).
+    /// [`Refusal::Mode`] or [`Refusal::Shape`], which names both sides.
     pub fn check_push(&self, mode: PushMode, value_bytes: u32, step: u64) -> Result<(), Refusal> {
         let refused = |why: &str| {
             Err(Refusal::Mode {

@@ -145,7 +145,7 @@ fn refused(outcome: Outcome) -> Refusal {
     }
 }
 
-/// B001 with the sum that the client makes, and the large form; B052's lanes.
+/// The summed gradients of a key make one step.
 #[test]
 fn sums_step_once() {
     let mut t = Bench::new(&table(1, sgd(0.5)));
@@ -160,7 +160,7 @@ fn sums_step_once() {
     assert_eq!(t.row(9), [1000.0; 1024]);
 }
 
-/// B002, B004: the accumulator is state, and no push is lost.
+/// The accumulator is state, and no push is lost.
 #[test]
 fn adagrad_keeps_its_accumulator() {
     let adagrad = Optimizer::Adagrad {
@@ -186,7 +186,7 @@ fn adagrad_keeps_its_accumulator() {
     assert_eq!((t.row(5)[0], t.state(5)[0]), (0.5, 7.0), "delete drops it");
 }
 
-/// B010: rows that are not in a push do not move; a zero gradient moves one with momentum.
+/// Rows that are not in a push do not move; a zero gradient moves one with momentum.
 #[test]
 fn untouched_rows_stay() {
     let momentum = Optimizer::Sgd {
@@ -205,7 +205,7 @@ fn untouched_rows_stay() {
     assert_ne!(t.shard.rows().get(1), before);
 }
 
-/// B014: sgd with lr 0 changes no weight; negative and NaN never reach a node.
+/// Sgd with lr 0 changes no weight; negative and NaN never reach a node.
 #[test]
 fn a_learning_rate_of_zero_is_a_no_op() {
     let mut t = Bench::new(&table(1, sgd(0.0)));
@@ -220,7 +220,7 @@ fn a_learning_rate_of_zero_is_a_no_op() {
     }
 }
 
-/// B017: a part with one bad gradient, or one bad result, changes no row; the key is named.
+/// A part with one bad gradient, or one bad result, changes no row; the key is named.
 #[test]
 fn what_is_not_finite_is_refused_whole() {
     let mut t = Bench::new(&table(1, sgd(1.0)));
@@ -244,7 +244,7 @@ fn what_is_not_finite_is_refused_whole() {
     assert!(t.row(7)[0].is_nan(), "an assign is stored as it is");
 }
 
-/// B019: every lane of every dim as a table of dim 1.
+/// Every lane of every dim as a table of dim 1.
 #[test]
 fn lanes_do_not_depend_on_the_dim() {
     let adagrad = Optimizer::Adagrad {
@@ -269,7 +269,6 @@ fn lanes_do_not_depend_on_the_dim() {
     }
 }
 
-/// B037, and its contrast.
 #[test]
 fn the_padding_key_is_ignored_and_counted() {
     let padded = TableSpec {
@@ -287,7 +286,7 @@ fn the_padding_key_is_ignored_and_counted() {
     assert_eq!(t.row(0), [-1.0]);
 }
 
-/// B041, B058: a new row is the initializer's, whichever call makes it.
+/// A new row is the initializer's, whichever call makes it.
 #[test]
 fn new_rows_are_the_initializers() {
     let init = Initializer::Uniform {

@@ -107,7 +107,7 @@ impl Work {
     ///
     /// # Errors
     /// The part's refusal: its keys are not strictly ascending or not this shard's, a gradient
-    /// or a result is not finite (B017), or memory is short. Nothing of it is applied.
+    /// or a result is not finite, or memory is short. Nothing of it is applied.
     pub(super) fn of_push<R: Rows>(
         &mut self,
         view: &mut ShardView<'_, R>,

@@ -41,7 +41,7 @@ fn hashed(dim: u32) -> Router {
     router(TableKind::Hashed, dim, 8, 2)
 }
 
-/// B001, B002: gradients of a repeated key are summed in request order; one row is sent.
+/// Gradients of a repeated key are summed in request order; one row is sent.
 #[test]
 fn repeated_keys_are_summed_once() {
     let router = hashed(1);
@@ -77,7 +77,7 @@ fn the_last_assign_wins_and_a_delete_is_sent_once() {
     assert_eq!((keys_of(&merged).len(), merged.values.len()), (2, 0));
 }
 
-/// B017: NaN, infinities and sums that overflow are refused, naming index and key.
+/// NaN, infinities and sums that overflow are refused, naming index and key.
 #[test]
 fn what_is_not_finite_is_named() {
     let router = hashed(1);
@@ -117,7 +117,7 @@ fn what_is_not_finite_is_named() {
     );
 }
 
-/// B050: shapes that do not fit name both sides.
+/// Shapes that do not fit name both sides.
 #[test]
 fn shapes_are_checked_first() {
     let router = hashed(4);
@@ -165,7 +165,7 @@ fn modes_are_checked_against_the_table() {
     );
 }
 
-/// B020, B050: f32 rows are rounded to nearest even on their way into a narrow table; any other
+/// F32 rows are rounded to nearest even on their way into a narrow table; any other
 /// dtype than the table's is refused, naming both sides.
 #[test]
 fn values_are_of_the_tables_dtype_or_f32() {
@@ -243,7 +243,7 @@ fn step_numbers_are_asked_for_or_refused() {
     }
 }
 
-/// B045: nothing to push is no part, and so no step.
+/// Nothing to push is no part, and so no step.
 #[test]
 fn an_empty_push_has_no_parts() {
     let router = hashed(4);
@@ -257,7 +257,7 @@ fn an_empty_push_has_no_parts() {
     }
 }
 
-/// B047: parts keep within a frame.
+/// Parts keep within a frame.
 #[test]
 fn large_parts_are_split() {
     let router = router(TableKind::Hashed, 1, 1, 1);
