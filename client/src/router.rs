@@ -12,7 +12,8 @@ use mneme_proto::ids::{
 };
 use mneme_proto::limits::SHARDS_MAX;
 use mneme_proto::map::{
-    Coherence, LOADING_REMEDY, Medium, NodeEntry, PathCost, PathKind, TableMap, TableState,
+    Coherence, LOADING_REMEDY, Medium, NodeEntry, PathCost, PathKind, ShardEntry, TableMap,
+    TableState,
 };
 use mneme_proto::mix64::mix64;
 use mneme_proto::refusal::Refusal;
@@ -139,7 +140,7 @@ impl Router {
             .shards
             .iter()
             .map(|shard| ShardRoute {
-                node: shard.replicas.first().map_or(NO_NODE, |r| r.node),
+                node: shard.primary().map_or(NO_NODE, |r| r.node),
                 epoch: shard.epoch.0,
             })
             .collect();
@@ -378,7 +379,7 @@ fn pools_of(map: &TableMap) -> Vec<Option<&Medium>> {
 /// it.
 fn shared_pools_of(map: &TableMap) -> Vec<Vec<PoolOffer>> {
     let mut offers = vec![Vec::<PoolOffer>::new(); map.nodes.len()];
-    for replica in map.shards.iter().filter_map(|shard| shard.replicas.first()) {
+    for replica in map.shards.iter().filter_map(ShardEntry::primary) {
         let (node, own) = (
             &map.nodes[replica.node as usize],
             &mut offers[replica.node as usize],

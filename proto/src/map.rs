@@ -225,6 +225,14 @@ pub struct ShardEntry {
     pub began: Epoch,
 }
 
+impl ShardEntry {
+    /// The replica that orders the shard's pushes, unless the shard has no replica.
+    #[must_use]
+    pub fn primary(&self) -> Option<&ReplicaEntry> {
+        self.replicas.first()
+    }
+}
+
 /// Everything that a client needs to reach a table's rows.
 #[derive(
     Debug, Clone, PartialEq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use mneme_client::MissingShard;
-use mneme_proto::map::{TableMap, TableState};
+use mneme_proto::map::{ShardEntry, TableMap, TableState};
 use serde::Serialize;
 
 /// Keys beside a table's own in JSON; a table without an outage has neither.
@@ -18,7 +18,7 @@ pub(super) struct Outage {
 impl Outage {
     /// That of a table which would serve its rows otherwise.
     pub(super) fn of(map: &TableMap, out_of_service: &[MissingShard]) -> Option<Self> {
-        let primaries = map.shards.iter().filter_map(|shard| shard.replicas.first());
+        let primaries = map.shards.iter().filter_map(ShardEntry::primary);
         let names: Vec<&String> = primaries
             .filter_map(|primary| map.nodes.get(primary.node as usize))
             .filter(|node| node.dead)

@@ -41,7 +41,7 @@ impl Table {
         let shard = router.shard(key).map_err(Refusal::from)?;
         let route = router.primary(shard)?;
         let map = router.map();
-        let replica = map.shards[shard as usize].replicas.first();
+        let replica = map.shards[shard as usize].primary();
         let region = replica.and_then(|replica| replica.region.as_ref());
         let medium = |region: &Descriptor| {
             let node = &map.nodes[replica?.node as usize];

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse, TableRef,
 };
-use mneme_proto::map::TableState;
+use mneme_proto::map::{ShardEntry, TableState};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::table_options::ReplacedShard;
 
@@ -120,7 +120,7 @@ impl Table {
         loop {
             cached.fetch(until).await?;
             let map = self.map();
-            let mut replicas = map.shards.iter().filter_map(|shard| shard.replicas.first());
+            let mut replicas = map.shards.iter().filter_map(ShardEntry::primary);
             if map.state != TableState::Mutable || replicas.all(|r| r.region.is_some()) {
                 return Ok(cached.router().check_served()?);
             }

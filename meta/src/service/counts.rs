@@ -42,7 +42,7 @@ impl Counts {
     fn sum(&self, table: &TableRecord) -> (u64, u64) {
         let (mut rows, mut bytes) = (0_u64, 0_u64);
         let shards = (0..).zip(&table.shards);
-        for (index, primary) in shards.filter_map(|(at, s)| Some((at, s.replicas.first()?))) {
+        for (index, primary) in shards.filter_map(|(at, s)| Some((at, s.primary()?))) {
             let more = match (
                 self.of(table, primary.node),
                 primary.region(table.generation),
@@ -60,7 +60,7 @@ impl Counts {
     fn of(&self, table: &TableRecord, node: NodeId) -> Option<&TableCount> {
         let counts = self.0.get(&node)?;
         let count = &counts[counts.binary_search_by_key(&table.id, |c| c.table).ok()?];
-        let primary = table.shards.get(count.shard.0 as usize)?.replicas.first()?;
+        let primary = table.shards.get(count.shard.0 as usize)?.primary()?;
         (primary.node == node && primary.copy.0 == count.began.0 && !primary.gone).then_some(count)
     }
 }

@@ -191,9 +191,15 @@ impl ShardRecord {
         self.replicas.iter().all(|replica| replica.gone)
     }
 
+    /// The copy that is the primary, or would be if it were not gone.
+    #[must_use]
+    pub fn primary(&self) -> Option<&ReplicaRecord> {
+        self.replicas.first()
+    }
+
     /// Whether the node's copy is the primary, or would be if it were not gone.
     pub(super) fn is_led_by(&self, node: NodeId) -> bool {
-        self.replicas.first().is_some_and(|r| r.node == node)
+        self.primary().is_some_and(|r| r.node == node)
     }
 
     pub(super) fn replica(&self, node: NodeId) -> Option<&ReplicaRecord> {
@@ -208,7 +214,7 @@ impl ShardRecord {
     /// A node that finds another id than its copy's drops that.
     pub(super) fn began(&self, reader: Option<NodeId>) -> Epoch {
         let own = reader.and_then(|node| self.replica(node));
-        let copy = own.or(self.replicas.first()).map(|replica| replica.copy);
+        let copy = own.or(self.primary()).map(|replica| replica.copy);
         Epoch(copy.unwrap_or_default().0)
     }
 }

@@ -89,7 +89,7 @@ impl ShardRecord {
                 }
                 next.replicas[..=at].rotate_right(1);
             }
-            _ if self.replicas.first().is_none_or(|primary| primary.gone) => {
+            _ if self.primary().is_none_or(|primary| primary.gone) => {
                 return Err("its primary has lost its copy");
             }
             SetStep::Add { copy, .. } if copy == CopyId::default() => {
@@ -149,7 +149,7 @@ impl State {
                 current: shard.epoch,
             });
         }
-        if let Some(primary) = shard.replicas.first() {
+        if let Some(primary) = shard.primary() {
             self.check_incarnation(primary.node, change.primary)?;
         }
         match change.step {

@@ -165,7 +165,7 @@ impl Pusher {
     /// Sends a push once, in a session that is opened if there is none.
     async fn attempt(&mut self, map: &TableMap, shard: ShardId, key: u64) -> Option<Answer> {
         let entry = &map.shards[shard.shard.0 as usize];
-        let (epoch, replica) = (entry.epoch, entry.replicas.first());
+        let (epoch, replica) = (entry.epoch, entry.primary());
         let Some(replica) = replica.filter(|replica| !replica.lost) else {
             return Some(Answer::NotServed);
         };

@@ -334,7 +334,7 @@ impl Known {
 
 fn view(map: &TableMap) -> View {
     let source = |(index, entry): (usize, &mneme_proto::map::ShardEntry)| {
-        let replica = entry.replicas.first().filter(|replica| !replica.lost)?;
+        let replica = entry.primary().filter(|replica| !replica.lost)?;
         let node = &map.nodes[replica.node as usize];
         let served = match map.state {
             TableState::Sealed => true,

@@ -234,7 +234,7 @@ impl TestNode {
         for map in self.maps().await {
             for (shard, index) in map.shards.iter().zip(0..) {
                 // Only its own are named.
-                let mine = shard.replicas.first();
+                let mine = shard.primary();
                 if mine.is_none_or(|mine| mine.region.is_some() || mine.lost) {
                     continue;
                 }
