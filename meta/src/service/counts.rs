@@ -1,5 +1,5 @@
-//! Rows and bytes of mutable tables, as heartbeats bring them: the leader's memory, never the
-//! log's. A new leader has them again within seconds.
+//! Row and byte counts of mutable tables from heartbeats. The leader keeps them in memory only, and
+//! a new leader has them again within seconds.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::limits::TABLES_MAX;
 use crate::state::State;
 use crate::state::record::TableRecord;
 
-/// What each node counted last, in order of tables.
+/// Each node's latest counts, sorted by table.
 #[derive(Debug, Default)]
 pub(super) struct Counts(BTreeMap<NodeId, Vec<TableCount>>);
 
@@ -22,7 +22,7 @@ impl Counts {
         self.0.insert(node, counts);
     }
 
-    /// One line per table of those that are `shown`, by id.
+    /// Summaries of the tables for which `shown` returns true, ordered by id.
     pub(super) fn summaries(
         &self,
         state: &State,
@@ -38,7 +38,8 @@ impl Counts {
         summaries
     }
 
-    /// Rows and bytes. Where a node has not counted yet, its last report stands.
+    /// A table's rows and bytes. For a node that has sent no count yet, its last shard report is
+    /// used.
     fn sum(&self, table: &TableRecord) -> (u64, u64) {
         let (mut rows, mut bytes) = (0_u64, 0_u64);
         let shards = (0..).zip(&table.shards);
@@ -56,7 +57,7 @@ impl Counts {
         (rows, bytes)
     }
 
-    /// A node's count, if it is of the copies that the table has.
+    /// A node's count for a table, unless it refers to a copy that has since been replaced or lost.
     fn of(&self, table: &TableRecord, node: NodeId) -> Option<&TableCount> {
         let counts = self.0.get(&node)?;
         let count = &counts[counts.binary_search_by_key(&table.id, |c| c.table).ok()?];

@@ -1,7 +1,7 @@
-//! What the catalogue remembers: nodes, tables, shards, replicas and their contents.
+//! The catalogue's records: nodes, tables, shards, replicas and their contents.
 //!
-//! Plain data with the questions it can answer by itself; what changes it is in `nodes`,
-//! `tables`, `replica_set`, `report` and `publish`.
+//! These are plain data with query methods. The commands that change them are in `nodes`, `tables`,
+//! `replica_set`, `report` and `publish`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use crate::state::compact::FewMap;
 use crate::state::stored_spec;
 
-/// The generation under which a mutable table's contents stand.
+/// The generation number that denotes a table's mutable contents.
 pub(super) const MUTABLE: TableGeneration = TableGeneration(0);
 
 /// A storage node.
@@ -26,10 +26,10 @@ pub(super) const MUTABLE: TableGeneration = TableGeneration(0);
 pub struct NodeRecord {
     /// Id, incarnation, name (which is also its principal), address, domain.
     pub entry: NodeEntry,
-    /// Its memory as it registered it.
+    /// The node's memory pools at its registration.
     pub pools: Vec<PoolReport>,
-    /// The first region generation that may be this incarnation's: older ones were given to
-    /// others, or to earlier lives (I-6).
+    /// The lowest region generation that can belong to this incarnation. Lower ones were given to
+    /// other nodes or earlier incarnations (I-6).
     pub generations_from: Generation,
     /// Replicas placed on it, of all tables.
     pub shards: u32,
@@ -54,20 +54,22 @@ pub struct ReplicaRecord {
     pub node: NodeId,
     /// The node's running process, or its last one.
     pub incarnation: Incarnation,
-    /// Its node does not hold the table's contents: it is not served, nor made the primary. Sealed
-    /// rows, and a shard's only copy on disk, are back when the node holds them again.
+    /// Whether the node has lost the contents. Such a replica is not served and cannot become the
+    /// primary. Sealed rows, and a shard's only copy on disk, come back when the node holds them
+    /// again.
     pub gone: bool,
     /// Why the node could not make the shard of a table being created.
     pub failed: Option<Box<str>>,
     /// By table generation: 0 for mutable rows, the published one, the one before, and loads.
     pub contents: FewMap<TableGeneration, Contents>,
-    /// What tells its mutable rows from those of any other copy that the node had or will have.
+    /// The id that distinguishes these mutable rows from any earlier or later copy on the node.
     #[serde(deserialize_with = "mneme_proto::since::version::<3, _, _>")]
     pub copy: CopyId,
-    /// It takes loads in the place of a copy on a dead node, and holds nothing else.
+    /// Whether this is a stand-in: a replica that only receives loads in place of a copy on a dead
+    /// node.
     #[serde(deserialize_with = "mneme_proto::since::version::<3, _, _>")]
     pub stand_in: bool,
-    /// How far its mutable rows had come when its node last reported that. It never goes back.
+    /// The log position of the mutable rows in the node's last report. It never decreases.
     #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
     pub position: LogPosition,
 }
@@ -82,8 +84,8 @@ pub struct ShardRecord {
     pub replicas: Vec<ReplicaRecord>,
 }
 
-/// A shard on disk. Its last field was the epoch in which its rows began. Before version 3 that
-/// told a copy from the ones before it, as its id does in later versions.
+/// The stored form of a shard. The last field is the epoch in which its rows were created. Formats
+/// before 3 identify a copy by that epoch; later formats use the copy's id.
 type Stored<R> = (Epoch, R, Epoch);
 
 impl From<Stored<Vec<ReplicaRecord>>> for ShardRecord {
@@ -104,17 +106,17 @@ impl Serialize for ShardRecord {
     }
 }
 
-/// Sums over a table's replicas, kept as they change: nobody walks thousands of them to learn what
-/// one report did.
+/// Sums over a table's replicas. They are updated incrementally, so that one report does not cause
+/// a scan of thousands of replicas.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tally {
     /// Replicas.
     pub replicas: u32,
-    /// Those whose current region is reported.
+    /// Replicas whose current region is reported.
     pub serving: u32,
     /// Shards of which every replica is gone.
     pub lost: u32,
-    /// Those that their node could not make.
+    /// Replicas that their nodes could not create.
     pub failed: u32,
     /// Rows of primaries, as last reported.
     pub rows: u64,
@@ -127,7 +129,7 @@ pub struct Tally {
 pub struct TableRecord {
     /// Its id.
     pub id: TableId,
-    /// What it is, everything effective.
+    /// The table's specification, with all defaults resolved.
     #[serde(with = "stored_spec")]
     pub spec: TableSpec,
     /// Every shard of the mutable table has served once since creation or reset.
@@ -142,11 +144,11 @@ pub struct TableRecord {
     pub allocated: TableGeneration,
     /// Allocated, neither published nor given up.
     pub loads: BTreeSet<TableGeneration>,
-    /// By index.
+    /// The shards, by index.
     pub shards: Vec<ShardRecord>,
-    /// Their sums.
+    /// Sums over the shards' replicas.
     pub tally: Tally,
-    /// What clients may do with it, by their names. They go with the table.
+    /// The clients' access levels, by name. They are dropped with the table.
     pub grants: BTreeMap<String, Level>,
     /// Its settings beside the spec.
     #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
@@ -210,8 +212,8 @@ impl ShardRecord {
         self.replicas.iter_mut().find(|r| r.node == node)
     }
 
-    /// What maps and records say instead of a copy's id: of the reader's copy, or of the first one.
-    /// A node that finds another id than its copy's drops that.
+    /// The copy's id as maps and records carry it: that of the copy on node `reader`, otherwise
+    /// that of the first copy. A node drops its copy if the map shows a different id.
     pub(super) fn began(&self, reader: Option<NodeId>) -> Epoch {
         let own = reader.and_then(|node| self.replica(node));
         let copy = own.or(self.primary()).map(|replica| replica.copy);
@@ -220,7 +222,7 @@ impl ShardRecord {
 }
 
 impl Tally {
-    /// Of one shard, in a table at this generation.
+    /// The tally of one shard of a table whose current generation is `generation`.
     pub(super) fn of(shard: &ShardRecord, generation: TableGeneration) -> Self {
         let mut tally = Self {
             lost: u32::from(shard.is_lost()),
@@ -239,13 +241,13 @@ impl Tally {
         tally
     }
 
-    /// Puts what a shard counts now in the place of what it counted before.
+    /// Updates the sums for a shard whose tally has changed from `before` to `now`.
     pub(super) fn replace(&mut self, before: Self, now: Self) {
         self.replicas = self.replicas - before.replicas + now.replicas;
         self.serving = self.serving - before.serving + now.serving;
         self.lost = self.lost - before.lost + now.lost;
         self.failed = self.failed - before.failed + now.failed;
-        // A node may claim any number of rows.
+        // Wrapping arithmetic, because a node may report any number of rows.
         self.rows = self.rows.wrapping_sub(before.rows).wrapping_add(now.rows);
         self.bytes = self
             .bytes
@@ -255,7 +257,7 @@ impl Tally {
 }
 
 impl TableRecord {
-    /// What its rows are doing. It is lost when one of its shards is.
+    /// The table's state. A table is lost if any of its shards is.
     #[must_use]
     pub fn state(&self) -> TableState {
         if self.tally.lost > 0 {
@@ -271,7 +273,8 @@ impl TableRecord {
         }
     }
 
-    /// Whether its rows are pushed, not published as versions. So are those that were lost.
+    /// Whether the table is changed by pushes rather than by published versions, even if its rows
+    /// are lost.
     #[must_use]
     pub fn takes_pushes(&self) -> bool {
         self.generation == MUTABLE && !self.loading

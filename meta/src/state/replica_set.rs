@@ -1,9 +1,10 @@
-//! A shard's replica set (DESIGN 8): which copies count, and how that changes.
+//! A shard's replica set: the copies that belong to it, and how that membership changes.
 //!
-//! A set lists copies, not processes: a listed copy counts whatever its node missed, and one that
-//! is not listed never does. The first copy is the primary, unless it is gone. Who asks for a
-//! change names the epoch and the processes that it knows, and is refused where one of them is
-//! over: of two requests at once one is granted. While every shard has one copy, only tests ask.
+//! A set lists copies, not processes: a listed copy is a member whatever its node has missed, and
+//! an unlisted copy never is. The first copy is the primary, unless it is gone. A change names the
+//! epoch and the incarnations that its sender knows, and is refused if any of them is stale, so
+//! only one of two concurrent changes succeeds. As long as every shard has one copy, only tests
+//! send changes.
 
 use mneme_proto::control::TableRef;
 use mneme_proto::ids::{CopyId, Epoch, Incarnation, NodeId, ShardId};
@@ -14,38 +15,39 @@ use crate::state::State;
 use crate::state::command::Outcome;
 use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
 
-/// A change of a shard's set, as who asks for it saw the set.
+/// A change of a shard's replica set, conditional on the state that its sender saw.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetChange {
     /// The shard.
     pub shard: ShardId,
     /// The epoch that ends with the change.
     pub epoch: Epoch,
-    /// The primary's process. It asks itself, or the catalogue's leader saw that it is over.
+    /// The primary's incarnation. Either that process sends the change, or the catalogue's leader
+    /// has seen it end.
     pub primary: Incarnation,
-    /// What the next epoch brings.
+    /// The change that takes effect in the next epoch.
     pub step: SetStep,
 }
 
-/// What becomes of a set.
+/// A single change of a replica set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SetStep {
-    /// A copy joins that holds all that the primary does.
+    /// Adds a copy, which must hold everything that the primary holds.
     Add {
         /// Its node, which has no other copy in the set.
         node: NodeId,
         /// The process that holds it.
         incarnation: Incarnation,
-        /// Its id, which the primary drew when it began to copy. 0 is nobody's.
+        /// The copy's id, which the primary drew when it began to copy. 0 is not a valid id.
         copy: CopyId,
     },
-    /// A copy leaves; never the primary's.
+    /// Removes a copy other than the primary.
     Remove {
         /// Its node.
         node: NodeId,
     },
-    /// A copy becomes the primary, and all others stay. The primary's own may: then the same set
-    /// stands under the next epoch, and what was asked for under the last one is void.
+    /// Makes a copy the primary and keeps all others. Promoting the current primary keeps the set
+    /// but starts a new epoch, which invalidates changes requested in the old one.
     Promote {
         /// Its node.
         node: NodeId,
@@ -65,8 +67,8 @@ impl ShardRecord {
         shard
     }
 
-    /// A new epoch, in which each node of the set begins an empty copy. The epoch is its id: the
-    /// shard had no copy of that id before.
+    /// Starts a new epoch with an empty copy on each node of the set. The new epoch is the copies'
+    /// id, which the shard has never used before.
     pub(super) fn begin(&mut self) {
         self.epoch.0 += 1;
         let copy = CopyId(self.epoch.0);
@@ -76,7 +78,7 @@ impl ShardRecord {
         }
     }
 
-    /// The set with a copy more, less or in another place, under the next epoch; or why not.
+    /// The set after `step`, in the next epoch, or the reason why the step is invalid.
     fn after(&self, step: SetStep) -> Result<Self, &'static str> {
         let place = |node| self.replicas.iter().position(|r| r.node == node);
         let mut next = self.clone();
@@ -117,8 +119,8 @@ impl ShardRecord {
 }
 
 impl State {
-    /// The one way in which the members of a set change: a compare-and-swap on its epoch and on the
-    /// processes that the change names.
+    /// The only way to change a set's members: a compare-and-swap on its epoch and on the
+    /// incarnations that the change names.
     pub(super) fn change_set(&mut self, change: SetChange) -> Result<Outcome, Refusal> {
         let (id, index) = (change.shard, change.shard.shard.0 as usize);
         let table = self.table(&TableRef::Id(id.table))?;
@@ -135,7 +137,7 @@ impl State {
         Ok(self.done())
     }
 
-    /// Nothing is over that the change names.
+    /// Checks that the epoch and the incarnations that the change names are current.
     fn check_change(
         &self,
         table: &TableRecord,

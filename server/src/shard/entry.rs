@@ -26,7 +26,7 @@ const WHAT: &str = "log entry";
 /// One entry, with the rows that it sets or removes.
 #[derive(Debug, Default)]
 pub struct Entry {
-    /// The epoch in which it was ordered. With the index it names the entry.
+    /// The epoch in which the entry was ordered. Epoch and index together identify it.
     pub epoch: Epoch,
     /// Its place in the log, from 1, without gaps.
     pub index: LogIndex,
@@ -41,7 +41,7 @@ pub struct Entry {
 /// What an entry does beside its effects.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Body {
-    /// Nothing: it inserts initial rows of keys that had none.
+    /// Nothing else: the entry only inserts initial rows for keys that had none.
     #[default]
     Init,
     /// Settles a sequence of a session: the effects are those of a push part.
@@ -50,22 +50,22 @@ pub enum Body {
         session: SessionId,
         /// The sequence.
         sequence: u64,
-        /// With what.
+        /// The sequence's final outcome.
         settled: Settled,
     },
     /// Opens a session.
     Open(SessionId),
-    /// Ends the sessions that were last used by then, to make room.
+    /// Expires the sessions last used at or before `until_ms`, to make room for new ones.
     Expire {
         /// In the shard's time.
         until_ms: u64,
     },
-    /// Begins a seal, which no push changes rows under: it is named by its load.
+    /// Begins a seal into this generation. No push changes rows during a seal.
     Seal(TableGeneration),
-    /// Gives that seal up.
+    /// Aborts the seal into this generation.
     Reopen(TableGeneration),
-    /// A piece of a copy: rows as they are when everything up to the index is applied. It has the
-    /// index of the last entry, and no place of its own in the log.
+    /// A piece of a shard's copy: rows as they are when the log is applied up to the index. It
+    /// carries the index of the last applied entry and is not itself part of the log.
     Rows,
 }
 
@@ -75,7 +75,7 @@ impl Body {
     }
 }
 
-/// An entry's bytes up to its text. Fields that a kind has no use for are 0.
+/// The fixed-size header of an encoded entry. Fields that the entry's kind does not use are 0.
 #[derive(Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 struct Head {
@@ -87,7 +87,7 @@ struct Head {
     /// The session, the load or the time that the body names.
     subject: U64,
     sequence: U64,
-    /// Keys without a row to delete.
+    /// The number of keys of a delete that had no row.
     missing: U32,
     code: U16,
     text_bytes: U16,
@@ -102,7 +102,7 @@ struct Head {
 }
 
 impl Entry {
-    /// Appends its bytes.
+    /// Appends the encoded entry to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
         let mut head = Head {
@@ -127,10 +127,10 @@ impl Entry {
         record::seal(&mut out[start..]);
     }
 
-    /// Becomes the entry that `bytes` are; its memory is used again.
+    /// Decodes `bytes` into this entry, reusing its buffers.
     ///
     /// # Errors
-    /// [`FormatError`]; what the entry holds then counts for nothing.
+    /// [`FormatError`]; the entry's contents are then unspecified.
     pub fn decode(&mut self, bytes: &[u8]) -> Result<(), FormatError> {
         record::check(WHAT, ENTRY_VERSION, bytes)?;
         let damaged = |why: &str| FormatError::damaged(WHAT, why);
@@ -175,7 +175,7 @@ impl Entry {
 }
 
 impl Head {
-    /// Puts a body into its fields, and answers its text.
+    /// Writes `body` into the header's fields, and returns the text that follows the header.
     fn put_body<'b>(&mut self, body: &'b Body) -> &'b str {
         let (kind, subject) = match body {
             Body::Init => (1, 0),

@@ -1,4 +1,4 @@
-//! What a table's pushes and pulls need to know of it, worked out once per table.
+//! The properties of a table that pushes and pulls need, computed once per table.
 
 use mneme_proto::dense::DenseLayout;
 use mneme_proto::frame::{Assigned, PushMode, PushView};
@@ -31,7 +31,7 @@ pub struct TableRules {
     pub rule: Rule,
     /// How new rows are made.
     pub init: RowInit,
-    /// How rows narrower than f32 are reckoned with; `None` where there is nothing to round.
+    /// How rows narrower than f32 are converted; `None` if no rounding is needed.
     pub narrow: Option<Narrow>,
     /// What `init` and `narrow` are computed from.
     pub seed: RowSeed,
@@ -50,8 +50,8 @@ pub struct TableRules {
 }
 
 impl TableRules {
-    /// The rules of `table`. The spec was validated by the catalogue; a node checks it again
-    /// before it makes anything of it.
+    /// The rules of `table`. The catalogue has validated the spec, and a node validates it again
+    /// before using it.
     #[must_use]
     pub fn new(table: TableId, spec: &TableSpec) -> Self {
         Self::with_options(table, spec, &TableOptions::default())
@@ -97,7 +97,7 @@ impl TableRules {
         self.state_bytes / 4 - if master { self.dim } else { 0 }
     }
 
-    /// Writes row and state of a row that has taken no push. `words` is memory to work in.
+    /// Writes the initial row and state of `key`. `words` is scratch space.
     pub fn fresh(&self, key: u64, row: &mut [u8], state: &mut [u8], words: &mut Vec<f32>) {
         words.resize(self.dim + self.state_bytes / 4, 0.0);
         let (values, made) = words.split_at_mut(self.dim);
@@ -184,7 +184,7 @@ impl TableRules {
         check_payload(mode, value_bytes, wanted)
     }
 
-    /// The local row of a dense row id in `shard`; a hashed key's check that it belongs there.
+    /// Checks that `key` belongs to `shard`. For a dense table, returns its local row number.
     ///
     /// # Errors
     /// [`Refusal::RowOutOfRange`] naming id and rows, or [`Refusal::Malformed`] for a key of
@@ -223,7 +223,7 @@ fn check_payload(mode: PushMode, value_bytes: u32, wanted: usize) -> Result<(), 
     })
 }
 
-/// A spec that the node cannot work with, though a catalogue sent it.
+/// Checks that the node can work with a spec that the catalogue sent.
 ///
 /// # Errors
 /// [`Refusal::Schema`] naming the field.

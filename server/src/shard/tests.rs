@@ -1,4 +1,4 @@
-//! The shard core against plain models: numbers of `cases.md`, and exactly-once delivery.
+//! The shard core against plain models: known numerical results, and exactly-once delivery.
 
 use super::*;
 use crate::replica::Replica;
@@ -119,7 +119,7 @@ fn table(dim: u32, optimizer: Optimizer) -> TableSpec {
     }
 }
 
-/// What a repeat is told too: not up to where the log is applied.
+/// The part of an outcome that a repeat must match: everything except the log index.
 fn told(outcome: Outcome) -> Outcome {
     match outcome {
         Outcome::Applied { rows, ignored, .. } => Outcome::Applied {
@@ -205,7 +205,7 @@ fn untouched_rows_stay() {
     assert_ne!(t.shard.rows().get(1), before);
 }
 
-/// Sgd with lr 0 changes no weight; negative and NaN never reach a node.
+/// SGD with lr 0 changes no weight. Negative and NaN rates never reach a node.
 #[test]
 fn a_learning_rate_of_zero_is_a_no_op() {
     let mut t = Bench::new(&table(1, sgd(0.0)));
@@ -244,7 +244,7 @@ fn what_is_not_finite_is_refused_whole() {
     assert!(t.row(7)[0].is_nan(), "an assign is stored as it is");
 }
 
-/// Every lane of every dim as a table of dim 1.
+/// Each element of a row, at any dim, is updated as it would be in a table of dim 1.
 #[test]
 fn lanes_do_not_depend_on_the_dim() {
     let adagrad = Optimizer::Adagrad {
@@ -433,7 +433,7 @@ fn a_wrong_epoch_is_told_the_right_one() {
             current: Epoch(4)
         }
     );
-    // It was sealed, or its table dropped: no epoch tells.
+    // The shard was sealed or its table dropped, so its epoch is unchanged.
     t.shard.replace(EPOCH);
     let refusal = t
         .deliver(1, PushMode::Gradient, &[1], &[0; 4])

@@ -1,5 +1,5 @@
-//! How a push becomes effects: worked out whole before anything is written, so that a part is
-//! applied whole or not at all. The memory for it is used again.
+//! Computes the effects of a push. All of them are computed before any is written, so that a part
+//! is applied whole or not at all. The buffers are reused.
 
 use mneme_proto::frame::{Assigned, PushMode};
 use mneme_proto::refusal::Refusal;
@@ -49,35 +49,36 @@ pub(super) struct ShardView<'a, R> {
     pub(super) waiting: &'a Waiting,
 }
 
-/// The entry that is being made, and what it takes to make one. One is kept per serving thread,
-/// not per shard: it grows to the largest part seen, a few times the bytes of a frame at most.
+/// The entry under construction and the scratch buffers for building it. There is one per serving
+/// thread, not per shard. It grows to the largest part seen, at most a few times the size of a
+/// frame.
 #[derive(Debug, Default)]
 pub struct Work {
     /// The entry.
     pub entry: Entry,
-    /// Rows that it gives to places without one.
+    /// The number of new rows that the entry inserts.
     pub(super) inserts: u64,
     /// Row ids of a dense shard; empty where places are the keys.
     keys: Vec<u64>,
     /// Which key of the part each effect comes from.
     sources: Vec<u32>,
-    /// What entries that wait make of each place; empty while none does.
+    /// What the uncommitted entries do to each row; empty if there are none.
     earlier: Vec<Earlier>,
     /// One row as f32, and its state, while it is worked on.
     values: Vec<f32>,
-    /// Entries whose memory is free.
+    /// Applied entries whose buffers can be reused.
     spare: Vec<Entry>,
     spare_bytes: usize,
 }
 
 impl Work {
-    /// Rows that its entry gives to places without one.
+    /// The number of new rows that the entry inserts.
     #[must_use]
     pub const fn inserts(&self) -> u64 {
         self.inserts
     }
 
-    /// Takes the entry out, to wait; another one's memory takes its place.
+    /// Takes the entry out, leaving a spare one in its place.
     pub(super) fn take(&mut self) -> Entry {
         let next = self.spare.pop();
         self.spare_bytes -= next.as_ref().map_or(0, |next| next.effects.held_bytes());
@@ -102,8 +103,8 @@ impl Work {
         self.earlier.clear();
     }
 
-    /// Works out what a push part does, and reserves the memory that it takes. Changes no row.
-    /// Answers how many keys had no row to delete.
+    /// Computes the effects of a push part and reserves memory for them, without changing any row.
+    /// Returns how many keys of a delete had no row.
     ///
     /// # Errors
     /// The part's refusal: its keys are not strictly ascending or not this shard's, a gradient
@@ -181,8 +182,8 @@ impl Work {
         }
     }
 
-    /// Refuses a string id whose key is another id's once everything that waits is applied. Tables
-    /// of string ids have no padding key, so there is a place for each id.
+    /// Refuses a string id whose key already belongs to another id, counting uncommitted entries.
+    /// Tables with string ids have no padding key, so ids and places correspond one to one.
     fn check_ids<R: Rows>(&self, view: &ShardView<'_, R>, ids: IdList<'_>) -> Result<(), Refusal> {
         for (at, (pushed, key)) in ids.zip(&self.entry.effects.places).enumerate() {
             let stored = match self.earlier.get(at) {
@@ -213,7 +214,7 @@ impl Work {
         }
     }
 
-    /// Looks the places up: in the store, and in what waits.
+    /// Looks the places up in the store and in the uncommitted entries.
     fn look_up<R: Rows>(&mut self, view: &ShardView<'_, R>) {
         let effects = &mut self.entry.effects;
         view.rows.locate_each(&effects.places, &mut effects.slots);
@@ -236,7 +237,7 @@ impl Work {
         self.reserve(view)
     }
 
-    /// Whether the place of effect `at` has a row once everything that waits is applied.
+    /// Whether the row of effect `at` exists once all uncommitted entries are applied.
     fn has_row(&self, at: usize) -> bool {
         match self.earlier.get(at) {
             None | Some(Earlier::Untouched) => self.entry.effects.slots[at].is_some(),
@@ -348,8 +349,8 @@ impl Work {
         Ok(())
     }
 
-    /// Changes row and optimizer state of effect `at` by `act`, as f32. False if anything is not
-    /// finite then.
+    /// Calls `act` on the row and optimizer state of effect `at`, as f32. Returns false if any
+    /// resulting value is not finite.
     #[inline(always)]
     fn change(
         &mut self,
@@ -388,7 +389,7 @@ impl Work {
         rules.rule.agree(&self.values, state)
     }
 
-    /// A value that is not finite is stored as it is.
+    /// Sets rows to the payload. Values that are not finite are stored as they are.
     fn assign<R: Rows>(&mut self, view: &ShardView<'_, R>, payload: &[u8]) {
         let rules = view.rules;
         self.entry.effects.make_words();
@@ -405,7 +406,7 @@ impl Work {
         }
     }
 
-    /// State that is a function of the row follows an assigned one: the master copy, FTRL's z.
+    /// Updates the state that is derived from an assigned row: the master copy, and FTRL's z.
     fn assigned(&mut self, rules: &TableRules, at: usize) {
         if let Some(narrow) = &rules.narrow
             && narrow.master
@@ -418,7 +419,8 @@ impl Work {
         self.agree(rules, at);
     }
 
-    /// A dense table has every row from creation: a deleted one is as it was then.
+    /// Deletes rows. In a dense table, where every row always exists, this resets them to their
+    /// initial values.
     fn delete(&mut self, rules: &TableRules) {
         if rules.dense.is_some() {
             self.entry.effects.make_words();
@@ -431,8 +433,8 @@ impl Work {
         self.keep_where(true);
     }
 
-    /// Reserves memory for the places without a row, beyond what those that wait were promised: a
-    /// row that one of them removes gives its memory back too late.
+    /// Reserves memory for the new rows, on top of the reservations of uncommitted entries. A row
+    /// that such an entry removes is not counted as free, because its memory is released too late.
     fn reserve<R: Rows>(&mut self, view: &mut ShardView<'_, R>) -> Result<(), Refusal> {
         let effects = &self.entry.effects;
         let slots = effects.slots.iter().enumerate();
@@ -452,8 +454,8 @@ impl Work {
         view.rows.reserve(view.waiting.promised() + inserts)
     }
 
-    /// Loads what `at` holds when everything before is applied: its row and state, or those of a
-    /// new row.
+    /// Loads the row and state that effect `at` starts from: their values after all earlier
+    /// entries, or those of a new row.
     fn current<R: Rows>(&mut self, view: &ShardView<'_, R>, at: usize) {
         let effects = &mut self.entry.effects;
         if let Some(Some(slot)) = effects.slots.get(at + EFFECTS_AHEAD) {

@@ -1,5 +1,5 @@
-//! Clients that push: one sequence after the other, each sent again until it is answered. They keep
-//! the rules of `mneme_client`'s sessions.
+//! Clients that push one sequence at a time and resend each until it is answered. They follow the
+//! session rules of `mneme_client`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::world::{Dice, Host, World};
 
 const PUSHERS: u64 = 2;
 
-/// The host of the first.
+/// The host of the first pusher.
 const FIRST_HOST: Host = 95;
 
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ pub struct Pushers {
 }
 
 impl Pushers {
-    /// Starts them.
+    /// Starts the pushers.
     #[must_use]
     pub fn start(world: &Arc<World>, links: &Links) -> Self {
         let over = Arc::new(AtomicBool::new(false));
@@ -66,7 +66,7 @@ impl Pushers {
         Self { tasks, over }
     }
 
-    /// Lets each end what it is at.
+    /// Stops the pushers after their current round of operations.
     pub async fn finish(mut self) {
         self.over.store(true, Ordering::Relaxed);
         while self.tasks.join_next().await.is_some() {}
@@ -158,7 +158,7 @@ impl Pusher {
             };
             *map = newer;
         }
-        // Nobody can number pushes behind one that was given up.
+        // A session cannot continue after a push that was given up.
         self.sessions.remove(&shard);
     }
 

@@ -1,5 +1,5 @@
-//! Clients that read rows: in place under a lease, else by asking the node. They keep the rules of
-//! `mneme_client`, and count their leases with its own [`Lease`].
+//! Clients that read rows, directly under a lease or else by asking the node. They follow the rules
+//! of `mneme_client` and use its [`Lease`].
 //!
 //! * [`pull`]: one pull, and what may be waited for (I-9).
 
@@ -30,10 +30,10 @@ use crate::world::{Host, World};
 /// Processes that read.
 const READERS: u64 = 2;
 
-/// Threads of each.
+/// Threads per reader.
 const THREADS: u64 = 2;
 
-/// The host of the first.
+/// The host of the first reader.
 const FIRST_HOST: Host = 90;
 
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -41,7 +41,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// How long a renewal or an attachment may take, as `mneme_client::limits::RENEWAL_WITHIN`.
 const RENEWAL_WITHIN: Duration = Duration::from_millis(200);
 
-/// The hosts of those who read.
+/// The readers' hosts.
 #[must_use]
 pub fn hosts() -> Vec<Host> {
     (FIRST_HOST..FIRST_HOST + READERS).collect()
@@ -64,21 +64,21 @@ impl Source {
     }
 }
 
-/// A table's map: of each shard where it is served, if it is.
+/// A table's map: the source of each shard, if it is served.
 struct View {
     revision: Revision,
     sources: Vec<Option<Source>>,
 }
 
-/// A session with one life of a node.
+/// A session with one incarnation of a node.
 struct Session {
     node: Process,
     number: SessionNumber,
     lease: Lease,
-    /// The newest list of regions that the node wanted back.
+    /// The number of the node's latest list of recalled regions.
     drained: AtomicU64,
-    /// Held while the lease is renewed: the newest of these lists of which nothing is read any
-    /// more.
+    /// The number of the latest list whose regions are not being read any more. The lock is held
+    /// during a renewal.
     applied: tokio::sync::Mutex<u64>,
 }
 
@@ -88,7 +88,7 @@ struct Mapped {
     region: RegionId,
     mapping: Mapping,
     session: Arc<Session>,
-    /// Its node wants the region back: a lease that is renewed from then on does not hold for it.
+    /// Whether the node has recalled the region. Later lease renewals do not cover it.
     is_wanted_back: AtomicBool,
 }
 
@@ -96,10 +96,10 @@ struct Mapped {
 struct Known {
     maps: BTreeMap<TableId, View>,
     mapped: BTreeMap<ShardId, Arc<Mapped>>,
-    /// What was taken out, and may still be read.
+    /// Mappings that were removed but may still have reads in progress.
     leaving: Vec<Weak<Mapped>>,
     sessions: BTreeMap<Process, Arc<Session>>,
-    /// Tables whose maps are to be looked at beside the pulls.
+    /// Tables whose maps must be refreshed in the background.
     doubted: BTreeSet<TableId>,
 }
 
@@ -115,13 +115,13 @@ struct Reader {
 /// Running readers.
 pub struct Readers {
     threads: JoinSet<()>,
-    /// Those that look at maps beside the pulls.
+    /// The tasks that refresh maps in the background.
     lookers: JoinSet<()>,
     over: Arc<AtomicBool>,
 }
 
 impl Readers {
-    /// Starts them.
+    /// Starts the readers.
     #[must_use]
     pub fn start(world: &Arc<World>, links: &Links) -> Self {
         let over = Arc::new(AtomicBool::new(false));
@@ -146,7 +146,7 @@ impl Readers {
         }
     }
 
-    /// Lets each end what it is at.
+    /// Stops the readers after their current round of operations.
     pub async fn finish(mut self) {
         self.over.store(true, Ordering::Relaxed);
         while self.threads.join_next().await.is_some() {}
@@ -201,7 +201,7 @@ impl Reader {
         }
     }
 
-    /// Has a table's map looked at beside the pulls.
+    /// Schedules a background refresh of a table's map.
     fn doubt(&self, table: TableId) {
         self.known().doubted.insert(table);
         self.doubts.notify_one();
@@ -239,7 +239,7 @@ impl Reader {
         let mut known = self.known();
         known.take_out(|mapped| mapped.source.rows.shard == rows.shard);
         known.mapped.insert(rows.shard, Arc::new(mapped));
-        // Whoever took regions out a moment ago did not find this one.
+        // A concurrent renewal may have processed a recall before this mapping was added.
         if session.drained.load(Ordering::Relaxed) > attached.drained {
             known.want_back(|mapped| mapped.region == region);
         }
@@ -260,8 +260,8 @@ impl Reader {
         session.clone()
     }
 
-    /// Renews a lease if that is due. What the node wants back is taken out before the new lease
-    /// counts, and the node told as soon as nobody reads it.
+    /// Renews a lease if that is due. Recalled regions are unmapped before the new lease takes
+    /// effect, and the node is told as soon as no read uses them.
     async fn renew(&self, session: &Session, kind: lease::Rows) {
         let held = match session.lease.is_valid(kind, self.now_ns()) {
             true => session.applied.try_lock().ok(),
@@ -273,7 +273,7 @@ impl Reader {
         if !session.lease.is_due(kind, self.now_ns()) {
             return;
         }
-        // The second round tells that the regions of the first are free.
+        // The second round acknowledges the regions that the first round recalled.
         for _ in 0..2 {
             let sent_ns = self.now_ns();
             let (way, done) = ((self.host, session.node), *applied);
@@ -309,14 +309,14 @@ impl Reader {
 }
 
 impl Known {
-    /// Nobody begins to read these any more.
+    /// Removes the `wanted` mappings, so that no new read starts on them.
     fn take_out(&mut self, wanted: impl Fn(&Mapped) -> bool) {
         for (_, mapped) in self.mapped.extract_if(.., |_, mapped| wanted(mapped)) {
             self.leaving.push(Arc::downgrade(&mapped));
         }
     }
 
-    /// The same for good: nor may be returned what is being read.
+    /// Like `take_out`, but also invalidates the reads in progress.
     fn want_back(&mut self, wanted: impl Fn(&Mapped) -> bool) {
         self.take_out(&wanted);
         let read = self.leaving.iter().filter_map(Weak::upgrade);
@@ -325,7 +325,7 @@ impl Known {
         }
     }
 
-    /// Whether nothing is read any more that was taken out.
+    /// Whether all reads of removed mappings have ended.
     fn is_free(&mut self) -> bool {
         self.leaving.retain(|mapped| mapped.strong_count() > 0);
         self.leaving.is_empty()

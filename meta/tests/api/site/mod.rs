@@ -34,7 +34,7 @@ pub struct Site {
 }
 
 impl Site {
-    /// A new one, gone with the value.
+    /// Creates a site in a temporary directory, which is removed on drop.
     pub fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         Self::make(dir.path());
@@ -43,12 +43,12 @@ impl Site {
         site
     }
 
-    /// Makes one in `path`.
+    /// Creates a site in `path`.
     pub fn make(path: &Path) {
         init_authority(&path.join("ca")).unwrap();
     }
 
-    /// The one in `path`.
+    /// Opens the site in `path`.
     pub fn at(path: &Path) -> Self {
         Self {
             path: path.to_path_buf(),
@@ -233,7 +233,7 @@ impl TestNode {
         let mut shards = Vec::new();
         for map in self.maps().await {
             for (shard, index) in map.shards.iter().zip(0..) {
-                // Only its own are named.
+                // The map has regions only for this node's own shards.
                 let mine = shard.primary();
                 if mine.is_none_or(|mine| mine.region.is_some() || mine.lost) {
                     continue;
