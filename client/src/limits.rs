@@ -10,8 +10,8 @@ pub(crate) const REPLACED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Deadline of a call whose caller names none.
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
 
-/// Bytes of rows that a node makes, or seals and writes to its disk, in a second at the very least,
-/// memory that the machine gives for the first time included.
+/// The lowest assumed rate at which a node initialises rows, or seals and writes them to disk. It
+/// includes the cost of touching memory for the first time.
 pub const MADE_BYTES_PER_S: u64 = 64 << 20;
 
 /// How long nodes may take for so many bytes of rows.
@@ -20,33 +20,33 @@ pub const fn made_within(bytes: u64) -> Duration {
     Duration::from_secs(bytes / MADE_BYTES_PER_S)
 }
 
-/// How long one attempt to reach a node may take: a handshake is a few round trips, so what is
-/// silent this long is not there.
+/// How long one attempt to reach a node may take. A handshake is a few round trips, so a node that
+/// is silent for this long is unreachable.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What the catalogue's link gets beyond a deadline to say why it did not answer.
+/// The extra time after a deadline in which the catalogue's link may report why it got no answer.
 pub const LAST_WORD: Duration = Duration::from_millis(50);
 
-/// Tries of a load, a scan or a control request, the first included. Pulls and pushes try until
-/// their deadline, and this often only after faults that waiting is unlikely to mend.
+/// The most tries of a load, a scan or a control request. Pulls and pushes retry until their
+/// deadline, and have this limit only for faults that waiting is unlikely to resolve.
 pub const TRIES_MAX: u32 = 3;
 
-/// Retries that traffic earns: one for ten calls.
+/// The retries that each call adds to the budget: one for every ten calls.
 pub const RETRY_SHARE: f64 = 0.1;
 
-/// Retries saved up at most, and at the start: enough for a short outage.
+/// The capacity and initial level of the retry budget. It is enough for a short outage.
 pub const RETRY_RESERVE: f64 = 20.0;
 
 /// Retries a second that even an idle client may make: after a quiet hour a lost link must not
 /// fail the first call.
 pub const RETRY_FLOOR_PER_S: f64 = 2.0;
 
-/// Least time between two renewals of one lease: a node that has none to give is not asked by
-/// every pull. Far below half of any lease that a node gives.
+/// The least time between two renewals of one lease, so that a node which grants none is not asked
+/// by every pull. It is far below half of any lease.
 pub const RENEWALS_APART: Duration = Duration::from_millis(50);
 
-/// Longest renewal of a lease. It happens within a pull, which goes on by another path after it;
-/// far above what a busy node needs.
+/// The timeout of a lease renewal. A renewal happens within a pull, which takes another path if it
+/// times out. A busy node needs far less.
 pub const RENEWAL_WITHIN: Duration = Duration::from_millis(200);
 
 /// Longest renewal of a lease on a shared pool. It crosses the network, as the frames would that
@@ -60,34 +60,34 @@ pub(crate) const FLUSH_WAITED_BYTES: u64 = 64 << 20;
 /// Least time between two searches for a shared pool that this host does not have.
 pub(crate) const DEVICE_SEARCHES_APART: Duration = Duration::from_secs(10);
 
-/// Keys that are read from mapped memory at once: their statuses stand on the stack, and the
-/// prefetching starts anew only every so many rows.
+/// The keys that are read from mapped memory in one batch. Their statuses are on the stack, and
+/// prefetching restarts with each batch.
 pub const READ_KEYS: usize = 2048;
 
 /// Tries to read mapped rows, before their nodes are asked: a lease may end, or a map change,
 /// while they are read.
 pub const READS_MAX: u32 = 3;
 
-/// How often a blocking client that only reads mapped rows looks after its links: a new version of
-/// a table is read within about twice this time.
+/// How often a blocking client that only reads mapped rows runs its runtime for its links. It sees
+/// a table's new version within about twice this time.
 pub const TENDED_EVERY: Duration = Duration::from_millis(20);
 
-/// Turns that its runtime gets then: a packet passes five tasks on its way to the watch and back,
-/// and each turn costs one look at the sockets.
+/// How many times the runtime then yields. A packet passes five tasks on its way to the watch and
+/// back, and each turn polls the sockets once.
 pub const TENDED_TURNS: u32 = 16;
 
-/// After so long without a call a blocking client's thread drives its links. The next call takes
-/// them back, which costs it two wake-ups: nothing beside such a pause.
+/// After this long without a call, a blocking client's background thread drives its links. The next
+/// call takes over again at the cost of two wake-ups, which is negligible after such a pause.
 pub(crate) const LINKS_LEFT_AFTER: Duration = Duration::from_millis(100);
 
 /// I/O threads of a client. Each moves a gigabyte a second or more.
 pub(crate) const IO_THREADS_MAX: usize = 64;
 
-/// How long a path rests after its first failure; the rest doubles. Long against a call, short
-/// against what a node needs to start again.
+/// How long a path is suspended after its first failure. The time doubles with each further one. It
+/// is long compared with a call, and short compared with a node's restart.
 pub const PATH_REST_FIRST: Duration = Duration::from_millis(250);
 
-/// Longest rest of a path that keeps failing: what has come back is used again within it.
+/// The longest suspension of a failing path. A path that has recovered is used again within it.
 pub const PATH_REST_MAX: Duration = Duration::from_secs(30);
 
 /// First pause before a retry; it doubles, and is jittered.
@@ -111,27 +111,27 @@ pub(crate) const TRY_HALVED_ABOVE: Duration = Duration::from_secs(2);
 /// as dead. It is short against a node's lease.
 pub(crate) const DEAD_CHECKED_EVERY: Duration = Duration::from_millis(50);
 
-/// Default bound of the coalescer: how long a small pull waits for others to join.
+/// The default for how long the coalescer lets a small pull wait for others to join.
 pub const COALESCE_US_DEFAULT: u64 = 20;
 
-/// Default bound of a blocking client's busy polling: calls of a thousand rows are answered within
-/// it; those that take longer do not feel a wake-up.
+/// The default limit of a blocking client's busy polling. Calls of a thousand rows are answered
+/// within it, and a wake-up is negligible for longer ones.
 pub const BUSY_POLL_US_DEFAULT: u64 = 1000;
 
-/// A pull that brings more keys for one node goes straight through: joining others would save it
-/// a small part of its time and cost a copy of all its rows.
+/// A pull with more keys for one node is not coalesced. That would save it little time and cost a
+/// copy of all its rows.
 pub const COALESCE_KEYS_MAX: usize = 256;
 
 /// A joint frame of this many keys is full.
 pub const COALESCED_FRAME_KEYS: usize = 2048;
 
-/// Joint frames of one node under way, before what waits does so for the end of one. One to four
-/// gave the same rows a second (`small_pulls` in `benches`); with one, a slow frame would hold up
-/// all pulls behind it.
+/// The most coalesced frames in flight to one node. Further pulls wait until one ends. Values from
+/// one to four gave the same throughput (`small_pulls` in `benches`), but with one a slow frame
+/// would hold up all pulls behind it.
 pub const COALESCED_IN_FLIGHT: u32 = 2;
 
-/// From then on the callers of a joint frame look after their deadlines themselves, one timer each.
-/// Far above what a frame takes, so that this is rare; those with a nearer deadline do it at once.
+/// After this time each pull in a coalesced frame starts its own timer for its deadline. It is far
+/// above a frame's usual time, so this is rare. Pulls with a nearer deadline start theirs at once.
 pub const JOINT_SLOW_AFTER: Duration = Duration::from_millis(20);
 
 /// Bytes of rows that one pull frame asks for. Large enough that a frame's fixed costs vanish
@@ -161,21 +161,21 @@ pub const PREFETCHES_KEPT: usize = 8;
 /// 24 heads needs a tenth of it.
 pub const PREFETCH_BYTES_KEPT: usize = 8 << 20;
 
-/// Wait of one watch question; the catalogue answers earlier when something changes.
+/// How long one watch request waits. The catalogue answers earlier if something changes.
 pub const WATCH_WAIT_MS: u32 = 10_000;
 
-/// Pause after a failed watch. Clients recover within it once the catalogue is back.
+/// The pause after a failed watch. Once the catalogue is back, clients recover within this time.
 pub const WATCH_PAUSE: Duration = Duration::from_millis(500);
 
 /// First pause before a client asks again for an announced map; it doubles, and is jittered.
 pub(crate) const FOLLOW_PAUSE_FIRST: Duration = Duration::from_millis(250);
 
-/// Longest pause of that kind: how long after an outage of the catalogue a client may still read
-/// an old version.
+/// The longest pause before a client asks again for an announced map. It bounds how long a client
+/// may read an old version after an outage of the catalogue.
 pub(crate) const FOLLOW_PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// How often nodes that have sealed their shards hear that the client waits for others: a quarter
-/// of the time after which they give up.
+/// How often the client renews the seal on nodes that have finished, while it waits for the others.
+/// It is a quarter of the time after which they abandon the seal.
 pub(crate) const SEAL_RENEWED_EVERY: Duration = Duration::from_secs(5);
 
 /// Bytes of rows asked of a node in one scan answer: half a control frame.
@@ -199,16 +199,15 @@ pub const PUSH_FRAME_BYTES: usize = 1 << 20;
 /// catalogue answers in milliseconds; without one the error must not take the whole deadline.
 pub const NEWER_VERSION_WAIT: Duration = Duration::from_millis(500);
 
-/// Keys of unfinished pushes that the order of a table has room for when it is idle; what a larger
-/// push took is freed.
+/// The capacity, in keys, that a table's push order keeps when idle. Any more is freed.
 pub(crate) const ORDER_KEYS_KEPT: usize = 1 << 16;
 
-/// Keys of finished pushes that stay in the order while others are unfinished, beside as many as
-/// these have: taking keys out for each push would cost as much as putting them in.
+/// How many keys of finished pushes may stay in the push order, beyond the number of unfinished
+/// keys. Removing keys after each push would cost as much as inserting them.
 pub(crate) const ORDER_KEYS_SLACK: usize = 1 << 12;
 
-/// How often a blocking call that waits asks whether it shall end: a person who presses Ctrl-C
-/// does not notice such a while, and no call does the asking.
+/// How often a waiting blocking call polls its interrupt. A person who presses Ctrl-C does not
+/// notice this delay, and shorter calls never poll.
 pub const INTERRUPT_EVERY: Duration = Duration::from_millis(100);
 
 /// Configuration files are small; anything larger is not read.
@@ -240,20 +239,20 @@ pub(crate) const RDMA_RENEWED_EVERY: Duration = Duration::from_millis(500);
 /// given up before.
 pub(crate) const RDMA_GIVEN_UP_AFTER: Duration = Duration::from_secs(5);
 
-/// A session whose failure has kept a call waiting so long is not replaced at once. A stale key
-/// fails within microseconds, a lost packet after hundreds of milliseconds.
+/// A session whose failure kept a call waiting this long is not replaced at once. A stale key fails
+/// within microseconds, a lost packet after hundreds of milliseconds.
 pub(crate) const RDMA_SLOW_FAILURE: Duration = Duration::from_millis(200);
 
-/// RDMA that was found dearer than QUIC is measured again after so long.
+/// RDMA that was measured as slower than QUIC is measured again after this time.
 pub(crate) const RDMA_RETRIED_AFTER: Duration = Duration::from_secs(5);
 
-/// A session that is not used for so long gives its pairs back: longer than a training step.
+/// A session that is unused for this long releases its queue pairs. It exceeds a training step.
 pub(crate) const RDMA_UNUSED_MAX: Duration = Duration::from_secs(300);
 
 /// How long a node may take to register shards: pinning a terabyte takes tens of seconds.
 pub(crate) const RDMA_ATTACH_WITHIN: Duration = Duration::from_secs(60);
 
-/// A node is asked for the windows of a table that grows no more often than this.
+/// The least time between two requests to a node for the memory windows of a growing table.
 pub(crate) const RDMA_ATTACHES_APART: Duration = Duration::from_secs(1);
 
 /// Slot hints of one table where the configuration names no number: 34 MiB when all are used.

@@ -26,21 +26,21 @@ use crate::table::deadline_of;
 #[derive(Debug)]
 pub struct Link {
     config: ClientConfig,
-    /// Locked only by who holds the GIL, and never while that is given up: a fork finds it free.
+    /// Locked only while the GIL is held, and never across its release, so a fork finds it
+    /// unlocked.
     live: Mutex<Connection>,
 }
 
-/// Where a client's links are.
+/// The state of a client's connection.
 #[derive(Debug, Clone)]
 enum Connection {
-    /// They are made by the first call: an unpickled client must not fail before anybody asks it
-    /// for something.
+    /// The first call connects, so that unpickling a client cannot fail.
     Later,
     Made(Arc<Live>),
     Closed,
 }
 
-/// What a client has in the process that made it.
+/// A client's links, bound to the process that made them.
 #[derive(Debug)]
 pub struct Live(Own<Links>);
 
@@ -49,7 +49,7 @@ pub struct Links {
     pub client: blocking::Client,
     config: ClientConfig,
     background: OnceLock<Background>,
-    /// Those that have a handle, or a call under way.
+    /// The background tables that have a handle or a call in flight.
     background_tables: Mutex<HashMap<TableId, Weak<BackgroundTable>>>,
 }
 
@@ -57,7 +57,7 @@ impl Links {
     /// The client of background calls, which has links of its own: they go on between calls.
     ///
     /// # Errors
-    /// The system gives no thread.
+    /// The operating system cannot start the background thread.
     pub fn background(&self) -> std::io::Result<&Background> {
         if let Some(there) = self.background.get() {
             return Ok(there);
@@ -66,7 +66,8 @@ impl Links {
         Ok(self.background.get_or_init(|| made))
     }
 
-    /// The same for all handles of a table, so that pushes keep their order between them.
+    /// The background state of a table. All its handles share it, so that their pushes stay in
+    /// order.
     pub fn background_table(&self, id: TableId) -> Arc<BackgroundTable> {
         let mut all = self
             .background_tables
@@ -96,7 +97,7 @@ impl Link {
     /// The links of this process; a forked child makes its own at the first call.
     ///
     /// # Errors
-    /// The client was closed; as connecting.
+    /// The client is closed, or connecting fails.
     pub fn live(&self, py: Python<'_>) -> PyResult<Arc<Live>> {
         let connection = self.lock().clone();
         match connection {
@@ -361,7 +362,7 @@ impl Link {
     }
 }
 
-/// What has to be said beside `changes` where no file says it.
+/// An error text for `changes` that set only one of `catalogue` and `identity`.
 fn left_out(changes: &toml::Table) -> Option<&'static str> {
     let has = |key| changes.contains_key(key);
     match (has("catalogue"), has("identity")) {
@@ -373,9 +374,9 @@ fn left_out(changes: &toml::Table) -> Option<&'static str> {
     }
 }
 
-/// The text of a client's configuration: of a file (else as `mneme` finds it), with the keys of
-/// `changes`, a TOML text, in place of the file's. A file is not looked for where `changes` has all
-/// that is needed.
+/// Builds a client's configuration as TOML text. It reads `file`, or else the file that `mneme`
+/// would find, and overrides its keys with those of the TOML text `changes`. It looks for no file
+/// if `changes` has both `catalogue` and `identity`.
 #[pyfunction]
 #[pyo3(signature = (file, changes))]
 pub fn configuration(py: Python<'_>, file: Option<OsString>, changes: &str) -> PyResult<String> {

@@ -6,7 +6,8 @@ use mneme_client::MissingShard;
 use mneme_proto::map::{ShardEntry, TableMap, TableState};
 use serde::Serialize;
 
-/// Keys beside a table's own in JSON; a table without an outage has neither.
+/// The outage's fields, which are flattened into a table's JSON. A table without an outage omits
+/// them.
 #[derive(Debug, Serialize)]
 pub(super) struct Outage {
     /// Names of the nodes.
@@ -16,7 +17,7 @@ pub(super) struct Outage {
 }
 
 impl Outage {
-    /// That of a table which would serve its rows otherwise.
+    /// The outage of a mutable or sealed table, if any of its primaries is on a dead node.
     pub(super) fn of(map: &TableMap, out_of_service: &[MissingShard]) -> Option<Self> {
         let primaries = map.shards.iter().filter_map(ShardEntry::primary);
         let names: Vec<&String> = primaries

@@ -19,7 +19,7 @@ use crate::router::Router;
 const UNREGISTERED: &str = "the node cannot register the rows: see its log";
 
 impl Table {
-    /// The node that serves a key's row, by the map that is held: nobody is asked.
+    /// The node that serves a key's row, according to the cached map. It sends no request.
     ///
     /// # Errors
     /// [`Refusal::RowOutOfRange`]; [`Refusal::Unavailable`] while its shard has no node.
@@ -86,7 +86,7 @@ impl Table {
             Err(_) if is_refused => Err(UNREGISTERED),
             rdma => rdma,
         };
-        // A pull then takes no path at all.
+        // In this case a pull fails, so no path is chosen.
         let fails = forced == PathChoice::Rdma && (is_refused || !node.rdma.has_worked());
         let rdma_or_quic = rdma.map_or((PathKind::Quic, "connected already"), |why| {
             (PathKind::Rdma, why)
@@ -132,7 +132,7 @@ fn costs(
     bytes: u64,
 ) -> Vec<(PathKind, u64, Option<u64>)> {
     let mut paths = Vec::new();
-    // A node's pools differ: each was probed.
+    // Use the cost of the row's own pool: a node's pools were probed separately.
     let of_pool = |kind| Some(&medium?.path(kind)?.cost);
     if let Some(cost) = node
         .local
@@ -195,7 +195,7 @@ fn by_frames(node: &NodeLink, ways: &[PathEstimate]) -> (PathKind, &'static str)
     }
 }
 
-/// Where the row's first element stands, for tables whose slots arithmetic gives.
+/// The offset of the row's first element in its region. It can be computed only for dense tables.
 fn offset_of(router: &Router, region: &Descriptor, key: u64) -> Option<u64> {
     let (_, local) = router.dense()?.locate(key)?;
     let layout = Layout::of(&router.spec, region.state == RegionState::Sealed);

@@ -1,4 +1,4 @@
-//! Rows by tokens: what travels, when, and what a late one does.
+//! Engram lookups: which rows are fetched, when, and what happens if they are late.
 
 use std::time::Duration;
 
@@ -69,7 +69,7 @@ async fn take(engram: &Engram, texts: &[Tokens<'_>], layer: Option<u32>) -> Vec<
 /// Rows of tokens [5, 9, 2] in layer 1, token after token.
 const ROWS: [u64; 12] = [58, 199, 259, 418, 58, 172, 207, 383, 42, 147, 260, 374];
 
-/// In the order of tokens and heads; the row that two tokens share travels once.
+/// Rows arrive ordered by token and head. A row that two tokens share is fetched once.
 #[tokio::test]
 async fn a_shared_row_travels_once_and_is_delivered_to_each() {
     let cluster = Cluster::start(2).await;
@@ -101,7 +101,7 @@ async fn a_shared_row_travels_once_and_is_delivered_to_each() {
     once.dedup();
     assert_eq!((sent.len(), sent), (11, once));
 
-    // The direct way, and a decoding step with its past, bring the same.
+    // A direct pull and a single decoding step return the same rows.
     let step = [Tokens::all(&text)];
     let direct = engram.pull_into(&step, None, &mut out, None).await;
     assert_eq!(direct.expect("pulled"), shape);
@@ -192,7 +192,7 @@ fn a_blocking_caller_need_not_wait() {
     let mut out = vec![0; 12 * 8];
     for turn in 1..=20 {
         let tickets = [0, 1].map(|_| engram.prefetch(&[Tokens::all(&text)], None).expect("begun"));
-        // Nobody waits for the tickets, and the node is asked all the same.
+        // The node receives the requests although nobody waits for the tickets.
         let asked = || cluster.nodes[0].pulls().iter().map(Vec::len).sum::<usize>();
         runtime.block_on(until("the frames", || asked() == turn * 33 - 11));
         for ticket in tickets {
@@ -207,7 +207,7 @@ fn a_blocking_caller_need_not_wait() {
     }
 }
 
-/// A tokenizer's ids are compressed by the table's own map or by none.
+/// A tokenizer's ids can be compressed only with the table's own vocabulary map.
 #[tokio::test]
 async fn only_the_tables_own_vocabulary_map_is_taken() {
     let cluster = Cluster::start(1).await;
@@ -245,7 +245,7 @@ async fn only_the_tables_own_vocabulary_map_is_taken() {
     }
 }
 
-/// Without numbers there are no rows by tokens; by ids there are.
+/// A table without Engram parameters refuses lookups by tokens, but serves pulls by row id.
 #[tokio::test]
 async fn a_table_without_numbers_is_refused() {
     let cluster = Cluster::start(1).await;

@@ -18,7 +18,7 @@ fn within(ms: u64) -> PullOptions {
     }
 }
 
-/// A stale map costs one question to the catalogue, however many calls meet it.
+/// A stale map costs one request to the catalogue, however many calls run into it.
 #[tokio::test]
 async fn a_wrong_epoch_is_cured_by_one_refresh() {
     let cluster = Cluster::start(1).await;
@@ -94,7 +94,7 @@ async fn a_map_that_does_not_come_is_asked_for_again() {
     assert_eq!(table.map().shards[0].epoch, Epoch(2));
 }
 
-/// A watcher that the catalogue can no longer tell what changed looks at every table again.
+/// If the catalogue has compacted the changes that a watch needs, the client reloads every map.
 #[tokio::test]
 async fn a_compacted_watch_reloads_the_maps() {
     let cluster = Cluster::start(1).await;
@@ -160,7 +160,7 @@ async fn silence_ends_at_the_deadline() {
     }
 }
 
-/// Present, absent and unavailable are three things.
+/// Present, absent and unavailable keys are reported differently.
 #[tokio::test]
 async fn a_node_that_is_down_takes_only_its_own_keys() {
     let cluster = Cluster::start(2).await;
@@ -226,7 +226,7 @@ async fn a_node_that_is_down_takes_only_its_own_keys() {
     assert!(matches!(error, ClientError::Unavailable(_)), "{error}");
 }
 
-/// A refusal that waiting cannot mend is not retried. A passing one is, until the deadline.
+/// A permanent refusal is not retried. A transient one is retried until the deadline.
 #[tokio::test]
 async fn only_passing_refusals_are_waited_out() {
     let cluster = Cluster::start(1).await;
@@ -328,7 +328,7 @@ async fn only_a_whole_pull_waits_for_a_dead_node() {
     pulled.expect("the node has returned");
 }
 
-/// Nobody there is an error within the timeout, and says what was tried.
+/// Connecting to an address where nobody listens fails within the timeout, and names the address.
 #[tokio::test]
 async fn connecting_to_nobody_fails_in_time() {
     let cluster = Cluster::start(1).await;

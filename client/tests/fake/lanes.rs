@@ -38,7 +38,7 @@ async fn pull(table: Table, keys: Vec<u64>) {
     assert_eq!(out, expected);
 }
 
-/// A row that several ask for travels once and is delivered to each.
+/// A row that several pulls request is fetched once and delivered to each.
 #[tokio::test]
 async fn small_pulls_share_a_frame_while_the_link_is_busy() {
     let cluster = Cluster::start(1).await;
@@ -92,7 +92,8 @@ async fn cancelled_pulls_disturb_nobody() {
             .map(|key| tokio::spawn(pull(table.clone(), vec![key, 20])))
             .collect();
         tokio::task::yield_now().await;
-        // The straight one's end sends the others; of those, some give up before and some after.
+        // The end of the uncoalesced pull sends the waiting ones. One of those is cancelled before
+        // it is sent and one after.
         waiting[0].abort();
         straight.abort();
         until("the joint frame", || node.pulls().len() == before + 2).await;
@@ -105,7 +106,7 @@ async fn cancelled_pulls_disturb_nobody() {
     pull(table, (0..100).collect()).await;
 }
 
-/// A frame has no deadline that its callers do not have.
+/// A pull in a coalesced frame keeps its own deadline, which does not affect the others.
 #[tokio::test]
 async fn a_joined_pull_keeps_its_deadline() {
     let cluster = Cluster::start(1).await;

@@ -44,7 +44,7 @@ async fn rows_come_in_request_order_from_all_nodes() {
         .sum();
     assert_eq!(sent, 4, "a repeated key travels once");
 
-    // Missing = error names each key once.
+    // `Missing::Error` names each missing key once.
     let error = table
         .pull_f32(&asked, &mut out, &PullOptions::missing(Missing::Error))
         .await;
@@ -56,7 +56,7 @@ async fn rows_come_in_request_order_from_all_nodes() {
     assert_eq!(error.refusal(), Some(&expected));
 }
 
-/// No keys, no frame, no error.
+/// A pull without keys sends no frame and succeeds.
 #[tokio::test]
 async fn an_empty_pull_is_fine() {
     let cluster = Cluster::start(1).await;

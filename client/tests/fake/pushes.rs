@@ -98,7 +98,7 @@ async fn a_lost_answer_is_no_second_step() {
     assert_eq!(sequences, [1, 1, 2, 2, 3, 3, 4, 4, 5, 5]);
 }
 
-/// I-2: where the session is lost while an answer is out, nobody guesses.
+/// I-2: if the session is lost before an answer arrives, the push is reported as in doubt.
 #[tokio::test]
 async fn an_unknown_session_after_a_lost_answer_is_in_doubt() {
     let (cluster, _, table) = one_shard().await;
@@ -224,7 +224,7 @@ async fn the_window_holds_back_and_lets_go() {
         node.pushes().len() as u64 == 1 + SESSION_WINDOW
     })
     .await;
-    // Who waits for the window obeys the deadline; nothing of it was sent.
+    // A push that waits for the window obeys its deadline, and nothing of it is sent.
     let options = PushOptions {
         deadline: Some(Duration::from_millis(100)),
         ..PushOptions::default()
