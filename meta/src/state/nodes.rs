@@ -83,10 +83,27 @@ impl State {
             },
         );
         self.note(Change::Node(id));
+        self.rejoin_tables(id, incarnation, &held, keeps_previous);
+        Ok(Outcome::Registered {
+            node: id,
+            incarnation,
+            generations,
+            revision,
+        })
+    }
+
+    /// Takes a node's new process into all tables that have shards on it.
+    fn rejoin_tables(
+        &mut self,
+        id: NodeId,
+        incarnation: Incarnation,
+        held: &HeldByShard,
+        keeps_previous: bool,
+    ) {
         let mut without_previous = Vec::new();
         for table in self.tables.values_mut().filter(|t| t.is_on(id)) {
             let previous = table.previous;
-            if !table.rejoin(id, incarnation, &held) && !keeps_previous {
+            if !table.rejoin(id, incarnation, held) && !keeps_previous {
                 table.forget_previous();
             }
             without_previous.extend((table.previous != previous).then_some(table.id));
@@ -95,12 +112,6 @@ impl State {
         for table in without_previous {
             self.note(Change::Table(table));
         }
-        Ok(Outcome::Registered {
-            node: id,
-            incarnation,
-            generations,
-            revision,
-        })
     }
 
     /// Marks a node dead after its lease has expired. The shards whose primary it is get new
