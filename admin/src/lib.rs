@@ -13,7 +13,8 @@
 //! # }
 //! ```
 //!
-//! * [`import`] and [`export`] move rows between files and tables. [`room`] checks that they fit.
+//! * [`import`] and [`export`] move rows between files and tables. [`capacity`] checks that they
+//! fit.
 //! * [`reports`] describes the cluster, its tables and the place of a row. [`text`] formats them.
 //!
 //! The command line and the Python package call this crate. It uses `mneme_client` and
@@ -22,6 +23,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod capacity;
 mod error;
 pub mod export;
 pub mod import;
@@ -30,7 +32,6 @@ pub mod limits;
 pub mod missing;
 mod progress;
 pub mod reports;
-pub mod room;
 pub mod text;
 
 pub use error::{ExportError, ImportError, Refused};

@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Result, ensure};
-use mneme_memory::attached::{AttachSpec, Attached, Places, gather};
+use mneme_memory::attached::{AttachSpec, Attached, BatchKeys, gather};
 use mneme_memory::{MutableKind, MutableWriter, SealedBuilder, SealedShard, SealedSpec};
 use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId, ShardIndex};
 
@@ -31,7 +31,7 @@ fn place_of(key: u64) -> (u32, u64) {
 
 struct Batch<'a>(&'a [u64]);
 
-impl Places for Batch<'_> {
+impl BatchKeys for Batch<'_> {
     #[inline(always)]
     fn count(&self) -> usize {
         self.0.len()

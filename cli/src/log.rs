@@ -31,7 +31,7 @@ pub(crate) fn start(filter: &str) -> Result<(), String> {
         .with_writer(std::io::stderr)
         // Otherwise a failed write to stderr would be reported on stderr, which panics.
         .log_internal_errors(false)
-        .event_format(Sparing::default())
+        .event_format(RateLimitedFormat::default())
         .init();
     Ok(())
 }
@@ -39,20 +39,20 @@ pub(crate) fn start(filter: &str) -> Result<(), String> {
 /// The default log format with a rate limit for each call site. Debug and trace lines are not
 /// limited.
 #[derive(Default)]
-struct Sparing {
+struct RateLimitedFormat {
     format: format::Format,
-    kinds: Mutex<HashMap<Identifier, Kind>>,
+    kinds: Mutex<HashMap<Identifier, CallSiteLimit>>,
 }
 
 /// The rate limiter's state for one call site.
 #[derive(Debug)]
-struct Kind {
+struct CallSiteLimit {
     /// When the last line would have been written if all lines had been `LOG_LINES_APART` apart.
     even_at: Instant,
     left_out: u64,
 }
 
-impl Kind {
+impl CallSiteLimit {
     fn new(now: Instant) -> Self {
         Self {
             even_at: now,
@@ -73,7 +73,7 @@ impl Kind {
     }
 }
 
-impl<S, N> FormatEvent<S, N> for Sparing
+impl<S, N> FormatEvent<S, N> for RateLimitedFormat
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -89,7 +89,7 @@ where
             let now = Instant::now();
             let mut kinds = self.kinds.lock().unwrap_or_else(PoisonError::into_inner);
             let kind = kinds.entry(event.metadata().callsite());
-            let admitted = kind.or_insert_with(|| Kind::new(now)).admit(now);
+            let admitted = kind.or_insert_with(|| CallSiteLimit::new(now)).admit(now);
             drop(kinds);
             match admitted {
                 None => return Ok(()),
@@ -121,7 +121,7 @@ mod tests {
     #[test]
     fn lines_that_repeat_are_counted_instead() {
         let start = Instant::now();
-        let mut kind = Kind::new(start);
+        let mut kind = CallSiteLimit::new(start);
         let at = |half_seconds: u32| start + Duration::from_millis(500) * half_seconds;
         let written: Vec<u64> = (0..120).filter_map(|n| kind.admit(at(n))).collect();
         let at_once = LOG_LINES_AT_ONCE as usize;

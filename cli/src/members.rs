@@ -79,7 +79,7 @@ impl Members {
                     let identity = identity(&name(*id))?;
                     members.add(dir, *id, (listen, http), identity).await?;
                 }
-                members.settle(dir).await
+                members.until_ready(dir).await
             };
             let Err(error) = started.await else {
                 return Ok(members);
@@ -130,7 +130,7 @@ impl Members {
     }
 
     /// Waits until all belong to one group.
-    async fn settle(&self, dir: &Path) -> anyhow::Result<()> {
+    async fn until_ready(&self, dir: &Path) -> anyhow::Result<()> {
         // Introduce the members directly: their ports may have changed, and there is no leader to
         // ask.
         for (id, member) in &self.0 {

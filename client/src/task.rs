@@ -7,9 +7,9 @@ use tokio::task::JoinHandle;
 
 /// A task that is aborted when this handle is dropped.
 #[derive(Debug)]
-pub(crate) struct OwnTask<T>(pub(crate) JoinHandle<T>);
+pub(crate) struct AbortOnDrop<T>(pub(crate) JoinHandle<T>);
 
-impl<T> OwnTask<T> {
+impl<T> AbortOnDrop<T> {
     /// Waits for the task's output. Returns `None` if its runtime shut down first.
     pub(crate) async fn ended(mut self) -> Option<T> {
         match (&mut self.0).await {
@@ -20,7 +20,7 @@ impl<T> OwnTask<T> {
     }
 }
 
-impl<T> Drop for OwnTask<T> {
+impl<T> Drop for AbortOnDrop<T> {
     fn drop(&mut self) {
         self.0.abort();
     }

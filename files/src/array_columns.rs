@@ -12,7 +12,7 @@ use super::columns::{self, Field, Kind, names};
 use super::element::Element;
 use super::limits::FILE_CHUNK_BYTES;
 use super::options::Member;
-use super::rows::{Body, Decoder, Keys, Place, Selection, VALUES, width_of};
+use super::rows::{Body, Decoder, KeySource, Keys, Selection, VALUES, width_of};
 use super::{Column, FileError, Form, KeysFrom, ReadOptions, RowFile, state};
 
 /// An array as a column of a table of `rows` rows.
@@ -171,7 +171,7 @@ fn plane(
                 rows,
             })),
         ),
-        _ => (column, Body::Placed(parts)),
+        _ => (column, Body::Positioned(parts)),
     })
 }
 
@@ -277,7 +277,7 @@ pub(crate) fn keys(
     }
     bad.report(selection);
     Ok(Keys {
-        place: Place::Read(keys.into()),
+        source: KeySource::Read(keys.into()),
         column: Some(name.clone()),
     })
 }

@@ -3,7 +3,7 @@
 //! A reader keeps a placeholder for each such row. [`RowFile::without_skipped`] then removes the
 //! placeholders, so that no other row changes its id.
 
-use crate::rows::{Body, Decoder, Place, Selection};
+use crate::rows::{Body, Decoder, KeySource, Selection};
 use crate::{FileError, KeysFrom, ReadOptions, RowFile, RowKeys};
 
 /// The bad rows that a reader has met.
@@ -82,7 +82,7 @@ impl RowFile {
             ));
         }
         if let Some(keys) = self.take_keys()? {
-            self.keys.place = Place::Read(self.selection.without_skipped(keys));
+            self.keys.source = KeySource::Read(self.selection.without_skipped(keys));
         }
         let kept_before = skipped
             .iter()

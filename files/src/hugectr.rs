@@ -47,7 +47,7 @@ pub(crate) fn open(folder: &Path) -> Result<RowFile, FileError> {
     Ok(RowFile {
         path: folder.to_owned(),
         rows,
-        body: Body::Placed(vec![Part::whole_rows(&vectors, column.bytes())]),
+        body: Body::Positioned(vec![Part::whole_rows(&vectors, column.bytes())]),
         selection: Selection {
             signed_keys: true,
             ..Selection::default()

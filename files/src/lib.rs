@@ -23,7 +23,6 @@
 #[cfg(target_endian = "big")]
 compile_error!("rows are little-endian, and floats are copied into them as they lie in memory");
 
-mod ahead;
 mod array;
 mod array_columns;
 mod bad_rows;
@@ -46,6 +45,7 @@ mod order;
 mod parquet;
 mod pending;
 mod raw;
+mod read_ahead;
 mod row_keys;
 mod rows;
 mod safetensors;
@@ -61,11 +61,11 @@ use std::path::{Path, PathBuf};
 use mneme_proto::schema::{Dtype, KeyType};
 use mneme_proto::table_options::RowSeed;
 
-pub use ahead::read_ahead;
 pub use columns::{KeysFrom, column_of_keys};
 pub use duplicates::{DuplicateKeys, KeysError, OnDuplicate, keep_mask};
 pub use json::read_json;
 pub use options::{ReadOptions, Wanted};
+pub use read_ahead::read_ahead;
 pub use row_keys::{KeyColumn, RowKeys};
 pub use rows::{RowFile, Selection};
 pub use write::RowWriter;

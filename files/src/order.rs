@@ -29,7 +29,7 @@ impl RowFile {
         })?;
         let source = Source::of(&path, ordered)?;
         self.rows = source.bytes / stride as u64;
-        self.body = Body::Placed(vec![Part::whole_rows(&source, stride)]);
+        self.body = Body::Positioned(vec![Part::whole_rows(&source, stride)]);
         self.keys = Keys {
             column: self.keys.column.take(),
             ..Keys::default()

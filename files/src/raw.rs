@@ -107,7 +107,7 @@ pub(crate) fn open(path: &Path) -> Result<RowFile, FileError> {
         columns,
         selection: Selection::default(),
         keys,
-        body: Body::Placed(vec![Part::whole_rows(&values, row_bytes)]),
+        body: Body::Positioned(vec![Part::whole_rows(&values, row_bytes)]),
     })
 }
 

@@ -77,14 +77,14 @@ impl Selection {
 #[derive(Debug, Default)]
 pub(crate) struct Keys {
     /// Where the keys are.
-    pub place: Place,
+    pub source: KeySource,
     /// The name of the key column.
     pub column: Option<String>,
 }
 
 /// Where the keys of rows are.
 #[derive(Debug, Default)]
-pub(crate) enum Place {
+pub(crate) enum KeySource {
     /// The rows have none.
     #[default]
     None,
@@ -99,7 +99,7 @@ impl Keys {
     pub fn sole(array: Array) -> Self {
         Self {
             column: Some(array.name.clone()),
-            place: Place::At(array),
+            source: KeySource::At(array),
         }
     }
 }
@@ -108,7 +108,7 @@ impl Keys {
 #[derive(Debug)]
 pub(crate) enum Body {
     /// At known offsets, which allows random access.
-    Placed(Vec<Part>),
+    Positioned(Vec<Part>),
     /// In pages that are decoded one after the other.
     Encoded(Box<dyn Decoder>),
 }
@@ -146,10 +146,10 @@ impl RowFile {
     /// # Errors
     /// [`FileError::Io`].
     pub fn take_keys(&mut self) -> Result<Option<RowKeys>, FileError> {
-        match std::mem::take(&mut self.keys.place) {
-            Place::None => Ok(None),
-            Place::At(array) => array.read_keys().map(Some),
-            Place::Read(keys) => Ok(Some(keys)),
+        match std::mem::take(&mut self.keys.source) {
+            KeySource::None => Ok(None),
+            KeySource::At(array) => array.read_keys().map(Some),
+            KeySource::Read(keys) => Ok(Some(keys)),
         }
     }
 
@@ -185,7 +185,7 @@ impl RowFile {
         let count = (out.len() / stride) as u64;
         assert!(first + count <= self.rows, "rows of the file");
         match &mut self.body {
-            Body::Placed(parts) => Part::read_all(parts, self.rows, first, out),
+            Body::Positioned(parts) => Part::read_all(parts, self.rows, first, out),
             Body::Encoded(decoder) => decoder.read(first, out),
         }
     }

@@ -83,7 +83,7 @@ impl RowFile {
             columns,
             keys,
             selection,
-            body: Body::Placed(parts),
+            body: Body::Positioned(parts),
         })
     }
 }

@@ -51,14 +51,14 @@ pub struct RowWriter(Writer);
 
 #[derive(Debug)]
 enum Writer {
-    Placed(Box<Placed>),
+    Positioned(Box<PositionedWriter>),
     #[cfg(feature = "parquet")]
     Parquet(Box<super::parquet::Writer>),
 }
 
 /// A writer for formats in which each row's offset is known in advance.
 #[derive(Debug)]
-struct Placed {
+struct PositionedWriter {
     values: Pending,
     /// The separate file for keys, which npy needs.
     key_file: Option<Pending>,
@@ -136,17 +136,17 @@ impl RowWriter {
             );
             return Err(FileError::unsuitable(path, why));
         }
-        let placed = match format {
-            Format::Safetensors => Placed::safetensors(path, columns, rows, keyed, seed),
-            Format::Npy => Placed::npy(path, columns, rows, keyed),
-            Format::Npz => Placed::npz(path, columns, rows, keyed, seed),
+        let positioned = match format {
+            Format::Safetensors => PositionedWriter::safetensors(path, columns, rows, keyed, seed),
+            Format::Npy => PositionedWriter::npy(path, columns, rows, keyed),
+            Format::Npz => PositionedWriter::npz(path, columns, rows, keyed, seed),
             Format::Parquet => return Self::create_parquet(path, columns, keyed, seed),
             _ => {
                 let why = "rows are exported to FILE.safetensors, .npy, .npz or .parquet";
                 Err(FileError::unsuitable(path, why))
             }
         };
-        placed.map(|placed| Self(Writer::Placed(Box::new(placed))))
+        positioned.map(|positioned| Self(Writer::Positioned(Box::new(positioned))))
     }
 
     #[cfg(feature = "parquet")]
@@ -179,7 +179,7 @@ impl RowWriter {
     /// If keys and rows are not equally many, or not those that the file was created for.
     pub fn write(&mut self, keys: &RowKeys, rows: &[u8]) -> Result<(), FileError> {
         match &mut self.0 {
-            Writer::Placed(placed) => placed.write(keys, rows),
+            Writer::Positioned(positioned) => positioned.write(keys, rows),
             #[cfg(feature = "parquet")]
             Writer::Parquet(writer) => writer.write(keys, rows),
         }
@@ -191,7 +191,7 @@ impl RowWriter {
     /// [`FileError::Io`]. Existing files of these names are then unchanged.
     pub fn finish(self) -> Result<Vec<PathBuf>, FileError> {
         match self.0 {
-            Writer::Placed(placed) => placed.finish(),
+            Writer::Positioned(positioned) => positioned.finish(),
             #[cfg(feature = "parquet")]
             Writer::Parquet(writer) => writer.finish(),
         }
@@ -224,7 +224,7 @@ impl Slot {
     }
 }
 
-impl Placed {
+impl PositionedWriter {
     fn safetensors(
         path: &Path,
         columns: &[Column],
@@ -290,13 +290,13 @@ impl Placed {
         let width = columns.iter().map(|c| u64::from(c.width)).sum();
         let header = npy::write(element::npy_descr(dtype), &[rows, width]);
         let row_bytes = columns.iter().map(Column::bytes).sum();
-        let mut placed = Self::empty(Pending::create(path, &header)?);
-        placed.columns = vec![Slot::new(VALUES, header.len() as u64, row_bytes)];
+        let mut positioned = Self::empty(Pending::create(path, &header)?);
+        positioned.columns = vec![Slot::new(VALUES, header.len() as u64, row_bytes)];
         if let Some((header, width)) = keyed.npy(rows) {
-            placed.key_file = Some(Pending::create(&keys_path(path), &header)?);
-            placed.keys = Some(Slot::new(KEYS, header.len() as u64, width));
+            positioned.key_file = Some(Pending::create(&keys_path(path), &header)?);
+            positioned.keys = Some(Slot::new(KEYS, header.len() as u64, width));
         }
-        Ok(placed)
+        Ok(positioned)
     }
 
     fn npz(
@@ -306,8 +306,8 @@ impl Placed {
         keyed: KeyColumn,
         seed: Option<RowSeed>,
     ) -> Result<Self, FileError> {
-        let mut placed = Self::empty(Pending::create(path, &[])?);
-        placed.zipped = true;
+        let mut positioned = Self::empty(Pending::create(path, &[])?);
+        positioned.zipped = true;
         let mut end = 0;
         let mut slot = |name: &str, header: Vec<u8>, row_bytes: usize| {
             let member_bytes = header.len() as u64 + rows * row_bytes as u64;
@@ -315,13 +315,13 @@ impl Placed {
             slot.member_bytes = member_bytes;
             slot.crc.update(&header);
             let start = end + slot.member().header_bytes();
-            placed.values.write(start, &header)?;
+            positioned.values.write(start, &header)?;
             slot.start = start + header.len() as u64;
             end = start + member_bytes;
             Ok(slot)
         };
         if let Some((header, width)) = keyed.npy(rows) {
-            placed.keys = Some(slot(KEYS, header, width)?);
+            positioned.keys = Some(slot(KEYS, header, width)?);
         }
         for column in columns {
             let shape = [rows, u64::from(column.width)];
@@ -329,7 +329,7 @@ impl Placed {
                 Form::Count => npy::write("<u4", &shape),
                 _ => npy::write(element::npy_descr(column.dtype), &shape),
             };
-            placed
+            positioned
                 .columns
                 .push(slot(&column.name, header, column.bytes())?);
         }
@@ -340,9 +340,9 @@ impl Placed {
                 &salt.to_le_bytes(),
             ]
             .concat();
-            placed.seed = Some(slot(ROW_SEED, whole, 0)?);
+            positioned.seed = Some(slot(ROW_SEED, whole, 0)?);
         }
-        Ok(placed)
+        Ok(positioned)
     }
 
     fn empty(values: Pending) -> Self {

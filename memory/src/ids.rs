@@ -7,7 +7,7 @@ use std::sync::Arc;
 use mneme_proto::string_ids::{self, IdList, string_key};
 
 use crate::limits::ID_OVERHEAD_BYTES;
-use crate::pool::{Pool, PoolError, Taken};
+use crate::pool::{Pool, PoolError, Reservation};
 
 /// Maps keys to their string ids. It is a tree, so that no insert has to move all entries. The
 /// `Default` value counts against no pool.
@@ -17,7 +17,7 @@ pub struct StringIds {
     used_bytes: u64,
     pool: Option<Arc<Pool>>,
     /// As with slots, the memory of removed ids is kept for later ones.
-    taken: Option<Taken>,
+    taken: Option<Reservation>,
 }
 
 impl StringIds {
@@ -43,7 +43,7 @@ impl StringIds {
     /// Bytes taken from the pool.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.taken.as_ref().map_or(0, Taken::bytes)
+        self.taken.as_ref().map_or(0, Reservation::bytes)
     }
 
     /// The id of a key.

@@ -14,10 +14,10 @@ use crate::limits::{
     EXTENT_BYTES, FIRST_SEGMENT_BYTES, HEADER_PAGE_BYTES, INDEX_FILE_OFFSET, POPULATE_BYTES,
     SEGMENTS_MAX, SLOTS_MAX,
 };
-use crate::pool::huge::{Gathered, SmallPages};
+use crate::pool::huge::{CollapseCursor, SmallPages};
 use crate::pool::region::Region;
 use crate::pool::span::Span;
-use crate::pool::{Pool, PoolError, Taken};
+use crate::pool::{Pool, PoolError, Reservation};
 
 /// A slab that grows. Its memory is given back when it is dropped.
 #[derive(Debug)]
@@ -33,14 +33,14 @@ pub(crate) struct Slab {
     /// an address then takes one multiplication and one addition.
     bases: [AtomicPtr<u8>; SEGMENTS_MAX],
     region: OnceLock<Arc<Region>>,
-    grown: Mutex<Grown>,
+    grown: Mutex<GrowthState>,
 }
 
 /// The bookkeeping of growth. Reads of rows never access it.
 #[derive(Debug, Default)]
-struct Grown {
+struct GrowthState {
     segments: Vec<Segment>,
-    taken: Option<Taken>,
+    taken: Option<Reservation>,
     slots: u64,
 }
 
@@ -50,7 +50,7 @@ struct Segment {
     /// The range of file offsets that is populated.
     populated_from: u64,
     populated_to: u64,
-    gathered: Gathered,
+    gathered: CollapseCursor,
 }
 
 impl Slab {
@@ -77,12 +77,12 @@ impl Slab {
         region: &Arc<Region>,
         stride: u64,
         slots: u64,
-        taken: Taken,
+        taken: Reservation,
     ) -> Result<Self, PoolError> {
         let slab = Self::new(stride, Some(slots));
         let mut segment = slab.map_segment(region, 0)?;
         segment.populated_to = taken.bytes();
-        *slab.grown() = Grown {
+        *slab.grown() = GrowthState {
             segments: vec![segment],
             taken: Some(taken),
             slots,
@@ -103,11 +103,11 @@ impl Slab {
 
     /// Bytes taken.
     pub(crate) fn bytes(&self) -> u64 {
-        self.grown().taken.as_ref().map_or(0, Taken::bytes)
+        self.grown().taken.as_ref().map_or(0, Reservation::bytes)
     }
 
     /// Bytes that must be taken before it can have `slots` slots.
-    pub(crate) fn asks(&self, slots: u64, pool: &Pool) -> Result<u64, PoolError> {
+    pub(crate) fn bytes_needed(&self, slots: u64, pool: &Pool) -> Result<u64, PoolError> {
         let grown = self.grown();
         if slots <= grown.slots {
             return Ok(0);
@@ -128,17 +128,17 @@ impl Slab {
                 asked: slots.saturating_mul(self.stride),
                 limit: INDEX_FILE_OFFSET,
             })?;
-        let has = grown.taken.as_ref().map_or(0, Taken::bytes);
+        let has = grown.taken.as_ref().map_or(0, Reservation::bytes);
         Ok(pool.rounded(bytes).saturating_sub(has))
     }
 
-    /// Populates at least `slots` slots. `taken` has the size that [`Slab::asks`] computed. After a
-    /// failure the slab keeps the slots that it had.
+    /// Populates at least `slots` slots. `taken` has the size that [`Slab::bytes_needed`] computed.
+    /// After a failure the slab keeps the slots that it had.
     pub(crate) fn grow(
         &self,
         region: &Arc<Region>,
         slots: u64,
-        taken: Taken,
+        taken: Reservation,
     ) -> Result<(), PoolError> {
         let mut grown = self.grown();
         let grown = &mut *grown;
@@ -151,7 +151,7 @@ impl Slab {
             Some(sum) => sum.join(taken),
             empty => *empty = Some(taken),
         }
-        let bytes = grown.taken.as_ref().map_or(0, Taken::bytes);
+        let bytes = grown.taken.as_ref().map_or(0, Reservation::bytes);
         while self.segment_end(grown.segments.len()) < slots || grown.segments.is_empty() {
             let segment = self.map_segment(region, grown.segments.len())?;
             grown.segments.push(segment);
@@ -235,7 +235,7 @@ impl Slab {
             span,
             populated_from: used_from - used_from % page,
             populated_to: used_from - used_from % page,
-            gathered: Gathered::up_to(used_from - from),
+            gathered: CollapseCursor::up_to(used_from - from),
         })
     }
 
@@ -268,7 +268,7 @@ impl Slab {
         });
     }
 
-    fn grown(&self) -> std::sync::MutexGuard<'_, Grown> {
+    fn grown(&self) -> std::sync::MutexGuard<'_, GrowthState> {
         self.grown.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -304,7 +304,7 @@ fn populate(segments: &mut [Segment], bytes: u64, at_once: bool) -> Result<(), P
         }
         segment.populated_to = to;
         if at_once {
-            segment.gathered = Gathered::up_to(to - offset);
+            segment.gathered = CollapseCursor::up_to(to - offset);
         }
         done.push((at, from));
     }
@@ -336,7 +336,7 @@ mod tests {
             Some(region) => Arc::clone(region),
             None => Region::create(pool, "slab")?,
         };
-        let taken = pool.take(slab.asks(slots, pool)?)?;
+        let taken = pool.take(slab.bytes_needed(slots, pool)?)?;
         slab.grow(&region, slots, taken)
     }
 
@@ -395,7 +395,7 @@ mod tests {
         ));
         assert_eq!((slab.slots(), slab.bytes(), pool.usage()), before);
         assert!(matches!(
-            slab.asks(u64::MAX / 2, &pool),
+            slab.bytes_needed(u64::MAX / 2, &pool),
             Err(PoolError::TooLarge { .. })
         ));
     }
@@ -410,6 +410,6 @@ mod tests {
             slab.address(9_999) as usize - slab.address(0) as usize,
             9_999 * 264
         );
-        assert!(slab.asks(10_001, &pool).is_err());
+        assert!(slab.bytes_needed(10_001, &pool).is_err());
     }
 }

@@ -62,10 +62,13 @@ pub const SNAPSHOT_PIECE_BYTES: usize = 1 << 20;
 /// The largest snapshot that a member accepts: ten times that of the largest cluster.
 pub const SNAPSHOT_BYTES_MAX: usize = 1 << 30;
 
-/// The largest message: one frame.
-pub const LETTER_BYTES_MAX: usize = mneme_proto::limits::FRAME_BODY_BYTES_MAX as usize;
+#[doc(hidden)]
+pub use self::MESSAGE_BYTES_MAX as LETTER_BYTES_MAX;
 
-const _: () = assert!(SNAPSHOT_PIECE_BYTES < LETTER_BYTES_MAX / 4);
+/// The largest message: one frame.
+pub const MESSAGE_BYTES_MAX: usize = mneme_proto::limits::FRAME_BODY_BYTES_MAX as usize;
+
+const _: () = assert!(SNAPSHOT_PIECE_BYTES < MESSAGE_BYTES_MAX / 4);
 const _: () = assert!(LEAD_LEASE.as_millis() as u64 > 2 * (HEARTBEAT_MS * 3 / 2));
 const _: () = assert!(VOTE_WAIT_MS < LEAD_LEASE.as_millis() as u64);
 const _: () = assert!(ELECTION_MAX_MS < LEAD_BUSY.as_millis() as u64);
@@ -101,8 +104,11 @@ pub const CATCH_UP_WAIT: Duration = Duration::from_secs(60);
 /// The timeout of a ping to another member.
 pub const PING_WAIT: Duration = Duration::from_millis(500);
 
+#[doc(hidden)]
+pub use self::READY_POLL_INTERVAL as SETTLE_INTERVAL;
+
 /// The polling interval while a member waits for its group to be ready, or a rebuild for its nodes.
-pub const SETTLE_INTERVAL: Duration = Duration::from_millis(100);
+pub const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often a member compares addresses with the stored ones. A member that has moved is not ready
 /// until its address is stored.
@@ -225,7 +231,7 @@ pub use mneme_proto::limits::TERM_NUMBERS_BITS;
 
 /// The bytes of maps in one answer to a starting node: a quarter of a frame. The last map may
 /// exceed it.
-pub const MAPS_BYTES: usize = LETTER_BYTES_MAX / 4;
+pub const MAPS_BYTES: usize = MESSAGE_BYTES_MAX / 4;
 
 /// Longest wait of one watch; watchers ask again, and a dead one is noticed by its link.
 pub const WATCH_WAIT: Duration = Duration::from_secs(30);

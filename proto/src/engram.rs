@@ -23,8 +23,8 @@
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
 
-mod draw;
 mod geometry;
+mod pcg64;
 
 use rkyv::{Archive, Deserialize, Serialize};
 

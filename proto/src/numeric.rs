@@ -26,35 +26,35 @@ const F32_INFINITY: u32 = 0x7F80_0000;
 
 /// The layout of a narrow float.
 #[derive(Debug, Clone, Copy)]
-struct Layout {
+struct FloatFormat {
     exponent: u32,
     mantissa: u32,
     /// Whether all ones in the exponent stand for infinity and NaN.
     infinity: bool,
 }
 
-const F16: Layout = Layout {
+const F16: FloatFormat = FloatFormat {
     exponent: 5,
     mantissa: 10,
     infinity: true,
 };
-const BF16: Layout = Layout {
+const BF16: FloatFormat = FloatFormat {
     exponent: 8,
     mantissa: 7,
     infinity: true,
 };
-const F8E4M3: Layout = Layout {
+const F8E4M3: FloatFormat = FloatFormat {
     exponent: 4,
     mantissa: 3,
     infinity: false,
 };
-const F8E5M2: Layout = Layout {
+const F8E5M2: FloatFormat = FloatFormat {
     exponent: 5,
     mantissa: 2,
     infinity: true,
 };
 
-impl Layout {
+impl FloatFormat {
     const fn bias(self) -> u32 {
         (1 << (self.exponent - 1)) - 1
     }
@@ -185,7 +185,7 @@ impl Layout {
 }
 
 /// All values of an 8-bit float as f32.
-const fn table(layout: Layout) -> [f32; 256] {
+const fn table(layout: FloatFormat) -> [f32; 256] {
     let mut values = [0.0; 256];
     let mut bits = 0;
     while bits < 256 {
@@ -340,7 +340,7 @@ impl Noise {
 /// As [`narrow`].
 pub fn narrow_stochastic(dtype: Dtype, from: &[f32], to: &mut [u8], noise: Noise, first: usize) {
     assert_eq!(to.len(), from.len() * dtype.bytes() as usize, "elements");
-    let rounded = |layout: Layout, lane: usize, value: f32| {
+    let rounded = |layout: FloatFormat, lane: usize, value: f32| {
         layout.stochastic(value.to_bits(), noise.lane(first + lane))
     };
     match dtype {
@@ -355,7 +355,7 @@ pub fn narrow_stochastic(dtype: Dtype, from: &[f32], to: &mut [u8], noise: Noise
 /// Whether every value is finite.
 #[must_use]
 pub fn all_finite(dtype: Dtype, bytes: &[u8]) -> bool {
-    let finite = |layout: Layout, bits: u32| {
+    let finite = |layout: FloatFormat, bits: u32| {
         bits & ((1 << (layout.exponent + layout.mantissa)) - 1) < layout.overflow()
     };
     let pairs = |layout| {

@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use crate::arrays::{Shape, read_keys};
 use crate::errors;
-use crate::own::Own;
+use crate::fork::ProcessLocal;
 use crate::table::{Opened, Table, deadline_of};
 
 /// Looks up a table's rows by tokens. `mneme.engram.Engram` wraps it.
@@ -23,7 +23,7 @@ pub struct Lookup {
     made: Mutex<Made>,
 }
 
-type Made = (Arc<Opened>, Arc<Own<blocking::Engram>>);
+type Made = (Arc<Opened>, Arc<ProcessLocal<blocking::Engram>>);
 
 /// Which rows are wanted: those of each text's `last` tokens, in one layer or in all layers.
 #[derive(Debug, FromPyObject)]
@@ -81,12 +81,12 @@ fn make(
 ) -> PyResult<Made> {
     let engram = opened.table(py)?.engram(vocabulary.clone());
     let engram = engram.map_err(|error| table.error(py, &error))?;
-    Ok((opened, Arc::new(Own::new(engram))))
+    Ok((opened, Arc::new(ProcessLocal::new(engram))))
 }
 
 fn of_this_process<'a>(
     py: Python<'_>,
-    engram: &'a Own<blocking::Engram>,
+    engram: &'a ProcessLocal<blocking::Engram>,
 ) -> PyResult<&'a blocking::Engram> {
     let line = "the process was forked in this call";
     engram
@@ -180,7 +180,7 @@ impl Lookup {
         Ok(Ticket {
             table: self.table.clone_ref(py),
             opened,
-            ticket: Own::new(Mutex::new(Some(ticket))),
+            ticket: ProcessLocal::new(Mutex::new(Some(ticket))),
         })
     }
 }
@@ -191,7 +191,7 @@ impl Lookup {
 pub struct Ticket {
     table: Py<Table>,
     opened: Arc<Opened>,
-    ticket: Own<Mutex<Option<blocking::Ticket>>>,
+    ticket: ProcessLocal<Mutex<Option<blocking::Ticket>>>,
 }
 
 #[pymethods]

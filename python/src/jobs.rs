@@ -23,11 +23,11 @@ use tokio::sync::{OnceCell, OwnedMutexGuard};
 use tokio::task::AbortHandle;
 
 use crate::arrays::{Shape, byte_array, status_array};
-use crate::bell::{Bell, Rope};
 use crate::errors;
+use crate::fork::ProcessLocal;
 use crate::keys::Keys;
 use crate::limits::SIGNALS_EVERY;
-use crate::own::Own;
+use crate::notifier::{Notifier, NotifySender};
 use crate::resume::Origin;
 use crate::table::Pushed;
 
@@ -299,7 +299,7 @@ impl Background {
         };
         let abort = self.runtime().spawn(task).abort_handle();
         Job {
-            own: Own::new((state, abort)),
+            own: ProcessLocal::new((state, abort)),
             origin,
         }
     }
@@ -330,7 +330,7 @@ struct Progress {
     ended: bool,
     /// None after it was taken, or when the call was given up.
     outcome: Option<Result<Brought, ClientError>>,
-    bells: Vec<(Rope, u64)>,
+    waiters: Vec<(NotifySender, u64)>,
 }
 
 impl State {
@@ -343,8 +343,8 @@ impl State {
         if !progress.ended {
             progress.ended = true;
             progress.outcome = outcome;
-            for (rope, token) in progress.bells.drain(..) {
-                rope.ring(token);
+            for (sender, token) in progress.waiters.drain(..) {
+                sender.notify(token);
             }
             self.ended.notify_all();
         }
@@ -364,7 +364,7 @@ impl Drop for Ending {
 #[pyclass(frozen, module = "mneme._mneme")]
 #[derive(Debug)]
 pub struct Job {
-    own: Own<(Arc<State>, AbortHandle)>,
+    own: ProcessLocal<(Arc<State>, AbortHandle)>,
     origin: Origin,
 }
 
@@ -452,12 +452,12 @@ impl Job {
     }
 
     /// Sends `token` to the event loop when the call ends, or at once if it has ended.
-    fn ring(&self, py: Python<'_>, bell: &Bell, token: u64) -> PyResult<()> {
+    fn notify(&self, py: Python<'_>, notifier: &Notifier, token: u64) -> PyResult<()> {
         let mut progress = self.state(py)?.lock();
         if progress.ended {
-            bell.rope().ring(token);
+            notifier.sender().notify(token);
         } else {
-            progress.bells.push((bell.rope(), token));
+            progress.waiters.push((notifier.sender(), token));
         }
         Ok(())
     }

@@ -1,8 +1,8 @@
 //! The Rust half of the Python package `mneme`: arrays in and out of the client, the GIL released.
 //!
-//! * `link`: one client of a cluster, recreated after a fork. `own`: values bound to one process.
+//! * `link`: one client of a cluster, recreated after a fork. `fork`: values bound to one process.
 //! * `table`: pulls and pushes of numpy arrays. `arrays`: their memory, the only unsafe code.
-//! * `jobs`, `bell`: background calls, and notifying an event loop of their end.
+//! * `jobs`, `notifier`: background calls, and notifying an event loop of their end.
 //! * `engram`: row lookup by tokens. `files`: import and export.
 //! * `errors`: the client's errors as the package's exceptions. `resume`: failed pushes.
 //! * `spec`: the specs of new tables.
@@ -16,17 +16,17 @@
 #![deny(unsafe_code)]
 
 mod arrays;
-mod bell;
 mod engram;
 mod errors;
 mod files;
+mod fork;
 mod frames;
 mod jobs;
 mod keys;
 mod limits;
 mod link;
 mod normalize;
-mod own;
+mod notifier;
 mod registered;
 mod resume;
 mod scan;
@@ -41,11 +41,11 @@ use pyo3::prelude::*;
 #[pymodule]
 mod _mneme {
     #[pymodule_export]
-    use crate::bell::Bell;
-    #[pymodule_export]
     use crate::engram::{Lookup, Ticket, engram_numbers};
     #[pymodule_export]
     use crate::files::{export_file, import_file};
+    #[pymodule_export]
+    use crate::fork::reseed;
     #[pymodule_export]
     use crate::frames::{choose_columns, kind_of_strings, parse_vector};
     #[pymodule_export]
@@ -57,7 +57,7 @@ mod _mneme {
     #[pymodule_export]
     use crate::normalize::normalize;
     #[pymodule_export]
-    use crate::own::reseed;
+    use crate::notifier::Notifier;
     #[pymodule_export]
     use crate::registered::Registration;
     #[pymodule_export]
@@ -73,7 +73,7 @@ mod _mneme {
     #[pymodule_init]
     fn init(module: &pyo3::Bound<'_, pyo3::types::PyModule>) -> pyo3::PyResult<()> {
         pyo3::types::PyModuleMethods::add(module, "__version__", env!("CARGO_PKG_VERSION"))?;
-        crate::own::watch_forks()
+        crate::fork::watch_forks()
     }
 }
 

@@ -15,8 +15,8 @@ use pyo3::prelude::*;
 use serde::Serialize;
 
 use crate::errors::{self, SIGNALS};
+use crate::fork::ProcessLocal;
 use crate::jobs::{Background, BackgroundTable};
-use crate::own::Own;
 use crate::registered::Registration;
 use crate::spec::Wanted;
 use crate::table::deadline_of;
@@ -42,7 +42,7 @@ enum Connection {
 
 /// A client's links, bound to the process that made them.
 #[derive(Debug)]
-pub struct Live(Own<Links>);
+pub struct Live(ProcessLocal<Links>);
 
 #[derive(Debug)]
 pub struct Links {
@@ -159,7 +159,7 @@ impl Link {
 fn connect(py: Python<'_>, config: &ClientConfig) -> PyResult<Arc<Live>> {
     let connected = py.detach(|| blocking::Client::connect(config.clone()));
     let client = connected.map_err(|error| errors::of_client(py, None, &error))?;
-    Ok(Arc::new(Live(Own::new(Links {
+    Ok(Arc::new(Live(ProcessLocal::new(Links {
         client,
         config: config.clone(),
         background: OnceLock::new(),

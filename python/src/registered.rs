@@ -9,13 +9,13 @@ use pyo3::prelude::*;
 
 use crate::arrays::{self, Plain};
 use crate::errors;
-use crate::own::Own;
+use crate::fork::ProcessLocal;
 
 /// An array that `Client.register` has pinned. Use it in a `with`, or `close` it.
 #[pyclass(frozen, module = "mneme")]
 #[derive(Debug)]
 pub struct Registration {
-    landing: Mutex<Option<Own<Arc<Landing>>>>,
+    landing: Mutex<Option<ProcessLocal<Arc<Landing>>>>,
     /// Why the device does not write the array itself; `None` if it does.
     #[pyo3(get)]
     fault: Option<String>,
@@ -34,7 +34,7 @@ impl Registration {
         let landing = py.detach(|| client.register_memory(memory));
         Ok(Self {
             fault: landing.as_ref().err().map(ToString::to_string),
-            landing: Mutex::new(landing.ok().map(Own::new)),
+            landing: Mutex::new(landing.ok().map(ProcessLocal::new)),
         })
     }
 }

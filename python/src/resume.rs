@@ -9,8 +9,8 @@ use pyo3::prelude::*;
 use pyo3::types::{PyTuple, PyType};
 
 use crate::errors;
+use crate::fork::ProcessLocal;
 use crate::link::Live;
-use crate::own::Own;
 use crate::table::{Pushed, deadline_of};
 
 /// The client and the table of a call. It does not keep the client alive.
@@ -50,7 +50,7 @@ impl Origin {
         exception.setattr("not_applied", not_applied)?;
         exception.setattr("in_doubt", in_doubt)?;
         let push = self.live.upgrade().map(|live| FailedPush {
-            failure: Own::new(failure.clone()),
+            failure: ProcessLocal::new(failure.clone()),
             origin: self.clone(),
             live,
         });
@@ -62,7 +62,7 @@ impl Origin {
 #[pyclass(frozen, module = "mneme._mneme")]
 #[derive(Debug)]
 pub struct FailedPush {
-    failure: Own<PushFailure>,
+    failure: ProcessLocal<PushFailure>,
     origin: Origin,
     live: Arc<Live>,
 }

@@ -8,14 +8,14 @@ use pyo3::prelude::*;
 
 use crate::arrays::byte_array;
 use crate::errors;
-use crate::own::Own;
+use crate::fork::ProcessLocal;
 
 /// A scan under way.
 #[pyclass(frozen, module = "mneme._mneme")]
 #[derive(Debug)]
 pub struct Scan {
     /// The scan. It is `None` while a thread is fetching a batch.
-    scan: Own<Mutex<Option<blocking::Scan>>>,
+    scan: ProcessLocal<Mutex<Option<blocking::Scan>>>,
     table: String,
     row_bytes: usize,
 }
@@ -23,7 +23,7 @@ pub struct Scan {
 impl Scan {
     pub fn new(scan: blocking::Scan, table: String, row_bytes: usize) -> Self {
         Self {
-            scan: Own::new(Mutex::new(Some(scan))),
+            scan: ProcessLocal::new(Mutex::new(Some(scan))),
             table,
             row_bytes,
         }

@@ -15,11 +15,11 @@ use pyo3::types::{PyList, PyTuple};
 
 use crate::arrays::{Plain, Shape, is_f32, is_writeable, read_keys, status_array};
 use crate::errors;
+use crate::fork::ProcessLocal;
 use crate::jobs::{BackgroundTable, Call, Job};
 use crate::keys::Keys;
 use crate::limits::{DEADLINE_MAX_S, KEYS_KEPT};
 use crate::link::{Link, Links, Live};
-use crate::own::Own;
 use crate::resume::Origin;
 use crate::scan::Scan;
 
@@ -60,7 +60,7 @@ pub struct Table {
 #[derive(Debug)]
 pub struct Opened {
     live: Arc<Live>,
-    own: Own<(blocking::Table, Arc<BackgroundTable>)>,
+    own: ProcessLocal<(blocking::Table, Arc<BackgroundTable>)>,
     rows: RowType,
     key_type: KeyType,
 }
@@ -104,7 +104,7 @@ impl Opened {
         let background = links.background_table(table.id());
         Ok(Arc::new(Self {
             key_type: table.spec().key_type,
-            own: Own::new((table, background)),
+            own: ProcessLocal::new((table, background)),
             live,
             rows,
         }))

@@ -11,14 +11,14 @@ use crate::node::Node;
 use crate::tables::Table;
 
 /// A node as probes and scrapers see it.
-pub(crate) struct Shown {
+pub(crate) struct NodeProbe {
     pub(crate) node: Arc<Node>,
     pub(crate) endpoint: Endpoint,
     /// Whether metric labels show the names of tables and tenants, rather than table ids.
     pub(crate) names: bool,
 }
 
-impl Shown {
+impl NodeProbe {
     /// Samples the gauges.
     fn figures(&self) -> Figures {
         let (engine, names) = (self.node.engine(), self.names);
@@ -65,7 +65,7 @@ impl Shown {
     }
 }
 
-impl Probe for Shown {
+impl Probe for NodeProbe {
     /// Fails only if the write-ahead log has failed. The node then still serves tables that need no
     /// log, and needs a restart for the others. Any worse fault ends the process.
     fn life(&self) -> Result<(), String> {
@@ -86,11 +86,11 @@ impl Probe for Shown {
 /// The probe that answers from the start of the process, which may wait a long time for its
 /// catalogue. It delegates to the node once that is running.
 #[derive(Default)]
-pub(crate) struct Starting(pub(crate) OnceLock<Shown>);
+pub(crate) struct StartupProbe(pub(crate) OnceLock<NodeProbe>);
 
-impl Probe for Starting {
+impl Probe for StartupProbe {
     fn life(&self) -> Result<(), String> {
-        self.0.get().map_or(Ok(()), Shown::life)
+        self.0.get().map_or(Ok(()), NodeProbe::life)
     }
 
     fn health(&self) -> Result<(), String> {
@@ -103,6 +103,6 @@ impl Probe for Starting {
     fn metrics(&self) -> String {
         self.0
             .get()
-            .map_or_else(|| "# EOF\n".into(), Shown::metrics)
+            .map_or_else(|| "# EOF\n".into(), NodeProbe::metrics)
     }
 }

@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::http::{Shown, Starting};
+use crate::http::{NodeProbe, StartupProbe};
 use crate::limits::{BACKGROUND_THREADS, CLOSE_WAIT, SERVING_THREADS_MAX};
 use crate::node::directory::DataDir;
 use crate::node::{Node, NodeError, Process};
@@ -215,7 +215,7 @@ async fn enter(
         .map_err(NodeError::Options)?;
     let dialer = Endpoint::dialer(options.identity.clone(), options.links.clone())?;
     let guards = [endpoint.guard(), dialer.guard()];
-    let (starting, mut http) = (Arc::new(Starting::default()), None);
+    let (starting, mut http) = (Arc::new(StartupProbe::default()), None);
     if let Some(addr) = options.http {
         let server = HttpServer::bind(addr, starting.clone()).await;
         http = Some(server.map_err(|source| NodeError::Http { addr, source })?);
@@ -236,7 +236,7 @@ async fn enter(
     .await?;
     // Announced only now, so that a failed start prints nothing but its error.
     node.sharing().rdma().announce();
-    let shown = Shown {
+    let shown = NodeProbe {
         node: Arc::clone(&node),
         endpoint: endpoint.clone(),
         names: options.metrics_names,

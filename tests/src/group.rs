@@ -23,7 +23,7 @@ pub const NODE_HOST: u32 = 5;
 
 /// Optional separate hosts and a small disk for a group's processes.
 #[derive(Debug, Default)]
-pub struct Places {
+pub struct Topology {
     /// One host for each process, and any others that the test needs.
     pub hosts: Option<Hosts>,
     /// The disk for the data of member 2.
@@ -37,7 +37,7 @@ pub struct Group {
     /// The node.
     pub server: Process,
     /// The hosts and the disk that the processes use.
-    pub places: Places,
+    pub topology: Topology,
     addresses: Vec<String>,
     config: PathBuf,
     folder: TempDir,
@@ -54,7 +54,7 @@ fn write_client(config: &Path, addresses: &[String]) {
     std::fs::write(config, text).expect("writable");
 }
 
-impl Places {
+impl Topology {
     fn namespace(&self, host: u32) -> Option<String> {
         let hosts = self.hosts.as_ref()?;
         Some(hosts.namespace(host))
@@ -68,7 +68,7 @@ impl Group {
     /// If anything of it fails.
     #[must_use]
     pub fn start() -> Self {
-        Self::start_at(Places::default())
+        Self::start_at(Topology::default())
     }
 
     /// Starts the group on the given hosts and disk.
@@ -76,7 +76,7 @@ impl Group {
     /// # Panics
     /// If anything of it fails.
     #[must_use]
-    pub fn start_at(places: Places) -> Self {
+    pub fn start_at(topology: Topology) -> Self {
         let folder = TempDir::new().expect("a temporary directory");
         let mneme = Mneme::new().in_folder(folder.path());
         mneme.ok(&["cert", "init", "ca"]);
@@ -87,7 +87,7 @@ impl Group {
         {
             issue(&mneme, role, name);
         }
-        let address = |host| match &places.hosts {
+        let address = |host| match &topology.hosts {
             Some(hosts) => format!("{}:7400", hosts.address(host)),
             None => format!("127.0.0.1:{}", free_port()),
         };
@@ -112,17 +112,17 @@ impl Group {
         .map(String::from);
         let mut members = BTreeMap::new();
         for id in 1..=3 {
-            let mut member = Self::launch(&folder, &places, &addresses, id, id > 1);
+            let mut member = Self::launch(&folder, &topology, &addresses, id, id > 1);
             member.line("ready");
             members.insert(id, member);
         }
-        let host = places.namespace(NODE_HOST);
+        let host = topology.namespace(NODE_HOST);
         let mut server = Process::start_in(host.as_deref(), "mneme server", node);
         server.line("ready");
         let group = Self {
             members,
             server,
-            places,
+            topology,
             addresses,
             config,
             folder,
@@ -137,14 +137,14 @@ impl Group {
     /// Starts a member's process, which prints `ready` once it has been admitted.
     fn launch(
         folder: &TempDir,
-        places: &Places,
+        topology: &Topology,
         addresses: &[String],
         id: u64,
         joins: bool,
     ) -> Process {
         let path = |name: String| folder.path().join(name).display().to_string();
         let (number, listen) = (id.to_string(), &addresses[id as usize - 1]);
-        let data = match &places.disk {
+        let data = match &topology.disk {
             Some(disk) if id == 2 => disk.path().join("data").display().to_string(),
             _ => path(format!("d{id}")),
         };
@@ -162,7 +162,7 @@ impl Group {
             false => &["--init"],
             true => &["--join", &others],
         };
-        let (host, name) = (places.namespace(id as u32), format!("mneme meta {id}"));
+        let (host, name) = (topology.namespace(id as u32), format!("mneme meta {id}"));
         Process::start_in(host.as_deref(), &name, [&base, begin].concat())
     }
 
@@ -196,7 +196,7 @@ impl Group {
     }
 
     fn begin_as(&mut self, id: u64, joins: bool) -> &mut Process {
-        let process = Self::launch(&self.folder, &self.places, &self.addresses, id, joins);
+        let process = Self::launch(&self.folder, &self.topology, &self.addresses, id, joins);
         self.members.insert(id, process);
         self.member(id)
     }
@@ -294,7 +294,7 @@ impl Group {
     #[must_use]
     pub fn mneme_at(&self, host: u32) -> Mneme {
         let mneme = Mneme::on(&self.config);
-        match self.places.namespace(host) {
+        match self.topology.namespace(host) {
             Some(namespace) => mneme.in_namespace(namespace),
             None => mneme,
         }

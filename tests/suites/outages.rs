@@ -1,7 +1,7 @@
 //! How a catalogue behaves in a network partition and on a full disk. The tests need root, which CI
 //! has. Elsewhere they print that they are skipped.
 
-use mneme_tests::group::{CLIENT_HOST, Group, NODE_HOST, Places};
+use mneme_tests::group::{CLIENT_HOST, Group, NODE_HOST, Topology};
 use mneme_tests::hosts::{Hosts, SmallDisk};
 use mneme_tests::{Mneme, Process, limits, wait_until};
 use tempfile::TempDir;
@@ -29,11 +29,11 @@ fn a_leader_without_its_majority_says_nothing() {
     let Some(hosts) = Hosts::new(OTHER_CLIENT) else {
         return;
     };
-    let places = Places {
+    let topology = Topology {
         hosts: Some(hosts),
-        ..Places::default()
+        ..Topology::default()
     };
-    let group = Group::start_at(places);
+    let group = Group::start_at(topology);
     group.mneme().ok(&create("before"));
     let leader = group.leader();
     let minority = [leader as u32, NODE_HOST, OTHER_CLIENT];
@@ -43,7 +43,7 @@ fn a_leader_without_its_majority_says_nothing() {
     let pull = ["pull", "before", "--keys", "1", "--deadline", "1s"];
     cut_off.ok(&pull);
 
-    let hosts = group.places.hosts.as_ref().expect("it has hosts");
+    let hosts = group.topology.hosts.as_ref().expect("it has hosts");
     hosts.cut(&minority, &majority, true);
     let list = ["table", "list", "--deadline", "2s"];
     cut_off.refused(1, &list, &["catalogue"]);
@@ -75,13 +75,13 @@ fn a_member_with_a_full_disk_waits_for_room() {
     let Some(disk) = SmallDisk::new(64) else {
         return;
     };
-    let places = Places {
+    let topology = Topology {
         disk: Some(disk),
-        ..Places::default()
+        ..Topology::default()
     };
-    let mut group = Group::start_at(places);
+    let mut group = Group::start_at(topology);
     group.mneme().ok(&create("before"));
-    let disk = group.places.disk.as_ref().expect("it has a small disk");
+    let disk = group.topology.disk.as_ref().expect("it has a small disk");
     let filler = disk.fill();
     for name in ["full1", "full2", "full3"] {
         group.mneme().ok(&create(name));

@@ -14,8 +14,8 @@ use mneme_proto::table_options::{RowSeed, TableOptions};
 
 use super::Import;
 use super::source::Source;
+use crate::capacity::{self, check_cluster};
 use crate::limits::MEMORY_DRAINED_WITHIN;
-use crate::room::{self, has_room};
 use crate::{ImportError, Refused};
 
 /// Checks that the rows fit the cluster and the table's limits. Changes nothing.
@@ -30,10 +30,10 @@ pub(super) fn fits(
         let spec = new_spec(import, client, source);
         spec.validate()
             .map_err(|why| ImportError::Mismatch(format!("{file}: {why}")))?;
-        return has_room(client, &file, spec, rows, import.seal, 0);
+        return check_cluster(client, &file, spec, rows, import.seal, 0);
     };
     if let Some(keys) = &source.keys {
-        room::within_limits(
+        capacity::within_limits(
             client,
             &found.spec,
             &keys.numbers,
@@ -43,16 +43,16 @@ pub(super) fn fits(
         .map_err(|error| error.about(&file))?;
     }
     if is_gone(found) && !import.seal {
-        return has_room(client, &file, found.spec.clone(), rows, false, found.bytes);
+        return check_cluster(client, &file, found.spec.clone(), rows, false, found.bytes);
     }
     let table = client.table(&import.name)?;
     let fits = match import {
         Import { replace: true, .. } => {
-            room::for_replacement(client, &table, rows, source.kept_keys())
+            capacity::for_replacement(client, &table, rows, source.kept_keys())
         }
         // A real import checks the nodes when it has opened the table.
         Import { dry_run: false, .. } => Ok(()),
-        Import { seal: true, .. } => room::plan_version(
+        Import { seal: true, .. } => capacity::plan_version(
             client,
             &table,
             rows,
@@ -100,7 +100,7 @@ pub(super) fn fits_nodes(
     table: &Table,
 ) -> Result<(), ImportError> {
     if import.seal {
-        return room::for_version(
+        return capacity::for_version(
             client,
             table,
             source.rows(),
@@ -117,7 +117,7 @@ pub(super) fn fits_nodes(
             Duration::ZERO
         };
     loop {
-        let checked = room::for_keys(client, table, keys);
+        let checked = capacity::for_keys(client, table, keys);
         let refusal = checked.as_ref().err().and_then(ImportError::refusal);
         if !matches!(refusal, Some(Refusal::Limit { .. })) || Instant::now() >= until {
             return checked;

@@ -25,7 +25,7 @@ use crate::limits::{LINKS_LEFT_AFTER, TENDED_EVERY, TENDED_TURNS};
 type Ended = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A runtime on the callers' thread. All handles of a client share it.
-pub(super) struct Drive {
+pub(super) struct Driver {
     pub(super) runtime: Arc<Runtime>,
     busy: Arc<BusyPoll>,
     tended: AtomicU64,
@@ -53,7 +53,7 @@ impl Pause {
     }
 }
 
-impl Drop for Drive {
+impl Drop for Driver {
     fn drop(&mut self) {
         // Close the channel first, so that the thread cannot begin another pause.
         self.thread = channel().0;
@@ -61,9 +61,9 @@ impl Drop for Drive {
     }
 }
 
-impl fmt::Debug for Drive {
+impl fmt::Debug for Driver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Drive").finish_non_exhaustive()
+        f.debug_struct("Driver").finish_non_exhaustive()
     }
 }
 
@@ -78,7 +78,7 @@ pub(super) fn block_on<T>(runtime: &Runtime, future: impl Future<Output = T>) ->
     output.expect("the future has ended")
 }
 
-impl Drive {
+impl Driver {
     pub(super) fn new(runtime: Runtime, busy_poll: Duration) -> Self {
         let busy = BusyPoll::new(busy_poll);
         runtime.spawn(Arc::clone(&busy).run());

@@ -36,13 +36,13 @@ use crate::error::ClientError;
 use crate::interrupt::{Interrupts, interruptible};
 use crate::options::{PartialPull, PullOptions, PushOptions, PushReport, Values, WhereReport};
 use crate::paths::adapter::RdmaStats;
-use crate::pull::in_place::Now;
+use crate::pull::in_place::FastPull;
 use crate::registered::Registered;
 use crate::settings::{ClientSettings, PushSettings};
 use crate::table::describe::TableReport;
 use crate::versions::load::{LoadAt, LoadRows};
 
-use drive::Drive;
+use drive::Driver;
 pub use engram::{Engram, Ticket};
 pub use scan::Scan;
 
@@ -50,14 +50,14 @@ pub use scan::Scan;
 #[derive(Debug, Clone)]
 pub struct Client {
     inner: crate::Client,
-    drive: Arc<Drive>,
+    drive: Arc<Driver>,
 }
 
 /// [`crate::Table`] for blocking callers.
 #[derive(Debug, Clone)]
 pub struct Table {
     inner: crate::Table,
-    drive: Arc<Drive>,
+    drive: Arc<Driver>,
 }
 
 /// [`crate::Loader`] for blocking callers.
@@ -98,7 +98,7 @@ impl Client {
         )?;
         Ok(Self {
             inner,
-            drive: Arc::new(Drive::new(runtime, busy_poll)),
+            drive: Arc::new(Driver::new(runtime, busy_poll)),
         })
     }
 
@@ -340,12 +340,12 @@ impl Table {
         let _span = self.inner.pull_span(keys).entered();
         // Rows that are mapped here need no runtime.
         let begun = match self.inner.pull_now(keys, out, statuses, options) {
-            Now::Done(result, at_ns) => {
+            FastPull::Done(result, at_ns) => {
                 self.drive.tend(at_ns);
                 return result;
             }
-            Now::Begun(begun) => Some(begun),
-            Now::Ask => None,
+            FastPull::Begun(begun) => Some(begun),
+            FastPull::Miss => None,
         };
         self.wait(self.inner.pull_on(keys, out, statuses, options, begun))
     }

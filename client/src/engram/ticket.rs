@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use super::{Buffers, Engram, Shape};
 use crate::error::{ClientError, NodeFault};
 use crate::options::PullOptions;
-use crate::task::OwnTask;
+use crate::task::AbortOnDrop;
 
 /// A prefetch in progress. Dropping the ticket cancels the fetch.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ enum Fetch {
     Done(Fetched),
     /// A task waits for the answers.
     Waiting {
-        task: OwnTask<Fetched>,
+        task: AbortOnDrop<Fetched>,
         /// Closes when the task ends.
         ended: Option<oneshot::Receiver<()>>,
     },
@@ -58,7 +58,7 @@ impl Ticket {
                     fetching.await
                 });
                 Fetch::Waiting {
-                    task: OwnTask(task),
+                    task: AbortOnDrop(task),
                     ended: Some(ended),
                 }
             }

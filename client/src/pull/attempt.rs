@@ -11,8 +11,8 @@ use mneme_proto::frame::{FrameKind, Status};
 use mneme_proto::refusal::Refusal;
 
 use super::coalesce::joint::{JointKeys, JointRows, Served};
-use super::coalesce::lanes::{Admission, Carrier, Lanes};
-use super::plan::{Ask, Cut, Plan, PlanPool};
+use super::coalesce::lanes::{Admission, FrameSender, Lanes};
+use super::plan::{FrameOptions, FramePlan, Plan, PlanPool};
 use super::scatter::{Failed, fill_duplicates_but, scatter};
 use crate::cluster::ClusterLinks;
 use crate::error::NodeFault;
@@ -24,13 +24,13 @@ use crate::router::Router;
 
 /// The context of one attempt of a pull, without the keys.
 #[derive(Clone, Copy)]
-pub(super) struct Try<'a> {
+pub(super) struct Attempt<'a> {
     pub(super) cluster: &'a Arc<ClusterLinks>,
     pub(super) plans: &'a Arc<PlanPool>,
     /// The coalescer's lanes, if the pull is small enough to share a frame.
     pub(super) lanes: Option<&'a Lanes>,
     pub(super) router: &'a Arc<Router>,
-    pub(super) ask: Ask,
+    pub(super) ask: FrameOptions,
     /// Where to record the keys' slots, if later pulls will use RDMA READ.
     pub(super) hints: Option<&'a Arc<SlotHints>>,
     /// When the attempt began.
@@ -39,7 +39,7 @@ pub(super) struct Try<'a> {
     pub(super) by: Instant,
 }
 
-impl Try<'_> {
+impl Attempt<'_> {
     /// Pulls `keys`, or only those at the positions in `pending`. Returns the keys that failed.
     ///
     /// A small pull whose rows are all on one node may join a shared frame. It then needs no plan
@@ -56,9 +56,9 @@ impl Try<'_> {
             && let Some(node) = self.router.node_of_all(keys)
         {
             match self.enter(lanes, node, keys.iter().copied()).await {
-                Admission::Joined(seat) => {
+                Admission::Joined(joined) => {
                     let all = 0..keys.len() as u32;
-                    return Ok(match seat.await {
+                    return Ok(match joined.await {
                         Ok(served) => served.take(all, out),
                         Err(why) => vec![Failed {
                             node,
@@ -80,7 +80,7 @@ impl Try<'_> {
     }
 
     /// Asks the coalescer whether a small pull goes alone or joins a shared frame. The task that
-    /// awaits this must also be the one that awaits the returned seat.
+    /// awaits this must also be the one that awaits the returned future.
     async fn enter(
         self,
         lanes: &Lanes,
@@ -102,7 +102,7 @@ impl Try<'_> {
     }
 
     /// Spawns the task that sends the shared frame which this pull opened.
-    fn carry(self, carrier: Carrier) {
+    fn carry(self, carrier: FrameSender) {
         let (cluster, plans) = (self.cluster.clone(), self.plans.clone());
         let (router, ask, hints) = (self.router.clone(), self.ask, self.hints.cloned());
         let fetch = move |keys| fetch_joint(cluster, plans, router, ask, hints, keys);
@@ -130,7 +130,7 @@ impl Try<'_> {
     }
 
     /// Sends one frame's keys: alone, or with other small pulls of the same kind.
-    async fn request(self, plan: &Plan, cut: &Cut) -> Reply {
+    async fn request(self, plan: &Plan, cut: &FramePlan) -> Reply {
         let Some(route) = self.router.nodes.get(cut.node as usize) else {
             let why = "its shard has no replica at present".into();
             return Reply::Frame(Exchanged::Refused(Refusal::Unavailable { why }));
@@ -143,7 +143,7 @@ impl Try<'_> {
             let keys = plan.keys[cut.keys.clone()].iter().map(|key| key.get());
             match self.enter(lanes, cut.node, keys).await {
                 Admission::Alone(alone) => _flight = Some(alone),
-                Admission::Joined(seat) => return Reply::Share(seat.await),
+                Admission::Joined(joined) => return Reply::Share(joined.await),
             }
         }
         let rows = cut.keys.len() as u64;
@@ -164,7 +164,7 @@ async fn fetch_joint(
     cluster: Arc<ClusterLinks>,
     plans: Arc<PlanPool>,
     router: Arc<Router>,
-    ask: Ask,
+    ask: FrameOptions,
     hints: Option<Arc<SlotHints>>,
     wanted: JointKeys,
 ) -> Option<JointRows> {
@@ -180,7 +180,7 @@ async fn fetch_joint(
     let pending = wanted.wanted.as_deref();
     // Every pull in the frame was routed with this same map.
     plan.group(&router, &wanted.keys, pending, row_bytes).ok()?;
-    let all = Try {
+    let all = Attempt {
         cluster: &cluster,
         plans: &plans,
         lanes: None,
@@ -207,9 +207,9 @@ enum Reply {
 
 /// Copies the rows of one frame's response into `out`, and adds keys that failed to `failed`.
 fn receive(
-    Try { router, hints, .. }: Try<'_>,
+    Attempt { router, hints, .. }: Attempt<'_>,
     plan: &Plan,
-    cut: &Cut,
+    cut: &FramePlan,
     reply: Reply,
     out: &mut Out<'_>,
     failed: &mut Vec<Failed>,

@@ -9,7 +9,7 @@ use std::time::Instant;
 use mneme_proto::frame::{Missing, Status};
 use mneme_proto::refusal::Refusal;
 
-use super::plan::Ask;
+use super::plan::FrameOptions;
 use super::{Begun, Puller, check_missing};
 use crate::clock::now_ns;
 use crate::error::ClientError;
@@ -20,19 +20,19 @@ use crate::paths::rows::mapped::MappedShards;
 use crate::router::Router;
 
 /// The outcome of trying a pull on mapped memory alone.
-pub(crate) enum Now {
+pub(crate) enum FastPull {
     /// The pull is complete. The number is its end time on the lease clock, in ns.
     Done(Result<(), ClientError>, u64),
     /// Some rows were read. The others must be requested from their nodes.
     Begun(Begun),
     /// No row was read validly, and the pull must take the ordinary path.
-    Ask,
+    Miss,
 }
 
 /// Whether mapped memory can answer a pull. It cannot if the pull needs optimizer state, which is
 /// private to the node, or may create rows, which only a node does.
 #[inline]
-pub(crate) fn can_read(ask: Ask) -> bool {
+pub(crate) fn can_read(ask: FrameOptions) -> bool {
     matches!(ask.path, PathChoice::Auto | PathChoice::Local)
         && !ask.with_state
         && ask.missing != Missing::Init
@@ -46,20 +46,20 @@ impl Puller {
         keys: &[u64],
         out: &mut [u8],
         statuses: &mut [Status],
-        ask: Ask,
-    ) -> Now {
+        ask: FrameOptions,
+    ) -> FastPull {
         if !can_read(ask) {
-            return Now::Ask;
+            return FastPull::Miss;
         }
         let mapped = self.mapped.mapped();
         let Some(mapped) = mapped.as_ref() else {
-            return Now::Ask;
+            return FastPull::Miss;
         };
         let row_bytes = mapped.row_bytes();
         let fits = out.len() == keys.len() * row_bytes && statuses.len() == keys.len();
         let begun_ns = now_ns();
         if !fits || mapped.is_due(begun_ns) {
-            return Now::Ask;
+            return FastPull::Miss;
         }
         let mut out = Out {
             rows: out,
@@ -67,21 +67,21 @@ impl Puller {
             row_bytes,
         };
         let Ok(rest) = mapped.read(keys, ask.missing, &mut out) else {
-            return Now::Ask; // the ordinary path reports the same error
+            return FastPull::Miss; // the ordinary path reports the same error
         };
         // I-7: the rows are valid only if the lease and the map are still valid after the read.
         let ended_ns = now_ns();
         if !mapped.is_valid(ended_ns) || !self.map.is_current(&mapped.router) {
-            return Now::Ask;
+            return FastPull::Miss;
         }
         if rest.is_empty() {
             mapped.observe(keys.len(), row_bytes, ended_ns - begun_ns);
-            return Now::Done(check_missing(keys, statuses, ask.missing), ended_ns);
+            return FastPull::Done(check_missing(keys, statuses, ask.missing), ended_ns);
         }
         if mapped.is_partial {
-            return Now::Ask; // more of the table may be worth mapping
+            return FastPull::Miss; // more of the table may be worth mapping
         }
-        Now::Begun((mapped.router.clone(), Some(rest)))
+        FastPull::Begun((mapped.router.clone(), Some(rest)))
     }
 
     /// Reads the mapped rows of a pull, and first maps the table if that pays off. Returns the
@@ -93,7 +93,7 @@ impl Puller {
         &self,
         router: &Arc<Router>,
         keys: &[u64],
-        ask: Ask,
+        ask: FrameOptions,
         out: &mut Out<'_>,
         by: Instant,
     ) -> Result<Option<Vec<u32>>, Refusal> {

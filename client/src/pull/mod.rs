@@ -39,10 +39,10 @@ use crate::paths::remote::RemoteTable;
 use crate::paths::rows::{MappedTable, MappedTables};
 use crate::retry::{Backoff, Retry, more_telling, retry_at};
 use crate::router::Router;
-use attempt::Try;
+use attempt::Attempt;
 use coalesce::lanes::Lanes;
 use in_place::can_read;
-use plan::{Ask, PlanPool};
+use plan::{FrameOptions, PlanPool};
 use scatter::Failed;
 
 /// Pulls rows of one table.
@@ -122,7 +122,7 @@ impl Puller {
     pub(crate) async fn pull(
         &self,
         keys: &[u64],
-        ask: Ask,
+        ask: FrameOptions,
         out: &mut Out<'_>,
         (mut router, mut pending): Begun,
         limit: RetryLimit,
@@ -150,7 +150,7 @@ impl Puller {
             if pending.as_ref().is_some_and(Vec::is_empty) {
                 return Ok(Vec::new());
             }
-            let call = Try {
+            let call = Attempt {
                 cluster: &self.cluster,
                 plans: &self.plans,
                 lanes: coalesce.then_some(&self.lanes),
@@ -218,7 +218,7 @@ fn keep_causes(causes: &mut Vec<(u32, NodeFault)>, failed: &mut [Failed]) {
 
 /// Checks the buffer's row size, which came from an older map. A table that was sealed since then
 /// has no optimizer state, so its rows are shorter.
-fn check_shape(router: &Router, ask: Ask, out: &Out<'_>) -> Result<(), ClientError> {
+fn check_shape(router: &Router, ask: FrameOptions, out: &Out<'_>) -> Result<(), ClientError> {
     let row_bytes = ask.row_bytes(router);
     if row_bytes == out.row_bytes {
         return Ok(());

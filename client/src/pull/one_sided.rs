@@ -13,7 +13,7 @@ use mneme_net::rdma::{Destination, Read, Reader};
 use mneme_proto::frame::{Missing, Status};
 use mneme_proto::layout::HEADER_PAGE_BYTES;
 
-use super::plan::{Ask, Group, Plan};
+use super::plan::{FrameOptions, Group, Plan};
 use super::scatter::{Failed, fill_duplicates};
 use super::{Puller, named};
 use crate::clock::{halfway, now_ns};
@@ -42,7 +42,7 @@ impl Puller {
     pub(super) fn remote_shards(
         &self,
         router: &Arc<Router>,
-        ask: Ask,
+        ask: FrameOptions,
     ) -> Option<Arc<RemoteShards>> {
         let (links, config) = (&self.cluster.nodes, &self.cluster.config);
         if !RemoteTable::is_readable(router, config)

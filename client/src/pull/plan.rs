@@ -20,14 +20,14 @@ use crate::router::{OutOfRange, Router};
 
 /// The options that all frames of a pull share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct Ask {
+pub(crate) struct FrameOptions {
     pub(crate) missing: Missing,
     pub(crate) with_state: bool,
     /// The path that the frames take.
     pub(crate) path: PathChoice,
 }
 
-impl Ask {
+impl FrameOptions {
     /// Bytes of a row as answered: a sealed table has no optimizer state.
     pub(crate) fn row_bytes(self, router: &Router) -> usize {
         let state = if self.with_state && router.state != TableState::Sealed {
@@ -50,7 +50,7 @@ pub(crate) struct Group {
 
 /// One frame: some keys of some groups of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Cut {
+pub(crate) struct FramePlan {
     pub(crate) node: u32,
     /// The range of groups. `keys` may cover only a part of the first and the last one.
     pub(crate) groups: Range<usize>,
@@ -67,7 +67,7 @@ pub(crate) struct Plan {
     /// Positions that repeat an earlier one: `(position, the first position of its key)`.
     pub(crate) duplicates: Vec<(u32, u32)>,
     pub(crate) groups: Vec<Group>,
-    pub(crate) cuts: Vec<Cut>,
+    pub(crate) cuts: Vec<FramePlan>,
     /// A reusable buffer for the pull's RDMA READs.
     pub(crate) reads: Vec<Read>,
     /// Open addressing over keys: position + 1 of a key's first occurrence, 0 is free.
@@ -206,7 +206,7 @@ impl Plan {
                 while self.groups[group].keys.end < stop {
                     group += 1;
                 }
-                self.cuts.push(Cut {
+                self.cuts.push(FramePlan {
                     node,
                     groups: from..group + 1,
                     keys: start..stop,
@@ -224,7 +224,7 @@ impl Plan {
     }
 
     /// The groups of a frame, trimmed to the frame's keys.
-    pub(crate) fn groups_of<'a>(&'a self, cut: &'a Cut) -> impl Iterator<Item = Group> + 'a {
+    pub(crate) fn groups_of<'a>(&'a self, cut: &'a FramePlan) -> impl Iterator<Item = Group> + 'a {
         self.groups[cut.groups.clone()].iter().map(|group| Group {
             keys: group.keys.start.max(cut.keys.start)..group.keys.end.min(cut.keys.end),
             ..group.clone()
@@ -232,7 +232,13 @@ impl Plan {
     }
 
     /// The body of a frame.
-    pub(crate) fn body(&self, router: &Router, cut: &Cut, ask: Ask, with_slots: bool) -> Bytes {
+    pub(crate) fn body(
+        &self,
+        router: &Router,
+        cut: &FramePlan,
+        ask: FrameOptions,
+        with_slots: bool,
+    ) -> Bytes {
         let (groups, keys) = (cut.groups.len(), cut.keys.len());
         let bytes = size_of::<PullHeader>() + groups * size_of::<PullGroup>() + keys * 8;
         let mut body = Vec::with_capacity(bytes);
@@ -271,9 +277,9 @@ pub(crate) struct PlanPool(Mutex<Vec<Plan>>);
 
 impl PlanPool {
     /// Takes a plan from the pool, or creates one if the pool is empty.
-    pub(crate) fn take(self: &Arc<Self>) -> KeptPlan {
+    pub(crate) fn take(self: &Arc<Self>) -> PooledPlan {
         let plan = self.plans().pop().unwrap_or_default();
-        KeptPlan {
+        PooledPlan {
             plan,
             home: self.clone(),
         }
@@ -285,12 +291,12 @@ impl PlanPool {
 }
 
 /// A plan that goes back to its pool when the call ends.
-pub(crate) struct KeptPlan {
+pub(crate) struct PooledPlan {
     plan: Plan,
     home: Arc<PlanPool>,
 }
 
-impl Deref for KeptPlan {
+impl Deref for PooledPlan {
     type Target = Plan;
 
     fn deref(&self) -> &Plan {
@@ -298,13 +304,13 @@ impl Deref for KeptPlan {
     }
 }
 
-impl DerefMut for KeptPlan {
+impl DerefMut for PooledPlan {
     fn deref_mut(&mut self) -> &mut Plan {
         &mut self.plan
     }
 }
 
-impl Drop for KeptPlan {
+impl Drop for PooledPlan {
     fn drop(&mut self) {
         let mut kept = self.home.plans();
         if kept.len() < PLANS_KEPT && !self.plan.is_oversized() {
@@ -314,8 +320,8 @@ impl Drop for KeptPlan {
 }
 
 /// Orders frames round-robin: the first frame of each node, then the second of each, and so on.
-fn interleave(cuts: &mut Vec<Cut>) {
-    let mut turns: Vec<(usize, Cut)> = Vec::with_capacity(cuts.len());
+fn interleave(cuts: &mut Vec<FramePlan>) {
+    let mut turns: Vec<(usize, FramePlan)> = Vec::with_capacity(cuts.len());
     for cut in cuts.drain(..) {
         let turn = match turns.last() {
             Some((turn, before)) if before.node == cut.node => turn + 1,

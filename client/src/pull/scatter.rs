@@ -12,7 +12,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::views::pad_to_8;
 use zerocopy::FromBytes;
 
-use super::plan::{Cut, Plan};
+use super::plan::{FramePlan, Plan};
 use crate::error::NodeFault;
 use crate::options::Out;
 use crate::paths::remote::hints::SlotHints;
@@ -45,7 +45,7 @@ pub(crate) struct RefusedGroup {
 /// [`Malformed`]; some rows may have been written.
 pub(crate) fn scatter(
     plan: &Plan,
-    cut: &Cut,
+    cut: &FramePlan,
     mut body: Body,
     hints: Option<&SlotHints>,
     out: &mut Out<'_>,
@@ -100,7 +100,7 @@ pub(crate) fn scatter(
     Ok(refused)
 }
 
-fn take_hints(plan: &Plan, cut: &Cut, mut section: Body, hints: &SlotHints) {
+fn take_hints(plan: &Plan, cut: &FramePlan, mut section: Body, hints: &SlotHints) {
     for group in plan.groups_of(cut) {
         let generation = Generation(section.get_u64_le());
         for key in &plan.keys[group.keys] {

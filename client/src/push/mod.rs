@@ -41,7 +41,7 @@ use crate::error::{ClientError, PushFailure, PushSource};
 use crate::maps::CachedMap;
 use crate::options::PushReport;
 use crate::router::Router;
-use crate::task::OwnTask;
+use crate::task::AbortOnDrop;
 use dispatcher::{Context, Dispatcher, PushId};
 use driver::Completion;
 pub(crate) use driver::Pusher;
@@ -168,7 +168,7 @@ async fn start_after<E: From<ClientError> + Send + 'static>(
         admitted.map(drop)
     };
     let background = pusher.map.cluster.endpoint.background();
-    let ended = OwnTask(background.spawn(task.in_current_span())).ended();
+    let ended = AbortOnDrop(background.spawn(task.in_current_span())).ended();
     ended.await.unwrap_or(Err(ClientError::Interrupted.into()))
 }
 

@@ -28,8 +28,8 @@ use crate::error::{ClientError, NodeFault, PushFailure, Unavailable, Unavailable
 use crate::limits::{CALL_KEYS_MAX, NEWER_VERSION_WAIT};
 use crate::maps::CachedMap;
 use crate::options::{Out, PartialPull, PullOptions, PushOptions, PushReport, Values};
-use crate::pull::in_place::Now;
-use crate::pull::plan::Ask;
+use crate::pull::in_place::FastPull;
+use crate::pull::plan::FrameOptions;
 use crate::pull::widen::Widening;
 use crate::pull::{Begun, RetryLimit, check_missing};
 use crate::push::merge::{Extras, merge};
@@ -132,13 +132,13 @@ impl Table {
     ) -> Result<(), ClientError> {
         let span = self.pull_span(keys);
         let begun = match span.in_scope(|| self.pull_now(keys, out, statuses, options)) {
-            Now::Done(result, _) => {
+            FastPull::Done(result, _) => {
                 // Yield now and then, so that a task whose pulls never wait does not starve others.
                 tokio::task::coop::consume_budget().await;
                 return result;
             }
-            Now::Begun(begun) => Some(begun),
-            Now::Ask => None,
+            FastPull::Begun(begun) => Some(begun),
+            FastPull::Miss => None,
         };
         self.pull_on(keys, out, statuses, options, begun)
             .instrument(span)
@@ -159,7 +159,7 @@ impl Table {
         out: &mut [u8],
         statuses: &mut [Status],
         options: &PullOptions,
-    ) -> Now {
+    ) -> FastPull {
         let ask = self.ask_of(options);
         self.0.puller.pull_now(keys, out, statuses, ask)
     }
@@ -246,8 +246,8 @@ impl Table {
         Widening::of(self.spec(), self.pulled_row_bytes(options), keys, numbers)
     }
 
-    fn ask_of(&self, options: &PullOptions) -> Ask {
-        Ask {
+    fn ask_of(&self, options: &PullOptions) -> FrameOptions {
+        FrameOptions {
             missing: options.missing,
             with_state: options.with_state,
             path: options.path.unwrap_or(self.cluster().config.path),

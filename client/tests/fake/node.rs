@@ -52,13 +52,13 @@ pub enum Seen {
 
 #[derive(Default)]
 struct Session {
-    settled: BTreeMap<u64, PartOutcome>,
+    outcomes: BTreeMap<u64, PartOutcome>,
     voided: BTreeSet<u64>,
 }
 
 impl Session {
     fn lowest_open(&self) -> u64 {
-        let open = |n: &u64| !self.settled.contains_key(n) && !self.voided.contains(n);
+        let open = |n: &u64| !self.outcomes.contains_key(n) && !self.voided.contains(n);
         (1..).find(open).expect("endless")
     }
 }
@@ -402,7 +402,7 @@ impl State {
                 why: why.into(),
             })
         };
-        if let Some(outcome) = session.settled.get(&sequence) {
+        if let Some(outcome) = session.outcomes.get(&sequence) {
             return Ok(*outcome);
         }
         if session.voided.contains(&sequence) {
@@ -444,7 +444,7 @@ impl State {
             ignored: 0.into(),
             index: sequence.into(),
         };
-        session.settled.insert(sequence, outcome);
+        session.outcomes.insert(sequence, outcome);
         Ok(outcome)
     }
 
@@ -488,7 +488,7 @@ impl State {
                 lock(&self.seen).push(Seen::Void(shard.0, session.0, sequence));
                 match lock(&self.sessions).get_mut(&(shard.0, session.0)) {
                     Some(found) => {
-                        let (applied, missing) = (found.settled.contains_key(&sequence), 0);
+                        let (applied, missing) = (found.outcomes.contains_key(&sequence), 0);
                         found.voided.extend((!applied).then_some(sequence));
                         NodeResponse::Resolved { applied, missing }
                     }

@@ -104,14 +104,14 @@ pub(super) fn find(
 /// reader then refuses the file with its name, and no other column takes its place.
 fn vector(fields: &[Field], free: &[usize]) -> Result<Option<usize>, String> {
     let is_vector = |at: usize| fields[at].kind == Kind::Vector;
-    let is_settled = free
+    let has_named_vector = free
         .iter()
         .any(|at| is_vector(*at) && names::may_be_vector(&fields[*at].name));
     let is_named = |at: usize| !fields[at].kind.is_number() && names::is_vector(&fields[at].name);
     let found = free
         .iter()
         .copied()
-        .filter(|at| is_vector(*at) || !is_settled && is_named(*at));
+        .filter(|at| is_vector(*at) || !has_named_vector && is_named(*at));
     let mut found: Vec<usize> = found.collect();
     if matches!(found[..], [only] if fields[only].kind == Kind::List) {
         // Only its name sets this list apart, so the other lists are candidates too.

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::read::{Context, open_part};
 use crate::folder::Listing;
-use crate::rows::{Body, Decoder, Place};
+use crate::rows::{Body, Decoder, KeySource};
 use crate::{FileError, ReadOptions, RowFile, RowKeys, listed};
 
 /// Opens all parts. Each must have the key column and the value columns of the first, by name.
@@ -52,8 +52,8 @@ pub(crate) fn open(
 }
 
 fn difference(first: &RowFile, part: &RowFile) -> Option<String> {
-    let keys = |file: &RowFile| match (&file.keys.column, &file.keys.place) {
-        (Some(name), Place::Read(keys)) => format!("'{name}' ({})", keys.key_type()),
+    let keys = |file: &RowFile| match (&file.keys.column, &file.keys.source) {
+        (Some(name), KeySource::Read(keys)) => format!("'{name}' ({})", keys.key_type()),
         _ => "positions".into(),
     };
     let names = |file: &RowFile| listed(file.selection.value_columns.iter().map(String::as_str));
@@ -125,7 +125,7 @@ fn join(folder: &Path, mut parts: Vec<RowFile>) -> Result<RowFile, FileError> {
         rows += part.rows;
     }
     let mut keys = std::mem::take(&mut parts[0].keys);
-    keys.place = all.map_or(Place::None, Place::Read);
+    keys.source = all.map_or(KeySource::None, KeySource::Read);
     Ok(RowFile {
         path: folder.to_owned(),
         rows,

@@ -24,7 +24,7 @@ use crate::limits::{
 };
 use crate::options::Member;
 use crate::row_keys::integer;
-use crate::rows::{Body, Keys, Place, ROW_SEED, Selection, VALUES, width_of};
+use crate::rows::{Body, KeySource, Keys, ROW_SEED, Selection, VALUES, width_of};
 use crate::{Column, FileError, Form, ReadOptions, RowFile, RowKeys, state};
 
 /// What a part of a folder is read with.
@@ -208,7 +208,7 @@ impl<'a> Table<'a> {
             let read;
             (read, selection.signed_keys) = self.keys(at, &mut bad)?;
             keys = Keys {
-                place: Place::Read(read),
+                source: KeySource::Read(read),
                 column: Some(self.fields[at].name.clone()),
             };
         }

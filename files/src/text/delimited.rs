@@ -13,7 +13,7 @@ use crate::cells::{self, usual_length};
 use crate::columns::{self, Choice, Kind, Request, names};
 use crate::limits::SAMPLE_ROWS;
 use crate::row_keys::integer;
-use crate::rows::{Keys, Place, Selection};
+use crate::rows::{KeySource, Keys, Selection};
 use crate::{FileError, KeysFrom, ReadOptions, RowFile, RowKeys};
 
 /// The first words of a line that sums up a table.
@@ -285,7 +285,7 @@ fn read(
     selection.signed_keys = key.as_ref().is_some_and(|key| key.is_signed);
     let keys = key.map(|key| Keys {
         column: Some(sheet.fields[key.at].name.clone()),
-        place: Place::Read(key.finish()),
+        source: KeySource::Read(key.finish()),
     });
     spool.finish(keys.unwrap_or_default(), selection)
 }

@@ -165,7 +165,7 @@ impl<'a> Spool<'a> {
         Ok(RowFile {
             path: path.to_owned(),
             rows,
-            body: Body::Placed(vec![Part::whole_rows(
+            body: Body::Positioned(vec![Part::whole_rows(
                 &Source::of(path, file)?,
                 column.bytes(),
             )]),

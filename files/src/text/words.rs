@@ -9,7 +9,7 @@ use zerocopy::IntoBytes;
 
 use super::{Lines, Spool};
 use crate::bad_rows::BadRows;
-use crate::rows::{Keys, Place, Selection};
+use crate::rows::{KeySource, Keys, Selection};
 use crate::{FileError, KeysFrom, ReadOptions, RowFile, RowKeys, cells};
 
 const FORMAT: &str = "word2vec";
@@ -62,7 +62,7 @@ fn split<'l>(
 
 fn finish(spool: Spool<'_>, words: Vec<String>, bad: BadRows) -> Result<RowFile, FileError> {
     let keys = Keys {
-        place: Place::Read(RowKeys::of_strings(words)),
+        source: KeySource::Read(RowKeys::of_strings(words)),
         column: Some("word".into()),
     };
     let mut selection = Selection::default();

@@ -8,7 +8,7 @@ use mneme_proto::frame::Status;
 
 use super::view::View;
 use super::{Attached, Inner, Shape, refetch_headers};
-use crate::layout::buckets::{Place, Probe};
+use crate::layout::buckets::{CandidateBuckets, Probe};
 use crate::layout::header::LayoutKind;
 use crate::layout::slot::{SLOT_HEADER_BYTES, SlotHeader, SlotRead};
 use crate::layout::words;
@@ -25,7 +25,7 @@ const _: () = assert!(Status::Found as u8 != UNSETTLED && Status::Missing as u8 
 const KEY_BYTES: usize = 8;
 
 /// The rows of a batch. Each is a shard index with a key (hashed tables) or a local row (dense).
-pub trait Places {
+pub trait BatchKeys {
     /// The number of rows in the batch.
     fn count(&self) -> usize;
 
@@ -33,7 +33,7 @@ pub trait Places {
     fn place(&self, index: usize) -> (u32, u64);
 }
 
-impl Places for [(u32, u64)] {
+impl BatchKeys for [(u32, u64)] {
     #[inline(always)]
     fn count(&self) -> usize {
         self.len()
@@ -64,7 +64,7 @@ pub struct Gathered {
 ///
 /// # Panics
 /// If `out` or `status` does not have the size that `places` needs.
-pub fn gather<P: Places + ?Sized>(
+pub fn gather<P: BatchKeys + ?Sized>(
     shards: &[Option<Attached>],
     places: &P,
     row_bytes: usize,
@@ -88,10 +88,10 @@ pub fn gather<P: Places + ?Sized>(
     let kind = first.map_or(LayoutKind::State, |shard| shard.inner.shape.kind);
     batch.shape.kind = kind;
     let found = match kind {
-        LayoutKind::SealedDense => batch.dense::<Bare>(),
-        LayoutKind::SealedHashed => batch.hashed::<Keyed>(),
-        LayoutKind::MutableDense => batch.dense::<Sequenced>(),
-        LayoutKind::MutableHashed => batch.hashed::<Sequenced>(),
+        LayoutKind::SealedDense => batch.dense::<SealedDenseSlots>(),
+        LayoutKind::SealedHashed => batch.hashed::<SealedHashedSlots>(),
+        LayoutKind::MutableDense => batch.dense::<MutableSlots>(),
+        LayoutKind::MutableHashed => batch.hashed::<MutableSlots>(),
         LayoutKind::State => {
             batch.status.fill(UNSETTLED);
             0
@@ -131,9 +131,9 @@ trait Slots {
 }
 
 /// The layout of a sealed dense table. Slots hold no key, because the position identifies the row.
-struct Bare;
+struct SealedDenseSlots;
 
-impl Slots for Bare {
+impl Slots for SealedDenseSlots {
     const ROW_AT: usize = 0;
 
     #[inline(always)]
@@ -145,9 +145,9 @@ impl Slots for Bare {
 }
 
 /// The layout of a sealed hashed table: the key, then the row.
-struct Keyed;
+struct SealedHashedSlots;
 
-impl Slots for Keyed {
+impl Slots for SealedHashedSlots {
     const ROW_AT: usize = KEY_BYTES;
 
     #[inline(always)]
@@ -165,9 +165,9 @@ impl Slots for Keyed {
 }
 
 /// The layout of a mutable table: a seqlock header, then the row.
-struct Sequenced;
+struct MutableSlots;
 
-impl Slots for Sequenced {
+impl Slots for MutableSlots {
     const ROW_AT: usize = SLOT_HEADER_BYTES;
 
     #[inline(always)]
@@ -183,7 +183,7 @@ impl Slots for Sequenced {
 
 /// Reads a slot, and retries a bounded number of times while it is being written.
 #[inline(always)]
-fn read_settled<S: Slots>(slot: *const u8, key: u64, out: &mut [u8]) -> SlotRead {
+fn read_retrying<S: Slots>(slot: *const u8, key: u64, out: &mut [u8]) -> SlotRead {
     for _ in 0..ATTACHED_TRIES * READ_SPINS_MAX {
         // SAFETY: `slot` is a mapped slot of a region whose rows have the bytes of `out`.
         match unsafe { S::read(slot, key, out) } {
@@ -202,7 +202,7 @@ struct Batch<'a, P: ?Sized> {
     shape: Shape,
 }
 
-impl<'a, P: Places + ?Sized> Batch<'a, P> {
+impl<'a, P: BatchKeys + ?Sized> Batch<'a, P> {
     /// The region of a shard, if it is attached and laid out like the others.
     #[inline(always)]
     fn region(&self, shard: u32) -> Option<&'a Inner> {
@@ -221,7 +221,8 @@ impl<'a, P: Places + ?Sized> Batch<'a, P> {
             if due < count {
                 let (slot, key): (*const u8, u64) = ring[due % PREFETCH_ROWS];
                 let out = &mut self.out[due * row_bytes..][..row_bytes];
-                let whole = !slot.is_null() && read_settled::<S>(slot, key, out) == SlotRead::Whole;
+                let whole =
+                    !slot.is_null() && read_retrying::<S>(slot, key, out) == SlotRead::Whole;
                 self.status[due] = if whole {
                     Status::Found as u8
                 } else {
@@ -247,7 +248,7 @@ impl<'a, P: Places + ?Sized> Batch<'a, P> {
     fn hashed<S: Slots>(&mut self) -> usize {
         const RING: usize = 2 * PREFETCH_ROWS;
         let (count, row_bytes) = (self.places.count(), self.shape.row_bytes as usize);
-        let mut ring: [Option<Sought<'a>>; RING] = [const { None }; RING];
+        let mut ring: [Option<PendingLookup<'a>>; RING] = [const { None }; RING];
         let mut found = 0;
         for turn in 0..count + RING {
             let due = turn.wrapping_sub(RING);
@@ -267,7 +268,7 @@ impl<'a, P: Places + ?Sized> Batch<'a, P> {
             if turn < count {
                 let (shard, key) = self.places.place(turn);
                 let region = self.region(shard);
-                ring[turn % RING] = region.and_then(|region| Sought::new(region, key));
+                ring[turn % RING] = region.and_then(|region| PendingLookup::new(region, key));
             }
         }
         found
@@ -316,15 +317,15 @@ impl Inner {
 }
 
 /// The state of one key in the pipeline of a hashed read.
-struct Sought<'a> {
+struct PendingLookup<'a> {
     region: &'a Inner,
     view: &'a View,
-    place: Place,
+    place: CandidateBuckets,
     key: u64,
     guess: Option<*const u8>,
 }
 
-impl<'a> Sought<'a> {
+impl<'a> PendingLookup<'a> {
     #[inline(always)]
     fn new(region: &'a Inner, key: u64) -> Option<Self> {
         let view = region.views.current();
@@ -353,7 +354,7 @@ impl<'a> Sought<'a> {
     #[inline(always)]
     fn read<S: Slots>(&self, out: &mut [u8]) -> u8 {
         if let Some(slot) = self.guess
-            && read_settled::<S>(slot, self.key, out) == SlotRead::Whole
+            && read_retrying::<S>(slot, self.key, out) == SlotRead::Whole
         {
             return Status::Found as u8;
         }
@@ -376,7 +377,7 @@ impl Inner {
             let mut doubt = false;
             let mut check = |slot| {
                 let read = match self.slot(view, slot) {
-                    Some(slot) => read_settled::<S>(slot, key, out),
+                    Some(slot) => read_retrying::<S>(slot, key, out),
                     None => SlotRead::Torn,
                 };
                 doubt |= read == SlotRead::Torn;

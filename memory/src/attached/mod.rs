@@ -23,7 +23,10 @@ use std::sync::atomic::{Ordering, fence};
 
 use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId};
 
-pub use gather::{Gathered, Places, UNSETTLED, gather};
+pub use gather::{BatchKeys, Gathered, UNSETTLED, gather};
+
+#[doc(hidden)]
+pub use gather::BatchKeys as Places;
 
 use crate::device::{SharedDevice, SharedEntry};
 use crate::layout::header::{HeaderError, LayoutKind, RegionHeader, RegionState};
@@ -185,7 +188,7 @@ impl Attached {
         // it frees the memory.
         fence(Ordering::Acquire);
         let views = &self.inner.views;
-        views.page().standing().answers_for(&views.standing)
+        views.page().snapshot().still_matches(&views.snapshot)
     }
 
     /// The number of rows as of the region's last growth or sealing; 0 once it is released.

@@ -12,7 +12,7 @@ use rustix::mm::Advice;
 use super::source::Source;
 use super::{AttachError, system};
 use crate::layout::buckets::{BUCKET_BYTES, Buckets, TableHeader};
-use crate::layout::header::{LayoutKind, MappedPage, RegionHeader, RegionState, Standing};
+use crate::layout::header::{HeaderSnapshot, LayoutKind, MappedPage, RegionHeader, RegionState};
 use crate::limits::{
     ATTACHED_POPULATE_BYTES, ATTACHED_RESERVE_BYTES, ATTACHED_RESERVE_FACTOR, EXTENT_BYTES,
     HEADER_PAGE_BYTES, INDEX_FILE_OFFSET,
@@ -27,13 +27,13 @@ pub(super) struct Views {
     current: AtomicPtr<View>,
     page: MappedPage,
     /// The region's identity and state at the time it was attached.
-    pub(super) standing: Standing,
-    grown: Mutex<Grown>,
+    pub(super) snapshot: HeaderSnapshot,
+    grown: Mutex<Mappings>,
 }
 
 /// The mappings and views made so far. Readers lock this only to follow the region's growth.
 #[derive(Debug, Default)]
-struct Grown {
+struct Mappings {
     /// Kept only if the region may grow, or if the source owns the mapping of the header page.
     source: Option<Source>,
     slab: Vec<Part>,
@@ -81,7 +81,7 @@ unsafe impl Sync for Views {}
 impl Views {
     /// Maps the slab and the index that `header` describes.
     pub(super) fn open(source: Source, header: &RegionHeader) -> Result<Self, AttachError> {
-        let mut grown = Grown::default();
+        let mut grown = Mappings::default();
         let view = grown.map(&source, header)?;
         let slab = grown.slab.first().expect("a view has a slab");
         let (page, kept) = match &source {
@@ -99,7 +99,7 @@ impl Views {
         Ok(Self {
             current: AtomicPtr::new(Arc::as_ptr(&view).cast_mut()),
             page,
-            standing: Standing::of(header),
+            snapshot: HeaderSnapshot::of(header),
             grown: Mutex::new(grown),
         })
     }
@@ -142,7 +142,7 @@ impl Views {
         };
         // If the region was released or cannot be mapped, the node must answer for it.
         let view = source.header().and_then(|header| {
-            match Standing::of(&header).answers_for(&self.standing) {
+            match HeaderSnapshot::of(&header).still_matches(&self.snapshot) {
                 true => grown.map(&source, &header),
                 false => Err(AttachError::State(RegionState::Dead)),
             }
@@ -156,7 +156,7 @@ impl Views {
     }
 }
 
-impl Grown {
+impl Mappings {
     /// Makes a view of the slab and index in `header`, and reuses mappings that are large enough.
     fn map(&mut self, source: &Source, header: &RegionHeader) -> Result<Arc<View>, AttachError> {
         let length = source.length().map_err(system("reading"))?;
@@ -168,7 +168,7 @@ impl Grown {
             .and_then(|bytes| bytes.checked_add(HEADER_PAGE_BYTES))
             .filter(|bytes| *bytes <= INDEX_FILE_OFFSET);
         let slab_bytes = slab_bytes.unwrap_or(u64::MAX);
-        let slab = reach(&mut self.slab, source, 0, slab_bytes, length, grows, "slab")?;
+        let slab = ensure_mapped(&mut self.slab, source, 0, slab_bytes, length, grows, "slab")?;
         let first_slot = slab.map.base().wrapping_add(HEADER_PAGE_BYTES as usize);
         let slots = if grows && matches!(source, Source::File(_)) {
             // Index entries point only to populated slots, so the whole mapping is a safe bound.
@@ -214,7 +214,7 @@ impl Grown {
                 wanted: "one of whole buckets".into(),
             });
         }
-        let part = reach(
+        let part = ensure_mapped(
             &mut self.index,
             source,
             offset,
@@ -256,7 +256,7 @@ impl Grown {
 
 /// Returns a part that covers `bytes` bytes from `offset`, and maps a new one if necessary. It
 /// never maps past the end of the file, where a read would kill the process.
-fn reach<'a>(
+fn ensure_mapped<'a>(
     parts: &'a mut Vec<Part>,
     source: &Source,
     offset: u64,

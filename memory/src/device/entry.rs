@@ -27,7 +27,7 @@ pub(crate) struct Entry {
 
 impl Entry {
     pub(crate) fn create(device: &Arc<OwnedDevice>) -> Result<Self, DeviceError> {
-        let number = device.table()?.create().map_err(DeviceError::Lack)?;
+        let number = device.table()?.create().map_err(DeviceError::Shortage)?;
         Ok(Self::new(device, number))
     }
 
@@ -77,7 +77,7 @@ impl Entry {
             .device
             .table()?
             .grow(self.number, extents_of(range), fit);
-        lock(&self.dirty).extend(new.map_err(DeviceError::Lack)?);
+        lock(&self.dirty).extend(new.map_err(DeviceError::Shortage)?);
         Ok(())
     }
 

@@ -23,7 +23,7 @@ pub use format::Owner;
 pub(crate) use owned::{Device, DeviceError, OwnedDevice};
 pub use shared::SharedDevice;
 pub(crate) use shared::SharedEntry;
-pub(crate) use table::Lack;
+pub(crate) use table::Shortage;
 
 #[cfg(test)]
 mod tests;

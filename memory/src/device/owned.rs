@@ -15,7 +15,7 @@ use rustix::fs::FallocateFlags;
 
 use super::file::{DeviceFile, MappedDirectory};
 use super::format::{CLAIM_OFFSET, Contents, Directory, Geometry, Owner, Superblock, bytes_of};
-use super::table::{ExtentTable, Lack};
+use super::table::{ExtentTable, Shortage};
 use crate::layout::header::RegionHeader;
 use crate::limits::{DEVICE_BYTES_MIN, EXTENT_BYTES};
 use crate::spec::{DeviceSpec, Erase, size_words};
@@ -48,7 +48,7 @@ pub(crate) struct OwnedDevice {
 /// Why an allocation on a device failed.
 #[derive(Debug)]
 pub(crate) enum DeviceError {
-    Lack(Lack),
+    Shortage(Shortage),
     /// Another process has claimed the device.
     Taken,
     Mapping(io::Error),

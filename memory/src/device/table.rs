@@ -38,7 +38,7 @@ pub(super) enum Fit {
 
 /// The resource that a device has run out of. The failed call has changed nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Lack {
+pub(crate) enum Shortage {
     Extents {
         asked: u32,
         free: u32,
@@ -122,11 +122,11 @@ impl<D: Directory> ExtentTable<D> {
     }
 
     /// Allocates an entry for a new region. Its record is first written when it gets extents.
-    pub(super) fn create(&mut self) -> Result<u32, Lack> {
+    pub(super) fn create(&mut self) -> Result<u32, Shortage> {
         let entry = self
             .unused
             .pop()
-            .ok_or(Lack::Entries(self.records.len() as u32))?;
+            .ok_or(Shortage::Entries(self.records.len() as u32))?;
         self.records[entry as usize].state = State::Loading;
         Ok(entry)
     }
@@ -138,7 +138,7 @@ impl<D: Directory> ExtentTable<D> {
         entry: u32,
         range: Range<u32>,
         fit: Fit,
-    ) -> Result<Range<u32>, Lack> {
+    ) -> Result<Range<u32>, Shortage> {
         let had = self
             .record(entry)
             .runs
@@ -163,9 +163,9 @@ impl<D: Directory> ExtentTable<D> {
             self.give(&added);
             let (asked, free) = (new.len() as u32, self.free_extents());
             return Err(if at < new.end {
-                Lack::Extents { asked, free }
+                Shortage::Extents { asked, free }
             } else {
-                Lack::Runs(runs.len())
+                Shortage::Runs(runs.len())
             });
         }
         self.commit(entry, |record| record.runs = runs);

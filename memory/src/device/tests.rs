@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::format::*;
 use super::fuzz::{GEOMETRY, PAGE_START_BYTES};
-use super::table::{ExtentTable, Fit, Lack};
+use super::table::{ExtentTable, Fit, Shortage};
 use crate::layout::header::{LayoutKind, RegionHeader, RegionState};
 use crate::limits::RUNS_MAX;
 
@@ -179,7 +179,7 @@ fn step(table: &mut Table, model: &mut Model, (kind, which, count): (u8, usize, 
             let wanted = if count <= free {
                 Ok(has..has + count)
             } else {
-                Err(Lack::Extents { asked: count, free })
+                Err(Shortage::Extents { asked: count, free })
             };
             assert_eq!(table.grow(entry, 0..has + count, fit), wanted);
             held.extend(&extents(table, entry)[has as usize..]);
@@ -319,7 +319,7 @@ fn scattered_extents_serve_as_far_as_a_record_reaches() {
     );
     assert_eq!(
         table.grow(entry, 0..most + 1, Fit::Exact),
-        Err(Lack::Runs(RUNS_MAX + 1))
+        Err(Shortage::Runs(RUNS_MAX + 1))
     );
     assert_eq!(table.free_extents(), free);
     assert_eq!(table.grow(entry, 0..most, Fit::Exact), Ok(0..most));

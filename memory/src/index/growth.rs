@@ -23,10 +23,10 @@ use crate::limits::{
     GROWTH_INSERTS_PER_PIECE, INDEX_FILE_OFFSET, INDEX_LOAD_GROWING_PERCENT, INDEX_LOAD_PERCENT,
     PIECE_BYTES,
 };
-use crate::pool::huge::{Gathered, SmallPages};
+use crate::pool::huge::{CollapseCursor, SmallPages};
 use crate::pool::region::Region;
 use crate::pool::span::Piece;
-use crate::pool::{Pool, PoolError, Taken};
+use crate::pool::{Pool, PoolError, Reservation};
 
 /// What readers see of the index.
 #[derive(Debug, Default)]
@@ -88,7 +88,7 @@ pub(crate) struct IndexWriter {
     growth: Growth,
     /// Old tables that may still have readers, or whose memory is being freed.
     retired: Vec<Arc<Table>>,
-    gathered: Gathered,
+    gathered: CollapseCursor,
     seed: u64,
     entries: u64,
     /// The total number of inserts, which paces the growth.
@@ -98,7 +98,7 @@ pub(crate) struct IndexWriter {
 
 #[derive(Debug)]
 enum Growth {
-    Resting,
+    Idle,
     Populating(Piece),
     Moving { next: Arc<Table>, cursor: u64 },
     Respilling { next: Arc<Table>, keys: Vec<u64> },
@@ -110,9 +110,9 @@ impl IndexWriter {
         Self {
             shared: Arc::default(),
             table: None,
-            growth: Growth::Resting,
+            growth: Growth::Idle,
             retired: Vec::new(),
-            gathered: Gathered::default(),
+            gathered: CollapseCursor::default(),
             seed,
             entries: 0,
             inserts: 0,
@@ -133,7 +133,7 @@ impl IndexWriter {
     pub(crate) fn bytes(&self) -> u64 {
         let table = |t: &Arc<Table>| t.extent().1;
         let growing = match &self.growth {
-            Growth::Resting => 0,
+            Growth::Idle => 0,
             Growth::Populating(piece) => piece.bytes(),
             Growth::Moving { next, .. } | Growth::Respilling { next, .. } => table(next),
         };
@@ -150,19 +150,19 @@ impl IndexWriter {
     /// returned once, and none while the index grows.
     pub(crate) fn small_pages(&mut self, most: u64) -> Option<SmallPages> {
         match (&self.growth, &self.table) {
-            (Growth::Resting, Some(table)) => table.small_pages(&mut self.gathered, most),
+            (Growth::Idle, Some(table)) => table.small_pages(&mut self.gathered, most),
             _ => None,
         }
     }
 
     /// Whether growth is under way, or an old table still has memory.
     pub(crate) fn is_growing(&self) -> bool {
-        !self.is_resting() || !self.retired.is_empty()
+        !self.is_idle() || !self.retired.is_empty()
     }
 
     /// Whether no growth is under way. An old table may still have memory.
-    pub(crate) const fn is_resting(&self) -> bool {
-        matches!(self.growth, Growth::Resting)
+    pub(crate) const fn is_idle(&self) -> bool {
+        matches!(self.growth, Growth::Idle)
     }
 
     /// The offset of the current table in the region's file, and its size in bytes.
@@ -171,11 +171,11 @@ impl IndexWriter {
     }
 
     /// The bytes to take from the pool before `more` keys can be inserted; 0 if they fit already.
-    pub(crate) fn asks(&self, more: u64, pool: &Pool) -> Result<u64, PoolError> {
+    pub(crate) fn bytes_needed(&self, more: u64, pool: &Pool) -> Result<u64, PoolError> {
         let need = self.entries + more;
         let room = match (&self.table, &self.growth) {
             (None, _) => 0,
-            (Some(table), Growth::Resting) => table.capacity() * INDEX_LOAD_PERCENT / 100,
+            (Some(table), Growth::Idle) => table.capacity() * INDEX_LOAD_PERCENT / 100,
             (_, Growth::Populating(piece)) => {
                 plan::rows_at_load(piece.bytes(), INDEX_LOAD_GROWING_PERCENT)
             }
@@ -197,11 +197,15 @@ impl IndexWriter {
         Ok(pool.rounded(plan::index_bytes(need)))
     }
 
-    /// Starts to grow into `taken`, whose size [`IndexWriter::asks`] computed. The previous growth
-    /// must have ended.
-    pub(crate) fn grow(&mut self, region: &Arc<Region>, taken: Taken) -> Result<(), PoolError> {
-        assert!(self.is_resting(), "one growth at a time");
-        self.give_all_back();
+    /// Starts to grow into `taken`, whose size [`IndexWriter::bytes_needed`] computed. The previous
+    /// growth must have ended.
+    pub(crate) fn grow(
+        &mut self,
+        region: &Arc<Region>,
+        taken: Reservation,
+    ) -> Result<(), PoolError> {
+        assert!(self.is_idle(), "one growth at a time");
+        self.free_retired();
         let bytes = taken.bytes();
         let mut piece = Piece::map(region, self.next_offset, taken)?;
         self.next_offset += bytes;
@@ -219,7 +223,7 @@ impl IndexWriter {
     /// One bounded step of growth, if there is any.
     pub(crate) fn step(&mut self, keys: &impl SlotKeys) -> Result<(), PoolError> {
         match &mut self.growth {
-            Growth::Resting => {
+            Growth::Idle => {
                 self.give_back();
                 return Ok(());
             }
@@ -255,8 +259,8 @@ impl IndexWriter {
     }
 
     fn next_phase(&mut self) {
-        self.growth = match mem::replace(&mut self.growth, Growth::Resting) {
-            Growth::Resting => Growth::Resting,
+        self.growth = match mem::replace(&mut self.growth, Growth::Idle) {
+            Growth::Idle => Growth::Idle,
             Growth::Populating(piece) => {
                 let next = Arc::new(Table::mapped(piece, self.seed));
                 let table = self.table.as_ref().expect("a table that grows is there");
@@ -276,8 +280,8 @@ impl IndexWriter {
                 // Every key is in the next table, or is flagged as spilled there.
                 self.shared.table.store(Some(Arc::clone(&next)));
                 self.retired.extend(self.table.replace(next));
-                self.gathered = Gathered::default();
-                Growth::Resting
+                self.gathered = CollapseCursor::default();
+                Growth::Idle
             }
         };
     }
@@ -294,14 +298,14 @@ impl IndexWriter {
         let Some((at, table)) = left else {
             return false;
         };
-        if !table.give_back_last(EXTENT_BYTES) {
+        if !table.free_tail(EXTENT_BYTES) {
             self.retired.remove(at);
         }
         true
     }
 
     /// Frees all retired tables without readers. Returns false if there were none.
-    pub(crate) fn give_all_back(&mut self) -> bool {
+    pub(crate) fn free_retired(&mut self) -> bool {
         let any = self.give_back();
         while self.give_back() {}
         any
@@ -359,10 +363,10 @@ impl IndexWriter {
     }
 
     /// The table that holds `key` from now on. Moves the key's buckets first if necessary.
-    fn home(&self, key: u64, keys: &impl SlotKeys) -> Option<Arc<Table>> {
+    fn table_for(&self, key: u64, keys: &impl SlotKeys) -> Option<Arc<Table>> {
         let table = self.table.as_ref()?;
         match &self.growth {
-            Growth::Resting | Growth::Populating(_) => Some(Arc::clone(table)),
+            Growth::Idle | Growth::Populating(_) => Some(Arc::clone(table)),
             Growth::Moving { next, .. } => {
                 for bucket in table.place(key).buckets {
                     self.move_bucket(bucket, keys);
@@ -377,7 +381,7 @@ impl IndexWriter {
     /// reserved capacity.
     pub(crate) fn insert(&mut self, key: u64, slot: u64, keys: &impl SlotKeys) {
         let inserts_per_step = match &self.growth {
-            Growth::Resting => GROWTH_INSERTS_PER_EXTENT,
+            Growth::Idle => GROWTH_INSERTS_PER_EXTENT,
             // Huge pages and devices populate an extent at a time.
             Growth::Populating(piece) if piece.span().page_bytes() == EXTENT_BYTES => {
                 GROWTH_INSERTS_PER_EXTENT
@@ -408,14 +412,14 @@ impl IndexWriter {
                 return;
             }
         }
-        let home = self.home(key, keys);
+        let home = self.table_for(key, keys);
         let home = home.expect("room was asked for, so there is a table");
         self.put(&home, key, slot);
     }
 
     /// Removes a key, whose entry points to `slot`, from the index.
     pub(crate) fn remove(&mut self, key: u64, slot: u64, keys: &impl SlotKeys) {
-        let Some(home) = self.home(key, keys) else {
+        let Some(home) = self.table_for(key, keys) else {
             return;
         };
         if !home.remove(&home.place(key), slot) {

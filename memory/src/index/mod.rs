@@ -15,7 +15,7 @@ use crate::layout::buckets::Bucket;
 use crate::layout::buckets::{BUCKET_BYTES, TableHeader};
 use crate::layout::buckets::{Buckets, Probe};
 #[cfg(not(loom))]
-use crate::pool::huge::{Gathered, SmallPages};
+use crate::pool::huge::{CollapseCursor, SmallPages};
 #[cfg(not(loom))]
 use crate::pool::span::Piece;
 use crate::sync::spin_loop;
@@ -143,7 +143,11 @@ impl Table {
 
     /// The next extents of small pages, up to `most` bytes, that `gathered` has not returned yet.
     #[cfg(not(loom))]
-    pub(crate) fn small_pages(&self, gathered: &mut Gathered, most: u64) -> Option<SmallPages> {
+    pub(crate) fn small_pages(
+        &self,
+        gathered: &mut CollapseCursor,
+        most: u64,
+    ) -> Option<SmallPages> {
         match &self.memory {
             Memory::Mapped(piece) => gathered.next(piece.span(), piece.bytes(), most),
             #[cfg(test)]
@@ -187,13 +191,13 @@ impl Table {
     /// Frees the last `bytes` of the table. Returns false without freeing if no more than that is
     /// left; dropping the table frees the rest. `&mut self` proves that it has no readers.
     #[cfg(not(loom))]
-    pub(crate) fn give_back_last(&mut self, bytes: u64) -> bool {
+    pub(crate) fn free_tail(&mut self, bytes: u64) -> bool {
         // Mark the table dead before its memory is freed (I-6).
         if let Some(header) = self.header() {
             header.end();
         }
         match &mut self.memory {
-            Memory::Mapped(piece) => piece.give_back_last(bytes),
+            Memory::Mapped(piece) => piece.free_tail(bytes),
             #[cfg(test)]
             Memory::Heap(_) => false,
         }

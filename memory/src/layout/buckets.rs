@@ -35,7 +35,7 @@ const _: () = assert!(cfg!(loom) || size_of::<Bucket>() as u64 == BUCKET_BYTES);
 
 /// The two candidate buckets of a key, and its fingerprint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct CandidateBuckets {
     /// The indexes of the two buckets. They always differ.
     pub(crate) buckets: [u64; 2],
     /// The fingerprint, in an entry's high bits. It is never zero, because zero is an empty entry.
@@ -43,7 +43,7 @@ pub(crate) struct Place {
 }
 
 #[cfg(all(test, not(loom)))]
-impl Place {
+impl CandidateBuckets {
     pub(crate) const fn fingerprint(&self) -> u64 {
         self.fingerprint
     }
@@ -108,7 +108,7 @@ impl Buckets {
 
     /// Derives the two buckets and the fingerprint of `key` from one seeded hash.
     #[inline(always)]
-    pub(crate) fn place(&self, key: u64) -> Place {
+    pub(crate) fn place(&self, key: u64) -> CandidateBuckets {
         let hash = mix64(key ^ self.seed);
         let reduce = |half: u64| (half * self.count) >> 32;
         let first = reduce(hash & 0xFFFF_FFFF);
@@ -121,7 +121,7 @@ impl Buckets {
             };
         }
         let fingerprint = hash.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> SLOT_BITS;
-        Place {
+        CandidateBuckets {
             buckets: [first, second],
             fingerprint: fingerprint.max(1) << SLOT_BITS,
         }
@@ -130,7 +130,7 @@ impl Buckets {
     /// Prefetches both buckets.
     #[cfg(not(loom))]
     #[inline(always)]
-    pub(crate) fn prefetch(&self, place: &Place) {
+    pub(crate) fn prefetch(&self, place: &CandidateBuckets) {
         for index in place.buckets {
             crate::layout::words::prefetch(self.first.wrapping_add(index as usize).cast(), 1);
         }
@@ -139,7 +139,7 @@ impl Buckets {
     /// The slot of the first entry with the place's fingerprint: a guess worth prefetching.
     #[cfg(not(loom))]
     #[inline(always)]
-    pub(crate) fn guess(&self, place: &Place) -> Option<u64> {
+    pub(crate) fn guess(&self, place: &CandidateBuckets) -> Option<u64> {
         for index in place.buckets {
             for entry in &self.bucket(index).entries {
                 let entry = entry.load(Ordering::Relaxed);
@@ -158,7 +158,7 @@ impl Buckets {
     #[inline(always)]
     pub(crate) fn probe<T>(
         &self,
-        place: &Place,
+        place: &CandidateBuckets,
         check: &mut impl FnMut(u64) -> Option<T>,
     ) -> Probe<T> {
         let pair = place.buckets.map(|index| self.bucket(index));
@@ -191,7 +191,7 @@ impl Buckets {
     }
 
     /// Adds an entry for a key's slot. Returns false if both buckets are full. Writer only.
-    pub(crate) fn put(&self, place: &Place, slot: u64) -> bool {
+    pub(crate) fn put(&self, place: &CandidateBuckets, slot: u64) -> bool {
         debug_assert!(slot <= SLOT_MASK);
         let free = place.buckets.map(|index| self.bucket(index).free_entries());
         let (choice, free_first) = if free[0].1 >= free[1].1 {
@@ -210,7 +210,7 @@ impl Buckets {
     /// Replaces one of the key's fourteen candidate entries, chosen by `turn`, and returns the
     /// evicted slot. Only the writer may call this, and only while there are no readers.
     #[cfg(not(loom))]
-    pub(crate) fn displace(&self, place: &Place, slot: u64, turn: u64) -> u64 {
+    pub(crate) fn displace(&self, place: &CandidateBuckets, slot: u64, turn: u64) -> u64 {
         let bucket = self.bucket(place.buckets[turn as usize & 1]);
         let entry = &bucket.entries[(turn >> 1) as usize % BUCKET_ENTRIES];
         let before = entry.load(Ordering::Relaxed);
@@ -233,7 +233,7 @@ impl Buckets {
     }
 
     /// Removes a key's entry. Returns false if it has none here. Writer only.
-    pub(crate) fn remove(&self, place: &Place, slot: u64) -> bool {
+    pub(crate) fn remove(&self, place: &CandidateBuckets, slot: u64) -> bool {
         let wanted = place.fingerprint | slot;
         for index in place.buckets {
             let bucket = self.bucket(index);
@@ -248,7 +248,7 @@ impl Buckets {
     }
 
     /// Flags both buckets, so that their readers also search the spill map. Writer only.
-    pub(crate) fn mark_spilled(&self, place: &Place) {
+    pub(crate) fn mark_spilled(&self, place: &CandidateBuckets) {
         // One bucket would do, but a reader may have passed it.
         for index in place.buckets {
             self.bucket(index).flag(SPILLED);

@@ -382,7 +382,7 @@ pub(crate) struct MappedPage(*const u8);
 
 /// A region's identity and state, from the first cache line of its header page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Standing {
+pub(crate) struct HeaderSnapshot {
     /// Cluster, shard, region, generation and `primary_since`.
     identity: [u64; 5],
     state: u32,
@@ -407,7 +407,7 @@ impl MappedPage {
 
     /// Reads the region's identity and state. This is cheap enough to do after every batch.
     #[inline(always)]
-    pub(crate) fn standing(self) -> Standing {
+    pub(crate) fn snapshot(self) -> HeaderSnapshot {
         const FIRST: usize = offset_of!(RawHeader, shard);
         const _: () = assert!(offset_of!(RawHeader, state) == FIRST + 4);
         const _: () = assert!(offset_of!(RawHeader, primary_since) == FIRST + 24);
@@ -419,13 +419,13 @@ impl MappedPage {
             self.word(FIRST + 16),
             self.word(FIRST + 24),
         ];
-        Standing {
+        HeaderSnapshot {
             identity,
             state: (first >> 32) as u32,
         }
     }
 
-    /// Starts to flush the cache line that [`MappedPage::standing`] reads.
+    /// Starts to flush the cache line that [`MappedPage::snapshot`] reads.
     pub(crate) fn flush(self) {
         // SAFETY: the page is mapped (see `new`).
         unsafe { crate::system::cache::flush_line(self.0) };
@@ -447,7 +447,7 @@ impl MappedPage {
     }
 }
 
-impl Standing {
+impl HeaderSnapshot {
     /// The identity and state in `header`.
     pub(crate) const fn of(header: &RegionHeader) -> Self {
         Self {
@@ -465,7 +465,7 @@ impl Standing {
     /// Whether the region is readable and is the same as in `before`, so that copied rows are
     /// valid.
     #[inline(always)]
-    pub(crate) fn answers_for(&self, before: &Self) -> bool {
+    pub(crate) fn still_matches(&self, before: &Self) -> bool {
         self.identity == before.identity && is_readable(self.state)
     }
 }

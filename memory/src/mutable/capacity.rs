@@ -34,16 +34,16 @@ impl MutableWriter {
     fn take(&mut self, slots: u64, more: u64) -> Result<(), PoolError> {
         let (pool, shared) = (&self.pool, &self.shared);
         let for_rows = if slots > self.slots {
-            shared.rows.asks(slots, pool)?
+            shared.rows.bytes_needed(slots, pool)?
         } else {
             0
         };
         let for_state = match &self.state {
-            Some(state) if slots > self.slots => state.slab.asks(slots, pool)?,
+            Some(state) if slots > self.slots => state.slab.bytes_needed(slots, pool)?,
             _ => 0,
         };
         let for_index = if more > 0 {
-            self.index.asks(more, pool)?
+            self.index.bytes_needed(more, pool)?
         } else {
             0
         };
@@ -53,7 +53,7 @@ impl MutableWriter {
         let asked = for_rows + for_state + for_index;
         let mut taken = match pool.take(asked) {
             // A retired index table may still hold memory: free it and retry.
-            Err(PoolError::Full { .. }) if self.index.give_all_back() => pool.take(asked)?,
+            Err(PoolError::Full { .. }) if self.index.free_retired() => pool.take(asked)?,
             taken => taken?,
         };
         let region = match shared.rows.region() {
@@ -78,7 +78,7 @@ impl MutableWriter {
         if for_index > 0 {
             // A push that is large relative to the index may arrive during a growth. It then
             // finishes that growth, which is cheap because the index is small.
-            while !self.index.is_resting() {
+            while !self.index.is_idle() {
                 self.index.step(&*self.shared)?;
             }
             self.follow_index();
@@ -121,13 +121,13 @@ impl MutableWriter {
     ///
     /// # Errors
     /// [`PoolError::System`] if memory cannot be populated. The growth can be resumed.
-    pub fn settle(&mut self, steps: u32) -> Result<bool, PoolError> {
+    pub fn advance_growth(&mut self, steps: u32) -> Result<bool, PoolError> {
         for _ in 0..steps {
             if !self.index.is_growing() {
                 break;
             }
             // Freeing an extent takes as long as many other steps, so stop after one.
-            let gives_back = self.index.is_resting();
+            let gives_back = self.index.is_idle();
             self.index.step(&*self.shared)?;
             self.follow_index();
             if gives_back {
@@ -135,6 +135,11 @@ impl MutableWriter {
             }
         }
         Ok(self.index.is_growing())
+    }
+
+    #[doc(hidden)]
+    pub fn settle(&mut self, steps: u32) -> Result<bool, PoolError> {
+        self.advance_growth(steps)
     }
 
     /// Returns up to `most` bytes of full extents of rows, state or index that use small pages.
@@ -152,9 +157,9 @@ impl MutableWriter {
     /// it when no push is waiting.
     ///
     /// # Errors
-    /// As [`MutableWriter::settle`].
+    /// As [`MutableWriter::advance_growth`].
     pub fn rest(&mut self) -> Result<(), PoolError> {
-        while self.settle(u32::MAX)? {}
+        while self.advance_growth(u32::MAX)? {}
         while let Some(pages) = self.small_pages(u64::MAX) {
             pages.gather();
         }

@@ -10,7 +10,7 @@ use mneme_proto::ids::Generation;
 use super::{MutableKind, Shared, Slot};
 use crate::index::Table;
 use crate::keys::KeySource;
-use crate::layout::buckets::Place;
+use crate::layout::buckets::CandidateBuckets;
 use crate::layout::header::RegionHeader;
 use crate::layout::slot::SlotRead;
 use crate::layout::words;
@@ -146,7 +146,7 @@ impl MutableReader {
                 let guard = shared.index.table();
                 let table = guard.as_deref()?;
                 let mut check = |slot| {
-                    let whole = settle(|| shared.slot(slot).read(key, || {}));
+                    let whole = retry_torn(|| shared.slot(slot).read(key, || {}));
                     whole.then_some(Slot(slot))
                 };
                 shared.index.find(table, key, &mut check)
@@ -167,7 +167,7 @@ impl MutableReader {
     #[inline(always)]
     fn read_slot(&self, slot: u64, key: u64, out: &mut [u8]) -> bool {
         let shared = &*self.shared;
-        settle(|| {
+        retry_torn(|| {
             shared.slot(slot).read(key, || {
                 // SAFETY: `out` is one row; the slot's row has memory for its padded bytes as
                 // long as `shared` lives, aligned to 8.
@@ -227,7 +227,7 @@ impl MutableReader {
                 missing: count,
             };
         };
-        let mut places: [Option<Place>; RING] = [None; RING];
+        let mut places: [Option<CandidateBuckets>; RING] = [None; RING];
         let mut guesses = [None; RING];
         let mut found = 0;
         for turn in 0..count + RING {
@@ -274,7 +274,7 @@ impl MutableReader {
 
 /// Repeats a read until the slot is not being written, and says whether it was the key's.
 #[inline(always)]
-fn settle(mut read: impl FnMut() -> SlotRead) -> bool {
+fn retry_torn(mut read: impl FnMut() -> SlotRead) -> bool {
     let mut spins = 0;
     loop {
         match read() {

@@ -34,13 +34,13 @@ pub(crate) struct Folder {
     /// Locked as long as the pool is used.
     lock: File,
     in_memory: bool,
-    kept: Mutex<Vec<Kept>>,
+    kept: Mutex<Vec<KeptRegion>>,
     damaged: Vec<Damaged>,
 }
 
 /// A region's file.
 #[derive(Debug)]
-pub(crate) struct Named {
+pub(crate) struct RegionFile {
     folder: Arc<Path>,
     path: PathBuf,
     /// Whether the folder is on tmpfs rather than on a disk.
@@ -49,9 +49,9 @@ pub(crate) struct Named {
 
 /// A sealed region that an earlier process left.
 #[derive(Debug)]
-pub(crate) struct Kept {
+pub(crate) struct KeptRegion {
     pub(crate) file: File,
-    pub(crate) named: Named,
+    pub(crate) named: RegionFile,
     pub(crate) header: RegionHeader,
     /// Length of the file.
     pub(crate) length: u64,
@@ -98,7 +98,7 @@ impl Folder {
             kept: Mutex::default(),
             damaged: Vec::new(),
         };
-        folder.look_through().map_err(refused)?;
+        folder.scan().map_err(refused)?;
         folder.check_room(limit_bytes)?;
         Ok(folder)
     }
@@ -109,7 +109,7 @@ impl Folder {
     }
 
     /// Makes a region's file.
-    pub(crate) fn create(&self, name: &str) -> Result<(File, Named), PoolError> {
+    pub(crate) fn create(&self, name: &str) -> Result<(File, RegionFile), PoolError> {
         let name: String = name
             .chars()
             .map(|c| if c.is_ascii_alphanumeric() { c } else { '-' })
@@ -120,8 +120,8 @@ impl Folder {
         Ok((file, named))
     }
 
-    fn named(&self, path: PathBuf) -> Named {
-        Named {
+    fn named(&self, path: PathBuf) -> RegionFile {
+        RegionFile {
             folder: Arc::clone(&self.root),
             path,
             in_memory: self.in_memory,
@@ -129,7 +129,7 @@ impl Folder {
     }
 
     /// Scans the regions that an earlier process left: keeps sealed ones and removes all others.
-    fn look_through(&mut self) -> io::Result<()> {
+    fn scan(&mut self) -> io::Result<()> {
         for entry in fs::read_dir(&self.root)? {
             let path = entry?.path();
             if !path.to_string_lossy().ends_with(SUFFIX) {
@@ -138,8 +138,8 @@ impl Folder {
             let file = open_file(&path, false)?;
             let length = file.metadata()?.len();
             let named = self.named(path);
-            match look_at(&file) {
-                Ok(Some(header)) => lock(&self.kept).push(Kept {
+            match read_sealed_header(&file) {
+                Ok(Some(header)) => lock(&self.kept).push(KeptRegion {
                     file,
                     named,
                     header,
@@ -183,11 +183,11 @@ impl Folder {
 
     /// Bytes of all regions that nobody has taken over yet.
     pub(crate) fn kept_bytes(&self) -> u64 {
-        lock(&self.kept).iter().map(Kept::bytes).sum()
+        lock(&self.kept).iter().map(KeptRegion::bytes).sum()
     }
 
     /// Takes the first kept region whose header satisfies `wanted`.
-    pub(crate) fn claim(&self, wanted: impl Fn(&RegionHeader) -> bool) -> Option<Kept> {
+    pub(crate) fn claim(&self, wanted: impl Fn(&RegionHeader) -> bool) -> Option<KeptRegion> {
         let mut kept = lock(&self.kept);
         let at = kept.iter().position(|kept| wanted(&kept.header))?;
         Some(kept.swap_remove(at))
@@ -196,7 +196,7 @@ impl Folder {
     /// Removes the regions that nobody took over; returns their bytes.
     pub(crate) fn discard_kept(&self) -> u64 {
         let kept = std::mem::take(&mut *lock(&self.kept));
-        let discard = |kept: Kept| {
+        let discard = |kept: KeptRegion| {
             kept.named.discard(&kept.file);
             kept.bytes()
         };
@@ -246,7 +246,7 @@ fn check_holes(file: &File) -> io::Result<()> {
 
 /// The header of a file that holds a complete sealed region; `None` for any other state, and for a
 /// file that was just made.
-fn look_at(file: &File) -> Result<Option<RegionHeader>, String> {
+fn read_sealed_header(file: &File) -> Result<Option<RegionHeader>, String> {
     let mut page = [0; HEADER_PAGE_BYTES as usize];
     let metadata = file.metadata().map_err(|e| e.to_string())?;
     if metadata.len() < HEADER_PAGE_BYTES {
@@ -273,14 +273,14 @@ const fn kept_bytes(header: &RegionHeader) -> u64 {
     plan::slab_bytes(header.slots, header.stride_bytes).saturating_add(header.index_bytes)
 }
 
-impl Kept {
+impl KeptRegion {
     /// The size of the region in bytes.
     pub(crate) const fn bytes(&self) -> u64 {
         kept_bytes(&self.header)
     }
 }
 
-impl Named {
+impl RegionFile {
     /// Unlinks the file. If that fails, the next process removes it.
     pub(crate) fn remove(&self) {
         let _ = fs::remove_file(&self.path);

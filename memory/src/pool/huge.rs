@@ -36,9 +36,9 @@ impl SmallPages {
 
 /// The offset in a span up to which extents were handed out to be collapsed into huge pages.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Gathered(u64);
+pub(crate) struct CollapseCursor(u64);
 
-impl Gathered {
+impl CollapseCursor {
     /// Records that the first `bytes` bytes of the span need no collapsing.
     pub(crate) const fn up_to(bytes: u64) -> Self {
         Self(bytes)

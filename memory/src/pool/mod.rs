@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use mneme_proto::ids::{ClusterId, PoolId};
 use mneme_proto::map::Tier;
 
-use crate::device::{Device, DeviceError, Lack, OwnedDevice, Owner};
+use crate::device::{Device, DeviceError, OwnedDevice, Owner, Shortage};
 use crate::limits::{EXTENT_BYTES, PIECE_BYTES, RUNS_MAX};
 use crate::pool::folder::{Damaged, Folder};
 use crate::pool::region::Region;
@@ -309,9 +309,9 @@ impl Pool {
         self.used_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Makes the `Taken` for an adopted region, whose bytes are already counted as used.
-    pub(crate) fn counted(self: &Arc<Self>, bytes: u64) -> Taken {
-        Taken {
+    /// Makes the `Reservation` for an adopted region, whose bytes are already counted as used.
+    pub(crate) fn counted(self: &Arc<Self>, bytes: u64) -> Reservation {
+        Reservation {
             pool: Arc::clone(self),
             bytes,
         }
@@ -332,13 +332,13 @@ impl Pool {
     }
 
     /// Counts `asked` more bytes, or refuses and changes nothing (I-12).
-    pub(crate) fn take(self: &Arc<Self>, asked: u64) -> Result<Taken, PoolError> {
+    pub(crate) fn take(self: &Arc<Self>, asked: u64) -> Result<Reservation, PoolError> {
         let limit = self.limit_bytes;
         let more = |used: u64| used.checked_add(asked).filter(|sum| *sum <= limit);
         self.used_bytes
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, more)
             .map_err(|used| PoolError::Full { asked, used, limit })?;
-        Ok(Taken {
+        Ok(Reservation {
             pool: Arc::clone(self),
             bytes: asked,
         })
@@ -395,17 +395,17 @@ impl Pool {
     pub(crate) fn refusal(&self, error: DeviceError) -> PoolError {
         let bytes = |extents| u64::from(extents) * EXTENT_BYTES;
         match error {
-            DeviceError::Lack(Lack::Extents { asked, free }) => PoolError::Full {
+            DeviceError::Shortage(Shortage::Extents { asked, free }) => PoolError::Full {
                 asked: bytes(asked),
                 used: self.limit_bytes - bytes(free),
                 limit: self.limit_bytes,
             },
-            DeviceError::Lack(Lack::Entries(entries)) => PoolError::TooLarge {
+            DeviceError::Shortage(Shortage::Entries(entries)) => PoolError::TooLarge {
                 what: "regions on one device",
                 asked: u64::from(entries) + 1,
                 limit: entries.into(),
             },
-            DeviceError::Lack(Lack::Runs(runs)) => PoolError::TooLarge {
+            DeviceError::Shortage(Shortage::Runs(runs)) => PoolError::TooLarge {
                 what: "runs of one shard on a fragmented device",
                 asked: runs as u64,
                 limit: RUNS_MAX as u64,
@@ -429,13 +429,13 @@ impl Pool {
 
 /// Bytes counted against a pool; gives them back when dropped.
 #[derive(Debug)]
-pub(crate) struct Taken {
+pub(crate) struct Reservation {
     pool: Arc<Pool>,
     bytes: u64,
 }
 
-impl Taken {
-    /// Splits `bytes` off into a separate `Taken`.
+impl Reservation {
+    /// Splits `bytes` off into a separate `Reservation`.
     ///
     /// # Panics
     /// If `bytes` is more than `self` holds.
@@ -448,7 +448,7 @@ impl Taken {
         }
     }
 
-    /// Merges another `Taken` of the same pool into this one.
+    /// Merges another `Reservation` of the same pool into this one.
     pub(crate) fn join(&mut self, mut other: Self) {
         debug_assert!(Arc::ptr_eq(&self.pool, &other.pool));
         self.bytes += std::mem::take(&mut other.bytes);
@@ -459,7 +459,7 @@ impl Taken {
     }
 }
 
-impl Drop for Taken {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.pool
             .used_bytes

@@ -23,9 +23,9 @@ use rustix::fs::{FallocateFlags, MemfdFlags, Mode, OFlags, SealFlags};
 
 use crate::device::Entry;
 use crate::layout::header::RegionHeader;
-use crate::pool::folder::Named;
+use crate::pool::folder::RegionFile;
 use crate::pool::span::Span;
-use crate::pool::{Pool, PoolError, Taken};
+use crate::pool::{Pool, PoolError, Reservation};
 use crate::system::mapping::{Access, Mapping};
 
 /// One contiguous range of a node's memory, belonging to one replica. The last owner's drop gives
@@ -43,9 +43,9 @@ pub struct Region {
 #[derive(Debug)]
 pub(crate) enum Backing {
     /// A file that can be shared.
-    Shared(Store),
+    Shared(BackingFile),
     /// A file that is never shared.
-    Own(Store),
+    Own(BackingFile),
     /// Anonymous memory, with the bytes of it that are populated.
     Anonymous { populated: AtomicU64 },
     /// Extents of a device, and whether clients may map them.
@@ -54,17 +54,17 @@ pub(crate) enum Backing {
 
 /// The file of a region.
 #[derive(Debug)]
-pub(crate) struct Store {
+pub(crate) struct BackingFile {
     pub(crate) file: File,
     /// The file's length, which only grows.
     bytes: Mutex<u64>,
     /// Its name in the pool's folder; a memfd has none.
-    pub(crate) named: Option<Named>,
+    pub(crate) named: Option<RegionFile>,
 }
 
 impl Backing {
     /// The region's file, if it is one.
-    pub(crate) const fn store(&self) -> Option<&Store> {
+    pub(crate) const fn store(&self) -> Option<&BackingFile> {
         match self {
             Self::Shared(store) | Self::Own(store) => Some(store),
             Self::Anonymous { .. } | Self::Device { .. } => None,
@@ -97,7 +97,7 @@ impl Region {
             }
             None => (memfd(pool, name)?, None),
         };
-        let backing = Backing::Shared(Store::new(file, named));
+        let backing = Backing::Shared(BackingFile::new(file, named));
         Ok(Self::register(pool, name, backing))
     }
 
@@ -112,7 +112,7 @@ impl Region {
         let backing = match pool.folder() {
             Some(folder) => {
                 let (file, named) = folder.create(name)?;
-                Backing::Own(Store::new(file, Some(named)))
+                Backing::Own(BackingFile::new(file, Some(named)))
             }
             None => Backing::Anonymous {
                 populated: AtomicU64::new(0),
@@ -138,7 +138,7 @@ impl Region {
         pool: &Arc<Pool>,
         name: &str,
         wanted: impl Fn(&RegionHeader) -> bool,
-    ) -> Option<(Arc<Self>, RegionHeader, Taken)> {
+    ) -> Option<(Arc<Self>, RegionHeader, Reservation)> {
         let (bytes, backing, header) = if let Some(device) = pool.device() {
             let (entry, header) = Entry::adopt(device, wanted)?;
             let shared = pool.spec().is_shared();
@@ -146,7 +146,7 @@ impl Region {
         } else {
             let kept = pool.folder()?.claim(wanted)?;
             let bytes = kept.bytes();
-            let store = Store {
+            let store = BackingFile {
                 file: kept.file,
                 bytes: Mutex::new(kept.length),
                 named: Some(kept.named),
@@ -173,7 +173,7 @@ impl Region {
     /// false if that is impossible, as for a memfd or anonymous memory.
     pub(crate) fn keep(&self) -> bool {
         let durable = match &self.backing {
-            Backing::Shared(Store {
+            Backing::Shared(BackingFile {
                 file,
                 named: Some(named),
                 ..
@@ -246,7 +246,7 @@ impl Region {
     /// `PermissionDenied` if the region is private, or the operating system's error.
     pub fn share(&self) -> io::Result<OwnedFd> {
         let file = match &self.backing {
-            Backing::Shared(Store { file, named, .. }) => {
+            Backing::Shared(BackingFile { file, named, .. }) => {
                 if named.is_none() {
                     // Named files keep mode 0600, because their owner must open them again.
                     rustix::fs::fchmod(file, Mode::RUSR)?;
@@ -311,8 +311,8 @@ fn memfd(pool: &Pool, name: &str) -> Result<File, PoolError> {
     Ok(File::from(fd))
 }
 
-impl Store {
-    fn new(file: File, named: Option<Named>) -> Self {
+impl BackingFile {
+    fn new(file: File, named: Option<RegionFile>) -> Self {
         Self {
             file,
             bytes: Mutex::new(0),

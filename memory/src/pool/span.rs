@@ -10,8 +10,8 @@ use rustix::io::Errno;
 use rustix::mm::Advice;
 
 use crate::limits::EXTENT_BYTES;
-use crate::pool::region::{Backing, Region, Store};
-use crate::pool::{PoolError, Taken};
+use crate::pool::region::{Backing, BackingFile, Region};
+use crate::pool::{PoolError, Reservation};
 use crate::system::mapping::Mapping;
 use crate::system::numa;
 
@@ -97,13 +97,13 @@ impl Span {
             return populated.map_err(|error| self.region.pool().refusal(error));
         }
         if let Some(store) = self.region.backing.store() {
-            self.make_room(store, from, to)?;
+            self.preallocate(store, from, to)?;
         }
         let address = self.base().wrapping_add(from as usize).cast();
         // SAFETY: the range lies within this mapping, which lives as long as `self`; populating
         // changes no byte of it.
         unsafe { rustix::mm::madvise(address, (to - from) as usize, Advice::LinuxPopulateWrite) }
-            .map_err(|e| self.unpopulated(from, to, e))?;
+            .map_err(|e| self.populate_error(from, to, e))?;
         if let Backing::Anonymous { populated } = &self.region.backing {
             populated.fetch_add(to - from, Ordering::Relaxed);
         }
@@ -113,18 +113,18 @@ impl Span {
 
     /// Preallocates a range of a file on disk. Otherwise a store to the mapping would kill the
     /// process if the disk is full.
-    fn make_room(&self, store: &Store, from: u64, to: u64) -> Result<(), PoolError> {
+    fn preallocate(&self, store: &BackingFile, from: u64, to: u64) -> Result<(), PoolError> {
         if store.in_memory() {
             // For a file in memory, populating reports any shortage.
             return Ok(());
         }
         let (offset, bytes) = (self.offset + from, to - from);
         rustix::fs::fallocate(&store.file, FallocateFlags::KEEP_SIZE, offset, bytes)
-            .map_err(|e| self.unpopulated(from, to, e))
+            .map_err(|e| self.populate_error(from, to, e))
     }
 
     /// Frees the part of a range that was populated before a failure, and builds the error.
-    fn unpopulated(&self, from: u64, to: u64, error: Errno) -> PoolError {
+    fn populate_error(&self, from: u64, to: u64, error: Errno) -> PoolError {
         let named = self.region.backing.store().and_then(|store| {
             // The region's own drop tries again.
             let _ = store.punch(self.offset + from, to - from);
@@ -190,7 +190,7 @@ impl Span {
     /// Whether the pages can be collapsed: they are small and do not belong to a file on a disk.
     pub(crate) fn has_small_pages(&self) -> bool {
         let store = self.region.backing.store();
-        store.is_none_or(Store::in_memory) && self.page_bytes() < EXTENT_BYTES
+        store.is_none_or(BackingFile::in_memory) && self.page_bytes() < EXTENT_BYTES
     }
 
     /// Asks the kernel to back whole extents of anonymous memory with huge pages on first access.
@@ -244,7 +244,7 @@ impl Span {
         match pool
             .spec()
             .numa
-            .and_then(|node| numa::stray(first, to - from, node))
+            .and_then(|node| numa::other_node(first, to - from, node))
         {
             None => Ok(()),
             Some(other) => Err(pool.unfit(format!(
@@ -259,14 +259,18 @@ impl Span {
 #[derive(Debug)]
 pub(crate) struct Piece {
     span: Arc<Span>,
-    taken: Taken,
+    taken: Reservation,
     populated: u64,
 }
 
 impl Piece {
     /// Maps `taken.bytes()` bytes at `offset`. Nothing of it may be touched before
     /// [`Piece::populate_step`] has reached it.
-    pub(crate) fn map(region: &Arc<Region>, offset: u64, taken: Taken) -> Result<Self, PoolError> {
+    pub(crate) fn map(
+        region: &Arc<Region>,
+        offset: u64,
+        taken: Reservation,
+    ) -> Result<Self, PoolError> {
         let span = Arc::new(region.map(offset, taken.bytes())?);
         region.reserve(offset, taken.bytes())?;
         Ok(Self {
@@ -280,7 +284,7 @@ impl Piece {
     pub(crate) fn adopt(
         region: &Arc<Region>,
         offset: u64,
-        taken: Taken,
+        taken: Reservation,
     ) -> Result<Self, PoolError> {
         let mut piece = Self::map(region, offset, taken)?;
         piece.populated = piece.span.bytes();
@@ -301,7 +305,7 @@ impl Piece {
 
     /// Permanently frees the last `bytes` populated bytes. Returns false without freeing if no more
     /// than that is left.
-    pub(crate) fn give_back_last(&mut self, bytes: u64) -> bool {
+    pub(crate) fn free_tail(&mut self, bytes: u64) -> bool {
         if self.populated <= bytes {
             return false;
         }

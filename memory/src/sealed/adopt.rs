@@ -24,7 +24,7 @@ impl Inner {
     /// Makes the region durable. Returns the combined digest and the CRC of the index, by which a
     /// later process recognises it. Both are zero if the region will not be adopted, as for a shard
     /// without a generation, which only probes the pool.
-    pub(super) fn leave(&self) -> (u64, u32) {
+    pub(super) fn persist(&self) -> (u64, u32) {
         let wanted = self.header.get().generation != Generation(0);
         match self.slab.region() {
             Some(region) if wanted && region.keep() => (self.digests.combined, self.index_crc()),

@@ -98,7 +98,7 @@ impl SealedBuilder {
         let mut index = None;
         let mut index_bytes = 0;
         if spec.rows > 0 {
-            let slab_bytes = slab.asks(spec.rows, pool)?;
+            let slab_bytes = slab.bytes_needed(spec.rows, pool)?;
             if spec.keyed {
                 index_bytes = pool.rounded(plan::sealed_index_bytes(spec.rows));
             }
@@ -269,7 +269,7 @@ impl SealedBuilder {
             // Other hosts read the device, not this host's caches (I-8).
             inner.flush();
         }
-        let (digest, index_crc) = inner.leave();
+        let (digest, index_crc) = inner.persist();
         inner.update_header(|header| {
             header.digest = digest;
             header.index_crc = index_crc;

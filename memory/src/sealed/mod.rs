@@ -22,7 +22,7 @@ pub use builder::{SealError, SealedBuilder};
 use crate::ids::StringIds;
 use crate::index::Table;
 use crate::keys::KeySource;
-use crate::layout::buckets::{Place, Probe};
+use crate::layout::buckets::{CandidateBuckets, Probe};
 use crate::layout::header::{LiveHeader, PlaneLayout, RegionHeader, RegionState};
 use crate::layout::words;
 use crate::limits::PREFETCH_ROWS;
@@ -386,7 +386,7 @@ impl Inner {
                 missing: count,
             };
         };
-        let mut places: [Option<Place>; RING] = [None; RING];
+        let mut places: [Option<CandidateBuckets>; RING] = [None; RING];
         let mut guesses = [None; RING];
         let mut found = 0;
         for turn in 0..count + RING {

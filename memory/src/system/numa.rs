@@ -21,7 +21,7 @@ pub(crate) fn bind(map: &Mapping, bytes: u64, node: u32) -> io::Result<()> {
 
 /// Samples pages evenly over a range, and returns a NUMA node other than `node` that holds one.
 /// Pages that are not present are ignored, and so is a failure of the system call.
-pub(crate) fn stray(first: *const u8, bytes: u64, node: u32) -> Option<u32> {
+pub(crate) fn other_node(first: *const u8, bytes: u64, node: u32) -> Option<u32> {
     let step = bytes.checked_sub(1)? as usize / (PLACEMENT_SAMPLES - 1);
     let pages: [_; PLACEMENT_SAMPLES] = std::array::from_fn(|at| first.wrapping_add(at * step));
     let mut found = [-1i32; PLACEMENT_SAMPLES];

@@ -292,7 +292,7 @@ fn standing_keys_are_found_whole_while_the_region_grows() {
         settled > 1000 && unsettled < settled / 10,
         "{unsettled} of {settled}"
     );
-    while writer.settle(1000).unwrap() {}
+    while writer.advance_growth(1000).unwrap() {}
     drop(reader);
     // Once growth has ended, every key is found except the few in the spill map.
     let places: Vec<(u32, u64)> = (0..400_000).map(|turn| (0, 1 << 60 | turn)).collect();
@@ -335,7 +335,7 @@ proptest! {
                         writer.insert(1 << 40 | more, &vec![7; row], &[]).unwrap();
                     }
                 }
-                _ => while writer.settle(100).unwrap() {},
+                _ => while writer.advance_growth(100).unwrap() {},
             }
             let keys: Vec<u64> = model.keys().copied().chain([key, 1 << 41]).collect();
             let places: Vec<(u32, u64)> = keys.iter().map(|key| (0, *key)).collect();
@@ -351,7 +351,7 @@ proptest! {
                 }
             }
         }
-        while writer.settle(100).unwrap() {}
+        while writer.advance_growth(100).unwrap() {}
         // Once growth has ended, almost no key is unsettled.
         let places: Vec<(u32, u64)> = model.keys().map(|key| (0, *key)).collect();
         let (mut out, mut status) = (vec![0; row * places.len()], vec![0; places.len()]);

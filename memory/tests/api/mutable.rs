@@ -229,8 +229,8 @@ fn growth_under_readers_misses_nothing() {
         used >= planned && used <= planned * 13 / 10,
         "{used} used, {planned} planned"
     );
-    // Once `settle` has finished the growth, the size is exactly as planned.
-    while writer.settle(1000).unwrap() {}
+    // Once `advance_growth` has finished the growth, the size is exactly as planned.
+    while writer.advance_growth(1000).unwrap() {}
     assert_eq!(writer.bytes(), planned);
     assert_eq!(pool.usage().used_bytes, planned);
     let mut out = [0; 32];
@@ -266,7 +266,7 @@ fn an_outgrown_index_gives_its_memory_back_in_pieces() {
     let planned = plan::mutable_bytes(writer.len(), 64, 0, true);
     assert!(pool.used_bytes() >= planned + EXTENT, "nothing is left");
     let mut used = pool.used_bytes();
-    while writer.settle(1000).unwrap() {
+    while writer.advance_growth(1000).unwrap() {
         assert!(used - pool.used_bytes() <= EXTENT);
         used = pool.used_bytes();
     }

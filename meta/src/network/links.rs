@@ -118,11 +118,11 @@ async fn link(
             way.send_replace(dialled.map_or_else(LinkState::Failed, LinkState::Up));
         });
     }
-    let settled = watched
+    let resolved = watched
         .wait_for(|way| !matches!(way, LinkState::Dialling))
         .await
         .map_err(|_| "the member shuts down".to_owned())?;
-    match &*settled {
+    match &*resolved {
         LinkState::Up(link) => Ok(link.clone()),
         LinkState::Failed(why) => Err(why.clone()),
         LinkState::New | LinkState::Dialling => Err("no link yet".into()),

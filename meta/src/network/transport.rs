@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::limits::LETTER_BYTES_MAX;
+use crate::limits::MESSAGE_BYTES_MAX;
 use crate::log_store::format::{self, FormatError};
 use crate::network::message::{Content, Message, Reply};
 use crate::network::{CertEnds, Wire};
@@ -144,7 +144,7 @@ impl Transport {
             content,
         };
         let message = format::encode("a message", &message)?;
-        if message.len() > LETTER_BYTES_MAX {
+        if message.len() > MESSAGE_BYTES_MAX {
             let bytes = message.len();
             return Err(TransportError::TooLarge { bytes });
         }

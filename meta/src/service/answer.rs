@@ -518,7 +518,7 @@ impl Member {
     /// The cluster's status. Every principal sees the members, the nodes and their usage, but only
     /// the tables that it may read.
     fn status(&self, peer: &Principal) -> Answer {
-        let waiting = self.memories().waiting();
+        let waiting = self.rebuild_records().waiting();
         let certs = self.transport.cert_ends();
         let (leases, now) = self.leases();
         let status = self.view.read(|state| {

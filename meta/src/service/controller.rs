@@ -65,7 +65,7 @@ impl Member {
             unmade.map(|table| table.id).collect()
         });
         for table in unmade {
-            if let Err(declined) = self.move_stranded(table).await {
+            if let Err(declined) = self.move_off_dead_nodes(table).await {
                 tracing::debug!(%table, ?declined, "shards stay on a dead node");
             }
         }

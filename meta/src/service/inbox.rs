@@ -19,12 +19,12 @@ pub struct Inbox {
     raft: Raft,
     transport: Transport,
     elections: Arc<Elections>,
-    coming: Mutex<Option<Coming>>,
+    partial: Mutex<Option<PartialSnapshot>>,
 }
 
 /// A partly received snapshot.
 #[derive(Debug)]
-struct Coming {
+struct PartialSnapshot {
     id: String,
     bytes: Vec<u8>,
 }
@@ -37,7 +37,7 @@ impl Inbox {
             raft,
             transport,
             elections,
-            coming: Mutex::default(),
+            partial: Mutex::default(),
         }
     }
 
@@ -108,17 +108,17 @@ impl Inbox {
 
     async fn take_piece(&self, piece: Piece) -> Reply {
         let whole = {
-            let mut coming = self.coming.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut partial = self.partial.lock().unwrap_or_else(PoisonError::into_inner);
             if piece.offset == 0 {
-                *coming = Some(Coming {
+                *partial = Some(PartialSnapshot {
                     id: piece.meta.snapshot_id.clone(),
                     bytes: Vec::new(),
                 });
             }
-            let fits = coming.as_mut().filter(|coming| {
-                coming.id == piece.meta.snapshot_id
-                    && coming.bytes.len() as u64 == piece.offset
-                    && coming.bytes.len() + piece.bytes.len() <= SNAPSHOT_BYTES_MAX
+            let fits = partial.as_mut().filter(|partial| {
+                partial.id == piece.meta.snapshot_id
+                    && partial.bytes.len() as u64 == piece.offset
+                    && partial.bytes.len() + piece.bytes.len() <= SNAPSHOT_BYTES_MAX
             });
             let Some(gathered) = fits else {
                 return Reply::Gap;

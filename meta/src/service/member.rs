@@ -26,7 +26,7 @@ use crate::service::controller::control;
 use crate::service::inbox::Inbox;
 use crate::service::leases::Leases;
 use crate::service::membership::{Offers, tend};
-use crate::service::rebuild::Memories;
+use crate::service::rebuild::RebuildRecords;
 use crate::service::rounds::Rounds;
 use crate::service::shared_maps::SharedMaps;
 use crate::state::command::{Command, Outcome};
@@ -68,7 +68,7 @@ pub struct Member {
     inbox: Inbox,
     clock: Clock,
     leases: Mutex<Leases>,
-    memories: Mutex<Memories>,
+    rebuild_records: Mutex<RebuildRecords>,
     rounds: Rounds,
     leads: watch::Receiver<bool>,
 }
@@ -135,7 +135,7 @@ impl Member {
             removed: watch::Sender::new(false),
             clock: setup.clock,
             leases,
-            memories: Mutex::default(),
+            rebuild_records: Mutex::default(),
             raft,
         });
         retire(&member);
@@ -179,8 +179,10 @@ impl Member {
 
     /// Locks the records that nodes have sent for rebuilding a lost catalogue. Never hold the guard
     /// across an await.
-    pub(super) fn memories(&self) -> MutexGuard<'_, Memories> {
-        self.memories.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn rebuild_records(&self) -> MutexGuard<'_, RebuildRecords> {
+        self.rebuild_records
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Proposes a command and waits, up to `WRITE_WAIT`, until it is committed and applied.

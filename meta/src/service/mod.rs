@@ -3,7 +3,7 @@
 mod access;
 mod addresses;
 mod answer;
-mod belonging;
+mod bootstrap;
 mod clock;
 mod controller;
 mod counts;
@@ -38,7 +38,7 @@ use crate::limits::SHUTDOWN_TIMEOUT;
 use crate::log_store::database::{CatalogueStore, StoreOpenError};
 use crate::network::links::Links;
 use crate::raft::{MemberId, config};
-use crate::service::belonging::was_removed;
+use crate::service::bootstrap::was_removed;
 
 pub use clock::Clock;
 pub use leases::Leases;
@@ -196,7 +196,7 @@ impl Catalogue {
             let Some(addr) = options.http else {
                 return Ok((belongs, None));
             };
-            let shown = Arc::new(Shown {
+            let shown = Arc::new(MemberProbe {
                 member: member.clone(),
                 endpoint: endpoint.clone(),
             });
@@ -234,17 +234,17 @@ impl Catalogue {
     /// [`CatalogueOpenError::Raft`]: Raft has stopped, the member was removed or rejected, or it
     /// belongs to another cluster than the one to join.
     pub async fn ready(&self) -> Result<(), CatalogueOpenError> {
-        let settled = async {
+        let ready = async {
             if self.belongs || self.join.is_empty() {
-                self.member.settle().await?;
+                self.member.until_ready().await?;
                 return self.member.check_seeds(&self.endpoint, &self.join).await;
             }
             tokio::select! {
-                settled = self.member.settle() => settled,
+                ready = self.member.until_ready() => ready,
                 why = self.member.ask_in(&self.endpoint, self.join.clone()) => Err(why),
             }
         };
-        settled.await.map_err(|why| CatalogueOpenError::Raft {
+        ready.await.map_err(|why| CatalogueOpenError::Raft {
             path: self.path.clone(),
             why,
         })?;
@@ -375,12 +375,12 @@ impl std::fmt::Debug for Catalogue {
 }
 
 /// What `/livez`, `/readyz` and `/metrics` show.
-struct Shown {
+struct MemberProbe {
     member: Arc<Member>,
     endpoint: Endpoint,
 }
 
-impl Probe for Shown {
+impl Probe for MemberProbe {
     fn life(&self) -> Result<(), String> {
         self.member.life()
     }

@@ -88,7 +88,7 @@ impl Member {
         let (leases, now) = self.leases();
         self.view.read(|state| {
             let table = state.table(table)?;
-            let shards = state.stranded(table);
+            let shards = state.shards_on_dead_nodes(table);
             let bytes = table.tally.bytes / table.shards.len().max(1) as u64 * shards.len() as u64;
             let nodes = place_again(
                 shards.len(),
@@ -103,7 +103,7 @@ impl Member {
     }
 
     /// Moves the shards of a table that is being created from dead nodes to live ones.
-    pub(super) async fn move_stranded(&self, table: TableId) -> Result<(), Declined> {
+    pub(super) async fn move_off_dead_nodes(&self, table: TableId) -> Result<(), Declined> {
         let moves = self.moves(&TableRef::Id(table))?;
         if !moves.is_empty() {
             self.write(Command::MoveShards { table, moves }).await?;

@@ -12,7 +12,7 @@ use mneme_proto::records::{NodeRecords, RebuildPlan, RememberedTable};
 use mneme_proto::refusal::Refusal;
 use tokio::time::{sleep, timeout};
 
-use crate::limits::{REMEMBER_PARTS_MAX, RETURN_WAIT, SETTLE_INTERVAL};
+use crate::limits::{READY_POLL_INTERVAL, REMEMBER_PARTS_MAX, RETURN_WAIT};
 use crate::service::answer::{Answer, Asked, unexpected};
 use crate::service::member::Member;
 use crate::state::State;
@@ -22,12 +22,12 @@ use crate::state::record::TableRecord;
 
 /// The records received from one node so far.
 #[derive(Debug)]
-struct Told {
+struct ReceivedRecords {
     records: NodeRecords,
     parts: BTreeMap<u32, Vec<RememberedTable>>,
 }
 
-impl Told {
+impl ReceivedRecords {
     fn missing(&self) -> Option<u32> {
         (0..self.records.parts).find(|part| !self.parts.contains_key(part))
     }
@@ -35,13 +35,13 @@ impl Told {
 
 /// The records received from nodes, by node name.
 #[derive(Debug, Default)]
-pub(super) struct Memories {
-    told: BTreeMap<String, Told>,
+pub(super) struct RebuildRecords {
+    told: BTreeMap<String, ReceivedRecords>,
     /// The last rebuild with its request's identity, to answer a retry of that request.
     done: Option<(u64, RebuildPlan)>,
 }
 
-impl Memories {
+impl RebuildRecords {
     /// Stores one part of a node's records and returns the next missing part. If two processes use
     /// one name, the newer incarnation wins.
     fn hear(&mut self, mut records: NodeRecords) -> Option<u32> {
@@ -55,7 +55,7 @@ impl Memories {
         if known != Some((records.entry.incarnation, records.digest)) {
             self.told.remove(&name);
         }
-        let told = self.told.entry(name).or_insert_with(|| Told {
+        let told = self.told.entry(name).or_insert_with(|| ReceivedRecords {
             records,
             parts: BTreeMap::new(),
         });
@@ -68,7 +68,7 @@ impl Memories {
     /// The records of the nodes whose parts have all arrived.
     fn whole(&self) -> Vec<NodeRecords> {
         let whole = self.told.values().filter(|told| told.missing().is_none());
-        let records = |told: &Told| NodeRecords {
+        let records = |told: &ReceivedRecords| NodeRecords {
             tables: told.parts.values().flatten().cloned().collect(),
             ..told.records.clone()
         };
@@ -88,11 +88,11 @@ impl Member {
     /// Refuses to allocate anything while nodes remember a catalogue that was lost.
     pub(super) fn check_remembered(&self) -> Result<(), Refusal> {
         let young = self.view.read(State::is_young);
-        let memories = self.memories();
-        let Some((name, _)) = memories.told.first_key_value().filter(|_| young) else {
+        let rebuild_records = self.rebuild_records();
+        let Some((name, _)) = rebuild_records.told.first_key_value().filter(|_| young) else {
             return Ok(());
         };
-        let who = match memories.told.len() {
+        let who = match rebuild_records.told.len() {
             1 => format!("node '{name}'"),
             more => format!("node '{name}' (one of {more})"),
         };
@@ -126,7 +126,7 @@ impl Member {
             }
             .into());
         }
-        let missing = self.memories().hear(records);
+        let missing = self.rebuild_records().hear(records);
         Ok(CatalogueResponse::Remembered { missing })
     }
 
@@ -134,7 +134,12 @@ impl Member {
     /// a known node has not sent its records, the rebuild happens only when `sure` is set.
     pub(super) async fn rebuild(&self, asked: &Asked<'_>, dry_run: bool, sure: bool) -> Answer {
         let identity = asked.identity;
-        if let Some((_, done)) = self.memories().done.as_ref().filter(|d| d.0 == identity) {
+        if let Some((_, done)) = self
+            .rebuild_records()
+            .done
+            .as_ref()
+            .filter(|d| d.0 == identity)
+        {
             return Ok(CatalogueResponse::Rebuilt(done.clone()));
         }
         if !self.view.read(State::is_young) {
@@ -144,7 +149,7 @@ impl Member {
             }
             .into());
         }
-        let records = self.memories().whole();
+        let records = self.rebuild_records().whole();
         let (rebuilt, mut plan) = plan(&records)?;
         if dry_run || (!sure && plan.missing().next().is_some()) {
             return Ok(CatalogueResponse::Rebuilt(plan));
@@ -171,9 +176,9 @@ impl Member {
             now
         };
         {
-            let mut memories = self.memories();
-            memories.told.clear();
-            memories.done = Some((identity, plan.clone()));
+            let mut rebuild_records = self.rebuild_records();
+            rebuild_records.told.clear();
+            rebuild_records.done = Some((identity, plan.clone()));
         }
         // Slower nodes do not delay the answer: clients that need their rows wait for them.
         let _ = timeout(RETURN_WAIT, self.until_back(&nodes, rebuilt_at)).await;
@@ -192,7 +197,7 @@ impl Member {
             nodes.iter().copied().all(renewed) && self.view.read(|s| s.tables().all(serves))
         };
         while !is_back() {
-            sleep(SETTLE_INTERVAL).await;
+            sleep(READY_POLL_INTERVAL).await;
         }
     }
 }

@@ -17,35 +17,35 @@ use crate::state::command::Command;
 use crate::state::events::Since;
 
 /// The progress of a table's creation.
-enum Making {
+enum CreationProgress {
     /// All shards serve, or the table is lost and its map says so.
     Over,
     /// A node cannot make its shard.
     Failed(Refusal),
     /// Shards are on dead nodes.
-    Stranded,
+    OnDeadNodes,
     /// `serving` of `all` shards serve.
     UnderWay { serving: u32, all: u32 },
 }
 
-fn making(state: &State, table: TableId) -> Result<Making, Refusal> {
+fn creation_progress(state: &State, table: TableId) -> Result<CreationProgress, Refusal> {
     let record = state.table(&TableRef::Id(table))?;
     if record.state() != TableState::Creating {
-        return Ok(Making::Over);
+        return Ok(CreationProgress::Over);
     }
-    if !state.stranded(record).is_empty() {
-        return Ok(Making::Stranded);
+    if !state.shards_on_dead_nodes(record).is_empty() {
+        return Ok(CreationProgress::OnDeadNodes);
     }
     if let Some((shard, node, why)) = record.failure() {
         let name = state.node(node).map(|n| n.entry.name.clone());
-        return Ok(Making::Failed(Refusal::ShardFailed {
+        return Ok(CreationProgress::Failed(Refusal::ShardFailed {
             table: record.spec.name.clone(),
             shard: shard.into(),
             node: name.unwrap_or_default(),
             why: why.into(),
         }));
     }
-    Ok(Making::UnderWay {
+    Ok(CreationProgress::UnderWay {
         serving: record.tally.serving,
         all: record.tally.replicas,
     })
@@ -71,15 +71,15 @@ impl Member {
         let deadline = Instant::now() + SERVE_WAIT;
         loop {
             revisions.borrow_and_update();
-            let failure = match self.view.read(|state| making(state, table))? {
-                Making::Over => return Ok(()),
-                Making::Failed(refusal) => refusal,
-                Making::Stranded => match self.move_stranded(table).await {
+            let failure = match self.view.read(|state| creation_progress(state, table))? {
+                CreationProgress::Over => return Ok(()),
+                CreationProgress::Failed(refusal) => refusal,
+                CreationProgress::OnDeadNodes => match self.move_off_dead_nodes(table).await {
                     Ok(()) => continue,
                     Err(Declined::Refused(Refusal::NoNodes)) => Refusal::NoNodes,
                     Err(declined) => return Err(declined),
                 },
-                Making::UnderWay { serving, all } => {
+                CreationProgress::UnderWay { serving, all } => {
                     if timeout_at(deadline, revisions.changed()).await.is_ok() {
                         continue;
                     }

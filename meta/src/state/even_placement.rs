@@ -12,7 +12,7 @@ use mneme_proto::limits::{SHARDS_MAX, SHARDS_PER_NODE_DEFAULT};
 
 /// A node that may take shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place<'a> {
+pub struct NodeLoad<'a> {
     /// Its failure domain.
     pub domain: &'a str,
     /// The number of shards on the node, over all tables.
@@ -35,7 +35,7 @@ pub fn shards_default(nodes: usize) -> u32 {
 
 /// Chooses a node for each of `shards`. There must be a candidate.
 #[must_use]
-pub fn place(shards: u32, nodes: &BTreeMap<NodeId, Place<'_>>) -> Vec<NodeId> {
+pub fn place(shards: u32, nodes: &BTreeMap<NodeId, NodeLoad<'_>>) -> Vec<NodeId> {
     let mut domains = BTreeMap::<&str, BTreeSet<Claim>>::new();
     for (node, place) in nodes {
         let claim = (0, Reverse(place.free_bytes), place.held, *node);
@@ -81,8 +81,8 @@ mod tests {
         assert_eq!(shards_default(100_000), 4096);
     }
 
-    const fn at(domain: &str, held: u32, free_bytes: u64) -> Place<'_> {
-        Place {
+    const fn at(domain: &str, held: u32, free_bytes: u64) -> NodeLoad<'_> {
+        NodeLoad {
             domain,
             held,
             free_bytes,

@@ -8,6 +8,7 @@
 
 pub mod command;
 pub mod compact;
+mod dead_nodes;
 mod even_placement;
 pub mod events;
 mod feeds;
@@ -23,7 +24,6 @@ pub mod replica_set;
 mod report;
 mod revocations;
 mod stored_spec;
-mod stranded;
 mod tables;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -12,7 +12,7 @@ use mneme_proto::table_options::TableOptions;
 
 use crate::limits::{CREATES_KEPT, LOADS_OPEN_MAX, SHARDS_TOTAL_MAX, TABLES_MAX};
 use crate::state::command::{Candidate, Move, Outcome};
-use crate::state::even_placement::{Place, place, shards_default};
+use crate::state::even_placement::{NodeLoad, place, shards_default};
 use crate::state::record::{MUTABLE, ShardRecord, TableRecord, Tally};
 use crate::state::{Creation, State};
 
@@ -93,7 +93,7 @@ impl State {
     fn place_evenly(&self, shards: u32, candidates: &[Candidate]) -> Result<Vec<NodeId>, Refusal> {
         let living = |candidate: &Candidate| {
             let record = self.nodes.get(&candidate.node)?;
-            let place = Place {
+            let place = NodeLoad {
                 domain: &record.entry.domain,
                 held: record.shards,
                 free_bytes: candidate.free_bytes,

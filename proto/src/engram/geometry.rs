@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::draw::Draw;
+use super::pcg64::Pcg64;
 use super::{EngramLayer, EngramSpec, VocabularyDigest};
 use crate::limits::{DENSE_ROWS_MAX, ENGRAM_HEADS_MAX, ENGRAM_ORDER_MAX, ENGRAM_VOCAB_MAX};
 use crate::schema_error::SchemaError;
@@ -62,7 +62,7 @@ impl EngramGeometry {
         let mut taken = BTreeSet::new();
         let layer = |&layer: &u32| {
             let seed = u128::from(self.seed) + LAYER_SEEDS * u128::from(layer);
-            let mut draw = Draw::seeded(seed);
+            let mut draw = Pcg64::seeded(seed);
             let multipliers = (0..longest).map(|_| draw.below(half) as i64 * 2 + 1);
             let primes: Vec<Vec<u64>> = self
                 .sizes

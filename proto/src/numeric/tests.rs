@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::*;
 
-const FLOATS: [(Dtype, Layout); 4] = [
+const FLOATS: [(Dtype, FloatFormat); 4] = [
     (Dtype::F16, F16),
     (Dtype::Bf16, BF16),
     (Dtype::F8e4m3, F8E4M3),
@@ -125,7 +125,7 @@ fn edges() {
 }
 
 /// A reference rounding, which finds the nearer of the two neighbours in f64.
-fn model(dtype: Dtype, layout: Layout, value: f32) -> u32 {
+fn model(dtype: Dtype, layout: FloatFormat, value: f32) -> u32 {
     let sign = u32::from(value.is_sign_negative()) << (layout.exponent + layout.mantissa);
     let wide = f64::from(value.abs());
     let distance = |m: u32| (f64::from(widen_one(dtype, m)) - wide).abs();

@@ -195,12 +195,12 @@ class _Loop:
     """How one event loop hears of calls."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.bell = _mneme.Bell()
+        self.notifier = _mneme.Notifier()
         self.waiting: dict[int, asyncio.Future[None]] = {}
-        loop.add_reader(self.bell.fileno(), self.rung)
+        loop.add_reader(self.notifier.fileno(), self.on_readable)
 
-    def rung(self) -> None:
-        for token in self.bell.take():
+    def on_readable(self) -> None:
+        for token in self.notifier.take():
             future = self.waiting.pop(token, None)
             if future is not None and not future.done():
                 future.set_result(None)
@@ -221,7 +221,7 @@ async def _ended(job: _mneme.Job) -> None:
     token, future = next(_tokens), loop.create_future()
     own.waiting[token] = future
     try:
-        job.ring(own.bell, token)
+        job.notify(own.notifier, token)
         await future
     finally:
         own.waiting.pop(token, None)

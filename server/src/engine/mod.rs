@@ -28,9 +28,9 @@ use crate::shard::session::{Outcome, Settled};
 use crate::shard::work::Work;
 use crate::tables::row_limit::keys_by_shard;
 use crate::tables::{Commit, Outage, Table, Tables};
-use pull::{Ask, Layout, Pulled};
+use pull::{Layout, PullContext, Pulled};
 use push::{Pushed, refusals_archive};
-use replies::{Replies, ReplyBuffers, ReplyPlace};
+use replies::{Replies, ReplyBuffers, ReplyPermit};
 
 /// Buffers that a serving thread reuses for each request.
 #[derive(Debug, Default)]
@@ -160,12 +160,12 @@ impl Engine {
         table: &Table,
         view: &PullView<'_>,
         layout: Layout,
-        place: ReplyPlace,
+        place: ReplyPermit,
         scratch: &RefCell<Scratch>,
     ) -> Vec<Bytes> {
         let mut reply = scratch.borrow().replies.take(place);
         let bytes = reply.bytes_mut();
-        let ask = || Ask {
+        let ask = || PullContext {
             table,
             view,
             layout,
@@ -211,7 +211,7 @@ impl Engine {
 
     fn read(
         &self,
-        ask: Ask<'_>,
+        ask: PullContext<'_>,
         made: &[Result<(), Refusal>],
         reply: &mut [u8],
         scratch: &mut Scratch,
@@ -224,7 +224,7 @@ impl Engine {
         // Check the lease again: if the process was paused during the read, it may have a successor
         // by now (I-3).
         let moment = after;
-        pull::answer(Ask { moment, ..ask }, made, reply, scratch)
+        pull::answer(PullContext { moment, ..ask }, made, reply, scratch)
     }
 
     /// Answers a push. `scratch` is not borrowed while it waits.

@@ -79,9 +79,12 @@ pub fn layout(table: &Table, view: &PullView<'_>) -> Result<Layout, Refusal> {
     })
 }
 
+#[doc(hidden)]
+pub use self::PullContext as Ask;
+
 /// The context that all groups of one pull share.
 #[derive(Debug, Clone, Copy)]
-pub struct Ask<'a> {
+pub struct PullContext<'a> {
     /// The table.
     pub table: &'a Table,
     /// The frame.
@@ -97,12 +100,12 @@ pub struct Ask<'a> {
 /// call for each group, and is empty before it. The header's `refusals_bytes` is left to
 /// [`finish`].
 pub fn answer(
-    ask: Ask<'_>,
+    ask: PullContext<'_>,
     made: &[Result<(), Refusal>],
     reply: &mut [u8],
     scratch: &mut Scratch,
 ) -> Pulled {
-    let Ask { view, layout, .. } = ask;
+    let PullContext { view, layout, .. } = ask;
     let (head, rows) = reply.split_at_mut(layout.rows_at);
     let (head, statuses) = head.split_at_mut(layout.statuses_at);
     let keys = view.keys.len();
@@ -146,13 +149,13 @@ pub fn answer(
 /// (`may_insert`). Returns one result per group. A push may delete a new row before it is read; its
 /// key is then answered as missing.
 pub fn insert<'t>(
-    ask: Ask<'t>,
+    ask: PullContext<'t>,
     may_insert: &Result<Admission<'_>, Refusal>,
     reply: &[u8],
     commit: &mut Commit<'t>,
     scratch: &mut Scratch,
 ) -> Vec<Result<(), Refusal>> {
-    let Ask {
+    let PullContext {
         table,
         view,
         layout,
@@ -199,12 +202,12 @@ struct GroupReply<'a> {
 }
 
 fn read_group(
-    ask: Ask<'_>,
+    ask: PullContext<'_>,
     group: &PullGroup,
     mut part: GroupReply<'_>,
     scratch: &mut Scratch,
 ) -> Result<BatchOutcome, Refusal> {
-    let Ask {
+    let PullContext {
         table,
         view,
         moment,

@@ -45,9 +45,12 @@ struct Idle {
     bytes: usize,
 }
 
+#[doc(hidden)]
+pub use self::ReplyPermit as ReplyPlace;
+
 /// A reservation of `bytes` of the reply budget, released on drop.
 #[derive(Debug)]
-pub struct ReplyPlace {
+pub struct ReplyPermit {
     of: Arc<Replies>,
     bytes: usize,
 }
@@ -58,7 +61,7 @@ pub struct Reply {
     buffer: Vec<u8>,
     len: usize,
     home: Arc<ReplyBuffers>,
-    _place: ReplyPlace,
+    _place: ReplyPermit,
 }
 
 impl Default for Replies {
@@ -85,7 +88,7 @@ impl Replies {
     ///
     /// # Errors
     /// [`Refusal::Unavailable`] if not enough budget is released in time.
-    pub async fn place(self: &Arc<Self>, bytes: usize) -> Result<ReplyPlace, Refusal> {
+    pub async fn place(self: &Arc<Self>, bytes: usize) -> Result<ReplyPermit, Refusal> {
         // Sequentially consistent with a reservation's drop: either the drop sees this waiter, or
         // this waiter sees the released bytes.
         self.waiting.fetch_add(1, Ordering::SeqCst);
@@ -107,20 +110,20 @@ impl Replies {
     ///
     /// # Errors
     /// [`Refusal::Unavailable`] if the budget is used up or other pulls are waiting.
-    pub fn try_place(self: &Arc<Self>, bytes: usize) -> Result<ReplyPlace, Refusal> {
+    pub fn try_place(self: &Arc<Self>, bytes: usize) -> Result<ReplyPermit, Refusal> {
         match self.waiting.load(Ordering::Relaxed) {
             0 => self.reserve(bytes).ok_or_else(|| self.full()),
             _ => Err(self.full()),
         }
     }
 
-    fn reserve(self: &Arc<Self>, bytes: usize) -> Option<ReplyPlace> {
+    fn reserve(self: &Arc<Self>, bytes: usize) -> Option<ReplyPermit> {
         let counted = bytes.next_multiple_of(REPLY_UNIT_BYTES);
         let more = |used| Some(used + counted).filter(|used| *used <= self.limit_bytes);
         let reserved = self
             .used_bytes
             .fetch_update(Ordering::SeqCst, Ordering::SeqCst, more);
-        reserved.is_ok().then(|| ReplyPlace {
+        reserved.is_ok().then(|| ReplyPermit {
             of: Arc::clone(self),
             bytes,
         })
@@ -148,7 +151,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-impl Drop for ReplyPlace {
+impl Drop for ReplyPermit {
     fn drop(&mut self) {
         let counted = self.bytes.next_multiple_of(REPLY_UNIT_BYTES);
         self.of.used_bytes.fetch_sub(counted, Ordering::SeqCst);
@@ -161,7 +164,7 @@ impl Drop for ReplyPlace {
 impl ReplyBuffers {
     /// Returns a buffer of the reserved length, with arbitrary contents.
     #[must_use]
-    pub fn take(self: &Arc<Self>, place: ReplyPlace) -> Reply {
+    pub fn take(self: &Arc<Self>, place: ReplyPermit) -> Reply {
         let len = place.bytes;
         let class = len.max(REPLY_UNIT_BYTES).next_power_of_two();
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);

@@ -95,7 +95,7 @@ fn maintain_memory(table: &Table) {
             while mutable
                 .core()
                 .unlogged()
-                .settle_index(INDEX_STEPS_AT_ONCE)?
+                .advance_index_growth(INDEX_STEPS_AT_ONCE)?
             {}
             let grown = mutable
                 .core()

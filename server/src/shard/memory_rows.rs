@@ -13,8 +13,13 @@ impl Shard<MutableWriter> {
     ///
     /// # Errors
     /// [`PoolError::System`]; the resize makes no progress.
+    pub fn advance_index_growth(&mut self, steps: u32) -> Result<bool, PoolError> {
+        self.rows.advance_growth(steps)
+    }
+
+    #[doc(hidden)]
     pub fn settle_index(&mut self, steps: u32) -> Result<bool, PoolError> {
-        self.rows.settle(steps)
+        self.advance_index_growth(steps)
     }
 
     /// Returns up to `most` bytes of memory that are worth converting to huge pages, which the

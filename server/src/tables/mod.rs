@@ -17,7 +17,10 @@ use rustc_hash::FxHashMap;
 
 pub use commit::Commit;
 pub use mutable_shard::MutableShard;
-pub use table::{LocalShard, LocalShard as Place, Outage, SealedSet, Source, Table};
+pub use table::{LocalShard, Outage, SealedSet, Source, Table};
+
+#[doc(hidden)]
+pub use table::LocalShard as Place;
 
 /// All tables of a node. Requests load the map once; changes replace it.
 #[derive(Debug, Default)]

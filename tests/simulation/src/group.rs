@@ -35,7 +35,7 @@ struct Process {
 
 /// A member's machine: the disk, which outlives a process, and the process if one runs.
 #[derive(Default)]
-struct Place {
+struct Machine {
     disk: Disk,
     process: Option<Process>,
 }
@@ -44,7 +44,7 @@ struct Place {
 #[derive(Clone)]
 pub struct Group {
     world: Arc<World>,
-    places: Arc<Mutex<BTreeMap<Host, Place>>>,
+    machines: Arc<Mutex<BTreeMap<Host, Machine>>>,
 }
 
 fn address(member: Host) -> String {
@@ -60,13 +60,13 @@ impl Group {
     pub async fn found(world: &Arc<World>) -> Self {
         let group = Self {
             world: world.clone(),
-            places: Arc::default(),
+            machines: Arc::default(),
         };
         group.world.oracle.know(&group);
         let first = group.start(1).await;
         let founded = async {
             first.found(true).await?;
-            first.settle().await
+            first.until_ready().await
         };
         if let Err(why) = founded.await {
             world
@@ -80,13 +80,13 @@ impl Group {
         group
     }
 
-    fn places(&self) -> MutexGuard<'_, BTreeMap<Host, Place>> {
-        self.places.lock().unwrap_or_else(PoisonError::into_inner)
+    fn machines(&self) -> MutexGuard<'_, BTreeMap<Host, Machine>> {
+        self.machines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Starts a member's process over its disk.
     pub async fn start(&self, id: Host) -> Arc<Member> {
-        let disk = self.places().entry(id).or_default().disk.clone();
+        let disk = self.machines().entry(id).or_default().disk.clone();
         let dice = self.world.dice(("start", id));
         let identity = DiskId(dice.below(u64::MAX));
         let store = CatalogueStore::on(disk.open(), id, identity);
@@ -104,7 +104,7 @@ impl Group {
             }),
             clock: Clock::from_fn(move || clock.clock(id)),
         };
-        let wire = Letters {
+        let wire = SimulatedWire {
             from: id,
             group: self.clone(),
             lives: lives.clone(),
@@ -115,7 +115,7 @@ impl Group {
             member: member.clone(),
             lives,
         };
-        self.places().entry(id).or_default().process = Some(process);
+        self.machines().entry(id).or_default().process = Some(process);
         member
     }
 
@@ -145,8 +145,8 @@ impl Group {
     /// Kills a member's process with its host: what its disk had not synced may be gone.
     pub fn kill(&self, id: Host) {
         let kept = self.world.dice(("kill", id)).below(20) as usize;
-        let mut places = self.places();
-        let Some(place) = places.get_mut(&id) else {
+        let mut machines = self.machines();
+        let Some(place) = machines.get_mut(&id) else {
             return;
         };
         place.disk.lose_power(kept);
@@ -160,7 +160,7 @@ impl Group {
 
     /// Replaces a dead member's disk with an empty one.
     pub fn wipe(&self, id: Host) {
-        if let Some(place) = self.places().get_mut(&id) {
+        if let Some(place) = self.machines().get_mut(&id) {
             place.disk = Disk::default();
         }
     }
@@ -168,8 +168,8 @@ impl Group {
     /// The process of a member, if one runs.
     #[must_use]
     pub fn running(&self, id: Host) -> Option<Arc<Member>> {
-        let places = self.places();
-        let process = places.get(&id)?.process.as_ref()?;
+        let machines = self.machines();
+        let process = machines.get(&id)?.process.as_ref()?;
         Some(process.member.clone())
     }
 
@@ -189,14 +189,14 @@ impl Group {
 
     /// Whether this very process still runs.
     fn is_running(&self, member: &Arc<Member>) -> bool {
-        let places = self.places();
-        let mut processes = places.values().filter_map(|place| place.process.as_ref());
+        let machines = self.machines();
+        let mut processes = machines.values().filter_map(|place| place.process.as_ref());
         processes.any(|process| Arc::ptr_eq(&process.member, member))
     }
 
     /// Ends all processes, which breaks the reference cycle between them and the group.
     pub fn close(&self) {
-        self.places().clear();
+        self.machines().clear();
     }
 
     /// Ends all faults and restarts the members that are down.
@@ -277,19 +277,19 @@ impl Group {
 }
 
 /// The simulated transport of one member's process.
-struct Letters {
+struct SimulatedWire {
     from: Host,
     group: Group,
     lives: Arc<AtomicBool>,
 }
 
-impl std::fmt::Debug for Letters {
+impl std::fmt::Debug for SimulatedWire {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Letters of {}", self.from)
+        write!(f, "SimulatedWire of {}", self.from)
     }
 }
 
-impl Wire for Letters {
+impl Wire for SimulatedWire {
     fn send(&self, address: &str, letter: Vec<u8>, within: Duration) -> Sent {
         let (from, group, to) = (self.from, self.group.clone(), member_at(address));
         let lives = self.lives.clone();

@@ -114,7 +114,7 @@ pub fn run(seed: u64, fault: Option<Fault>) -> Result<u64, String> {
             clients.finish().await;
             readers.finish().await;
             pushers.finish().await;
-            oracle::settled(&world, &group, &nodes).await;
+            oracle::check_convergence(&world, &group, &nodes).await;
         };
         let history = async {
             if timeout(RECOVERY, history).await.is_err() {

@@ -78,7 +78,7 @@ impl Kept {
 }
 
 /// One node name, with its data directory and the processes started under it.
-struct Place {
+struct NodeSlot {
     name: String,
     kept: Arc<Mutex<Kept>>,
     host: Host,
@@ -96,7 +96,7 @@ pub struct Nodes {
     world: Arc<World>,
     group: Group,
     links: Links,
-    places: Mutex<Vec<Place>>,
+    slots: Mutex<Vec<NodeSlot>>,
     hosts: AtomicU64,
 }
 
@@ -112,11 +112,11 @@ impl Nodes {
             world: world.clone(),
             group: world.oracle.group(),
             links: Links::new(world),
-            places: Mutex::default(),
+            slots: Mutex::default(),
             hosts: AtomicU64::new(20),
         };
         for number in 0..NODES {
-            let place = Place {
+            let place = NodeSlot {
                 name: format!("n{number}"),
                 kept: Arc::default(),
                 host: 0,
@@ -124,19 +124,19 @@ impl Nodes {
                 tasks: vec![],
                 followed: Arc::default(),
             };
-            lock(&nodes.places).push(place);
+            lock(&nodes.slots).push(place);
             nodes.begin_life(number);
         }
         nodes
     }
 
     fn begin_life(&self, number: usize) {
-        let mut places = lock(&self.places);
-        let place = &mut places[number];
+        let mut slots = lock(&self.slots);
+        let place = &mut slots[number];
         place.host = self.hosts.fetch_add(1, Ordering::Relaxed);
         place.newest.store(place.host, Ordering::Relaxed);
         place.followed = Arc::default();
-        let life = Life {
+        let life = NodeProcess {
             newest: place.newest.clone(),
             dice: self.world.dice(("node", place.host)),
             world: self.world.clone(),
@@ -152,7 +152,7 @@ impl Nodes {
 
     /// Kills a node's process and starts another over its directory.
     pub fn restart(&self, number: usize) {
-        for task in lock(&self.places)[number].tasks.drain(..) {
+        for task in lock(&self.slots)[number].tasks.drain(..) {
             task.abort();
         }
         self.begin_life(number);
@@ -160,13 +160,13 @@ impl Nodes {
 
     /// Starts another process of the name on an empty disk; the old one is not known to have ended.
     pub fn replace(&self, number: usize) {
-        lock(&self.places)[number].kept = Arc::default();
+        lock(&self.slots)[number].kept = Arc::default();
         self.begin_life(number);
     }
 
     /// Kills the processes for which replacements were started, leaving the newest of each node.
     pub fn end_replaced(&self) {
-        for place in lock(&self.places).iter_mut() {
+        for place in lock(&self.slots).iter_mut() {
             let replaced = place.tasks.len().saturating_sub(1);
             place.tasks.drain(..replaced).for_each(|task| task.abort());
         }
@@ -181,7 +181,7 @@ impl Nodes {
     /// The host of a node's newest process.
     #[must_use]
     pub fn host(&self, number: usize) -> Host {
-        lock(&self.places)[number].host
+        lock(&self.slots)[number].host
     }
 
     /// Picks a node at random.
@@ -193,8 +193,8 @@ impl Nodes {
     /// Each node's name and the tables that it follows.
     #[must_use]
     pub fn followed(&self) -> Vec<(String, BTreeSet<TableId>)> {
-        let places = lock(&self.places);
-        let each = places.iter();
+        let slots = lock(&self.slots);
+        let each = slots.iter();
         each.map(|place| (place.name.clone(), lock(&place.followed).clone()))
             .collect()
     }
@@ -202,7 +202,7 @@ impl Nodes {
 
 /// One process of a node.
 #[derive(Clone)]
-struct Life {
+struct NodeProcess {
     newest: Arc<AtomicU64>,
     dice: Dice,
     world: Arc<World>,
@@ -216,7 +216,7 @@ struct Life {
 
 /// A process that has registered.
 pub struct Registered {
-    life: Life,
+    life: NodeProcess,
     node: NodeId,
     incarnation: Incarnation,
     /// The node's lease, measured by its own clock.
@@ -227,7 +227,7 @@ pub struct Registered {
     assigned: Mutex<assigned::Assigned>,
 }
 
-impl Life {
+impl NodeProcess {
     fn caller(&self, purpose: &str) -> Caller {
         let principal = Principal {
             role: Role::Node,

@@ -344,7 +344,7 @@ impl Oracle {
 }
 
 /// Waits until all members hold the same state and all nodes follow it, then checks what is in it.
-pub async fn settled(world: &Arc<World>, group: &Group, nodes: &Nodes) {
+pub async fn check_convergence(world: &Arc<World>, group: &Group, nodes: &Nodes) {
     loop {
         sleep(Duration::from_secs(1)).await;
         let states: Vec<State> = MEMBERS

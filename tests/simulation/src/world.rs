@@ -47,7 +47,7 @@ impl Dice {
 
 /// The faults that are currently in effect.
 #[derive(Debug, Default)]
-struct Weather {
+struct ActiveFaults {
     /// Messages from the first to the second are lost.
     cuts: BTreeSet<(Host, Host)>,
     frozen: BTreeSet<Host>,
@@ -66,7 +66,7 @@ pub struct World {
     pub fault: Option<Fault>,
     start: Instant,
     seed: u64,
-    weather: Mutex<Weather>,
+    faults: Mutex<ActiveFaults>,
     changed: watch::Sender<()>,
     /// How many of a thousand messages are lost, and how many are duplicated.
     lost: u64,
@@ -93,7 +93,7 @@ impl World {
             twice,
             drift: dice.random_range(0..40),
             seed,
-            weather: Mutex::default(),
+            faults: Mutex::default(),
             changed: watch::Sender::new(()),
         }
     }
@@ -126,8 +126,8 @@ impl World {
         let arrival = earliest + (from % SLOTS + SLOTS - earliest % SLOTS) % SLOTS;
         sleep_until(self.start + Duration::from_millis(arrival)).await;
         let arrives = {
-            let weather = lock(&self.weather);
-            weather.calm || !(lost || weather.cuts.contains(&(from, to)))
+            let faults = lock(&self.faults);
+            faults.calm || !(lost || faults.cuts.contains(&(from, to)))
         };
         self.awake(to).await;
         self.oracle.message(from, to, message);
@@ -149,7 +149,7 @@ impl World {
     /// Waits while a host is frozen.
     pub async fn awake(&self, host: Host) {
         let mut changed = self.changed.subscribe();
-        while lock(&self.weather).frozen.contains(&host) {
+        while lock(&self.faults).frozen.contains(&host) {
             // This cannot fail: `self` owns the sender.
             let _ = changed.changed().await;
         }
@@ -157,49 +157,49 @@ impl World {
 
     /// Starts or stops dropping all messages from `from` to `to`.
     pub fn cut(&self, from: Host, to: Host, cut: bool) {
-        let weather = &mut *lock(&self.weather);
+        let faults = &mut *lock(&self.faults);
         if cut {
-            weather.cuts.insert((from, to));
+            faults.cuts.insert((from, to));
         } else {
-            weather.cuts.remove(&(from, to));
+            faults.cuts.remove(&(from, to));
         }
         for host in [from, to] {
-            weather.touched.insert(host, Instant::now());
+            faults.touched.insert(host, Instant::now());
         }
     }
 
     /// Freezes a host wherever it is, or resumes it.
     pub fn freeze(&self, host: Host, freeze: bool) {
-        let weather = &mut *lock(&self.weather);
+        let faults = &mut *lock(&self.faults);
         if freeze {
-            weather.frozen.insert(host);
+            faults.frozen.insert(host);
         } else {
-            weather.frozen.remove(&host);
+            faults.frozen.remove(&host);
         }
-        weather.touched.insert(host, Instant::now());
+        faults.touched.insert(host, Instant::now());
         self.changed.send_replace(());
     }
 
     /// Whether a host has been neither frozen nor partitioned since `since`.
     #[must_use]
     pub fn is_well_since(&self, host: Host, since: Instant) -> bool {
-        let weather = lock(&self.weather);
-        let cut = weather.cuts.iter().any(|(a, b)| [*a, *b].contains(&host));
-        let touched = weather.touched.get(&host).is_some_and(|at| *at >= since);
-        !(cut || touched || weather.frozen.contains(&host))
+        let faults = lock(&self.faults);
+        let cut = faults.cuts.iter().any(|(a, b)| [*a, *b].contains(&host));
+        let touched = faults.touched.get(&host).is_some_and(|at| *at >= since);
+        !(cut || touched || faults.frozen.contains(&host))
     }
 
     /// Ends all faults.
     pub fn calm_down(&self) {
-        let weather = &mut *lock(&self.weather);
-        let cut = weather.cuts.iter().flat_map(|(from, to)| [*from, *to]);
-        let hosts: Vec<Host> = weather.frozen.iter().copied().chain(cut).collect();
-        let mut touched = std::mem::take(&mut weather.touched);
+        let faults = &mut *lock(&self.faults);
+        let cut = faults.cuts.iter().flat_map(|(from, to)| [*from, *to]);
+        let hosts: Vec<Host> = faults.frozen.iter().copied().chain(cut).collect();
+        let mut touched = std::mem::take(&mut faults.touched);
         touched.extend(hosts.into_iter().map(|host| (host, Instant::now())));
-        *weather = Weather {
+        *faults = ActiveFaults {
             calm: true,
             touched,
-            ..Weather::default()
+            ..ActiveFaults::default()
         };
         self.changed.send_replace(());
     }
@@ -207,6 +207,6 @@ impl World {
     /// Whether fault injection has ended.
     #[must_use]
     pub fn is_calm(&self) -> bool {
-        lock(&self.weather).calm
+        lock(&self.faults).calm
     }
 }

@@ -4,8 +4,8 @@
 mod capacity;
 mod dead_nodes;
 mod paused_nodes;
+mod resources;
 mod restarts;
-mod room;
 
 use mneme_tests::files::{f32_bytes, write_npy};
 use mneme_tests::fleet::Fleet;

@@ -140,18 +140,18 @@ impl Crate {
     }
 
     /// The child module of `level` that a path leads to, if there is one.
-    fn room(&self, level: &[String], path: &[String]) -> Option<String> {
+    fn child(&self, level: &[String], path: &[String]) -> Option<String> {
         let mut path = path.to_vec();
         // A re-export may lead to another one.
         for _ in 0..8 {
-            let room = path.get(..=level.len())?;
-            if !room.starts_with(level) {
+            let child = path.get(..=level.len())?;
+            if !child.starts_with(level) {
                 return None;
             }
-            if self.modules.iter().any(|m| m.starts_with(room)) {
-                return room.last().cloned();
+            if self.modules.iter().any(|m| m.starts_with(child)) {
+                return child.last().cloned();
             }
-            path = self.exports.get(room)?.clone();
+            path = self.exports.get(child)?.clone();
         }
         None
     }
@@ -160,19 +160,19 @@ impl Crate {
     fn chains(&self, level: &[String]) -> Vec<String> {
         let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for file in &self.files {
-            let Some(from) = self.room(level, &file.module) else {
+            let Some(from) = self.child(level, &file.module) else {
                 continue;
             };
-            let to = file.paths.iter().filter_map(|p| self.room(level, p));
+            let to = file.paths.iter().filter_map(|p| self.child(level, p));
             let others: Vec<String> = to.filter(|to| *to != from).collect();
             imports.entry(from).or_default().extend(others);
         }
-        let is_folder = |room: &String| {
-            let path = [level, std::slice::from_ref(room)].concat();
+        let is_folder = |child: &String| {
+            let path = [level, std::slice::from_ref(child)].concat();
             let mut below = self.modules.iter();
             below.any(|m| m.len() > path.len() && m.starts_with(&path))
         };
-        let folders = imports.keys().filter(|room| is_folder(room));
+        let folders = imports.keys().filter(|child| is_folder(child));
         folders.filter_map(|f| shortest(&imports, f)).collect()
     }
 }

@@ -2,8 +2,8 @@
 
 use anyhow::bail;
 use clap::Args;
+use mneme_admin::capacity::check_cluster;
 use mneme_admin::reports::engram_lines;
-use mneme_admin::room::has_room;
 use mneme_proto::engram::{EngramLayer, EngramSpec};
 use mneme_proto::schema::{Dtype, Plane, TableKind, TableSpec, TierChoice};
 use serde::Serialize;
@@ -91,7 +91,7 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
     if !args.dry_run {
         let client = session.client()?;
         let what = format!("table '{}'", args.name);
-        has_room(&client, &what, spec.clone(), rows, true, 0)?;
+        check_cluster(&client, &what, spec.clone(), rows, true, 0)?;
         client.create_table_to_load(spec)?;
         client.close();
     }

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use anyhow::{Context, bail};
 use clap::Args;
 use indicatif::ProgressBar;
+use mneme_admin::capacity::{self, check_cluster};
 use mneme_admin::import::{Imported, elements, find};
-use mneme_admin::room::{self, has_room};
 use mneme_client::blocking::{Loader, Table};
 use mneme_client::{LoadAt, LoadRows};
 use mneme_proto::control::TableSummary;
@@ -109,11 +109,11 @@ pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
     let table = match &existing {
         Some(_) => client.table(&args.name)?,
         None => {
-            has_room(&client, &args.file.display(), spec.clone(), rows, true, 0)?;
+            check_cluster(&client, &args.file.display(), spec.clone(), rows, true, 0)?;
             client.create_table_to_load(spec)?
         }
     };
-    let stored = room::for_version(&client, &table, rows, [].iter(), args.replace_previous)
+    let stored = capacity::for_version(&client, &table, rows, [].iter(), args.replace_previous)
         .with_context(|| args.file.display().to_string())
         .and_then(|()| args.store(session, &mut layers, &table, rows));
     if stored.is_err() && existing.is_none() {

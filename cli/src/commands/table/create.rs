@@ -2,8 +2,8 @@
 
 use anyhow::bail;
 use clap::{Args, ValueEnum};
+use mneme_admin::capacity::check_tier;
 use mneme_admin::reports::Description;
-use mneme_admin::room::check_tier;
 use mneme_client::CreateOptions;
 use mneme_memory::parse_size;
 use mneme_proto::limits::DENSE_ROWS_MAX;

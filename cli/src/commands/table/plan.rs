@@ -1,7 +1,7 @@
 //! `mneme table create --dry-run`: estimates the memory that a table would need.
 
+use mneme_admin::capacity::{free_bytes, page_bytes, table_bytes};
 use mneme_admin::reports::kind_word;
-use mneme_admin::room::{free_bytes, page_bytes, table_bytes};
 use mneme_meta::placement::{self, Target, place};
 use mneme_proto::control::ClusterStatus;
 use mneme_proto::schema::{TableKind, TableSpec};

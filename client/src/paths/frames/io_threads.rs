@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use crate::config::{ClientConfig, ConfigError};
 use crate::error::ClientError;
-use crate::task::OwnTask;
+use crate::task::AbortOnDrop;
 
 /// A QUIC endpoint, and the I/O thread that drives it.
 #[derive(Debug)]
@@ -112,7 +112,7 @@ impl IoThread {
             busy.end();
             exchanged
         });
-        OwnTask(task).ended().await
+        AbortOnDrop(task).ended().await
     }
 }
 

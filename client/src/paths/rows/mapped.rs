@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use mneme_memory::attached::{Attached, Places, UNSETTLED, gather};
+use mneme_memory::attached::{Attached, BatchKeys, UNSETTLED, gather};
 use mneme_proto::dense::DenseLayout;
 use mneme_proto::frame::{Missing, Status};
 use mneme_proto::ids::RegionId;
@@ -66,11 +66,11 @@ impl MappedShards {
             let bytes = &mut bytes[..keys.len()];
             let gathered = match dense {
                 Some(layout) => {
-                    let places = DensePlaces { layout, keys };
+                    let places = DenseKeys { layout, keys };
                     gather(&self.shards, &places, out.row_bytes, rows, bytes)
                 }
                 None => {
-                    let places = HashedPlaces { router, keys };
+                    let places = HashedKeys { router, keys };
                     gather(&self.shards, &places, out.row_bytes, rows, bytes)
                 }
             };
@@ -269,12 +269,12 @@ impl Batch<'_, '_> {
     }
 }
 
-struct DensePlaces<'a> {
+struct DenseKeys<'a> {
     layout: &'a DenseLayout,
     keys: &'a [u64],
 }
 
-impl Places for DensePlaces<'_> {
+impl BatchKeys for DenseKeys<'_> {
     #[inline]
     fn count(&self) -> usize {
         self.keys.len()
@@ -289,12 +289,12 @@ impl Places for DensePlaces<'_> {
     }
 }
 
-struct HashedPlaces<'a> {
+struct HashedKeys<'a> {
     router: &'a Router,
     keys: &'a [u64],
 }
 
-impl Places for HashedPlaces<'_> {
+impl BatchKeys for HashedKeys<'_> {
     #[inline]
     fn count(&self) -> usize {
         self.keys.len()

@@ -21,15 +21,15 @@ use crate::pull::scatter::Failed;
 
 /// The shared state of a joint frame, from its first caller until its answer.
 #[derive(Debug, Default)]
-pub(crate) struct Joint {
+pub(crate) struct JointFrame {
     /// Notified when the frame is to be sent.
     pub(crate) go: Notify,
-    seats: Mutex<Seats>,
+    participants: Mutex<Participants>,
     answer: OnceLock<Result<JointRows, NodeFault>>,
 }
 
 #[derive(Debug, Default)]
-struct Seats {
+struct Participants {
     keys: Vec<u64>,
     callers: Vec<Caller>,
     /// The latest deadline of any caller.
@@ -40,7 +40,8 @@ struct Seats {
 
 #[derive(Debug)]
 struct Caller {
-    /// The end of the caller's keys in `Seats::keys`. They begin where the previous caller's end.
+    /// The end of the caller's keys in `Participants::keys`. They begin where the previous caller's
+    /// end.
     end: u32,
     /// `None` if the caller has cancelled its pull.
     waker: Option<Waker>,
@@ -65,28 +66,28 @@ pub(crate) struct JointRows {
     pub(crate) failed: Vec<Failed>,
 }
 
-impl Joint {
-    /// Adds a pull to the frame. The task of `waker` must await the returned seat immediately.
-    pub(crate) fn sit(
+impl JointFrame {
+    /// Adds a pull to the frame. The task of `waker` must await the returned future immediately.
+    pub(crate) fn join(
         self: &Arc<Self>,
         keys: impl Iterator<Item = u64>,
         until: Instant,
         now: Instant,
         waker: &Waker,
-    ) -> Seat {
-        let mut seats = self.seats();
-        let first = seats.keys.len();
-        seats.keys.extend(keys);
-        let end = seats.keys.len();
-        let place = seats.callers.len();
-        seats.callers.push(Caller {
+    ) -> JoinedPull {
+        let mut participants = self.participants();
+        let first = participants.keys.len();
+        participants.keys.extend(keys);
+        let end = participants.keys.len();
+        let place = participants.callers.len();
+        participants.callers.push(Caller {
             end: end as u32,
             waker: Some(waker.clone()),
         });
-        seats.until = seats.until.max(Some(until));
-        let alarmed = seats.slow || until < now + JOINT_SLOW_AFTER;
-        drop(seats);
-        Seat {
+        participants.until = participants.until.max(Some(until));
+        let alarmed = participants.slow || until < now + JOINT_SLOW_AFTER;
+        drop(participants);
+        JoinedPull {
             frame: self.clone(),
             place,
             keys: first..end,
@@ -99,11 +100,15 @@ impl Joint {
 
     /// Closes the frame to new pulls and returns its keys, or `None` if all callers have cancelled.
     pub(crate) fn close(&self) -> Option<JointKeys> {
-        let mut seats = self.seats();
-        let keys = std::mem::take(&mut seats.keys);
+        let mut participants = self.participants();
+        let keys = std::mem::take(&mut participants.keys);
         let (mut start, mut wanted) = (0, Vec::new());
-        if seats.callers.iter().any(|caller| caller.waker.is_none()) {
-            for caller in &seats.callers {
+        if participants
+            .callers
+            .iter()
+            .any(|caller| caller.waker.is_none())
+        {
+            for caller in &participants.callers {
                 let keys = start..caller.end;
                 start = caller.end;
                 wanted.extend(keys.filter(|_| caller.waker.is_some()));
@@ -115,15 +120,15 @@ impl Joint {
         Some(JointKeys {
             keys,
             wanted: (!wanted.is_empty()).then_some(wanted),
-            until: seats.until?,
+            until: participants.until?,
         })
     }
 
     /// Marks the frame as slow, and wakes the callers so that each watches its own deadline.
     pub(crate) fn mark_slow(&self) {
-        let mut seats = self.seats();
-        seats.slow = true;
-        for waker in seats.callers.iter().filter_map(|c| c.waker.as_ref()) {
+        let mut participants = self.participants();
+        participants.slow = true;
+        for waker in participants.callers.iter().filter_map(|c| c.waker.as_ref()) {
             waker.wake_by_ref();
         }
     }
@@ -133,20 +138,22 @@ impl Joint {
         if self.answer.set(answer).is_err() {
             return;
         }
-        let callers = std::mem::take(&mut self.seats().callers);
+        let callers = std::mem::take(&mut self.participants().callers);
         for waker in callers.into_iter().filter_map(|caller| caller.waker) {
             waker.wake();
         }
     }
 
-    fn seats(&self) -> MutexGuard<'_, Seats> {
-        self.seats.lock().unwrap_or_else(PoisonError::into_inner)
+    fn participants(&self) -> MutexGuard<'_, Participants> {
+        self.participants
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A future for one pull's part of a joint frame. Dropping it before the answer cancels the pull.
-pub(crate) struct Seat {
-    frame: Arc<Joint>,
+pub(crate) struct JoinedPull {
+    frame: Arc<JointFrame>,
     place: usize,
     /// The range of this pull's keys in the frame.
     keys: Range<usize>,
@@ -157,24 +164,24 @@ pub(crate) struct Seat {
     done: bool,
 }
 
-impl Future for Seat {
+impl Future for JoinedPull {
     type Output = Result<Served, NodeFault>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let seat = &mut *self;
-        if !std::mem::take(&mut seat.noted) && seat.frame.answer.get().is_none() {
-            seat.note(cx.waker());
+        let joined = &mut *self;
+        if !std::mem::take(&mut joined.noted) && joined.frame.answer.get().is_none() {
+            joined.note(cx.waker());
         }
         // Check after registering the waker, so that a later answer wakes this task.
-        if let Some(answer) = seat.frame.answer.get() {
-            seat.done = true;
+        if let Some(answer) = joined.frame.answer.get() {
+            joined.done = true;
             let served = answer.as_ref().map(|_| Served {
-                frame: seat.frame.clone(),
-                keys: seat.keys.clone(),
+                frame: joined.frame.clone(),
+                keys: joined.keys.clone(),
             });
             return Poll::Ready(served.map_err(Clone::clone));
         }
-        match &mut seat.alarm {
+        match &mut joined.alarm {
             Some(alarm) => alarm
                 .as_mut()
                 .poll(cx)
@@ -184,27 +191,27 @@ impl Future for Seat {
     }
 }
 
-impl Seat {
+impl JoinedPull {
     fn note(&mut self, waker: &Waker) {
-        let mut seats = self.frame.seats();
-        let slow = seats.slow;
-        if let Some(caller) = seats.callers.get_mut(self.place) {
+        let mut participants = self.frame.participants();
+        let slow = participants.slow;
+        if let Some(caller) = participants.callers.get_mut(self.place) {
             match &mut caller.waker {
                 Some(known) => known.clone_from(waker),
                 None => caller.waker = Some(waker.clone()),
             }
         }
-        drop(seats);
+        drop(participants);
         if slow && self.alarm.is_none() {
             self.alarm = Some(Box::pin(sleep_until(self.until.into())));
         }
     }
 }
 
-impl Drop for Seat {
+impl Drop for JoinedPull {
     fn drop(&mut self) {
         if !self.done
-            && let Some(caller) = self.frame.seats().callers.get_mut(self.place)
+            && let Some(caller) = self.frame.participants().callers.get_mut(self.place)
         {
             caller.waker = None;
         }
@@ -213,7 +220,7 @@ impl Drop for Seat {
 
 /// One pull's share of an answer.
 pub(crate) struct Served {
-    frame: Arc<Joint>,
+    frame: Arc<JointFrame>,
     keys: Range<usize>,
 }
 

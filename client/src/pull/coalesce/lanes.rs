@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use tokio::time::timeout;
 
-use super::joint::{Joint, JointKeys, JointRows, Seat};
+use super::joint::{JoinedPull, JointFrame, JointKeys, JointRows};
 use super::{Arrival, Coalescer};
 use crate::error::NodeFault;
 use crate::limits::{COALESCED_FRAME_KEYS, JOINT_SLOW_AFTER};
-use crate::pull::plan::Ask;
+use crate::pull::plan::FrameOptions;
 use crate::router::Router;
 
 /// The lanes of one table. They belong to the newest table map that a pull has used, because all
@@ -31,7 +31,7 @@ struct MapLanes {
 
 /// The lanes to one node, one for each set of pull options.
 #[derive(Debug, Default)]
-struct NodeLanes(RwLock<Vec<(Ask, Arc<Lane>)>>);
+struct NodeLanes(RwLock<Vec<(FrameOptions, Arc<Lane>)>>);
 
 /// The queue of pulls that may share frames: same table, node and options.
 #[derive(Debug)]
@@ -40,15 +40,15 @@ pub(crate) struct Lane(Mutex<LaneState>);
 #[derive(Debug)]
 struct LaneState {
     core: Coalescer,
-    open: Option<Arc<Joint>>,
+    open: Option<Arc<JointFrame>>,
 }
 
 /// How a small pull travels.
 pub(crate) enum Admission {
-    /// The pull is sent alone. The caller holds the `Flight` until the answer arrives.
-    Alone(Flight),
+    /// The pull is sent alone. The caller holds the `FlightGuard` until the answer arrives.
+    Alone(FlightGuard),
     /// The pull has joined a shared frame.
-    Joined(Seat),
+    Joined(JoinedPull),
 }
 
 impl Lanes {
@@ -57,7 +57,7 @@ impl Lanes {
     }
 
     /// The lane to a node of `map`, for pulls with the options `ask`.
-    pub(crate) fn lane(&self, map: &Arc<Router>, node: u32, ask: Ask) -> Arc<Lane> {
+    pub(crate) fn lane(&self, map: &Arc<Router>, node: u32, ask: FrameOptions) -> Arc<Lane> {
         let lanes = self.0.load();
         if Arc::ptr_eq(&lanes.map, map) {
             return lanes.nodes[node as usize].lane(ask);
@@ -92,8 +92,8 @@ impl MapLanes {
 }
 
 impl NodeLanes {
-    fn lane(&self, ask: Ask) -> Arc<Lane> {
-        let of = |lanes: &[(Ask, Arc<Lane>)]| {
+    fn lane(&self, ask: FrameOptions) -> Arc<Lane> {
+        let of = |lanes: &[(FrameOptions, Arc<Lane>)]| {
             let mut lanes = lanes.iter();
             lanes
                 .find(|(of, _)| *of == ask)
@@ -124,8 +124,8 @@ impl Lane {
     }
 
     /// Admits a small pull that arrives at `now` and has the deadline `by`. The task of `waker`
-    /// must await the seat immediately. A pull that opens a joint frame also gets a `Carrier`,
-    /// which it must run. `bound` limits how long that frame waits for other pulls.
+    /// must await the future immediately. A pull that opens a joint frame also gets a
+    /// `FrameSender`, which it must run. `bound` limits how long that frame waits for other pulls.
     pub(crate) fn enter(
         self: &Arc<Self>,
         keys: impl ExactSizeIterator<Item = u64>,
@@ -133,28 +133,28 @@ impl Lane {
         by: Instant,
         bound: Duration,
         waker: &Waker,
-    ) -> (Admission, Option<Carrier>) {
+    ) -> (Admission, Option<FrameSender>) {
         let mut state = self.state();
         let (opens, fills) = match state.core.handle_arrival(keys.len()) {
             Arrival::Straight => {
                 drop(state);
-                return (Admission::Alone(Flight(self.clone())), None);
+                return (Admission::Alone(FlightGuard(self.clone())), None);
             }
             Arrival::Joins { opens, fills } => (opens, fills),
         };
         let frame = state.open.get_or_insert_default();
-        let seat = frame.sit(keys, by, now, waker);
+        let joined = frame.join(keys, by, now, waker);
         let opened = opens.then(|| frame.clone());
         if fills {
             state.send();
         }
         drop(state);
-        let carrier = opened.map(|frame| Carrier {
+        let carrier = opened.map(|frame| FrameSender {
             due: now + bound,
             lane: self.clone(),
             frame,
         });
-        (Admission::Joined(seat), carrier)
+        (Admission::Joined(joined), carrier)
     }
 }
 
@@ -167,9 +167,9 @@ impl LaneState {
 }
 
 /// A guard for a frame in flight. Dropping it reports the frame's end to the coalescer.
-pub(crate) struct Flight(Arc<Lane>);
+pub(crate) struct FlightGuard(Arc<Lane>);
 
-impl Drop for Flight {
+impl Drop for FlightGuard {
     fn drop(&mut self) {
         let mut state = self.0.state();
         if state.core.handle_end() {
@@ -179,14 +179,14 @@ impl Drop for Flight {
 }
 
 /// The task that sends a joint frame and delivers the answer to its callers.
-pub(crate) struct Carrier {
+pub(crate) struct FrameSender {
     /// The time at which the frame's first caller has waited for the bound.
     due: Instant,
     lane: Arc<Lane>,
-    frame: Arc<Joint>,
+    frame: Arc<JointFrame>,
 }
 
-impl Carrier {
+impl FrameSender {
     /// Waits until the frame is to be sent, calls `fetch` with its keys, and delivers the answer.
     pub(crate) async fn run<F>(self, fetch: impl FnOnce(JointKeys) -> F)
     where
@@ -204,7 +204,7 @@ impl Carrier {
         F: Future<Output = Option<JointRows>>,
     {
         self.sent().await;
-        let flight = Flight(self.lane.clone());
+        let flight = FlightGuard(self.lane.clone());
         let Some(keys) = self.frame.close() else {
             return;
         };
@@ -240,7 +240,7 @@ impl Carrier {
     }
 }
 
-impl Drop for Carrier {
+impl Drop for FrameSender {
     fn drop(&mut self) {
         // This has no effect after an answer. Without an answer, the runtime has shut down.
         let why = "the client is shutting down".into();

@@ -19,7 +19,7 @@ use crate::options::Out;
 use crate::pull::scatter::{Failed, Malformed, fill_duplicates_but, scatter};
 use crate::testing::router;
 
-const ASK: Ask = Ask {
+const ASK: FrameOptions = FrameOptions {
     missing: Missing::Default,
     with_state: false,
     path: PathChoice::Auto,

@@ -19,17 +19,17 @@ impl Wake for Count {
     }
 }
 
-fn poll(seat: &mut Seat, count: &Arc<Count>) -> Poll<Result<Served, NodeFault>> {
+fn poll(joined: &mut JoinedPull, count: &Arc<Count>) -> Poll<Result<Served, NodeFault>> {
     let waker = Waker::from(count.clone());
-    Pin::new(seat).poll(&mut Context::from_waker(&waker))
+    Pin::new(joined).poll(&mut Context::from_waker(&waker))
 }
 
-fn sit(frame: &Arc<Joint>, keys: &[u64], count: &Arc<Count>) -> Seat {
+fn join(frame: &Arc<JointFrame>, keys: &[u64], count: &Arc<Count>) -> JoinedPull {
     let now = Instant::now();
     let waker = Waker::from(count.clone());
-    let mut seat = frame.sit(keys.iter().copied(), now + LONG, now, &waker);
-    assert!(poll(&mut seat, count).is_pending());
-    seat
+    let mut joined = frame.join(keys.iter().copied(), now + LONG, now, &waker);
+    assert!(poll(&mut joined, count).is_pending());
+    joined
 }
 
 /// An answer with one byte a row, the row's position in the frame.
@@ -43,9 +43,9 @@ fn answer(rows: u8, failed: Vec<Failed>) -> JointRows {
 
 #[test]
 fn each_gets_its_own_rows_and_faults() {
-    let (frame, count) = (Arc::<Joint>::default(), Arc::<Count>::default());
-    let mut first = sit(&frame, &[7], &count);
-    let mut second = sit(&frame, &[8, 7, 9], &count);
+    let (frame, count) = (Arc::<JointFrame>::default(), Arc::<Count>::default());
+    let mut first = join(&frame, &[7], &count);
+    let mut second = join(&frame, &[8, 7, 9], &count);
     let load = frame.close().expect("two wait");
     assert_eq!((load.keys, load.wanted), (vec![7, 8, 7, 9], None));
 
@@ -57,8 +57,8 @@ fn each_gets_its_own_rows_and_faults() {
     };
     frame.deliver(Ok(answer(4, vec![failed])));
     assert_eq!(count.0.load(Ordering::Relaxed), 2);
-    let served = |seat, positions: Vec<u32>| {
-        let Poll::Ready(Ok(served)) = poll(seat, &count) else {
+    let served = |joined, positions: Vec<u32>| {
+        let Poll::Ready(Ok(served)) = poll(joined, &count) else {
             panic!("it was delivered");
         };
         let (mut rows, mut statuses) = ([99; 4], [Status::Missing; 4]);
@@ -77,9 +77,9 @@ fn each_gets_its_own_rows_and_faults() {
 
 #[test]
 fn who_gave_up_is_not_asked_for() {
-    let (frame, count) = (Arc::<Joint>::default(), Arc::<Count>::default());
-    let first = sit(&frame, &[1, 2], &count);
-    let second = sit(&frame, &[3], &count);
+    let (frame, count) = (Arc::<JointFrame>::default(), Arc::<Count>::default());
+    let first = join(&frame, &[1, 2], &count);
+    let second = join(&frame, &[3], &count);
     drop(first);
     let load = frame.close().expect("one waits");
     assert_eq!(load.wanted, Some(vec![2]));
@@ -87,42 +87,42 @@ fn who_gave_up_is_not_asked_for() {
     frame.deliver(Ok(answer(3, Vec::new())));
     assert_eq!(count.0.load(Ordering::Relaxed), 0);
 
-    let frame = Arc::<Joint>::default();
-    drop(sit(&frame, &[1], &count));
+    let frame = Arc::<JointFrame>::default();
+    drop(join(&frame, &[1], &count));
     assert_eq!(frame.close(), None);
 }
 
 /// A pull may be polled by another task later, as in a `select`.
 #[test]
 fn the_last_waker_is_woken() {
-    let frame = Arc::<Joint>::default();
+    let frame = Arc::<JointFrame>::default();
     let (before, after) = (Arc::<Count>::default(), Arc::<Count>::default());
-    let mut seat = sit(&frame, &[1], &before);
-    assert!(poll(&mut seat, &after).is_pending());
+    let mut joined = join(&frame, &[1], &before);
+    assert!(poll(&mut joined, &after).is_pending());
     frame.deliver(Err(NodeFault::Lost("the client is shutting down".into())));
     let woken = [&before, &after].map(|count| count.0.load(Ordering::Relaxed));
     assert_eq!(woken, [0, 1]);
     assert!(matches!(
-        poll(&mut seat, &after),
+        poll(&mut joined, &after),
         Poll::Ready(Err(NodeFault::Lost(_)))
     ));
 }
 
 #[tokio::test]
 async fn deadlines_hold_in_slow_frames() {
-    let frame = Arc::<Joint>::default();
+    let frame = Arc::<JointFrame>::default();
     let enter = |now| {
         let (frame, until) = (frame.clone(), Instant::now());
-        poll_fn(move |cx| Poll::Ready(frame.sit([1].into_iter(), until, now, cx.waker())))
+        poll_fn(move |cx| Poll::Ready(frame.join([1].into_iter(), until, now, cx.waker())))
     };
     let is_late = |ended: Result<Served, NodeFault>| ended.is_err_and(|why| why.is_deadline());
     // A near deadline is watched from the start.
     assert!(is_late(enter(Instant::now()).await.await));
     // A far deadline is watched only once the frame is slow. This caller entered an hour ago.
-    let mut seat = enter(Instant::now() - LONG).await;
-    assert!(poll_fn(|cx| Poll::Ready(Pin::new(&mut seat).poll(cx).is_pending())).await);
+    let mut joined = enter(Instant::now() - LONG).await;
+    assert!(poll_fn(|cx| Poll::Ready(Pin::new(&mut joined).poll(cx).is_pending())).await);
     frame.mark_slow();
-    assert!(is_late(seat.await));
+    assert!(is_late(joined.await));
     // A caller that joins a slow frame watches its deadline at once.
     assert!(is_late(enter(Instant::now() - LONG).await.await));
 }

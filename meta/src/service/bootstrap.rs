@@ -11,7 +11,7 @@ use mneme_proto::mix64::mix64;
 use openraft::ServerState;
 use tokio::time::{sleep, timeout};
 
-use crate::limits::{CATCH_UP_WAIT, OFFER_INTERVAL, SEEDS_WAIT, SETTLE_INTERVAL};
+use crate::limits::{CATCH_UP_WAIT, OFFER_INTERVAL, READY_POLL_INTERVAL, SEEDS_WAIT};
 use crate::service::member::{Declined, Member};
 use crate::state::command::Command;
 
@@ -53,7 +53,7 @@ impl Member {
     ///
     /// # Errors
     /// A message if Raft has stopped, the member was removed, or the cluster id cannot be written.
-    pub async fn settle(&self) -> Result<(), String> {
+    pub async fn until_ready(&self) -> Result<(), String> {
         let removed = self.removed.subscribe();
         let mut metrics = self.raft.metrics();
         loop {
@@ -77,8 +77,13 @@ impl Member {
                 return Ok(());
             }
             // Not every step changes Raft's metrics, so poll as well.
-            let _ = timeout(SETTLE_INTERVAL, metrics.changed()).await;
+            let _ = timeout(READY_POLL_INTERVAL, metrics.changed()).await;
         }
+    }
+
+    #[doc(hidden)]
+    pub async fn settle(&self) -> Result<(), String> {
+        self.until_ready().await
     }
 
     /// Assigns the cluster id if there is none: a crash may have come between founding the group

@@ -9,12 +9,12 @@ const STEP: u128 = 0x2360_ED05_1FC6_5DA4_4385_DF64_9FCC_F645;
 
 /// PCG64.
 #[derive(Debug)]
-pub(super) struct Draw {
+pub(super) struct Pcg64 {
     state: u128,
     increment: u128,
 }
 
-impl Draw {
+impl Pcg64 {
     /// `default_rng(seed)`.
     pub fn seeded(seed: u128) -> Self {
         let [s0, s1, i0, i1] = seed_words(seed).map(u128::from);
@@ -52,12 +52,12 @@ impl Draw {
 }
 
 /// The state of `SeedSequence`'s hash, whose constant changes with each value.
-struct Hash {
+struct SeedHash {
     constant: u32,
     factor: u32,
 }
 
-impl Hash {
+impl SeedHash {
     fn mix(&mut self, value: u32) -> u32 {
         let value = value ^ self.constant;
         self.constant = self.constant.wrapping_mul(self.factor);
@@ -68,7 +68,7 @@ impl Hash {
 
 /// `SeedSequence(seed).generate_state(4, uint64)`.
 fn seed_words(seed: u128) -> [u64; 4] {
-    let mut hash = Hash {
+    let mut hash = SeedHash {
         constant: 0x43B0_D7E5,
         factor: 0x931E_8875,
     };
@@ -81,7 +81,7 @@ fn seed_words(seed: u128) -> [u64; 4] {
             pool[to] = mixed ^ mixed >> 16;
         }
     }
-    let mut hash = Hash {
+    let mut hash = SeedHash {
         constant: 0x8B51_F9DD,
         factor: 0x58F3_8DED,
     };

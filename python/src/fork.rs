@@ -44,12 +44,12 @@ pub fn reseed() -> PyResult<()> {
 /// A value that belongs to the process which created it. A forked child can neither access nor drop
 /// it.
 #[derive(Debug)]
-pub struct Own<T> {
+pub struct ProcessLocal<T> {
     value: Option<T>,
     forks: u64,
 }
 
-impl<T> Own<T> {
+impl<T> ProcessLocal<T> {
     pub fn new(value: T) -> Self {
         Self {
             value: Some(value),
@@ -67,7 +67,7 @@ impl<T> Own<T> {
     }
 }
 
-impl<T> Drop for Own<T> {
+impl<T> Drop for ProcessLocal<T> {
     fn drop(&mut self) {
         if !self.is_own() {
             std::mem::forget(self.value.take());

@@ -5,7 +5,7 @@ mod nodes;
 mod quota;
 mod sizes;
 
-pub use cluster::has_room;
+pub use cluster::check_cluster;
 pub use nodes::{for_keys, for_version};
 pub(crate) use nodes::{for_replacement, plan_version};
 pub(crate) use quota::within_limits;

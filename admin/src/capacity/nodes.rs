@@ -136,7 +136,7 @@ pub(crate) fn for_replacement<'k>(
     let (spec, report) = (table.spec(), table.describe()?);
     if !report.dead.is_empty() {
         // The reset moves shards to other nodes, so only the cluster as a whole can be checked.
-        return super::has_room(
+        return super::check_cluster(
             client,
             &"after the reset",
             TableSpec::clone(&spec),

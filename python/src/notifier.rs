@@ -11,58 +11,63 @@ use pyo3::prelude::*;
 /// The receiving end of the notifications. Each event loop has one.
 #[pyclass(frozen, module = "mneme._mneme")]
 #[derive(Debug)]
-pub struct Bell {
-    heard: UnixStream,
-    rope: Rope,
+pub struct Notifier {
+    reader: UnixStream,
+    sender: NotifySender,
 }
 
 /// The sending end of the notifications. Any thread may use it.
 #[derive(Debug, Clone)]
-pub struct Rope(Arc<(UnixStream, Mutex<Vec<u64>>)>);
+pub struct NotifySender(Arc<(UnixStream, Mutex<Vec<u64>>)>);
 
-impl Rope {
+impl NotifySender {
     /// Queues `token` and wakes the event loop.
-    pub fn ring(&self, token: u64) {
-        let (wire, rung) = &*self.0;
-        let mut rung = rung.lock().unwrap_or_else(PoisonError::into_inner);
-        rung.push(token);
-        if rung.len() == 1 {
+    pub fn notify(&self, token: u64) {
+        let (writer, tokens) = &*self.0;
+        let mut tokens = tokens.lock().unwrap_or_else(PoisonError::into_inner);
+        tokens.push(token);
+        if tokens.len() == 1 {
             // The write fails only if the loop's end is closed, or is full and so already readable.
-            let _ = (&mut &*wire).write(&[1]);
+            let _ = (&mut &*writer).write(&[1]);
         }
     }
 }
 
 #[pymethods]
-impl Bell {
+impl Notifier {
     #[new]
     fn new() -> PyResult<Self> {
-        let (heard, wire) = UnixStream::pair()?;
-        heard.set_nonblocking(true)?;
-        wire.set_nonblocking(true)?;
+        let (reader, writer) = UnixStream::pair()?;
+        reader.set_nonblocking(true)?;
+        writer.set_nonblocking(true)?;
         Ok(Self {
-            heard,
-            rope: Rope(Arc::new((wire, Mutex::default()))),
+            reader,
+            sender: NotifySender(Arc::new((writer, Mutex::default()))),
         })
     }
 
     /// The descriptor to watch.
     fn fileno(&self) -> i32 {
-        self.heard.as_raw_fd()
+        self.reader.as_raw_fd()
     }
 
     /// The tokens of the calls that have ended since the last time.
     fn take(&self) -> Vec<u64> {
         let mut sink = [0; 64];
         // An empty socket is fine: the tokens are in the list.
-        let _ = (&mut &self.heard).read(&mut sink);
-        let mut rung = self.rope.0.1.lock().unwrap_or_else(PoisonError::into_inner);
-        std::mem::take(&mut *rung)
+        let _ = (&mut &self.reader).read(&mut sink);
+        let mut tokens = self
+            .sender
+            .0
+            .1
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        std::mem::take(&mut *tokens)
     }
 }
 
-impl Bell {
-    pub fn rope(&self) -> Rope {
-        self.rope.clone()
+impl Notifier {
+    pub fn sender(&self) -> NotifySender {
+        self.sender.clone()
     }
 }

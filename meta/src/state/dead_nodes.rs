@@ -22,16 +22,21 @@ impl State {
         self.node(node).is_none_or(|node| node.entry.dead)
     }
 
-    fn is_stranded(&self, shard: &ShardRecord) -> bool {
+    fn is_on_dead_nodes(&self, shard: &ShardRecord) -> bool {
         shard.replicas.iter().all(|r| self.is_dead(r.node))
     }
 
     /// The shards of a table that are on dead nodes only.
     #[must_use]
-    pub fn stranded(&self, table: &TableRecord) -> Vec<ShardIndex> {
+    pub fn shards_on_dead_nodes(&self, table: &TableRecord) -> Vec<ShardIndex> {
         let shards = (0..).zip(&table.shards);
-        let stranded = shards.filter(|(_, shard)| self.is_stranded(shard));
-        stranded.map(|(index, _)| ShardIndex(index)).collect()
+        let found = shards.filter(|(_, shard)| self.is_on_dead_nodes(shard));
+        found.map(|(index, _)| ShardIndex(index)).collect()
+    }
+
+    #[doc(hidden)]
+    pub fn stranded(&self, table: &TableRecord) -> Vec<ShardIndex> {
+        self.shards_on_dead_nodes(table)
     }
 
     /// Creates an empty replica for each move that is still valid, from dead nodes to a live one.
@@ -41,7 +46,8 @@ impl State {
             let shard = self.tables.get(&table)?.shards.get(index.0 as usize)?;
             let incarnation = self.node(node)?.entry.incarnation;
             let copy = ReplicaRecord::new(node, incarnation, CopyId(shard.epoch.0 + 1));
-            (self.is_stranded(shard) && !self.is_dead(node)).then_some((index.0 as usize, copy))
+            (self.is_on_dead_nodes(shard) && !self.is_dead(node))
+                .then_some((index.0 as usize, copy))
         };
         moves.iter().filter_map(arrival).collect()
     }

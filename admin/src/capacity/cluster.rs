@@ -18,7 +18,7 @@ use crate::{ImportError, Refused};
 ///
 /// # Errors
 /// [`ImportError::Refused`] with the bytes that are wanted and those that are free.
-pub fn has_room(
+pub fn check_cluster(
     client: &Client,
     what: &dyn Display,
     mut spec: TableSpec,
