@@ -260,13 +260,7 @@ impl<B: Background> Service<B> {
                     .resolve_sequence(&table, shard, epoch, session, sequence);
                 resolving.await?
             }
-            NodeRequest::RefreshTable { .. } => {
-                self.newer(id).await?;
-                // Without a lease the node may have answered from its record, not from the
-                // catalogue.
-                self.engine.lease.moment().check_lease()?;
-                NodeResponse::Done
-            }
+            NodeRequest::RefreshTable { .. } => self.confirm_change(id).await?,
             NodeRequest::Attach {
                 generation, shards, ..
             } => {
@@ -362,6 +356,14 @@ impl<B: Background> Service<B> {
         let background = Arc::clone(&self.background);
         self.in_background(async move { background.refresh(table).await })
             .await
+    }
+
+    /// Fetches a table's map and follows it. Without a lease the node may have answered from its
+    /// own record instead, so it confirms nothing then.
+    async fn confirm_change(&self, table: TableId) -> Result<NodeResponse, Refusal> {
+        self.newer(table).await?;
+        self.engine.lease.moment().check_lease()?;
+        Ok(NodeResponse::Done)
     }
 
     /// Runs slow work on the background runtime, and waits for its result.

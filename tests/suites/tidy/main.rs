@@ -330,7 +330,7 @@ fn nothing_cites_a_document_that_is_not_in_the_repository() {
         &text_files(),
         |file| is_checked(&file.path),
         |_, _, line| {
-            let mut words = line.split(|c: char| !c.is_ascii_alphanumeric());
+            let mut words = line.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
             // B200 is a model of graphics card.
             let tag =
                 words.find(|word| *word == "DESIGN" || is_case_number(word) && *word < "B200");
