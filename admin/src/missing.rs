@@ -9,8 +9,9 @@ use mneme_proto::schema::TableSpec;
 
 use crate::text::shards_text;
 
-/// The shards of a table that cannot be read. A read that is not `partial` goes on if a node does
-/// not answer: it waits for that node itself, and cannot end without its rows.
+/// The shards of a table that cannot be read. If a node does not answer and the read is not
+/// `partial`, the list is empty: the read itself waits for that node, and cannot finish without the
+/// node's rows.
 ///
 /// # Errors
 /// As [`Table::missing_shards`].
@@ -21,7 +22,7 @@ pub fn missing_shards(table: &Table, partial: bool) -> Result<Vec<MissingShard>,
     }
 }
 
-/// The line that refuses to read all rows, if any shard is `missing`.
+/// The error message that refuses a read of all rows, or `None` if `missing` is empty.
 #[must_use]
 pub fn missing_line(spec: &TableSpec, missing: &[MissingShard]) -> Option<String> {
     let why = &missing.first()?.why;

@@ -122,7 +122,7 @@ pub fn special(value: f32) -> Option<&'static str> {
     }
 }
 
-/// Numbers of shards, for people.
+/// Formats a list of shard numbers for a message.
 #[must_use]
 pub fn shards_text(shards: &[u32]) -> String {
     let numbers: Vec<_> = shards.iter().map(u32::to_string).collect();

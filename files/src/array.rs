@@ -112,9 +112,9 @@ pub(crate) struct Array {
     pub written: String,
     /// Lengths of the axes.
     pub shape: Vec<u64>,
-    /// The first index runs fastest.
+    /// Whether the array is in Fortran order, in which the first index varies fastest.
     pub fortran: bool,
-    /// Big-endian in the file.
+    /// Whether the elements are big-endian in the file.
     pub swap: bool,
     /// The file that holds the elements.
     pub source: Arc<Source>,
@@ -123,7 +123,7 @@ pub(crate) struct Array {
 }
 
 impl Array {
-    /// `a 2-D array (3 x 4)`, for error lines.
+    /// Describes the shape for error messages, as in `a 2-D array (3 x 4)`.
     pub fn axes(&self) -> String {
         let lengths: Vec<String> = self.shape.iter().map(u64::to_string).collect();
         format!("a {}-D array ({})", lengths.len(), lengths.join(" x "))
@@ -195,7 +195,7 @@ impl Array {
     }
 }
 
-/// A whole number of up to 8 bytes as a key; a negative one as its two's complement.
+/// Converts an integer of up to 8 bytes to a key. A negative integer becomes its two's complement.
 pub(crate) fn widen(word: &[u8], signed: bool, swap: bool) -> u64 {
     let mut bytes = [0; 8];
     bytes[..word.len()].copy_from_slice(word);

@@ -1,4 +1,5 @@
-//! An npz file as a table: its 1-D arrays are columns, chosen by the rule of all tables.
+//! Reads an npz file as a table. Its 1-D arrays are the columns, and they are chosen by the same
+//! rule as in other formats.
 
 use std::path::Path;
 
@@ -43,8 +44,8 @@ pub(crate) fn explain(why: String, arrays: &[&Array]) -> String {
     }
 }
 
-/// The rows of an npz file whose values are not one 2-D array. `None` leaves the file to the rule
-/// for tensors.
+/// Opens an npz file whose values are not a single 2-D array. Returns `None` if the file is to be
+/// read by the rule for tensors instead.
 pub(crate) fn open(
     path: &Path,
     arrays: &[Array],

@@ -1,4 +1,5 @@
-//! Rows with a null or an unreadable cell: refused, or left out and counted.
+//! Handles rows with a null or an unreadable cell. Such rows are either refused, or left out and
+//! counted.
 //!
 //! A reader keeps a placeholder for each such row. [`RowFile::without_skipped`] then removes the
 //! placeholders, so that no other row changes its id.
@@ -10,7 +11,7 @@ use crate::{FileError, KeysFrom, ReadOptions, RowFile, RowKeys};
 #[derive(Debug, Clone, Default)]
 pub(crate) struct BadRows {
     skip: bool,
-    /// Whether the caller has the option to skip them. `mneme push` has not.
+    /// Whether the caller has an option to skip bad rows. `mneme push` has no such option.
     may_skip: bool,
     rows: Vec<u64>,
     first: Option<String>,

@@ -6,7 +6,8 @@ use mneme_proto::schema::Dtype;
 use super::rows::{Body, Decoder};
 use super::{Column, FileError, Form, RowFile, read_ahead};
 
-/// The rows of a file, its planes in another dtype. Optimizer state stays as it is.
+/// The rows of a file, with their planes converted to another dtype. Optimizer state is not
+/// converted.
 #[derive(Debug)]
 struct Cast {
     file: RowFile,
@@ -15,7 +16,8 @@ struct Cast {
 }
 
 impl RowFile {
-    /// Casts the planes to `to`. Without it, only planes that are read as f64 are cast, to f32.
+    /// Casts the planes to `to`. If `to` is `None`, only planes that are read as f64 are cast, to
+    /// f32.
     pub(crate) fn converted(self, to: Option<Dtype>) -> Result<Self, FileError> {
         let has_doubles = self
             .columns

@@ -308,8 +308,9 @@ impl Survey {
         }
     }
 
-    /// What a column of this name holds. A few bad cells do not turn numbers into text: the reader
-    /// refuses them with their line. But a column that may hold keys is text then.
+    /// The kind of the column, given its name. A few bad cells do not turn a column of numbers into
+    /// text: the reader refuses those cells and names their line. The exception is a column that
+    /// may hold keys, which then counts as text.
     pub fn kind(&self, name: &str, is_first: bool) -> Kind {
         let is_element =
             names::numbered(name).is_some_and(|(stem, _)| !names::is_generic_stem(stem));
@@ -319,7 +320,7 @@ impl Survey {
             None if self.cells == 0 => Kind::Empty,
             None if self.integers == self.cells => Kind::Integer,
             None if 2 * self.numbers < self.cells => Kind::Text,
-            // `1 2 3` in a column `embedding`.
+            // This is a cell such as `1 2 3` in a column with a name such as `embedding`.
             None if self.integers + self.fractions == 0 && names::is_vector(name) => Kind::List,
             None if self.fractions == 0 && (may_be_keys || self.codes > 0) => Kind::Text,
             None => Kind::Double,
@@ -339,7 +340,7 @@ impl Survey {
     }
 }
 
-/// The kind of a column of strings in a typed format, by some of its cells: text or lists.
+/// Decides from a sample of cells whether a string column of a typed format holds text or lists.
 #[must_use]
 pub fn kind_of_strings<'a>(cells: impl IntoIterator<Item = &'a str>) -> Kind {
     let mut survey = Survey::default();
@@ -347,7 +348,7 @@ pub fn kind_of_strings<'a>(cells: impl IntoIterator<Item = &'a str>) -> Kind {
     survey.list_kind().unwrap_or(Kind::Text)
 }
 
-/// The most common length among the first vectors of a column; of equally common ones the first.
+/// The most common length among the first vectors of a column. In a tie, the earliest length wins.
 pub(crate) fn usual_length(lengths: &[usize]) -> Option<usize> {
     let count = |length: &&usize| lengths.iter().filter(|other| other == length).count();
     lengths.iter().rev().max_by_key(count).copied()

@@ -23,7 +23,7 @@ pub enum OnDuplicate {
 impl FromStr for OnDuplicate {
     type Err = String;
 
-    /// The command line's word.
+    /// Parses the word that the command line uses.
     fn from_str(word: &str) -> Result<Self, String> {
         match word {
             "refuse" => Ok(Self::Refuse),

@@ -121,7 +121,7 @@ impl Element {
             "u2" => Self::whole(2, false),
             "i2" => Self::whole(2, true),
             "f8" => Self::Double,
-            // `f1`: how ml_dtypes names its fp8.
+            // `f1` is the name that ml_dtypes gives its fp8.
             "V1" | "f1" => Self::Untyped(1),
             "V2" => Self::Untyped(2),
             "f4" => Self::Row(Dtype::F32),
@@ -144,7 +144,8 @@ impl Element {
             "U16" => Self::whole(2, false),
             "I16" => Self::whole(2, true),
             "F64" => Self::Double,
-            // The exponents of microscaled rows. They are only stored, so they count as bytes.
+            // This type holds the exponents of microscaled rows. They are only stored, so they
+            // count as bytes.
             "F8_E8M0" => Self::Row(Dtype::U8),
             _ => NAMES
                 .iter()

@@ -85,7 +85,8 @@ fn names_in(folder: &Path) -> std::io::Result<Vec<(String, PathBuf)>> {
     Ok(names)
 }
 
-/// These formats keep the files of overwritten and deleted rows beside the current ones.
+/// Refuses a Delta Lake, Hudi or Iceberg table. These formats keep the files of overwritten and
+/// deleted rows beside the current ones.
 fn refuse_table_format(folder: &Path) -> Result<(), FileError> {
     let metadata = names_in(&folder.join("metadata")).unwrap_or_default();
     let format = if folder.join("_delta_log").exists() {
@@ -132,7 +133,7 @@ fn refuse_unfinished(folder: &Path, names: &[(String, PathBuf)]) -> Result<(), F
     }
 }
 
-/// Whether a file is a part. A copy such as `x.parquet.bak` is none.
+/// Whether a file is a parquet part. A copy such as `x.parquet.bak` is not a part.
 fn is_part(name: &str, path: &Path, bytes: u64) -> bool {
     let lower = name.to_ascii_lowercase();
     let plain = CODECS

@@ -130,7 +130,8 @@ fn read(path: &Path) {
         };
         let rows = file.rows().min(ROWS_READ_MAX);
         let mut out = vec![0; rows as usize * file.row_bytes()];
-        // A file that opened may still fail to be read: damage that only decoding finds.
+        // A file that opened may still fail to be read, because some damage is found only by
+        // decoding.
         let _ = file.read(0, &mut out);
         let _ = file.take_keys();
     }

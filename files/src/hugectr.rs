@@ -18,7 +18,7 @@ pub(crate) const KEY_FILE: &str = "key";
 
 const ROWS_FILE: &str = "emb_vector";
 
-/// Opens a folder. The dim is what the sizes of its files give.
+/// Opens a folder. The dim is computed from the sizes of the two files.
 ///
 /// # Errors
 /// [`FileError::Malformed`] when the sizes do not match.

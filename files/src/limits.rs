@@ -57,18 +57,19 @@ pub const TITLE_LINES_MAX: usize = 12;
 /// Cells of a column that tell whether it holds vectors, and of what length.
 pub const SAMPLE_ROWS: usize = 64;
 
-/// Bytes that gzipped text may unpack to for each packed byte. Numbers reach about 5, and repeats
-/// of one line 1000.
+/// The most bytes that gzipped text may unpack to for each packed byte. Text of numbers reaches a
+/// ratio of about 5, and a repeated line reaches 1000.
 pub const GZIP_RATIO_MAX: u64 = 250;
 
 /// Bytes that gzipped text may unpack to beyond that ratio.
 pub const GZIP_FREE_BYTES: u64 = 8 << 20;
 
-/// Subfolders inside each other that are searched for parts. It ends a loop of symbolic links.
+/// How deep nested subfolders are searched for parts. The bound ends a loop of symbolic links.
 pub const FOLDER_DEPTH_MAX: usize = 16;
 
-/// Memory that the keys of a parquet file, and again its unpacked pages, may take for each byte of
-/// the file. A dictionary or a run lets a few bytes stand for any number of values.
+/// The memory that a parquet file's keys may take for each byte of the file. The same bound applies
+/// separately to its unpacked pages. A dictionary or a run lets a few bytes stand for any number of
+/// values.
 pub const CLAIM_RATIO_MAX: u64 = 100;
 
 /// Memory that a parquet file's keys or pages may take beyond `CLAIM_RATIO_MAX`.

@@ -22,7 +22,7 @@ const STRUCTURED: &str = "of a structured type";
 struct Header {
     /// Element type, as written: `<f4`.
     descr: String,
-    /// First index fastest.
+    /// Whether the first index varies fastest.
     fortran: bool,
     /// Lengths of the axes.
     shape: Vec<u64>,
@@ -193,7 +193,7 @@ impl<'a> Literal<'a> {
         if !self.eat('[') {
             return self.string().map(str::to_owned);
         }
-        // A list of fields, with lists and strings of its own.
+        // The descr is a list of fields, which may contain further lists and strings.
         let mut open = 1;
         while open > 0 {
             self.rest = self.rest.trim_start();

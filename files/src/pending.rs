@@ -1,5 +1,5 @@
-//! A file being written: under a temporary name, synced, then renamed. A failed export leaves
-//! nothing.
+//! Writes a file under a temporary name, then syncs and renames it. A failed export leaves no file
+//! behind.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;

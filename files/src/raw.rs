@@ -70,14 +70,15 @@ struct FileOf {
     crc32c: Option<String>,
 }
 
-/// Opens the rows that a manifest describes, sizes and checksums checked.
+/// Opens the rows that a manifest describes, and checks the files' sizes and checksums.
 ///
 /// # Errors
 /// [`FileError`], naming the manifest or the file that does not match it.
 pub(crate) fn open(path: &Path) -> Result<RowFile, FileError> {
     let malformed = |why: String| FileError::malformed(path, FORMAT, why);
     let json = read_json(path, FORMAT, MANIFEST_BYTES_MAX)?;
-    // The version first: a newer manifest may have fields that this one does not know.
+    // Read the version first, because a newer manifest may have fields that this build does not
+    // know.
     let version: Version = serde_json::from_slice(&json).map_err(|e| malformed(e.to_string()))?;
     if version.mneme_rows != VERSION {
         let found = version.mneme_rows;
@@ -117,7 +118,8 @@ fn columns(path: &Path, manifest: &Manifest) -> Result<Vec<Column>, FileError> {
             .parse()
             .map_err(|e| FileError::malformed(path, FORMAT, format!("plane '{name}': {e}")))?;
         let width = width_of(path, &format!("plane '{name}'"), dim)?;
-        // The table's own limit bounds rows. Here their size only must not overflow.
+        // The table's own limit bounds the size of a row. This check only ensures that the size
+        // does not overflow.
         if dtype.bytes().checked_mul(width).is_none() {
             let why = format!("plane '{name}' has rows of {dim} elements");
             return Err(FileError::unsuitable(path, why));

@@ -85,12 +85,12 @@ pub(crate) struct Keys {
 /// Where the keys of rows are.
 #[derive(Debug, Default)]
 pub(crate) enum KeySource {
-    /// The rows have none.
+    /// The rows have no keys.
     #[default]
     None,
-    /// In the file.
+    /// The keys are in this array of the file.
     At(Array),
-    /// Read already.
+    /// The keys have already been read.
     Read(RowKeys),
 }
 
@@ -107,9 +107,9 @@ impl Keys {
 /// Where the rows are.
 #[derive(Debug)]
 pub(crate) enum Body {
-    /// At known offsets, which allows random access.
+    /// The rows are at known offsets, which allows random access.
     Positioned(Vec<Part>),
-    /// In pages that are decoded one after the other.
+    /// The rows are in pages that are decoded one after the other.
     Encoded(Box<dyn Decoder>),
 }
 

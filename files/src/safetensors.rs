@@ -1,7 +1,8 @@
 //! Headers of `.safetensors` files: read strictly, written for streaming.
 //!
-//! The `safetensors` crate wants the whole file in memory and takes the last of two tensors of
-//! one name; rows here are streamed and such files refused. The crate knows the dtypes' sizes.
+//! The `safetensors` crate needs the whole file in memory, and accepts two tensors of one name by
+//! keeping the last. This crate streams rows and refuses such files, so it uses the `safetensors`
+//! crate only for the sizes of dtypes.
 
 use std::fmt;
 use std::path::Path;
@@ -55,7 +56,7 @@ pub(crate) fn row_seed(path: &Path) -> Result<Option<RowSeed>, FileError> {
     Ok(header.and_then(|header| header.notes.get(ROW_SEED)?.parse().ok()))
 }
 
-/// The tensors of a file, in the order of their bytes, its layout checked as a whole.
+/// Checks the layout of a whole file, and returns its tensors in the order of their bytes.
 ///
 /// # Errors
 /// [`FileError::Io`] and [`FileError::Malformed`].

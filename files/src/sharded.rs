@@ -69,18 +69,20 @@ pub(crate) fn arrays(path: &Path, wanted: &Wanted<'_>) -> Result<Vec<Array>, Fil
     Ok(arrays)
 }
 
-/// Why a file of an index is opened. If several reasons apply, the last variant wins.
+/// Why a file that the index lists is opened. If several reasons apply, the one that is declared
+/// last here counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Need<'a> {
-    /// One of its tensors might hold the keys.
+    /// One of the file's tensors might hold the keys.
     Perhaps,
-    /// It has this tensor, whose name clearly means keys.
+    /// The file has the tensor of this name, and the name clearly means keys.
     Keys(&'a str),
     /// The file has rows that are wanted.
     Rows,
 }
 
-/// The files that are needed; `None` where all are, because no tensor is named.
+/// Returns the files that must be opened, each with the reason. Returns `None` if `wanted` selects
+/// no particular tensors, in which case all files must be opened.
 fn needed<'a>(
     path: &Path,
     map: &'a [(String, String)],

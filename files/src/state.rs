@@ -1,5 +1,5 @@
-//! Optimizer state in files: a 2-D array or column for each of its parts, named `state_PART`.
-//! Spark and fastparquet would take a dot for a path.
+//! Optimizer state in files. Each part of the state is a 2-D array or column named `state_PART`.
+//! The name has no dot, because Spark and fastparquet would read a dot as a path separator.
 
 use mneme_proto::schema::{Dtype, StatePart};
 

@@ -105,8 +105,8 @@ fn state_parts(arrays: &[Array], rows: u64, wanted: &[Column]) -> Result<Vec<Par
         .collect()
 }
 
-/// The array of this name, else the only 2-D one whose name starts with it. Whole components come
-/// first: `layers.1` is not `layers.10`.
+/// Returns the array of this name, or else the only 2-D array whose name starts with it. Matches of
+/// whole name components take precedence, so that `layers.1` does not select `layers.10`.
 fn named<'a>(arrays: &'a [Array], name: &str) -> Result<&'a Array, String> {
     if let Some(array) = arrays.iter().find(|array| array.name == name) {
         return Ok(array);

@@ -10,7 +10,7 @@ use super::zip::Written as Member;
 use super::{Column, FileError, Form, Format, KeyColumn, RowKeys, element, npy, safetensors, zip};
 
 impl KeyColumn {
-    /// Its npy header, and the bytes of a key.
+    /// The npy header of the key array, and the size of one key in bytes.
     fn npy(self, rows: u64) -> Option<(Vec<u8>, usize)> {
         match self {
             Self::None => None,
@@ -20,7 +20,8 @@ impl KeyColumn {
     }
 }
 
-/// Keys as elements of `width` bytes; strings padded with zeros, as UTF-32 where `wide`.
+/// Encodes keys as elements of `width` bytes. Strings are padded with zeros, and are UTF-32 if
+/// `wide` is set.
 fn key_bytes(keys: &RowKeys, width: usize, wide: bool) -> Result<Vec<u8>, String> {
     let Some(ids) = &keys.strings else {
         return Ok(keys
@@ -209,7 +210,7 @@ impl Slot {
         }
     }
 
-    /// Writes its part of rows, the first of them at index `first`.
+    /// Writes this array's part of some rows. `first` is the index of the first of these rows.
     fn write(
         &mut self,
         file: &Pending,
@@ -232,7 +233,7 @@ impl PositionedWriter {
         keyed: KeyColumn,
         seed: Option<RowSeed>,
     ) -> Result<Self, FileError> {
-        // Keys first, so that 8 B elements start at a multiple of 8.
+        // The keys come first, so that their 8 B elements start at a multiple of 8.
         let (name, dtype, shape, width) = match keyed {
             KeyColumn::Strings(most) => {
                 let width = most.next_multiple_of(8);

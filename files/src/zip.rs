@@ -24,7 +24,8 @@ const IN_EXTENSION: u64 = 0xFFFF_FFFF;
 const EXTENSION: u16 = 1;
 /// The version of the format that has the 64-bit extension.
 const VERSION_64: u16 = 45;
-/// 1980-01-01, as numpy writes: two exports of the same rows are the same bytes.
+/// The date of every member is 1980-01-01, as numpy writes it. Two exports of the same rows
+/// therefore have the same bytes.
 const DATE: u16 = 0x21;
 
 /// How a member's bytes are kept.
@@ -154,7 +155,8 @@ fn directory(source: &Source) -> Result<Directory, FileError> {
     let extended = found.start == IN_EXTENSION
         || found.bytes == IN_EXTENSION
         || found.members == u64::from(u16::MAX);
-    // Python writes 64-bit records from 2 GiB on, and no mark for them below 4 GiB.
+    // Python writes 64-bit records from 2 GiB on, but below 4 GiB the end record does not announce
+    // them.
     if extended || found.start + found.bytes != end_start {
         let cut = || malformed("its directory is not where it should be");
         let locator_start = end_start.checked_sub(LOCATOR_64_BYTES).ok_or_else(cut)?;
@@ -234,7 +236,8 @@ fn entry(bytes: &[u8]) -> Result<(Entry, &[u8]), String> {
     ))
 }
 
-/// Replaces the fields that are in the 64-bit extension, which has those only, in this order.
+/// Reads the fields that are marked `IN_EXTENSION` from the 64-bit extension. The extension holds
+/// only the marked fields, in the order of `fields`.
 fn extended(mut fields: [u64; 3], mut extra: &[u8]) -> Option<[u64; 3]> {
     if !fields.contains(&IN_EXTENSION) {
         return Some(fields);
@@ -342,7 +345,8 @@ pub(crate) fn end(members: &[Written], start: u64) -> Vec<u8> {
         out.extend_from_slice(&VERSION_64.to_le_bytes());
         out.extend_from_slice(&VERSION_64.to_le_bytes());
         member.shared_fields(&mut out, 28);
-        // No comment, first disk, no attributes, the offset in the extension.
+        // These fields say that there is no comment, that the member is on the first disk, that it
+        // has no attributes, and that its offset is in the extension.
         out.extend_from_slice(&[0; 10]);
         out.extend_from_slice(&[0xFF; 4]);
         out.extend_from_slice(member.name.as_bytes());

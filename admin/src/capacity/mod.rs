@@ -1,4 +1,5 @@
-//! Checks that rows fit, made before the first row is sent. Nodes check again when they store.
+//! Checks whether rows fit, before the first row is sent. Nodes check again when they store the
+//! rows.
 
 mod cluster;
 mod nodes;

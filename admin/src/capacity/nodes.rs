@@ -26,7 +26,8 @@ const REMEDY: &str = "give it a larger pool, or import into a new table";
 /// Refuses to assign rows of these keys to a mutable table if a node has no room for its part.
 ///
 /// # Errors
-/// [`ImportError::Refused`] with the node, the bytes that it needs and has.
+/// [`ImportError::Refused`], which names the node, the bytes that it needs and the bytes that it
+/// has free.
 pub fn for_keys(client: &Client, table: &Table, keys: &[u64]) -> Result<(), ImportError> {
     let spec = table.spec();
     let report = table.describe()?;
@@ -67,7 +68,8 @@ pub fn for_keys(client: &Client, table: &Table, keys: &[u64]) -> Result<(), Impo
 /// enough.
 ///
 /// # Errors
-/// [`ImportError::Refused`] with the node, the bytes that it needs and has, and the remedy.
+/// [`ImportError::Refused`], which names the node, the bytes that it needs, the bytes that it has
+/// free, and the remedy.
 pub fn for_version<'k>(
     client: &Client,
     table: &Table,
@@ -77,7 +79,8 @@ pub fn for_version<'k>(
 ) -> Result<(), ImportError> {
     if let Some(wanted) = plan_version(client, table, rows, keys, replace_previous)? {
         table.release_previous()?;
-        // Nodes wait for the readers of what they release. They check again when the load begins.
+        // A node releases memory only after its readers are gone, so this check may fail too early.
+        // The nodes check again when the load begins.
         let _ = check(client, table, &wanted, REMEDY);
     }
     Ok(())

@@ -6,8 +6,8 @@ use mneme_proto::control::ClusterStatus;
 use mneme_proto::map::NodeEntry;
 use mneme_proto::schema::{SchemaError, TableKind, TableSpec, TierChoice};
 
-/// The bytes that all shards of a table with `rows` rows take. `spec.shards` must be the effective
-/// count. Hashed keys are assumed to spread evenly.
+/// The bytes that all shards of a table with `rows` rows take. `spec.shards` must be the actual
+/// number of shards, not 0. Hashed keys are assumed to spread evenly.
 #[must_use]
 pub fn table_bytes(spec: &TableSpec, rows: u64, sealed: bool, page_bytes: u64) -> u64 {
     let hashed = spec.kind == TableKind::Hashed;
@@ -74,7 +74,7 @@ mod tests {
         }
     }
 
-    /// Within a tenth of the bare rows for large tables of large rows.
+    /// A large table of large rows takes at most a tenth more memory than its bare rows.
     #[test]
     fn large_tables_take_little_more_than_their_rows() {
         let rows = 10_000_000;

@@ -41,14 +41,14 @@ pub struct Exported {
     pub table: String,
     /// Rows that were written.
     pub rows: u64,
-    /// Their bytes, without keys.
+    /// The bytes of the written rows, without their keys.
     pub bytes: u64,
     /// The file, and the file of its keys if it has one.
     pub files: Vec<PathBuf>,
-    /// The table has optimizer state, and the file has not.
+    /// Whether the table has optimizer state that was not written to the file.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub state_left_out: bool,
-    /// Keys of [`Export::run_keys`] that have no row.
+    /// How many of the keys given to [`Export::run_keys`] have no row.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub not_found: Option<u64>,
     /// Shards that a partial export left out.
@@ -204,7 +204,8 @@ fn sorted_once<T: Ord>(mut keys: Vec<T>) -> Vec<T> {
     keys
 }
 
-/// I-8: a file holds one version.
+/// Fails if the table's generation has changed since the export began, because a file must hold a
+/// single version (I-8).
 fn check_version(table: &Table, begun: &TableMap) -> Result<(), ExportError> {
     if table.map().generation == begun.generation {
         return Ok(());
@@ -215,7 +216,7 @@ fn check_version(table: &Table, begun: &TableMap) -> Result<(), ExportError> {
     )))
 }
 
-/// Pulls the rows of `keys` into a file; without keys all rows of a dense table.
+/// Pulls the rows of `keys` into a file. If `keys` is `None`, it pulls all rows of a dense table.
 fn write(
     export: &Export,
     table: &Table,

@@ -81,7 +81,7 @@ impl Import {
         }
     }
 
-    /// Takes no column for keys: the position of a row, from 0, is its id.
+    /// Uses no column as keys. Each row's id is then its position in the file, counted from 0.
     pub fn no_keys(self, no_keys: bool) -> Self {
         Self { no_keys, ..self }
     }

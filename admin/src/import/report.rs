@@ -22,7 +22,7 @@ pub struct Imported {
     pub table: String,
     /// Rows that were stored.
     pub rows: u64,
-    /// Their bytes, without keys.
+    /// The bytes of the stored rows, without their keys.
     pub bytes: u64,
     /// `mutable`, `sealed`, `waiting` for its publication, or `dry run`.
     pub state: &'static str,
@@ -32,8 +32,8 @@ pub struct Imported {
     /// rollback.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replaced_rows: Option<u64>,
-    /// Whether shards of that mutable table were lost or on dead nodes, so that there is no
-    /// rollback.
+    /// Whether the replaced mutable table had shards that were lost or on dead nodes. A rollback is
+    /// then impossible.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub replaced_incomplete: bool,
     /// The column of the file that the keys were taken from.
@@ -83,9 +83,10 @@ pub struct Imported {
 #[derive(Debug, Serialize)]
 #[non_exhaustive]
 pub struct PreviewRow {
-    /// Its key as the file has it, or its position.
+    /// The row's key as the file has it, or the row's position if the file has no keys.
     pub key: String,
-    /// Its values, all planes together. JSON has words for those that are not finite.
+    /// The values of all planes of the row. In JSON, values that are not finite are written as
+    /// words.
     #[serde(serialize_with = "as_numbers")]
     pub values: Vec<f32>,
 }
@@ -161,7 +162,7 @@ fn paths(paths: &[PathBuf]) -> Vec<String> {
 }
 
 impl Imported {
-    /// The report on rows that came from no named columns.
+    /// Creates a report that lists no columns, for rows that did not come from named columns.
     #[must_use]
     pub fn new(table: &str, rows: u64, bytes: u64, state: &'static str, generation: u64) -> Self {
         Self {
@@ -174,7 +175,7 @@ impl Imported {
         }
     }
 
-    /// The report on a checked file. Storing adds the generation.
+    /// Creates the report on a checked file. The generation is filled in after the rows are stored.
     pub(super) fn of(import: &Import, source: &Source) -> Self {
         let state = match import {
             Import { dry_run: true, .. } => DRY_RUN,

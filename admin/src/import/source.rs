@@ -1,5 +1,5 @@
-//! The rows of an import with their keys: checked against the table that they are for before the
-//! first one is sent.
+//! The rows of an import with their keys. They are checked against the target table before the
+//! first row is sent.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -118,7 +118,8 @@ impl Source {
         Ok(())
     }
 
-    /// If rows were skipped, the others get their positions as keys, so that none moves up.
+    /// If rows were skipped, gives each remaining row its position in the file as its key, so that
+    /// no row's id changes.
     fn keep_positions(
         &mut self,
         import: &Import,
@@ -433,7 +434,7 @@ fn is_file(path: &Path) -> bool {
     std::fs::metadata(path).is_ok_and(|about| !about.is_dir())
 }
 
-/// What the keys must be, where the table or the caller says so.
+/// The required key type, if the existing table or the caller specifies one.
 fn key_type(import: &Import, spec: Option<&TableSpec>) -> Result<Option<KeyType>, ImportError> {
     match (spec.map(|spec| spec.key_type), import.key_type) {
         (Some(has), Some(asked)) if has != asked => refuse!(

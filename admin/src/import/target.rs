@@ -65,7 +65,7 @@ pub(super) fn fits(
     fits.map_err(|error| error.about(&file))
 }
 
-/// Whether a table must be reset before it takes pushes.
+/// Whether a table must be reset before it accepts pushes.
 const fn is_gone(table: &TableSummary) -> bool {
     matches!(table.state, TableState::Lost | TableState::Loading)
 }
@@ -125,8 +125,8 @@ pub(super) fn fits_nodes(
     }
 }
 
-/// Gives the table the seed that a file with optimizer state carries, so that new keys get the rows
-/// that they would have got in the exported table. Returns a warning if the caller may not.
+/// Gives the table the seed from a file with optimizer state, so that new keys get the same initial
+/// rows as in the exported table. Returns a warning if the cluster refuses to set the seed.
 pub(super) fn adopt_seed(
     client: &Client,
     table: &Table,

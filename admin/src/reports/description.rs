@@ -1,4 +1,4 @@
-//! A table's effective settings and placement, as `mneme table describe` prints them.
+//! A table's settings, defaults included, and its placement, as `mneme table describe` prints them.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -33,9 +33,10 @@ pub struct Description {
     row_bytes: u32,
     state_bytes: u32,
     shards: u32,
-    /// What acknowledged rows survive at present.
+    /// The durability that acknowledged rows have at present.
     durability: Durability,
-    /// What the table is set to, while its nodes are still writing its rows.
+    /// The configured durability. It is present only while the nodes are still writing the table's
+    /// rows to disk.
     #[serde(skip_serializing_if = "Option::is_none")]
     durability_pending: Option<Durability>,
     tier: TierChoice,
@@ -188,7 +189,7 @@ impl Description {
         }
     }
 
-    /// State, rows and memory for people. Missing shards are not counted.
+    /// Formats the table's state, row count and memory. Missing shards are not counted.
     fn condition(&self) -> [String; 3] {
         let (mut rows, memory) = (count(self.rows), bytes(self.bytes));
         let Some(outage) = &self.outage else {
@@ -213,7 +214,8 @@ impl Description {
         }
     }
 
-    /// The shards that are not served. Of each node's, the first one stands for all.
+    /// The lines about shards that are not served. For each node, only the reason of its first such
+    /// shard is shown.
     fn missing_lines(&self) -> Vec<(&'static str, String)> {
         let mut lines = Vec::from_iter(self.outage.iter().map(|o| ("unavailable", o.place())));
         let mut by_node: BTreeMap<&str, Vec<&OutageLine>> = BTreeMap::new();

@@ -33,13 +33,14 @@ impl Outage {
         })
     }
 
-    /// `on n2, n3`.
+    /// Names the affected nodes, as in `on n2, n3`.
     pub(super) fn place(&self) -> String {
         let names: Vec<&str> = self.unavailable.iter().map(String::as_str).collect();
         format!("on {}", names.join(", "))
     }
 
-    /// The state of a table of so many shards: `mutable, 8 of 16 shards unavailable`.
+    /// Formats the state of a table with `shards` shards, as in `mutable, 8 of 16 shards
+    /// unavailable`.
     pub(super) fn state(&self, state: &str, shards: u32) -> String {
         let unavailable = self.shards_unavailable;
         format!("{state}, {unavailable} of {shards} shards unavailable")

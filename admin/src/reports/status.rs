@@ -45,7 +45,7 @@ struct Member {
 #[serde(transparent)]
 struct CertEnd {
     text: Option<String>,
-    /// Whether it is time for a new one.
+    /// Whether the certificate expires so soon that it should be replaced.
     #[serde(skip)]
     is_near: bool,
 }

@@ -76,12 +76,13 @@ impl TableLine {
     }
 }
 
-/// Lines of tables, by name. Rows and memory of a few tables are what the nodes count now. Of many,
-/// of one with missing shards, and once a node does not answer, they are what heartbeats brought.
-/// While a node reports a fault, nodes are asked about all tables, to find the missing shards.
+/// Returns a line for each table, sorted by name. If there are few tables, the nodes are asked for
+/// their current rows and memory. The counts from heartbeats are used instead if there are many
+/// tables, if a table has missing shards, or once a node has failed to answer. While any node
+/// reports a fault, the nodes are asked about all tables, to find the missing shards.
 ///
 /// # Errors
-/// [`ClientError::Interrupted`]; a catalogue that stops answering.
+/// [`ClientError::Interrupted`], or the client's error if the catalogue stops answering.
 pub(super) fn lines(
     client: &Client,
     status: &ClusterStatus,
@@ -155,7 +156,7 @@ pub const fn kind_word(kind: &TableKind) -> &'static str {
     }
 }
 
-/// How many rows a table has: all of a dense table's are there from creation.
+/// The number of rows in a table. A dense table has all its rows from its creation on.
 pub(super) const fn rows_of(kind: &TableKind, reported: u64) -> u64 {
     match kind {
         TableKind::Dense { rows } => *rows,

@@ -63,7 +63,8 @@ impl Checked {
     }
 }
 
-/// The directories of the nodes of `mneme dev`, if `data` is its directory; else `data` itself.
+/// Returns the nodes' directories if `data` is the directory of `mneme dev`, and otherwise `data`
+/// itself.
 fn directories(data: &Path) -> Vec<PathBuf> {
     let nodes = data.join("nodes").read_dir().into_iter().flatten();
     let mut nodes: Vec<_> = nodes.flatten().map(|entry| entry.path()).collect();
@@ -77,7 +78,7 @@ fn directories(data: &Path) -> Vec<PathBuf> {
 /// Runs the command.
 ///
 /// # Errors
-/// Damage was found; those of [`check_directory`].
+/// Fails if damage is found, or if [`check_directory`] fails.
 pub fn run(args: &CheckArgs, session: &Session) -> anyhow::Result<()> {
     let mut checked = Checked::default();
     for directory in directories(&args.data) {

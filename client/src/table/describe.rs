@@ -12,25 +12,25 @@ use crate::error::ClientError;
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct TableReport {
-    /// The table's spec, with all effective values.
+    /// The table's spec. Settings that its creator left out hold the defaults that the table uses.
     pub spec: TableSpec,
-    /// Its id.
+    /// The table's id.
     pub table: TableId,
     /// The table's state.
     pub state: TableState,
-    /// The published generation; 0 while mutable.
+    /// The published generation. It is 0 while the table is mutable.
     pub generation: TableGeneration,
-    /// The generation that a rollback goes back to; 0 when there is none.
+    /// The generation that a rollback returns to, or 0 if there is none.
     pub previous: TableGeneration,
-    /// Rows held.
+    /// The number of rows in `shards`.
     pub rows: u64,
-    /// Bytes held, headers and indexes included.
+    /// The bytes that `shards` take, including headers and indexes.
     pub bytes: u64,
     /// Every shard with its node and region, in order of shards.
     pub shards: Vec<ShardReport>,
     /// The names of dead nodes. Their shards are missing from `shards`.
     pub dead: Vec<String>,
-    /// The shards whose rows are lost. One is enough to make the table lost.
+    /// The shards whose rows are lost. A single lost shard makes the whole table lost.
     pub lost: Vec<ShardIndex>,
     /// Shards that a live node has on disk and does not serve. They are not among `shards`.
     pub out_of_service: Vec<MissingShard>,
@@ -39,17 +39,17 @@ pub struct TableReport {
     pub is_on_disk: bool,
 }
 
-/// A shard with its figures.
+/// A shard with its node, region and memory tier.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct ShardReport {
     /// The shard's index.
     pub shard: ShardIndex,
-    /// Its node.
+    /// The node that serves the shard.
     pub node: NodeId,
     /// The node's name.
     pub node_name: String,
-    /// Its region.
+    /// The region that holds the shard's rows.
     pub region: Descriptor,
     /// The memory tier of the region, if the map lists that pool of the node.
     pub tier: Option<Tier>,
@@ -59,7 +59,7 @@ impl Table {
     /// The table with its rows and bytes, as its nodes count them now.
     ///
     /// # Errors
-    /// [`ClientError::Unavailable`]; refusals of nodes.
+    /// [`ClientError::Unavailable`], or the refusal of a node.
     #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
     pub async fn describe(&self) -> Result<TableReport, ClientError> {
         let cached = self.cached();

@@ -24,7 +24,8 @@ pub struct MissingShard {
     pub node: String,
     /// The reason, and what brings the shard back.
     pub why: String,
-    /// Whether its node has just started, and will serve it without anybody's help.
+    /// Whether the shard's node has just started and is still recovering the shard. The node will
+    /// then serve it without an operator's help.
     pub is_recovering: bool,
 }
 
@@ -93,7 +94,8 @@ impl Table {
             .ask_node(route, &NodeRequest::Inspect { table }, deadline)
             .await
         {
-            // Releases up to 0.2.0 only describe, and refuse that while a shard is out of service.
+            // Nodes of releases up to 0.2.0 do not know `Inspect`. They answer `Describe`, but
+            // refuse it while a shard is out of service.
             Err(ClientError::Refused(Refusal::Version { .. })) => {
                 cached
                     .ask_node(route, &NodeRequest::Describe { table }, deadline)

@@ -1,4 +1,4 @@
-//! A table: its rows by pulls and pushes, and what can be asked about it.
+//! The handle to a table: pulls, pushes and queries about the table.
 //!
 //! * [`open`]: the tables that a client has in use, and what their handles share.
 //! * [`describe`], [`whereabouts`], [`scan`]: row counts, the location of a row, and all rows.
@@ -62,7 +62,7 @@ impl Table {
         self.0.map.router().spec.clone()
     }
 
-    /// Its id.
+    /// The table's id.
     #[must_use]
     pub fn id(&self) -> TableId {
         self.0.map.router().table
@@ -80,8 +80,8 @@ impl Table {
         self.0.map.router().map()
     }
 
-    /// Revision and generation of [`Table::map`], without its copy. For bindings that keep two
-    /// clients in step.
+    /// Returns the revision and generation of [`Table::map`] without copying the map. Language
+    /// bindings use it to keep two clients in step.
     #[doc(hidden)]
     #[must_use]
     pub fn cached_version(&self) -> (Revision, TableGeneration) {
@@ -104,10 +104,11 @@ impl Table {
     /// Dropping the future cancels the pull and does not affect other calls.
     ///
     /// # Errors
-    /// [`Refusal::Shape`] for a buffer of the wrong size, [`Refusal::RowOutOfRange`], with
-    /// [`Missing::Error`](crate::Missing::Error) [`Refusal::MissingKeys`], and what nodes refuse;
-    /// [`ClientError::Unavailable`] when nodes do not answer within the deadline. What `out`
-    /// holds after an error has no meaning.
+    /// [`Refusal::Shape`] if the buffer has the wrong size. [`Refusal::RowOutOfRange`] if a row id
+    /// is out of range. [`Refusal::MissingKeys`] if keys are missing and the options say
+    /// [`Missing::Error`](crate::Missing::Error). [`ClientError::Unavailable`] if nodes do not
+    /// answer within the deadline. Other refusals of nodes are passed on. After an error, the
+    /// contents of `out` are unspecified.
     pub async fn pull(
         &self,
         keys: &[u64],
@@ -182,9 +183,10 @@ impl Table {
         Err(unavailable(self.spec().name.clone(), faults))
     }
 
-    /// [`Table::pull`] of rows as f32, whatever their dtypes: `dim` numbers per key, then with
-    /// [`PullOptions::with_state`] those of the state (see
-    /// [`mneme_proto::schema::TableSpec::state_parts`]). Exact; counts above 2^24 are rounded.
+    /// Like [`Table::pull`], but converts the rows to f32, whatever their dtypes. Each key gets
+    /// `dim` numbers. With [`PullOptions::with_state`], the numbers of the optimizer state follow
+    /// (see [`mneme_proto::schema::TableSpec::state_parts`]). The conversion is exact, except that
+    /// counts above 2^24 are rounded.
     ///
     /// # Errors
     /// As [`Table::pull`].
@@ -329,17 +331,18 @@ impl Table {
     /// part applied once or not at all. A part whose node does not answer is retried, with
     /// back-off, until the deadline. If the push fails all the same, [`Table::resume`] finishes it.
     ///
-    /// Pushes of one client to the same key take effect in the order in which they were made, also
-    /// after one has timed out or was dropped. A
-    /// push is made when its future is polled for the first time: `join!` polls in the order of its
-    /// arguments, tasks of their own run in no order that is known. From then on the push goes on,
-    /// whether its future is polled or not, until that is dropped.
+    /// Pushes of one client to the same key take effect in the order in which they were made, even
+    /// after one of them has timed out or was dropped. A push is made when its future is first
+    /// polled. `join!` polls in the order of its arguments, but separate tasks run in an
+    /// unspecified order. After the first poll, the push continues until its future is dropped,
+    /// whether or not the future is polled again.
     ///
     /// # Errors
-    /// [`ClientError::NonFinite`], [`Refusal::Shape`], [`Refusal::Mode`],
-    /// [`Refusal::RowOutOfRange`] before anything is sent; [`ClientError::Refused`] and
-    /// [`ClientError::Unavailable`] if nothing was applied; [`ClientError::PartlyRefused`] if
-    /// some parts were; [`ClientError::InDoubt`] if that is not known.
+    /// [`ClientError::NonFinite`], [`Refusal::Shape`], [`Refusal::Mode`] and
+    /// [`Refusal::RowOutOfRange`] are returned before anything is sent. [`ClientError::Refused`]
+    /// and [`ClientError::Unavailable`] mean that nothing was applied.
+    /// [`ClientError::PartlyRefused`] means that some parts were applied. [`ClientError::InDoubt`]
+    /// means that the outcome is unknown.
     pub async fn push(
         &self,
         mode: PushMode,
@@ -445,8 +448,8 @@ fn extras<'a>(options: &PushOptions, ids: Option<&'a [&'a str]>) -> Extras<'a> {
     }
 }
 
-/// The error of a pull that failed for some keys. If all nodes refused for good, it is the first
-/// refusal.
+/// The error of a pull that failed for some keys. If every failure is a permanent refusal, the
+/// error is the first of these refusals.
 fn unavailable(table: String, faults: Vec<UnavailableKeys>) -> ClientError {
     let refusal = |fault: &UnavailableKeys| match &fault.why {
         NodeFault::Refused(refusal) if !refusal.is_transient() => Some(refusal.clone()),

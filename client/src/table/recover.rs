@@ -31,19 +31,20 @@ pub struct RecoveryReport {
 pub struct RecoveredShard {
     /// The shard.
     pub shard: ShardIndex,
-    /// The name of the node that had it.
+    /// The name of the node that held the shard.
     pub node: String,
-    /// Why it was not served.
+    /// Why the shard was not served.
     pub why: String,
-    /// The rows that it has afterwards.
+    /// The number of rows that the shard has after the recovery.
     pub rows: u64,
-    /// Whether nothing of it can be read. It then begins as after a reset.
+    /// Whether none of the shard's rows can be read. The shard then starts as it does after a
+    /// reset.
     pub is_emptied: bool,
-    /// How many entries of its log are known to be lost, if they can be counted. Each is the
-    /// shard's part of one push, or the opening of a session. Entries of the node's last second may
-    /// be lost without being counted.
+    /// How many entries of the shard's log are known to be lost, if they can be counted. An entry
+    /// is the shard's part of one push, or the opening of a session. Entries from the node's last
+    /// second may be lost without being counted.
     pub entries_lost: Option<u64>,
-    /// Whether a part of its checkpoint is lost, and with it rows of any age.
+    /// Whether a part of the shard's checkpoint is lost. The lost rows may then be of any age.
     pub checkpoint_damaged: bool,
 }
 
@@ -143,8 +144,9 @@ impl Table {
     }
 }
 
-/// Lists the lost shards of removed nodes, which begin empty on live ones, and the dead nodes whose
-/// shards are left alone. A node that `is_listed` was not removed, and may return with its rows.
+/// Lists the lost shards of removed nodes, which start empty on live nodes. Also lists the dead
+/// nodes whose shards are left alone: a node for which `is_listed` is true was not removed, and may
+/// return with its rows.
 fn on_dead_nodes(router: &Router, is_listed: impl Fn(&str) -> bool) -> RecoveryReport {
     let (map, mut report) = (router.map(), RecoveryReport::default());
     let is_lost = |shard: &ShardIndex| map.shards[shard.0 as usize].replicas.iter().all(|r| r.lost);

@@ -28,7 +28,7 @@ pub struct Scan {
     router: Arc<Router>,
     deadline: Option<Duration>,
     shard: u32,
-    /// The shard after the last one.
+    /// The index after the last shard to scan.
     end: u32,
     cursor: u64,
     /// Shards that are passed over, in order.
@@ -40,15 +40,16 @@ pub struct Scan {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ScanRows {
-    /// Their shard.
+    /// The shard that the rows belong to.
     pub shard: ShardIndex,
-    /// Their keys: row ids of a dense table.
+    /// The rows' keys. In a dense table they are row ids.
     pub keys: Vec<u64>,
     /// The string id of each key; empty where keys are integers.
     pub ids: Vec<String>,
     /// The rows in the same order, `stride_bytes` each.
     pub rows: Vec<u8>,
-    /// `row_bytes`, and the bytes of the optimizer state after [`Scan::with_state`].
+    /// The bytes per row: `row_bytes`, plus the bytes of the optimizer state if
+    /// [`Scan::with_state`] asked for it.
     pub stride_bytes: usize,
 }
 
@@ -56,8 +57,8 @@ impl Table {
     /// Begins a scan. `deadline` applies to each step, and `None` means the client's default.
     ///
     /// # Errors
-    /// [`Refusal::TableLost`]; [`ClientError::Catalogue`] if the table is not served by the
-    /// cached map and no newer one can be had.
+    /// [`Refusal::TableLost`] if the table is lost. [`ClientError::Catalogue`] if the cached map
+    /// does not show the table as served and no newer map can be fetched.
     pub async fn scan(&self, deadline: Option<Duration>) -> Result<Scan, ClientError> {
         let cached = self.cached();
         // A step may have a long deadline because it copies rows. Waiting for a map does not need
@@ -125,7 +126,7 @@ impl Scan {
         &self.missing
     }
 
-    /// The next rows; `None` when all were seen. At most `rows_max` of them.
+    /// Returns the next rows, at most `rows_max` of them, or `None` when the scan is complete.
     ///
     /// # Errors
     /// [`Refusal::GenerationGone`] if the generation was replaced, [`Refusal::Conflict`] if a
@@ -233,7 +234,7 @@ impl Scan {
         let same = fresh.generation == self.router.generation
             && (fresh.state == TableState::Sealed || self.cursor == 0);
         if !same {
-            return Err(error); // slots of another life of a mutable shard mean nothing
+            return Err(error); // the cursor is not valid in a reloaded mutable shard
         }
         self.router = fresh;
         Ok(())

@@ -86,7 +86,8 @@ impl Table {
             Err(_) if is_refused => Err(UNREGISTERED),
             rdma => rdma,
         };
-        // In this case a pull fails, so no path is chosen.
+        // If the configuration forces RDMA and RDMA is unusable, a pull fails, so no path is
+        // chosen.
         let fails = forced == PathChoice::Rdma && (is_refused || !node.rdma.has_worked());
         let rdma_or_quic = rdma.map_or((PathKind::Quic, "connected already"), |why| {
             (PathKind::Rdma, why)

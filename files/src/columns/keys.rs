@@ -9,14 +9,14 @@ use crate::listed;
 /// Where to look for the keys of a file's rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum KeysFrom<'a> {
-    /// In `keys` (or `key`), as exports have them.
+    /// The keys are in the column `keys` (or `key`), as in exported files.
     #[default]
     Export,
-    /// In the column whose name suggests ids.
+    /// The keys are in the column whose name suggests ids.
     Name,
-    /// In this column.
+    /// The keys are in the column of this name.
     Column(&'a str),
-    /// Nowhere: the position of a row is its key.
+    /// No column holds keys. Each row's position is its key.
     Position,
 }
 
@@ -145,7 +145,8 @@ fn is_free_text(field: &Field) -> bool {
     field.kind == Kind::Text && field.origin != Origin::Partition && !names::is_vector(&field.name)
 }
 
-/// The rule of CSV: a first column of integers without a name, else the first column of text.
+/// Finds the key column by the rule for CSV: a first column of integers without a name, or else the
+/// first column of text.
 fn by_position(fields: &[Field], free: &[usize]) -> Result<Option<usize>, String> {
     let elements = super::values::numbered_elements(fields, free);
     let may_be = |at: &usize| {
@@ -161,7 +162,8 @@ fn by_position(fields: &[Field], free: &[usize]) -> Result<Option<usize>, String
     let candidates: Vec<usize> = free.iter().copied().filter(may_be).collect();
     let is_unnamed = |at: usize| fields[at].origin == Origin::Unnamed;
     let is_fraction = |at: usize| matches!(fields[at].kind, Kind::Float | Kind::Double);
-    // An integer behind the values is a year or a count. One before them may be an id.
+    // An integer column after the values is a year or a count. An integer column before the values
+    // may be an id.
     let is_behind = |at: usize| fields[at].kind != Kind::Text && elements[..at].contains(&true);
     let at = match candidates[..] {
         [] => return Ok(None),
@@ -231,7 +233,7 @@ pub(super) fn warning(key: Option<&Field>, rest: &[&Field]) -> Option<String> {
 /// the names of those that are left out.
 ///
 /// # Errors
-/// As [`choose_key`]; and a key column of floats.
+/// Fails as [`choose_key`] does, and also if the key column holds floats.
 pub fn column_of_keys(
     columns: &[(String, char)],
     from: KeysFrom<'_>,

@@ -134,7 +134,8 @@ fn one_of(fields: &[Field], found: &[usize]) -> Result<Option<usize>, String> {
     }
 }
 
-/// Columns by their stem, in the order of their numbers. A group has two or more, and a number.
+/// Groups the numbered columns by their stem, and sorts each group by number. A group has at least
+/// two columns, and at least one of them is numeric.
 fn groups<'a>(fields: &'a [Field], free: &[usize]) -> BTreeMap<&'a str, Vec<usize>> {
     let mut groups: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for &at in free {
@@ -173,7 +174,8 @@ pub(super) fn numbered_elements(fields: &[Field], free: &[usize]) -> Vec<bool> {
     elements
 }
 
-/// The numbered columns of one stem. A member that holds no numbers stays, and its reader refuses.
+/// The numbered columns of one stem. A column of the group that holds no numbers is kept, so that
+/// the reader refuses it.
 fn numbered(
     fields: &[Field],
     free: &[usize],
@@ -261,7 +263,7 @@ fn numeric(
                 format!("it has no column of values among {all}: name them by --values")
             });
     }
-    // One number is more likely a price beside the vector than a row.
+    // A single numeric column is more likely a price beside the vector than a row of one element.
     let is_lone = numbers.len() == 1 && dim != Some(1);
     if is_lone && matches!(lists[..], [only] if fields[only].kind == Kind::List) {
         return Ok(lists);

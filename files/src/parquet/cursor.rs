@@ -128,7 +128,7 @@ impl Cursor {
                 own.copy_from_slice(&row);
             }
         }
-        // The check has reported these rows.
+        // `check` has already reported these bad rows.
         self.bad.take();
         self.open = Some(open).filter(|open| open.next_row < self.size.1);
         Ok(())

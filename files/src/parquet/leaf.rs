@@ -203,7 +203,8 @@ struct Buffers {
     repetitions: Vec<i16>,
 }
 
-/// Reads a leaf through all row groups. Errors are the part of a message that follows its name.
+/// Reads a leaf through all row groups. An error text is meant to follow the column's name in a
+/// message.
 pub(super) struct LeafReader {
     pub leaf: Leaf,
     limits: PageLimits,
@@ -213,7 +214,8 @@ pub(super) struct LeafReader {
     column: Option<ColumnReader>,
     group_rows: usize,
     buffers: Buffers,
-    /// The decoded rows that have not been returned, and the first level and value of the next.
+    /// How many decoded rows have not been returned yet, and the indexes of the next row's first
+    /// level and first value.
     rows: usize,
     level: usize,
     value: usize,
@@ -314,7 +316,8 @@ impl LeafReader {
             }
             ColumnReader::Int32ColumnReader(c) => c.read_records(rows, defs, reps, &mut to.ints),
             ColumnReader::Int64ColumnReader(c) => c.read_records(rows, defs, reps, &mut to.longs),
-            // One row at a time: delta encoding can repeat a string of any length in each.
+            // Decode one row at a time, because delta encoding can repeat a string of any length in
+            // every row.
             ColumnReader::ByteArrayColumnReader(c) => c.read_records(1, defs, reps, &mut to.arrays),
             ColumnReader::FixedLenByteArrayColumnReader(c) => {
                 c.read_records(rows, defs, reps, &mut to.fixed)

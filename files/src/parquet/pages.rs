@@ -130,7 +130,8 @@ impl CheckedPages {
         Ok(())
     }
 
-    /// The crate unpacks gzip and Brotli to their end, whatever size the page claims.
+    /// Checks that a page unpacks to no more bytes than it claims. The `parquet` crate unpacks gzip
+    /// and Brotli to their end, whatever size the page claims.
     fn check_unpacked_size(&self, header: &Header) -> Walked<()> {
         let packed = || {
             let start = self.offset + header.bytes + header.level_bytes;
@@ -202,7 +203,7 @@ impl CheckedPages {
                                 .fold(0, |sum, byte| sum << 8 | u64::from(*byte));
                             walker.bytes(length)?
                         }
-                        // The first writers packed levels without runs, a bit for each.
+                        // Early parquet writers packed levels without runs, with one bit per level.
                         (true, _) if values <= PARQUET_ENTRIES_MAX => return Ok(()),
                         (true, _) => return Err(format!("a page claims {values} values")),
                     };

@@ -23,8 +23,9 @@ pub(super) struct Range {
 }
 
 impl Index {
-    /// The index of a file of `rows` rows; none if it only numbers them. A range of another length
-    /// is none either: other tools keep the note when they filter a file.
+    /// The index of a file of `rows` rows. Returns `None` if the index only numbers the rows. It
+    /// also returns `None` for a range of another length, because other tools keep pandas' metadata
+    /// when they filter a file.
     pub(super) fn of(metadata: &ParquetMetaData, rows: u64) -> Option<Self> {
         #[derive(Deserialize)]
         struct Note {

@@ -22,7 +22,8 @@ pub(crate) fn open(
                 .map_or(&[], |first| &first.selection.value_columns),
             parts: listing.parts.len() as u64,
         };
-        // Spark writes files for partitions without rows, which cannot tell a row's length.
+        // Spark writes files even for partitions without rows. Such a file does not show a row's
+        // length, so it is skipped.
         let Some(opened) = open_part(&part.path, options, &context)? else {
             continue;
         };

@@ -79,7 +79,7 @@ struct Table<'a> {
     index: Option<Index>,
     fields: Vec<Field>,
     shapes: Vec<Shape>,
-    /// The memory that its keys may take, and its unpacked pages.
+    /// The memory that the file's keys may take. The same budget applies to its unpacked pages.
     budget: u64,
 }
 

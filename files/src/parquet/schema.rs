@@ -11,15 +11,16 @@ use crate::element::Element;
 /// Where the cells of a column are.
 #[derive(Debug, Clone)]
 pub(super) enum Shape {
-    /// In leaves that each hold one value or one list for a row. A struct of elements has several.
+    /// The cells are in leaves that each hold one value or one list per row. A struct of elements
+    /// has several leaves.
     Leaves(Vec<Leaf>),
-    /// In Spark ML's struct of `type`, `size`, `indices` and `values`.
+    /// The cells are in Spark ML's struct of `type`, `size`, `indices` and `values`.
     Spark(Vec<Leaf>),
-    /// In a structure that holds neither keys nor one vector.
+    /// The cells are in a structure that holds neither keys nor one vector.
     Unreadable,
-    /// In pandas' note of an index that is a range.
+    /// The column is a range index, which pandas stores in the file's metadata.
     Range,
-    /// In the name of a folder.
+    /// The column's value is in the name of a folder.
     Partition(String),
 }
 
@@ -111,7 +112,7 @@ fn of_struct(name: &str, leaves: &[Leaf], asked: Option<Dtype>) -> (Kind, Shape)
         && list.scalar.is_number()
         && (names::may_be_vector(name) || names::may_be_vector(&child(list)))
     {
-        // It ranks like a top-level list only if the struct itself is named like a vector.
+        // The list ranks like a top-level list only if the struct itself is named like a vector.
         let kind = if names::is_vector(name) {
             list_kind(list.scalar, asked)
         } else {

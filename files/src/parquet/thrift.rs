@@ -82,8 +82,9 @@ impl<'a> Walker<'a> {
         })
     }
 
-    /// Walks a struct. `read` consumes a field and returns true, or leaves it to be skipped. The
-    /// crate reads a field by its id whatever type it claims, so `types` lists those from id 1 on.
+    /// Walks a struct. `read` either consumes a field and returns true, or returns false to have
+    /// the field skipped. The `parquet` crate reads a field by its id, whatever type the field
+    /// claims, so `types` lists the expected types from id 1 on.
     pub fn fields(
         &mut self,
         types: &[u8],

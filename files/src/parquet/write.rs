@@ -45,7 +45,8 @@ impl std::fmt::Debug for Writer {
     }
 }
 
-/// Whether a dtype's rows are one binary value each, parquet having no type for its elements.
+/// Whether each row of this dtype is written as one binary value, because parquet has no type for
+/// its elements.
 const fn is_binary(dtype: Dtype) -> bool {
     matches!(dtype, Dtype::Bf16 | Dtype::F8e4m3 | Dtype::F8e5m2)
 }

@@ -165,7 +165,7 @@ impl Sheet<'_> {
             {
                 cells::push_vector(cell, row)
             } else if self.delimiter == b';' && cell.contains(',') && !cell.contains('.') {
-                // Semicolons go with decimal commas.
+                // Files that are delimited by semicolons use decimal commas.
                 cells::number(&cell.replace(',', ".")).map(|value| row.push(value))
             } else {
                 cells::number(cell).map(|value| row.push(value))
@@ -178,7 +178,7 @@ impl Sheet<'_> {
         Ok(())
     }
 
-    /// The length of the rows, by the first ones that can be read. It is 0 if none can.
+    /// The row length, judged from the first rows that can be read. It is 0 if no row can be read.
     fn dim(&self, values: &[usize]) -> Result<usize, FileError> {
         let (mut lengths, mut row) = (Vec::new(), Vec::new());
         for record in self.records()? {

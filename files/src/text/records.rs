@@ -155,7 +155,8 @@ impl<'a> Records<'a> {
         FileError::unsuitable(self.path, why).into()
     }
 
-    /// Appends a line with its end (LF, CR LF or CR) to `raw`, or more than the limit of it.
+    /// Appends a line, including its end (LF, CR LF or CR), to `raw`. It stops early once `raw` is
+    /// longer than `RECORD_BYTES_MAX`.
     fn read_line(&mut self) -> Result<bool, FileError> {
         let start = self.raw.len();
         while self.raw.len() <= RECORD_BYTES_MAX {

@@ -128,7 +128,8 @@ pub(crate) fn text(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, Fi
     finish(spool, words, bad)
 }
 
-/// Opens the binary form, or text under its name: gensim writes text unless told otherwise.
+/// Opens the binary form. A `.bin` file that holds text is read as text, because gensim writes text
+/// by default.
 pub(crate) fn binary(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, FileError> {
     let malformed = |why: String| FileError::malformed(path, FORMAT, why);
     let mut lines = Lines::open(path)?;

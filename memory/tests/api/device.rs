@@ -159,13 +159,15 @@ fn a_stale_reader_gets_nothing_of_the_next_region() {
     }
 }
 
-/// I-5, I-6: an outgrown index is freed while its region lives, and another shard's index reuses
-/// the extent.
+/// I-5, I-6: when a shard outgrows its index, the old index is freed although the shard's region is
+/// still live. Another shard's index then reuses the freed extent, and a reader of the first shard
+/// must not take that index for its own.
 #[test]
 fn a_reader_does_not_believe_the_index_of_another_shard() {
     let device = device(32);
     let pool = open(&device);
-    // Extent 1, for the other shard's slab later. The first index has extent 3.
+    // `before` reserves extent 1, so that the other shard's slab can take that extent later. The
+    // first index of `writer` gets extent 3.
     let before = mutable::create(&pool, &spec(MutableKind::Dense { rows: 1 }, 8, 0)).unwrap();
     let mut writer = growing(&pool, 1, ROW);
     insert(&mut writer, 0).unwrap();

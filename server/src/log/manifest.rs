@@ -1,6 +1,6 @@
-//! The manifest: which files the log consists of. A file that it names and that is not there is
-//! damage, never an empty shard. A manifest that is itself missing, damaged or older than the
-//! segments is rebuilt from their first groups.
+//! The manifest lists the files that make up the log. A listed file that is missing counts as
+//! damage, never as an empty shard. If the manifest itself is missing, damaged or older than the
+//! segments, it is rebuilt from the first group of each segment.
 
 use crc32c::crc32c;
 use mneme_proto::ids::LogIndex;
@@ -30,9 +30,9 @@ pub(super) struct Manifest {
     pub(super) log: u64,
     /// The number of the group that the first segment begins with.
     pub(super) first_group: u64,
-    /// In the order in which they are written, spare ones included.
+    /// All segments, including spare ones, in the order in which they are written.
     pub(super) segments: Vec<SegmentFile>,
-    /// The checkpoints that must be there, each at this index or a later one.
+    /// The checkpoints that must exist. Each must be at the given index or a later one.
     pub(super) checkpoints: Vec<(JournalId, LogIndex)>,
 }
 
@@ -62,7 +62,8 @@ impl SegmentFile {
 #[derive(Debug)]
 struct FoundSegment {
     file: SegmentFile,
-    /// The log's id and the number of its first group, if it begins with one.
+    /// The log's id and the number of the segment's first group, if the segment begins with a
+    /// group.
     first: Option<(u64, u64)>,
 }
 
@@ -107,8 +108,9 @@ impl Manifest {
         self.segments.iter().map(|segment| segment.bytes).sum()
     }
 
-    /// Reads the manifest of a folder that has these files. If it cannot be used, the result is one
-    /// that is rebuilt from the segments, and the reason. A folder without a log gives none.
+    /// Reads the manifest of a folder that contains `files`. If the stored manifest is unusable,
+    /// returns one that is rebuilt from the segments, together with the reason. Returns `None` if
+    /// the folder has no log.
     ///
     /// # Errors
     /// A file cannot be read, or the manifest is of a newer format.
@@ -137,7 +139,7 @@ impl Manifest {
         Ok(Some((Self::rebuild(stored, segments), Some(fault))))
     }
 
-    /// Whether it lists all segments that are in use, in the order of their groups.
+    /// Whether this manifest lists all segments that are in use, in the order of their groups.
     fn lists(&self, found: &[FoundSegment]) -> bool {
         let place = |id| self.segments.iter().position(|listed| listed.id == id);
         let in_use = |s: &&FoundSegment| {
@@ -149,7 +151,7 @@ impl Manifest {
         places.is_some_and(|places| places.is_sorted())
     }
 
-    /// The manifest of `segments`. Those without a group come last, as spare ones.
+    /// Builds a manifest from `segments`. Segments without a group come last, as spare ones.
     fn rebuild(stored: Option<Self>, mut segments: Vec<FoundSegment>) -> Self {
         let mut manifest = stored.unwrap_or_else(Self::new);
         segments.sort_by_key(|segment| segment.first.is_none());
@@ -161,7 +163,7 @@ impl Manifest {
         manifest
     }
 
-    /// Writes it under a temporary name. A failure changes nothing.
+    /// Writes the manifest under a temporary name. A failure changes nothing.
     pub(super) fn prepare(&self, disk: &dyn Disk) -> Result<()> {
         let file = disk.create(TEMPORARY)?;
         file.write(0, &[&self.encode()])?;

@@ -1,8 +1,8 @@
 //! Reading what is intact of a journal: to salvage a shard that recovery has refused, and to check
 //! the files of a stopped node.
 //!
-//! An entry says what rows become, so the entries behind a damaged one are still right for the rows
-//! that they set. A salvaged row is always a row that the shard once had.
+//! An entry holds the new contents of its rows, so the entries after a damaged one are still
+//! correct for the rows that they set. A salvaged row is always a row that the shard once had.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -17,8 +17,9 @@ use super::{JournalId, JournalRecord, Log, LogError, Primary, lock};
 use crate::shard::Unfit;
 use crate::shard::work::Work;
 
-/// A salvaged shard goes on so far behind its last known entry. Every earlier copy of its files is
-/// then older than the catalogue knows the shard, also one with entries that were never reported.
+/// How many indexes a salvaged shard skips after its last known entry. Every earlier copy of the
+/// shard's files is then older than the position that the catalogue knows, even a copy with entries
+/// that were never reported.
 const ENTRIES_SKIPPED: u64 = 1 << 32;
 
 type Take<'a> = dyn FnMut(&mut Work) -> Result<()> + 'a;
@@ -39,7 +40,7 @@ pub(crate) struct Losses {
 /// What [`Log::check`] found.
 #[derive(Debug, Default)]
 pub(crate) struct LogCheck {
-    /// Why the manifest cannot be used, if so.
+    /// Why the manifest is unusable, or `None` if it is usable.
     pub(crate) manifest: Option<LogError>,
     /// The journals that cannot be recovered, each with its first damage.
     pub(crate) damaged: Vec<(JournalId, LogError)>,
@@ -52,9 +53,9 @@ impl Log {
         logged > Some(0) || matches!(self.disk.open(&checkpoint::name(id)), Ok(Some(_)))
     }
 
-    /// Puts all rows that can be read of a journal into a shard that has had no entry; without a
-    /// journal the shard stays empty. `acknowledged` is the last entry that the catalogue knows of.
-    /// No file is changed: the shard needs a new journal.
+    /// Puts all readable rows of a journal into a shard that has not had any entry yet. If `id` is
+    /// `None`, the shard stays empty. `acknowledged` is the last entry that the catalogue knows of.
+    /// No file is changed, so the shard needs a new journal afterwards.
     ///
     /// # Errors
     /// [`LogError::Memory`] if the rows do not fit; [`LogError::File`] if a file cannot be opened.
@@ -143,7 +144,8 @@ impl Log {
         let (older, newer) = all.split_at(all.partition_point(|record| record.index <= index));
         let checkpoint = damage.is_some();
         if let Some(take) = &mut take {
-            // Entries that the checkpoint has replaced still have some rows of its damaged pieces.
+            // If the checkpoint is damaged, the older entries that it replaced may still hold some
+            // of its lost rows.
             self.intact_entries(found, if checkpoint { older } else { &[] }, take)?;
             read(take)?;
         }
@@ -167,8 +169,8 @@ impl Log {
         })
     }
 
-    /// Hands the entries of `records` that can be read to `take`. Answers how many these are, and
-    /// the damage of the first other one.
+    /// Passes the readable entries of `records` to `take`. Returns their number, and the error of
+    /// the first unreadable entry.
     fn intact_entries(
         &self,
         found: &Found,

@@ -25,7 +25,7 @@ pub(super) struct Located {
     pub(super) index: LogIndex,
     pub(super) rows: u64,
     pub(super) location: Location,
-    /// 0 for the record that begins a journal.
+    /// The entry's size. It is 0 for the record that begins a journal.
     pub(super) bytes: u64,
 }
 
@@ -47,7 +47,7 @@ impl Located {
 /// Groups that are missing.
 #[derive(Debug, Clone)]
 pub(super) struct Gap {
-    /// Where the log goes on behind them.
+    /// Where the log continues after the missing groups.
     pub(super) end: Location,
     pub(super) error: LogError,
 }
@@ -83,7 +83,7 @@ struct Scanner<'a> {
     short: Option<LogError>,
 }
 
-/// Reads all segments. `goes_on` is asked before each.
+/// Reads all segments. It calls `goes_on` before each segment, and stops if that returns false.
 pub(super) fn scan(
     disk: &dyn Disk,
     manifest: &Manifest,
@@ -109,7 +109,7 @@ pub(super) fn scan(
     let mut scan = scanner.scan;
     if let Some(error) = scanner.short {
         scan.lacks_end = true;
-        // No record stands behind it.
+        // This gap is at the log's end, so no record follows it.
         let end = scan.end;
         scan.gap = Some(Gap { end, error });
     }
@@ -197,8 +197,8 @@ impl Scanner<'_> {
     fn take(&mut self, group: Location, behind: u64, records: &[Record<'_>]) {
         for record in records {
             let located = self.scan.records.entry(record.journal).or_default();
-            // A file that was put back may hold entries that the shard has since been served
-            // without. The later history counts.
+            // A file that was put back may hold entries that the shard was later served without.
+            // The later entries replace them.
             while located
                 .last()
                 .is_some_and(|last| last.index >= record.index)

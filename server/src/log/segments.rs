@@ -22,7 +22,7 @@ static ZEROS: [u8; PAGE_BYTES as usize] = [0; _];
 /// Why the files were not changed.
 #[derive(Debug)]
 pub(super) enum WriteFailure {
-    /// Nothing has happened, and it may be tried again.
+    /// Nothing has changed, and the operation may be retried.
     Transient(LogError),
     /// The contents of the disk are unknown. After a failed fsync the kernel may mark pages clean
     /// that it never wrote, so a second fsync would prove nothing.
@@ -32,11 +32,12 @@ pub(super) enum WriteFailure {
 /// A truncation of the log, as the checkpointer plans it.
 #[derive(Debug, Clone)]
 pub(super) struct Cut {
-    /// No record before this is needed.
+    /// No record before this position is needed.
     pub(super) floor: Position,
     /// The checkpoints that make those records unnecessary.
     pub(super) checkpoints: Vec<(JournalId, LogIndex)>,
-    /// Spare segments beyond the first are kept while all files are no larger than this.
+    /// Spare segments beyond the first are kept only while the total size of all segments is at
+    /// most this.
     pub(super) kept_bytes: u64,
     /// The size that segments grow to.
     pub(super) segment_bytes: u64,
@@ -54,7 +55,8 @@ struct Used {
 pub(super) struct Segments {
     disk: Arc<dyn Disk>,
     manifest: Manifest,
-    /// The first segments of the manifest; the others are spare. The last one is being written.
+    /// The segments that were written to, which are the first ones of the manifest. The last of
+    /// them is being written. The manifest's other segments are spare.
     used: VecDeque<Used>,
     /// Whether the manifest on disk is missing, damaged or out of date.
     must_store_manifest: bool,
@@ -111,7 +113,8 @@ impl Segments {
         file.sync()
     }
 
-    /// Gets ready to write behind the last group. The end mark cuts a torn group off.
+    /// Prepares to write after the last group. It writes an end mark there, which cuts off a torn
+    /// group.
     pub(super) fn resume(&mut self) -> Result<()> {
         if let Some(current) = self.used.len().checked_sub(1) {
             let file = self.disk.expect(&self.manifest.segments[current].name())?;
@@ -122,8 +125,9 @@ impl Segments {
         Ok(())
     }
 
-    /// Gets ready to write in a new segment behind all others, with group numbers that none of them
-    /// can have. The segments stay as they are, so a missing one may still be put back.
+    /// Prepares to write in a new segment after all others, with group numbers that no existing
+    /// segment can contain. The existing segments are not changed, so a missing one can still be
+    /// put back.
     pub(super) fn restart(&mut self) {
         let last = Used {
             first_group: self.next_group,

@@ -1,7 +1,8 @@
 //! Checkpoints, segments and records that no journal of the data directory claims.
 //!
-//! Most are left over from dropped tables. But they may also be all that there is of a table whose
-//! record is missing, so the log keeps them until the node knows that it misses no shard.
+//! Most of them are left over from dropped tables. But they may also be the only remains of a table
+//! whose record is missing, so the log keeps them until the node knows that none of its shards is
+//! missing.
 
 use mneme_proto::ids::LogIndex;
 
@@ -12,7 +13,7 @@ use super::{JournalId, Log, lock};
 #[derive(Debug)]
 pub(super) struct Unclaimed {
     pub(super) files: Vec<String>,
-    /// The manifest's entries for them.
+    /// The manifest's entries for unclaimed checkpoints.
     pub(super) checkpoints: Vec<(JournalId, LogIndex)>,
 }
 
@@ -30,7 +31,8 @@ impl Log {
         self.queue.state().garbage.extend(unclaimed.files);
     }
 
-    /// The cut without what is unclaimed and still kept.
+    /// Restricts `cut` so that it keeps the unclaimed checkpoints and records that have not been
+    /// released yet.
     pub(super) fn sparing_unclaimed(&self, mut cut: Cut) -> Cut {
         if let (Some(unclaimed), Some(found)) = (&*lock(&self.unclaimed), self.found.get()) {
             cut.checkpoints.extend(&unclaimed.checkpoints);

@@ -34,13 +34,13 @@ pub struct DirectoryCheck {
     pub damage: Vec<Damage>,
 }
 
-/// One file that is missing or damaged, or one shard that suffers from it.
+/// A missing or damaged file, or a shard that such a file affects.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Damage {
     /// The table's name, or `#ID` if its record cannot be read. None for the node's own files.
     pub table: Option<String>,
-    /// The shard that cannot be served because of it.
+    /// The shard that cannot be served because of the damage.
     pub shard: Option<ShardIndex>,
     /// The file, and what is wrong with it.
     pub what: String,
@@ -49,7 +49,8 @@ pub struct Damage {
 /// Verifies the data directory of a node that is not running. It takes the memory of one sealed
 /// shard for each core.
 ///
-/// A directory that is whole and of an earlier time passes: only the catalogue can tell that.
+/// An intact but outdated copy of a directory passes the check, because only the catalogue can tell
+/// that it is outdated.
 ///
 /// # Errors
 /// [`NodeError::Data`] if `root` is not a node's directory, its node runs, a file cannot be read,
@@ -103,7 +104,7 @@ impl DirectoryCheck {
         }
     }
 
-    /// Checks the node's own records, and answers its last incarnation.
+    /// Checks the node's own records, and returns its last incarnation.
     fn own_records(
         &mut self,
         directory: &DataDir,
@@ -143,7 +144,7 @@ impl DirectoryCheck {
         };
         let is_mutable = record.state != TableState::Loading && record.generation.0 == 0;
         for (shard, entry) in (0..).map(ShardIndex).zip(&record.shards) {
-            // A replica behind the first one that is lost is a stand-in, which holds loads only.
+            // A lost replica other than the first one is a stand-in, which holds only loads.
             let mut replicas = entry.replicas.iter().enumerate();
             if !replicas.any(|(at, replica)| is_own(replica.node) && (at == 0 || !replica.lost)) {
                 continue;

@@ -16,7 +16,7 @@ use crate::log::LogError;
 /// Why a node did not start, or stopped by itself.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// Its options cannot be used.
+    /// The node's options are invalid.
     #[error("{0}")]
     Options(String),
     /// A pool cannot be opened.
@@ -65,7 +65,7 @@ impl From<LogError> for NodeError {
     }
 }
 
-/// Whether a node stops by itself, and why: the first reason counts.
+/// Records whether the node is stopping by itself, and why. Only the first reason is kept.
 #[derive(Debug)]
 pub(crate) struct Stop(watch::Sender<Option<Arc<NodeError>>>);
 

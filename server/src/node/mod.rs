@@ -58,7 +58,8 @@ pub use error::NodeError;
 
 /// A running node.
 pub struct Node {
-    /// Declared first, so that the threads have stopped before the data directory is unlocked.
+    /// This field is declared first, so that the threads stop before the data directory is
+    /// unlocked.
     log_threads: LogThreads,
     catalogue: Arc<CatalogueConnection>,
     storage: Arc<Storage>,
@@ -74,9 +75,9 @@ pub struct Node {
 pub(crate) struct Process {
     /// The node's name, as in its certificate.
     pub(crate) name: String,
-    /// Where others reach it.
+    /// The address at which others reach the node.
     pub(crate) address: String,
-    /// Its failure domain.
+    /// The node's failure domain.
     pub(crate) domain: String,
     /// The host's identity, if clients on the host may read the node's memory directly.
     pub(crate) host: Option<String>,
@@ -85,7 +86,7 @@ pub(crate) struct Process {
     pub(crate) rdma: RdmaSharing,
     pub(crate) pools: Vec<Arc<Pool>>,
     pub(crate) directory: DataDir,
-    /// Bytes of log between two checkpoints of a shard, if an operator says so.
+    /// The bytes of log between two checkpoints of a shard, if an operator has set them.
     pub(crate) checkpoint_after: Option<u64>,
     pub(crate) catalogue: CatalogueLink,
     /// The guards of the listening and the dialling endpoint, which refuse revoked certificates.
@@ -104,7 +105,8 @@ impl Node {
         let began_ms = now_ms();
         let (found, mut damage) = (directory.stored_tables()?, Vec::new());
         let ownership = Ownership::read(&directory, &found, &mut damage)?;
-        // Nothing is written until this has confirmed that the directory belongs to this node.
+        // Nothing is written until `find_catalogue` has confirmed that the directory belongs to
+        // this node.
         let own = ownership
             .find_catalogue(&process.catalogue, &process.name)
             .await?;
@@ -216,7 +218,7 @@ impl Node {
         &self.storage.sharing
     }
 
-    /// Its write-ahead log.
+    /// The node's write-ahead log.
     #[must_use]
     pub fn log(&self) -> &Log {
         &self.storage.log
@@ -244,12 +246,12 @@ impl Node {
         &self.catalogue.registration.address
     }
 
-    /// Its tables, for requests that may wait for the catalogue or the disk.
+    /// The node's tables, for requests that may wait for the catalogue or the disk.
     pub(crate) fn holdings(&self) -> &Holdings {
         &self.holdings
     }
 
-    /// Its loads of sealed versions.
+    /// The node's loads of sealed versions.
     pub(crate) const fn loads(&self) -> &Loads {
         &self.loads
     }

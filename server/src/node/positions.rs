@@ -1,5 +1,5 @@
-//! Reporting how far each mutable shard has come. A later start compares its data directory with
-//! these positions, and serves no shard that has less (I-1).
+//! Reports the log position of each mutable shard. At a later start, the node compares its data
+//! directory with these positions, and does not serve a shard that is behind its position (I-1).
 
 use std::sync::Arc;
 
@@ -19,11 +19,13 @@ use crate::tables::MutableShard;
 /// Tells the catalogue the positions that have changed.
 pub(super) struct PositionReporter {
     holdings: Arc<Holdings>,
-    /// What the catalogue has acknowledged, and in which term: a rebuilt one knows no positions.
+    /// The catalogue's term, and the positions that it has acknowledged in that term. A rebuilt
+    /// catalogue knows no positions.
     reported: Mutex<(u64, FxHashMap<ShardId, CopyPosition>)>,
 }
 
-/// The position of a shard. Only committed entries are applied, so with a journal it is fsynced.
+/// The log position of a shard. Only committed entries are applied, so if the shard has a journal,
+/// the log is fsynced up to this position.
 pub(super) fn position_of(table: TableId, shard: ShardIndex, rows: &MutableShard) -> CopyPosition {
     let core = rows.core();
     let journal = core.journal_id().map_or(0, |journal| journal.0);
@@ -56,8 +58,8 @@ impl PositionReporter {
         }
     }
 
-    /// Records the positions of a node that stops. The copy in the data directory serves when the
-    /// catalogue is not reached, and for `mneme server check`.
+    /// Records the positions when the node stops. The copy in the data directory is used if the
+    /// catalogue cannot be reached, and by `mneme server check`.
     pub(super) async fn record_final(&self) {
         let (positions, storage) = (self.positions(), &self.holdings.storage);
         // Shards that are out of service keep the position that they had.

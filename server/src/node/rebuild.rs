@@ -1,8 +1,8 @@
-//! The node's side of rebuilding a catalogue that lost its disks: it recognises the new catalogue,
-//! and sends it its records until an operator runs the rebuild.
+//! The node's part in rebuilding a catalogue that lost its disks. The node recognises the new
+//! catalogue, and keeps sending its records there until an operator runs the rebuild.
 //!
-//! Until then the node allocates nothing. It goes on serving sealed rows, which cannot change, and
-//! mutable ones to the end of its lease.
+//! Until the rebuild, the node allocates nothing. It keeps serving sealed rows, which cannot
+//! change. It serves mutable rows until its lease ends.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -60,7 +60,7 @@ impl Node {
 
     pub(super) async fn remembered(&self) -> RememberedTables {
         let (mut tables, mut ids) = (Vec::new(), self.holdings.table_ids());
-        // Sorted, so that the digest stays the same while nothing changes.
+        // Sort the tables, so that the digest stays the same while nothing changes.
         ids.sort_unstable();
         for table in ids {
             let cell = self.holdings.table_cell(table);

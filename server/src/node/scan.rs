@@ -12,7 +12,7 @@ use crate::limits::{CURSOR_SLOT_BITS, SCAN_BYTES_MAX};
 use crate::shard::rules::TableRules;
 use crate::tables::{MutableShard, Source};
 
-/// Keys and rows of a scan, and where to go on.
+/// The keys and rows of one scan step, and the cursor of the next step.
 #[derive(Default)]
 struct Page {
     keys: Vec<u64>,
@@ -111,7 +111,8 @@ fn scan_mutable(
     (cursor, rows_max): (u64, usize),
     state_bytes: usize,
 ) -> Result<Page, Refusal> {
-    // Hashed rows come back from the disk in other slots, so a cursor names its region too.
+    // Hashed rows get other slots when they are recovered from disk, so a cursor also identifies
+    // the region that it belongs to.
     let mark = match rules.dense {
         Some(_) => 0,
         None => mix64(mutable.generation.0) << CURSOR_SLOT_BITS,

@@ -1,5 +1,5 @@
-//! A process that started while its catalogue had no majority, or was lost. It serves the sealed
-//! rows of the last process, which cannot change (I-9), and registers when it can.
+//! Runs a process that started while its catalogue was lost or had no majority. The process serves
+//! the previous process's sealed rows, which cannot change (I-9), and registers as soon as it can.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

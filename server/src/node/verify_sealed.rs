@@ -53,7 +53,7 @@ async fn replace_damaged(holdings: &Holdings, kept: UnverifiedShard, sealed: Arc
         same.then(|| set.remove(&shard)).flatten()
     });
     let Some(served) = served else {
-        // Dropped meanwhile.
+        // The shard was dropped meanwhile.
         return;
     };
     let files = held.files.entry(generation).or_default();

@@ -1,4 +1,5 @@
-//! Watching the catalogue: all tables once, then every change, as long as the node runs.
+//! Watches the catalogue. The node follows all tables once, and then every change for as long as it
+//! runs.
 //!
 //! Each table is followed by its own task, so a table that loads for minutes or keeps failing
 //! delays no other.
@@ -42,7 +43,7 @@ impl Node {
         }
     }
 
-    /// The maps, none older than the revision that comes with them.
+    /// Fetches the maps of all tables on this node. No map is older than the returned revision.
     async fn all_maps(&self) -> Result<(Revision, Maps), Refusal> {
         let (node, mut all, mut first) = (self.catalogue.registration.node, Maps::new(), None);
         loop {
@@ -66,7 +67,7 @@ impl Node {
         }
     }
 
-    /// Drops the tables that are not among `maps`, and follows these.
+    /// Drops the tables that are not in `maps`, and follows the tables that are.
     async fn follow_all(self: Arc<Self>, revision: Revision, maps: Maps) {
         for table in self.holdings.table_ids() {
             if !maps.contains_key(&table) {
@@ -93,7 +94,7 @@ impl Node {
         self.holdings.all_followed();
     }
 
-    /// The next changes after `from`; none if all tables must be followed anew.
+    /// Returns the next changes after `from`, or `None` if all tables must be followed again.
     async fn changes(&self, from: Revision) -> Result<Option<(Revision, Vec<Change>)>, Refusal> {
         let wait_ms = WATCH_WAIT.as_millis() as u32;
         let deadline = Instant::now() + WATCH_WAIT + CATALOGUE_DEADLINE;

@@ -24,7 +24,8 @@ pub struct RecoverArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// The loss is not accepted; shards stay on dead nodes; those of [`Recovery::run`].
+/// Fails if the loss was not accepted, if shards remain on dead nodes, or if [`Recovery::run`]
+/// fails.
 pub fn run(args: &RecoverArgs, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(&args.name)?;
     let (name, deadline) = (&args.name, session.step_deadline());

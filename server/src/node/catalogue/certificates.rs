@@ -78,7 +78,7 @@ impl CatalogueConnection {
         self.end_sessions();
         match block_in_place(|| self.directory.put_revocations(&new)) {
             Ok(()) => *known = new,
-            // It is fetched and written again with the next heartbeat.
+            // The next heartbeat fetches and writes the list again.
             Err(error) => tracing::warn!(%error, "revoked certificates are not on disk"),
         }
     }

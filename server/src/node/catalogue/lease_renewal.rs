@@ -1,8 +1,9 @@
 //! When a lease renewal takes effect: after the node has stopped serving every shard that was
 //! reassigned (I-3).
 //!
-//! The renewal's answer says which shards the node keeps of the tables that changed for it. Nothing
-//! is fetched and no rows are made here, so a renewal takes effect as soon as it arrives.
+//! The answer to a renewal lists, for each table that changed for this node, the shards that the
+//! node keeps. This module fetches nothing and creates no rows, so a renewal takes effect as soon
+//! as it arrives.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -23,7 +24,7 @@ struct Heard {
     revision: Revision,
     /// The revision of the last complete list of assignments.
     complete: Revision,
-    /// The last assignment of each table since then.
+    /// The latest assignment of each table since the revision `complete`.
     tables: FxHashMap<TableId, (Revision, Vec<AssignedShard>)>,
     /// The revision of the map by which each table is served.
     served: FxHashMap<TableId, Revision>,

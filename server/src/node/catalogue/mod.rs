@@ -1,6 +1,6 @@
 //! A node's connection to its catalogue: registration, heartbeats and the lease that they renew,
-//! numbers for new regions, revoked certificates. It never makes or drops rows: that is what
-//! `holdings` does with the maps that come over it.
+//! numbers for new regions, and revoked certificates. The connection never creates or drops rows.
+//! `holdings` does that, according to the maps that the connection fetches.
 
 mod certificates;
 mod heartbeat;
@@ -44,7 +44,7 @@ pub(crate) use remembered::{FoundCatalogue, RememberedTables, find_catalogue};
 pub(crate) struct CatalogueConnection {
     pub(super) registration: Arc<Registration>,
     pub(super) link: CatalogueLink,
-    /// Has the lease, and the tables that are served under it.
+    /// The engine holds the lease and the tables that are served under it.
     engine: Arc<Engine>,
     pub(super) pools: Arc<Pools>,
     directory: Arc<DataDir>,
@@ -91,7 +91,7 @@ impl CatalogueConnection {
             numbers: registered.numbers.into(),
             assigned,
             outbox: Outbox::default(),
-            // One that cannot be read is replaced with the first heartbeat.
+            // If the stored roster cannot be read, the first heartbeat replaces it.
             roster: directory.roster().unwrap_or_default().into(),
             counts: Mutex::default(),
             revoked,
@@ -135,7 +135,7 @@ impl CatalogueConnection {
         })
     }
 
-    /// The positions that the catalogue has of this node's mutable copies.
+    /// Fetches the log positions that the catalogue has recorded for this node's mutable copies.
     pub(super) async fn positions(&self) -> Result<Vec<CopyPosition>, Refusal> {
         let node = self.registration.node;
         match self.ask(CatalogueRequest::NodeState { node }).await? {
@@ -144,7 +144,7 @@ impl CatalogueConnection {
         }
     }
 
-    /// Tells the catalogue how far mutable copies have come.
+    /// Reports the log positions of mutable copies to the catalogue.
     pub(super) async fn report_positions(&self, all: &[CopyPosition]) -> Result<(), Refusal> {
         let (node, incarnation) = (self.registration.node, self.registration.incarnation());
         for positions in all.chunks(REPORTED_SHARDS_AT_ONCE).map(<[_]>::to_vec) {

@@ -41,12 +41,12 @@ impl NumberBlock {
         Generation(self.next)
     }
 
-    /// How many are left.
+    /// How many numbers are left.
     pub(crate) fn left(&self) -> u64 {
         self.end - self.next
     }
 
-    /// Takes `count` of them off the front.
+    /// Takes the first `count` numbers out of the block.
     pub(crate) fn split(&mut self, count: u64) -> Self {
         assert!(count <= self.left(), "more numbers than the block has");
         let end = self.next + count;

@@ -1,5 +1,6 @@
-//! Reports on their way to the catalogue. Each message is an entry of its log, so reports that wait
-//! at the same time share one: a node that restarts with thousands of tables writes few entries.
+//! Queues reports for the catalogue. Each message becomes an entry of the catalogue's log, so
+//! reports that wait at the same time are sent in one message. A node that restarts with thousands
+//! of tables therefore causes few entries.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,5 +1,6 @@
-//! Whose a data directory is. It belongs to one node of one cluster, and a process checks that
-//! before it writes there: under another name it would drop every table as one that is not its own.
+//! Checks who owns a data directory. A directory belongs to one node of one cluster, and a process
+//! checks this before it writes there. A process with another node's name would otherwise drop
+//! every table in the directory as not its own.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,7 +21,7 @@ use crate::node::error::NodeError;
 #[derive(Debug, Clone)]
 pub(crate) struct Ownership {
     root: PathBuf,
-    /// The last process that had it; none in a new directory.
+    /// The last process that used the directory, or `None` for a new directory.
     pub(crate) last: Option<IncarnationRecord>,
     /// The node's name at that time, if a record has it.
     pub(crate) name: Option<String>,
@@ -34,15 +35,16 @@ pub(crate) struct Ownership {
 /// Where the catalogue of a directory is.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum OwnCatalogue {
-    /// It answers. The process succeeds this incarnation, if the directory has been in the cluster.
+    /// The catalogue answers. If the directory has been in this cluster, the process succeeds the
+    /// given incarnation.
     Found(ClusterId, Option<Incarnation>),
-    /// It has no majority, or a new one stands in its place.
+    /// The catalogue has no majority, or a new catalogue has replaced it.
     Away(IncarnationRecord),
 }
 
 impl Ownership {
-    /// Reads it from `life` and `owner`. Where one of them is missing, the tables' records supply
-    /// what it said; directories of releases up to 0.2.0 have no `owner`.
+    /// Reads the ownership from the records `life` and `owner`. If one of them is missing, the
+    /// tables' records supply its contents. Directories of releases up to 0.2.0 have no `owner`.
     ///
     /// # Errors
     /// [`DataError::Record`] for a directory that has tables and neither record.
@@ -108,7 +110,8 @@ impl Ownership {
         };
         catalogue.outgrow(last.cluster, last.term);
         let offline = self.check_name(self.name.as_deref(), name);
-        // Under another name only the catalogue can say that the node was renamed.
+        // If the name differs from the recorded one, only the catalogue can confirm that the node
+        // was renamed.
         let patience = match offline {
             Ok(()) => MAJORITY_WAIT,
             Err(_) => CATALOGUE_DEADLINE,
@@ -160,8 +163,9 @@ impl Ownership {
         Ok(self.check_name(state.name.as_deref().or(recorded), name)?)
     }
 
-    /// Returns whether the directory has seen changes that the catalogue does not know. The
-    /// revision alone does not show that for long: it rises whenever a node dies or registers.
+    /// Returns whether the directory has seen changes that the catalogue does not know. Comparing
+    /// revisions is not enough, because the catalogue's revision rises whenever a node dies or
+    /// registers.
     fn is_newer_than(&self, state: &NodeState) -> bool {
         let has_newer_table = self.published.keys().any(|table| *table > state.last_table);
         let has_newer_version = state.allocated.iter().any(|(table, allocated)| {

@@ -32,9 +32,9 @@ pub(crate) struct Registration {
     pub(crate) node: NodeId,
     /// The node's name, as in its certificate.
     pub(crate) name: String,
-    /// Where clients and the catalogue reach it.
+    /// The address at which clients and the catalogue reach the node.
     pub(crate) address: String,
-    /// Its failure domain.
+    /// The node's failure domain.
     pub(crate) domain: String,
     /// The previous process's incarnation, which is used until this process has registered.
     last: Incarnation,
@@ -82,7 +82,7 @@ pub(crate) struct Registered {
     /// How often the catalogue was rebuilt.
     pub(super) term: u64,
     pub(super) numbers: NumberBlock,
-    /// The catalogue's revision when it registered.
+    /// The catalogue's revision when the process registered.
     pub(super) revision: Revision,
     /// Whether the data directory records this incarnation.
     pub(super) is_recorded: bool,
@@ -94,23 +94,24 @@ pub(crate) struct Registered {
 pub(crate) struct Applicant<'a> {
     /// The node's name, as in its certificate.
     pub(crate) name: String,
-    /// Where others reach it.
+    /// The address at which others reach the node.
     pub(crate) address: String,
-    /// Its failure domain.
+    /// The node's failure domain.
     pub(crate) domain: String,
     /// The host's identity, by which clients tell whether they can read the node's memory directly.
     pub(crate) host: Option<String>,
-    /// Its RDMA device, if it offers one.
+    /// The node's RDMA device, if it offers one.
     pub(crate) rdma: Option<&'a str>,
     pub(crate) pools: &'a [Arc<Pool>],
     pub(crate) directory: &'a DataDir,
     pub(crate) ownership: &'a Ownership,
-    /// What is intact of the tables in its directory.
+    /// The intact shards in the node's data directory.
     pub(crate) held: Vec<HeldShard>,
 }
 
 impl Applicant<'_> {
-    /// Enters the cluster with a new incarnation, unless the catalogue is away.
+    /// Registers with a new incarnation. If the catalogue is away, the process starts unregistered
+    /// instead.
     ///
     /// # Errors
     /// [`NodeError`]: the catalogue is silent or refuses the node, or a pool is of another cluster.
@@ -235,8 +236,8 @@ impl CatalogueConnection {
     }
 }
 
-/// Records a new incarnation in its directory, and answers whether that worked. A node whose disk
-/// is full starts all the same if the directory names the node already.
+/// Records a new incarnation in the data directory, and returns whether the write succeeded. A node
+/// whose disk is full still starts if the directory already names that node.
 fn record(
     directory: &DataDir,
     ownership: &Ownership,

@@ -39,9 +39,9 @@ pub enum DataError {
     OtherCluster {
         /// The directory.
         path: PathBuf,
-        /// Its cluster.
+        /// The cluster that the directory belongs to.
         found: ClusterId,
-        /// The catalogue's.
+        /// The catalogue's cluster.
         wanted: ClusterId,
     },
 }

@@ -28,8 +28,8 @@ pub(super) fn entries(dir: &Path) -> Result<Vec<(String, PathBuf)>, DataError> {
     read.map(entry).collect()
 }
 
-/// Puts a file in place whole or not at all: written under a temporary name, fsynced, renamed, and
-/// its directory fsynced.
+/// Replaces a file atomically. It writes the file under a temporary name, fsyncs it, renames it and
+/// fsyncs the directory.
 pub(super) fn replace(
     path: &Path,
     write: impl FnOnce(&mut File) -> io::Result<()>,

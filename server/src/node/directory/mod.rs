@@ -18,7 +18,7 @@
 //! DIR/aside/wal/                            a copy of the log, with the mutable rows of these
 //! ```
 //!
-//! `records` has the format of the records, `files` what makes a change of a file durable.
+//! `records` defines the format of the records. `files` makes changes to files durable.
 
 mod error;
 mod files;
@@ -77,7 +77,7 @@ pub type MutableRecords = BTreeMap<ShardIndex, MutableRecord>;
 pub struct FoundTable {
     /// The table.
     pub table: TableId,
-    /// What the catalogue said of it.
+    /// The table's record, as the catalogue last described the table.
     pub record: TableRecord,
     /// Its mutable shards.
     pub mutable: MutableRecords,
@@ -88,9 +88,10 @@ pub struct FoundTable {
 /// A sealed shard's file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SealedFile {
-    /// Digest of its contents, from its name; its bytes are checked when they are loaded.
+    /// The digest of the contents, taken from the file's name. The bytes are checked when they are
+    /// loaded.
     pub digest: u64,
-    /// Where it is.
+    /// The directory's path.
     pub path: PathBuf,
 }
 
@@ -150,7 +151,7 @@ impl DataDir {
         }
     }
 
-    /// The folder of the write-ahead log; it is made.
+    /// Returns the folder of the write-ahead log, and creates it if it is missing.
     ///
     /// # Errors
     /// [`DataError::File`].
@@ -166,7 +167,7 @@ impl DataDir {
         Ok(folder)
     }
 
-    /// Where it is.
+    /// The directory's path.
     #[must_use]
     pub fn root(&self) -> &Path {
         &self.root
@@ -213,8 +214,8 @@ impl DataDir {
         write_record(&self.root.join("life"), life)
     }
 
-    /// The records `life` and `owner`. Either one says whose the directory is, so damage to one is
-    /// added to `damage` and is no error.
+    /// Reads the records `life` and `owner`. Either record identifies the directory's owner, so a
+    /// damaged record is added to `damage` and is not an error.
     pub(crate) fn identity(
         &self,
         damage: &mut Vec<DataError>,
@@ -317,7 +318,7 @@ impl DataDir {
         write_record(&self.table_dir(table).join("pools"), record)
     }
 
-    /// Where a sealed shard's rows belong; its directory is made.
+    /// Returns the path for a sealed shard's file, and creates the file's directory.
     ///
     /// # Errors
     /// [`DataError::File`].
@@ -345,8 +346,8 @@ impl DataDir {
         remove_dir(&self.sealed_dir(table, generation))
     }
 
-    /// Forgets a table: its record first, so that a crash in between leaves nothing that would
-    /// be taken for a table.
+    /// Removes a table's files. The record is removed first, so that a crash in between leaves
+    /// nothing that could be mistaken for a table.
     ///
     /// # Errors
     /// [`DataError::File`].
@@ -361,7 +362,8 @@ impl DataDir {
         remove_dir(&dir)
     }
 
-    /// Keeps a table's files out of the way, for an operator to look at. Answers where.
+    /// Moves a table's files to `aside`, where an operator can inspect them. Returns their new
+    /// path.
     ///
     /// # Errors
     /// [`DataError::File`].
@@ -375,8 +377,8 @@ impl DataDir {
         Ok(to)
     }
 
-    /// Copies the files of the log to a new folder in `aside`, and answers where. Checkpoints never
-    /// change, so they are linked instead.
+    /// Copies the files of the log to a new folder in `aside`, and returns that folder. Checkpoints
+    /// never change, so they are linked instead of copied.
     pub(crate) fn copy_log_aside(&self) -> Result<PathBuf, DataError> {
         let to = self.free_name_aside("wal")?;
         make_dir(&to)?;

@@ -1,11 +1,12 @@
-//! Records of the data directory: magic, format version, CRC32C, an rkyv archive. A record is
-//! replaced as a whole, so that a crash leaves the old one or the new one.
+//! The records of the data directory. A record consists of a magic, a format version, a CRC32C and
+//! an rkyv archive. It is replaced as a whole, so that a crash leaves either the old record or the
+//! new one.
 //!
-//! Archives are positional, so every record has a format. That of `table` grows with the messages
-//! that tables travel in: its format is the version of the wire, and the frozen types of that
-//! version read it. Where [`IncarnationRecord`] or [`MutableRecord`] is to grow, leave the type as
-//! it is for the formats that have it, and decode those to it. An older release refuses newer
-//! formats by name.
+//! Archives are positional, so every record carries a format version. The `table` record changes
+//! with the messages that carry tables: its format is the wire version, and the frozen types of
+//! that version read it. To add a field to [`IncarnationRecord`] or [`MutableRecord`], keep the old
+//! type for the formats that use it, and decode those formats with the old type. An older release
+//! refuses a newer format and names it in the error.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -27,7 +28,7 @@ use crate::log::JournalRecord;
 const MAGIC: [u8; 4] = *b"MNDR";
 /// Version of the records and of the directory's layout.
 const FORMAT: u32 = WIRE_VERSION as u32;
-/// What nodes of version 1 left.
+/// The format that nodes of version 1 wrote.
 const FORMAT_1: u32 = wire1::VERSION as u32;
 const HEADER_BYTES: usize = 12;
 
@@ -36,7 +37,7 @@ const HEADER_BYTES: usize = 12;
 pub struct IncarnationRecord {
     /// The cluster.
     pub cluster: ClusterId,
-    /// How often its catalogue had been rebuilt.
+    /// How often the cluster's catalogue had been rebuilt.
     pub term: u64,
     /// The node.
     pub node: NodeId,
@@ -49,18 +50,18 @@ pub struct IncarnationRecord {
 pub(crate) struct OwnerRecord {
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
-    /// Its name when it last registered.
+    /// The node's name when it last registered.
     pub(crate) name: String,
 }
 
 /// One mutable shard as recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct MutableRecord {
-    /// The epoch in which its rows began.
+    /// The epoch in which the shard's rows began.
     pub began: Epoch,
     /// Whether the shard has accepted a push, and so has rows that can be lost.
     pub touched: bool,
-    /// What the log holds of it, where its table's durability is `disk`.
+    /// The shard's journal in the log, if the table's durability is `disk`.
     pub journal: Option<JournalRecord>,
 }
 
@@ -107,8 +108,8 @@ pub(super) fn write_record<T: Message>(path: &Path, value: &T) -> Result<(), Dat
     })
 }
 
-/// Takes a damaged record for a missing one, and adds the error to `damage`. A record of a newer
-/// format stays an error: this release must not write in that directory.
+/// Treats a damaged record as missing, and adds the error to `damage`. A record of a newer format
+/// remains an error, because this release must not write in that directory.
 pub(super) fn unless_damaged<T>(
     read: Result<Option<T>, DataError>,
     damage: &mut Vec<DataError>,
@@ -133,7 +134,7 @@ pub(super) fn read_record<T: Message>(path: &Path) -> Result<Option<T>, DataErro
     read_record_as(path, |_, archive| codec::decode(archive))
 }
 
-/// A record as `decode` makes it of its format and its archive.
+/// Reads a record, and decodes it by calling `decode` with its format and its archive.
 pub(super) fn read_record_as<T>(
     path: &Path,
     decode: impl FnOnce(u32, &[u8]) -> Result<T, CodecError>,

@@ -34,7 +34,8 @@ impl ReplacedFile {
     }
 }
 
-/// Lists the replaced shards in a table's folder; of several files of a shard, the newest copy.
+/// Lists the replaced shards in a table's folder. If a shard has several files, only the newest
+/// copy is listed.
 pub(super) fn list(table: &Path) -> Result<BTreeMap<ShardIndex, ReplacedFile>, DataError> {
     let entries = entries(&table.join(FOLDER))?;
     let mut files: Vec<_> = entries

@@ -17,9 +17,9 @@ use crate::pools::PoolRecord;
 #[derive(Debug)]
 pub(crate) struct StoredTable {
     pub(crate) table: TableId,
-    /// None if the file is missing or damaged.
+    /// The table's record, or `None` if its file is missing or damaged.
     pub(crate) record: Option<TableRecord>,
-    /// Empty if the file is missing or damaged.
+    /// The records of the mutable shards. The map is empty if their file is missing or damaged.
     pub(crate) mutable: MutableRecords,
     pub(crate) pools: PoolRecord,
     pub(crate) sealed: BTreeMap<TableGeneration, BTreeMap<ShardIndex, SealedFile>>,
@@ -45,7 +45,7 @@ impl StoredTable {
             table,
             record,
             mutable: mutable.unwrap_or_default().into_iter().collect(),
-            // Only a hint: without it shards choose their pools anew.
+            // The pool record is only a hint. Without it, shards choose their pools again.
             pools: pools.ok().flatten().unwrap_or_default(),
             sealed,
             replaced: replaced::list(folder)?,
@@ -81,7 +81,7 @@ impl DataDir {
         Ok(tables)
     }
 
-    /// All folders of tables, whatever they lack.
+    /// Reads the folders of all tables, including folders with missing or damaged records.
     ///
     /// # Errors
     /// A file cannot be read, or a record is of a newer format.

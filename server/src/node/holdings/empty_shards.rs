@@ -20,8 +20,9 @@ impl Holdings {
     /// Releases the memory of a table's empty shards.
     ///
     /// # Errors
-    /// The catalogue cannot be reached. If the shards had moved by then, the next map that is
-    /// followed reports their regions; clients learn them from the node meanwhile.
+    /// Fails if the catalogue cannot be reached. If the shards have already moved, their new
+    /// regions are reported when the next map is followed. Until then, clients learn the regions
+    /// from the node.
     pub(crate) async fn release_empty_shards(&self, table: &Table) -> Result<(), Refusal> {
         let unused = table
             .shards()
@@ -61,7 +62,8 @@ impl Holdings {
                 drained.push(Dropped::Mutable(Arc::new(old)));
             }
         }
-        // Until here pulls of the moved shards are refused, and their clients try again.
+        // Until the new table is served here, pulls of the moved shards are refused, and their
+        // clients retry.
         let table = self.catalogue.serve(Arc::new(table), held.revision);
         block_in_place(|| {
             for old in drained {

@@ -1,5 +1,5 @@
-//! Following the catalogue's map of a table: making, replacing and dropping what belongs here,
-//! reporting it, and then serving it.
+//! Follows the catalogue's map of a table. The node creates, replaces and drops its shards, reports
+//! them, and then serves them.
 //!
 //! A new mutable shard serves only after the catalogue has acknowledged its report: from then on
 //! the catalogue knows that there are rows that can be lost.
@@ -73,7 +73,8 @@ impl Holdings {
             self.storage.reconcile(&mut table, &mut held, numbers)
         })?;
         if map.state != TableState::Creating {
-            // The catalogue would call the table lost. The shard is out of service instead.
+            // Do not report failures of mutable shards, because the catalogue would mark the table
+            // as lost. Such a shard is out of service instead.
             failures.retain(|(generation, _), _| generation.0 != 0);
         }
         if held.revision == Revision::default() {
@@ -164,7 +165,8 @@ impl Holdings {
         Ok(())
     }
 
-    /// Writes the records of tables that a full disk has refused, as far as there is room.
+    /// Retries writing the table records that failed on a full disk. It stops at the first write
+    /// that fails again.
     pub(crate) async fn write_pending_records(&self) {
         let unwritten = || {
             self.unwritten
@@ -205,8 +207,8 @@ impl Holdings {
     }
 }
 
-/// Whether mutable shards are to be made that the directory does not know: of a new table, or one
-/// that was reset.
+/// Whether the node must create mutable shards that the data directory has no record of. This is
+/// the case for a new table and for a table that was reset.
 fn begins(table: &Table, held: &HeldTable) -> bool {
     let known = |shard: u32, place: &LocalShard| {
         let record = held.records.get(&ShardIndex(shard));
@@ -216,8 +218,8 @@ fn begins(table: &Table, held: &HeldTable) -> bool {
     table.is_mutable() && places.any(|(shard, p)| p.mine && !p.lost && !known(shard, p))
 }
 
-/// Bytes of rows and state that dense shards take when they are made; hashed ones take theirs with
-/// their rows.
+/// The bytes of rows and state that the missing dense shards take when they are created. Hashed
+/// shards allocate memory only as rows arrive.
 fn bytes_needed(table: &Table, held: &HeldTable) -> u64 {
     let Some(layout) = table.rules.dense.as_ref().filter(|_| table.is_mutable()) else {
         return 0;
@@ -250,6 +252,7 @@ fn numbers_needed(table: &Table, held: &HeldTable) -> u64 {
             .is_some_and(|p| p.began != mutable.began)
     });
     let files: usize = held.files.values().map(BTreeMap::len).sum();
-    // A kept region that cannot be used has spent a number before its file is loaded.
+    // A file may need two numbers: one for trying to adopt a kept region, and one for loading the
+    // file if that region is unusable.
     (2 * (mutable + replaced.count() + files)) as u64
 }

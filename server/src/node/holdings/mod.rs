@@ -110,9 +110,9 @@ impl Holdings {
         }
     }
 
-    /// Drops a table of which the catalogue lists no shard here at `revision`. Its files are kept
-    /// aside if the catalogue may only have forgotten it: because the catalogue was rebuilt since,
-    /// or knows this node by another id.
+    /// Drops a table of which the catalogue lists no shard on this node at `revision`. The table's
+    /// files are kept aside if the catalogue may merely have forgotten the table. That is possible
+    /// if the catalogue has been rebuilt since, or if it knows this node by another id.
     fn drop_held(&self, table: TableId, held: &mut HeldTable, revision: Revision) {
         self.engine.tables.remove(table);
         self.open_loads.forget_table(table);
@@ -125,7 +125,7 @@ impl Holdings {
         held.revision = revision;
     }
 
-    /// Lets the log remove the files that no shard claims, if no shard misses its own.
+    /// Lets the log remove the files that no shard claims, unless some shard is missing its files.
     pub(super) fn release_unclaimed(&self) {
         let misses_rows = |table: &Arc<Table>| {
             let on_disk = table.spec.durability == Durability::Disk;

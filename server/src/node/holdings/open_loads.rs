@@ -250,8 +250,8 @@ mod tests {
 
     use super::*;
 
-    /// A seal keeps pushes out: one that nobody publishes is given up soon, but never while its
-    /// rows are copied, however long that takes.
+    /// A seal blocks pushes, so a seal that nobody publishes is aborted soon. It is never aborted
+    /// while its rows are being copied, however long that takes.
     #[test]
     fn a_seal_waits_from_the_end_of_its_copy() {
         let loads = OpenLoads::default();

@@ -121,7 +121,8 @@ impl Holdings {
         found
     }
 
-    /// The table as the node knows it, else as the catalogue does.
+    /// Returns the table as the node knows it. If the node does not know the table, it asks the
+    /// catalogue.
     pub(crate) async fn table(&self, table: TableId) -> Result<Arc<Table>, Refusal> {
         match self.engine.tables.get(table) {
             Some(table) => Ok(table),

@@ -61,9 +61,10 @@ impl Holdings {
         }
     }
 
-    /// Prepares a table's shards for a map that does not keep the replaced rows. A file that is
-    /// being written is waited for. If the table is mutable again, closed shards go through their
-    /// files as all others did, which ends their sessions.
+    /// Prepares a table's shards for a map that does not keep the replaced rows. It waits for a
+    /// file that is being written. If the table is mutable again, the closed shards that are still
+    /// in memory are written to their files and restored from there like the others, which ends
+    /// their sessions.
     pub(super) async fn end_replacing(
         &self,
         table: &Table,
@@ -148,8 +149,8 @@ impl Holdings {
         Ok(NodeResponse::Replaced(shards))
     }
 
-    /// Says why the node could not serve the replaced rows beside the sealed version, if it could
-    /// not. Such a rollback would leave the table without either.
+    /// Returns why the node could not serve the replaced rows beside the sealed version, or `None`
+    /// if it could. A rollback without enough room would leave the table with neither.
     fn lacks_room(&self, table: &Table, held: &HeldTable) -> Option<String> {
         let rows: u64 = held.replaced.values().map(|file| file.rows).sum();
         let (row_bytes, state_bytes) =
@@ -175,8 +176,8 @@ impl Holdings {
         })
     }
 
-    /// Returns whether a sealed table's replaced rows may lie in files of the log that no record
-    /// names. A table that is being changed counts as such.
+    /// Returns whether a sealed table's replaced rows may be in files of the log that no record
+    /// names. It also returns true for a sealed table that is being changed.
     pub(super) fn misses_replaced(&self, table: &Table) -> bool {
         let cell = self.table_cell(table.id);
         let Ok(held) = cell.try_lock() else {

@@ -1,5 +1,5 @@
-//! Loading a generation from a client's rows: memory is taken, rows arrive in any order, and what
-//! is complete is sealed.
+//! Loads a generation from a client's rows. The node allocates the memory, accepts rows in any
+//! order, and seals the generation when it is complete.
 
 use std::sync::{Arc, Mutex};
 
@@ -109,8 +109,8 @@ impl Loads {
     /// Puts the rows of a load frame where they belong.
     ///
     /// # Errors
-    /// [`Refusal::Malformed`], [`Refusal::Conflict`] for a load that is not known,
-    /// [`Refusal::Shape`]; none of the frame's rows is taken.
+    /// [`Refusal::Malformed`], [`Refusal::Shape`], or [`Refusal::Conflict`] if the load is unknown.
+    /// After an error, none of the frame's rows has been stored.
     pub(crate) async fn load_rows(&self, body: Bytes) -> Result<(), Refusal> {
         let malformed = |error: &FrameError| Refusal::Malformed {
             why: error.to_string(),

@@ -1,5 +1,5 @@
-//! Loads: sealed generations on their way into a node, from a client's rows or from the table's
-//! own mutable shards. A load that its client forgets, or whose node restarts, is forgotten.
+//! Loads build sealed generations on a node, from a client's rows or from the table's own mutable
+//! shards. A load is discarded if its client abandons it or its node restarts.
 
 mod load;
 mod seal;

@@ -18,7 +18,8 @@ use crate::node::parallel::parallel_map;
 use crate::tables::{SealedSet, Table};
 
 impl Loads {
-    /// Persists a finished generation, reports it and answers what `publish` needs.
+    /// Writes a finished generation to disk, reports it to the catalogue, and returns the replicas
+    /// that `publish` needs.
     pub(super) async fn stage(
         &self,
         table: &Table,
@@ -87,8 +88,9 @@ impl Loads {
         set.iter().map(replica).collect()
     }
 
-    /// Forgets a load or a seal that was not published. The catalogue hears of it first, so that
-    /// it can no longer be published when its rows go, or when pushes are let in again (I-8).
+    /// Aborts a load or a seal that was not published. The catalogue is told first, so that the
+    /// generation can no longer be published once its rows are dropped or pushes are accepted again
+    /// (I-8).
     pub(crate) async fn abandon_load(
         &self,
         table: TableId,
@@ -122,7 +124,7 @@ impl Loads {
             block_in_place(|| self.storage.drop_sealed_files(table.id, generation));
         }
         if self.open.end_seal(key) {
-            // Not under the table's lock: a full disk may keep the log waiting.
+            // Release the table's lock first, because a full disk may keep the log waiting.
             drop(held);
             let shards = table.shards().map(|(_, shard)| &**shard).collect();
             set_sealed(shards, generation, false).await?;

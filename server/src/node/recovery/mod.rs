@@ -1,5 +1,6 @@
-//! Recovery of the tables of durability `disk` after a start: the smallest table first, its shards
-//! in parallel. No table is locked meanwhile, so the node follows and serves all others.
+//! Recovers the tables of durability `disk` after a start. The smallest table comes first, and the
+//! shards of a table are read in parallel. No table is locked meanwhile, so the node keeps
+//! following and serving all other tables.
 
 mod progress;
 mod salvage;
@@ -80,8 +81,8 @@ impl Recovery {
         while serving.join_next().await.is_some() {}
     }
 
-    /// Tells the log how far each journal is known to have come: by the catalogue, or by the record
-    /// of the last clean stop.
+    /// Tells the log the last known position of each journal. The positions come from the catalogue
+    /// and from the record of the last clean stop.
     async fn fetch_positions(&self) -> Result<(), Refusal> {
         let recorded = self.storage.directory.positions().unwrap_or_default();
         let mut acknowledged: FxHashMap<_, _> = recorded.into_iter().collect();
@@ -104,7 +105,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// Waits until the log is read. Answers the tables to recover, the smallest first.
+    /// Waits until the log has been scanned. Returns the tables to recover, the smallest first.
     async fn tables_to_recover(&self) -> Vec<TableId> {
         self.storage.log.scanned().await;
         let (tables, mut sized) = (self.holdings.recovering.ids(), Vec::new());
@@ -168,7 +169,7 @@ impl Recovery {
 
     /// Holds the recovered shards that are still wanted; the next map that is followed serves them.
     async fn hold_recovered(&self, table: TableId, recovered: Recovered) {
-        // Clients may read the last process's rows in place until then (I-3).
+        // Wait until clients can no longer be reading the previous process's rows in place (I-3).
         sleep(self.holdings.engine.lease.begins_in(now_ms())).await;
         let cell = self.holdings.table_cell(table);
         let mut held = cell.lock().await;

@@ -29,7 +29,7 @@ use crate::tables::{MutableShard, Outage, Table};
 struct Wanted {
     shard: ShardIndex,
     why: String,
-    /// What the catalogue knows of it.
+    /// The shard's last position that the catalogue knows.
     known: LogPosition,
     /// The journal that is read, if anything is left of one.
     source: Option<JournalId>,
@@ -38,8 +38,8 @@ struct Wanted {
 type Shards = Vec<(ShardIndex, Arc<MutableShard>)>;
 
 impl Recovery {
-    /// Reads what is intact of a table's lost and damaged shards on this node. With `apply` they
-    /// are served so when this returns; without it nothing changes.
+    /// Reads the intact rows of a table's lost and damaged shards on this node. With `apply`, the
+    /// shards are served with these rows when the call returns. Without `apply`, nothing changes.
     ///
     /// # Errors
     /// [`Refusal::TableState`] for a table that is not mutable, and for shards that a restart
@@ -115,8 +115,8 @@ impl Recovery {
         Ok(wanted)
     }
 
-    /// The newest journal of which anything is left. The catalogue names it if the shard's record
-    /// is missing or of an earlier time.
+    /// The newest journal of which anything is left. If the shard's record is missing or outdated,
+    /// the journal's id comes from the catalogue.
     fn source(&self, recorded: Option<JournalRecord>, known: LogPosition) -> Option<JournalId> {
         let is_newer = recorded.is_some_and(|journal| journal.base >= known.index);
         let reported = Some(JournalId(known.journal)).filter(|_| !is_newer);
@@ -158,7 +158,7 @@ impl Recovery {
     /// Makes salvaged shards durable, and puts them into service.
     async fn serve(&self, table: &Table, shards: Shards) -> Result<(), Refusal> {
         let (holdings, log) = (&self.holdings, &self.storage.log);
-        // Clients may read the last process's rows in place until then (I-3).
+        // Wait until clients can no longer be reading the previous process's rows in place (I-3).
         sleep(holdings.engine.lease.begins_in(now_ms())).await;
         let on_disk = table.spec.durability == Durability::Disk;
         let begin = |(_, rows): &(_, Arc<MutableShard>)| on_disk.then(|| log.begin(rows.primary()));
@@ -170,8 +170,8 @@ impl Recovery {
                 .for_each(|new| log.discard(new.id));
             return Err(refusal);
         }
-        // The new positions tell the catalogue that lost shards are back. Shards of an earlier
-        // salvage that did not get so far are among these.
+        // The new positions tell the catalogue that lost shards are back. The report includes
+        // shards of an earlier salvage that was interrupted before this step.
         let table = holdings.refresh(table.id).await?;
         let touched = table.shards().filter(|(_, rows)| rows.is_touched());
         let positions = touched.map(|(shard, rows)| position_of(table.id, shard, rows));

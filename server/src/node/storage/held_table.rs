@@ -1,5 +1,5 @@
-//! What a node holds of one table: its shards, its records, what it told the catalogue. Changed
-//! on the background only, one change of a table at a time.
+//! What a node holds of one table: its shards, its records and its last report to the catalogue.
+//! Only background tasks change this state, and they make one change to a table at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ pub(crate) struct HeldTable {
     pub(crate) revision: Revision,
     /// The table's record from the newest map, or initially from the data directory.
     pub(crate) record: Option<TableRecord>,
-    /// Its mutable shards as they are to be recorded.
+    /// The records of the mutable shards as they should be stored in the data directory.
     pub(crate) records: MutableRecords,
     /// The records of the mutable shards that are stored in the data directory.
     pub(crate) recorded: MutableRecords,
@@ -43,7 +43,7 @@ pub(crate) struct HeldTable {
     pub(crate) sealed: BTreeMap<TableGeneration, SealedSet>,
     /// Sealed generations that wait to be published.
     pub(crate) staged: BTreeSet<TableGeneration>,
-    /// What the catalogue last acknowledged.
+    /// The last report that the catalogue acknowledged.
     pub(crate) reported: Vec<ShardReport>,
 }
 
@@ -57,7 +57,8 @@ impl HeldTable {
         }
         Self {
             record: found.record,
-            // The file keeps a journal whose first checkpoint is missing: that may be put back.
+            // `recorded` counts as up to date, so that the stored record still names a journal
+            // whose first checkpoint is missing. The checkpoint may yet be put back.
             recorded: records.clone(),
             records,
             pools: found.pools,

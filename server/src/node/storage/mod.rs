@@ -111,8 +111,8 @@ impl Storage {
         check_disk(self.directory.root()).and_then(|()| check_files(regions))
     }
 
-    /// Keeps each shard's pool for the next start. Without the record shards choose anew, so a
-    /// failure stops nothing.
+    /// Records each shard's pool for the next start. Without the record, shards choose their pools
+    /// again, so a failed write is only logged.
     pub(crate) fn record_pools(&self, table: TableId, held: &mut HeldTable) {
         let mutable = held.mutable.iter().map(|(index, shard)| {
             (
@@ -122,7 +122,7 @@ impl Storage {
         });
         let mutable: Vec<_> = mutable.collect();
         let mut shards = self.pools.recorded(&held.pools);
-        // Shards that are on disk only keep the pools that they had.
+        // Shards that are on disk but not in memory keep the pools that they had.
         shards.retain(|key @ (generation, shard), _| match generation.0 {
             0 => held.outages.contains_key(shard),
             _ => held.unloaded.contains_key(key),
@@ -159,7 +159,7 @@ impl Storage {
                     %table, path = %path.display(),
                     "the catalogue may have forgotten a table: its files are kept aside"
                 ),
-                // Its journals keep their files, and the next start tries again.
+                // The table's journals keep their files, and the next start tries again.
                 Err(error) => return tracing::warn!(%table, %error, "a table was not kept aside"),
             }
         } else if let Err(error) = self.directory.drop_table(table) {
@@ -170,8 +170,8 @@ impl Storage {
         }
     }
 
-    /// Moves a table's folder aside. One copy of the log has the mutable rows of all such tables,
-    /// since they take no more pushes.
+    /// Moves a table's folder to `aside`. The log is copied only once: such tables accept no more
+    /// pushes, so one copy holds the mutable rows of all of them.
     fn set_aside(&self, table: TableId, has_journals: bool) -> Result<PathBuf, DataError> {
         let mut is_copied = self
             .log_is_aside

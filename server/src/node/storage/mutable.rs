@@ -86,8 +86,9 @@ impl Storage {
         }
     }
 
-    /// Gives a new shard the rows that were kept of its copy, and returns whether there were any.
-    /// It refuses a shard that then lacks entries which the catalogue knew of at the start (I-1).
+    /// Fills a new shard with the rows that were kept of its copy, and returns whether there were
+    /// any. Fails if the shard then lacks entries that the catalogue knew of when this process
+    /// started (I-1).
     fn restore(
         &self,
         table: TableId,
@@ -142,7 +143,8 @@ impl Storage {
                 _ => {}
             }
         }
-        // Recorded first: no restart may find a journal that has missed a push.
+        // Remove the ending journals from the stored record before the shards stop writing to them.
+        // Otherwise a restart could recover a shard from a journal that has missed a push.
         let mut records = held.records.clone();
         for (index, ..) in &ending {
             records.entry(*index).and_modify(|r| r.journal = None);
@@ -152,8 +154,8 @@ impl Storage {
                 |records: &MutableRecords| records.values().any(|r| r.journal.is_some());
             match self.directory.put_mutable(table.id, &records) {
                 Ok(()) => held.recorded.clone_from(&records),
-                // A full disk must not keep a table in memory from being served. Its record is
-                // written before its first push at the latest.
+                // A full disk must not keep a table of durability `memory` from being served. The
+                // table's record is written before its first push at the latest.
                 Err(error) if !has_journal(&records) && !has_journal(&held.recorded) => {
                     tracing::debug!(table = %table.spec.name, %error, "its record is not written");
                 }
@@ -173,7 +175,7 @@ impl Storage {
         Ok(())
     }
 
-    /// Forgets what is on disk of a shard whose copy the catalogue does not list any more.
+    /// Forgets the record and the journal of a shard whose copy the catalogue no longer lists.
     fn drop_record(&self, held: &mut HeldTable, shard: ShardIndex) {
         held.outages.remove(&shard);
         if let Some(journal) = held.records.remove(&shard).and_then(|r| r.journal) {
@@ -181,8 +183,8 @@ impl Storage {
         }
     }
 
-    /// Takes the shards that a failed log holds out of service. Whether their last entries are on
-    /// disk is known only after a restart.
+    /// If the log has failed, takes the shards that have a journal out of service. Only a restart
+    /// can tell whether their last entries are on disk.
     fn drop_unlogged(&self, table: TableId, held: &mut HeldTable) {
         let Some(error) = self.log.failure() else {
             return;

@@ -1,9 +1,9 @@
 //! The mutable shards of a table that a sealed version replaced.
 //!
-//! When the version is published they stop taking pushes. Each is then written to a file of its
-//! own, and gives up its memory and its journal. A rollback reads the file back. The file is
-//! deleted before the restored shard takes a push, so that a later start cannot bring back older
-//! rows.
+//! When the version is published, these shards stop accepting pushes. Each shard is then written to
+//! a file of its own, and releases its memory and its journal. A rollback reads the file back. The
+//! file is deleted before the restored shard accepts a push, so that a later start cannot bring
+//! back older rows.
 
 use std::sync::Arc;
 
@@ -80,7 +80,8 @@ impl Storage {
         Ok(())
     }
 
-    /// Reads again which files there are: one may have been completed that `held` does not list.
+    /// Lists the files of replaced shards again, because a write may have completed a file that
+    /// `held` does not list.
     pub(crate) fn list_replaced(
         &self,
         table: TableId,

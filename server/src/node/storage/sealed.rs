@@ -19,8 +19,9 @@ impl Storage {
     /// Loads the wanted versions, the published one first, and puts those that pulls may read into
     /// `table`. A file that cannot be loaded stays on disk, and its shard is out of service.
     ///
-    /// Only damage to the published version is among the `failures`. The catalogue would give up
-    /// any other version that it hears of, and call a table lost that only lacks memory.
+    /// Only damage to the published version is added to `failures`. If other failures were
+    /// reported, the catalogue would give up any other version concerned, and would mark a table as
+    /// lost that only lacks memory.
     pub(crate) fn load_sealed(
         &self,
         table: &mut Table,
@@ -138,7 +139,8 @@ impl Storage {
     }
 }
 
-/// Tells a lack of memory and a failing disk from damage to the file.
+/// Converts the error of loading a sealed file, and distinguishes a lack of memory, a failing disk
+/// and a damaged file.
 pub(crate) fn load_error(path: &Path, error: SealedFileError) -> LogError {
     match error {
         SealedFileError::Pool(error) => LogError::Memory(refusal_of(&error)),

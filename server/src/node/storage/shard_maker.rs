@@ -151,7 +151,7 @@ impl ShardMaker<'_> {
         self.choice.iter().find_map(adopt).map(Arc::new)
     }
 
-    /// A sealed shard from its file, whose bytes are checked.
+    /// Loads a sealed shard from its file, and checks the file's bytes.
     pub(crate) fn load(
         &self,
         (generation, shard): (TableGeneration, ShardIndex),

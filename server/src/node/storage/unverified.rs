@@ -17,7 +17,8 @@ pub(crate) struct UnverifiedShard {
     pub(crate) shard: ShardIndex,
     /// Its file in the data directory.
     pub(crate) file: SealedFile,
-    /// Weak, so that a dropped table releases its memory without waiting for this.
+    /// The reference is weak, so that a dropped table releases its memory without waiting for
+    /// verification.
     pub(crate) sealed: Weak<SealedShard>,
 }
 
