@@ -294,8 +294,8 @@ pub const FILES_SPARE: u64 = 64;
 /// Tables with series of their own on `/metrics`.
 pub const METRIC_TABLES_MAX: usize = 1000;
 
-/// The limit of the pool in which `mneme server check` loads one sealed shard: above any shard.
-/// Only the memory of its rows is taken.
+/// The machine's memory as `mneme server check` assumes it where the system does not say. The
+/// command loads one sealed shard at a time on each thread, into a pool of half that size.
 pub const CHECK_POOL_BYTES: u64 = 1 << 44;
 
 /// Largest record file read from a data directory.

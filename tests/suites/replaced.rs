@@ -201,6 +201,7 @@ fn a_protected_table_keeps_its_rows() {
         mneme.refused(1, &["table", command, "t"], &words);
     }
     mneme.refused(1, &import, &words);
+    mneme.refused(1, &[&import[..], &["--dry-run"]].concat(), &words);
     rows.assign(&[7], &[7.0]);
     assert_eq!(rows.count(), 4);
     mneme.ok(&["table", "set", "t", "--no-protect"]);
@@ -230,4 +231,28 @@ fn initial_rows_depend_on_seed_and_name_alone() {
     assert_eq!(initial("t", 7), first);
     assert_ne!(initial("t", 8), first);
     assert_ne!(initial("u", 7), first);
+}
+
+/// `server check` reads sealed files and the files of replaced shards.
+#[test]
+fn a_directory_with_sealed_and_replaced_shards_is_checked() {
+    let mut dev = Dev::start_with(&[]);
+    trained(
+        &dev,
+        TableSpec {
+            shards: 1,
+            ..adagrad("t")
+        },
+    );
+    import(&dev, "t", 3, 9.0);
+    dev.stop();
+    let (mneme, data) = (dev.mneme(), dev.data().join("nodes/node-1"));
+    let check = ["server", "check", "--data", data.to_str().unwrap()];
+    mneme.ok(&check);
+    let sealed = std::fs::read_dir(&files(&dev, "sealed")[0])
+        .unwrap()
+        .next()
+        .unwrap();
+    std::fs::write(sealed.unwrap().path(), [0; 100]).unwrap();
+    assert_eq!(mneme.run(&check).code, 1);
 }

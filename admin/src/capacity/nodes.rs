@@ -148,20 +148,31 @@ pub(crate) fn for_replacement<'k>(
             report.bytes,
         );
     }
-    if spec.dense_layout().is_some() {
-        return Ok(());
-    }
-    let (nodes, rows) = (table.map().nodes, table.rows_per_shard(keys)?);
+    // The map lists all shards. The report lacks those that are out of service, and the reset makes
+    // these anew too.
+    let (map, dense) = (table.map(), spec.dense_layout());
+    let rows = table.rows_per_shard(keys)?;
     let mut wanted = Bytes::new();
-    for shard in &report.shards {
-        let rows = rows[shard.shard.0 as usize];
-        let page = page_bytes(nodes.iter().filter(|n| n.node == shard.node), spec.tier);
+    for (index, (shard, rows)) in (0..).zip(map.shards.iter().zip(rows)) {
+        let is_served = report.shards.iter().any(|served| served.shard.0 == index);
+        let Some(primary) = shard.primary().filter(|_| dense.is_none() || !is_served) else {
+            continue;
+        };
+        let node = &map.nodes[primary.node as usize];
+        let rows = dense
+            .as_ref()
+            .map_or(rows, |layout| layout.rows_of_shard(index));
+        let (page, is_hashed) = (page_bytes([node], spec.tier), dense.is_none());
         // While an index grows, the old and the new one exist together.
-        *wanted.entry(shard.node).or_default() +=
-            mutable_bytes_on(page, rows, spec.row_bytes(), spec.state_bytes(), true)
-                + index_bytes(rows * 2 / 3);
+        *wanted.entry(node.node).or_default() +=
+            mutable_bytes_on(page, rows, spec.row_bytes(), spec.state_bytes(), is_hashed)
+                + if is_hashed {
+                    index_bytes(rows * 2 / 3)
+                } else {
+                    0
+                };
     }
-    for shard in &report.shards {
+    for shard in report.shards.iter().filter(|_| dense.is_none()) {
         wanted
             .entry(shard.node)
             .and_modify(|bytes| *bytes = bytes.saturating_sub(shard.region.bytes));

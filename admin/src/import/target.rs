@@ -32,6 +32,9 @@ pub(super) fn fits(
             .map_err(|why| ImportError::Mismatch(format!("{file}: {why}")))?;
         return check_cluster(client, &file, spec, rows, import.seal, 0);
     };
+    if import.dry_run {
+        may_replace(import, client, found)?;
+    }
     if let Some(keys) = &source.keys {
         capacity::within_limits(
             client,
@@ -232,4 +235,26 @@ fn new_spec(import: &Import, client: &Client, source: &Source) -> TableSpec {
             source.schema(),
         )
     }
+}
+
+/// Refuses a dry run whose real import the catalogue would refuse: one that replaces the rows of a
+/// protected table, or that ends a mutable table without the grant `admin`.
+fn may_replace(import: &Import, client: &Client, found: &TableSummary) -> Result<(), ImportError> {
+    if !(import.replace || import.seal) || found.state == TableState::Loading {
+        return Ok(());
+    }
+    let name = &import.name;
+    if client.table_by_id(found.table)?.map().options.protected {
+        return Err(Refusal::TableState {
+            table: name.clone(),
+            state: "protected".into(),
+            remedy: format!("it cannot be replaced until `mneme table set {name} --no-protect`"),
+        }
+        .into());
+    }
+    if found.generation.0 == 0 && !import.no_publish {
+        // Only an admin of the table may list its grants.
+        client.grants(name)?;
+    }
+    Ok(())
 }

@@ -67,7 +67,10 @@ fn every_request_to_a_node_has_its_row() {
 /// The samples, from which the page's rows are made, cover every variant of the requests.
 #[test]
 fn no_request_is_without_a_sample() {
-    let source = include_str!("../../src/control.rs");
+    let source = concat!(
+        include_str!("../../src/control.rs"),
+        include_str!("../../src/node_control.rs")
+    );
     let variants = |of: &str| -> Vec<String> {
         let body = source
             .split(&format!("pub enum {of} {{\n"))

@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::fmt::Display;
 use std::path::Path;
 
+use mneme_memory::pool::machine_bytes;
 use mneme_memory::{LoadAs, Pool, PoolSpec, SealedShard};
 use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId, ShardIndex};
 use mneme_proto::map::TableState;
@@ -246,7 +247,9 @@ fn verify_sealed(file: &SealedFile, cluster: ClusterId, shard: ShardId) -> Resul
         generation: Generation(1),
         seed: rand::random(),
     };
-    let loaded = Pool::open(PoolSpec::dram(CHECK_POOL_BYTES))
+    // Only the memory of the shard's rows is taken, whatever the pool's limit is.
+    let limit = machine_bytes().unwrap_or(CHECK_POOL_BYTES) / 2;
+    let loaded = Pool::open(PoolSpec::dram(limit))
         .map_err(Into::into)
         .and_then(|pool| SealedShard::load(&file.path, &pool, &load));
     let loaded = loaded.map_err(|error| load_error(&file.path, error))?;

@@ -1,8 +1,6 @@
 //! A network card checks no header and no grant. These tests cover the fences that keep its READs
 //! away from rows that the client must not read.
 
-use std::time::Duration;
-
 use mneme_client::blocking::Client;
 use mneme_client::{
     ClientConfig, ClientError, Level, Missing, Optimizer, PathChoice, PullOptions, Refusal,
@@ -26,7 +24,6 @@ fn small(name: &str) -> TableSpec {
 fn pull_across(
     rig: &mut Rig,
     table: &Rows,
-    deadline: Duration,
     meanwhile: impl FnOnce(&mut Rig),
 ) -> Result<Vec<f32>, ClientError> {
     assert_eq!(rig.read(table, &[1]), values(&[1], 4));
@@ -35,20 +32,13 @@ fn pull_across(
         ..Faults::default()
     });
     std::thread::scope(|scope| {
-        let pull = scope.spawn(|| {
-            let (mut row, deadline) = (vec![0.0; 4], Some(deadline));
-            let options = PullOptions {
-                deadline,
-                ..PullOptions::default()
-            };
-            table.table.pull_f32(&[1], &mut row, &options).map(|_| row)
-        });
+        let pull = scope.spawn(|| table.pull_with(&[1], Missing::Default));
         wait_until(PATIENCE, "the READ is posted", || {
             rig.fabric.usage().waiting > 0
         });
         meanwhile(rig);
         rig.fabric.set(Faults::default());
-        pull.join().expect("no panic")
+        Ok(pull.join().expect("no panic")?.0)
     })
 }
 
@@ -99,7 +89,7 @@ fn a_read_that_is_delayed_past_deregistration_finds_no_other_rows() {
         impostor(&admin),
     );
     let table = Rows::open(&rig.client(PathChoice::Rdma), "t");
-    let pulled = pull_across(&mut rig, &table, PATIENCE, |rig| {
+    let pulled = pull_across(&mut rig, &table, |rig| {
         admin.drop_table("t").unwrap();
         wait_until(PATIENCE, "it is deregistered", || {
             rig.fabric.usage().windows == 0
@@ -123,7 +113,7 @@ fn a_key_of_an_earlier_life_opens_nothing() {
     let before = window(&rig, &rig.fill(small("t"), 100, true));
     let other = impostor(&rig.client(PathChoice::Quic));
     let table = Rows::open(&rig.client(PathChoice::Rdma), "t");
-    let pulled = pull_across(&mut rig, &table, PATIENCE, |rig| {
+    let pulled = pull_across(&mut rig, &table, |rig| {
         rig.nodes.clear();
         rig.start_node();
         assert_eq!(window(rig, &other).rkey, before.rkey);
@@ -141,8 +131,7 @@ fn mutable_rows_that_arrive_after_the_lease_do_not_count() {
     rig.fill(small("sealed"), 100, true);
     let client = rig.client(PathChoice::Rdma);
     let [table, sealed] = ["t", "sealed"].map(|name| Rows::open(&client, name));
-    // The pull waits for a new lease until its deadline, which must outlast the old one.
-    let pulled = pull_across(&mut rig, &table, Duration::from_secs(8), |rig| {
+    let pulled = pull_across(&mut rig, &table, |rig| {
         rig.stop_catalogue();
         wait_until(PATIENCE, "the node's lease ends", || !rig.nodes[0].ready());
     });

@@ -75,5 +75,11 @@ pub(super) fn release(args: &ReleaseArgs, session: &Session) -> anyhow::Result<(
         table.release_staged()?;
     }
     client.close();
-    did(session, &args.name, "released", None)
+    let done = Did {
+        table: &args.name,
+        did: "released",
+        generation: None,
+    };
+    let line = || format!("table '{}' keeps no such rows any more", args.name);
+    Ok(session.output.print(&done, line)?)
 }

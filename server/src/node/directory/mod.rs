@@ -108,6 +108,11 @@ impl DataDir {
     /// # Errors
     /// [`DataError::Locked`], [`DataError::File`].
     pub fn open(root: &Path) -> Result<Self, DataError> {
+        if root.join("catalogue.redb").exists() && !root.join("tables").exists() {
+            let why =
+                "it is the data directory of a catalogue member: give the node its own --data";
+            return Err(DataError::record(root, why));
+        }
         let own = |name: &str| OWN_NAMES.contains(&name);
         private::directory(root, own)
             .and_then(|()| private::directory(&root.join("tables"), |_| true))

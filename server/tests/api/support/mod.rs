@@ -249,14 +249,14 @@ pub fn http(node: &NodeHandle, path: &str) -> String {
 /// The one value of a metric, whatever its labels.
 pub fn metric(node: &NodeHandle, name: &str) -> u64 {
     let metrics = http(node, "/metrics");
-    let line = metrics.lines().find(|line| {
+    let lines = metrics.lines().filter(|line| {
         let rest = line.strip_prefix(name);
         rest.is_some_and(|rest| rest.starts_with([' ', '{']))
     });
-    let value = line.and_then(|line| line.rsplit(' ').next());
-    value
-        .and_then(|value| value.parse().ok())
-        .unwrap_or_else(|| panic!("no {name} in\n{metrics}"))
+    // The series of one metric come in any order, so they are added up.
+    let values = lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok());
+    let sum = values.reduce(|sum, value| sum + value);
+    sum.unwrap_or_else(|| panic!("no {name} in\n{metrics}"))
 }
 
 /// A hashed f32 table.
