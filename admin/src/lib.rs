@@ -14,7 +14,7 @@
 //! ```
 //!
 //! * [`import`] and [`export`] move rows between files and tables. [`capacity`] checks that they
-//! fit.
+//!   fit.
 //! * [`reports`] describes the cluster, its tables and the place of a row. [`text`] formats them.
 //!
 //! The command line and the Python package call this crate. It uses `mneme_client` and
