@@ -25,7 +25,7 @@ _DTYPES = {
 _ADVICE = re.compile(
     r"`mneme table set [^`]*--max-(?P<limit>rows|bytes) N`"
     r"|(?P<quote>`?)(?:mneme )?import(?P<flags>(?: --(?:seal|no-publish))+)(?P=quote)"
-    r"|(?P<command>`mneme [^`]*`)"
+    r"|(?P<command>`(?:mneme|export) [^`]*`|--(?:data|memory|cert)\b)"  # these stay as they are
     r"|(?<![^\s(`])--(?P<option>[a-z][a-z-]*)"
     r"|(?<!')\bmax-(?P<name>rows|bytes)\b"
 )
