@@ -17,7 +17,7 @@
 //!   fit.
 //! * [`reports`] describes the cluster, its tables and the place of a row. [`text`] formats them.
 //!
-//! The command line and the Python package call this crate. It uses `mneme_client` and
+//! The command line and the Python package call this crate. The crate uses `mneme_client` and
 //! `mneme_files`, prints nothing and handles no signals. An import that is refused for its file,
 //! its keys or a lack of memory has changed nothing. A failed export leaves its file unchanged.
 

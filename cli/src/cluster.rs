@@ -35,7 +35,7 @@ const CLIENT_IDENTITY: &str = "certs/client";
 /// What a cluster in one process is made of.
 #[derive(Debug, Clone)]
 pub struct ClusterOptions {
-    /// Its directory; made where it is not there.
+    /// The cluster's directory; made where it is not there.
     pub dir: PathBuf,
     /// Storage nodes; without a number as many as the directory has, or one.
     pub nodes: Option<u32>,

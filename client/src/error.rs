@@ -238,7 +238,7 @@ impl NodeFault {
 pub struct UnavailableKeys {
     /// The node's name.
     pub node: String,
-    /// Its address.
+    /// The node's address.
     pub address: String,
     /// Indices into the call's keys, ascending.
     pub positions: Vec<u32>,
@@ -365,7 +365,7 @@ pub struct PushFailure {
 pub(crate) trait PushSource: Any + Send + Sync {
     /// The keys of the part with this index.
     fn keys(&self, part: usize) -> Vec<u64>;
-    /// Their string ids, if the table has such.
+    /// The string ids of the keys of the part with this index, if the table has string ids.
     fn ids(&self, part: usize) -> Vec<String>;
 }
 

@@ -191,11 +191,11 @@ pub struct WhereReport {
     pub table: String,
     /// The key.
     pub key: u64,
-    /// Its shard.
+    /// The key's shard.
     pub shard: u32,
     /// Name of the node that serves it.
     pub node: String,
-    /// Its region; `None` until the node has reported it.
+    /// The shard's region; `None` until the node has reported it.
     pub region: Option<u64>,
     /// The region's generation.
     pub generation: Option<u64>,
@@ -215,7 +215,8 @@ pub struct PathReport {
     pub path: PathKind,
     /// Predicted time of a pull of this one row over a connected path, µs.
     pub predicted_us: f64,
-    /// The time of such a pull as measured by this client, µs. `None` before the first call.
+    /// The time of a pull of this one row as measured by this client, µs. `None` before the first
+    /// call.
     pub observed_us: Option<f64>,
     /// Whether a pull would take it now.
     pub chosen: bool,

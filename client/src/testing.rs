@@ -61,7 +61,7 @@ pub(crate) fn map(spec: TableSpec, nodes: u32) -> TableMap {
     }
 }
 
-/// The router of such a map.
+/// The router of the map that `map` builds for a table of this shape.
 pub(crate) fn router(kind: TableKind, dim: u32, shards: u32, nodes: u32) -> Router {
     Router::new(&codec::encode(&map(spec(kind, dim, shards), nodes))).expect("a good map")
 }

@@ -19,9 +19,9 @@ const LFS_POINTER_BYTES_MAX: u64 = 1024;
 /// is truncated later, reads fail.
 #[derive(Debug)]
 pub(crate) struct Source {
-    /// Its name, for error lines.
+    /// The file's name, for error lines.
     pub path: PathBuf,
-    /// Its length.
+    /// The file's length.
     pub bytes: u64,
     file: Arc<File>,
 }
@@ -104,7 +104,7 @@ impl Source {
 /// An array of a file.
 #[derive(Debug, Clone)]
 pub(crate) struct Array {
-    /// Its name.
+    /// The array's name.
     pub name: String,
     /// The element type.
     pub element: Element,

@@ -16,7 +16,8 @@
 //! A file is checked as a whole (header,
 //! shapes, dtypes, sizes, overlaps, holes, checksums) when it is opened, before anybody has stored
 //! a row of it; after that its rows are streamed. This crate knows nothing of clusters:
-//! `mneme_admin` and the command line call it. It holds the keys and one chunk of rows in memory.
+//! `mneme_admin` and the command line call this crate. The crate holds the keys and one chunk of
+//! rows in memory.
 
 #![forbid(unsafe_code)]
 

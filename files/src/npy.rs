@@ -93,7 +93,8 @@ fn check_size(header: &Header, bytes: u64) -> Result<(), String> {
 /// How many bytes of a file's start hold its header, from the first 12 of them.
 ///
 /// # Errors
-/// The header is not a dict with exactly the three expected keys and valid values.
+/// The npy magic is missing, the format version is unknown, or the header is longer than
+/// `NPY_HEADER_BYTES_MAX`.
 fn header_end(start: &[u8; 12]) -> Result<u64, String> {
     if &start[..6] != MAGIC {
         return Err("it does not start with the npy magic".into());

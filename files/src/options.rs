@@ -121,7 +121,7 @@ impl<'a> ReadOptions<'a> {
         }
         for member in members {
             match member.element {
-                // Such a list may hold the bits of floats, or token ids.
+                // A list of integers may hold the bits of floats, or token ids.
                 Element::Integer { .. } if member.is_list && self.cast.is_none() => {
                     let why = alone(member).err().unwrap_or_default();
                     return Err(format!("{why}; --cast f32 converts them"));

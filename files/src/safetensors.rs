@@ -188,13 +188,13 @@ impl<'de> Visitor<'de> for Entries {
 
 /// A tensor to be written.
 pub(crate) struct Written<'a> {
-    /// Its name.
+    /// The tensor's name.
     pub name: &'a str,
     /// The format's word for its dtype.
     pub dtype: &'static str,
     /// Lengths of the axes.
     pub shape: Vec<u64>,
-    /// Its bytes.
+    /// The tensor's bytes.
     pub bytes: u64,
 }
 

@@ -40,7 +40,7 @@ pub(crate) enum Method {
 /// A member of a container.
 #[derive(Debug, Clone)]
 pub(crate) struct Member {
-    /// Its name.
+    /// The member's name.
     pub name: String,
     /// How it is kept.
     pub method: Method,
@@ -290,7 +290,7 @@ fn locate(source: &Source, entry: Entry, end: u64) -> Result<(u64, Member), File
 /// A member to be written, stored.
 #[derive(Debug)]
 pub(crate) struct Written {
-    /// Its name.
+    /// The member's name.
     pub name: String,
     /// Bytes of its content.
     pub bytes: u64,

@@ -9,7 +9,7 @@
 //! and then never changes.
 //!
 //! *Who calls it.* `server`: the shard engine owns the one writer of a shard, every serving thread
-//! holds a clone of its reader. It is synchronous and knows no clock and no network.
+//! holds a clone of its reader. This crate has no async code, reads no clock and uses no network.
 //!
 //! *What it promises.*
 //!

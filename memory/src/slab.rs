@@ -91,7 +91,7 @@ impl Slab {
         Ok(slab)
     }
 
-    /// Its region, once it has memory.
+    /// The slab's region, once it has memory.
     pub(crate) fn region(&self) -> Option<&Arc<Region>> {
         self.region.get()
     }

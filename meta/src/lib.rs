@@ -13,7 +13,8 @@
 //! * [`metrics`]: what `/metrics` shows.
 //!
 //! `cli` runs the catalogue (`mneme meta`, `mneme dev`). `server` and `client` send it the requests
-//! of `mneme_proto::control` over links. It is never on the data path of a pull or a push (I-9).
+//! of `mneme_proto::control` over links. The catalogue is never on the data path of a pull or a
+//! push (I-9).
 //!
 //! Guarantees: an acknowledged change is on disk and survives `kill -9`; a refused change has no
 //! effect; ids of tables, nodes, incarnations and generations are never reused (I-6); a sealed

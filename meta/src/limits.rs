@@ -24,8 +24,8 @@ pub const LEAD_LEASE: Duration = Duration::from_millis(400);
 /// The shortest silence of the leader after which a member starts a pre-vote.
 pub const ELECTION_MIN_MS: u64 = LEAD_LEASE.as_millis() as u64;
 
-/// The longest such silence. The random spread keeps members from starting pre-votes at the same
-/// time.
+/// The longest silence of the leader before a member starts a pre-vote. The random spread keeps
+/// members from starting pre-votes at the same time.
 pub const ELECTION_MAX_MS: u64 = 550;
 
 /// The timeout of a pre-vote. A running leader answers within it, however busy its host is, and a

@@ -25,7 +25,7 @@ use crate::limits::{
 pub struct Target<'a> {
     /// The node.
     pub node: NodeId,
-    /// Its failure domain.
+    /// The node's failure domain.
     pub domain: &'a str,
     /// The number of shards on the node, over all tables.
     pub shards: u32,

@@ -4,7 +4,7 @@
 use crate::control::PoolReport;
 use crate::schema::{SchemaError, TierChoice};
 
-/// What a node's pools of a tier have left; none if it has no such pool.
+/// What a node's pools of a tier have left; none if the node has no pool of that tier.
 #[must_use]
 pub fn free_bytes(pools: &[PoolReport], tier: TierChoice) -> Option<u64> {
     let free = |pool: &PoolReport| pool.limit_bytes.saturating_sub(pool.used_bytes);

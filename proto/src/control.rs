@@ -113,7 +113,7 @@ pub struct HeldShard {
     serde::Deserialize,
 )]
 pub struct NodeRegistration {
-    /// Its name, as in its certificate.
+    /// The node's name, as in its certificate.
     pub name: String,
     /// `host:port` where clients reach it.
     pub address: String,
@@ -121,7 +121,7 @@ pub struct NodeRegistration {
     pub domain: String,
     /// The node's memory pools.
     pub pools: Vec<PoolReport>,
-    /// The same pools, described for clients that read them directly.
+    /// The node's memory pools, described for clients that read them directly.
     pub media: Vec<Medium>,
     /// What survived in its data directory.
     pub held: Vec<HeldShard>,
@@ -191,7 +191,7 @@ pub struct SealedReplica {
     pub node: NodeId,
     /// The node's incarnation.
     pub incarnation: Incarnation,
-    /// Its region, with generation and digest.
+    /// The replica's region, with generation and digest.
     pub region: Descriptor,
 }
 
@@ -340,7 +340,7 @@ pub struct TableVersions {
 pub struct SealedVersion {
     /// The generation.
     pub generation: TableGeneration,
-    /// Its replicas, as `Publish` expects them.
+    /// The version's replicas, as `Publish` expects them.
     pub replicas: Vec<SealedReplica>,
 }
 
@@ -368,7 +368,7 @@ pub enum Change {
 /// A response from the catalogue.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
 pub enum CatalogueResponse {
-    /// To `Hello`.
+    /// The answer to `Hello`.
     Hello {
         cluster: ClusterId,
         revision: Revision,
@@ -381,7 +381,7 @@ pub enum CatalogueResponse {
         /// one.
         young: bool,
     },
-    /// To `Register`: generations `first..first + count` are this incarnation's to use.
+    /// The answer to `Register`: generations `first..first + count` are this incarnation's to use.
     Registered {
         cluster: ClusterId,
         node: NodeId,
@@ -391,8 +391,8 @@ pub enum CatalogueResponse {
         revision: Revision,
         term: u64,
     },
-    /// To `Heartbeat`. The renewed lease takes effect once the node has stopped serving the shards
-    /// that were reassigned up to `revision`.
+    /// The answer to `Heartbeat`. The renewed lease takes effect once the node has stopped serving
+    /// the shards that were reassigned up to `revision`.
     Alive {
         revision: Revision,
         term: u64,
@@ -405,52 +405,53 @@ pub enum CatalogueResponse {
         /// Where all members are.
         members: Vec<String>,
     },
-    /// To `Report`, `DropTable`, `Publish`, `SetTable`, `Grant`, `Revoke`, `Unrevoke`: done at this
-    /// revision.
+    /// The answer to `Report`, `DropTable`, `Publish`, `SetTable`, `Grant`, `Revoke`, `Unrevoke`:
+    /// done at this revision.
     Done { revision: Revision },
-    /// To `TakeGenerations`.
+    /// The answer to `TakeGenerations`.
     Generations { first: Generation, count: u32 },
-    /// To `CreateTable`, `ResetTable`, `GetMap`: an archived `TableMap`.
+    /// The answer to `CreateTable`, `ResetTable`, `GetMap`: an archived `TableMap`.
     Map(Vec<u8>),
-    /// To `NodeTables`: archived `TableMap`s at this revision, in order of id, as many as fit into
-    /// an answer; empty when there are no more. They have the regions of the node's own shards, and
-    /// the epochs of the others.
+    /// The answer to `NodeTables`: archived `TableMap`s at this revision, in order of id, as many
+    /// as fit into an answer; empty when there are no more. They have the regions of the node's own
+    /// shards, and the epochs of the others.
     Maps {
         revision: Revision,
         maps: Vec<Vec<u8>>,
     },
-    /// To `BeginLoad`: the generation to load and an archived `TableMap`.
+    /// The answer to `BeginLoad`: the generation to load and an archived `TableMap`.
     Load {
         generation: TableGeneration,
         map: Vec<u8>,
     },
-    /// To `ListTables`.
+    /// The answer to `ListTables`.
     Tables(Vec<TableSummary>),
-    /// To `Watch`: changes up to `revision`, oldest first.
+    /// The answer to `Watch`: changes up to `revision`, oldest first.
     Changes {
         revision: Revision,
         changes: Vec<Change>,
     },
-    /// To `Watch`: `from` is no longer kept; reload everything, then watch from `revision`.
+    /// The answer to `Watch`: `from` is no longer kept; reload everything, then watch from
+    /// `revision`.
     Compacted { revision: Revision },
-    /// To `Status`.
+    /// The answer to `Status`.
     Status(ClusterStatus),
     /// This member does not lead; ask the one that does.
     NotLeader { leader: Option<(u64, String)> },
     /// Refused.
     Refused(Refusal),
-    /// To `Versions`.
+    /// The answer to `Versions`.
     Versions(TableVersions),
-    /// To `Grants`: by principal.
+    /// The answer to `Grants`: by principal.
     Grants(Vec<Grant>),
-    /// To `Members`, `Answering`, `AddMember` and `RemoveMember`: ordered by member id.
+    /// The answer to `Members`, `Answering`, `AddMember` and `RemoveMember`: ordered by member id.
     Members(Vec<MemberStatus>),
-    /// To `Remember`: the next part to send; `None` if all parts have arrived.
+    /// The answer to `Remember`: the next part to send; `None` if all parts have arrived.
     Remembered { missing: Option<u32> },
-    /// To `Rebuild`.
+    /// The answer to `Rebuild`.
     Rebuilt(RebuildPlan),
-    /// To `Revocations`.
+    /// The answer to `Revocations`.
     Revocations(Revocations),
-    /// To `NodeState`.
+    /// The answer to `NodeState`.
     NodeState(NodeState),
 }

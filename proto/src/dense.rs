@@ -35,7 +35,7 @@ impl DenseLayout {
         }
     }
 
-    /// The same layout with another number of rows. Each row keeps its shard and local row.
+    /// Returns this layout with another number of rows. Each row keeps its shard and local row.
     #[must_use]
     pub const fn with_rows(self, rows: u64) -> Self {
         Self { rows, ..self }

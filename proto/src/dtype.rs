@@ -81,7 +81,8 @@ impl Dtype {
         !matches!(self, Self::I8 | Self::U8)
     }
 
-    /// Its largest finite value; the smallest is its negative, but -128 for i8 and 0 for u8.
+    /// The dtype's largest finite value; the smallest is its negative, but -128 for i8 and 0 for
+    /// u8.
     #[must_use]
     pub const fn largest(self) -> f32 {
         match self {

@@ -58,7 +58,7 @@ pub struct Assignments {
 pub struct AssignedShard {
     /// The shard.
     pub shard: ShardIndex,
-    /// Its epoch.
+    /// The shard's epoch.
     pub epoch: Epoch,
     /// The id of the copy, as in [`ShardEntry::began`](crate::map::ShardEntry).
     pub began: Epoch,

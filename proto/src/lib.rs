@@ -1,9 +1,9 @@
 //! The types that mneme's processes exchange (ids, table schemas, maps, frames, refusals) and the
 //! arithmetic that they must all agree on (`mix64`, dense addressing, number formats).
 //!
-//! Called by every other crate. It does no I/O, has no async and no unsafe code, and reads no
-//! clock. What it promises: decoding checks every length against [`limits`] before anything is
-//! allocated (I-12), and encodings are fixed by golden bytes in `tests/api/golden.rs`.
+//! Every other crate calls this crate. The crate does no I/O, has no async and no unsafe code, and
+//! reads no clock. What it promises: decoding checks every length against [`limits`] before
+//! anything is allocated (I-12), and encodings are fixed by golden bytes in `tests/api/golden.rs`.
 
 #![forbid(unsafe_code)]
 

@@ -35,7 +35,7 @@ pub use crate::medium::{
 )]
 #[serde(rename_all = "lowercase")]
 pub enum TableState {
-    /// Its nodes are making its shards.
+    /// The table's nodes are making its shards.
     Creating,
     /// Mutable and served.
     Mutable,
@@ -110,9 +110,9 @@ pub enum RegionState {
 pub struct Descriptor {
     /// The region.
     pub region: RegionId,
-    /// Its generation (I-6).
+    /// The region's generation (I-6).
     pub generation: Generation,
-    /// Its state when reported.
+    /// The region's state when reported.
     pub state: RegionState,
     /// The region's pool, as an index into its node's [`NodeEntry::media`].
     pub medium: u16,
@@ -139,9 +139,9 @@ pub struct Descriptor {
 pub struct NodeEntry {
     /// The node.
     pub node: NodeId,
-    /// Its running process.
+    /// The node's running process.
     pub incarnation: Incarnation,
-    /// Its name.
+    /// The node's name.
     pub name: String,
     /// `host:port` of its QUIC endpoint.
     pub address: String,
@@ -192,9 +192,9 @@ pub struct ReplicaEntry {
     pub node: u32,
     /// The incarnation of the node that is a member of the replica set.
     pub incarnation: Incarnation,
-    /// Its role.
+    /// The replica's role.
     pub role: ReplicaRole,
-    /// Its region, once reported.
+    /// The replica's region, once reported.
     pub region: Option<Descriptor>,
     /// Whether the contents were lost with the memory of an earlier incarnation.
     pub lost: bool,

@@ -84,9 +84,10 @@ pub enum NodeRequest {
     Persist { table: TableId },
     /// Open a session for a client on another host that maps the node's shared pools.
     PoolAccess,
-    /// `Renew` for such a session.
+    /// Like `Renew`, for a session that `PoolAccess` opened.
     PoolRenew { session: u64, applied: u64 },
-    /// `Attach` for such a session. Regions that it may map have an entry; no file comes along.
+    /// Like `Attach`, for a session that `PoolAccess` opened. Regions that the client may map have
+    /// an entry; no file comes along.
     PoolAttach {
         session: u64,
         table: TableId,
@@ -117,13 +118,14 @@ pub enum NodeRequest {
 /// A response from a node.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
 pub enum NodeResponse {
-    /// To `OpenSessions`, in request order.
+    /// The answer to `OpenSessions`, in request order.
     Sessions(Vec<SessionId>),
     /// Done.
     Done,
-    /// To `FinishLoad` and `SealShards`: this node's replicas, for `Publish`.
+    /// The answer to `FinishLoad` and `SealShards`: this node's replicas, for `Publish`.
     Sealed(Vec<SealedReplica>),
-    /// To `Scan`: keys and rows from `cursor`; `next` is the cursor to go on from, or none.
+    /// The answer to `Scan`: keys and rows from `cursor`; `next` is the cursor to go on from, or
+    /// none.
     Rows {
         keys: Vec<u64>,
         rows: Vec<u8>,
@@ -131,40 +133,41 @@ pub enum NodeResponse {
         /// The string ids of the keys as an `IdList`; empty where keys are integers.
         ids: Vec<u8>,
     },
-    /// To `Describe`: shard, region, rows and bytes.
+    /// The answer to `Describe`: shard, region, rows and bytes.
     Shards(Vec<(ShardIndex, Descriptor)>),
     /// Refused.
     Refused(Refusal),
-    /// To `LocalAccess`: the abstract name of the node's socket, and a ticket that is good once
-    /// and for a few seconds.
+    /// The answer to `LocalAccess`: the abstract name of the node's socket, and a ticket that is
+    /// good once and for a few seconds.
     LocalAccess { socket: String, ticket: [u8; 32] },
-    /// To `LocalHello`: the token that this client's further connections present.
+    /// The answer to `LocalHello`: the token that this client's further connections present.
     LocalSession { session: [u8; 32] },
-    /// To `Renew`: how long regions may be read, counted from the sending of the renewal. The
-    /// client must stop using the regions in `detach` before it relies on the new lease. `drained`
-    /// numbers this `detach` list for the next `Renew`.
+    /// The answer to `Renew`: how long regions may be read, counted from the sending of the
+    /// renewal. The client must stop using the regions in `detach` before it relies on the new
+    /// lease. `drained` numbers this `detach` list for the next `Renew`.
     Lease {
         sealed_ms: u32,
         mutable_ms: u32,
         drained: u64,
         detach: Vec<RegionId>,
     },
-    /// To `Attach`, in request order, with the files in the same order. If the client has seen a
-    /// newer `drained` by then, the answer is stale and the client must ask again.
+    /// The answer to `Attach`, in request order, with the files in the same order. If the client
+    /// has seen a newer `drained` by then, the answer is stale and the client must ask again.
     Attached {
         drained: u64,
         shards: Vec<AttachedShard>,
     },
-    /// To `PoolAccess`.
+    /// The answer to `PoolAccess`.
     PoolSession { session: u64 },
-    /// To `Rdma`.
+    /// The answer to `Rdma`.
     Rdma(RdmaResponse),
-    /// To `Replaced`: every shard of the table on this node.
+    /// The answer to `Replaced`: every shard of the table on this node.
     Replaced(Vec<(ShardIndex, ReplacedShard)>),
-    /// To `ResolveSequence`. `missing` counts the keys of an applied delete that had no row.
+    /// The answer to `ResolveSequence`. `missing` counts the keys of an applied delete that had no
+    /// row.
     Resolved { applied: bool, missing: u32 },
-    /// To `Inspect`.
+    /// The answer to `Inspect`.
     Inspected(Inspection),
-    /// To `Salvage`.
+    /// The answer to `Salvage`.
     Salvaged(Vec<Salvaged>),
 }

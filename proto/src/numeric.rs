@@ -157,7 +157,7 @@ impl FloatFormat {
         }
     }
 
-    /// The same value as f32.
+    /// Converts the bits of a value in this layout to the bits of the same value as f32.
     #[inline(always)]
     const fn widen(self, bits: u32) -> u32 {
         let sign = bits >> (self.exponent + self.mantissa) << 31;

@@ -171,7 +171,7 @@ impl std::fmt::Display for OptionValue {
 /// One part of a row's optimizer state. Parts are stored in order, with 4 B per element.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StatePart {
-    /// Its name in JSON.
+    /// The part's name in JSON.
     pub name: &'static str,
     /// The number of elements.
     pub elements: u32,
@@ -391,7 +391,7 @@ impl Optimizer {
         Some(Field::Number(number))
     }
 
-    /// Its options with their effective values, for `describe`.
+    /// The optimizer's options with their effective values, for `describe`.
     #[must_use]
     pub fn options(&self) -> Vec<(&'static str, OptionValue)> {
         /// Every option that any optimizer has, in the order of the documentation.

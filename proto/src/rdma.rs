@@ -99,30 +99,31 @@ pub enum RdmaRequest {
 /// A node's answer to an RDMA request.
 #[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum RdmaResponse {
-    /// To `Connect`.
+    /// The answer to `Connect`.
     Connected {
         /// The session's id. It is random, and valid only for the same principal.
         session: u64,
         /// The node's ends, in request order.
         pairs: Vec<PairAddress>,
     },
-    /// To `Attach`.
+    /// The answer to `Attach`.
     Attached {
         /// The windows of each shard. Shards whose memory is never registered are left out.
         shards: Vec<ShardWindows>,
         /// Why some memory could not be registered, and what to do.
         fault: Option<String>,
     },
-    /// To `Renew`: how long READs are valid, counted from when the request was sent (I-7).
+    /// The answer to `Renew`: how long READs are valid, counted from when the request was sent
+    /// (I-7).
     Lease {
         /// The lease for sealed rows.
         sealed_ms: u32,
         /// The lease for mutable rows.
         mutable_ms: u32,
     },
-    /// To `Close`, and to any request of a session that has ended.
+    /// The answer to `Close`, and to any request of a session that has ended.
     Closed,
-    /// To `Connect`: the node makes no queue pairs.
+    /// The answer to `Connect`: the node makes no queue pairs.
     Unavailable {
         /// The reason, and what to do.
         why: String,

@@ -37,7 +37,7 @@ pub struct ReplicaRecord {
     pub incarnation: Incarnation,
     /// Digest of its published contents; 0 for mutable ones.
     pub digest: u64,
-    /// Its contents were lost.
+    /// The replica's contents were lost.
     pub lost: bool,
 }
 
@@ -174,7 +174,7 @@ impl TableRecord {
 /// A node's record of a table, and the shards of it that the node holds.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
 pub struct RememberedTable {
-    /// Its record.
+    /// The table's record.
     pub record: TableRecord,
     /// The shard contents that are intact on the node.
     pub held: Vec<(ShardIndex, Held)>,
@@ -212,7 +212,7 @@ pub struct NodeRecords {
 /// A node in a plan.
 #[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PlannedNode {
-    /// Its name.
+    /// The node's name.
     pub name: String,
     /// The node's last known address.
     pub address: String,
@@ -253,9 +253,9 @@ impl Fate {
 /// A table in a plan.
 #[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PlannedTable {
-    /// Its tenant.
+    /// The table's tenant.
     pub tenant: String,
-    /// Its name.
+    /// The table's name.
     pub name: String,
     /// The outcome for the table.
     pub fate: Fate,
@@ -268,7 +268,7 @@ pub struct PlannedTable {
 pub struct RebuildPlan {
     /// The cluster that comes back.
     pub cluster: ClusterId,
-    /// Its new term.
+    /// The cluster's new term.
     pub term: u64,
     /// All nodes, by name.
     pub nodes: Vec<PlannedNode>,

@@ -20,7 +20,7 @@ use crate::map::Descriptor;
     serde::Deserialize,
 )]
 pub struct LogPosition {
-    /// Its last committed entry. With durability `disk` that entry is fsynced.
+    /// The copy's last committed entry. With durability `disk` that entry is fsynced.
     pub index: LogIndex,
     /// The id of its journal in the node's log; 0 if it is in memory only.
     pub journal: u64,

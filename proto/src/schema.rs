@@ -34,7 +34,7 @@ use crate::table_limits::TableLimits;
     serde::Deserialize,
 )]
 pub struct Plane {
-    /// Its name; `values` for a table made with `--dtype` and `--dim`.
+    /// The plane's name; `values` for a table made with `--dtype` and `--dim`.
     pub name: String,
     /// Element type.
     pub dtype: Dtype,
@@ -215,7 +215,7 @@ impl Rounding {
     Debug, Clone, PartialEq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
 )]
 pub struct TableSpec {
-    /// Its name, unique within the tenant.
+    /// The table's name, unique within the tenant.
     pub name: String,
     /// The tenant that owns the table. A client leaves it empty to mean its own tenant.
     pub tenant: String,

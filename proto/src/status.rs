@@ -53,7 +53,7 @@ pub struct DiskReport {
 /// A table in a list.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
 pub struct TableSummary {
-    /// Its id.
+    /// The table's id.
     pub table: TableId,
     /// The table's specification.
     pub spec: TableSpec,

@@ -123,7 +123,7 @@ impl<'py> Plain<'py> {
         (data, bytes)
     }
 
-    /// Its elements, to be registered. The caller has made sure that it is writeable.
+    /// The array's elements, to be registered. The caller has made sure that it is writeable.
     ///
     /// # Errors
     /// `MemoryError`.
@@ -136,7 +136,7 @@ impl<'py> Plain<'py> {
         Ok(unsafe { Memory::foreign(std::ptr::slice_from_raw_parts_mut(data, bytes), owner) })
     }
 
-    /// Its elements as bytes.
+    /// The array's elements as bytes.
     pub fn bytes(&self) -> &[u8] {
         let (data, bytes) = self.extent();
         // SAFETY: a C-contiguous array has `bytes` bytes at `data`, and lives as long as `self`.
@@ -144,7 +144,7 @@ impl<'py> Plain<'py> {
         unsafe { slice::from_raw_parts(data, bytes) }
     }
 
-    /// Its elements as bytes to be written. The caller has made sure that it is writeable.
+    /// The array's elements as bytes to be written. The caller has made sure that it is writeable.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
         let (data, bytes) = self.extent();
         // SAFETY: as in `bytes`. A new array's contents are whatever the allocator left, which is

@@ -82,7 +82,7 @@ impl FailedPush {
             .map_err(|error| self.origin.exception(py, &error))
     }
 
-    /// It is unpickled as `None`, so that its exception can be sent to another process.
+    /// A failed push is unpickled as `None`, so that its exception can be sent to another process.
     fn __reduce__<'py>(this: &Bound<'py, Self>) -> (Bound<'py, PyType>, Bound<'py, PyTuple>) {
         let py = this.py();
         (py.None().bind(py).get_type(), PyTuple::empty(py))

@@ -233,8 +233,8 @@ pub const TICK_INTERVAL: Duration = Duration::from_secs(2);
 /// it lacks entries that were reported.
 pub const POSITIONS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// In a large cluster the interval is this for each node: the catalogue then writes 20 such reports
-/// a second, however many nodes there are.
+/// In a large cluster the interval between reports of log positions is this for each node: the
+/// catalogue then writes 20 reports a second, however many nodes there are.
 pub const POSITIONS_INTERVAL_PER_NODE: Duration = Duration::from_millis(50);
 
 /// The deadline of one request to the catalogue. It is longer than a leader election.
@@ -318,7 +318,7 @@ pub const RDMA_PAIRS_MAX: usize = 8192;
 /// An RDMA session that is not renewed for so long has lost its client.
 pub const RDMA_SESSION_IDLE: Duration = Duration::from_secs(10);
 
-/// How often such sessions, and those that have lost a grant, are ended.
+/// How often idle RDMA sessions, and those that have lost a grant, are ended.
 pub const RDMA_TENDED_EVERY: Duration = Duration::from_millis(500);
 
 /// Threads that make pairs at once, and as many that register memory. Drivers serialise most of it.

@@ -43,14 +43,14 @@ pub struct NodeOptions {
     pub catalogue: Vec<HostPort>,
     /// The node's memory pools, at least one.
     pub pools: Vec<PoolSpec>,
-    /// Its data directory.
+    /// The node's data directory.
     pub data: PathBuf,
     /// Bytes of log between two checkpoints of a shard. The default is the total size of all
     /// checkpoints.
     pub checkpoint_after: Option<u64>,
-    /// Its certificate.
+    /// The node's certificate.
     pub identity: Identity,
-    /// Its failure domain.
+    /// The node's failure domain.
     pub domain: String,
     /// Where `/livez`, `/readyz` and `/metrics` are served.
     pub http: Option<SocketAddr>,
@@ -74,7 +74,7 @@ pub struct NodeOptions {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct NodeSettings {
-    /// Its addresses, memory, data directory and identity.
+    /// The node's addresses, memory, data directory and identity.
     pub options: NodeOptions,
 }
 

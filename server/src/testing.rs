@@ -37,7 +37,7 @@ pub fn spec(name: &str) -> TableSpec {
     }
 }
 
-/// What a node records of such a table.
+/// What a node records of a test table.
 pub fn record(table: TableId) -> TableRecord {
     TableRecord {
         table,
@@ -140,7 +140,7 @@ pub fn table(id: u64, spec: TableSpec) -> Table {
     }
 }
 
-/// The same table with `rows` (key or local row, and row) sealed as `generation`, in one shard.
+/// Returns `table` with `rows` (key or local row, and row) sealed as `generation`, in one shard.
 pub fn sealed_table(table: Table, generation: u64, rows: &[(u64, Vec<u8>)]) -> Table {
     let pool = Pool::open(PoolSpec::dram(64 << 20)).expect("a pool");
     let keyed = table.rules.dense.is_none();

@@ -24,7 +24,7 @@ pub struct Mneme {
 pub struct Output {
     /// The command line, for messages.
     pub line: String,
-    /// Its exit code; -1 after a signal.
+    /// The command's exit code; -1 after a signal.
     pub code: i32,
     /// Everything on stdout.
     pub stdout: String,
@@ -146,7 +146,7 @@ impl Mneme {
 }
 
 impl Output {
-    /// Its stdout as JSON.
+    /// The command's stdout as JSON.
     ///
     /// # Panics
     /// If stdout is not JSON.

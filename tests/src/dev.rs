@@ -116,13 +116,13 @@ impl Dev {
         &mut self.process
     }
 
-    /// Its data directory.
+    /// The cluster's data directory.
     #[must_use]
     pub fn data(&self) -> &Path {
         self.data.path()
     }
 
-    /// Its `client.toml`.
+    /// The cluster's `client.toml`.
     #[must_use]
     pub fn config(&self) -> &Path {
         &self.config

@@ -8,11 +8,11 @@ use serde_json::{Map, Value, json};
 /// A tensor: name, dtype as the format writes it (`F32`, `U8`, `U64`), shape and raw bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tensor {
-    /// Its name.
+    /// The tensor's name.
     pub name: String,
-    /// Its dtype.
+    /// The tensor's dtype.
     pub dtype: String,
-    /// Its shape.
+    /// The tensor's shape.
     pub shape: Vec<usize>,
     /// Row-major, little-endian.
     pub bytes: Vec<u8>,

@@ -17,11 +17,11 @@ use crate::wait::wait_until;
 /// How a node is started.
 #[derive(Debug, Clone, Default)]
 pub struct NodeSetup {
-    /// Its pool, in MiB.
+    /// The node's pool, in MiB.
     pub mib: u64,
-    /// Its further pools.
+    /// The node's further pools.
     pub pools: Vec<String>,
-    /// Its data directory, if not in the fleet's folder.
+    /// The node's data directory, if not in the fleet's folder.
     pub data: Option<PathBuf>,
     /// A shell command that runs before it, in its process.
     pub before: Option<String>,

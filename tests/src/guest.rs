@@ -194,7 +194,7 @@ impl Emulator {
 
 impl Drop for Emulator {
     fn drop(&mut self) {
-        // It may have ended already; then there is nothing to kill.
+        // The script may have ended already; then there is nothing to kill.
         let _ = self.script.kill();
         let _ = self.script.wait();
         // The output ends when QEMU is gone.

@@ -168,7 +168,7 @@ impl Process {
         }
     }
 
-    /// Its process id.
+    /// The child's process id.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.child.id()
@@ -257,14 +257,14 @@ impl Process {
         kib.expect("a process has a VmRSS line") * 1024
     }
 
-    /// Its open file descriptors.
+    /// The process's open file descriptors.
     #[must_use]
     pub fn descriptors(&self) -> usize {
         let path = format!("/proc/{}/fd", self.pid());
         std::fs::read_dir(path).expect("a live process").count()
     }
 
-    /// Its metrics, concatenated from all the HTTP ports that it serves.
+    /// The process's metrics, concatenated from all the HTTP ports that it serves.
     #[must_use]
     pub fn metrics(&self) -> String {
         let pages = self.tcp_ports().into_iter();
@@ -311,7 +311,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may have ended already; then there is nothing to kill.
+        // The process may have ended already; then there is nothing to kill.
         let _ = self.child.kill();
         let _ = self.child.wait();
         if std::thread::panicking() {

@@ -299,7 +299,7 @@ fn a_table_with_a_dead_node_does_not_look_healthy() {
     assert_eq!(text.matches("on live nodes").count(), 2, "{text}");
 }
 
-/// A small table is on one node, so no other node's tables name that one.
+/// A small table is on one node, so no other node's tables name that node.
 #[test]
 fn a_node_that_shares_no_table_is_missed_too() {
     let mut trio = Trio::start();

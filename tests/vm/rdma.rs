@@ -310,8 +310,8 @@ fn a_small_memlock_ends_in_quic(dev: &Dev) {
     says_it_once(refused.expect_err("it insists").to_string());
 }
 
-/// The same CXL memory as a device, in a movable zone and in a zone that can be pinned. Only the
-/// movable zone is not read by RDMA.
+/// One range of CXL memory is used as a device, in a movable zone and in a zone that can be pinned.
+/// Only the movable zone is not read by RDMA.
 #[test]
 fn cxl_memory_is_read_where_it_stays_in_place() {
     Guest::new().rdma().cxl(256).run(|| {

@@ -49,7 +49,7 @@ struct Options {
 /// Which keys a push uses.
 #[derive(Debug, Clone, Copy)]
 enum Keys {
-    /// The same ones in every push.
+    /// Every push uses the same keys.
     Same,
     /// Zipf-distributed keys: a few occur in most pushes.
     Popular,

@@ -107,7 +107,8 @@ impl Pusher {
         })
     }
 
-    /// Waits until there is no such sequence. Returns false if `deadline` passes first.
+    /// Waits until no sequence is being voided on a shard of `push`. Returns false if `deadline`
+    /// passes first.
     pub(super) async fn wait_for_voids(self: &Arc<Self>, push: &Push, deadline: Instant) -> bool {
         loop {
             let progress = self.progress.notified();

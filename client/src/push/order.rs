@@ -32,12 +32,12 @@ pub(crate) struct Order {
 
 #[derive(Debug)]
 struct Unfinished {
-    /// Unfinished parts that it depends on.
+    /// Unfinished parts that this part depends on.
     depends_on: usize,
     dependents: Vec<u64>,
     keys: usize,
-    /// It finished before its dependencies did. It stays in the graph so that its dependents keep
-    /// waiting for those.
+    /// Whether the part finished before its dependencies did. It then stays in the graph so that
+    /// its dependents keep waiting for those dependencies.
     finished_early: bool,
 }
 

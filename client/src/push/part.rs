@@ -31,7 +31,7 @@ impl Push {
 #[derive(Debug, Clone)]
 pub(super) struct Part {
     pub(super) push: Arc<Push>,
-    /// Its index among the push's parts.
+    /// The part's index among the push's parts.
     pub(super) index: usize,
 }
 
@@ -56,7 +56,7 @@ impl Part {
             + self.ranges().ids.len()
     }
 
-    /// Its keys, ascending.
+    /// The part's keys, ascending.
     pub(super) fn key_values(&self) -> impl Iterator<Item = u64> {
         let keys = &self.push.merged.keys.as_chunks().0[self.ranges().keys.clone()];
         keys.iter().copied().map(u64::from_le_bytes)

@@ -15,7 +15,7 @@ use crate::router::Router;
 #[derive(Debug, Default)]
 pub(crate) struct Pushers {
     by_table: DashMap<TableId, Arc<Pusher>>,
-    /// Those of a second client that a binding presents as the same one.
+    /// The pushers of a second client, where a binding presents both clients as one.
     peer: OnceLock<Weak<Self>>,
 }
 

@@ -20,7 +20,7 @@ use crate::error::ClientError;
 use crate::table::Table;
 
 impl Table {
-    /// Its sealed generations, as the catalogue knows them now.
+    /// The table's sealed generations, as the catalogue knows them now.
     ///
     /// # Errors
     /// [`Refusal::UnknownTable`]; [`ClientError::Catalogue`].

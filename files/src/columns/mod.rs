@@ -66,7 +66,7 @@ pub enum Origin {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Field {
-    /// Its name.
+    /// The column's name.
     pub name: String,
     /// What its cells hold.
     pub kind: Kind,

@@ -98,12 +98,12 @@ impl Scalar {
 /// A leaf column.
 #[derive(Debug, Clone)]
 pub(super) struct Leaf {
-    /// Its place among the file's leaves.
+    /// The leaf's place among the file's leaves.
     pub index: usize,
-    /// Its path, from the top-level column on.
+    /// The leaf's path, from the top-level column on.
     pub path: Vec<String>,
     pub scalar: Scalar,
-    /// Its type in the format's words: `FLOAT`, `UINT8`.
+    /// The leaf's type in the format's words: `FLOAT`, `UINT8`.
     pub written: String,
     /// How deep its lists are: 0 for one value in each row.
     pub depth: i16,

@@ -68,7 +68,7 @@ impl Range {
         (self.step != 0).then(|| span.div_ceil(self.step.unsigned_abs()))
     }
 
-    /// Its values as keys.
+    /// The range's values as keys.
     pub(super) fn keys(&self) -> Vec<u64> {
         let key = |row: u64| (self.start as u64).wrapping_add(row.wrapping_mul(self.step as u64));
         (0..self.len().unwrap_or(0)).map(key).collect()

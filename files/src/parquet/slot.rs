@@ -40,7 +40,7 @@ pub(super) struct Slot {
     pub leaves: Vec<Leaf>,
     /// Whether values are written as f64. Otherwise they keep their bits.
     pub as_double: bool,
-    /// Its bytes in a row.
+    /// The bytes that the slot takes in a row.
     pub bytes: usize,
 }
 

@@ -171,7 +171,7 @@ pub struct RegionHeader {
     /// Combined digest of a sealed region that outlives its process
     /// ([`crate::Digests::combined`]); else 0.
     pub digest: u64,
-    /// CRC32C of the index of such a region; else 0.
+    /// CRC32C of the index of a sealed region that outlives its process; else 0.
     pub index_crc: u32,
     /// The planes of a row, at most [`PLANES_MAX`].
     pub planes: Vec<PlaneLayout>,

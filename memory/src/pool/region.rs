@@ -58,7 +58,7 @@ pub(crate) struct BackingFile {
     pub(crate) file: File,
     /// The file's length, which only grows.
     bytes: Mutex<u64>,
-    /// Its name in the pool's folder; a memfd has none.
+    /// The file's name in the pool's folder; a memfd has none.
     pub(crate) named: Option<RegionFile>,
 }
 

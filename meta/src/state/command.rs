@@ -190,7 +190,7 @@ pub enum Command {
     },
     /// Forgets a dead node, and the rows that only it held.
     RemoveNode {
-        /// Its name.
+        /// The node's name.
         name: String,
     },
     /// Turns a sealed table back into the mutable table that it replaced.
@@ -209,14 +209,14 @@ pub enum Command {
     ReportPositions {
         /// The node.
         node: NodeId,
-        /// Its running process.
+        /// The node's running process.
         incarnation: Incarnation,
         /// The copies that have changed since its last report.
         positions: Vec<CopyPosition>,
     },
     /// Gives a dead node another name.
     RenameNode {
-        /// Its name.
+        /// The node's name.
         from: String,
         /// The new name.
         to: String,
@@ -242,11 +242,11 @@ pub enum Outcome {
     },
     /// A node is registered.
     Registered {
-        /// Its id: the same for the same name.
+        /// The node's id: the same for the same name.
         node: NodeId,
-        /// Its new incarnation.
+        /// The node's new incarnation.
         incarnation: Incarnation,
-        /// Its first block of region generations.
+        /// The node's first block of region generations.
         generations: GenerationBlock,
         /// The state's revision.
         revision: Revision,
@@ -255,7 +255,7 @@ pub enum Outcome {
     Generations(GenerationBlock),
     /// The table that was made or reset.
     Table {
-        /// Its id.
+        /// The table's id.
         table: TableId,
         /// The state's revision.
         revision: Revision,

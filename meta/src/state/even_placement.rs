@@ -13,7 +13,7 @@ use mneme_proto::limits::{SHARDS_MAX, SHARDS_PER_NODE_DEFAULT};
 /// A node that may take shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NodeLoad<'a> {
-    /// Its failure domain.
+    /// The node's failure domain.
     pub domain: &'a str,
     /// The number of shards on the node, over all tables.
     pub held: u32,

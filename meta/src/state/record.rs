@@ -127,7 +127,7 @@ pub struct Tally {
 /// A table.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TableRecord {
-    /// Its id.
+    /// The table's id.
     pub id: TableId,
     /// The table's specification, with all defaults resolved.
     #[serde(with = "stored_spec")]
@@ -150,7 +150,7 @@ pub struct TableRecord {
     pub tally: Tally,
     /// The clients' access levels, by name. They are dropped with the table.
     pub grants: BTreeMap<String, Level>,
-    /// Its settings beside the spec.
+    /// The table's settings beside the spec.
     #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
     pub options: TableOptions,
 }
@@ -303,7 +303,7 @@ impl TableRecord {
         }
     }
 
-    /// Its grants, by principal.
+    /// The table's grants, by principal.
     #[must_use]
     pub fn grants(&self) -> Vec<Grant> {
         let grant = |(principal, level): (&String, &Level)| Grant {

@@ -34,7 +34,7 @@ pub struct SetChange {
 pub enum SetStep {
     /// Adds a copy, which must hold everything that the primary holds.
     Add {
-        /// Its node, which has no other copy in the set.
+        /// The copy's node, which has no other copy in the set.
         node: NodeId,
         /// The process that holds it.
         incarnation: Incarnation,
@@ -43,13 +43,13 @@ pub enum SetStep {
     },
     /// Removes a copy other than the primary.
     Remove {
-        /// Its node.
+        /// The copy's node.
         node: NodeId,
     },
     /// Makes a copy the primary and keeps all others. Promoting the current primary keeps the set
     /// but starts a new epoch, which invalidates changes requested in the old one.
     Promote {
-        /// Its node.
+        /// The copy's node.
         node: NodeId,
         /// The process that is the primary from then on.
         incarnation: Incarnation,

@@ -40,7 +40,7 @@ fn a_grant_is_given_replaced_and_taken_away() {
         cluster.grant(table, "ann", level);
         assert_eq!(grants(&cluster, table), kept);
         assert_eq!(cluster.state.revision().0, revision.0 + 1);
-        // The same again is no change.
+        // Repeating the grant changes nothing.
         cluster.grant(table, "ann", level);
         assert_eq!(cluster.state.revision().0, revision.0 + 1);
     }

@@ -65,7 +65,7 @@ fn publish_fails_whole_if_one_replica_is_not_as_named() {
         Outcome::Done { .. }
     ));
     let published = cluster.state.clone();
-    // Its retry is answered and changes nothing.
+    // A retry of the publish is answered and changes nothing.
     assert!(matches!(
         cluster.publish(table, generation, named),
         Outcome::Done { .. }

@@ -21,7 +21,7 @@ use crate::translation::{self, Conversion, Translation};
 /// This version.
 pub const VERSION: u16 = 1;
 
-/// Its ALPN.
+/// The ALPN of this version.
 pub const ALPN: &[u8] = b"mneme/1";
 
 /// The conversions between this version and the current one.

@@ -316,7 +316,7 @@ impl Engine {
         session: SessionId,
         sequence: u64,
     ) -> Result<(), Refusal> {
-        // A final refusal: such a client ends the session, instead of holding later pushes back.
+        // A final refusal: the old client ends the session, instead of holding later pushes back.
         if let Some(log) = self.log_of(table).filter(|log| log.fault().is_some()) {
             return Err(Refusal::Limit {
                 what: "bytes of the node's disk".into(),

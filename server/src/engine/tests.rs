@@ -369,7 +369,7 @@ proptest! {
         prop_assert_eq!(engine.replies.used_bytes(), 0);
     }
 
-    /// The same for valid frames with a few bytes changed, cut or added.
+    /// Valid frames with a few bytes changed, cut or added cause no panic and leak no reply memory.
     #[test]
     fn damaged_frames_are_survived(
         id in 0u64..5,

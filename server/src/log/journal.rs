@@ -20,7 +20,7 @@ pub struct JournalId(pub u64);
 /// What the data directory records of a journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct JournalRecord {
-    /// Its name.
+    /// The journal's name.
     pub id: JournalId,
     /// The shard's last entry before the journal began. Unless it is 0, the shard is on disk only
     /// from its first checkpoint on.
@@ -38,7 +38,7 @@ pub(super) struct Journal {
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// Its shard; none until that is recovered.
+    /// The journal's shard; none until that is recovered.
     pub(super) shard: Weak<Mutex<Primary>>,
     /// The position of the journal's first record that no checkpoint covers. The log is never
     /// truncated past it (I-1).

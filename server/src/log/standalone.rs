@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use super::disk::{Disk, Folder, Result};
 use super::{JournalId, Log, LogError, Primary, checkpoint, lock};
 
-/// The journal that the header of such a checkpoint names.
+/// The journal that the header of a standalone checkpoint names.
 const NO_JOURNAL: JournalId = JournalId(0);
 
 impl Log {
@@ -37,14 +37,14 @@ impl Log {
         disk.sync()
     }
 
-    /// Verifies such a file without taking memory for its rows.
+    /// Verifies a standalone checkpoint without taking memory for its rows.
     pub(crate) fn check_standalone(folder: &Path, name: &str) -> Result<()> {
         let file = Folder::read_only(folder.to_owned())?.expect(name)?;
         let readable = checkpoint::read_intact(&*file, NO_JOURNAL, &mut |_| Ok(()))?;
         readable.damage.map_or(Ok(()), Err)
     }
 
-    /// Reads such a file into a shard that has had no entry.
+    /// Reads a standalone checkpoint into a shard that has had no entry.
     ///
     /// # Errors
     /// [`LogError`]: the file is missing or damaged, or memory is short. Drop the shard then.

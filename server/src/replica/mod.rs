@@ -1,5 +1,5 @@
 //! One replica of a shard: the state machine that drives the shard's log. Nodes, the simulation and
-//! the benchmarks all run this one. It does no I/O and reads no clock.
+//! the benchmarks all run this state machine, which does no I/O and reads no clock.
 //!
 //! [`Shard`] knows how to order an entry and how to apply one. [`Replica`] decides when an ordered
 //! entry is committed (I-1, I-4):

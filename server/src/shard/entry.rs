@@ -28,7 +28,7 @@ const WHAT: &str = "log entry";
 pub struct Entry {
     /// The epoch in which the entry was ordered. Epoch and index together identify it.
     pub epoch: Epoch,
-    /// Its place in the log, from 1, without gaps.
+    /// The entry's place in the log, from 1, without gaps.
     pub index: LogIndex,
     /// The shard's time when it was ordered.
     pub time_ms: u64,

@@ -138,12 +138,12 @@ impl<R: Rows> Shard<R> {
         self.epoch
     }
 
-    /// Its push sessions.
+    /// The shard's push sessions.
     pub fn sessions(&self) -> &Sessions {
         &self.applied.sessions
     }
 
-    /// Its rows.
+    /// The shard's rows.
     pub fn rows(&self) -> &R {
         &self.rows
     }

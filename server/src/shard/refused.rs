@@ -13,7 +13,7 @@ const BETWEEN: char = '\u{1f}';
 pub struct Refused {
     /// The kind of refusal. Codes are never reused; `docs/formats.md` lists them.
     pub code: u16,
-    /// Its fields: numbers first, then words.
+    /// The refusal's fields: numbers first, then words.
     pub text: String,
 }
 

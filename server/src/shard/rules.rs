@@ -19,7 +19,7 @@ use crate::optimizer::init::RowInit;
 pub struct TableRules {
     /// The table.
     pub table: TableId,
-    /// Its name, for refusals.
+    /// The table's name, for refusals.
     pub name: String,
     /// Bytes of a row.
     pub row_bytes: usize,

@@ -34,7 +34,7 @@ const _: () = assert!(SESSION_WINDOW == u64::BITS as u64);
 /// What became of one push part, as its client is told.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Outcome {
-    /// It was applied.
+    /// The part was applied.
     Applied {
         /// The index up to which the shard's log is applied: that of the push's entry, or possibly
         /// a later one in the answer to a repeat.
@@ -44,9 +44,9 @@ pub enum Outcome {
         /// Keys ignored: the padding key.
         ignored: u32,
     },
-    /// It was refused after it had been ordered; a repeat gets the same refusal.
+    /// The part was refused after it had been ordered; a repeat gets the same refusal.
     Refused(Box<Refusal>),
-    /// Its session gave it up before it arrived.
+    /// The session gave the part up before it arrived.
     Voided,
 }
 

@@ -17,7 +17,7 @@ pub struct MutableShard {
     pub began: Epoch,
     /// Reads rows without taking the core's lock.
     pub reader: MutableReader,
-    /// Its region's generation.
+    /// The generation of the shard's region.
     pub generation: Generation,
     /// Held shortly, never across an await.
     core: Arc<Mutex<Primary>>,

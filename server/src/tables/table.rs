@@ -31,7 +31,7 @@ pub struct LocalShard {
     pub mine: bool,
     /// Whether its rows are lost.
     pub lost: bool,
-    /// Its mutable rows.
+    /// The shard's mutable rows.
     pub mutable: Option<Arc<MutableShard>>,
     /// Why rows that are on this node's disk are not served.
     pub outage: Option<Outage>,
@@ -87,7 +87,7 @@ pub type SealedSet = BTreeMap<ShardIndex, Arc<SealedShard>>;
 /// A table.
 #[derive(Debug, Clone)]
 pub struct Table {
-    /// Its id.
+    /// The table's id.
     pub id: TableId,
     /// The table's specification.
     pub spec: Arc<TableSpec>,

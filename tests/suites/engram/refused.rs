@@ -59,7 +59,7 @@ fn missing_and_wrong_numbers_are_refused_by_name() {
     assert_eq!(rows["rows"][0]["values"], json!([419.0, 419.5]));
     let lookup = ["engram", "lookup", "t", "--tokens", "5"];
     mneme.refused(1, &lookup, &["no multipliers, primes and offsets"]);
-    // Such a table cannot be given hash parameters later.
+    // A table without hash parameters cannot be given them later.
     mneme.refused(
         1,
         &[&import[..], &parameters("1")].concat(),

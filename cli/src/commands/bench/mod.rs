@@ -109,7 +109,7 @@ pub struct Figures {
     pub bytes_per_s: f64,
     /// Median time of a call, µs.
     pub p50_us: f64,
-    /// Its 99th percentile, µs.
+    /// The 99th percentile of the time of a call, µs.
     pub p99_us: f64,
     /// Calls that succeeded.
     pub calls: u64,

@@ -51,7 +51,7 @@ impl Host {
         names
     }
 
-    /// Its DAX devices and NUMA nodes, as pools see them.
+    /// The host's DAX devices and NUMA nodes, as pools see them.
     pub(super) fn sysfs(&self) -> Sysfs {
         Sysfs::at(&self.root)
     }

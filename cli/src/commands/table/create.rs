@@ -166,7 +166,7 @@ impl CreateArgs {
     /// The table that these arguments describe, in the client's tenant.
     fn spec(&self, tenant: &str) -> anyhow::Result<TableSpec> {
         let kind = match (self.kind, self.rows) {
-            // Importing an empty file creates such a table, but typed by hand it is a mistake.
+            // Importing an empty file creates a table of 0 rows, but a typed 0 is a mistake.
             (Kind::Dense, Some(0)) => bail!("rows: it must be at least 1"),
             (Kind::Dense, Some(rows)) => TableKind::Dense { rows },
             (Kind::Dense, None) => bail!("--rows is missing: a dense table has a fixed number"),

@@ -51,9 +51,9 @@ struct Batch {
 /// What became of a queued part in a dispatch.
 enum Admission {
     Sent,
-    /// Its shard has no session, or no free sequence.
+    /// The part's shard has no session, or no free sequence.
     ShardIsBusy,
-    /// Its node has all the requests that it may have.
+    /// The part's node has all the requests that it may have.
     NodeIsBusy,
 }
 

@@ -54,7 +54,7 @@ pub fn pull() -> Vec<u8> {
     framed(FrameKind::Pull, &body)
 }
 
-/// Its answer: the first group refused, the second served.
+/// The answer to the sample pull: the first group refused, the second served.
 pub fn pulled() -> Vec<u8> {
     let refusals = refused();
     let header = PulledHeader {
@@ -105,7 +105,7 @@ pub fn push() -> Vec<u8> {
     framed(FrameKind::Push, &body)
 }
 
-/// Its answer: the first part applied, the second refused.
+/// The answer to the sample push: the first part applied, the second refused.
 pub fn pushed() -> Vec<u8> {
     let refusals = refused();
     let header = PushedHeader {

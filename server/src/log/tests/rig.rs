@@ -88,7 +88,7 @@ pub(super) fn order(shard: &mut Primary, index: u64) -> Option<Outcome> {
     Some(pushed.expect("it is in the window"))
 }
 
-/// That history in memory alone, after each of its entries.
+/// The contents of a shard in memory alone, after each entry of the test history.
 pub(super) struct Model(Vec<Contents>);
 
 impl Model {

@@ -79,7 +79,7 @@ pub struct FoundTable {
     pub table: TableId,
     /// The table's record, as the catalogue last described the table.
     pub record: TableRecord,
-    /// Its mutable shards.
+    /// The table's mutable shards.
     pub mutable: MutableRecords,
     /// Files of its sealed shards.
     pub sealed: BTreeMap<TableGeneration, BTreeMap<ShardIndex, SealedFile>>,

@@ -79,8 +79,8 @@ impl Loads {
     }
 }
 
-/// Begins or aborts a seal on `shards`. Returns when that entry, and so every earlier push, is
-/// committed.
+/// Orders a log entry that begins or aborts a seal on each of `shards`. Returns when these entries,
+/// and so all earlier pushes, are committed.
 pub(super) async fn set_sealed(
     shards: Vec<&MutableShard>,
     load: TableGeneration,

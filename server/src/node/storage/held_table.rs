@@ -27,9 +27,9 @@ pub(crate) struct HeldTable {
     pub(crate) recorded: MutableRecords,
     /// The pools of its shards, as the data directory has them.
     pub(crate) pools: PoolRecord,
-    /// Its shards that are on disk and not in memory.
+    /// The table's shards that are on disk and not in memory.
     pub(crate) outages: BTreeMap<ShardIndex, Outage>,
-    /// Its mutable shards.
+    /// The table's mutable shards.
     pub(crate) mutable: BTreeMap<ShardIndex, Arc<MutableShard>>,
     /// The files of its mutable shards that a sealed version replaced.
     pub(crate) replaced: BTreeMap<ShardIndex, ReplacedFile>,
@@ -69,7 +69,7 @@ impl HeldTable {
         }
     }
 
-    /// Its shards that have a journal.
+    /// The table's shards that have a journal.
     pub(crate) fn journals(&self) -> Vec<(ShardIndex, JournalRecord)> {
         let records = self.records.iter();
         records

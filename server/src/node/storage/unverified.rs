@@ -15,7 +15,7 @@ pub(crate) struct UnverifiedShard {
     pub(crate) table: TableId,
     pub(crate) generation: TableGeneration,
     pub(crate) shard: ShardIndex,
-    /// Its file in the data directory.
+    /// The shard's file in the data directory.
     pub(crate) file: SealedFile,
     /// The reference is weak, so that a dropped table releases its memory without waiting for
     /// verification.

@@ -65,7 +65,7 @@ impl Client {
         Ok((body, files))
     }
 
-    /// The same principal at the node's local socket.
+    /// Connects as this client's principal to the node's local socket.
     pub fn local(&self) -> Self {
         let access = self.control(NodeRequest::LocalAccess).unwrap();
         let NodeResponse::LocalAccess { socket, ticket } = access else {
