@@ -240,6 +240,11 @@ fn killed_clients_leave_nothing(dev: &mut Dev) {
     assert_eq!(Rows::open(&first, "t").lane(0), 7.0);
     first.close();
     let config = changed_config(dev, "busy_poll_us = 1000", "busy_poll_us = 0");
+    // Five readers set up their sessions at once, on one emulated processor.
+    let text = std::fs::read_to_string(&config).expect("it was written");
+    let others = text.lines().filter(|line| !line.starts_with("deadline"));
+    let lines: Vec<&str> = ["deadline = \"30s\""].into_iter().chain(others).collect();
+    std::fs::write(&config, lines.join("\n")).expect("it is writable");
     let config = config.to_str().expect("UTF-8");
     let node = &*dev.process();
     // Each resource is listed with the name of the thread that created it.

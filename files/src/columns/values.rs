@@ -127,7 +127,7 @@ fn one_of(fields: &[Field], found: &[usize]) -> Result<Option<usize>, String> {
     match found {
         [] | [_] => Ok(found.first().copied()),
         _ => Err(format!(
-            "it has {} columns of rows, choose one by --values or --tensor: {}",
+            "it has {} columns of rows, choose one by --values: {}",
             found.len(),
             names_of(fields, found)
         )),

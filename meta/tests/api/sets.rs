@@ -109,7 +109,7 @@ impl Sets {
         SetStep::Promote { node, incarnation }
     }
 
-    /// The change for `step` from a sender that knows the set's current state.
+    /// Builds the change for `step` with the shard's current epoch and primary incarnation.
     fn change(&self, step: SetStep) -> SetChange {
         let shard = self.shard();
         SetChange {

@@ -79,7 +79,7 @@ impl Body {
 #[derive(Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 struct Head {
-    /// Its `kind` is [`kind`]'s.
+    /// The prefix's `kind` says which variant of `Body` the entry has.
     prefix: Prefix,
     epoch: U64,
     index: U64,

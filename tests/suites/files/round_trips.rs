@@ -138,8 +138,13 @@ fn planes_through_every_format_with_names() {
     for format in formats {
         let file = site.text(&format!("planes.{format}"));
         site.mneme.ok(&["export", "t", &file]);
+        let option = if format == "parquet" {
+            "--values"
+        } else {
+            "--tensor"
+        };
         site.mneme
-            .refused(1, &["import", "new", &file, "--create"], &["--tensor"]);
+            .refused(1, &["import", "new", &file, "--create"], &[option]);
     }
 }
 

@@ -51,7 +51,7 @@ struct Batch {
 /// What became of a queued part in a dispatch.
 enum Admission {
     Sent,
-    /// The part's shard has no session, or no free sequence.
+    /// The part's shard has no open session, or all sequence numbers of its window are in use.
     ShardIsBusy,
     /// The part's node has all the requests that it may have.
     NodeIsBusy,
