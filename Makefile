@@ -43,7 +43,7 @@ wheel: ## Build the manylinux wheel into target/wheels (needs pip).
 docs: ## Build the documentation site into target/docs/site (installs mdbook there if missing).
 	scripts/build_docs $(TARGET)
 
-test: test-loom test-address test-miri test-doc test-simulation test-workspace test-python vm ## Run all tests (25 minutes at most on two cores).
+test: test-loom test-address test-miri test-doc test-simulation test-workspace test-python vm ## Run all tests.
 
 # The process tests run the real binary, so it is built first, in the tests' profile.
 test-workspace:
@@ -55,12 +55,14 @@ test-python:
 	$(CARGO) build --locked --workspace --all-features --lib --bins --examples
 	scripts/test_python $(TARGET)
 
-# The same build as test-workspace. `make vm ONLY=word` runs the tests with that word in their name.
+# Guests are emulated, so the path of a row is optimized for them.
+GUEST_BUILD := --locked --workspace --all-features $(foreach crate,net client server,--config profile.dev.package.mneme-$(crate).opt-level=1)
+# `make vm ONLY=word` runs the tests with that word in their name.
 vm: ## Test RDMA and CXL in emulated guests (downloads Debian packages into the user's cache).
 	@why=$$(tests/vm/guest/fetch --check) || { echo "SKIP vm: $$why"; exit 0; }; set -x; \
 	tests/vm/guest/image; \
-	$(CARGO) build --locked --workspace --all-features --lib --bins --examples; \
-	$(CARGO) test --locked --workspace --all-features --test vm -- --test-threads 1 $(ONLY)
+	$(CARGO) build $(GUEST_BUILD) --lib --bins --examples; \
+	$(CARGO) test $(GUEST_BUILD) --test vm -- --test-threads 1 $(ONLY)
 
 # Hundreds of histories of catalogue, nodes and clients, and mistakes that must be found.
 test-simulation:
