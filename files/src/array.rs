@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::element::Element;
 use super::{FileError, RowKeys, listed};
+use crate::limits::{CLAIM_FREE_BYTES, CLAIM_RATIO_MAX, STRING_KEY_BYTES};
 
 /// Bytes that a pass over a whole array reads at once.
 const PIECE_BYTES: usize = 1 << 20;
@@ -129,6 +130,26 @@ impl Array {
         format!("a {}-D array ({})", lengths.len(), lengths.join(" x "))
     }
 
+    /// Checks that keys that take `bytes` of memory are in proportion to the file. A compressed
+    /// npz file may unpack to a thousand times its size.
+    pub fn check_key_memory(&self, bytes: u64) -> Result<(), FileError> {
+        if bytes <= CLAIM_FREE_BYTES {
+            return Ok(());
+        }
+        let path = &self.source.path;
+        let file_bytes = path.metadata().map_err(FileError::io(path))?.len();
+        let budget = CLAIM_FREE_BYTES.saturating_add(file_bytes.saturating_mul(CLAIM_RATIO_MAX));
+        if bytes <= budget {
+            return Ok(());
+        }
+        let why = format!(
+            "the keys in '{}' take more than {budget} B, the limit for a file of {file_bytes} B: \
+             save it without compression",
+            self.name
+        );
+        Err(FileError::unsuitable(path, why))
+    }
+
     /// Reads the keys.
     ///
     /// # Errors
@@ -151,6 +172,7 @@ impl Array {
         // The file has these bytes: its length was checked against its header.
         let rows = usize::try_from(count)
             .map_err(|_| FileError::unsuitable(path, "more keys than this machine can address"))?;
+        self.check_key_memory(count.saturating_mul(8))?;
         let mut keys = Vec::with_capacity(rows);
         self.source
             .pass(self.offset, count * u64::from(bytes), |piece| {
@@ -171,7 +193,9 @@ impl Array {
         let (mut ids, mut piece) = (Vec::new(), Vec::new());
         let at_once = (PIECE_BYTES as u64 / bytes).max(1);
         let letter = |word: &[u8]| char::from_u32(widen(word, false, self.swap) as u32);
+        let mut memory_bytes = count.saturating_mul(STRING_KEY_BYTES);
         for first in (0..count).step_by(at_once as usize) {
+            self.check_key_memory(memory_bytes)?;
             piece.resize((at_once.min(count - first) * bytes) as usize, 0);
             self.source.read(&mut piece, self.offset + first * bytes)?;
             for padded in piece.chunks_exact(bytes as usize) {
@@ -188,7 +212,9 @@ impl Array {
                     );
                     return Err(FileError::unsuitable(&self.source.path, why));
                 };
-                ids.push(id.trim_end_matches('\0').to_owned());
+                let id = id.trim_end_matches('\0');
+                memory_bytes += id.len() as u64;
+                ids.push(id.to_owned());
             }
         }
         Ok(ids)

@@ -258,6 +258,7 @@ pub(crate) fn keys(
         Vec::new(),
         BadRows::new(options),
     );
+    array.check_key_memory(rows.saturating_mul(8))?;
     let piece_rows = FILE_CHUNK_BYTES / 8;
     for first in (0..rows).step_by(piece_rows) {
         let mut piece = vec![0; (rows - first).min(piece_rows as u64) as usize * bytes as usize];

@@ -335,6 +335,11 @@ impl Survey {
             || 2 * integral > self.cells && self.numbers < self.cells
     }
 
+    /// Whether one cell is an integer, and all others are fractions.
+    pub const fn has_one_integer(&self) -> bool {
+        self.integers == 1 && self.fractions > 0 && self.fractions + 1 == self.cells
+    }
+
     pub fn counts_rows(&self) -> bool {
         self.row_numbers.contains(&self.cells)
     }

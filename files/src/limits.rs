@@ -64,19 +64,26 @@ pub const GZIP_RATIO_MAX: u64 = 250;
 /// Bytes that gzipped text may unpack to beyond that ratio.
 pub const GZIP_FREE_BYTES: u64 = 8 << 20;
 
+/// Bytes of parsed rows that a text file may give for each of its bytes. Numbers in gzipped text
+/// reach 500. A sparse vector or a skipped row takes a whole row for a few bytes.
+pub const TEXT_DECODED_RATIO_MAX: u64 = 1000;
+
 /// How deep nested subfolders are searched for parts. The bound ends a loop of symbolic links.
 pub const FOLDER_DEPTH_MAX: usize = 16;
 
-/// The memory that a parquet file's keys may take for each byte of the file. The same bound applies
-/// separately to its unpacked pages. A dictionary or a run lets a few bytes stand for any number of
-/// values.
+/// The memory that the keys of a compressed file may take for each byte of the file. The same bound
+/// applies separately to the unpacked pages of parquet. A dictionary or a run lets a few bytes
+/// stand for any number of values.
 pub const CLAIM_RATIO_MAX: u64 = 100;
 
-/// Memory that a parquet file's keys or pages may take beyond `CLAIM_RATIO_MAX`.
+/// Bytes that a file's keys, pages or rows may take beyond their ratio.
 pub const CLAIM_FREE_BYTES: u64 = 64 << 20;
 
 /// Memory of a string id beside its text: its hash, its `String` and the allocator's share.
 pub const STRING_KEY_BYTES: u64 = 48;
+
+/// Memory of a skipped row: its position, in the lists that find the other rows.
+pub const SKIPPED_ROW_BYTES: u64 = 32;
 
 /// Bytes of rows that a parquet file may hold for each of its bytes. Rows are streamed, so this
 /// bounds time and not memory.

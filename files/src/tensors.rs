@@ -171,24 +171,30 @@ fn keys_beside<'a>(
     if let Some(array) = array.filter(|array| array.shape != [rows]) {
         let (name, axes) = (&array.name, array.axes());
         return Err(format!(
-            "keys are one integer for each of its {rows} rows, '{name}' is {axes}: name others \
-             by --keys, or say --no-keys"
+            "keys are one integer for each of its {rows} rows, '{name}' is {axes}: save it in \
+             that shape, name others by --keys, or say --no-keys"
         ));
     }
     Ok((array, Selection::of(&fields, &choice)))
 }
 
-/// Whether `array` is clearly named as keys but has the wrong shape: an extra axis, or a length
-/// that matches no other tensor.
+/// Whether `array` is named as keys but has the wrong shape: an extra axis, or a length that
+/// matches no other tensor. Checkpoints have tensors such as `position_ids`, so a name that is not
+/// clear counts only for one column with an entry for each row.
 fn is_misfit(array: &Array, rows: u64, others: &[&Array]) -> bool {
-    if !column_names::is_clear(&array.name) || !matches!(array.element, Element::Integer { .. }) {
+    if !matches!(
+        array.element,
+        Element::Integer { .. } | Element::Text { .. }
+    ) {
         return false;
     }
     match array.shape[..] {
+        [count, 1] => count == rows && column_names::may_hold_keys(&array.name),
+        _ if !column_names::is_clear(&array.name) => false,
         [count] => !others
             .iter()
             .any(|other| other.shape.len() > 1 && other.shape[0] == count),
-        [count, 1] | [1, count] => count == rows,
+        [1, count] => count == rows,
         _ => false,
     }
 }

@@ -220,6 +220,16 @@ pub(super) fn warning(key: Option<&Field>, rest: &[&Field]) -> Option<String> {
     let taken = key.map_or("row ids are positions".into(), |key| {
         format!("the keys are '{}'", key.name)
     });
+    if rivals.contains(&PANDAS_INDEX) {
+        let others = rivals.iter().copied().filter(|name| *name != PANDAS_INDEX);
+        let others = match &others.collect::<Vec<_>>()[..] {
+            [] => String::new(),
+            names => format!(", or name one of {}", listed(names.iter().copied())),
+        };
+        return Some(format!(
+            "{taken}; if the pandas index holds the ids, say --keys {PANDAS_INDEX}{others}"
+        ));
+    }
     (!rivals.is_empty()).then(|| {
         format!(
             "{taken}; if one of these columns holds the ids, name it by --keys: {}",

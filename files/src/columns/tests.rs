@@ -108,6 +108,7 @@ fn what_can_be_read_in_two_ways_is_refused() {
         ("_c0:i, _c1:f, _c2:f", "say --keys _c0, or --no-keys"),
         ("a:v, b:v", "--values: a, b"),
         ("box:v, embedding:n", "--values: box, embedding"),
+        ("weights:v, embedding:n", "--values: weights, embedding"),
         ("a_0:f, a_1:f, b_0:f, b_1:f", "--values: 'a_*', 'b_*'"),
         ("x:d, y:d, codes:l", "column 'codes' or the numbers in x, y"),
         ("price:d, payload:b", "column 'payload' or the numbers"),
@@ -161,6 +162,15 @@ fn positions_beside_text_come_with_a_warning() {
         ..by_name()
     };
     assert_eq!(chosen("word:t, v:v", &csv), Ok("word | v".into()));
+}
+
+#[test]
+fn the_warning_about_a_pandas_index_has_its_option() {
+    let choice = choose(&fields("__index_level_0__:i, v:v"), &by_name()).expect("a choice");
+    assert!(
+        choice.warnings[0].ends_with("--keys __index_level_0__"),
+        "{choice:?}"
+    );
 }
 
 #[test]

@@ -106,7 +106,7 @@ fn vector(fields: &[Field], free: &[usize]) -> Result<Option<usize>, String> {
     let is_vector = |at: usize| fields[at].kind == Kind::Vector;
     let has_named_vector = free
         .iter()
-        .any(|at| is_vector(*at) && names::may_be_vector(&fields[*at].name));
+        .any(|at| is_vector(*at) && names::is_vector(&fields[*at].name));
     let is_named = |at: usize| !fields[at].kind.is_number() && names::is_vector(&fields[at].name);
     let found = free
         .iter()
@@ -223,6 +223,16 @@ fn numbered(
             pair(gap)
         ));
     }
+    // pandas and DuckDB rename columns of one name to `emb`, `emb.1`, `emb.2`.
+    if let Some((stem, 1)) = names::numbered(&fields[group[0]].name) {
+        let bare = stem.trim_end_matches(['.', '_']);
+        let is_bare = |at: &usize| fields[*at].name == bare && fields[*at].kind.is_number();
+        if free.iter().any(is_bare) {
+            warnings.push(format!(
+                "column '{bare}' was left out: if it is the first element, name all by --values"
+            ));
+        }
+    }
     Ok(Some(group))
 }
 
@@ -285,6 +295,8 @@ fn numeric(
     {
         numbers = found;
     }
+    let empty = those(&|f| f.kind == Kind::Empty && !names::is_label(&f.name));
+    warnings.extend(check_empty(fields, &empty, numbers.len(), dim)?);
     let is_mixed = numbers
         .iter()
         .any(|at| fields[*at].kind != fields[numbers[0]].kind);
@@ -295,4 +307,28 @@ fn numeric(
         ));
     }
     Ok(numbers)
+}
+
+/// Columns without any value may be elements that were lost. They are refused if the table has
+/// more than the `found` elements, and give a warning if there is no table to tell.
+fn check_empty(
+    fields: &[Field],
+    empty: &[usize],
+    found: usize,
+    dim: Option<u32>,
+) -> Result<Option<String>, String> {
+    // A delimiter at the end of each line makes an empty last column.
+    let is_inner = |at: &usize| fields[*at].origin == Origin::Named || *at + 1 < fields.len();
+    match (empty.first(), dim) {
+        (Some(at), Some(dim)) if found < dim as usize => Err(format!(
+            "column '{}' is empty in every row, and the others give {found} of the table's {dim} \
+             elements: fill it, or name the columns by --values",
+            fields[*at].name
+        )),
+        (Some(at), None) if is_inner(at) => Ok(Some(format!(
+            "columns that are empty in every row were left out: {}",
+            names_of(fields, empty)
+        ))),
+        _ => Ok(None),
+    }
 }

@@ -1,6 +1,7 @@
 //! A folder of parquet files as one file: the rows of all parts, in the order of their names.
 
-use std::path::Path;
+use std::collections::HashSet;
+use std::path::{Path, PathBuf};
 
 use super::read::{Context, open_part};
 use crate::folder::Listing;
@@ -40,7 +41,7 @@ pub(crate) fn open(
     let mut joined = join(folder, parts)?;
     let selection = &mut joined.selection;
     selection.left_out_files.clone_from(&listing.others);
-    let folders = |pair: &[std::path::PathBuf]| pair[0].parent() != pair[1].parent();
+    let folders = |pair: &[PathBuf]| pair[0].parent() != pair[1].parent();
     if joined.keys.column.is_none() && selection.files.windows(2).any(folders) {
         selection.warnings.push(
             "rows are numbered through its subfolders in the order of their \
@@ -48,8 +49,29 @@ pub(crate) fn open(
             ids"
             .into(),
         );
+    } else if joined.keys.column.is_none() && !is_in_name_order(&selection.files) {
+        selection.warnings.push(
+            "rows are numbered through its parts with shorter names first: if that is not their \
+             order, give the parts names of one length, or name a column of ids by --keys"
+                .into(),
+        );
     }
     Ok(joined)
+}
+
+/// Whether files are in the order that a person expects: alphabetical, or with the numbers in
+/// their names compared by value.
+fn is_in_name_order(files: &[PathBuf]) -> bool {
+    let with_padded_numbers = |path: &PathBuf| -> Vec<u8> {
+        let name = path.as_os_str().as_encoded_bytes();
+        let runs = name.chunk_by(|a, b| a.is_ascii_digit() && b.is_ascii_digit());
+        let padded = runs.flat_map(|run| {
+            let width: usize = if run[0].is_ascii_digit() { 20 } else { 0 };
+            std::iter::repeat_n(&b'0', width.saturating_sub(run.len())).chain(run)
+        });
+        padded.copied().collect()
+    };
+    files.is_sorted() || files.is_sorted_by_key(with_padded_numbers)
 }
 
 fn difference(first: &RowFile, part: &RowFile) -> Option<String> {
@@ -97,6 +119,7 @@ fn join(folder: &Path, mut parts: Vec<RowFile>) -> Result<RowFile, FileError> {
     let (columns, mut selection) = (first.columns.clone(), first.selection.clone());
     (selection.skipped_rows, selection.first_skipped) = (Vec::new(), None);
     let (mut all, mut starts, mut rows) = (None::<RowKeys>, Vec::new(), 0);
+    let mut left_out: HashSet<String> = selection.left_out.iter().cloned().collect();
     for part in &mut parts {
         if let Some(keys) = part.take_keys()? {
             let all = all.get_or_insert_default();
@@ -116,12 +139,10 @@ fn join(folder: &Path, mut parts: Vec<RowFile>) -> Result<RowFile, FileError> {
                 .first_skipped
                 .map(|why| format!("{}: {why}", part.path.display()));
         }
-        let more: Vec<String> = own
+        let more = own.left_out.into_iter();
+        selection
             .left_out
-            .into_iter()
-            .filter(|name| !selection.left_out.contains(name))
-            .collect();
-        selection.left_out.extend(more);
+            .extend(more.filter(|name| left_out.insert(name.clone())));
         starts.push(rows);
         rows += part.rows;
     }

@@ -20,7 +20,8 @@ use crate::cells::{self, usual_length};
 use crate::columns::{self, Choice, Field, Kind, Origin, names};
 use crate::element::Element;
 use crate::limits::{
-    CLAIM_FREE_BYTES, CLAIM_RATIO_MAX, PARQUET_DECODED_RATIO_MAX, SAMPLE_ROWS, STRING_KEY_BYTES,
+    CLAIM_FREE_BYTES, CLAIM_RATIO_MAX, PARQUET_DECODED_RATIO_MAX, SAMPLE_ROWS, SKIPPED_ROW_BYTES,
+    STRING_KEY_BYTES,
 };
 use crate::options::Member;
 use crate::row_keys::integer;
@@ -136,11 +137,18 @@ impl<'a> Table<'a> {
         FileError::unsuitable(&self.file.source.path, why)
     }
 
-    /// Finds the columns of strings that hold vectors, unless a typed column does.
+    /// Finds the columns of strings that hold vectors. Beside a typed vector, only columns that are
+    /// named like vectors count, and only if the typed one is not clearly named as the embedding.
     fn sample_strings(&mut self) {
-        if self.fields.iter().any(|field| field.kind == Kind::Vector) {
+        let typed = || {
+            self.fields
+                .iter()
+                .filter(|field| field.kind == Kind::Vector)
+        };
+        if typed().any(|field| names::is_vector(&field.name)) {
             return;
         }
+        let has_typed = typed().next().is_some();
         for (field, shape) in self.fields.iter_mut().zip(&self.shapes) {
             let Shape::Leaves(leaves) = shape else {
                 continue;
@@ -148,6 +156,7 @@ impl<'a> Table<'a> {
             if field.kind != Kind::Text
                 || leaves[0].scalar != Scalar::Text
                 || names::may_hold_keys(&field.name)
+                || has_typed && !names::may_be_vector(&field.name)
             {
                 continue;
             }
@@ -201,6 +210,12 @@ impl<'a> Table<'a> {
         {
             return Err(self.unsuitable(format!(
                 "it claims {rows} rows of {row_bytes} B, over the limit for a file of {bytes} B"
+            )));
+        }
+        if self.options.skip_bad_rows && rows.saturating_mul(SKIPPED_ROW_BYTES) > self.budget {
+            return Err(self.unsuitable(format!(
+                "it claims {rows} rows, too many to list the bad ones for a file of {bytes} B: \
+                 leave --skip-bad-rows out"
             )));
         }
         let (mut bad, mut keys) = (BadRows::new(self.options), Keys::default());

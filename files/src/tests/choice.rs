@@ -62,6 +62,8 @@ fn keys_that_do_not_fit_are_refused() {
             "{error}"
         );
     }
+    let error = beside(&dir, "item_id", "I64", "[2,1]", 16).expect_err("a column of ids");
+    assert!(error.contains("'item_id' is a 2-D array"), "{error}");
 }
 
 /// One 2-D tensor is taken, of several one must be named, planes go by name.

@@ -102,3 +102,27 @@ fn the_widest_csv() {
     let (rows, _) = table(&Dir::new().file("x.csv", text.as_bytes()), &importing()).expect("a row");
     assert_eq!((rows[0].1.len(), rows[0].1.last()), (16_384, Some(&1.5)));
 }
+
+#[test]
+fn text_that_stands_for_far_more_than_its_size() {
+    let dir = Dir::new();
+    let why = refusal(&dir.file(
+        "x.csv",
+        format!("v\n{}", "{}/65536\n".repeat(400)).as_bytes(),
+    ));
+    assert!(why.contains("the limit for text of this size"), "{why}");
+    let mut packed = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
+    packed.write_all(&vec![b'\n'; 2 << 20]).expect("memory");
+    let why = refusal(&dir.file("x.txt.gz", &packed.finish().expect("memory")));
+    assert!(why.contains("too many lines"), "{why}");
+}
+
+#[test]
+fn compressed_keys_and_runs_of_nulls() {
+    let why = refusal(&kept("refused/repeated_ids.npz"));
+    assert!(why.contains("the keys in 'ids' take more than"), "{why}");
+    let mut options = importing();
+    options.skip_bad_rows = true;
+    let why = table(&kept("refused/endless_nulls.parquet"), &options).expect_err("a refusal");
+    assert!(why.contains("too many to list the bad ones"), "{why}");
+}

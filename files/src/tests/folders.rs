@@ -139,3 +139,21 @@ fn a_partition_of_a_versioned_table_is_refused() {
     let why = table(&dir.0.path().join("day=1"), &importing()).expect_err("a refusal");
     assert!(why.contains("Delta"), "{why}");
 }
+
+#[test]
+fn positions_in_an_unexpected_order_of_parts_come_with_a_warning() {
+    let mut options = importing();
+    options.wanted.keys = KeysFrom::Position;
+    for (names, warnings) in [
+        (["0_electronics.parquet", "1_toys.parquet"], 1),
+        (["part.2.parquet", "part.10.parquet"], 0),
+        (["09.parquet", "0a.parquet"], 0),
+    ] {
+        let dir = Dir::new();
+        for name in names {
+            part(&dir, name, 0, &[("x", 1.0)]);
+        }
+        let (_, selection) = table(dir.0.path(), &options).expect("rows");
+        assert_eq!(selection.warnings.len(), warnings, "{names:?}");
+    }
+}

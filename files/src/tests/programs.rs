@@ -33,6 +33,7 @@ fn unreadable_columns_are_refused_by_name() {
         ("matrix.parquet", &["'embedding' is nested"][..]),
         ("blob.parquet", &["'embedding'", "--dtype"]),
         ("base64.parquet", &["'embedding'", "no number"]),
+        ("text_beside_list.parquet", &["--values: features, box"]),
         ("shortened.csv", &["'embedding'", "shortened"]),
         (
             "null.parquet",

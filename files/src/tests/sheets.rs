@@ -108,3 +108,87 @@ fn bad_rows_are_refused_or_skipped_and_counted() {
         assert_eq!(selection.skipped_rows, skipped, "{name}");
     }
 }
+
+#[test]
+fn a_row_of_nulls_does_not_move_the_rows_below_it() {
+    for text in [
+        "x,y\n0.5,2\n,\n3.5,8\n",
+        "x\ty\n0.5\t2\n\t\n3.5\t8\n",
+        "0.5,2\n,\n3.5,8\n",
+        "v\n[0.5 2]\n\"\"\n[3.5 8]\n",
+        "v\n[0.5 2]\n\n[3.5 8]\n\n",
+    ] {
+        let why = read("x.csv", text.as_bytes(), false).expect_err(text);
+        assert!(why.contains("has only nulls"), "{why}");
+        let (_, selection) = read("x.csv", text.as_bytes(), true).expect(text);
+        assert_eq!(selection.skipped_rows, [1], "{text:?}");
+    }
+    for text in [
+        "x,y\n0.5,2.5\n\n3.5,8.5\n",
+        "v\r\r\n[0.5 2]\r\r\n[3.5 8]\r\r\n\n",
+    ] {
+        let (rows, selection) = read("x.csv", text.as_bytes(), false).expect(text);
+        assert_eq!((rows.len(), selection.warnings), (2, vec![]), "{text:?}");
+    }
+}
+
+#[test]
+fn a_header_of_numbers_is_no_row() {
+    for twice in [
+        "0,1\n0.5,2.5\n0,1\n3.5,8.5\n",
+        "w,0,1\na,0.5,2.5\n\u{feff}w,0,1\nb,3.5,8.5\n",
+    ] {
+        let why = read("x.csv", twice.as_bytes(), false).expect_err(twice);
+        assert!(why.contains("line 3 repeats the header"), "{why}");
+    }
+    let (rows, _) = read("x.csv", b"2,3,4,5\n0.5,1.5,2.5,3.5\n", false).expect("a row");
+    assert_eq!(rows, ["0 [0.5, 1.5, 2.5, 3.5]"]);
+}
+
+#[test]
+fn marks_inside_a_list_are_no_delimiters() {
+    for text in ["a,0.5|1.5\n", "a,0.5;1.5\n", "a|0.5|1.5\n", "a;0,5;1,5\n"] {
+        let (rows, _) = read("x.csv", text.as_bytes(), false).expect(text);
+        assert_eq!(rows, ["a [0.5, 1.5]"], "{text:?}");
+    }
+}
+
+#[test]
+fn doubtful_readings_come_with_a_warning() {
+    for (text, says) in [
+        ("w,10,20\na,0.5,1.5\n", "the first line was taken as a row"),
+        ("7.0e+00,0.5\n9.0e+00,1.5\n2.2e+01,2.5\n", "--keys column1"),
+        ("id,emb,emb.1,emb.2\n7,0.5,1.5,2.5\n", "'emb' was left out"),
+        ("id,x,y\n7,0.5,\n", "empty in every row were left out: y"),
+        ("7,0.5,,1.5\n", "were left out: column3"),
+        ("x,y\n0.5,1.5\n,\n", "from line 3 to the end"),
+    ] {
+        let (_, selection) = read("x.csv", text.as_bytes(), false).expect(text);
+        assert!(
+            matches!(&selection.warnings[..], [only] if only.contains(says)),
+            "{selection:?}"
+        );
+    }
+    let (_, selection) = read("x.csv", b"7,0.5,1.5,\n", false).expect("a row");
+    assert!(selection.warnings.is_empty(), "{selection:?}");
+}
+
+#[test]
+fn an_empty_column_that_the_table_needs_is_named() {
+    let dir = Dir::new();
+    let (path, mut options) = (dir.file("x.csv", b"id,x,y\n7,0.5,\n"), importing());
+    options.dim = Some(2);
+    let why = table(&path, &options).expect_err("one of two elements");
+    assert!(why.contains("column 'y' is empty in every row"), "{why}");
+    options.dim = Some(1);
+    table(&path, &options).expect("a row");
+}
+
+#[test]
+fn leading_zeros_make_string_ids_unless_integers_are_wanted() {
+    let dir = Dir::new();
+    let (path, mut options) = (dir.file("x.csv", b"id,x\n007,0.5\n8,1.5\n"), importing());
+    assert_eq!(table(&path, &options).expect("rows").0[0].0, "007");
+    options.wanted.key_type = Some(KeyType::U64);
+    assert_eq!(table(&path, &options).expect("rows").0[0].0, "7");
+}

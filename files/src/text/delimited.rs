@@ -10,7 +10,7 @@ use super::sheet::{Sheet, table_start};
 use super::{NOT_UTF8, Spool};
 use crate::bad_rows::BadRows;
 use crate::cells::{self, usual_length};
-use crate::columns::{self, Choice, Kind, Request, names};
+use crate::columns::{self, Choice, Kind, Origin, Request, names};
 use crate::limits::SAMPLE_ROWS;
 use crate::row_keys::integer;
 use crate::rows::{KeySource, Keys, Selection};
@@ -152,6 +152,9 @@ impl Sheet<'_> {
         if !record.is_utf8 {
             return Err(format!("line {line} {NOT_UTF8}"));
         }
+        if self.repeats_header(record) {
+            return Err(format!("line {line} repeats the header: delete it"));
+        }
         if record.len() != width {
             return Err(format!(
                 "line {line} has {} fields, the first line {width}",
@@ -192,17 +195,88 @@ impl Sheet<'_> {
         Ok(usual_length(&lengths).unwrap_or(0))
     }
 
-    /// Adds the likely cause to the fault of a line.
-    fn explain(&self, record: &Record, why: String) -> String {
-        match &self.header {
-            Some(header) if header.cells().eq(record.cells()) => {
-                format!("{why}: the line repeats the header, delete it")
-            }
-            _ if has_total_label(record) => {
-                format!("{why}: the line looks like a line of totals, delete it")
-            }
-            _ => why,
+    /// Whether a record is the header of a second file that was appended to the first. The header
+    /// `0,1,2` of pandas would otherwise pass for a row.
+    fn repeats_header(&self, record: &Record) -> bool {
+        let cells = record
+            .cells()
+            .map(|cell| cell.trim_start_matches('\u{feff}'));
+        self.header
+            .as_ref()
+            .is_some_and(|header| header.cells().eq(cells))
+    }
+
+    /// Whether the first line was taken as a row, although its values may be column names:
+    /// ascending integers above fractions.
+    fn may_have_header(&self, values: &[usize]) -> Result<bool, FileError> {
+        let is_odd = |at: &usize| self.surveys[*at].has_one_integer();
+        if self.header.is_some() || values.len() < 2 || !values.iter().all(is_odd) {
+            return Ok(false);
         }
+        let first = self.records()?.next().transpose()?;
+        Ok(first
+            .filter(|first| first.len() == self.fields.len())
+            .is_some_and(|first| {
+                let numbers: Option<Vec<u64>> = values
+                    .iter()
+                    .map(|at| first.raw(*at).trim().parse().ok())
+                    .collect();
+                numbers.is_some_and(|numbers| numbers.is_sorted_by(|a, b| a < b))
+            }))
+    }
+
+    /// Whether the first value column may hold ids that were written as floats, as
+    /// `numpy.savetxt` writes them.
+    fn may_begin_with_ids(&self, values: &[usize]) -> bool {
+        let (field, is_whole) = (&self.fields[0], |at: &usize| {
+            self.surveys[*at].is_integral()
+        });
+        let has_no_name = field.origin == Origin::Unnamed
+            || names::numbered(&field.name).is_some_and(|(stem, _)| names::is_generic_stem(stem));
+        values[0] == 0
+            && has_no_name
+            && self.rows > 2
+            && is_whole(&0)
+            && !values.iter().all(is_whole)
+    }
+
+    /// What the user should check about the way in which the file was read.
+    fn warnings(&self, choice: &Choice, keys: KeysFrom<'_>) -> Result<Vec<String>, FileError> {
+        let mut warnings = Vec::new();
+        if self.quoting == Quoting::None {
+            warnings
+                .push("the file does not quote its cells: quotation marks are part of them".into());
+        }
+        if self.may_have_header(&choice.values)? {
+            warnings.push(
+                "the first line was taken as a row: delete it if it names the columns".into(),
+            );
+        }
+        if choice.key.is_some() {
+            return Ok(warnings);
+        }
+        if keys == KeysFrom::Name && self.may_begin_with_ids(&choice.values) {
+            let name = &self.fields[0].name;
+            warnings.push(format!(
+                "column '{name}' has only whole numbers and was taken as a value: if it holds the \
+                 ids, say --keys {name}"
+            ));
+        }
+        if let Some(empty) = self.empty_at_end {
+            warnings.push(format!(
+                "the rows from line {} to the end have only empty cells and were left out",
+                empty.first_line
+            ));
+        }
+        Ok(warnings)
+    }
+}
+
+/// Adds the likely cause to the fault of a line.
+fn explain(record: &Record, why: String) -> String {
+    match has_total_label(record) {
+        true => format!("{why}: the line looks like a line of totals, delete it"),
+        false => why,
     }
 }
 
@@ -238,6 +312,14 @@ fn read(
     let (mut row, mut sums) = (Vec::new(), vec![0.0; dim]);
     for (record, number) in sheet.records()?.zip(0..) {
         let record = record?;
+        // Without a key column, dropping an empty row would change the ids of all rows below it.
+        if let Some(empty) = record.empty_before.filter(|_| key.is_none() && dim > 0) {
+            let why = format!("line {} has only nulls (empty cells)", empty.first_line);
+            for _ in 0..empty.count {
+                bad.note(spool.rows, why.clone()).map_err(unsuitable)?;
+                spool.push_placeholder()?;
+            }
+        }
         let keyed = key.as_mut().map_or(Ok(()), |key| {
             key.push(&record)
                 .map_err(|why| sheet.place(&record, key.at, &why))
@@ -258,12 +340,12 @@ fn read(
                 }
             });
         if let Err(why) = parsed {
+            let why = explain(&record, why);
             // If no row can be read, skipping them is no remedy.
-            let why = sheet.explain(&record, why);
             if dim == 0 {
                 return Err(unsuitable(why + "; --values names the columns of the rows"));
             }
-            bad.note(number, why).map_err(unsuitable)?;
+            bad.note(spool.rows, why).map_err(unsuitable)?;
             spool.push_placeholder()?;
             continue;
         }
@@ -277,10 +359,9 @@ fn read(
             .for_each(|(sum, value)| *sum += f64::from(*value));
         spool.push(&row)?;
     }
-    let literal = "the file does not quote its cells: quotation marks are part of them";
     selection
         .warnings
-        .extend((sheet.quoting == Quoting::None).then(|| literal.into()));
+        .extend(sheet.warnings(&choice, options.keys)?);
     bad.report(&mut selection);
     selection.signed_keys = key.as_ref().is_some_and(|key| key.is_signed);
     let keys = key.map(|key| Keys {

@@ -5,12 +5,16 @@ use std::io::{self, Read, Take};
 
 use flate2::read::MultiGzDecoder;
 
-use crate::limits::{GZIP_FREE_BYTES, GZIP_RATIO_MAX};
+use crate::limits::{
+    CLAIM_FREE_BYTES, CLAIM_RATIO_MAX, GZIP_FREE_BYTES, GZIP_RATIO_MAX, STRING_KEY_BYTES,
+};
 
 pub(super) struct Gzip {
     /// `Take` counts the packed bytes.
     decoder: MultiGzDecoder<Take<File>>,
     unpacked_bytes: u64,
+    /// Line ends so far. Each line may keep a key in memory.
+    line_ends: u64,
 }
 
 impl Gzip {
@@ -18,6 +22,7 @@ impl Gzip {
         Self {
             decoder: MultiGzDecoder::new(file.take(u64::MAX)),
             unpacked_bytes: 0,
+            line_ends: 0,
         }
     }
 }
@@ -32,6 +37,14 @@ impl Read for Gzip {
                 "it unpacks to more than {GZIP_RATIO_MAX} times its size: if that is right, \
                  unpack it with gunzip first"
             )));
+        }
+        let is_line_end = |byte: &&u8| matches!(byte, b'\n' | b'\r');
+        self.line_ends += out[..count].iter().filter(is_line_end).count() as u64;
+        if self.line_ends * STRING_KEY_BYTES > CLAIM_FREE_BYTES + packed_bytes * CLAIM_RATIO_MAX {
+            return Err(io::Error::other(
+                "it unpacks to too many lines for its size: if that is right, unpack it with \
+                 gunzip first",
+            ));
         }
         Ok(count)
     }

@@ -18,7 +18,7 @@ use zerocopy::IntoBytes;
 use super::array::{Part, Source};
 use super::rows::{Body, Keys, Selection, VALUES, width_of};
 use super::{Column, FileError, Form, RowFile, RowKeys};
-use crate::limits::LINE_BYTES_MAX;
+use crate::limits::{CLAIM_FREE_BYTES, LINE_BYTES_MAX, TEXT_DECODED_RATIO_MAX};
 
 /// The bytes of a file, unpacked and without a byte order mark.
 fn reader(path: &Path) -> Result<Box<dyn BufRead>, FileError> {
@@ -113,16 +113,20 @@ struct Spool<'a> {
     file: BufWriter<File>,
     dim: usize,
     rows: u64,
+    /// The most bytes that the rows may take, given the size of the text.
+    limit_bytes: u64,
 }
 
 impl<'a> Spool<'a> {
     fn new(path: &'a Path, dim: usize) -> Result<Self, FileError> {
         let file = BufWriter::new(tempfile::tempfile().map_err(Self::failed(path))?);
+        let text_bytes = path.metadata().map_err(FileError::io(path))?.len();
         Ok(Self {
             path,
             file,
             dim,
             rows: 0,
+            limit_bytes: CLAIM_FREE_BYTES + text_bytes * TEXT_DECODED_RATIO_MAX,
         })
     }
 
@@ -136,6 +140,14 @@ impl<'a> Spool<'a> {
 
     fn push(&mut self, row: &[f32]) -> Result<(), FileError> {
         self.rows += 1;
+        if self.rows * size_of_val(row) as u64 > self.limit_bytes {
+            let why = format!(
+                "its rows of {} numbers take more than {} B, the limit for text of this size: \
+                 write them as npy",
+                self.dim, self.limit_bytes
+            );
+            return Err(FileError::unsuitable(self.path, why));
+        }
         self.file
             .write_all(row.as_bytes())
             .map_err(Self::failed(self.path))
@@ -152,6 +164,7 @@ impl<'a> Spool<'a> {
             file,
             dim,
             rows,
+            ..
         } = self;
         let file = file
             .into_inner()

@@ -47,6 +47,15 @@ impl Fault {
     }
 }
 
+/// Consecutive rows whose cells are all empty. Programs write a row of nulls in this way.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct EmptyRows {
+    pub first_line: u64,
+    pub count: u64,
+    /// Whether all of them are blank lines, which count as rows only in a file of one column.
+    pub are_blank: bool,
+}
+
 /// The cells of one row.
 #[derive(Debug, Clone)]
 pub(super) struct Record {
@@ -57,6 +66,8 @@ pub(super) struct Record {
     pub line: u64,
     /// Whether the record is valid UTF-8. If not, its bytes outside ASCII have been replaced.
     pub is_utf8: bool,
+    /// The rows between the previous record and this one whose cells are all empty.
+    pub empty_before: Option<EmptyRows>,
 }
 
 impl Record {
@@ -84,7 +95,7 @@ enum State {
     Closed,
 }
 
-/// The records of a file that are not blank.
+/// The records of a file that have a cell that is not empty.
 pub(super) struct Records<'a> {
     path: &'a Path,
     reader: Box<dyn BufRead>,
@@ -96,6 +107,8 @@ pub(super) struct Records<'a> {
     raw: Vec<u8>,
     /// The number of cells in the first record.
     width: Option<usize>,
+    /// The empty rows since the last record.
+    pub empty: Option<EmptyRows>,
 }
 
 impl<'a> Records<'a> {
@@ -108,11 +121,14 @@ impl<'a> Records<'a> {
             line: 0,
             raw: Vec::new(),
             width: None,
+            empty: None,
         })
     }
 
     pub fn next(&mut self) -> Result<Option<Record>, Fault> {
         loop {
+            // Python's `csv` module on Windows ends lines with CR CR LF, which is no blank line.
+            let follows_return = self.raw.ends_with(b"\r");
             self.raw.clear();
             if !self.read_line()? {
                 return Ok(None);
@@ -121,7 +137,10 @@ impl<'a> Records<'a> {
             if self.raw.len() > RECORD_BYTES_MAX {
                 return Err(self.refuse(format!("line {line} is longer than {RECORD_BYTES_MAX} B")));
             }
-            if self.raw.trim_ascii().is_empty() {
+            if self.raw.trim_ascii().is_empty() && !self.raw.contains(&self.delimiter) {
+                if self.width == Some(1) && !follows_return {
+                    self.note_empty(line, true);
+                }
                 continue;
             }
             let (bytes, ends) = self.split(line)?;
@@ -138,17 +157,30 @@ impl<'a> Records<'a> {
                     (error.as_bytes().iter().map(ascii).collect(), false)
                 }
             };
-            let record = Record {
+            let mut record = Record {
                 text,
                 ends,
                 line,
                 is_utf8,
+                empty_before: None,
             };
             if record.cells().any(|cell| !cell.is_empty()) {
                 self.width.get_or_insert(record.len());
+                record.empty_before = self.empty.take();
                 return Ok(Some(record));
             }
+            self.note_empty(line, false);
         }
+    }
+
+    fn note_empty(&mut self, line: u64, is_blank: bool) {
+        let empty = self.empty.get_or_insert(EmptyRows {
+            first_line: line,
+            count: 0,
+            are_blank: true,
+        });
+        empty.count += 1;
+        empty.are_blank &= is_blank;
     }
 
     fn refuse(&self, why: String) -> Fault {

@@ -3,7 +3,7 @@
 use std::io::{BufRead, Read};
 use std::path::Path;
 
-use super::records::{Fault, Quoting, Record, Records};
+use super::records::{EmptyRows, Fault, Quoting, Record, Records};
 use super::{NOT_UTF8, reader};
 use crate::FileError;
 use crate::cells::{Survey, is_number, list_kind};
@@ -21,6 +21,8 @@ pub(super) struct Sheet<'a> {
     pub surveys: Vec<Survey>,
     /// Records below the header.
     pub rows: u64,
+    /// The empty rows below the last record, unless they are only blank lines.
+    pub empty_at_end: Option<EmptyRows>,
 }
 
 /// The delimiter of each of the first lines: a tab, semicolon or bar if one occurs outside quotes,
@@ -39,10 +41,25 @@ fn delimiters(path: &Path) -> Result<Vec<u8>, FileError> {
             2
         };
         let has = |mark: &u8| parts.iter().step_by(step).any(|bare| bare.contains(mark));
-        [b'\t', b';', b'|'].into_iter().find(has).unwrap_or(b',')
+        let is_delimiter = |mark: &u8| has(mark) && (*mark == b'\t' || !joins_list(&line, *mark));
+        [b'\t', b';', b'|']
+            .into_iter()
+            .find(is_delimiter)
+            .unwrap_or(b',')
     };
     let lines = lines.filter(|line| !line.trim_ascii().is_empty());
     Ok(lines.take(TITLE_LINES_MAX).map(delimiter).collect())
+}
+
+/// Whether `mark` joins the numbers of a list behind a comma, as in `word,0.5|1.5`.
+fn joins_list(line: &[u8], mark: u8) -> bool {
+    let start = line.split(|byte| *byte == mark).next().unwrap_or_default();
+    let start = String::from_utf8_lossy(start);
+    let is_fraction = |text: &str| text.contains('.') && text.trim().parse::<f32>().is_ok();
+    !is_number(&start)
+        && start
+            .rsplit_once(',')
+            .is_some_and(|(_, last)| is_fraction(last))
 }
 
 fn has_values(cell: &str) -> bool {
@@ -63,7 +80,7 @@ fn is_header(first: &Record, second: Option<&Record>) -> bool {
         .collect();
     // A frame's columns may have been sorted as text: 0, 1, 10, 2.
     numbers.sort_by_key(|at| integer(cells[*at]));
-    let counts_from = |start| {
+    let counts_from = |start: u64| {
         numbers
             .iter()
             .zip(start..)
@@ -79,9 +96,15 @@ fn is_header(first: &Record, second: Option<&Record>) -> bool {
     let has_fraction = |at: &usize| below(*at).contains(['.', ',', 'e']);
     let over_fractions = numbers.len() > 1 && numbers.iter().all(has_fraction);
     let in_order = numbers.is_sorted();
+    // A slice of a frame's columns begins with any number.
+    let start = numbers
+        .first()
+        .and_then(|at| cells[*at].parse::<u32>().ok());
+    let is_slice = start.is_some_and(|start| counts_from(u64::from(start)));
     numbers.is_empty()
         || counts_from(0) && (named || over_fractions && (in_order || numbers.len() > 10))
-        || counts_from(1) && (named || over_fractions && in_order && numbers.len() > 3)
+        || counts_from(1) && named
+        || is_slice && over_fractions && in_order && numbers.len() > 3
 }
 
 impl<'a> Sheet<'a> {
@@ -171,6 +194,7 @@ impl<'a> Sheet<'a> {
             fields,
             surveys,
             rows,
+            empty_at_end: records.empty.filter(|empty| !empty.are_blank),
         })
     }
 }

@@ -62,6 +62,8 @@ def with_pandas() -> None:
     np.savez("same/columns.npz", sku=IDS, price=PRICES, **ELEMENTS)
     np.savez("same/float_ids.npz", ids=np.array(IDS, float), vectors=ROWS)
     np.savez("refused/pickled_ids.npz", ids=np.array(["a", "b", "c"], object), vectors=ROWS)
+    ids, values = np.zeros(1 << 21, "S1"), np.zeros((1 << 21, 1), np.uint8)
+    np.savez_compressed("refused/repeated_ids.npz", ids=ids, values=values)
     frame.assign(embedding=list(np.ones((3, 1536)))).to_csv("refused/shortened.csv")
     wide.assign(emb_2=[0, None, 4.5]).to_parquet("refused/null.parquet")
 
@@ -109,6 +111,10 @@ def with_pyarrow() -> None:
     )
     endless = pa.ListArray.from_arrays([0, 1 << 24], np.zeros(1 << 24, np.float32))
     pq.write_table(pa.table({"embedding": endless}), "refused/endless_list.parquet")
+    nulls = pa.table({"x": pa.nulls(1 << 22, pa.uint8())})
+    pq.write_table(nulls, "refused/endless_nulls.parquet", max_rows_per_page=1 << 22)
+    rivals = pa.table({"id": [7], "features": ["[0.5, 1.5]"], "box": [[1.0, 2.0]]})
+    pq.write_table(rivals, "refused/text_beside_list.parquet")
 
 
 def with_duckdb() -> None:
