@@ -3,6 +3,7 @@
 //! [`Import::check`] finds every fault of the file before a row is sent. If storing then fails, a
 //! sealed version stays unpublished, and a table that was created for the import is dropped.
 
+mod finite;
 mod options;
 mod report;
 mod source;
@@ -81,6 +82,11 @@ impl CheckedImport<'_> {
         let mut report = Imported::of(import, &source);
         if import.dry_run {
             report.first_rows = report::preview(&mut source)?;
+            source.stream(progress, |_, _, _| Ok(()))?;
+            report.warnings.extend(source.non_finite_warning());
+            report
+                .warnings
+                .extend(existing.and_then(|table| sealing_warning(import, &table)));
             return Ok(report);
         }
         let table = target::open(import, client, existing.as_ref(), &source)?;
@@ -114,8 +120,21 @@ impl CheckedImport<'_> {
             )),
             false => error,
         })?;
+        report.warnings.extend(source.non_finite_warning());
         Ok(report)
     }
+}
+
+/// The warning of a dry run whose sealed version would replace a mutable table.
+fn sealing_warning(import: &Import, table: &TableSummary) -> Option<String> {
+    let is_mutable =
+        table.generation.0 == 0 && matches!(table.state, TableState::Mutable | TableState::Lost);
+    (import.seal && is_mutable).then(|| {
+        format!(
+            "table '{}' is mutable: publishing this version replaces its rows and ends its pushes",
+            import.name
+        )
+    })
 }
 
 /// Returns the rows of a table that a sealed version is about to replace, and whether a rollback

@@ -3,6 +3,7 @@
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::thread;
 
 use bytes::Bytes;
 use mneme_files::{
@@ -13,8 +14,12 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{KeyType, Optimizer, Plane, RowSchema, TableKind, TableSpec};
 
 use super::Import;
+use super::finite::non_finite_rows;
 use crate::text::of;
 use crate::{ImportError, Progress, Refused};
+
+/// The column that pandas makes of an index without a name.
+const PANDAS_INDEX: &str = "__index_level_0__";
 
 /// A callback that receives an import's progress and may stop the import.
 pub(super) type OnProgress<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
@@ -35,6 +40,8 @@ pub(super) struct Source {
     pub keep: Option<Vec<bool>>,
     /// The rows that `keep` leaves out.
     pub duplicate_rows: u64,
+    /// The rows with a NaN or an infinity that [`Source::stream`] has sent.
+    non_finite_rows: u64,
     /// The file of the keys, if they have one of their own.
     pub key_file: Option<PathBuf>,
     /// Whether the keys were written as signed integers.
@@ -61,6 +68,7 @@ impl Source {
             keys: None,
             keep: None,
             duplicate_rows: 0,
+            non_finite_rows: 0,
             key_file: key_file.map(Path::to_owned),
             is_signed,
             warnings: Vec::new(),
@@ -211,8 +219,22 @@ impl Source {
         mut send: impl FnMut(u64, Option<RowKeys>, Bytes) -> Result<(), ImportError>,
     ) -> Result<(), ImportError> {
         let Self {
-            file, keys, keep, ..
+            file,
+            keys,
+            keep,
+            non_finite_rows: count,
+            ..
         } = self;
+        let columns = file.columns().to_vec();
+        // A second thread looks for NaN while a chunk is being sent.
+        let mut send = |first: u64, keys: Option<RowKeys>, rows: Bytes| {
+            thread::scope(|scope| {
+                let counter = scope.spawn(|| non_finite_rows(&columns, &rows));
+                let sent = send(first, keys, rows.clone());
+                *count += counter.join().expect("a chunk has whole rows");
+                sent
+            })
+        };
         let (stride, total_rows) = (file.row_bytes(), file.rows());
         read_ahead(file, |first, rows| {
             let end = first + (rows.len() / stride) as u64;
@@ -237,6 +259,12 @@ impl Source {
             }
             Ok(())
         })
+    }
+
+    /// The warning about the rows with a NaN or an infinity, once all rows have been streamed.
+    pub fn non_finite_warning(&self) -> Option<String> {
+        (self.non_finite_rows > 0)
+            .then(|| format!("NaN or infinity in {}", of(self.non_finite_rows, "row")))
     }
 
     pub fn schema(&self) -> RowSchema {
@@ -304,14 +332,19 @@ impl Source {
                 self.keys = Some(Vec::from_iter(0..self.file.rows()).into());
                 Ok(())
             }
-            (TableKind::Hashed, None) => refuse!(
-                Mismatch,
-                "table '{}' is hashed and {} has no keys: give --keys FILE.npy or a column of \
-                 it, or \
-                 --no-keys for positions",
-                spec.name,
-                import.file.display()
-            ),
+            (TableKind::Hashed, None) => {
+                let keys = match self.file.left_out().iter().any(|name| name == PANDAS_INDEX) {
+                    true => format!("--keys {PANDAS_INDEX} for its pandas index"),
+                    false => "--keys FILE.npy or a column of it".into(),
+                };
+                refuse!(
+                    Mismatch,
+                    "table '{}' is hashed and {} has no keys: give {keys}, or --no-keys for \
+                     positions",
+                    spec.name,
+                    import.file.display()
+                )
+            }
             _ => Ok(()),
         }
     }

@@ -33,6 +33,7 @@ fn a_dry_run_says_what_would_be_taken_and_stores_nothing() {
         "table": "t", "rows": 1, "bytes": 8, "state": "dry run", "generation": 0, "dim": 2,
         "key_column": "sku", "value_columns": ["e0", "e1"], "left_out": ["title", "price"],
         "files": [file], "first_rows": [{"key": "-7", "values": [0.5, "NaN"]}],
+        "warnings": ["NaN or infinity in 1 row"],
     });
     assert_eq!(said, wanted);
     let said = site.line("import t x.csv --create --dry-run --values price,e0");
@@ -46,7 +47,9 @@ fn a_dry_run_says_what_would_be_taken_and_stores_nothing() {
         said.contains("values from 'e0', 'e1': dim 2 (2 x f32), 1 file"),
         "{said}"
     );
-    site.line("import t x.csv --seal --replace-previous --dry-run");
+    assert!(said.contains("NaN or infinity in 1 row"), "{said}");
+    let said = site.line("import t x.csv --seal --replace-previous --dry-run");
+    assert!(said.contains("ends its pushes"), "{said}");
     assert_eq!(
         site.mneme.json(&["table", "describe", "t"])["state"],
         "mutable"
