@@ -25,7 +25,9 @@ use crate::table_options::TableOptions;
 pub use crate::attached::{AttachedShard, PoolEntry};
 pub use crate::member::{MemberRole, MemberStatus};
 pub use crate::node_control::*;
-pub use crate::status::{ClusterStatus, DiskReport, NodeStatus, PoolReport, TableSummary};
+pub use crate::status::{
+    ClusterStatus, DiskReport, NodeStatus, PoolReport, TableCopies, TableSummary,
+};
 
 /// A table by name (with its tenant) or by id.
 #[derive(
@@ -195,6 +197,28 @@ pub struct SealedReplica {
     pub region: Descriptor,
 }
 
+/// A copy that its shard's primary takes out of the replica set.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub struct CopyRemoval {
+    /// The shard.
+    pub shard: ShardIndex,
+    /// The epoch in which the sender is the shard's primary.
+    pub epoch: Epoch,
+    /// The node of the copy.
+    pub node: NodeId,
+}
+
 /// A request to the catalogue.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
 pub enum CatalogueRequest {
@@ -320,6 +344,16 @@ pub enum CatalogueRequest {
     RenameNode { from: String, to: String },
     /// Recreate the lost shards of dead and removed nodes as empty shards on live nodes.
     ReplaceLostShards { table: TableRef },
+    /// Node only: remove copies from sets whose primary the sender is. A removal is skipped if its
+    /// epoch is over. All removals from one set make one new epoch. The answer is `Done`.
+    RemoveCopies {
+        node: NodeId,
+        incarnation: Incarnation,
+        table: TableId,
+        copies: Vec<CopyRemoval>,
+    },
+    /// The state of the replica sets of all replicated tables that the principal may read.
+    ListCopies,
 }
 
 /// A table's sealed generations.
@@ -454,4 +488,6 @@ pub enum CatalogueResponse {
     Revocations(Revocations),
     /// The answer to `NodeState`.
     NodeState(NodeState),
+    /// The answer to `ListCopies`, ordered by table id.
+    Copies(Vec<TableCopies>),
 }

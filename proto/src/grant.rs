@@ -100,6 +100,7 @@ impl NodeRequest {
             | Self::Describe { table }
             | Self::Replaced { table }
             | Self::Inspect { table }
+            | Self::Digests { table }
             | Self::Attach { table, .. }
             | Self::PoolAttach { table, .. } => (table, Level::Read),
             Self::OpenSessions { table, .. }

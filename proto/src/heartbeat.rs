@@ -62,4 +62,6 @@ pub struct AssignedShard {
     pub epoch: Epoch,
     /// The id of the copy, as in [`ShardEntry::began`](crate::map::ShardEntry).
     pub began: Epoch,
+    /// Whether the copy is the shard's primary in this epoch.
+    pub is_primary: bool,
 }

@@ -17,6 +17,9 @@ pub const CONTROL_BODY_BYTES_MAX: u32 = 8 << 20;
 /// The most shards of one table.
 pub const SHARDS_MAX: u32 = 4096;
 
+/// The most copies of one shard. Every push waits for all of them.
+pub const REPLICAS_MAX: u32 = 7;
+
 /// The shards per node that a large table gets if its creator does not give a number.
 pub const SHARDS_PER_NODE_DEFAULT: u32 = 16;
 

@@ -13,6 +13,7 @@ use crate::ids::{
 };
 use crate::packed::Packed;
 use crate::schema::TableSpec;
+use crate::status::TableCopies;
 use crate::table_options::TableOptions;
 
 pub use crate::medium::{
@@ -217,7 +218,7 @@ pub struct ReplicaEntry {
 pub struct ShardEntry {
     /// Epoch of the replica set (I-3).
     pub epoch: Epoch,
-    /// Primary first.
+    /// The primary first, if there is one. Of sealed rows a live copy is first.
     pub replicas: Vec<ReplicaEntry>,
     /// The [`CopyId`](crate::ids::CopyId) of the shard's mutable rows on the node that receives the
     /// map, or else on the first replica. Unless the rows were copied, it is the epoch in which
@@ -226,10 +227,12 @@ pub struct ShardEntry {
 }
 
 impl ShardEntry {
-    /// The replica that orders the shard's pushes, unless the shard has no replica.
+    /// The replica that orders the shard's pushes. A set of several copies has none between the
+    /// end of a primary and the promotion of the next.
     #[must_use]
     pub fn primary(&self) -> Option<&ReplicaEntry> {
-        self.replicas.first()
+        let first = self.replicas.first();
+        first.filter(|replica| replica.role == ReplicaRole::Primary)
     }
 }
 
@@ -267,4 +270,26 @@ pub struct TableMap {
     /// The table's settings beside its spec.
     #[serde(default)]
     pub options: TableOptions,
+}
+
+impl TableMap {
+    /// Returns the copies of `shard` whose nodes hold them and are not dead, in the set's order.
+    pub fn live_copies<'a>(
+        &'a self,
+        shard: &'a ShardEntry,
+    ) -> impl Iterator<Item = &'a ReplicaEntry> {
+        shard.replicas.iter().filter(|replica| {
+            let node = self.nodes.get(replica.node as usize);
+            !replica.lost && node.is_some_and(|node| !node.dead)
+        })
+    }
+
+    /// Returns the state of the table's replica sets.
+    #[must_use]
+    pub fn copies(&self) -> TableCopies {
+        let takes_pushes = self.generation.0 == 0 && self.state != TableState::Loading;
+        let live = |shard| self.live_copies(shard).count() as u32;
+        let live = self.shards.iter().map(live);
+        TableCopies::count(self.table, &self.options, takes_pushes, live)
+    }
 }

@@ -10,7 +10,7 @@ use crate::control::SealedReplica;
 use crate::ids::{Epoch, RegionId, SessionId, ShardIndex, TableGeneration, TableId};
 use crate::map::Descriptor;
 use crate::rdma::{RdmaRequest, RdmaResponse};
-use crate::recovery::{Inspection, Salvaged};
+use crate::recovery::{CopyDigest, Inspection, Salvaged};
 use crate::refusal::Refusal;
 use crate::table_options::ReplacedShard;
 
@@ -113,6 +113,8 @@ pub enum NodeRequest {
     /// Read what is intact of the mutable shards that are lost or damaged. With `apply` they are
     /// served so from then on; without it nothing changes.
     Salvage { table: TableId, apply: bool },
+    /// The position and the digest of each mutable copy of the table on this node, backups too.
+    Digests { table: TableId },
 }
 
 /// A response from a node.
@@ -170,4 +172,6 @@ pub enum NodeResponse {
     Inspected(Inspection),
     /// The answer to `Salvage`.
     Salvaged(Vec<Salvaged>),
+    /// The answer to `Digests`.
+    Digests(Vec<CopyDigest>),
 }

@@ -14,6 +14,7 @@ use crate::ids::{
 };
 use crate::map::{NodeEntry, ReplicaEntry, ReplicaRole, ShardEntry, TableMap, TableState};
 use crate::packed::Packed;
+use crate::recovery::CopyPosition;
 use crate::revocation::Revocation;
 use crate::schema::TableSpec;
 use crate::table_options::TableOptions;
@@ -121,14 +122,15 @@ impl From<&TableMap> for TableRecord {
 }
 
 impl TableRecord {
-    /// Converts the record back to a table map, without regions.
+    /// Converts the record back to a table map, without regions. A set of several copies has no
+    /// primary in it: only the catalogue can name one (I-3).
     #[must_use]
     pub fn map(&self, cluster: ClusterId) -> TableMap {
-        let replica = |at: usize, replica: &ReplicaRecord| ReplicaEntry {
+        let replica = |copies: usize, replica: &ReplicaRecord| ReplicaEntry {
             node: replica.node,
             incarnation: replica.incarnation,
-            role: match at {
-                0 => ReplicaRole::Primary,
+            role: match copies {
+                1 => ReplicaRole::Primary,
                 _ => ReplicaRole::Backup,
             },
             region: None,
@@ -140,8 +142,7 @@ impl TableRecord {
             replicas: shard
                 .replicas
                 .iter()
-                .enumerate()
-                .map(|(at, r)| replica(at, r))
+                .map(|r| replica(shard.replicas.len(), r))
                 .collect(),
             began: shard.began,
         };
@@ -178,6 +179,8 @@ pub struct RememberedTable {
     pub record: TableRecord,
     /// The shard contents that are intact on the node.
     pub held: Vec<(ShardIndex, Held)>,
+    /// How far the node's mutable copies have come, as far as they are in memory.
+    pub positions: Vec<CopyPosition>,
 }
 
 /// A node's records. Its tables are sent in parts, each of which fits into one message.

@@ -48,6 +48,20 @@ pub struct CopyPosition {
     pub position: LogPosition,
 }
 
+/// The contents of a mutable copy, for comparison with the other copies of its shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct CopyDigest {
+    /// The shard.
+    pub shard: ShardIndex,
+    /// How far the copy had come when it was read.
+    pub position: LogPosition,
+    /// The copy's rows.
+    pub rows: u64,
+    /// A digest of keys, rows, optimizer state and string ids that does not depend on their order.
+    /// `None` if the copy changed while it was read.
+    pub digest: Option<u64>,
+}
+
 /// What a starting node compares its data directory with.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct NodeState {

@@ -5,6 +5,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use crate::ids::{ClusterId, Revision, TableGeneration, TableId};
 use crate::map::{NodeEntry, TableState, Tier};
 use crate::schema::TableSpec;
+use crate::table_options::TableOptions;
 
 /// A pool as its node reports it.
 #[derive(
@@ -65,6 +66,49 @@ pub struct TableSummary {
     pub rows: u64,
     /// Bytes as last reported.
     pub bytes: u64,
+}
+
+/// The state of a table's replica sets. A copy is live if its node is not dead and holds it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct TableCopies {
+    /// The table's id.
+    pub table: TableId,
+    /// The copies of a full set.
+    pub replicas: u32,
+    /// The copies that a shard needs to take pushes.
+    pub min_replicas: u32,
+    /// The live copies of the shard that has the fewest.
+    pub live_min: u32,
+    /// Shards with fewer live copies than `replicas`.
+    pub under_replicated_shards: u32,
+    /// Mutable shards with fewer live copies than `min_replicas`. They refuse pushes.
+    pub below_min_shards: u32,
+}
+
+impl TableCopies {
+    /// Sums up a table from the number of live copies of each of its shards.
+    #[must_use]
+    pub fn count(
+        table: TableId,
+        options: &TableOptions,
+        takes_pushes: bool,
+        live: impl IntoIterator<Item = u32>,
+    ) -> Self {
+        let mut sum = Self {
+            table,
+            replicas: options.copies(),
+            min_replicas: options.min_copies(),
+            live_min: options.copies(),
+            ..Self::default()
+        };
+        for live in live {
+            sum.live_min = sum.live_min.min(live);
+            sum.under_replicated_shards += u32::from(live < sum.replicas);
+            sum.below_min_shards += u32::from(takes_pushes && live < sum.min_replicas);
+        }
+        sum
+    }
 }
 
 /// A node in the cluster's status.

@@ -11,6 +11,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::ids::TableId;
+use crate::limits::REPLICAS_MAX;
 use crate::schema::{SchemaError, TableKind, TableSpec};
 
 /// The settings of a table beside its [`TableSpec`].
@@ -38,6 +39,11 @@ pub struct TableOptions {
     /// Present while nodes keep the mutable rows that a sealed version replaced. Only the
     /// catalogue sets it.
     pub replaced: Option<ReplacedTable>,
+    /// How many copies each shard is created with; 0 means 1. See [`TableOptions::copies`].
+    pub replicas: u32,
+    /// Pushes to a shard are refused while it has fewer copies; 0 means 1. See
+    /// [`TableOptions::min_copies`].
+    pub min_replicas: u32,
 }
 
 impl TableOptions {
@@ -45,6 +51,39 @@ impl TableOptions {
     pub const PROTECT: &str = "protect";
     /// The name under which `SetTable` changes [`TableOptions::row_seed`].
     pub const ROW_SEED: &str = "row_seed";
+    /// The name of [`TableOptions::replicas`] in errors. `SetTable` cannot change it.
+    pub const REPLICAS: &str = "replicas";
+    /// The name under which `SetTable` changes [`TableOptions::min_replicas`].
+    pub const MIN_REPLICAS: &str = "min_replicas";
+
+    /// Returns the number of copies in a full replica set, which is at least 1.
+    #[must_use]
+    pub fn copies(&self) -> u32 {
+        self.replicas.max(1)
+    }
+
+    /// Returns the number of copies that a shard needs to take pushes, which is at least 1.
+    #[must_use]
+    pub fn min_copies(&self) -> u32 {
+        self.min_replicas.max(1)
+    }
+
+    /// Checks the numbers of copies.
+    ///
+    /// # Errors
+    /// [`SchemaError`] if there are too many, or if the minimum is above the full number.
+    pub fn validate(&self) -> Result<(), SchemaError> {
+        let (copies, least) = (self.copies(), self.min_copies());
+        if copies > REPLICAS_MAX {
+            let why = format!("{copies} is over the limit of {REPLICAS_MAX}");
+            return Err(SchemaError::new(Self::REPLICAS, why));
+        }
+        if least > copies {
+            let why = format!("{least} is more than the table's replicas ({copies})");
+            return Err(SchemaError::new(Self::MIN_REPLICAS, why));
+        }
+        Ok(())
+    }
 
     /// Returns the seed that a table's rows are computed from. Tables without one of their own use
     /// the seed of their spec and their id.
@@ -66,6 +105,16 @@ impl TableOptions {
                 self.protected = crate::words::parse(name, &value.to_lowercase(), &[true, false])?;
             }
             Self::ROW_SEED => self.row_seed = Some(value.parse()?),
+            Self::MIN_REPLICAS => {
+                let number = value.parse().ok().filter(|number| *number > 0);
+                let why = || format!("{value:?} is not a number of at least 1");
+                self.min_replicas = number.ok_or_else(|| SchemaError::new(name, why()))?;
+            }
+            Self::REPLICAS => {
+                let why = "it is fixed when a table is created; export the table, and import it \
+                           into a new one";
+                return Err(SchemaError::new(name, why));
+            }
             _ => return Ok(false),
         }
         Ok(true)
@@ -175,6 +224,20 @@ mod tests {
             RowSeed::of_new_table(&spec("a")).salt,
             0xE6C6_32B6_1E96_4E1F
         );
+    }
+
+    #[test]
+    fn the_minimum_of_copies_is_at_most_their_number() {
+        let mut options = TableOptions::default();
+        assert_eq!((options.copies(), options.min_copies()), (1, 1));
+        assert_eq!(options.set("min_replicas", "2"), Ok(true));
+        assert!(options.validate().is_err());
+        options.replicas = 2;
+        assert_eq!(options.validate(), Ok(()));
+        assert!(options.set("min_replicas", "0").is_err());
+        assert!(options.set("replicas", "3").is_err());
+        options.replicas = REPLICAS_MAX + 1;
+        assert!(options.validate().is_err());
     }
 
     #[test]

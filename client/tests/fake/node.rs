@@ -554,7 +554,9 @@ impl State {
                         .collect(),
                 )
             }
-            NodeRequest::Inspect { .. } | NodeRequest::Salvage { .. } => {
+            NodeRequest::Inspect { .. }
+            | NodeRequest::Salvage { .. }
+            | NodeRequest::Digests { .. } => {
                 NodeResponse::Refused(Refusal::Version { theirs: 3, ours: 2 })
             }
             NodeRequest::LocalAccess if self.local.get().is_some() => NodeResponse::LocalAccess {

@@ -52,6 +52,8 @@ pub(super) fn word(request: &CatalogueRequest) -> &'static str {
         CatalogueRequest::ReportPositions { .. } => "report_positions",
         CatalogueRequest::RenameNode { .. } => "rename_node",
         CatalogueRequest::ReplaceLostShards { .. } => "replace_lost_shards",
+        CatalogueRequest::RemoveCopies { .. } => "remove_copies",
+        CatalogueRequest::ListCopies => "list_copies",
     }
 }
 
@@ -107,12 +109,15 @@ enum Rule<'a> {
 fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
     use CatalogueRequest as Ask;
     match request {
-        Ask::Hello | Ask::ListTables | Ask::Watch { .. } | Ask::Status => Rule::Anyone,
+        Ask::Hello | Ask::ListTables | Ask::ListCopies | Ask::Watch { .. } | Ask::Status => {
+            Rule::Anyone
+        }
         Ask::Register(registration) => Rule::NodeNamed(&registration.name),
         Ask::Remember(records) => Rule::NodeNamed(&records.entry.name),
         Ask::Heartbeat { node, .. }
         | Ask::Report { node, .. }
         | Ask::ReportPositions { node, .. }
+        | Ask::RemoveCopies { node, .. }
         | Ask::TakeGenerations { node, .. }
         | Ask::NodeTables { node, .. } => Rule::Node(*node),
         Ask::CreateTable { .. } => Rule::Clients,

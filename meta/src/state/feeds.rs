@@ -103,6 +103,7 @@ impl State {
             shard: ShardIndex(index),
             epoch: shard.epoch,
             began: shard.began(Some(node)),
+            is_primary: shard.is_led_by(node),
         })
         .collect()
     }

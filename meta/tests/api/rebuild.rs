@@ -61,7 +61,11 @@ impl Lost {
                 held.extend((0..4).map(rows).filter(|_| lives));
             }
             let record = TableRecord::from(&map);
-            RememberedTable { record, held }
+            RememberedTable {
+                record,
+                held,
+                positions: Vec::new(),
+            }
         });
         NodeRecords {
             cluster: ClusterId(77),

@@ -55,6 +55,7 @@ frozen! {
         Today::RestoreMutable { .. } | Today::ReleaseMutable { .. } => None,
         Today::NodeState { .. } | Today::ReportPositions { .. } => None,
         Today::RenameNode { .. } | Today::ReplaceLostShards { .. } => None,
+        Today::RemoveCopies { .. } | Today::ListCopies => None,
     }
 
     enum CatalogueResponse = control::CatalogueResponse {
@@ -86,7 +87,7 @@ frozen! {
         Rebuilt(plan: RebuildPlan),
     } else {
         Today::Revocations(_) => None,
-        Today::NodeState(_) => None,
+        Today::NodeState(_) | Today::Copies(_) => None,
     }
 
     enum TableRef = control::TableRef {
@@ -211,7 +212,7 @@ frozen! {
         Today::Replaced { .. } => None,
         Today::ResolveSequence { .. } | Today::RefreshTable { .. } => None,
         Today::PoolAccess | Today::PoolRenew { .. } | Today::PoolAttach { .. } => None,
-        Today::Inspect { .. } | Today::Salvage { .. } => None,
+        Today::Inspect { .. } | Today::Salvage { .. } | Today::Digests { .. } => None,
     }
 
     enum NodeResponse = control::NodeResponse {
@@ -229,7 +230,7 @@ frozen! {
         Today::PoolSession { .. } => None,
         Today::Rdma(_) | Today::Replaced(_) => None,
         Today::Resolved { .. } => None,
-        Today::Inspected(_) | Today::Salvaged(_) => None,
+        Today::Inspected(_) | Today::Salvaged(_) | Today::Digests(_) => None,
     }
     struct AttachedShard = control::AttachedShard {
         shard: ShardIndex,

@@ -62,6 +62,7 @@ frozen! {
         Today::RestoreMutable { .. } | Today::ReleaseMutable { .. } => None,
         Today::NodeState { .. } | Today::ReportPositions { .. } => None,
         Today::RenameNode { .. } | Today::ReplaceLostShards { .. } => None,
+        Today::RemoveCopies { .. } | Today::ListCopies => None,
     }
 
     enum CatalogueResponse = control::CatalogueResponse {
@@ -93,7 +94,7 @@ frozen! {
         Rebuilt(plan: RebuildPlan),
         Revocations(revocations: Revocations),
     } else {
-        Today::NodeState(_) => None,
+        Today::NodeState(_) | Today::Copies(_) => None,
     }
 
     struct TableSummary = control::TableSummary {
@@ -180,7 +181,7 @@ frozen! {
         // A node of this version fetches the map before it waits for its disk.
         Today::RefreshTable { table } => Some(Self::Persist { table }),
         Today::ResolveSequence { .. } => None,
-        Today::Inspect { .. } | Today::Salvage { .. } => None,
+        Today::Inspect { .. } | Today::Salvage { .. } | Today::Digests { .. } => None,
     }
 
     enum NodeResponse = control::NodeResponse {
@@ -199,7 +200,7 @@ frozen! {
     } else {
         Today::Replaced(_) => None,
         Today::Resolved { .. } => None,
-        Today::Inspected(_) | Today::Salvaged(_) => None,
+        Today::Inspected(_) | Today::Salvaged(_) | Today::Digests(_) => None,
     }
     struct AttachedShard = control::AttachedShard {
         shard: ShardIndex,

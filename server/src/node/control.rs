@@ -54,6 +54,7 @@ impl Node {
                 let salvaged = self.recovery.salvage(table, apply).await;
                 salvaged.map(NodeResponse::Salvaged)
             }
+            NodeRequest::Digests { .. } => Ok(NodeResponse::Digests(Vec::new())),
             NodeRequest::Persist { table } => self.holdings.persist(table).await,
             NodeRequest::OpenSessions { .. }
             | NodeRequest::VoidSequence { .. }

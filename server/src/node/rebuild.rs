@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use super::Node;
 use super::catalogue::{RememberedTables, find_catalogue};
+use super::positions::position_of;
 use crate::limits::REMEMBER_INTERVAL;
 
 /// Says once why a node waits.
@@ -65,7 +66,14 @@ impl Node {
         for table in ids {
             let cell = self.holdings.table_cell(table);
             let held = cell.lock().await;
-            tables.extend(held.remembered());
+            tables.extend(held.remembered().map(|mut table| {
+                let id = table.record.table;
+                let copies = held.mutable.iter();
+                table.positions = copies
+                    .map(|(at, rows)| position_of(id, *at, rows))
+                    .collect();
+                table
+            }));
         }
         let (term, pools) = (self.catalogue.term(), self.pools());
         let revoked = self.catalogue.revoked.list().await;

@@ -87,6 +87,7 @@ fn frames(client: &Client, session: SessionId) -> Vec<(Level, &'static str, Resu
         }),
         control(NodeRequest::Describe { table }),
         control(NodeRequest::Inspect { table }),
+        control(NodeRequest::Digests { table }),
         control(NodeRequest::Salvage { table, apply: true }),
         control(NodeRequest::Attach {
             table,
@@ -123,6 +124,7 @@ const fn name_of(request: &NodeRequest) -> &'static str {
         NodeRequest::Scan { .. } => "scan",
         NodeRequest::Describe { .. } => "describe",
         NodeRequest::Inspect { .. } => "inspect",
+        NodeRequest::Digests { .. } => "ask for digests",
         NodeRequest::Salvage { .. } => "salvage",
         NodeRequest::LocalAccess => "ask for the local socket",
         NodeRequest::LocalHello { .. } => "present a ticket",

@@ -188,6 +188,13 @@ options: Default::default(),
     CatalogueRequest::ReplaceLostShards { .. } => CatalogueRequest::ReplaceLostShards {
         table: of.table.clone(),
     },
+    CatalogueRequest::RemoveCopies { .. } => CatalogueRequest::RemoveCopies {
+        node: NODE,
+        incarnation: INCARNATION,
+        table: of.id,
+        copies: vec![],
+    },
+    CatalogueRequest::ListCopies => CatalogueRequest::ListCopies,
 });
 
 every!(node_requests(of: &Target) -> NodeRequest {
@@ -252,6 +259,7 @@ with_state: false,
     },
     NodeRequest::Describe { .. } => NodeRequest::Describe { table: of.id },
     NodeRequest::Inspect { .. } => NodeRequest::Inspect { table: of.id },
+    NodeRequest::Digests { .. } => NodeRequest::Digests { table: of.id },
     NodeRequest::Salvage { .. } => NodeRequest::Salvage { table: of.id, apply: true },
     NodeRequest::LocalAccess => NodeRequest::LocalAccess,
     NodeRequest::LocalHello { .. } => NodeRequest::LocalHello { ticket: [7; 32] },
@@ -364,6 +372,7 @@ fn tells_nothing(request: &CatalogueRequest, answer: &CatalogueResponse, of: &Ta
         CatalogueResponse::Refused(refusal) => denies(refusal),
         CatalogueResponse::Hello { .. } => true,
         CatalogueResponse::Tables(tables) => tables.iter().all(|t| t.table != of.id),
+        CatalogueResponse::Copies(tables) => tables.iter().all(|t| t.table != of.id),
         CatalogueResponse::Status(status) => status.tables.iter().all(|t| t.table != of.id),
         CatalogueResponse::Changes { changes, .. } => changes
             .iter()

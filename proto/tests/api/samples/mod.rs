@@ -393,6 +393,8 @@ pub fn catalogue_requests() -> Vec<CatalogueRequest> {
         recovery::report_positions(),
         recovery::rename_node(),
         CatalogueRequest::ReplaceLostShards { table: by_name() },
+        recovery::remove_copies(),
+        CatalogueRequest::ListCopies,
     ]
 }
 
@@ -430,6 +432,7 @@ fn records(held: Vec<(ShardIndex, Held)>) -> NodeRecords {
         tables: vec![RememberedTable {
             record: TableRecord::from(&map()),
             held,
+            positions: recovery::positions(),
         }],
         revoked: vec![revocation()],
         roster: Default::default(),
@@ -570,5 +573,6 @@ pub fn catalogue_responses() -> Vec<CatalogueResponse> {
             list: vec![revocation()],
         }),
         recovery::node_state(),
+        CatalogueResponse::Copies(vec![map().copies()]),
     ]
 }

@@ -85,6 +85,7 @@ pub fn node_requests() -> Vec<NodeRequest> {
             table: TABLE,
             apply: true,
         },
+        NodeRequest::Digests { table: TABLE },
     ]
 }
 
@@ -135,6 +136,7 @@ pub fn node_responses() -> Vec<NodeResponse> {
         },
         super::recovery::inspected(),
         super::recovery::salvaged(),
+        super::recovery::digests(),
     ]
 }
 

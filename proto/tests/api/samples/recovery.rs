@@ -1,14 +1,14 @@
 //! Messages about log positions and shards that are out of service.
 
-use mneme_proto::control::{CatalogueRequest, CatalogueResponse, NodeResponse};
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse, CopyRemoval, NodeResponse};
 use mneme_proto::ids::{Incarnation, LogIndex, ShardId};
 use mneme_proto::recovery::{
-    CopyPosition, Inspection, LogPosition, NodeState, Salvaged, ShardOutage,
+    CopyDigest, CopyPosition, Inspection, LogPosition, NodeState, Salvaged, ShardOutage,
 };
 
 use super::{EPOCH, NODE, REVISION, SHARD, TABLE, descriptor, text};
 
-fn positions() -> Vec<CopyPosition> {
+pub(super) fn positions() -> Vec<CopyPosition> {
     vec![CopyPosition {
         shard: ShardId {
             table: TABLE,
@@ -65,5 +65,27 @@ pub(super) fn salvaged() -> NodeResponse {
         has_files: true,
         entries_lost: Some(75),
         checkpoint_damaged: false,
+    }])
+}
+
+pub(super) fn remove_copies() -> CatalogueRequest {
+    CatalogueRequest::RemoveCopies {
+        node: NODE,
+        incarnation: Incarnation(76),
+        table: TABLE,
+        copies: vec![CopyRemoval {
+            shard: SHARD,
+            epoch: EPOCH,
+            node: NODE,
+        }],
+    }
+}
+
+pub(super) fn digests() -> NodeResponse {
+    NodeResponse::Digests(vec![CopyDigest {
+        shard: SHARD,
+        position: positions()[0].position,
+        rows: 77,
+        digest: Some(78),
     }])
 }

@@ -146,6 +146,7 @@ impl HeldTable {
         Some(RememberedTable {
             record: self.record.clone()?,
             held: self.whole(),
+            positions: Vec::new(),
         })
     }
 

@@ -87,6 +87,9 @@ impl Script {
                 shard: ShardIndex(index),
                 epoch: shard.epoch,
                 began: shard.began,
+                is_primary: shard
+                    .primary()
+                    .is_some_and(|r| map.nodes[r.node as usize].node == NodeId(1)),
             });
             (map.table, here.collect())
         };
