@@ -47,7 +47,7 @@ impl Lease {
     /// Extends the lease after the catalogue has answered a renewal sent at `sent_ms`.
     pub fn renewed(&self, sent_ms: u64) {
         let until = sent_ms + NODE_LEASE_HELD.as_millis() as u64;
-        self.until_ms.fetch_max(until, Ordering::Relaxed);
+        self.until_ms.fetch_max(until, Ordering::Release);
     }
 
     /// The current time, and whether the lease is valid.
@@ -63,7 +63,8 @@ impl Lease {
     /// The remaining time of the lease at `now_ms`; 0 if it is not valid.
     #[must_use]
     pub fn left_ms(&self, now_ms: u64) -> u64 {
-        let until_ms = self.until_ms.load(Ordering::Relaxed);
+        // Whoever sees a renewal also sees the demotions that came before it.
+        let until_ms = self.until_ms.load(Ordering::Acquire);
         match now_ms < self.from_ms {
             true => 0,
             false => until_ms.saturating_sub(now_ms),

@@ -4,7 +4,7 @@
 //!
 //! * [`optimizer`] is the arithmetic, [`shard`] the core of one shard, sans-io: pushes become
 //!   entries of a log that carry effects, entries are committed and applied (I-1, I-2, I-10).
-//! * [`replica`] drives a shard's log, also sans-io: it decides when an entry is committed.
+//! * [`replica`] drives a shard's log, also sans-io: it replicates entries and commits them.
 //! * [`log`] keeps entries and checkpoints on disk, and recovers shards from them.
 //! * [`tables`] is what a request finds: immutable views of tables, with their grants and limits.
 //! * [`engine`] turns a frame into its answer.
@@ -26,7 +26,8 @@
 //! * Mutable rows are served under a live lease and the shard's epoch alone (I-3); a pull reads
 //!   one sealed generation or is refused (I-8); an answer holds bytes of the asked rows, of the
 //!   table's default row, or zeros (I-5, I-13).
-//! * A push to a table of durability `disk` is applied and acknowledged after its fsync (I-1).
+//! * A push is applied and acknowledged when every listed copy holds it: with durability `disk`,
+//!   after each copy's fsync (I-1).
 //! * Rows that were lost with an earlier process of the node are never served as an empty shard.
 //! * A request is answered only as far as its table's grants allow. A client without a grant is
 //!   answered as if the table did not exist (I-13).

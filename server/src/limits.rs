@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mneme_proto::limits::{CONTROL_BODY_BYTES_MAX, FRAME_BODY_BYTES_MAX};
+use mneme_proto::limits::{CONTROL_BODY_BYTES_MAX, FRAME_BODY_BYTES_MAX, FRAME_KEYS_MAX};
 
 /// Push sessions of one shard, in bytes: 40,000 clients that push to every shard fit twice.
 pub const SESSIONS_BYTES_MAX: u64 = 8 << 20;
@@ -176,6 +176,66 @@ pub const NODE_LEASE_HELD: Duration = Duration::from_millis(2700);
 /// waits at most this long.
 pub const CLIENT_LEASE: Duration = Duration::from_secs(2);
 
+/// How long a backup may give no sign of life while a request waits for it. Then its primary has it
+/// removed from the set.
+pub const BACKUP_SILENCE: Duration = Duration::from_secs(1);
+
+/// The same for a primary that has just read its copy from disk. After a power failure the other
+/// nodes are starting too.
+pub const BACKUP_START_SILENCE: Duration = Duration::from_secs(15);
+
+/// The same while no request waits. Uncommitted entries keep the write-ahead log from being cut, so
+/// this cannot be unlimited.
+pub const BACKUP_IDLE_SILENCE: Duration = Duration::from_secs(60);
+
+/// How long a backup whose node answers may confirm nothing. It is longer than [`LOG_STALL`], for
+/// which a busy backup waits for its own disk.
+pub const BACKUP_STALL: Duration = Duration::from_secs(15);
+
+/// How often a primary checks on a backup that owes it an answer.
+pub const BACKUP_LOOK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A primary that has waited this long for a reply asks the backup's node whether it is alive.
+pub const BACKUP_PROBE_AFTER: Duration = Duration::from_millis(300);
+
+/// How long a backup holds a message while it fetches the map of the message's epoch.
+pub const BACKUP_MAP_WAIT: Duration = Duration::from_millis(200);
+
+/// For this long a primary refuses new rows after a backup said that it is full. Then it asks again.
+pub const BACKUP_SHORTAGE_KEPT: Duration = Duration::from_millis(500);
+
+/// The most rows that a backup reserves memory for ahead, in one shard: two of the largest pushes.
+pub const BACKUP_ROOM_ROWS_MAX: u64 = 2 * FRAME_KEYS_MAX as u64;
+
+/// How often a request is ordered again after backups have reserved memory for it. Other requests
+/// may have used that memory first.
+pub const ROOM_TRIES: u32 = 8;
+
+/// Bytes of entries in one frame to a backup. A larger entry travels in several frames.
+pub const REPLICATION_FRAME_BYTES: usize = 4 << 20;
+
+/// How long a primary waits for new entries before it sends only its commit point.
+pub const COMMIT_NEWS_DELAY: Duration = Duration::from_millis(20);
+
+/// How long a backup keeps the first frames of a message whose next frame does not come.
+pub const REPLICATION_PIECES_KEPT: Duration = Duration::from_secs(20);
+
+/// How long a primary tries to connect to a backup's node.
+pub const BACKUP_DIAL: Duration = Duration::from_secs(3);
+
+/// How long a copy waits for its primary to begin a seal. Its client then asks again.
+pub const SEAL_ENTRY_WAIT: Duration = Duration::from_secs(10);
+
+/// How long a request waits for its shard's new primary to open.
+pub const OPENING_WAIT: Duration = Duration::from_secs(5);
+
+/// How long a request waits for backups before it ends without an answer.
+pub const COMMIT_WAIT: Duration = Duration::from_secs(30);
+
+/// The background runtime has one more thread, to send entries to backups, for each so many serving
+/// threads.
+pub const SERVING_THREADS_PER_SENDING_THREAD: usize = 4;
+
 /// Regions that one session may have attached: several tables of the largest number of shards.
 pub const REGIONS_PER_SESSION_MAX: usize = 65_536;
 
@@ -335,3 +395,6 @@ pub const RDMA_GROWTH_SHARE: u64 = 8;
 /// While a slab has fewer windows than this, smaller growth also gets a window once the growth
 /// pauses.
 pub const RDMA_SMALL_WINDOWS_MAX: usize = 64;
+const _: () = assert!(BACKUP_STALL.as_millis() > LOG_STALL.as_millis());
+// A backup without a catalogue must not look alive merely because it waits for a map.
+const _: () = assert!(BACKUP_MAP_WAIT.as_millis() < BACKUP_PROBE_AFTER.as_millis());

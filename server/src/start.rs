@@ -25,7 +25,9 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::http::{NodeProbe, StartupProbe};
-use crate::limits::{BACKGROUND_THREADS, CLOSE_WAIT, SERVING_THREADS_MAX};
+use crate::limits::{
+    BACKGROUND_THREADS, CLOSE_WAIT, SERVING_THREADS_MAX, SERVING_THREADS_PER_SENDING_THREAD,
+};
 use crate::node::directory::DataDir;
 use crate::node::{Node, NodeError, Process};
 use crate::service::{Background, Bound, Listen, Resources, Threads};
@@ -146,7 +148,9 @@ impl Node {
             .collect::<Result<Vec<_>, _>>()?;
         let directory = DataDir::open(&options.data)?;
         let background = Builder::new_multi_thread()
-            .worker_threads(BACKGROUND_THREADS)
+            .worker_threads(
+                BACKGROUND_THREADS + options.threads / SERVING_THREADS_PER_SENDING_THREAD,
+            )
             .thread_name("mneme-background")
             .enable_all()
             .build()?;
@@ -230,7 +234,8 @@ async fn enter(
         pools,
         directory,
         checkpoint_after: options.checkpoint_after,
-        catalogue: CatalogueLink::new(dialer, options.catalogue),
+        catalogue: CatalogueLink::new(dialer.clone(), options.catalogue),
+        dialer,
         guards,
     })
     .await?;

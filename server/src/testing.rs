@@ -123,6 +123,7 @@ pub fn table(id: u64, spec: TableSpec) -> Table {
             lost: false,
             outage: None,
             is_ahead_of_map: false,
+            role: Default::default(),
             mutable,
         }
     };
@@ -135,6 +136,9 @@ pub fn table(id: u64, spec: TableSpec) -> Table {
         rules: Arc::clone(&rules),
         generation: TableGeneration(0),
         loading: false,
+        is_lost: false,
+        is_replicated: false,
+        min_copies: 1,
         previous: TableGeneration(0),
         sealed: BTreeMap::new(),
     }
@@ -266,5 +270,7 @@ pub fn push(engine: &Engine, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         .tables
         .get(TableId(view.header.table.get()))
         .ok_or_else(unknown)?;
-    Ok(ended(engine.push(&table, &view, &RefCell::default())).concat())
+    Ok(ended(engine.push(&table, &view, &RefCell::default()))
+        .expect("an answer")
+        .concat())
 }

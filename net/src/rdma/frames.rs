@@ -491,6 +491,13 @@ pub struct IncomingFrame {
 }
 
 impl IncomingFrame {
+    /// Ends the request without an answer. A pair cannot end a single call, so it is closed.
+    pub fn abandon(self) {
+        self.port.change(&mut self.port.state(), self.id, |_| {
+            Err("a request was ended without an answer".into())
+        });
+    }
+
     /// Sends the answer. Does nothing if the pair has been closed.
     pub fn answer(self, kind: FrameKind, body: Vec<Bytes>) {
         let framed = |kind, body| {

@@ -3,6 +3,7 @@
 //! none of its thread's scratch memory. The service around it reads frames, waits for maps and
 //! buffers, and sends what the engine returns.
 
+pub(crate) mod backups;
 pub mod pull;
 pub mod push;
 pub mod replies;
@@ -18,16 +19,17 @@ use mneme_proto::frame::{LoadHeader, Missing, PULL_WITH_SLOTS, PullView, PushVie
 use mneme_proto::ids::{Epoch, SessionId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::{OUT_OF_SERVICE, Refusal};
 use mneme_proto::schema::Durability;
+use tokio::time::timeout;
 use zerocopy::FromBytes;
 
 use crate::clock::{Lease, Moment, now_ms};
-use crate::limits::DISK_RESERVE_BYTES;
+use crate::limits::{DISK_RESERVE_BYTES, OPENING_WAIT, ROOM_TRIES};
 use crate::log::Log;
 use crate::metrics::Metrics;
 use crate::shard::session::{Outcome, Settled};
 use crate::shard::work::Work;
 use crate::tables::row_limit::keys_by_shard;
-use crate::tables::{Commit, Outage, Table, Tables};
+use crate::tables::{Commit, InDoubt, Outage, Table, Tables};
 use pull::{Layout, PullContext, Pulled};
 use push::{Pushed, refusals_archive};
 use replies::{Replies, ReplyBuffers, ReplyPermit};
@@ -60,6 +62,8 @@ pub struct Engine {
     pub lease: Arc<Lease>,
     /// The write-ahead log of tables with durability `disk`; `None` for an engine without a node.
     log: Option<Arc<Log>>,
+    /// Messages from primaries that have arrived in part.
+    pub(crate) pieces: backups::Pieces,
 }
 
 impl Engine {
@@ -127,6 +131,33 @@ impl Engine {
         }
     }
 
+    /// Holds a request while this node is the new primary of any of `shards` and has not opened
+    /// it. The request is refused afterwards if that takes too long.
+    pub(crate) async fn until_open(&self, table: &Table, shards: impl Iterator<Item = u32>) {
+        if !table.is_replicated {
+            return;
+        }
+        let places = shards.filter_map(|shard| table.places.get(shard as usize));
+        let primaries = places.filter(|place| place.is_primary());
+        let copies = primaries.filter_map(|place| place.mutable.as_deref());
+        let opening: Vec<_> = copies.filter(|shard| !shard.is_serving()).collect();
+        if opening.is_empty() {
+            return;
+        }
+        let _awaited: Vec<_> = opening.iter().map(|shard| shard.awaited()).collect();
+        let opened = async {
+            for shard in &opening {
+                let is_over = shard.until(|core| {
+                    core.commit(&mut Work::default());
+                    (core.is_serving() || !core.is_primary()).then_some(())
+                });
+                // With a failed log the shard stays closed, which refuses the request.
+                let _ = is_over.await;
+            }
+        };
+        let _ = timeout(OPENING_WAIT, opened).await;
+    }
+
     /// The table of a pull, or `None` if the node must fetch a newer map first.
     #[must_use]
     pub fn table_of_pull(&self, view: &PullView<'_>) -> Option<Arc<Table>> {
@@ -173,23 +204,7 @@ impl Engine {
         };
         let mut pulled = self.read(ask(), &[], bytes, &mut scratch.borrow_mut());
         if view.missing == Missing::Init && pulled.missing > 0 {
-            let groups = view.groups.iter().map(|g| (g.shard.get(), g.keys.get()));
-            let keys = keys_by_shard(groups, view.keys);
-            let may_insert = match self.room_in_log(table).await {
-                Ok(()) => table.allowance.admit(table, keys).await,
-                Err(refusal) => Err(refusal),
-            };
-            let mut commit = Commit::default();
-            let mut made = pull::insert(
-                ask(),
-                &may_insert,
-                bytes,
-                &mut commit,
-                &mut scratch.borrow_mut(),
-            );
-            if let Err(error) = commit.finish_into(scratch).await {
-                made.fill(Err(error.into()));
-            }
+            let made = self.insert_missing(ask(), bytes, scratch).await;
             pulled = self.read(ask(), &made, bytes, &mut scratch.borrow_mut());
         }
         let refusals = refusals_archive(&pulled.refusals);
@@ -207,6 +222,43 @@ impl Engine {
             body.push(slots::hints(table, view));
         }
         body
+    }
+
+    /// Creates the rows that `reply` marks as missing. Returns one result for each group.
+    async fn insert_missing(
+        &self,
+        mut ask: PullContext<'_>,
+        reply: &[u8],
+        scratch: &RefCell<Scratch>,
+    ) -> Vec<Result<(), Refusal>> {
+        let (table, view, mut tries) = (ask.table, ask.view, 1);
+        loop {
+            let groups = view.groups.iter().map(|g| (g.shard.get(), g.keys.get()));
+            let keys = keys_by_shard(groups, view.keys);
+            let may_insert = match self.room_in_log(table).await {
+                Ok(()) => table.allowance.admit(table, keys).await,
+                Err(refusal) => Err(refusal),
+            };
+            let mut commit = Commit::default();
+            ask.moment = self.moment();
+            let mut made = pull::insert(
+                ask,
+                &may_insert,
+                reply,
+                &mut commit,
+                &mut scratch.borrow_mut(),
+            );
+            drop(may_insert);
+            let is_repeated = commit.awaits_room() && tries < ROOM_TRIES;
+            match commit.finish_into(scratch).await {
+                Ok(()) if is_repeated => tries += 1,
+                Ok(()) => return made,
+                Err(error) => {
+                    made.fill(Err(error.into()));
+                    return made;
+                }
+            }
+        }
     }
 
     fn read(
@@ -228,14 +280,17 @@ impl Engine {
     }
 
     /// Answers a push. `scratch` is not borrowed while it waits.
+    ///
+    /// Returns `None` if it is unknown whether the push takes effect. A refusal would claim that it
+    /// does not, so the request must end without an answer, as if the process had died (I-2).
     pub async fn push(
         &self,
         table: &Table,
         view: &PushView<'_>,
         scratch: &RefCell<Scratch>,
-    ) -> Vec<Bytes> {
+    ) -> Option<Vec<Bytes>> {
         let settled = match self.room_in_log(table).await {
-            Ok(()) => self.order_and_commit(table, view, scratch).await,
+            Ok(()) => self.order_and_commit(table, view, scratch).await.ok()?,
             Err(refusal) => vec![Err(refusal); view.parts.len()],
         };
         let pushed = Pushed::of(view, settled);
@@ -245,7 +300,7 @@ impl Engine {
             .pushed_bytes
             .inc_by(view.payload.len() as u64 + view.keys.len() as u64 * 8);
         pushed.refusals.iter().for_each(|r| self.metrics.refused(r));
-        vec![pushed.body().into()]
+        Some(vec![pushed.body().into()])
     }
 
     /// Orders and commits the parts of a push.
@@ -254,27 +309,36 @@ impl Engine {
         table: &Table,
         view: &PushView<'_>,
         scratch: &RefCell<Scratch>,
-    ) -> Vec<Result<Outcome, Refusal>> {
-        let admission = push::admit(table, view).await;
-        let check = admission.as_ref().map(drop).map_err(Refusal::clone);
-        let (moment, mut commit) = (self.moment(), Commit::default());
-        let settled = push::order_parts(
-            table,
-            view,
-            &check,
-            moment,
-            &mut commit,
-            &mut scratch.borrow_mut(),
-        );
-        let committed = commit.finish_into(scratch).await;
-        drop(admission);
-        match committed {
-            Ok(()) => settled,
-            // The push may have reached the failed disk, and a refusal would claim that it has not.
-            // So it gets no answer, as if the process had died, and its client reports it as in
-            // doubt.
-            Err(_) => std::future::pending().await,
+    ) -> Result<Vec<Result<Outcome, Refusal>>, InDoubt> {
+        let mut settled = Vec::new();
+        for _ in 0..ROOM_TRIES {
+            let admission = push::admit(table, view).await;
+            let check = admission.as_ref().map(drop).map_err(Refusal::clone);
+            let (moment, mut commit) = (self.moment(), Commit::default());
+            let mut latest = push::order_parts(
+                table,
+                view,
+                &check,
+                moment,
+                &mut commit,
+                &mut scratch.borrow_mut(),
+            );
+            // The commit may wait for a map without a dead backup, and a map waits for permits.
+            drop(admission);
+            // A part that an earlier try has settled keeps its outcome.
+            for (latest, earlier) in latest.iter_mut().zip(settled) {
+                if Result::is_ok(&earlier) {
+                    *latest = earlier;
+                }
+            }
+            settled = latest;
+            let awaits_room = commit.awaits_room();
+            commit.finish_into(scratch).await?;
+            if !awaits_room {
+                break;
+            }
         }
+        Ok(settled)
     }
 
     /// Opens sessions on shards of a table, all or none (I-2).

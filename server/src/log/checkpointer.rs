@@ -57,11 +57,13 @@ impl Checkpointer {
         let (mut usages, mut checkpoints, mut bytes) = (Vec::new(), Vec::new(), 0);
         for journal in &journals {
             let state = journal.state();
+            let lacks_base = state.checkpointed < journal.base;
+            let can_advance = lacks_base || !state.is_pinned_by_uncommitted();
             usages.push(JournalUsage {
                 pin: state.pin,
                 shard_bytes: state.shard_bytes,
-                is_live: state.shard.strong_count() > 0,
-                lacks_base: state.checkpointed < journal.base,
+                is_live: state.shard.strong_count() > 0 && can_advance,
+                lacks_base,
             });
             if state.checkpointed.0 > 0 {
                 checkpoints.push((journal.id, state.checkpointed));

@@ -60,6 +60,8 @@ struct Appended {
     index: LogIndex,
     start: Position,
     end: Position,
+    /// Whether the entry also needs other copies for its commit.
+    is_replicated: bool,
 }
 
 impl Journal {
@@ -76,8 +78,8 @@ impl Journal {
         lock(&self.state)
     }
 
-    /// Queues the shard's next entry. `rows` is an upper bound on the shard's rows once it is
-    /// applied.
+    /// Queues an entry, which replaces the journal's entries from its index on. `rows` is an upper
+    /// bound on the shard's rows once it is applied.
     pub(super) fn append(&self, entry: &Entry, rows: u64) {
         let index = entry.index;
         let record = group::record(self.id, index, rows, Some(entry));
@@ -87,7 +89,14 @@ impl Journal {
         let mut state = self.state();
         let end = self.queue.append(record);
         let start = end - bytes;
-        state.waiting.push_back(Appended { index, start, end });
+        let kept = state.waiting.partition_point(|entry| entry.index < index);
+        state.waiting.truncate(kept);
+        state.waiting.push_back(Appended {
+            index,
+            start,
+            end,
+            is_replicated: entry.committed.is_some(),
+        });
         state.pin.get_or_insert(start);
         state.next_pin.get_or_insert(start);
     }
@@ -99,11 +108,33 @@ impl State {
         self.waiting.back().map(|appended| appended.end)
     }
 
-    /// Removes the entries that have become durable and returns the index of the last, up to which
-    /// the shard must apply them.
-    pub(super) fn take_durable(&mut self, durable: Position) -> Option<LogIndex> {
+    /// The last entry that is not applied and lies below the log's position `durable`.
+    pub(super) fn last_durable(&self, durable: Position) -> Option<LogIndex> {
         let count = self.waiting.partition_point(|entry| entry.end <= durable);
-        self.waiting.drain(..count).next_back().map(|e| e.index)
+        Some(self.waiting[count.checked_sub(1)?].index)
+    }
+
+    /// Records that the shard has applied the entries up to `index`.
+    pub(super) fn applied(&mut self, index: LogIndex) {
+        let count = self.waiting.partition_point(|entry| entry.index <= index);
+        self.waiting.drain(..count);
+    }
+
+    /// Records an entry that a recovery has found at `start` and left uncommitted.
+    pub(super) fn found_uncommitted(&mut self, index: LogIndex, start: Position) {
+        self.waiting.push_back(Appended {
+            index,
+            start,
+            end: start,
+            is_replicated: true,
+        });
+    }
+
+    /// Whether a checkpoint would free no log, because the oldest entry that the journal needs waits
+    /// for other copies.
+    pub(super) fn is_pinned_by_uncommitted(&self) -> bool {
+        let first = self.waiting.front();
+        first.is_some_and(|entry| entry.is_replicated && self.pin == Some(entry.start))
     }
 
     /// Records that a checkpoint of the currently applied state begins.

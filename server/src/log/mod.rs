@@ -264,10 +264,10 @@ impl Log {
         let record = JournalRecord { id, base };
         let journal = Journal::new(record, &self.queue);
         journal.state().shard = Arc::downgrade(shard);
-        primary.attach(&journal);
-        lock(&self.journals).insert(id, journal);
+        lock(&self.journals).insert(id, Arc::clone(&journal));
         // This record tells a recovery that no earlier gap in the log concerns this journal.
         self.queue.append(group::record(id, base, 0, None));
+        primary.attach(&journal);
         self.queue.writer.ring();
         record
     }

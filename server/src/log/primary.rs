@@ -11,12 +11,9 @@ use super::queue::Queue;
 use super::{JournalId, LogError, Position};
 use crate::replica::{LogStore, Replica};
 use crate::shard::Shard;
-use crate::shard::work::Work;
+use crate::shard::entry::Entry;
 
-/// A shard in a node's memory, with its journal if it has one.
-///
-/// A method's result may be told to a client only after [`Primary::flush`] has been awaited and
-/// [`Replica::commit`] has been called.
+/// A copy of a shard in a node's memory, primary or backup, with its journal if it has one.
 pub type Primary = Replica<MutableWriter, JournalStore>;
 
 /// A journal as the store of a replica.
@@ -24,17 +21,19 @@ pub type Primary = Replica<MutableWriter, JournalStore>;
 pub struct JournalStore(Arc<Journal>);
 
 impl LogStore<MutableWriter> for JournalStore {
-    fn append(&mut self, work: &Work, shard: &Shard<MutableWriter>) {
-        let rows = shard.rows().len() + shard.rows_promised() + work.inserts();
-        self.0.append(&work.entry, rows);
+    fn append(&mut self, entry: &Entry, shard: &Shard<MutableWriter>) {
+        let rows = shard.rows().len() + shard.rows_promised();
+        self.0.append(entry, rows);
     }
 
     fn take_durable(&mut self) -> Option<LogIndex> {
-        self.0.state().take_durable(self.0.queue.durable())
+        self.0.state().last_durable(self.0.queue.durable())
     }
 
     fn applied(&mut self, shard: &Shard<MutableWriter>) {
-        self.0.state().shard_bytes = shard.copy_bytes();
+        let mut state = self.0.state();
+        state.applied(shard.last());
+        state.shard_bytes = shard.copy_bytes();
     }
 
     fn write_soon(&mut self) {
@@ -56,6 +55,12 @@ impl Flush {
         std::cmp::max_by_key(self, other, |flush| flush.end)
     }
 
+    /// Whether the entries are durable already.
+    #[must_use]
+    pub fn is_done(&self) -> bool {
+        self.queue.durable() >= self.end
+    }
+
     /// Waits until the entries are durable.
     ///
     /// # Errors
@@ -66,7 +71,12 @@ impl Flush {
 }
 
 impl Primary {
-    /// Appends later entries to this journal.
+    /// Continues with the journal that the shard was recovered from.
+    pub(super) fn reattach(&mut self, journal: &Arc<Journal>) {
+        self.recovered_from(JournalStore(Arc::clone(journal)));
+    }
+
+    /// Appends the uncommitted entries and all later ones to this journal.
     pub(super) fn attach(&mut self, journal: &Arc<Journal>) {
         self.set_store(JournalStore(Arc::clone(journal)));
     }
@@ -82,7 +92,7 @@ impl Primary {
         self.store().is_some_and(|own| own.0.id == journal.id)
     }
 
-    /// What must be awaited before every entry that was ordered can be committed.
+    /// What must be awaited before this copy holds all its uncommitted entries on disk.
     #[must_use]
     pub fn flush(&self) -> Option<Flush> {
         let JournalStore(journal) = self.store()?;

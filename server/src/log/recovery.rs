@@ -83,7 +83,7 @@ impl Log {
     }
 
     /// Recovers a journal's checkpoint and entries into a new shard, which then continues with that
-    /// journal. `progress` counts up to [`Log::bytes_to_recover`].
+    /// journal. Entries that are not known to be committed stay uncommitted. `progress` counts up to [`Log::bytes_to_recover`].
     ///
     /// # Errors
     /// [`LogError`]. The shard must be dropped then; the files stay as they are.
@@ -137,17 +137,20 @@ impl Log {
                 Ok(())
             },
         )?;
-        self.each_entry(found, needed, between, |work| core.replay(work))?;
+        self.each_entry(found, needed, between, |work| core.replay(work, seen))?;
         if primary.last() < seen {
             return unfit(format!("it needs entry {seen}, which the log lacks"));
         }
-        self.check_acknowledged(id, primary.last())?;
-        primary.attach(&journal);
+        self.check_acknowledged(id, primary.held().index)?;
+        primary.reattach(&journal);
         lock(&found.records).remove(&id);
         let position =
             |record: &Located| found.starts[record.location.segment] + record.location.offset;
         let mut state = journal.state();
         (state.pin, state.checkpointed) = (needed.first().map(position), checkpointed);
+        for record in &records[after(primary.last())..] {
+            state.found_uncommitted(record.index, position(record));
+        }
         state.shard = Arc::downgrade(shard);
         Ok(())
     }

@@ -197,8 +197,8 @@ impl Scanner<'_> {
     fn take(&mut self, group: Location, behind: u64, records: &[Record<'_>]) {
         for record in records {
             let located = self.scan.records.entry(record.journal).or_default();
-            // A file that was put back may hold entries that the shard was later served without.
-            // The later entries replace them.
+            // A later entry replaces the entries from its index on. They are uncommitted ones of an
+            // earlier primary, or come from a file that was put back after the shard went on.
             while located
                 .last()
                 .is_some_and(|last| last.index >= record.index)

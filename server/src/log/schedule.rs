@@ -20,7 +20,8 @@ use crate::limits::{
 pub(super) struct JournalUsage {
     pub(super) pin: Option<Position>,
     pub(super) shard_bytes: u64,
-    /// Whether its shard is in memory, so that a checkpoint can be made.
+    /// Whether a checkpoint can move its pin: its shard is in memory, and the entry at the pin does
+    /// not wait for other copies.
     pub(super) is_live: bool,
     /// Whether it waits for its first checkpoint.
     pub(super) lacks_base: bool,

@@ -9,7 +9,7 @@ use mneme_proto::recovery::{Inspection, ShardOutage};
 use mneme_proto::refusal::Refusal;
 
 use super::Node;
-use crate::tables::{Outage, Table};
+use crate::tables::{LocalShard, Outage, Table};
 
 impl Node {
     /// Works on a control request of `peer`, other than those about sessions.
@@ -54,7 +54,7 @@ impl Node {
                 let salvaged = self.recovery.salvage(table, apply).await;
                 salvaged.map(NodeResponse::Salvaged)
             }
-            NodeRequest::Digests { .. } => Ok(NodeResponse::Digests(Vec::new())),
+            NodeRequest::Digests { table } => self.digests(table).await,
             NodeRequest::Persist { table } => self.holdings.persist(table).await,
             NodeRequest::OpenSessions { .. }
             | NodeRequest::VoidSequence { .. }
@@ -75,7 +75,11 @@ impl Node {
 
     async fn describe(&self, table: TableId) -> Result<NodeResponse, Refusal> {
         let table = self.holdings.table(table).await?;
-        table.check_in_service()?;
+        // The shards of a backup that is out of service are described by their primaries.
+        let mut out = table.places.iter().filter(|place| place.outage.is_some());
+        if !table.is_mutable() || out.any(LocalShard::is_primary) {
+            table.check_in_service()?;
+        }
         Ok(NodeResponse::Shards(self.served(&table)))
     }
 
@@ -104,7 +108,7 @@ impl Node {
     fn served(&self, table: &Table) -> Vec<(ShardIndex, Descriptor)> {
         let pools = self.pools();
         let mutable = table
-            .shards()
+            .primaries()
             .map(|(s, m)| (s, pools.describe_mutable(m.core().rows())));
         let sealed = table
             .sealed

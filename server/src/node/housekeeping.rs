@@ -9,8 +9,8 @@ use tokio::task::block_in_place;
 use tokio::time::MissedTickBehavior;
 
 use super::Node;
+use crate::clock::now_ms;
 use crate::limits::{CLAIM_INTERVAL, GATHERED_BYTES_AT_ONCE, INDEX_STEPS_AT_ONCE, TICK_INTERVAL};
-use crate::shard::work::Work;
 use crate::tables::Table;
 
 impl Node {
@@ -55,6 +55,7 @@ impl Node {
             tick.tick().await;
             self.loads.forget_idle_loads().await;
             self.sharing().forget_idle();
+            self.engine().pieces.forget_old(now_ms());
             self.holdings.write_pending_records().await;
             self.holdings.release_unclaimed();
             let tables = self.engine().tables.all();
@@ -72,15 +73,16 @@ impl Node {
     }
 }
 
-/// Rows and bytes of a table, if it has mutable shards here.
+/// Rows and bytes of a table, if it has mutable primaries here.
 fn count(table: &Table) -> Option<TableCount> {
-    let (shard, first) = table.shards().next()?;
+    let (shard, first) = table.primaries().next()?;
+    let bytes = table.primaries().map(|(_, s)| s.core().rows().bytes());
     Some(TableCount {
         table: table.id,
         shard,
         began: first.began,
         rows: table.rows(),
-        bytes: table.bytes(),
+        bytes: bytes.sum(),
     })
 }
 
@@ -89,9 +91,8 @@ fn count(table: &Table) -> Option<TableCount> {
 fn maintain_memory(table: &Table) {
     for (shard, mutable) in table.shards() {
         let maintain = || {
-            // Commit the entries left by requests that were cancelled while they waited for the
-            // disk.
-            mutable.core().commit(&mut Work::default());
+            // Commit the entries that no request waits for, such as those of cancelled requests.
+            mutable.commit();
             while mutable
                 .core()
                 .unlogged()

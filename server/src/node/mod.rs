@@ -1,17 +1,18 @@
 //! A storage node: the memory and the shards of one process, and its membership in a cluster.
 //!
 //! `storage` has the shards in memory and on disk, `holdings` keeps them as the catalogue's maps
-//! require, `loads` builds sealed versions, and `recovery` reads mutable shards after a start. All
+//! require, `replication` sends entries to backups, `loads` builds sealed versions, and `recovery` reads mutable shards after a start. All
 //! of them work in the background. Serving threads find the results in the engine, so that no pull
 //! waits for them.
 //!
 //! ```text
-//! directory <- catalogue <- storage <- holdings <- loads, recovery <- Node: watch, control, ...
+//! directory <- catalogue <- storage, replication <- holdings <- loads, recovery <- Node: watch, ...
 //! ```
 
 mod catalogue;
 mod check;
 mod control;
+mod digests;
 pub mod directory;
 mod error;
 mod holdings;
@@ -21,6 +22,7 @@ mod parallel;
 mod positions;
 mod rebuild;
 mod recovery;
+mod replication;
 mod retry;
 mod scan;
 mod storage;
@@ -32,8 +34,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use mneme_memory::Pool;
-use mneme_net::Guard;
 use mneme_net::catalogue::CatalogueLink;
+use mneme_net::{Endpoint, Guard};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
@@ -89,6 +91,8 @@ pub(crate) struct Process {
     /// The bytes of log between two checkpoints of a shard, if an operator has set them.
     pub(crate) checkpoint_after: Option<u64>,
     pub(crate) catalogue: CatalogueLink,
+    /// The endpoint from which other nodes are dialled.
+    pub(crate) dialer: Endpoint,
     /// The guards of the listening and the dialling endpoint, which refuse revoked certificates.
     pub(crate) guards: [Arc<Guard>; 2],
 }
@@ -155,7 +159,7 @@ impl Node {
         let catalogue = Arc::new(catalogue);
         let (cluster, pools) = (catalogue.registration.cluster, Arc::clone(&catalogue.pools));
         let storage = Arc::new(Storage::new(cluster, pools, directory, log, sharing));
-        let holdings = Holdings::new(catalogue, engine, storage, tables);
+        let holdings = Holdings::new(catalogue, engine, storage, process.dialer, tables);
         let holdings = Arc::new(holdings);
         Ok(Arc::new(Self {
             log_threads,

@@ -73,9 +73,10 @@ impl Node {
             .get(shard.0 as usize)
             .map(|p| p.epoch)
             .unwrap_or_default();
+        let moment = self.engine().moment();
         let mut page = match table.source(generation, shard.0, epoch)? {
             Source::Mutable(mutable) => {
-                self.engine().moment().check_lease()?;
+                moment.check_lease()?;
                 block_in_place(|| {
                     scan_mutable(rules, shard, mutable, (cursor, rows_max), state_bytes)
                 })?
@@ -111,8 +112,8 @@ fn scan_mutable(
     (cursor, rows_max): (u64, usize),
     state_bytes: usize,
 ) -> Result<Page, Refusal> {
-    // Hashed rows get other slots when they are recovered from disk, so a cursor also identifies
-    // the region that it belongs to.
+    // Hashed rows have other slots in another copy and after a recovery from disk, so a cursor also
+    // identifies the region that it belongs to.
     let mark = match rules.dense {
         Some(_) => 0,
         None => mix64(mutable.generation.0) << CURSOR_SLOT_BITS,
@@ -121,7 +122,8 @@ fn scan_mutable(
     if rules.dense.is_none() && slot >> CURSOR_SLOT_BITS != 0 {
         return Err(Refusal::Conflict {
             what: format!("shard {shard}"),
-            why: "it was reset, or its node restarted, during the scan: begin again".into(),
+            why: "it was reset, or its node restarted or failed, during the scan: begin again"
+                .into(),
         });
     }
     let core = mutable.core();

@@ -1,36 +1,53 @@
 //! One replica of a shard: the state machine that drives the shard's log. Nodes, the simulation and
 //! the benchmarks all run this state machine, which does no I/O and reads no clock.
 //!
-//! [`Shard`] knows how to order an entry and how to apply one. [`Replica`] decides when an ordered
-//! entry is committed (I-1, I-4):
+//! [`Shard`] knows how to order an entry and how to apply one. [`Replica`] decides when an entry is
+//! committed: when every listed copy holds it, on disk where the copy has a [`LogStore`] (I-1, I-4).
+//! A shard's only copy without a store applies an entry in the step that orders it, and encodes
+//! nothing.
 //!
-//! * Without a [`LogStore`] it is applied in the same step. Nothing is encoded or kept.
-//! * With one it is appended there and waits. [`Replica::commit`] applies it once it is durable.
+//! The protocol follows PacificA. The catalogue lists a shard's copies under an epoch and names the
+//! primary. The primary sends its uncommitted entries to each backup, one [`Append`] at a time, and
+//! counts only a [`Reply`] of its current epoch. A backup that does not answer is removed from the
+//! list by the catalogue, at the primary's request. A new primary serves once its opening entry,
+//! and with it the whole log before, is committed.
 //!
-//! A replica set has one member, so every replica is its shard's primary.
+//! `primary` has the primary's side, `backup` the backup's, and `progress` what a primary knows of
+//! one backup.
+
+mod backup;
+mod message;
+mod primary;
+mod progress;
 
 use std::convert::Infallible;
 use std::ops::Deref;
 
 use mneme_proto::frame::PushPart;
-use mneme_proto::ids::{Epoch, LogIndex, SessionId, TableGeneration};
+use mneme_proto::ids::{Epoch, LogIndex, SessionId, ShardIndex, TableGeneration};
 use mneme_proto::refusal::Refusal;
 use zerocopy::little_endian::U64;
 
-use crate::shard::rows::Rows;
+use crate::shard::entry::Entry;
+use crate::shard::rows::{Room, Rows};
 use crate::shard::session::{Outcome, Settled};
 use crate::shard::work::{PartData, Work};
 use crate::shard::{Ordered, Shard};
+use progress::Progress;
+
+pub use message::{Append, Reply, Verdict};
+pub use primary::Member;
+pub use progress::Removal;
 
 /// Where a replica's entries become durable. No method blocks: the store writes in the background.
 pub trait LogStore<R> {
-    /// Queues `work.entry`, the next entry of `shard`.
-    fn append(&mut self, work: &Work, shard: &Shard<R>);
+    /// Queues an uncommitted entry of `shard`. It replaces the stored entries from its index on.
+    fn append(&mut self, entry: &Entry, shard: &Shard<R>);
 
-    /// The index of the last durable entry, if it has advanced since the previous call.
+    /// The index of the last durable entry. `None` stands for the same as in the previous call.
     fn take_durable(&mut self) -> Option<LogIndex>;
 
-    /// Tells the store that `shard` has applied the durable entries.
+    /// Tells the store that `shard` has applied entries.
     fn applied(&mut self, _shard: &Shard<R>) {}
 
     /// Asks the store to write what is queued, although no request waits for it.
@@ -39,7 +56,7 @@ pub trait LogStore<R> {
 
 /// The store of a replica that never has one.
 impl<R> LogStore<R> for Infallible {
-    fn append(&mut self, _: &Work, _: &Shard<R>) {
+    fn append(&mut self, _: &Entry, _: &Shard<R>) {
         match *self {}
     }
 
@@ -48,14 +65,59 @@ impl<R> LogStore<R> for Infallible {
     }
 }
 
-/// A shard and the store of its log.
+/// A shard, the store of its log, and its role in its replica set.
 ///
 /// A method's result may be told to a client only when every entry that was ordered until then is
-/// committed. Without a store that is so at once.
+/// committed: see [`Replica::ticket`].
 #[derive(Debug)]
 pub struct Replica<R, S = Infallible> {
     shard: Shard<R>,
     store: Option<S>,
+    /// The last entry that the store holds durably.
+    durable: LogIndex,
+    role: Role,
+    /// The other copies of the set, while this one is the primary.
+    backups: Vec<Progress>,
+    /// Pushes are refused while the set has fewer copies.
+    min_copies: usize,
+    /// The memory that backups are asked to keep ready for new rows.
+    wanted: Room,
+    /// How often this copy has stopped being the primary.
+    demotions: u64,
+    /// Whether the copy was read from disk and has not met the rest of its set since. The other
+    /// nodes may then be starting too.
+    is_starting: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// Serves reads and orders pushes.
+    Primary,
+    /// A new primary. It serves once the entry at this index is committed.
+    Opening(LogIndex),
+    /// Takes entries from the primary, which has committed up to this index.
+    Backup(LogIndex),
+    /// A primary that lacks entries which a backup has committed. It must never serve.
+    Outdated,
+}
+
+/// The entries that an answer depends on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Ticket {
+    demotions: u64,
+    index: LogIndex,
+}
+
+/// What has become of the entries of a [`Ticket`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fate {
+    /// They wait for a disk or a backup.
+    Waiting,
+    /// They are committed and applied.
+    Committed,
+    /// The copy has stopped being the primary. The next primary may commit or replace them, so the
+    /// client must get neither a result nor a refusal (I-2).
+    InDoubt,
 }
 
 impl<R, S> Deref for Replica<R, S> {
@@ -67,13 +129,23 @@ impl<R, S> Deref for Replica<R, S> {
 }
 
 impl<R: Rows, S: LogStore<R>> Replica<R, S> {
-    /// A replica without a store: its entries are in memory only.
+    /// The only copy of a shard, without a store.
     #[must_use]
     pub const fn new(shard: Shard<R>) -> Self {
-        Self { shard, store: None }
+        Self {
+            shard,
+            store: None,
+            durable: LogIndex(0),
+            role: Role::Primary,
+            backups: Vec::new(),
+            min_copies: 1,
+            wanted: Room::NONE,
+            demotions: 0,
+            is_starting: false,
+        }
     }
 
-    /// The shard, for changes that are not entries: its epoch, its rules, the upkeep of its memory.
+    /// The shard, for changes that are not entries: its rules, the upkeep of its memory.
     pub const fn unlogged(&mut self) -> &mut Shard<R> {
         &mut self.shard
     }
@@ -90,29 +162,153 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         self.store.is_some()
     }
 
-    /// Appends later entries to `store`.
+    /// Appends the uncommitted entries and all later ones to `store`.
     pub fn set_store(&mut self, mut store: S) {
+        self.durable = self.shard.last();
+        for entry in self.shard.uncommitted_after(self.durable) {
+            store.append(entry, &self.shard);
+        }
         store.applied(&self.shard);
         self.store = Some(store);
     }
 
-    /// Drops the store, and commits the entries that were waiting for it.
+    /// Continues with the `store` from which the shard's whole log was just replayed. The copy
+    /// neither serves nor commits until it is given its role.
+    pub fn recovered_from(&mut self, mut store: S) {
+        store.applied(&self.shard);
+        (self.store, self.durable) = (Some(store), self.shard.held().index);
+        self.is_starting = true;
+        if self.shard.has_uncommitted() {
+            self.demote();
+        }
+    }
+
+    /// Drops the store, and commits the entries that were waiting only for it.
     pub fn detach(&mut self) {
         self.store = None;
         self.commit(&mut Work::default());
     }
 
-    /// Applies the entries that are durable, whoever ordered them.
+    /// Whether the copy may serve reads and order pushes, provided that its node has a lease (I-3).
+    #[must_use]
+    pub fn is_serving(&self) -> bool {
+        self.role == Role::Primary
+    }
+
+    /// Whether the copy is the primary, even if it does not serve yet.
+    #[must_use]
+    pub const fn is_primary(&self) -> bool {
+        matches!(self.role, Role::Primary | Role::Opening(_))
+    }
+
+    /// Whether the copy has turned out to lack committed entries, as after a restore of old files.
+    #[must_use]
+    pub fn is_outdated(&self) -> bool {
+        self.role == Role::Outdated
+    }
+
+    /// Names the entries that have been ordered so far. `None` if they are all committed, or if
+    /// this copy orders none.
+    #[must_use]
+    pub fn ticket(&self) -> Option<Ticket> {
+        (self.shard.has_uncommitted() && self.is_primary()).then(|| Ticket {
+            demotions: self.demotions,
+            index: self.shard.held().index,
+        })
+    }
+
+    /// What has become of a ticket's entries as of the last [`Replica::commit`].
+    #[must_use]
+    pub fn fate(&self, ticket: Ticket) -> Fate {
+        if ticket.demotions != self.demotions {
+            Fate::InDoubt
+        } else if ticket.index <= self.shard.last() {
+            Fate::Committed
+        } else {
+            Fate::Waiting
+        }
+    }
+
+    /// Applies the entries that every copy holds, whoever ordered them.
     #[inline]
     pub fn commit(&mut self, work: &mut Work) {
-        match &mut self.store {
-            None => self.shard.commit(LogIndex(u64::MAX), work),
-            Some(store) => {
-                if let Some(durable) = store.take_durable() {
-                    self.shard.commit(durable, work);
-                    store.applied(&self.shard);
-                }
+        if self.shard.has_uncommitted() {
+            let to = self.held_by_others().min(self.held_here());
+            self.apply_up_to(to, work);
+        }
+    }
+
+    /// Takes the copy out of its set, because the shard was dropped or sealed, or has moved to the
+    /// epoch `current`. Entries that wait only for the store are still committed.
+    pub fn close(&mut self, current: Epoch) {
+        self.shard.replace(current);
+        self.shard.set_served(false);
+        if !self.backups.is_empty() || !self.is_serving() {
+            self.demote();
+        }
+    }
+
+    /// Applies the whole log of a closed copy. It then has every acknowledged push, and perhaps
+    /// some that are in doubt.
+    pub fn commit_closed(&mut self) {
+        debug_assert!(self.shard.is_replaced());
+        self.apply_up_to(LogIndex(u64::MAX), &mut Work::default());
+    }
+
+    fn held_here(&mut self) -> LogIndex {
+        let Some(store) = &mut self.store else {
+            return LogIndex(u64::MAX);
+        };
+        self.durable = store.take_durable().unwrap_or(self.durable);
+        self.durable
+    }
+
+    fn held_by_others(&self) -> LogIndex {
+        match self.role {
+            Role::Primary | Role::Opening(_) => {
+                let confirmed = self.backups.iter().map(|backup| backup.confirmed);
+                confirmed.min().unwrap_or(LogIndex(u64::MAX))
             }
+            Role::Backup(committed) => committed,
+            Role::Outdated => LogIndex(0),
+        }
+    }
+
+    fn apply_up_to(&mut self, to: LogIndex, work: &mut Work) {
+        if to <= self.shard.last() {
+            return;
+        }
+        self.shard.commit(to, work);
+        if let Some(store) = &mut self.store {
+            store.applied(&self.shard);
+        }
+        if matches!(self.role, Role::Opening(index) if index <= self.shard.last()) {
+            self.begin_serving();
+        }
+    }
+
+    fn begin_serving(&mut self) {
+        (self.role, self.is_starting) = (Role::Primary, false);
+        self.shard.set_served(true);
+    }
+
+    /// Stops serving, ordering and committing. Open tickets are in doubt from here on.
+    fn demote(&mut self) {
+        if self.is_primary() {
+            self.role = Role::Backup(self.shard.last());
+            self.demotions += 1;
+            self.backups.clear();
+            self.shard.set_served(false);
+        }
+    }
+
+    /// Applies what is committed, and refuses a request unless the copy serves.
+    #[inline]
+    fn prepare(&mut self, work: &mut Work) -> Result<(), Refusal> {
+        self.commit(work);
+        match self.is_serving() {
+            true => Ok(()),
+            false => Err(not_serving(self.shard.table_name(), self.shard.index())),
         }
     }
 
@@ -120,7 +316,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// [`Shard::order_push`].
     ///
     /// # Errors
-    /// As [`Shard::order_push`].
+    /// As [`Shard::order_push`]; [`Refusal::Unavailable`] unless the copy serves, and while
+    /// [`Replica::awaits_room`]; a refusal that names `min-replicas`. The sequence is then unused.
     pub fn push(
         &mut self,
         part: &PushPart,
@@ -129,8 +326,14 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         now_ms: u64,
         work: &mut Work,
     ) -> Result<Outcome, Refusal> {
-        self.commit(work);
+        self.prepare(work)?;
         let ordered = self.shard.order_push(part, check, data, now_ms, work)?;
+        if ordered == Ordered::Entry {
+            self.check_copies()?;
+            if let Err(shortage) = self.check_room(work, now_ms)? {
+                self.shard.refuse_ordered(&shortage, work);
+            }
+        }
         let outcome = self.shard.outcome_of(&ordered, work, data.keys);
         if ordered == Ordered::Entry {
             self.propose(work);
@@ -149,7 +352,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         now_ms: u64,
     ) -> Result<Settled, Refusal> {
         let work = &mut Work::default();
-        self.commit(work);
+        self.prepare(work)?;
         let ordered = self.shard.order_void(session, sequence, now_ms, work)?;
         let settled = self.shard.settled_by(&ordered, work).0.clone();
         if ordered == Ordered::Entry {
@@ -164,8 +367,9 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// As [`Replica::open_session`].
     pub fn check_session(&mut self, epoch: Epoch, now_ms: u64) -> Result<(), Refusal> {
         let work = &mut Work::default();
-        self.commit(work);
+        self.prepare(work)?;
         self.shard.check_open(epoch)?;
+        self.check_copies()?;
         self.shard.order_eviction(now_ms, work).map(drop)
     }
 
@@ -180,8 +384,9 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         draw: impl FnMut() -> u64,
     ) -> Result<SessionId, Refusal> {
         let work = &mut Work::default();
-        self.commit(work);
+        self.prepare(work)?;
         self.shard.check_open(epoch)?;
+        self.check_copies()?;
         if self.shard.order_eviction(now_ms, work)? {
             self.propose(work);
         }
@@ -193,15 +398,16 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// Ends the sessions that have not been used for `idle_ms`.
     pub fn expire_sessions(&mut self, idle_ms: u64, now_ms: u64) {
         let work = &mut Work::default();
-        self.commit(work);
-        self.shard.order_expire(idle_ms, now_ms, work);
-        self.propose(work);
+        if self.prepare(work).is_ok() {
+            self.shard.order_expire(idle_ms, now_ms, work);
+            self.propose(work);
+        }
     }
 
     /// Inserts initial rows for those of `keys` that have none.
     ///
     /// # Errors
-    /// As [`Shard::order_init`].
+    /// As [`Shard::order_init`] and [`Replica::push`].
     pub fn init(
         &mut self,
         epoch: Epoch,
@@ -209,19 +415,22 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         now_ms: u64,
         work: &mut Work,
     ) -> Result<(), Refusal> {
-        self.commit(work);
+        self.prepare(work)?;
         if self.shard.order_init(epoch, keys, now_ms, work)? {
+            self.check_copies()?;
+            self.check_room(work, now_ms)??;
             self.propose(work);
         }
         Ok(())
     }
 
     /// Refuses pushes while `load` is copied from the rows, or takes them again: see
-    /// [`Shard::order_seal`]. The entry is written even if no request waits for it.
+    /// [`Shard::order_seal`]. The entry is written even if no request waits for it. A backup
+    /// orders nothing.
     pub fn seal(&mut self, load: TableGeneration, seals: bool, now_ms: u64) {
         let work = &mut Work::default();
         self.commit(work);
-        if self.shard.order_seal(load, seals, now_ms, work) {
+        if self.is_primary() && self.shard.order_seal(load, seals, now_ms, work) {
             self.propose(work);
         }
         if let Some(store) = &mut self.store {
@@ -232,14 +441,27 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// Takes the entry that was just ordered towards its commit.
     #[inline]
     fn propose(&mut self, work: &mut Work) {
-        match &mut self.store {
-            None => self.shard.apply_ordered(work),
-            Some(store) => {
-                store.append(work, &self.shard);
-                self.shard.hold(work);
-            }
+        if self.store.is_none() && self.backups.is_empty() {
+            return self.shard.apply_ordered(work);
+        }
+        work.entry.committed = (!self.backups.is_empty()).then(|| self.shard.last());
+        self.shard.hold(work);
+        self.store_last();
+    }
+
+    /// Hands the newest uncommitted entry to the store.
+    fn store_last(&mut self) {
+        let last = self.shard.uncommitted(self.shard.held().index);
+        if let (Some(store), Some(entry)) = (&mut self.store, last) {
+            store.append(entry, &self.shard);
         }
     }
+}
+
+/// The refusal of a copy that is a backup, or a primary that is still opening.
+pub(crate) fn not_serving(table: &str, shard: ShardIndex) -> Refusal {
+    let why = format!("shard {shard} of '{table}' is changing its primary");
+    Refusal::Unavailable { why }
 }
 
 #[cfg(test)]

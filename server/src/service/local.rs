@@ -156,6 +156,8 @@ async fn serve_connection<B: Background>(
         tokio::task::consume_budget().await;
         let answer = service.answer(caller, kind, body).await;
         service.engine.metrics.by_local.inc();
+        // A connection carries one call at a time, so closing it ends only this one.
+        let Some(answer) = answer else { return Ok(()) };
         let sent = requests
             .answer(answer.kind, answer.body, &answer.files)
             .await;

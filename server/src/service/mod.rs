@@ -4,6 +4,7 @@
 //! behind it.
 
 mod background;
+mod backups;
 mod local;
 mod quic;
 mod rdma;
@@ -17,7 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mneme_net::local::LocalArrival;
-use mneme_net::{BusyPoll, Certificate, Endpoint, FairSemaphore, Principal};
+use mneme_net::{BusyPoll, Certificate, Endpoint, FairSemaphore, Principal, Role};
 use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::{FrameKind, PullView, PushView};
@@ -144,37 +145,46 @@ async fn serve<B: Background>(listeners: Listeners, resources: Resources<B>) {
 }
 
 impl<B: Background> Service<B> {
-    /// Answers or refuses a request.
-    async fn answer(&self, caller: Caller<'_>, kind: FrameKind, body: Bytes) -> Answer {
+    /// Answers or refuses a request. `None` means that the request must end without an answer,
+    /// because a push is in doubt.
+    async fn answer(&self, caller: Caller<'_>, kind: FrameKind, body: Bytes) -> Option<Answer> {
         self.busy.end();
         self.engine.metrics.requests.enter();
-        let answered = match access::check_role(caller.principal(), kind_word(kind)) {
-            Ok(()) => self.work(caller, kind, body).await,
-            Err(refusal) => Err(refusal),
-        };
+        let answered = self.work(caller, kind, body).await;
         self.engine.metrics.requests.leave();
         self.metrics.answered();
         answered.unwrap_or_else(|refusal| {
             self.engine.metrics.refused(&refusal);
-            Answer::new(FrameKind::Refused, vec![codec::encode_bytes(&refusal)])
+            let body = vec![codec::encode_bytes(&refusal)];
+            Some(Answer::new(FrameKind::Refused, body))
         })
     }
 
-    /// Every kind of request asks [`Service::permitted`] for its table before it does anything.
-    async fn work(&self, caller: Caller<'_>, kind: FrameKind, body: Bytes) -> Answered {
+    /// Every request of a client asks [`Service::permitted`] for its table before it does anything.
+    async fn work(
+        &self,
+        caller: Caller<'_>,
+        kind: FrameKind,
+        body: Bytes,
+    ) -> Result<Option<Answer>, Refusal> {
         let peer = caller.principal();
-        match kind {
+        if (peer.role, kind) == (Role::Node, FrameKind::Member) {
+            return self.replicate(&peer.name, &body).await.map(Some);
+        }
+        access::check_role(peer, kind_word(kind))?;
+        let answered = match kind {
             FrameKind::Pull => self.pull(peer, &body).await,
-            FrameKind::Push => self.push(peer, &body).await,
+            FrameKind::Push => return self.push(peer, &body).await,
             FrameKind::Load => self.load(peer, body).await,
             FrameKind::Control => self.control(caller, &body).await,
             FrameKind::Pulled | FrameKind::Pushed | FrameKind::Refused => Err(Refusal::Malformed {
                 why: format!("{kind:?} is an answer, not a request"),
             }),
             FrameKind::Member => Err(Refusal::Malformed {
-                why: "catalogue members speak to each other, not to a node".into(),
+                why: "catalogue members speak to each other, and so do nodes".into(),
             }),
-        }
+        };
+        answered.map(Some)
     }
 
     async fn pull(&self, peer: &Principal, body: &[u8]) -> Answered {
@@ -186,6 +196,8 @@ impl<B: Background> Service<B> {
         );
         let table = self.permitted(peer, id, known, needs).await?;
         let layout = pull::layout(&table, &view)?;
+        let shards = view.groups.iter().map(|group| group.shard.get());
+        self.engine.until_open(&table, shards).await;
         let place = match self.engine.replies.try_place(layout.bytes) {
             Ok(place) => place,
             Err(_) => self.engine.replies.place(layout.bytes).await?,
@@ -197,7 +209,7 @@ impl<B: Background> Service<B> {
         Ok(Answer::new(FrameKind::Pulled, body))
     }
 
-    async fn push(&self, peer: &Principal, body: &[u8]) -> Answered {
+    async fn push(&self, peer: &Principal, body: &[u8]) -> Result<Option<Answer>, Refusal> {
         let view = PushView::parse(body).map_err(malformed)?;
         let id = TableId(view.header.table.get());
         let known = self.engine.table_of_push(&view);
@@ -208,8 +220,10 @@ impl<B: Background> Service<B> {
             let record = async move { background.record_first_push(&table, untouched).await };
             self.in_background(record).await?;
         }
+        let shards = view.parts.iter().map(|part| part.shard.get());
+        self.engine.until_open(&table, shards).await;
         let body = self.engine.push(&table, &view, &self.scratch).await;
-        Ok(Answer::new(FrameKind::Pushed, body))
+        Ok(body.map(|body| Answer::new(FrameKind::Pushed, body)))
     }
 
     async fn load(&self, peer: &Principal, body: Bytes) -> Answered {
@@ -233,6 +247,8 @@ impl<B: Background> Service<B> {
             .get(id)
             .filter(|table| knows_map(table, &request));
         let table = self.permitted(caller.principal(), id, known, needs).await?;
+        let shards = shards_of(&request).into_iter();
+        self.engine.until_open(&table, shards).await;
         let answer = match request {
             NodeRequest::OpenSessions { shards, .. } => {
                 NodeResponse::Sessions(self.engine.open_sessions(&table, &shards).await?)
@@ -401,15 +417,34 @@ impl Answer {
     }
 }
 
+/// The shards whose rows or sessions a request is about.
+fn shards_of(request: &NodeRequest) -> Vec<u32> {
+    match request {
+        NodeRequest::VoidSequence { shard, .. }
+        | NodeRequest::ResolveSequence { shard, .. }
+        | NodeRequest::Scan { shard, .. } => vec![shard.0],
+        NodeRequest::Attach { shards, .. } | NodeRequest::PoolAttach { shards, .. } => {
+            shards.iter().map(|shard| shard.0).collect()
+        }
+        NodeRequest::OpenSessions { shards, .. }
+        | NodeRequest::Rdma(RdmaRequest::Attach { shards, .. }) => {
+            shards.iter().map(|(shard, _)| shard.0).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
 /// Whether the node knows the epochs and generation that a request names.
 fn knows_map(table: &Table, request: &NodeRequest) -> bool {
+    let knows_roles = || shards_of(request).into_iter().all(|s| table.knows_role(s));
     match request {
+        NodeRequest::VoidSequence { .. } | NodeRequest::Scan { .. } => knows_roles(),
         NodeRequest::OpenSessions { shards, .. } => shards
             .iter()
             .all(|(shard, epoch)| table.knows_epoch(shard.0, epoch.0)),
         NodeRequest::ResolveSequence { shard, epoch, .. } => table.knows_epoch(shard.0, epoch.0),
         NodeRequest::Attach { generation, .. } | NodeRequest::PoolAttach { generation, .. } => {
-            table.knows_generation(*generation)
+            table.knows_generation(*generation) && knows_roles()
         }
         NodeRequest::Rdma(RdmaRequest::Attach {
             generation, shards, ..

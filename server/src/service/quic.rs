@@ -68,6 +68,8 @@ async fn serve_request<B: Background>(
     };
     let answer = service.answer(caller, kind, body.into_contiguous()).await;
     service.engine.metrics.by_quic.inc();
+    // Dropping the request resets its stream.
+    let Some(answer) = answer else { return Ok(()) };
     let sent = request.answer(answer.kind, answer.body).await;
     service.busy.begin();
     sent

@@ -56,7 +56,10 @@ async fn serve_request<B: Background>(
     };
     let answer = service.answer(caller, frame.kind, frame.body.clone()).await;
     service.engine.metrics.by_rdma.inc();
-    frame.answer(answer.kind, answer.body);
+    match answer {
+        Some(answer) => frame.answer(answer.kind, answer.body),
+        None => frame.abandon(),
+    }
 }
 
 impl<B: Background> Service<B> {

@@ -237,20 +237,6 @@ impl<R: Rows> Shard<R> {
         }
     }
 
-    /// Applies the next entry, `work.entry`, of a log that is known to be committed.
-    ///
-    /// # Errors
-    /// [`Unfit`]; no row is changed.
-    pub fn replay(&mut self, work: &mut Work) -> Result<(), Unfit> {
-        let (expected, found) = (self.next(), work.entry.index);
-        if found != expected || work.entry.body == Body::Rows {
-            return Err(Unfit::Order { expected, found });
-        }
-        self.admit(work)?;
-        self.apply_ordered(work);
-        Ok(())
-    }
-
     /// Puts the rows of a piece, `work.entry`, into a copy. Pieces come in one sequence with the
     /// log's entries, so that none is older than what is applied here.
     ///

@@ -17,11 +17,24 @@ use super::refused::Refused;
 use super::session::Settled;
 use crate::limits::REFUSED_TEXT_BYTES_MAX;
 
-/// The version of an entry's bytes. A change of them raises it, and what was written before stays
-/// readable.
-pub const ENTRY_VERSION: u16 = 1;
+/// The newest version of an entry's bytes. A change of them raises it, and what was written before
+/// stays readable.
+pub const ENTRY_VERSION: u16 = 2;
+
+/// The version of entries without a commit point, which shards with one copy write.
+const VERSION_WITHOUT_COMMIT: u16 = 1;
 
 const WHAT: &str = "log entry";
+
+/// The name of an entry. Two copies of a shard that hold an entry of the same name have the same
+/// log up to it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct EntryId {
+    /// The epoch in which the entry was ordered.
+    pub epoch: Epoch,
+    /// The entry's place in the log.
+    pub index: LogIndex,
+}
 
 /// One entry, with the rows that it sets or removes.
 #[derive(Debug, Default)]
@@ -32,6 +45,9 @@ pub struct Entry {
     pub index: LogIndex,
     /// The shard's time when it was ordered.
     pub time_ms: u64,
+    /// The primary's commit point when it ordered the entry; a recovery commits up to it. `None` if
+    /// the shard had no backup, so that the entry is committed as soon as it is on disk.
+    pub committed: Option<LogIndex>,
     /// What it does.
     pub body: Body,
     /// What it does to rows.
@@ -41,7 +57,8 @@ pub struct Entry {
 /// What an entry does beside its effects.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Body {
-    /// Nothing else: the entry only inserts initial rows for keys that had none.
+    /// Nothing else: the entry inserts initial rows for keys that had none. Without rows it is the
+    /// opening entry of a new primary.
     #[default]
     Init,
     /// Settles a sequence of a session: the effects are those of a push part.
@@ -102,11 +119,22 @@ struct Head {
 }
 
 impl Entry {
+    /// The entry's epoch and index.
+    #[must_use]
+    pub const fn id(&self) -> EntryId {
+        let (epoch, index) = (self.epoch, self.index);
+        EntryId { epoch, index }
+    }
+
     /// Appends the encoded entry to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
+        let version = match self.committed {
+            Some(_) => ENTRY_VERSION,
+            None => VERSION_WITHOUT_COMMIT,
+        };
         let mut head = Head {
-            prefix: Prefix::new(ENTRY_VERSION, 0),
+            prefix: Prefix::new(version, 0),
             epoch: self.epoch.0.into(),
             index: self.index.0.into(),
             time_ms: self.time_ms.into(),
@@ -120,8 +148,13 @@ impl Entry {
             head.state_bytes = (state_bytes as u32).into();
         }
         let text = head.put_body(&self.body);
-        out.reserve(size_of::<Head>() + text.len() + self.effects.encoded_bytes());
+        out.reserve(size_of::<(Head, U64)>() + text.len() + self.effects.encoded_bytes());
         out.extend_from_slice(head.as_bytes());
+        out.extend(
+            self.committed
+                .iter()
+                .flat_map(|index| index.0.to_le_bytes()),
+        );
         out.extend_from_slice(text.as_bytes());
         self.effects.write(out);
         record::seal(&mut out[start..]);
@@ -134,7 +167,13 @@ impl Entry {
     pub fn decode(&mut self, bytes: &[u8]) -> Result<(), FormatError> {
         record::check(WHAT, ENTRY_VERSION, bytes)?;
         let damaged = |why: &str| FormatError::damaged(WHAT, why);
-        let (head, rest) = Head::ref_from_prefix(bytes).map_err(|_| damaged("it is cut off"))?;
+        let short = || damaged("it is cut off");
+        let (head, mut rest) = Head::ref_from_prefix(bytes).map_err(|_| short())?;
+        self.committed = None;
+        if head.prefix.version != VERSION_WITHOUT_COMMIT {
+            let (committed, behind) = U64::read_from_prefix(rest).map_err(|_| short())?;
+            (self.committed, rest) = (Some(LogIndex(committed.get())), behind);
+        }
         let (text_bytes, rows) = (head.text_bytes.get() as usize, head.rows.get() as usize);
         let (row_bytes, state_bytes) = (head.row_bytes.get(), head.state_bytes.get());
         if rows > FRAME_KEYS_MAX as usize || row_bytes > ROW_BYTES_MAX {

@@ -62,28 +62,10 @@ impl Shard<MutableWriter> {
             self.rows.is_empty() && rows.is_empty(),
             "rows would be lost"
         );
-        rows.set_primary_since(self.epoch);
+        let since = self.rows.header().primary_since;
+        rows.set_served(Some(since).filter(|since| since.0 > 0));
         self.rows.set_state(RegionState::Dead);
         std::mem::replace(&mut self.rows, rows)
-    }
-
-    /// Returns whether [`Shard::replace`] was called.
-    pub const fn is_replaced(&self) -> bool {
-        self.replaced.is_some()
-    }
-
-    /// Continues as primary in a later epoch, keeping the rows, the log and the sessions.
-    pub fn enter(&mut self, epoch: Epoch) {
-        self.epoch = epoch;
-        self.waiting.enter(epoch);
-        self.rows.set_primary_since(epoch);
-    }
-
-    /// Marks in the region's header that this replica is not the primary and that clients must stop
-    /// reading the region. The node's own reads in progress continue.
-    pub fn close_region(&mut self) {
-        self.rows.set_primary_since(Epoch(0));
-        self.rows.set_state(RegionState::Draining);
     }
 }
 
@@ -94,6 +76,10 @@ impl Rows for MutableWriter {
 
     fn ids_mut(&mut self) -> &mut StringIds {
         &mut self.ids
+    }
+
+    fn is_empty(&self) -> bool {
+        Self::is_empty(self)
     }
 
     fn locate_each(&self, places: &[u64], slots: &mut Vec<Option<Slot>>) {
@@ -120,6 +106,16 @@ impl Rows for MutableWriter {
 
     fn remove(&mut self, place: u64) {
         self.delete(place);
+    }
+
+    fn set_served(&mut self, since: Option<Epoch>) {
+        // Released clients attach a region of any `primary_since`, but none that is draining. The
+        // node's own reads go on in both states.
+        self.set_primary_since(since.unwrap_or_default());
+        self.set_state(match since {
+            Some(_) => RegionState::Mutable,
+            None => RegionState::Draining,
+        });
     }
 
     fn each_from(&self, cursor: u64, most: usize, give: &mut TakeRow<'_>) -> Option<u64> {

@@ -23,6 +23,7 @@ pub mod refused;
 pub mod rows;
 pub mod rules;
 pub mod session;
+mod tail;
 mod time;
 mod waiting;
 pub mod work;
@@ -69,7 +70,7 @@ pub enum Unfit {
         /// The index of the entry received.
         found: LogIndex,
     },
-    /// The entry belongs to an earlier epoch (I-3).
+    /// The entry belongs to an epoch that the shard has not entered (I-3).
     #[error("an entry of epoch {found} came to a shard that is at {current}")]
     Epoch {
         /// The shard's epoch.
@@ -169,6 +170,26 @@ impl<R: Rows> Shard<R> {
         self.replaced = Some(current);
     }
 
+    /// Returns whether [`Shard::replace`] was called.
+    pub const fn is_replaced(&self) -> bool {
+        self.replaced.is_some()
+    }
+
+    /// Continues in a later epoch. Entries keep the epochs in which they were ordered.
+    pub fn enter(&mut self, epoch: Epoch) {
+        self.epoch = epoch;
+    }
+
+    /// Tells readers in other processes whether this copy serves the shard in its epoch (I-3).
+    pub(crate) fn set_served(&mut self, is_served: bool) {
+        self.rows.set_served(is_served.then_some(self.epoch));
+    }
+
+    /// The name of the shard's table.
+    pub(crate) fn table_name(&self) -> &str {
+        &self.rules.name
+    }
+
     /// Checks that a request is of the shard's epoch (I-3) and that pushes are taken.
     ///
     /// # Errors
@@ -237,6 +258,19 @@ impl<R: Rows> Shard<R> {
         };
         self.number(work, now_ms, body);
         Ok(Ordered::Entry)
+    }
+
+    /// Turns the push that was just ordered into an entry that refuses it.
+    pub(crate) fn refuse_ordered(&self, refusal: &Refusal, work: &mut Work) {
+        work.begin(&self.rules);
+        if let Body::Settle { settled, .. } = &mut work.entry.body {
+            *settled = Settled::Refused(refusal.into());
+        }
+    }
+
+    /// Orders the entry without effects with which a new primary begins its epoch.
+    pub(crate) fn order_opening(&mut self, now_ms: u64, work: &mut Work) {
+        self.order(work, now_ms, Body::Init);
     }
 
     /// Orders an entry that voids a sequence which the client has given up.
@@ -355,77 +389,6 @@ impl<R: Rows> Shard<R> {
         &self.applied.seals
     }
 
-    /// Appends the entry that was just ordered to the uncommitted entries.
-    pub fn hold(&mut self, work: &mut Work) {
-        let inserts = work.inserts;
-        self.waiting.push(work.take(), inserts);
-    }
-
-    /// Appends `work.entry`, received from the shard's primary, to the uncommitted entries. A
-    /// duplicate is ignored. An entry of a later epoch replaces the uncommitted entry at its index
-    /// and discards all that follow.
-    ///
-    /// # Errors
-    /// [`Unfit`]; the entry is not appended.
-    pub fn receive(&mut self, work: &mut Work) -> Result<(), Unfit> {
-        let (found, epoch) = (work.entry.index, work.entry.epoch);
-        if epoch < self.epoch {
-            let current = self.epoch;
-            return Err(Unfit::Epoch {
-                current,
-                found: epoch,
-            });
-        }
-        let held = self.waiting.entry(found.0);
-        if found <= self.applied.index || held.is_some_and(|held| held.epoch == epoch) {
-            return Ok(());
-        }
-        let expected = self.next();
-        if found > expected || work.entry.body == Body::Rows {
-            return Err(Unfit::Order { expected, found });
-        }
-        self.epoch = epoch;
-        self.waiting.drop_from(found);
-        self.admit(work)?;
-        self.time.follow();
-        self.hold(work);
-        Ok(())
-    }
-
-    /// Applies the uncommitted entries up to index `to`, which every replica must hold.
-    pub fn commit(&mut self, to: LogIndex, work: &mut Work) {
-        while let Some(entry) = self.waiting.pop(to) {
-            self.apply(&entry);
-            work.give_back(entry);
-        }
-    }
-
-    /// Applies the entry that was just ordered, without holding it. No other entry may be waiting.
-    pub fn apply_ordered(&mut self, work: &Work) {
-        debug_assert!(self.waiting.is_empty());
-        self.apply(&work.entry);
-    }
-
-    /// Discards the uncommitted entries at the start of a new epoch. The new primary resends those
-    /// that remain valid.
-    pub fn drop_waiting(&mut self) {
-        self.waiting = Waiting::default();
-    }
-
-    /// Looks an entry's rows up and reserves the memory that it takes.
-    fn admit(&mut self, work: &mut Work) -> Result<(), Unfit> {
-        let effects = &work.entry.effects;
-        let shape = (self.rules.row_bytes, self.rules.state_bytes);
-        let dense = self.rules.dense.as_ref();
-        let places = dense.map(|layout| layout.rows_of_shard(self.shard));
-        let is_out = |place: &u64| places.is_some_and(|places| *place >= places);
-        let is_set = !effects.is_empty() && !effects.removes;
-        if is_set && effects.shape() != shape || effects.places.iter().any(is_out) {
-            return Err(Unfit::Shape(work.entry.index));
-        }
-        Ok(work.admit(&mut self.view())?)
-    }
-
     /// Applies an entry. Applying it again changes nothing.
     fn apply(&mut self, entry: &Entry) {
         let Applied {
@@ -452,14 +415,14 @@ impl<R: Rows> Shard<R> {
         entry.effects.apply(&mut self.rows);
     }
 
-    fn index(&self) -> ShardIndex {
+    /// Which of its table's shards this is.
+    pub fn index(&self) -> ShardIndex {
         ShardIndex(self.shard)
     }
 
     /// The index of the next entry.
     fn next(&self) -> LogIndex {
-        let last = self.waiting.last().map_or(self.applied.index, |e| e.index);
-        LogIndex(last.0 + 1)
+        LogIndex(self.held().index.0 + 1)
     }
 
     /// The time of the last entry.

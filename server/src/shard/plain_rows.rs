@@ -45,6 +45,10 @@ impl Rows for PlainRows {
         &mut self.ids
     }
 
+    fn is_empty(&self) -> bool {
+        self.slots.is_empty()
+    }
+
     fn locate_each(&self, places: &[u64], slots: &mut Vec<Option<Slot>>) {
         let slot = |place: &u64| self.slots.contains_key(place).then_some(Slot::hint(*place));
         slots.clear();

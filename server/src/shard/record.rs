@@ -41,7 +41,7 @@ pub const PREFIX_BYTES: usize = size_of::<Prefix>();
 #[derive(Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub(super) struct Prefix {
-    version: U16,
+    pub(super) version: U16,
     pub(super) kind: u8,
     zero: u8,
     /// CRC32C over all other bytes.

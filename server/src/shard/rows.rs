@@ -2,7 +2,56 @@
 //! `memory`; simulations and property tests use a plain map.
 
 use mneme_memory::{Slot, StringIds};
+use mneme_proto::ids::Epoch;
 use mneme_proto::refusal::Refusal;
+
+/// Memory for new rows of one shard. A row's share of the index is part of it.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize,
+)]
+pub struct Room {
+    /// The number of rows.
+    pub rows: u64,
+    /// The bytes that their string ids take.
+    pub id_bytes: u64,
+}
+
+impl Room {
+    /// No memory.
+    pub const NONE: Self = Self {
+        rows: 0,
+        id_bytes: 0,
+    };
+
+    /// Whether `other` fits into this.
+    #[must_use]
+    pub const fn covers(self, other: Self) -> bool {
+        self.rows >= other.rows && self.id_bytes >= other.id_bytes
+    }
+
+    /// Applies `change` to both figures.
+    #[must_use]
+    pub fn map(self, change: impl Fn(u64) -> u64) -> Self {
+        self.zip(self, |figure, _| change(figure))
+    }
+
+    /// Combines each figure with the same one of `other`.
+    #[must_use]
+    pub fn zip(self, other: Self, combine: impl Fn(u64, u64) -> u64) -> Self {
+        Self {
+            rows: combine(self.rows, other.rows),
+            id_bytes: combine(self.id_bytes, other.id_bytes),
+        }
+    }
+}
+
+impl std::ops::Add for Room {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        self.zip(other, u64::saturating_add)
+    }
+}
 
 /// A callback that receives a place with its row and state.
 pub type TakeRow<'a> = dyn FnMut(u64, &[u8], &[u8]) + 'a;
@@ -17,6 +66,9 @@ pub trait Rows {
 
     /// The string ids, mutably, so that they can be changed with the rows.
     fn ids_mut(&mut self) -> &mut StringIds;
+
+    /// Whether there is no row.
+    fn is_empty(&self) -> bool;
 
     /// The slot of each place, in order; `slots` is cleared first.
     fn locate_each(&self, places: &[u64], slots: &mut Vec<Option<Slot>>);
@@ -40,6 +92,10 @@ pub trait Rows {
 
     /// Removes the row at `place`, if there is one. A dense shard keeps the row.
     fn remove(&mut self, place: u64);
+
+    /// Tells readers in other processes the epoch since which this copy serves the shard. `None`
+    /// tells them to stop reading (I-3).
+    fn set_served(&mut self, _since: Option<Epoch>) {}
 
     /// Calls `give` with the place, row and state of up to `most` rows from `cursor` on, in an
     /// order that the store chooses. The first cursor is 0. Returns the next cursor, or `None` at

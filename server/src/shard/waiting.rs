@@ -3,11 +3,13 @@
 //! them.
 
 use std::collections::VecDeque;
+use std::ops::Add;
 
-use mneme_proto::ids::{Epoch, LogIndex, SessionId};
+use mneme_proto::ids::{LogIndex, SessionId};
 use rustc_hash::FxHashMap;
 
 use super::entry::{Body, Entry};
+use super::rows::Room;
 
 /// What the waiting entries do to one row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -171,10 +173,23 @@ impl Waiting {
         entry.effects.get(effect as usize)
     }
 
-    /// Moves the waiting entries to a later epoch, in which the primary sends them again.
-    pub(super) fn enter(&mut self, epoch: Epoch) {
-        let entries = self.held.iter_mut();
-        entries.for_each(|held| held.entry.epoch = epoch);
+    /// The entries after `index`, oldest first.
+    pub(super) fn after(&self, index: LogIndex) -> impl Iterator<Item = &Entry> {
+        self.held_after(index).map(|held| &held.entry)
+    }
+
+    /// The memory that was reserved for the entries after `index`.
+    pub(super) fn room_after(&self, index: LogIndex) -> Room {
+        let room = |held: &Held| Room {
+            rows: held.inserts,
+            id_bytes: held.entry.effects.new_id_bytes(),
+        };
+        self.held_after(index).map(room).fold(Room::NONE, Room::add)
+    }
+
+    fn held_after(&self, index: LogIndex) -> impl Iterator<Item = &Held> {
+        let from = self.held.partition_point(|held| held.entry.index <= index);
+        self.held.range(from..)
     }
 
     /// The entry of an index; none if it was applied.

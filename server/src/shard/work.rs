@@ -9,10 +9,10 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::entry::Entry;
 use super::narrow::Salt;
-use super::refusal_of;
-use super::rows::Rows;
+use super::rows::{Room, Rows};
 use super::rules::TableRules;
 use super::waiting::{Earlier, Waiting};
+use super::{Shard, refusal_of};
 use crate::limits::{EFFECTS_AHEAD, SPARE_ENTRIES_BYTES};
 use crate::optimizer::{add, all_finite, all_finite_le};
 
@@ -78,6 +78,14 @@ impl Work {
         self.inserts
     }
 
+    /// The memory that the entry's new rows take.
+    pub(crate) fn room(&self) -> Room {
+        Room {
+            rows: self.inserts,
+            id_bytes: self.entry.effects.new_id_bytes(),
+        }
+    }
+
     /// Takes the entry out, leaving a spare one in its place.
     pub(super) fn take(&mut self) -> Entry {
         let next = self.spare.pop();
@@ -97,6 +105,7 @@ impl Work {
     pub(super) fn begin(&mut self, rules: &TableRules) {
         let shape = (rules.row_bytes, rules.state_bytes);
         self.entry.effects.begin(shape);
+        self.entry.committed = None;
         self.inserts = 0;
         self.keys.clear();
         self.sources.clear();
@@ -225,16 +234,22 @@ impl Work {
     }
 
     /// Looks up the rows of an entry that came from elsewhere, and reserves the memory that it
-    /// takes. A new row that several entries set is counted with each.
+    /// takes.
     ///
     /// # Errors
     /// [`Refusal::Limit`] when memory is short.
-    pub(super) fn admit<R: Rows>(&mut self, view: &mut ShardView<'_, R>) -> Result<(), Refusal> {
+    pub(super) fn admit<R: Rows>(&mut self, shard: &mut Shard<R>) -> Result<(), Refusal> {
         self.inserts = 0;
         self.earlier.clear();
         let effects = &mut self.entry.effects;
-        view.rows.locate_each(&effects.places, &mut effects.slots);
-        self.reserve(view)
+        shard.rows.locate_each(&effects.places, &mut effects.slots);
+        if !shard.waiting.is_empty() && effects.slots.contains(&None) {
+            // A new row that several uncommitted entries set must count once, as at the primary.
+            shard.waiting.map();
+            let earlier = |place: &u64| shard.waiting.row(*place);
+            self.earlier.extend(effects.places.iter().map(earlier));
+        }
+        self.reserve(&mut shard.view())
     }
 
     /// Whether the row of effect `at` exists once all uncommitted entries are applied.

@@ -55,10 +55,11 @@ impl Sharing {
         for shard in shards {
             let place = table.places.get(shard.0 as usize);
             let epoch = place.map_or(Epoch(0), |place| place.epoch);
+            let moment = lease.moment();
             let source = table.source(generation, shard.0, epoch)?;
             let (region, memory) = match source {
                 Source::Mutable(mutable) => {
-                    lease.moment().check_lease()?;
+                    moment.check_lease()?;
                     let core = mutable.core();
                     (
                         self.pools.describe_mutable(core.rows()),

@@ -15,9 +15,9 @@ use arc_swap::ArcSwap;
 use mneme_proto::ids::TableId;
 use rustc_hash::FxHashMap;
 
-pub use commit::Commit;
+pub use commit::{Commit, InDoubt};
 pub use mutable_shard::MutableShard;
-pub use table::{LocalShard, Outage, SealedSet, Source, Table};
+pub use table::{LocalShard, Outage, Peer, SealedSet, ShardRole, Source, Table};
 
 #[doc(hidden)]
 pub use table::LocalShard as Place;

@@ -1,14 +1,16 @@
 //! A mutable shard on this node: its core behind a lock, and readers beside it.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use mneme_memory::{MutableReader, MutableWriter};
 use mneme_proto::ids::{Epoch, Generation, ShardIndex};
+use tokio::sync::Notify;
 
-use crate::log::Primary;
+use crate::log::{LogError, Primary};
 use crate::shard::Shard;
 use crate::shard::rules::TableRules;
+use crate::shard::work::Work;
 
 /// One mutable shard: lock-free reads, and pushes one at a time.
 #[derive(Debug)]
@@ -23,6 +25,31 @@ pub struct MutableShard {
     core: Arc<Mutex<Primary>>,
     /// Whether the data directory says that pushes were let in.
     touched: AtomicBool,
+    signals: Arc<Signals>,
+}
+
+/// Connects the requests that wait for a core with the tasks that send its entries to backups.
+#[derive(Debug, Default)]
+struct Signals {
+    /// The core's `is_serving`, for reads that do not lock it.
+    is_serving: AtomicBool,
+    /// Notified when the core has committed entries, heard from a backup or changed its role.
+    changed: Notify,
+    /// The number of requests that wait for the core.
+    waiting: AtomicUsize,
+    /// Wakes the task that sends to each backup.
+    senders: Mutex<Vec<Arc<Notify>>>,
+}
+
+/// Counts a request as waiting for a shard, until it is dropped. A primary has a silent backup
+/// removed sooner while a request waits.
+#[derive(Debug)]
+pub(crate) struct Awaited<'a>(&'a Signals);
+
+impl Drop for Awaited<'_> {
+    fn drop(&mut self) {
+        self.0.waiting.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl MutableShard {
@@ -35,6 +62,10 @@ impl MutableShard {
             generation,
             core: Arc::new(Mutex::new(Primary::new(core))),
             touched: AtomicBool::new(false),
+            signals: Arc::new(Signals {
+                is_serving: true.into(),
+                ..Signals::default()
+            }),
         }
     }
 
@@ -69,12 +100,96 @@ impl MutableShard {
         self.touched.store(true, Ordering::Release);
     }
 
-    /// Continues with the same rows in a later epoch. No other node may have served them in
-    /// between.
-    pub fn enter(&self, epoch: Epoch) {
+    /// Whether the copy is a primary that has opened. Check the node's lease first: a renewal takes
+    /// effect only after the copies that it demotes have stopped serving (I-3).
+    #[inline]
+    #[must_use]
+    pub fn is_serving(&self) -> bool {
+        self.signals.is_serving.load(Ordering::Acquire)
+    }
+
+    /// Calls `change` with the locked core, and wakes the requests that wait for it.
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Primary) -> T) -> T {
         let mut core = self.core();
-        if core.epoch() < epoch {
-            core.unlogged().enter(epoch);
+        let result = change(&mut core);
+        self.publish_role(&core);
+        drop(core);
+        self.signals.changed.notify_waiters();
+        result
+    }
+
+    fn publish_role(&self, core: &Primary) {
+        // Every pull reads this cache line, so it is written only when the role has changed.
+        if self.is_serving() != core.is_serving() {
+            let flag = &self.signals.is_serving;
+            flag.store(core.is_serving(), Ordering::Release);
+        }
+    }
+
+    /// Applies what is committed, for entries that no request waits for.
+    pub(crate) fn commit(&self) {
+        let has_committed = self.change(|core| {
+            let before = core.last();
+            core.commit(&mut Work::default());
+            core.last() > before
+        });
+        if has_committed {
+            self.wake_senders();
+        }
+    }
+
+    /// Sets how the tasks that send to the shard's backups are woken.
+    pub(crate) fn set_senders(&self, senders: Vec<Arc<Notify>>) {
+        *crate::contention::lock(&self.signals.senders) = senders;
+    }
+
+    /// Tells the tasks that send to the shard's backups that there may be something to send.
+    pub(crate) fn wake_senders(&self) {
+        let senders = crate::contention::lock(&self.signals.senders);
+        senders.iter().for_each(|sender| sender.notify_one());
+    }
+
+    /// Counts a request as waiting for the shard's backups, and wakes their senders.
+    pub(crate) fn awaited(&self) -> Awaited<'_> {
+        self.signals.waiting.fetch_add(1, Ordering::Relaxed);
+        self.wake_senders();
+        Awaited(&self.signals)
+    }
+
+    /// Whether a request waits for the shard's backups.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.signals.waiting.load(Ordering::Relaxed) > 0
+    }
+
+    /// Calls `look` with the locked core until it returns something: at once, when the core's
+    /// entries are on disk, and after every change. `look` must commit what it waits for.
+    ///
+    /// # Errors
+    /// The log has failed.
+    pub(crate) async fn until<T>(
+        &self,
+        mut look: impl FnMut(&mut Primary) -> Option<T>,
+    ) -> Result<T, LogError> {
+        loop {
+            let changed = self.signals.changed.notified();
+            let flush = {
+                let mut core = self.core();
+                // Taken before `look`, which would miss an fsync that ends in between.
+                let flush = core.flush().filter(|flush| !flush.is_done());
+                let found = look(&mut core);
+                self.publish_role(&core);
+                if let Some(found) = found {
+                    return Ok(found);
+                }
+                flush
+            };
+            match flush {
+                Some(flush) => tokio::select! {
+                    flushed = flush.wait() => flushed?,
+                    () = changed => {}
+                },
+                None => changed.await,
+            }
         }
     }
 
@@ -96,6 +211,7 @@ impl MutableShard {
             generation: rows.header().generation,
             core: Arc::clone(&self.core),
             touched: self.is_touched().into(),
+            signals: Arc::clone(&self.signals),
         };
         let old = core.unlogged().exchange_empty(rows);
         let old = Shard::new(Arc::clone(rules), index.0, core.epoch(), old);
@@ -106,8 +222,6 @@ impl MutableShard {
     /// region's header, so that clients which read the region directly notice before a successor
     /// serves (I-3).
     pub fn replace(&self, current: Epoch) {
-        let mut core = self.core();
-        core.unlogged().replace(current);
-        core.unlogged().close_region();
+        self.change(|core| core.close(current));
     }
 }

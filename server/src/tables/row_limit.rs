@@ -6,8 +6,8 @@
 //! and credit never exceeds the node's share.
 //!
 //! A frame is admitted as a whole, before any of its parts changes a row (I-12). It holds its
-//! permit until its parts are settled, however long that takes. A request that must count rows
-//! waits for that asynchronously.
+//! permit until its parts are ordered; their new rows are counted from then on. Only primaries
+//! enforce the limit, and a backup takes whatever its primary has admitted.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -100,9 +100,8 @@ impl Allowance {
         }
         drop(shared);
         let alone = self.share.write().await;
-        // Count uncommitted rows too: a cancelled request has dropped its permit but not its
-        // entries.
-        let cores = table.shards().map(|(_, shard)| shard.core());
+        // Count uncommitted rows too: their requests have dropped their permits.
+        let cores = table.primaries().map(|(_, shard)| shard.core());
         let rows = cores.map(|c| c.rows().len() + c.rows_promised()).sum();
         self.credit
             .store(alone.saturating_sub(rows), Ordering::Relaxed);
@@ -126,18 +125,20 @@ impl Allowance {
 /// # Errors
 /// [`Refusal::TableLimit`].
 pub fn check_load(table: &Table, rows: u64) -> Result<(), Refusal> {
-    match table.spec.rows_max() {
-        Some(max) if rows > share(table, max) => {
-            Err(max.refusal(&table.spec.name, rows, 0, share(table, max)))
-        }
+    let Some(max) = table.spec.rows_max() else {
+        return Ok(());
+    };
+    let here = table.places.iter().filter(|place| place.mine).count();
+    match max.share(here as u32, table.places.len() as u32) {
+        share if rows > share => Err(max.refusal(&table.spec.name, rows, 0, share)),
         _ => Ok(()),
     }
 }
 
-/// This node's share of the row limit, in proportion to the shards that it holds.
+/// This node's share of the row limit, in proportion to the shards whose primary it is.
 #[must_use]
 pub fn share(table: &Table, max: RowsMax) -> u64 {
-    let here = table.places.iter().filter(|place| place.mine).count();
+    let here = table.places.iter().filter(|p| p.is_primary()).count();
     max.share(here as u32, table.places.len() as u32)
 }
 

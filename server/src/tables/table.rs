@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mneme_memory::SealedShard;
-use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration, TableId};
+use mneme_proto::ids::{Epoch, Incarnation, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::{LOADING_REMEDY, TableState};
 use mneme_proto::readable::bytes;
 use mneme_proto::refusal::{POOL_BYTES, Refusal};
@@ -15,6 +15,7 @@ use super::access::Grants;
 use super::mutable_shard::MutableShard;
 use super::row_limit::Allowance;
 use crate::log::LogError;
+use crate::replica::{Member, not_serving};
 use crate::shard::rules::TableRules;
 
 /// What this node knows and holds of one shard.
@@ -35,6 +36,44 @@ pub struct LocalShard {
     pub mutable: Option<Arc<MutableShard>>,
     /// Why rows that are on this node's disk are not served.
     pub outage: Option<Outage>,
+    /// The role of this node's copy of mutable rows.
+    pub role: ShardRole,
+}
+
+/// The role of a copy in its replica set, as the catalogue has assigned it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ShardRole {
+    /// The primary, with the other listed copies.
+    Primary(Vec<Peer>),
+    /// A backup, with the name of the primary's node while there is a primary.
+    Backup(Option<String>),
+}
+
+impl Default for ShardRole {
+    fn default() -> Self {
+        Self::Primary(Vec::new())
+    }
+}
+
+/// A backup, and how its node is reached.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Peer {
+    /// The backup's state in the catalogue.
+    pub member: Member,
+    /// The node's running process.
+    pub incarnation: Incarnation,
+    /// The node's name, as in its certificate.
+    pub name: String,
+    /// The node's `host:port`.
+    pub address: String,
+}
+
+impl LocalShard {
+    /// Whether this node has the shard's primary copy.
+    #[must_use]
+    pub const fn is_primary(&self) -> bool {
+        self.mine && matches!(self.role, ShardRole::Primary(_))
+    }
 }
 
 /// Why a shard that belongs on this node is not in memory.
@@ -103,6 +142,12 @@ pub struct Table {
     pub loading: bool,
     /// The generation before, which is kept.
     pub previous: TableGeneration,
+    /// Whether some shard has lost all its copies.
+    pub is_lost: bool,
+    /// Whether its shards were created with several copies.
+    pub is_replicated: bool,
+    /// The number of copies that a shard needs to take pushes.
+    pub min_copies: u32,
     /// One per shard.
     pub places: Vec<LocalShard>,
     /// Sealed generations that may be read: the published one and the one before.
@@ -182,16 +227,17 @@ impl Table {
         }
     }
 
-    /// The mutable shard of a request.
+    /// The mutable shard of a request, if this node serves it as primary (I-3).
     ///
     /// # Errors
     /// As [`Table::source`].
     pub fn mutable(&self, shard: u32, asked: Epoch) -> Result<&MutableShard, Refusal> {
         let place = self.place(shard)?;
-        if place.lost {
+        let index = ShardIndex(shard);
+        // Another copy may take over from a lost one, and the client then finds it in the map.
+        if place.lost && (!self.is_replicated || self.is_lost) {
             return Err(self.lost());
         }
-        let index = ShardIndex(shard);
         if asked != place.epoch {
             return Err(Refusal::WrongEpoch {
                 shard: index,
@@ -199,8 +245,21 @@ impl Table {
                 current: place.epoch,
             });
         }
-        let mutable = place.mutable.as_deref();
-        mutable.ok_or_else(|| self.unavailable(shard, place))
+        match place.mutable.as_deref() {
+            _ if !place.is_primary() => Err(not_serving(&self.spec.name, index)),
+            Some(mutable) if mutable.is_serving() => Ok(mutable),
+            Some(_) => Err(not_serving(&self.spec.name, index)),
+            None => Err(self.unavailable(shard, place)),
+        }
+    }
+
+    /// Whether the node can answer a request for `shard` that names no epoch. If not, a newer map
+    /// may have made it the primary.
+    #[must_use]
+    pub fn knows_role(&self, shard: u32) -> bool {
+        let is_primary = |place: &LocalShard| place.is_primary() && !place.is_ahead_of_map;
+        let place = self.places.get(shard as usize);
+        !(self.is_replicated && self.is_mutable()) || place.is_none_or(is_primary)
     }
 
     fn unavailable(&self, shard: u32, place: &LocalShard) -> Refusal {
@@ -258,12 +317,12 @@ impl Table {
         }
     }
 
-    /// Rows held on this node, of what is served.
+    /// Rows that this node serves. Those of mutable backups are not counted.
     #[must_use]
     pub fn rows(&self) -> u64 {
         match self.sealed.get(&self.generation) {
             Some(set) => set.values().map(|s| s.rows()).sum(),
-            None => self.shards().map(|(_, m)| m.reader.rows()).sum(),
+            None => self.primaries().map(|(_, m)| m.reader.rows()).sum(),
         }
     }
 
@@ -275,7 +334,13 @@ impl Table {
         sealed.map(|s| s.bytes()).sum::<u64>() + mutable.sum::<u64>()
     }
 
-    /// Mutable shards that are here.
+    /// Mutable shards whose primary is here.
+    pub fn primaries(&self) -> impl Iterator<Item = (ShardIndex, &Arc<MutableShard>)> {
+        self.shards()
+            .filter(|(index, _)| self.places[index.0 as usize].is_primary())
+    }
+
+    /// Mutable shards that are here, backups included.
     pub fn shards(&self) -> impl Iterator<Item = (ShardIndex, &Arc<MutableShard>)> {
         let held = self.places.iter().enumerate();
         held.filter_map(|(i, p)| p.mutable.as_ref().map(|m| (ShardIndex(i as u32), m)))

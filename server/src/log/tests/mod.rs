@@ -1,5 +1,6 @@
 //! The log under crashes, failing calls, damage and a full disk.
 
+mod backups;
 mod fake_disk;
 mod put_back;
 mod rig;

@@ -1,5 +1,5 @@
 //! When a lease renewal takes effect: after the node has stopped serving every shard that was
-//! reassigned (I-3).
+//! reassigned, or that has another primary (I-3).
 //!
 //! The answer to a renewal lists, for each table that changed for this node, the shards that the
 //! node keeps. This module fetches nothing and creates no rows, so a renewal takes effect as soon
@@ -12,7 +12,7 @@ use mneme_proto::ids::{Revision, TableId};
 use rustc_hash::FxHashMap;
 
 use super::CatalogueConnection;
-use crate::tables::Table;
+use crate::tables::{ShardRole, Table};
 
 /// The assignments from lease renewals, which may be newer than the maps that the node has applied.
 #[derive(Debug, Default)]
@@ -46,8 +46,9 @@ impl Heard {
     }
 }
 
-/// Stops the shards that are not in `kept` or were reset, and moves the others to their new epochs.
-/// Returns `None` if nothing changes.
+/// Stops the shards that are not in `kept` or were reset, demotes those that have another primary,
+/// and moves the others to their new epochs. Nothing is promoted here, because a new primary needs
+/// the table's current options and grants. Returns `None` if nothing changes.
 fn keep_only(table: &Table, kept: &[AssignedShard]) -> Option<Table> {
     let mut changed = None;
     for (index, before) in table.places.iter().enumerate().filter(|(_, p)| p.mine) {
@@ -63,10 +64,16 @@ fn keep_only(table: &Table, kept: &[AssignedShard]) -> Option<Table> {
         }
         if place.mine && place.began == before.began {
             place.is_ahead_of_map = true;
-            place
-                .mutable
-                .iter()
-                .for_each(|rows| rows.enter(place.epoch));
+            let is_backup = table.is_replicated && found.is_ok_and(|at| !kept[at].is_primary);
+            if is_backup {
+                place.role = ShardRole::Backup(None);
+            }
+            if let Some(rows) = &place.mutable {
+                rows.change(|core| match is_backup {
+                    true => core.follow(place.epoch),
+                    false => core.enter_alone(place.epoch),
+                });
+            }
             continue;
         }
         (place.lost, place.outage) = (false, None);

@@ -18,7 +18,7 @@ use std::time::Instant;
 
 use mneme_net::catalogue::{CatalogueError, CatalogueLink};
 use mneme_proto::codec::{self, kind_of};
-use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse, CopyRemoval, TableRef};
 use mneme_proto::heartbeat::{Roster, TableCount};
 use mneme_proto::ids::TableId;
 use mneme_proto::map::TableMap;
@@ -159,6 +159,25 @@ impl CatalogueConnection {
             }
         }
         Ok(())
+    }
+
+    /// Asks for copies to be removed from the sets whose primary this process is. The catalogue
+    /// skips those whose epoch has ended. A later map shows what it has done.
+    pub(super) async fn remove_copies(
+        &self,
+        table: TableId,
+        copies: Vec<CopyRemoval>,
+    ) -> Result<(), Refusal> {
+        let request = CatalogueRequest::RemoveCopies {
+            node: self.registration.node,
+            incarnation: self.registration.incarnation(),
+            table,
+            copies,
+        };
+        match self.ask(request).await? {
+            CatalogueResponse::Done { .. } => Ok(()),
+            other => Err(unexpected(&other)),
+        }
     }
 
     /// A table's map as of now.

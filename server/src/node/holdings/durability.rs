@@ -9,6 +9,7 @@ use tokio::time::timeout;
 
 use super::Holdings;
 use crate::limits::PERSIST_WAIT;
+use crate::log::Primary;
 use crate::node::error::internal;
 use crate::tables::Table;
 
@@ -49,10 +50,11 @@ impl Holdings {
         Ok(())
     }
 
-    /// Takes a table out of service if the log has failed and its shards are still served.
+    /// Takes shards out of service whose log has failed, or which lack committed entries.
     pub(crate) async fn check_log(&self, table: &Table) -> Result<(), Refusal> {
-        if self.storage.log.failure().is_some() && table.shards().any(|(_, s)| s.core().is_logged())
-        {
+        let has_failed = self.storage.log.failure().is_some();
+        let is_unusable = |core: &Primary| core.is_outdated() || has_failed && core.is_logged();
+        if table.shards().any(|(_, shard)| is_unusable(&shard.core())) {
             self.follow_change(table.id).await?;
         }
         Ok(())

@@ -18,11 +18,11 @@ use tokio::time::sleep;
 use super::Holdings;
 use crate::clock::now_ms;
 use crate::node::error::internal;
-use crate::node::storage::HeldTable;
+use crate::node::storage::{Failures, HeldTable};
 use crate::shard::rules::{TableRules, check_spec};
 use crate::tables::access::Grants;
 use crate::tables::row_limit::share;
-use crate::tables::{LocalShard, Table};
+use crate::tables::{LocalShard, Outage, Table};
 
 impl Holdings {
     /// Applies `map`, unless a newer one was applied already. Returns when its shards are created,
@@ -70,12 +70,15 @@ impl Holdings {
             self.drop_unwanted_loads(&map, &mut held);
             let mine = table.places.iter().filter(|place| place.mine).count();
             held.find_staged(&map.loads, mine);
-            self.storage.reconcile(&mut table, &mut held, numbers)
+            let failures = self.storage.reconcile(&mut table, &mut held, numbers)?;
+            self.end_unwanted_seals(&map, &table);
+            Ok::<_, Refusal>(failures)
         })?;
         if map.state != TableState::Creating {
-            // Do not report failures of mutable shards, because the catalogue would mark the table
-            // as lost. Such a shard is out of service instead.
+            // A shard's only copy that fails is out of service: a report would make the catalogue
+            // mark the table as lost. One of several copies is reported, so that another serves.
             failures.retain(|(generation, _), _| generation.0 != 0);
+            failures.extend(failed_copies(&table));
         }
         if held.revision == Revision::default() {
             self.log_lost_shards(&table);
@@ -91,7 +94,9 @@ impl Holdings {
         self.delete_replaced(&table, &mut held).await?;
         self.report(&table, &mut held, &failures).await?;
         held.revision = map.revision;
-        Ok(self.catalogue.serve(Arc::new(table), map.revision))
+        let table = self.catalogue.serve(Arc::new(table), map.revision);
+        self.replication.follow(&table);
+        Ok(table)
     }
 
     /// The table of a map, without rows yet.
@@ -116,6 +121,9 @@ impl Holdings {
             generation: map.generation,
             loading: map.state == TableState::Loading,
             previous: map.previous,
+            is_lost: map.state == TableState::Lost,
+            is_replicated: map.options.copies() > 1,
+            min_copies: map.options.min_copies(),
             places,
             sealed: BTreeMap::new(),
         })
@@ -141,7 +149,8 @@ impl Holdings {
     }
 
     /// Stores the table's record beside its rows, for rebuilding a lost catalogue. A table that is
-    /// already on disk is served even if the disk is too full for the update.
+    /// already on disk is served even if the disk is too full for the update, unless the map removes
+    /// a copy: a rebuild must not list a copy without which pushes were acknowledged (I-1).
     fn put_record(&self, map: &TableMap, held: &mut HeldTable) -> Result<(), Refusal> {
         let (record, directory) = (TableRecord::from(map), &self.storage.directory);
         if held
@@ -152,7 +161,10 @@ impl Holdings {
             return Ok(());
         }
         if let Err(error) = directory.put_table(&record) {
-            if !directory.has_table(map.table) {
+            let mut before = held.record.iter().flat_map(|known| &known.shards);
+            let mut sets = record.shards.iter().zip(&mut before);
+            let removes = sets.any(|(now, before)| now.replicas.len() < before.replicas.len());
+            if !directory.has_table(map.table) || removes && record.generation.0 == 0 {
                 return Err(internal(error));
             }
             tracing::warn!("{error}: the record is written when there is room");
@@ -186,25 +198,43 @@ impl Holdings {
     }
 
     /// Drops the loads that the catalogue has aborted or never knew. Loads newer than the map are
-    /// kept, because the node hears of them from their loaders first. Shards that were sealed for a
-    /// dropped load take pushes again.
+    /// kept, because the node hears of them from their loaders first.
     pub(crate) fn drop_unwanted_loads(&self, map: &TableMap, held: &mut HeldTable) {
-        let wanted = |generation: TableGeneration| {
-            generation > map.allocated
-                || [map.generation, map.previous].contains(&generation)
-                || map.loads.contains(&generation)
-        };
-        held.staged.retain(|generation| wanted(*generation));
-        self.open_loads.keep(map.table, wanted);
-        for shard in held.mutable.values() {
+        held.staged.retain(|load| is_wanted(map, *load));
+        self.open_loads.keep(map.table, |load| is_wanted(map, load));
+    }
+
+    /// Lets primaries that were sealed for a dropped load take pushes again. Any other seal gets an
+    /// idle timeout, because it may have begun at a primary that has ended since.
+    fn end_unwanted_seals(&self, map: &TableMap, table: &Table) {
+        for (_, shard) in table.primaries() {
             let mut core = shard.core();
-            let mut unwanted = core.seals().to_vec();
-            unwanted.retain(|load| !wanted(*load));
-            for load in unwanted {
-                core.seal(load, false, now_ms());
+            for load in core.pending_seals() {
+                match is_wanted(map, load) {
+                    true => self.open_loads.time_seal((table.id, load), now_ms()),
+                    false => core.seal(load, false, now_ms()),
+                }
             }
         }
     }
+}
+
+/// Whether a generation is published, kept for a rollback, or may still be published.
+fn is_wanted(map: &TableMap, generation: TableGeneration) -> bool {
+    generation > map.allocated
+        || [map.generation, map.previous].contains(&generation)
+        || map.loads.contains(&generation)
+}
+
+/// The mutable copies of a replicated table that this node cannot serve, each with the reason.
+fn failed_copies(table: &Table) -> Failures {
+    let places = (0..).map(ShardIndex).zip(&table.places);
+    let listed = places.filter(|(_, p)| table.is_replicated && table.is_mutable() && !p.lost);
+    let failed = listed.filter_map(|(shard, place)| match &place.outage {
+        Some(Outage::Failed(error)) => Some(((TableGeneration(0), shard), error.to_string())),
+        Some(Outage::Recovering) | None => None,
+    });
+    failed.collect()
 }
 
 /// Whether the node must create mutable shards that the data directory has no record of. This is

@@ -15,6 +15,7 @@ mod report;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use mneme_net::Endpoint;
 use mneme_proto::ids::{Revision, TableId};
 use mneme_proto::map::NodeEntry;
 use mneme_proto::schema::Durability;
@@ -23,6 +24,7 @@ use tokio::sync::watch;
 use tokio::task::block_in_place;
 
 use super::catalogue::CatalogueConnection;
+use super::replication::Replication;
 use super::storage::{HeldTable, Storage};
 use crate::engine::Engine;
 use crate::tables::Table;
@@ -38,6 +40,7 @@ pub(crate) struct Holdings {
     pub(super) catalogue: Arc<CatalogueConnection>,
     pub(super) engine: Arc<Engine>,
     pub(super) storage: Arc<Storage>,
+    replication: Replication,
     tables: Mutex<FxHashMap<TableId, TableCell>>,
     pub(super) open_loads: Arc<OpenLoads>,
     pub(super) recovering: RecoveringTables,
@@ -57,12 +60,14 @@ impl Holdings {
         catalogue: Arc<CatalogueConnection>,
         engine: Arc<Engine>,
         storage: Arc<Storage>,
+        dialer: Endpoint,
         tables: Vec<(TableId, HeldTable)>,
     ) -> Self {
         let recovering = RecoveringTables::of(&tables);
         let tables = tables.into_iter();
         let cells = tables.map(|(id, table)| (id, Arc::new(table.into())));
         Self {
+            replication: Replication::new(Arc::clone(&engine), Arc::clone(&catalogue), dialer),
             catalogue,
             engine,
             storage,
@@ -115,6 +120,7 @@ impl Holdings {
     /// if the catalogue has been rebuilt since, or if it knows this node by another id.
     fn drop_held(&self, table: TableId, held: &mut HeldTable, revision: Revision) {
         self.engine.tables.remove(table);
+        self.replication.forget(table);
         self.open_loads.forget_table(table);
         let is_ours = |node: &NodeEntry| node.node == self.catalogue.registration.node;
         let keep_files = held.record.as_ref().map_or(revision.term() > 0, |record| {

@@ -167,6 +167,11 @@ impl OpenLoads {
         Copying { loads: self, key }
     }
 
+    /// Starts the idle time of a seal, unless the seal is known already.
+    pub(crate) fn time_seal(&self, key: LoadKey, now_ms: u64) {
+        lock(&self.seals).entry(key).or_insert(Some(now_ms));
+    }
+
     /// Resets the idle time of a copied seal whose client is still waiting for other nodes.
     pub(crate) fn renew_seal(&self, key: LoadKey, now_ms: u64) {
         if let Some(Some(since)) = lock(&self.seals).get_mut(&key) {

@@ -14,9 +14,9 @@ use tokio::task::block_in_place;
 
 use super::Holdings;
 use crate::limits::DISK_RESERVE_BYTES;
+use crate::log::Primary;
 use crate::node::directory::ReplacedFile;
 use crate::node::storage::HeldTable;
-use crate::shard::work::Work;
 use crate::tables::{MutableShard, Outage, Table};
 
 /// Returns a shard that was closed by a publish and is still in memory.
@@ -92,12 +92,12 @@ impl Holdings {
         index: ShardIndex,
         shard: &MutableShard,
     ) -> Result<Option<ReplacedFile>, Refusal> {
-        // Pushes that were ordered before the publish are acknowledged, so the file must hold them.
+        // Pushes that were ordered before the publish may be acknowledged, so the file must hold them.
         let flush = shard.core().flush();
         if let Some(flush) = flush {
             flush.wait().await?;
         }
-        shard.core().commit(&mut Work::default());
+        shard.change(Primary::commit_closed);
         block_in_place(|| self.storage.write_replaced(table, index, shard))
     }
 

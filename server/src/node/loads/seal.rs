@@ -1,4 +1,8 @@
 //! Sealing a mutable table: its rows are copied into a sealed generation.
+//!
+//! Every copy of a shard seals itself once it has applied the primary's seal entry. The copies then
+//! have the same rows, but in different slots. They copy them in the order of the keys, which gives
+//! all of them the same file and digest without any transfer.
 
 use std::sync::Arc;
 
@@ -8,12 +12,16 @@ use mneme_proto::ids::{TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::string_ids::IdList;
 use tokio::task::block_in_place;
+use tokio::time::timeout;
 
 use super::{Loads, seal_refused};
 use crate::clock::now_ms;
-use crate::limits::ROWS_PER_COPY;
+use crate::limits::{ROWS_PER_COPY, SEAL_ENTRY_WAIT};
+use crate::log::Primary;
 use crate::node::parallel::parallel_map;
 use crate::shard::refusal_of;
+use crate::shard::rows::Rows;
+use crate::shard::work::Work;
 use crate::tables::{Commit, MutableShard};
 
 impl Loads {
@@ -40,12 +48,9 @@ impl Loads {
         self.storage.wait_for_memory(&table, table.bytes()).await;
         let mut numbers = self.catalogue.numbers(table.places.len() as u64).await?;
         let copying = self.open.copying((table.id, generation));
-        set_sealed(
-            table.shards().map(|(_, s)| &**s).collect(),
-            generation,
-            true,
-        )
-        .await?;
+        let shards = Vec::from_iter(table.shards().map(|(_, shard)| &**shard));
+        set_sealed(shards.clone(), generation, true).await?;
+        until_sealed(&shards, generation).await?;
         let maker = self.storage.shard_maker(&table.spec, &table.rules);
         // Allocate in turn, so that each shard's choice of a pool sees the previous allocations.
         let begin = |(index, shard)| {
@@ -56,7 +61,10 @@ impl Loads {
             Ok((index, shard, spec.keyed, builder))
         };
         let copy = |(index, shard, keyed, mut builder): (_, &Arc<MutableShard>, _, _)| {
-            copy_rows(shard, keyed, &mut builder)?;
+            match keyed && table.is_replicated {
+                true => copy_rows_by_key(shard, table.rules.row_bytes, &mut builder)?,
+                false => copy_rows(shard, keyed, &mut builder)?,
+            }
             let sealed = builder.finish().map_err(|error| seal_refused(&error))?;
             Ok((index, Arc::new(sealed)))
         };
@@ -79,7 +87,7 @@ impl Loads {
     }
 }
 
-/// Orders a log entry that begins or aborts a seal on each of `shards`. Returns when these entries,
+/// Orders a log entry that begins or aborts a seal on each primary among `shards`. Returns when these entries,
 /// and so all earlier pushes, are committed.
 pub(super) async fn set_sealed(
     shards: Vec<&MutableShard>,
@@ -88,9 +96,62 @@ pub(super) async fn set_sealed(
 ) -> Result<(), Refusal> {
     let mut commit = Commit::default();
     for shard in shards {
-        commit.order(shard, |core| core.seal(load, seals, now_ms()));
+        commit.order(shard, |core| {
+            core.seal(load, seals, now_ms());
+            Ok(())
+        })?;
     }
     Ok(commit.finish().await?)
+}
+
+/// Waits until all of `shards` have applied the seal. A backup gets it from its primary.
+async fn until_sealed(shards: &[&MutableShard], load: TableGeneration) -> Result<(), Refusal> {
+    let sealed = async {
+        for shard in shards {
+            let is_sealed = |core: &mut Primary| {
+                core.commit(&mut Work::default());
+                core.seals().contains(&load).then_some(())
+            };
+            shard.until(is_sealed).await?;
+        }
+        Ok(())
+    };
+    timeout(SEAL_ENTRY_WAIT, sealed).await.unwrap_or_else(|_| {
+        let why = "the primary of a shard has not begun the seal".into();
+        Err(Refusal::Unavailable { why })
+    })
+}
+
+/// Like [`copy_rows`] for a hashed shard, but in the order of the keys.
+fn copy_rows_by_key(
+    shard: &MutableShard,
+    row_bytes: usize,
+    builder: &mut SealedBuilder,
+) -> Result<(), Refusal> {
+    let (mut all, mut cursor) = (Vec::new(), Some(0));
+    while let Some(from) = cursor {
+        let core = shard.core();
+        let rows = core.rows();
+        cursor = rows.each_from(from, ROWS_PER_COPY, &mut |key, _, _| all.push(key));
+    }
+    all.sort_unstable();
+    for (keys, first) in all.chunks(ROWS_PER_COPY).zip((0..).step_by(ROWS_PER_COPY)) {
+        let (mut bytes, mut statuses) = (vec![0; keys.len() * row_bytes], vec![0; keys.len()]);
+        let read = shard.reader.read_batch(keys, &mut bytes, &mut statuses);
+        if !read.is_ok_and(|read| read.found == keys.len()) {
+            return Err(Refusal::Conflict {
+                what: "the seal".into(),
+                why: "it was given up while its rows were copied".into(),
+            });
+        }
+        let mut ids = Vec::new();
+        shard.core().rows().ids.list(keys, &mut ids);
+        let added = builder.ids_mut().add(IdList(&ids));
+        added.map_err(|error| refusal_of(&error))?;
+        let put = builder.put(first, keys, &bytes);
+        put.map_err(|error| seal_refused(&error))?;
+    }
+    Ok(())
 }
 
 /// Copies a shard that takes no pushes any more, a piece at a time, so that nobody waits long for

@@ -81,6 +81,14 @@ impl Recovery {
         let (held, mut wanted) = (cell.lock().await, Vec::new());
         let places = (0..).zip(&table.places);
         for (index, place) in places.filter(|(_, p)| p.mine && p.mutable.is_none()) {
+            // A salvaged copy would replace another copy that has all rows.
+            let set = held
+                .record
+                .iter()
+                .flat_map(|r| &r.shards[index as usize].replicas);
+            if set.filter(|replica| !replica.lost).count() > usize::from(!place.lost) {
+                continue;
+            }
             let why = match &place.outage {
                 Some(outage @ Outage::Recovering) => {
                     let why = table.outage_line(index, outage);

@@ -91,6 +91,7 @@ impl Storage {
             self.drop_mutable(table, held);
         }
         self.reconcile_journals(table, held)?;
+        self.assign_roles(table);
         self.load_sealed(table, held, &mut numbers, &mut failures);
         self.record_pools(table.id, held);
         Ok(failures)

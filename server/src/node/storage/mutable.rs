@@ -8,13 +8,14 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
 
 use super::{Failures, HeldTable, Storage};
-use crate::log::LogError;
+use crate::clock::now_ms;
+use crate::log::{LogError, Primary};
 use crate::node::catalogue::NumberBlock;
 use crate::node::directory::{MutableRecord, MutableRecords};
 use crate::node::error::internal;
 use crate::shard::refusal_of;
 use crate::sharing::Dropped;
-use crate::tables::{MutableShard, Outage, Table};
+use crate::tables::{MutableShard, Outage, ShardRole, Table};
 
 impl Storage {
     /// Keeps the shards that the map still lists, drops the others and creates the missing ones.
@@ -26,8 +27,10 @@ impl Storage {
         failures: &mut Failures,
     ) {
         let (spec, rules) = (Arc::clone(&table.spec), Arc::clone(&table.rules));
+        let is_replicated = table.is_replicated;
         let maker = self.shard_maker(&spec, &rules).by_record(&held.pools);
         self.drop_unlogged(table.id, held);
+        self.drop_outdated(table.id, held);
         let no_log = self
             .log
             .failure()
@@ -39,7 +42,6 @@ impl Storage {
                 .get(&shard)
                 .filter(|m| place.mine && m.began == place.began);
             if let Some(kept) = kept {
-                kept.enter(place.epoch);
                 kept.core().unlogged().set_rules(Arc::clone(&rules));
                 place.mutable = Some(Arc::clone(kept));
                 continue;
@@ -71,7 +73,8 @@ impl Storage {
                 Ok((touched, made)) => {
                     let record = MutableRecord {
                         began: place.began,
-                        touched,
+                        // Such a copy gets entries that no push at this node announces.
+                        touched: touched || is_replicated,
                         journal: None,
                     };
                     held.records.insert(shard, record);
@@ -82,6 +85,27 @@ impl Storage {
                     failures.insert((TableGeneration(0), shard), why);
                     place.outage = Some(Outage::Failed(error.into()));
                 }
+            }
+        }
+    }
+
+    /// Moves the table's copies to their epochs and roles (I-3).
+    pub(super) fn assign_roles(&self, table: &Table) {
+        for (index, shard) in table.shards() {
+            let place = &table.places[index.0 as usize];
+            let is_serving = shard.change(|core| {
+                match &place.role {
+                    ShardRole::Primary(backups) => {
+                        let members = Vec::from_iter(backups.iter().map(|peer| peer.member));
+                        core.lead(place.epoch, &members, table.min_copies, now_ms());
+                    }
+                    ShardRole::Backup(_) => core.follow(place.epoch),
+                }
+                core.is_serving()
+            });
+            if !is_serving {
+                let region = shard.reader.header().region;
+                self.sharing.rdma().deregister(table.id, region);
             }
         }
     }
@@ -152,11 +176,13 @@ impl Storage {
         if records != held.recorded {
             let has_journal =
                 |records: &MutableRecords| records.values().any(|r| r.journal.is_some());
+            let needs_record =
+                table.is_replicated || has_journal(&records) || has_journal(&held.recorded);
             match self.directory.put_mutable(table.id, &records) {
                 Ok(()) => held.recorded.clone_from(&records),
                 // A full disk must not keep a table of durability `memory` from being served. The
                 // table's record is written before its first push at the latest.
-                Err(error) if !has_journal(&records) && !has_journal(&held.recorded) => {
+                Err(error) if !needs_record => {
                     tracing::debug!(table = %table.spec.name, %error, "its record is not written");
                 }
                 Err(error) => return Err(internal(error)),
@@ -164,7 +190,7 @@ impl Storage {
         }
         held.records = records;
         for (_, journal, shard) in ending {
-            shard.core().detach();
+            shard.change(Primary::detach);
             self.log.discard(journal);
         }
         for (index, shard) in &held.mutable {
@@ -194,6 +220,19 @@ impl Storage {
                 self.drop_shard(table, shard, None);
                 held.outages
                     .insert(index, Outage::Failed(error.clone().into()));
+            }
+        }
+    }
+
+    /// Takes the copies out of service that have turned out to lack committed entries.
+    fn drop_outdated(&self, table: TableId, held: &mut HeldTable) {
+        let outdated = held.mutable.iter().filter(|(_, s)| s.core().is_outdated());
+        for index in Vec::from_iter(outdated.map(|(index, _)| *index)) {
+            let why = "its rows are older than those of another copy";
+            let error = LogError::invalid(&self.directory.table_dir(table), why);
+            held.outages.insert(index, Outage::Failed(error.into()));
+            if let Some(shard) = held.mutable.remove(&index) {
+                self.drop_shard(table, shard, None);
             }
         }
     }

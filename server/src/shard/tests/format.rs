@@ -84,16 +84,25 @@ fn entries_are_written_as_the_release_wrote_them() {
     for (name, entry) in entries() {
         let mut bytes = Vec::new();
         entry.encode(&mut bytes);
-        check_golden(
-            &format!("entry_{name}_v{}.bin", entry::ENTRY_VERSION),
-            &bytes,
-        );
+        check_golden(&format!("entry_{name}_v1.bin"), &bytes);
         let (mut read, mut again) = (Entry::default(), Vec::new());
         read.decode(&bytes).expect("an entry");
         assert_eq!((read.index, &read.body), (entry.index, &entry.body));
         read.encode(&mut again);
         assert_eq!(again, bytes);
     }
+}
+
+#[test]
+fn an_entry_of_a_shard_with_backups_carries_the_commit_point() {
+    let (_, mut entry) = entries().swap_remove(0);
+    entry.committed = Some(LogIndex(1));
+    let (mut bytes, mut read) = (Vec::new(), Entry::default());
+    entry.encode(&mut bytes);
+    check_golden("entry_set_v2.bin", &bytes);
+    read.decode(&bytes).expect("an entry");
+    assert_eq!((read.id(), read.committed), (entry.id(), entry.committed));
+    assert_eq!(read.effects.len(), entry.effects.len());
 }
 
 #[test]

@@ -64,7 +64,7 @@ impl<R: Rows> Member<R> {
 
     pub(super) fn receive(&mut self, bytes: &[u8]) -> Result<(), Unfit> {
         self.work.entry.decode(bytes).expect("an entry");
-        self.shard.receive(&mut self.work)
+        self.shard.receive(&mut self.work).map(drop)
     }
 
     pub(super) fn commit(&mut self, to: LogIndex) {
@@ -320,15 +320,16 @@ fn a_later_epoch_replaces_what_waits() {
         .order_push(&part, Ok(()), push.data(&keys), 7, &mut new.work);
     assert_eq!(ordered, Ok(Ordered::Entry));
     let entry = new.hold();
+    let early = backup
+        .receive(&entry)
+        .expect_err("I-3: it has no such epoch");
+    assert!(matches!(early, Unfit::Epoch { .. }), "{early}");
     for replica in [&mut backup, &mut old] {
+        replica.shard.enter(new.shard.epoch());
         replica.receive(&entry).expect("it replaces three");
         replica.commit(LogIndex(u64::MAX));
     }
     new.commit(LogIndex(u64::MAX));
-    let late = backup
-        .receive(&lost[2])
-        .expect_err("I-3: its epoch is over");
-    assert!(matches!(late, Unfit::Epoch { .. }), "{late}");
     assert_eq!(backup.state(), new.state());
     assert_eq!(old.state(), new.state());
     assert_eq!(new.shard.rows().all().keys().collect::<Vec<_>>(), [&5]);

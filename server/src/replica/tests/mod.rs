@@ -1,5 +1,7 @@
 //! When a replica commits, over a store that the test makes durable.
 
+mod sets;
+
 use std::sync::Arc;
 
 use mneme_proto::frame::PushMode;
@@ -21,8 +23,8 @@ struct Store {
 }
 
 impl LogStore<PlainRows> for Store {
-    fn append(&mut self, work: &Work, _: &Shard<PlainRows>) {
-        self.appended.push(work.entry.index);
+    fn append(&mut self, entry: &Entry, _: &Shard<PlainRows>) {
+        self.appended.push(entry.index);
     }
 
     fn take_durable(&mut self) -> Option<LogIndex> {
@@ -44,22 +46,25 @@ fn replica() -> Logged {
 }
 
 fn add_one(replica: &mut Logged, sequence: u64) -> Outcome {
+    add_to(replica, sequence, KEY, 0).expect("ordered")
+}
+
+fn add_to(replica: &mut Logged, sequence: u64, key: u64, now_ms: u64) -> Result<Outcome, Refusal> {
     let part = PushPart {
         shard: 0.into(),
         keys: 1.into(),
-        epoch: EPOCH.0.into(),
+        epoch: replica.epoch().0.into(),
         session: SESSION.0.into(),
         sequence: sequence.into(),
     };
     let data = PartData {
         extras: Default::default(),
         mode: PushMode::Add,
-        keys: &[KEY.into()],
+        keys: &[key.into()],
         payload: &bytes(&vec![1.0; spec("t").schema.dim() as usize]),
         step: 0,
     };
-    let pushed = replica.push(&part, Ok(()), data, 0, &mut Work::default());
-    pushed.expect("ordered")
+    replica.push(&part, Ok(()), data, now_ms, &mut Work::default())
 }
 
 fn sync(replica: &mut Logged, index: u64) {

@@ -1,0 +1,208 @@
+//! Answers the frames that primaries send to this node's backups.
+//!
+//! A frame is about one table. It holds one [`Append`] for each shard with something to say, and is
+//! answered with one [`Reply`] for each. A message that is too large travels in several frames, of
+//! which only the last is answered with replies.
+
+use std::sync::{Mutex, PoisonError};
+
+use bytes::Bytes;
+use mneme_proto::ids::TableId;
+use mneme_proto::refusal::Refusal;
+use rustc_hash::FxHashMap;
+use zerocopy::little_endian::U64;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+
+use super::{Engine, Scratch};
+use crate::limits::REPLICATION_PIECES_KEPT;
+use crate::log::Flush;
+use crate::replica::{Append, Reply, Verdict};
+use crate::tables::{MutableShard, Outage, ShardRole, Table};
+
+/// The start of a frame from a primary. A piece of the message follows it. An empty message only
+/// asks whether the node is alive.
+#[derive(Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+pub(crate) struct PieceHeader {
+    pub(crate) table: U64,
+    /// The place of the piece in the message.
+    pub(crate) offset: U64,
+    /// The length of the whole message.
+    pub(crate) bytes: U64,
+}
+
+/// The messages of which only the first pieces have arrived, by table and sending node.
+#[derive(Debug, Default)]
+pub(crate) struct Pieces(Mutex<FxHashMap<(TableId, String), Partial>>);
+
+#[derive(Debug, Default)]
+struct Partial {
+    bytes: Vec<u8>,
+    extended_ms: u64,
+}
+
+impl Pieces {
+    /// Adds a piece, and returns the message if it is complete.
+    fn add(
+        &self,
+        sender: &str,
+        header: &PieceHeader,
+        piece: &[u8],
+        now_ms: u64,
+    ) -> Result<Option<Bytes>, Refusal> {
+        let key = (TableId(header.table.get()), sender.to_owned());
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let earlier = all.remove(&key).filter(|_| header.offset != 0);
+        let mut bytes = earlier.unwrap_or_default().bytes;
+        if header.offset != bytes.len() as u64 {
+            let why = "the earlier pieces of the message are missing".into();
+            return Err(Refusal::Unavailable { why });
+        }
+        bytes.extend_from_slice(piece);
+        if bytes.len() as u64 >= header.bytes.get() {
+            return Ok(Some(bytes.into()));
+        }
+        let extended_ms = now_ms;
+        all.insert(key, Partial { bytes, extended_ms });
+        Ok(None)
+    }
+
+    /// Frees the pieces of messages that their senders have given up.
+    pub(crate) fn forget_old(&self, now_ms: u64) {
+        let kept_ms = REPLICATION_PIECES_KEPT.as_millis() as u64;
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, partial| now_ms < partial.extended_ms + kept_ms);
+    }
+}
+
+impl Engine {
+    /// Takes a frame from the node `sender`. Returns the table and the whole message, or `None` if
+    /// further pieces must follow.
+    ///
+    /// # Errors
+    /// [`Refusal::Malformed`] without a header; [`Refusal::Unavailable`] for a piece that does not
+    /// continue a message of one of the table's primaries.
+    pub(crate) fn message_of(
+        &self,
+        sender: &str,
+        body: &Bytes,
+    ) -> Result<Option<(TableId, Bytes)>, Refusal> {
+        let (header, piece) =
+            PieceHeader::ref_from_prefix(body).map_err(|_| Refusal::Malformed {
+                why: format!("{} B are less than the header of a primary", body.len()),
+            })?;
+        let id = TableId(header.table.get());
+        if header.offset == 0 && header.bytes == piece.len() as u64 {
+            return Ok(Some((id, body.slice_ref(piece))));
+        }
+        // Only a primary may make the node keep bytes between frames (I-12).
+        let table = self.tables.get(id);
+        let mut roles = table.iter().flat_map(|t| &t.places).map(|p| &p.role);
+        if !roles.any(|role| is_backup_of(role, sender)) {
+            let why = "the sender is not known as a primary of the table".into();
+            return Err(Refusal::Unavailable { why });
+        }
+        let message = self
+            .pieces
+            .add(sender, header, piece, self.moment().now_ms)?;
+        Ok(message.map(|message| (id, message)))
+    }
+
+    /// Hands each of `appends` to its backup, and returns the replies once the entries are as
+    /// durable as the table requires (I-1). `is_fetching` says that a newer map is on its way.
+    pub(crate) async fn replicate(
+        &self,
+        table: Option<&Table>,
+        is_fetching: bool,
+        sender: &str,
+        appends: &[Append<'_>],
+        scratch: &std::cell::RefCell<Scratch>,
+    ) -> Vec<Reply> {
+        // A node without a lease may never get the map.
+        let is_fetching = is_fetching && self.moment().lease_live;
+        let admitted = match table {
+            Some(table) => self.room_in_log(table).await,
+            None => Ok(()),
+        };
+        let mut flush = None;
+        let accept = |append: &Append<'_>| {
+            let shard = backup_for(table, is_fetching, sender, append)?;
+            let unready = |refusal: &Refusal| Verdict::Unready(refusal.to_string());
+            admitted.as_ref().map_err(unready)?;
+            Ok(shard.change(|core| {
+                let verdict = core.accept(append, &mut scratch.borrow_mut().work);
+                let flushes = flush.take().into_iter().chain(core.flush());
+                flush = flushes.reduce(Flush::max);
+                verdict
+            }))
+        };
+        let verdicts = appends.iter().map(accept);
+        let mut verdicts: Vec<_> = verdicts.map(|v| v.unwrap_or_else(|v| v)).collect();
+        if let Some(flush) = flush
+            && let Err(error) = flush.wait().await
+        {
+            verdicts.fill(Verdict::Unfit(error.to_string()));
+        }
+        let replies = appends.iter().zip(verdicts);
+        replies
+            .map(|(append, verdict)| append.reply(verdict))
+            .collect()
+    }
+}
+
+fn is_backup_of(role: &ShardRole, sender: &str) -> bool {
+    matches!(role, ShardRole::Backup(Some(primary)) if primary == sender)
+}
+
+/// The copy that takes a message, if `sender` is its primary in the message's epoch (I-3).
+fn backup_for<'t>(
+    table: Option<&'t Table>,
+    is_fetching: bool,
+    sender: &str,
+    append: &Append<'_>,
+) -> Result<&'t MutableShard, Verdict> {
+    let (shard, epoch) = (append.shard.0, append.epoch);
+    let place = table.and_then(|table| table.places.get(shard as usize));
+    let no_backup = || Verdict::Unready(format!("it is no backup in epoch {epoch}"));
+    if place.is_some_and(|place| matches!(place.outage, Some(Outage::Recovering))) {
+        return Err(Verdict::Recovering);
+    }
+    if is_fetching && !table.is_some_and(|table| table.knows_epoch(shard, epoch.0)) {
+        return Err(Verdict::Busy);
+    }
+    let place = place.filter(|place| {
+        let is_current = place.mine && place.epoch == epoch && !place.is_ahead_of_map;
+        is_current && is_backup_of(&place.role, sender)
+    });
+    let place = place.ok_or_else(no_backup)?;
+    match &place.outage {
+        Some(outage) => Err(Verdict::Unfit(format!("it is {outage}"))),
+        None => place.mutable.as_deref().ok_or_else(no_backup),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn add(pieces: &Pieces, offset: u64, piece: &[u8]) -> Result<Option<Bytes>, Refusal> {
+        let header = PieceHeader {
+            table: 1.into(),
+            offset: offset.into(),
+            bytes: 4.into(),
+        };
+        pieces.add("n1", &header, piece, 0)
+    }
+
+    #[test]
+    fn pieces_are_joined_in_order_and_a_first_piece_starts_again() {
+        let pieces = Pieces::default();
+        assert_eq!(add(&pieces, 0, b"xx"), Ok(None));
+        assert_eq!(add(&pieces, 0, b"ab"), Ok(None));
+        assert_eq!(add(&pieces, 2, b"cd"), Ok(Some(Bytes::from("abcd"))));
+        assert!(add(&pieces, 2, b"cd").is_err());
+        assert_eq!(add(&pieces, 0, b"ab"), Ok(None));
+        pieces.forget_old(REPLICATION_PIECES_KEPT.as_millis() as u64);
+        assert!(add(&pieces, 2, b"cd").is_err());
+    }
+}

@@ -1,0 +1,87 @@
+//! The journal of a copy that has others beside it: what a restart commits, and what it does not.
+
+use mneme_proto::ids::{Epoch, NodeId};
+
+use super::*;
+use crate::log::Primary;
+use crate::replica::{Append, Member, Verdict};
+use crate::shard::work::Work;
+use crate::testing::EPOCH;
+
+const BACKUP: Member = Member {
+    node: NodeId(2),
+    is_dead: false,
+    is_gone: false,
+};
+
+/// Sends the primary's next message to the rig's shard, and confirms it after an fsync.
+fn send(primary: &mut Primary, rig: &mut Rig) {
+    let (mut bytes, work) = (Vec::new(), &mut Work::default());
+    primary.write_append(BACKUP.node, usize::MAX, &mut bytes);
+    let append = &Append::parse_all(&bytes).unwrap()[0];
+    let verdict = lock(&rig.shards[0]).accept(append, work);
+    assert!(matches!(verdict, Verdict::Holds { .. }), "{verdict:?}");
+    rig.writer.turn().unwrap();
+    primary.confirm(BACKUP.node, append.reply(verdict), 0);
+    primary.commit(work);
+}
+
+/// The last applied entry and the last held one, by epoch and index.
+fn ends(rig: &Rig) -> [(u64, u64); 2] {
+    let shard = lock(&rig.shards[0]);
+    [shard.applied(), shard.held()].map(|entry| (entry.epoch.0, entry.index.0))
+}
+
+fn checkpoint(rig: &Rig) {
+    let journal = rig.log.journal(rig.records[0].id).unwrap();
+    let checkpointer = Checkpointer::new(&rig.log, Some(0));
+    checkpointer.make(&journal, &mut |_| Ok(())).unwrap();
+}
+
+/// I-1, I-4.
+#[test]
+fn uncommitted_entries_outlive_restarts_and_checkpoints_until_they_are_replaced() {
+    let (disk, first, second) = (FakeDisk::default(), empty_shard(), empty_shard());
+    let mut rig = Rig::open(disk.clone(), &[]).unwrap();
+    rig.begin(empty_shard());
+    lock(&rig.shards[0]).follow(EPOCH);
+    for primary in [&first, &second] {
+        let primary = &mut *lock(primary);
+        primary.lead(EPOCH, &[BACKUP], 1, 0);
+        send(primary, &mut rig);
+    }
+    for session in [1, 2] {
+        lock(&first).open_session(EPOCH, 0, || session).unwrap();
+    }
+    send(&mut lock(&first), &mut rig);
+    for _ in 0..2 {
+        let mut restarted = Rig::start(disk.after_kill(), &rig.records).unwrap();
+        restarted.acknowledged();
+        checkpoint(&restarted);
+        assert_eq!(ends(&restarted), [(1, 1), (1, 3)]);
+        restarted.writer.turn().unwrap();
+        checkpoint(&rig);
+    }
+    // The next primary has only the first entry.
+    lock(&second).follow(Epoch(2));
+    lock(&second).lead(Epoch(3), &[BACKUP], 1, 0);
+    lock(&rig.shards[0]).follow(Epoch(3));
+    send(&mut lock(&second), &mut rig);
+    let restarted = Rig::start(disk.after_kill(), &rig.records).unwrap();
+    assert_eq!(ends(&restarted), [(1, 1), (3, 2)]);
+    lock(&restarted.shards[0]).lead(Epoch(4), &[], 1, 0);
+    assert_eq!(ends(&restarted), [(3, 2), (3, 2)]);
+    assert!(lock(&restarted.shards[0]).is_serving());
+}
+
+/// I-1: `--durability disk` also covers the entries that waited for a backup when it was set.
+#[test]
+fn a_new_journal_takes_the_uncommitted_entries() {
+    let (disk, shard) = (FakeDisk::default(), empty_shard());
+    lock(&shard).lead(EPOCH, &[BACKUP], 1, 0);
+    let mut rig = Rig::open(disk.clone(), &[]).unwrap();
+    rig.begin(shard);
+    rig.writer.turn().unwrap();
+    let restarted = Rig::start(disk.after_kill(), &rig.records).unwrap();
+    assert_eq!(ends(&restarted), [(0, 0), (1, 1)]);
+}

@@ -1,0 +1,54 @@
+//! Digests of mutable copies, by which a client compares the copies of each shard.
+
+use crc32c::{crc32c, crc32c_append};
+use mneme_proto::control::NodeResponse;
+use mneme_proto::ids::{ShardIndex, TableId};
+use mneme_proto::mix64::mix64;
+use mneme_proto::recovery::CopyDigest;
+use mneme_proto::refusal::Refusal;
+use tokio::task::block_in_place;
+
+use super::Node;
+use super::parallel::parallel_map;
+use super::positions::position_of;
+use crate::limits::ROWS_PER_COPY;
+use crate::shard::rows::Rows;
+use crate::tables::MutableShard;
+
+impl Node {
+    /// Answers `NodeRequest::Digests`.
+    pub(super) async fn digests(&self, table: TableId) -> Result<NodeResponse, Refusal> {
+        let table = self.holdings.refresh(table).await?;
+        let of_shard = |(index, shard)| Ok(digest(table.id, index, shard));
+        let shards = table.shards().map(|(index, shard)| (index, &**shard));
+        let shards = Vec::from_iter(shards);
+        block_in_place(|| parallel_map(shards, of_shard)).map(NodeResponse::Digests)
+    }
+}
+
+/// Sums a hash of each row, since copies keep their rows in different slots. The shard is locked for
+/// a piece at a time.
+fn digest(table: TableId, index: ShardIndex, shard: &MutableShard) -> CopyDigest {
+    shard.commit();
+    let position = position_of(table, index, shard).position;
+    let (mut cursor, mut rows, mut sum) = (Some(0), 0, 0_u64);
+    while let Some(from) = cursor {
+        let core = shard.core();
+        if core.last() != position.index {
+            break;
+        }
+        let store = core.rows();
+        cursor = store.each_from(from, ROWS_PER_COPY, &mut |place, row, state| {
+            let id = store.ids.get(place).unwrap_or_default();
+            let crc = crc32c_append(crc32c_append(crc32c(row), state), id.as_bytes());
+            sum = sum.wrapping_add(mix64(mix64(place) ^ u64::from(crc)));
+            rows += 1;
+        });
+    }
+    CopyDigest {
+        shard: index,
+        position,
+        rows,
+        digest: cursor.is_none().then_some(sum),
+    }
+}

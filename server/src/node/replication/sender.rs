@@ -1,0 +1,267 @@
+//! The task that serves the backups which one node holds of one table. It has one message in flight;
+//! entries that are ordered meanwhile travel together in the next.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use mneme_proto::codec;
+use mneme_proto::control::CopyRemoval;
+use mneme_proto::ids::{NodeId, ShardIndex, TableId};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+use zerocopy::IntoBytes;
+
+use super::Shared;
+use crate::clock::now_ms;
+use crate::engine::backups::PieceHeader;
+use crate::limits::{
+    BACKUP_LOOK_INTERVAL, BACKUP_PROBE_AFTER, BACKUP_SILENCE, COMMIT_NEWS_DELAY,
+    REPLICATION_FRAME_BYTES, RETRY_PAUSE,
+};
+use crate::replica::{Reply, Verdict};
+use crate::tables::{MutableShard, Peer};
+
+pub(super) struct Sender {
+    shared: Arc<Shared>,
+    table: TableId,
+    peer: Peer,
+    /// The shards whose primary is here and whose backup is on the peer.
+    shards: Vec<ShardIndex>,
+    /// Notified when there may be something to send.
+    woken: Arc<Notify>,
+    /// Notified when a backup may have begun to owe an answer, or the map has changed.
+    owed: Notify,
+    /// Whether a message is in flight. Entries that are ordered meanwhile wait behind it.
+    is_sending: AtomicBool,
+}
+
+/// What the next message has.
+#[derive(Default)]
+struct Message {
+    bytes: Vec<u8>,
+    /// Whether a backup was left out that has yet to hear of a commit point.
+    omits_news: bool,
+}
+
+impl Sender {
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        table: TableId,
+        peer: Peer,
+        shards: Vec<ShardIndex>,
+    ) -> Self {
+        Self {
+            shared,
+            table,
+            peer,
+            shards,
+            woken: Arc::default(),
+            owed: Notify::new(),
+            is_sending: false.into(),
+        }
+    }
+
+    /// Whether this sender is for that process and those shards.
+    pub(super) fn serves(&self, peer: &Peer, shards: &[ShardIndex]) -> bool {
+        self.peer.incarnation == peer.incarnation && self.shards == shards
+    }
+
+    pub(super) fn waker(&self) -> Arc<Notify> {
+        Arc::clone(&self.woken)
+    }
+
+    /// Makes the sender look at all its shards.
+    pub(super) fn wake(&self) {
+        self.woken.notify_one();
+        self.owed.notify_one();
+    }
+
+    pub(super) async fn run(self: Arc<Self>) {
+        tokio::join!(self.send(), self.watch());
+    }
+
+    const fn node(&self) -> NodeId {
+        self.peer.member.node
+    }
+
+    /// Calls `visit` with each of the sender's shards that the node still holds, from the one at
+    /// position `first` on.
+    fn each_shard(&self, first: usize, mut visit: impl FnMut(ShardIndex, &MutableShard)) {
+        let Some(table) = self.shared.engine.tables.get(self.table) else {
+            return;
+        };
+        let (behind, ahead) = self.shards.split_at(first % self.shards.len());
+        for index in ahead.iter().chain(behind) {
+            if let Some(shard) = &table.places[index.0 as usize].mutable {
+                visit(*index, shard);
+            }
+        }
+    }
+
+    async fn send(&self) {
+        let (mut with_news, mut pause) = (false, RETRY_PAUSE[0]);
+        // Each message begins with another shard, so that a busy one cannot fill them all.
+        for first in 0.. {
+            let message = self.next_message(first, std::mem::take(&mut with_news));
+            if message.bytes.is_empty() {
+                // The commit point usually travels with the next entries.
+                match message.omits_news {
+                    true => with_news = self.sleep(COMMIT_NEWS_DELAY).await,
+                    false => self.woken.notified().await,
+                }
+                continue;
+            }
+            self.is_sending.store(true, Ordering::Relaxed);
+            self.owed.notify_one();
+            let has_confirmed = self.exchange(message.bytes.into()).await;
+            self.is_sending.store(false, Ordering::Relaxed);
+            if has_confirmed {
+                pause = RETRY_PAUSE[0];
+                continue;
+            }
+            sleep(RETRY_PAUSE[0]).await;
+            let mut is_awaited = false;
+            self.each_shard(0, |_, shard| is_awaited |= shard.is_awaited());
+            if !is_awaited {
+                with_news = self.sleep(pause).await;
+                pause = (2 * pause).min(RETRY_PAUSE[1]);
+            }
+        }
+    }
+
+    /// Waits until the sender is woken. Returns true if `most` has passed instead.
+    async fn sleep(&self, most: Duration) -> bool {
+        timeout(most, self.woken.notified()).await.is_err()
+    }
+
+    /// Collects what the backups have to confirm. A commit point alone is worth a message only
+    /// `with_news`, but it joins a message that is sent anyway.
+    fn next_message(&self, first: usize, with_news: bool) -> Message {
+        let (node, mut message) = (self.node(), Message::default());
+        self.each_shard(first, |_, shard| {
+            let mut core = shard.core();
+            let (has_news, bytes) = (core.has_news_for(node), &mut message.bytes);
+            let is_due = core.is_owed_by(node) || has_news && (with_news || !bytes.is_empty());
+            match is_due && bytes.len() < REPLICATION_FRAME_BYTES {
+                true => core.write_append(node, REPLICATION_FRAME_BYTES, bytes),
+                false => message.omits_news |= has_news,
+            }
+        });
+        message
+    }
+
+    /// Sends a message, and hands the replies to their shards. Returns whether any backup has
+    /// confirmed it.
+    async fn exchange(&self, message: Bytes) -> bool {
+        let replies = tokio::select! {
+            replies = self.transmit(message) => replies,
+            never = self.probe() => never,
+        };
+        let replies = replies.inspect_err(|why| {
+            tracing::debug!(table = %self.table, node = %self.peer.name, %why, "no reply");
+        });
+        let (Ok(replies), Some(table)) = (replies, self.shared.engine.tables.get(self.table))
+        else {
+            return false;
+        };
+        let (now_ms, mut has_confirmed) = (now_ms(), false);
+        for reply in replies {
+            let place = table.places.get(reply.shard.0 as usize);
+            let Some(shard) = place.and_then(|place| place.mutable.as_ref()) else {
+                continue;
+            };
+            has_confirmed |= matches!(reply.verdict, Verdict::Holds { .. });
+            shard.change(|core| core.confirm(self.node(), reply, now_ms));
+            // A waiting request applies the entries itself, which spreads that work over threads.
+            if !shard.is_awaited() {
+                shard.commit();
+            }
+        }
+        has_confirmed
+    }
+
+    /// Sends a message in as many frames as it needs.
+    async fn transmit(&self, message: Bytes) -> Result<Vec<Reply>, String> {
+        let mut answer = Bytes::new();
+        // A message of ordinary entries ends a little behind the size at which it takes no more.
+        for (piece, number) in message.chunks(2 * REPLICATION_FRAME_BYTES).zip(0..) {
+            if number > 0 {
+                self.hear();
+            }
+            let header = self.header(number * 2 * REPLICATION_FRAME_BYTES, message.len());
+            let body = vec![header, message.slice_ref(piece)];
+            answer = self.shared.links.call(&self.peer, body).await?;
+        }
+        codec::decode(&answer).map_err(|error| error.to_string())
+    }
+
+    fn header(&self, offset: usize, bytes: usize) -> Bytes {
+        let header = PieceHeader {
+            table: self.table.0.into(),
+            offset: (offset as u64).into(),
+            bytes: (bytes as u64).into(),
+        };
+        Bytes::copy_from_slice(header.as_bytes())
+    }
+
+    /// Keeps asking the peer whether it is alive. A backup that waits for its disk then slows its
+    /// primary instead of being removed.
+    async fn probe<T>(&self) -> T {
+        loop {
+            sleep(BACKUP_PROBE_AFTER).await;
+            let probe = self.shared.links.call(&self.peer, vec![self.header(0, 0)]);
+            if let Ok(Ok(_)) = timeout(BACKUP_SILENCE, probe).await {
+                self.hear();
+            }
+        }
+    }
+
+    fn hear(&self) {
+        self.each_shard(0, |_, shard| shard.core().hear(self.node()));
+    }
+
+    /// Checks on the backups while they owe an answer, and has those removed that are overdue.
+    async fn watch(&self) {
+        loop {
+            let (node, now_ms) = (self.node(), now_ms());
+            let (mut removals, mut is_owed, mut is_idle) = (Vec::new(), false, false);
+            self.each_shard(0, |index, shard| {
+                let is_awaited = shard.is_awaited();
+                shard.change(|core| {
+                    is_owed |= core.is_owed_by(node);
+                    let (shard, epoch) = (index, core.epoch());
+                    let why = core.look(node, now_ms, is_awaited);
+                    removals.extend(why.map(|why| (CopyRemoval { shard, epoch, node }, why)));
+                });
+            });
+            if let Some((_, why)) = removals.first() {
+                let why = why.to_string();
+                self.remove(removals.into_iter().map(|r| r.0).collect(), &why)
+                    .await;
+            } else {
+                is_idle = !is_owed && !self.is_sending.load(Ordering::Relaxed);
+            }
+            sleep(BACKUP_LOOK_INTERVAL).await;
+            if is_idle {
+                self.owed.notified().await;
+            }
+        }
+    }
+
+    async fn remove(&self, copies: Vec<CopyRemoval>, why: &str) {
+        let Some(table) = self.shared.engine.tables.get(self.table) else {
+            return;
+        };
+        let (name, count) = (table.spec.name.clone(), copies.len());
+        drop(table);
+        let (node, catalogue) = (&self.peer.name, &self.shared.catalogue);
+        match catalogue.remove_copies(self.table, copies).await {
+            Ok(()) => tracing::warn!(
+                "{count} copies of '{name}' on node '{node}' are removed from their sets: {why}"
+            ),
+            Err(refusal) => tracing::debug!(table = %name, %node, %refusal, "no copy was removed"),
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! A backup's side of replication: it takes the entries of its epoch's primary, and commits as far
+//! as that primary says.
+
+use mneme_proto::ids::{Epoch, LogIndex};
+use mneme_proto::refusal::Refusal;
+
+use super::{Append, LogStore, Replica, Role, Verdict};
+use crate::limits::BACKUP_ROOM_ROWS_MAX;
+use crate::shard::entry::EntryId;
+use crate::shard::rows::{Room, Rows};
+use crate::shard::work::Work;
+
+impl<R: Rows, S: LogStore<R>> Replica<R, S> {
+    /// Makes the copy a backup in `epoch`, unless it knows a later epoch.
+    pub fn follow(&mut self, epoch: Epoch) {
+        if epoch >= self.shard.epoch() {
+            self.demote();
+            self.shard.enter(epoch);
+        }
+    }
+
+    /// Takes a message from the node that the catalogue names as primary in the message's epoch.
+    /// The verdict may be sent once the store holds all entries durably.
+    pub fn accept(&mut self, append: &Append<'_>, work: &mut Work) -> Verdict {
+        let (is_backup, epoch) = (matches!(self.role, Role::Backup(_)), self.shard.epoch());
+        if !is_backup || append.epoch != epoch || self.shard.is_replaced() {
+            return Verdict::Unready(format!("it is no backup in epoch {}", append.epoch));
+        }
+        self.take(append, work).unwrap_or_else(|verdict| verdict)
+    }
+
+    fn take(&mut self, append: &Append<'_>, work: &mut Work) -> Result<Verdict, Verdict> {
+        let previous = append.previous;
+        self.check_committed(previous)?;
+        let held = self.shard.uncommitted(previous.index);
+        if previous.index > self.shard.last() && held.is_none_or(|held| held.id() != previous) {
+            return Err(Verdict::Unfit(format!("it lacks entry {}", previous.index)));
+        }
+        // Committing first keeps the tail short in which the new entries' rows are looked up.
+        self.commit_told(append.commit.min(previous.index), work);
+        let mut last = previous.index;
+        for bytes in &append.entries {
+            // The pieces of two attempts may have been joined; the next attempt is whole.
+            let decoded = work.entry.decode(bytes);
+            decoded.map_err(|error| Verdict::Unready(error.to_string()))?;
+            if work.entry.index.0 != last.0 + 1 {
+                return Err(Verdict::Unready("entries came out of order".into()));
+            }
+            self.check_committed(work.entry.id())?;
+            let received = self.shard.receive(work);
+            if received.map_err(|unfit| Verdict::Unfit(unfit.to_string()))? {
+                // The entry may have replaced durable ones.
+                self.durable = self.durable.min(last);
+                self.store_last();
+            }
+            last.0 += 1;
+        }
+        // Entries behind the message may be an earlier primary's, so they are not committed.
+        let commit = append.commit.min(last);
+        self.commit_told(commit, work);
+        self.is_starting = false;
+        let (granted, shortage) = self.grant(append.wanted);
+        Ok(Verdict::Holds {
+            last,
+            commit,
+            granted,
+            shortage,
+        })
+    }
+
+    /// Checks an entry of the primary against what is committed here. Epochs never fall along a
+    /// log, so a later epoch at a committed index means that the primary has other entries there.
+    fn check_committed(&self, theirs: EntryId) -> Result<(), Verdict> {
+        let ours = self.shard.applied();
+        let is_later = theirs.index < ours.index && theirs.epoch > ours.epoch;
+        match is_later || theirs.index == ours.index && theirs != ours {
+            true => Err(Verdict::Ahead),
+            false => Ok(()),
+        }
+    }
+
+    fn commit_told(&mut self, told: LogIndex, work: &mut Work) {
+        if let Role::Backup(committed) = &mut self.role {
+            *committed = told.max(*committed);
+        }
+        self.commit(work);
+    }
+
+    /// Reserves the wanted memory, or else the largest of its half, its quarter and so on that
+    /// fits. Returns what is reserved, and the refusal of the next larger amount.
+    fn grant(&mut self, wanted: Room) -> (Room, Option<Refusal>) {
+        let (mut room, mut shortage) = (wanted, None);
+        room.rows = room.rows.min(BACKUP_ROOM_ROWS_MAX);
+        while room.rows > 0 {
+            match self.shard.reserve_ahead(room) {
+                Ok(()) => return (room, shortage),
+                Err(refusal) => shortage = Some(refusal),
+            }
+            room = room.map(|figure| figure / 2);
+        }
+        (Room::NONE, shortage)
+    }
+}

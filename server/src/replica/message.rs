@@ -1,0 +1,161 @@
+//! The messages between a primary and a backup. `docs/formats.md` describes their bytes.
+
+// rkyv's resolver enums repeat the fields of struct variants without their docs.
+#![allow(missing_docs)]
+
+use mneme_proto::ids::{Epoch, LogIndex, ShardIndex};
+use mneme_proto::refusal::Refusal;
+use rkyv::{Archive, Deserialize, Serialize};
+use zerocopy::little_endian::{U32, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+
+use crate::shard::entry::{Entry, EntryId};
+use crate::shard::rows::Room;
+
+/// A primary's message to a backup about one shard.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Append<'a> {
+    /// The shard.
+    pub shard: ShardIndex,
+    /// The sender's epoch. The entries may be of earlier epochs.
+    pub epoch: Epoch,
+    /// The entry before the first of `entries`.
+    pub previous: EntryId,
+    /// The sender's commit point.
+    pub commit: LogIndex,
+    /// The memory that the backup is asked to keep ready for later entries.
+    pub wanted: Room,
+    /// Consecutive encoded entries. There may be none.
+    pub entries: Vec<&'a [u8]>,
+}
+
+/// The start of an encoded [`Append`]. Each entry follows behind its length as u64.
+#[derive(Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+struct Head {
+    shard: U32,
+    entries: U32,
+    epoch: U64,
+    previous_epoch: U64,
+    previous_index: U64,
+    commit: U64,
+    wanted_rows: U64,
+    wanted_id_bytes: U64,
+}
+
+impl<'a> Append<'a> {
+    /// Appends the message to `out`, with `entries` in place of its own. It takes no further entry
+    /// once `out` has `bytes_max` bytes, but always the first one.
+    pub fn write_with<'e>(
+        &self,
+        entries: impl Iterator<Item = &'e Entry>,
+        bytes_max: usize,
+        out: &mut Vec<u8>,
+    ) {
+        let (start, mut count) = (out.len(), 0);
+        out.resize(start + size_of::<Head>(), 0);
+        for entry in entries {
+            let length_at = out.len();
+            if count > 0 && length_at >= bytes_max {
+                break;
+            }
+            out.extend_from_slice(U64::ZERO.as_bytes());
+            entry.encode(out);
+            let (length, entry) = out[length_at..].split_at_mut(size_of::<U64>());
+            length.copy_from_slice(U64::new(entry.len() as u64).as_bytes());
+            count += 1;
+        }
+        let head = Head {
+            shard: self.shard.0.into(),
+            entries: U32::new(count),
+            epoch: self.epoch.0.into(),
+            previous_epoch: self.previous.epoch.0.into(),
+            previous_index: self.previous.index.0.into(),
+            commit: self.commit.0.into(),
+            wanted_rows: self.wanted.rows.into(),
+            wanted_id_bytes: self.wanted.id_bytes.into(),
+        };
+        out[start..][..size_of::<Head>()].copy_from_slice(head.as_bytes());
+    }
+
+    /// Splits `bytes` into the messages that stand in them one after another. Returns `None` if
+    /// they end within a message. The entries are not checked.
+    #[must_use]
+    pub fn parse_all(mut bytes: &'a [u8]) -> Option<Vec<Self>> {
+        let mut all = Vec::new();
+        while !bytes.is_empty() {
+            let (head, mut rest) = Head::ref_from_prefix(bytes).ok()?;
+            // The list grows with the bytes that are there, not with the claimed count (I-12).
+            let mut entries = Vec::new();
+            for _ in 0..head.entries.get() {
+                let (length, behind) = U64::read_from_prefix(rest).ok()?;
+                let (entry, behind) = behind.split_at_checked(length.get().try_into().ok()?)?;
+                entries.push(entry);
+                rest = behind;
+            }
+            all.push(Self {
+                shard: ShardIndex(head.shard.get()),
+                epoch: Epoch(head.epoch.get()),
+                previous: EntryId {
+                    epoch: Epoch(head.previous_epoch.get()),
+                    index: LogIndex(head.previous_index.get()),
+                },
+                commit: LogIndex(head.commit.get()),
+                wanted: Room {
+                    rows: head.wanted_rows.get(),
+                    id_bytes: head.wanted_id_bytes.get(),
+                },
+                entries,
+            });
+            bytes = rest;
+        }
+        Some(all)
+    }
+
+    /// The reply with this verdict.
+    #[must_use]
+    pub const fn reply(&self, verdict: Verdict) -> Reply {
+        Reply {
+            shard: self.shard,
+            epoch: self.epoch,
+            verdict,
+        }
+    }
+}
+
+/// A backup's answer to an [`Append`].
+#[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
+pub struct Reply {
+    /// The shard.
+    pub shard: ShardIndex,
+    /// The epoch of the message. The reply counts in no other.
+    pub epoch: Epoch,
+    /// What the backup made of the message.
+    pub verdict: Verdict,
+}
+
+/// What a backup made of an [`Append`].
+#[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
+pub enum Verdict {
+    /// The backup holds the primary's log as far as the message went.
+    Holds {
+        /// The message's last index. The backup's own log may be longer, with other entries.
+        last: LogIndex,
+        /// How far the backup knows the log to be committed.
+        commit: LogIndex,
+        /// The memory that the backup has reserved for entries after `last`.
+        granted: Room,
+        /// Why that is less than was wanted.
+        shortage: Option<Refusal>,
+    },
+    /// The backup's node is fetching the map of the message's epoch.
+    Busy,
+    /// The backup's node has just started, and reads the shard from its disk.
+    Recovering,
+    /// The backup does not take the message at present, for this reason.
+    Unready(String),
+    /// The backup will never hold the entries, for this reason.
+    Unfit(String),
+    /// The backup has committed entries that the primary lacks.
+    Ahead,
+}

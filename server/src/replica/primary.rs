@@ -1,0 +1,285 @@
+//! A primary's side of replication: what it sends to each backup, what it makes of the replies, and
+//! which backups it wants removed.
+//!
+//! An entry that was sent is never withdrawn, so a backup must not run out of memory for it. Each
+//! reply therefore grants memory for the next entries, and the primary orders no new row beyond the
+//! smallest grant.
+
+use mneme_proto::ids::{Epoch, LogIndex, NodeId};
+use mneme_proto::refusal::Refusal;
+
+use super::progress::{Asking, Progress, Removal};
+use super::{Append, LogStore, Replica, Reply, Role, Verdict};
+use crate::limits::BACKUP_SHORTAGE_KEPT;
+use crate::shard::entry::Entry;
+use crate::shard::rows::{Room, Rows};
+use crate::shard::work::Work;
+
+/// A backup as the catalogue lists it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Member {
+    /// The backup's node.
+    pub node: NodeId,
+    /// Whether the node's lease is over.
+    pub is_dead: bool,
+    /// Whether the node has lost the copy.
+    pub is_gone: bool,
+}
+
+impl<R: Rows, S: LogStore<R>> Replica<R, S> {
+    /// Makes the copy the primary of `epoch`, unless it knows a later epoch. `members` are the other
+    /// listed copies. A copy that was not their primary before appends its opening entry.
+    pub fn lead(&mut self, epoch: Epoch, members: &[Member], min_copies: u32, now_ms: u64) {
+        if epoch < self.shard.epoch() || self.shard.is_replaced() || self.is_outdated() {
+            return;
+        }
+        let is_known = |member: &Member| self.backups.iter().any(|b| b.node == member.node);
+        let continues = self.is_primary() && members.iter().all(is_known);
+        let is_new_epoch = epoch > self.shard.epoch();
+        self.shard.enter(epoch);
+        self.min_copies = min_copies as usize;
+        self.list(members, is_new_epoch);
+        let work = &mut Work::default();
+        if !continues {
+            self.open(now_ms, work);
+        } else if self.is_serving() && (is_new_epoch || self.is_starting) {
+            self.begin_serving();
+        }
+        self.commit(work);
+    }
+
+    /// Moves a shard's only copy to a later epoch. A primary with backups needs [`Replica::lead`].
+    pub fn enter_alone(&mut self, epoch: Epoch) {
+        let is_alone = self.is_serving() && self.backups.is_empty() && !self.shard.is_replaced();
+        if is_alone && epoch > self.shard.epoch() {
+            self.shard.enter(epoch);
+            self.begin_serving();
+        }
+    }
+
+    fn list(&mut self, members: &[Member], is_new_epoch: bool) {
+        let mut before = std::mem::take(&mut self.backups);
+        // Confirmations end with their epoch: another primary may have replaced the entries since.
+        before.retain(|_| !is_new_epoch);
+        for member in members {
+            let at = before.iter().position(|b| b.node == member.node);
+            let mut backup = at.map_or(Progress::new(member.node), |at| before.swap_remove(at));
+            // The backup may have restarted, and its disk may have an earlier commit point.
+            backup.told = LogIndex(0);
+            backup.is_dead = member.is_dead;
+            if member.is_gone {
+                backup.removal = Some(Removal::Gone);
+            } else if backup.removal == Some(Removal::Gone) {
+                backup.removal = None;
+            }
+            self.backups.push(backup);
+        }
+    }
+
+    fn open(&mut self, now_ms: u64, work: &mut Work) {
+        if !self.backups.is_empty() {
+            self.shard.order_opening(now_ms, work);
+            self.propose(work);
+        }
+        if !self.shard.has_uncommitted() {
+            return self.begin_serving();
+        }
+        self.role = Role::Opening(self.shard.held().index);
+        self.shard.set_served(false);
+        if let Some(store) = &mut self.store {
+            store.write_soon();
+        }
+    }
+
+    /// Whether the copy is a primary with at least one backup.
+    #[must_use]
+    pub fn has_backups(&self) -> bool {
+        !self.backups.is_empty()
+    }
+
+    fn backup(&self, node: NodeId) -> Option<&Progress> {
+        self.backups.iter().find(|backup| backup.node == node)
+    }
+
+    fn backup_mut(&mut self, node: NodeId) -> Option<&mut Progress> {
+        self.backups.iter_mut().find(|backup| backup.node == node)
+    }
+
+    /// The last entry that a backup is known to hold. Every listed copy holds what is committed.
+    fn held_by(&self, backup: &Progress) -> LogIndex {
+        backup.confirmed.max(self.shard.last())
+    }
+
+    /// Whether the backup on `node` has entries to confirm, or a request for memory to answer.
+    #[must_use]
+    pub fn is_owed_by(&self, node: NodeId) -> bool {
+        self.backup(node).is_some_and(|backup| {
+            self.held_by(backup) < self.shard.held().index || backup.asking != Asking::No
+        })
+    }
+
+    /// Whether the backup on `node` has yet to hear of the commit point.
+    #[must_use]
+    pub fn has_news_for(&self, node: NodeId) -> bool {
+        self.backup(node)
+            .is_some_and(|backup| backup.told < self.shard.last())
+    }
+
+    /// Appends the next message for the backup on `node` to `out`: the entries that it has not
+    /// confirmed, until `out` has about `bytes_max` bytes. Writes nothing for another node.
+    pub fn write_append(&mut self, node: NodeId, bytes_max: usize, out: &mut Vec<u8>) {
+        let Some(backup) = self.backup(node) else {
+            return;
+        };
+        let (shard, from) = (&self.shard, self.held_by(backup));
+        let append = Append {
+            shard: shard.index(),
+            epoch: shard.epoch(),
+            previous: shard.uncommitted(from).map_or(shard.applied(), Entry::id),
+            commit: shard.last(),
+            wanted: self.wanted,
+            entries: Vec::new(),
+        };
+        append.write_with(shard.uncommitted_after(from), bytes_max, out);
+        if let Some(backup) = self.backup_mut(node).filter(|b| b.asking == Asking::Due) {
+            backup.asking = Asking::Sent;
+        }
+    }
+
+    /// Takes a reply from `node`. Call [`Replica::commit`] afterwards.
+    pub fn confirm(&mut self, node: NodeId, reply: Reply, now_ms: u64) {
+        let (epoch, held) = (self.shard.epoch(), self.shard.held().index);
+        let is_starting = self.is_starting;
+        let Some(backup) = self.backup_mut(node).filter(|_| reply.epoch == epoch) else {
+            return;
+        };
+        match reply.verdict {
+            // A reply may be overtaken by that to a later attempt.
+            Verdict::Holds { last, .. } if last < backup.confirmed || last > held => {}
+            Verdict::Holds {
+                last,
+                commit,
+                granted,
+                shortage,
+            } => {
+                (backup.confirmed, backup.told) = (last, commit.max(backup.told));
+                backup.granted = granted;
+                backup.shortage = shortage.map(|refusal| (refusal, now_ms));
+                if backup.asking == Asking::Sent {
+                    backup.asking = Asking::No;
+                }
+                backup.acquit();
+            }
+            Verdict::Busy => backup.silence.hear(),
+            // A recovery may take minutes. Only a primary that has not served yet waits for it.
+            Verdict::Recovering if is_starting => backup.silence.hear(),
+            Verdict::Recovering => backup.silence.refusal = Some("its node has restarted".into()),
+            Verdict::Unready(why) => backup.silence.refusal = Some(why),
+            Verdict::Unfit(why) => backup.removal = Some(Removal::Unfit(why)),
+            Verdict::Ahead => {
+                self.demote();
+                self.role = Role::Outdated;
+            }
+        }
+    }
+
+    /// Notes that `node` is alive while it works on a message.
+    pub fn hear(&mut self, node: NodeId) {
+        if let Some(backup) = self.backup_mut(node) {
+            backup.silence.hear();
+        }
+    }
+
+    /// Checks on the backup on `node`; call it at every `BACKUP_LOOK_INTERVAL` while the backup owes
+    /// an answer. `is_awaited` says whether a request waits for the shard. Returns the reason if the
+    /// catalogue is to be asked to remove the backup. Entries still need the backup until
+    /// [`Replica::lead`] is given a set without it.
+    pub fn look(&mut self, node: NodeId, now_ms: u64, is_awaited: bool) -> Option<Removal> {
+        let (is_owed, is_starting) = (self.is_owed_by(node), self.is_starting);
+        let backup = self.backup_mut(node)?;
+        match is_owed {
+            true => backup.look(now_ms, is_awaited, is_starting),
+            false => backup.acquit(),
+        }
+        let removal = backup.removal.clone()?;
+        // Below the minimum no push is taken, with or without this backup, and it may come back.
+        // But a primary that is opening serves no reads either.
+        let is_kept = self.working_copies() < self.min_copies && self.is_serving();
+        (removal.is_final() || !is_kept).then_some(removal)
+    }
+
+    fn working_copies(&self) -> usize {
+        1 + self.backups.iter().filter(|b| b.removal.is_none()).count()
+    }
+
+    /// Refuses to order a change of rows while the set has fewer working copies than the minimum.
+    #[inline]
+    pub(super) fn check_copies(&self) -> Result<(), Refusal> {
+        let (working, least) = (self.working_copies(), self.min_copies);
+        if working >= least {
+            return Ok(());
+        }
+        let (table, shard) = (self.shard.table_name(), self.shard.index());
+        let remedy =
+            format!("`mneme table set {table} --min-replicas {working}` lets pushes go on");
+        if 1 + self.backups.len() >= least {
+            let why = format!(
+                "{working} of the {least} copies that shard {shard} of '{table}' needs answer: \
+                 start the other nodes, or {remedy}"
+            );
+            return Err(Refusal::Unavailable { why });
+        }
+        Err(Refusal::TableState {
+            table: table.into(),
+            state: format!("short of copies (shard {shard} has {working} of {least})"),
+            remedy,
+        })
+    }
+
+    /// Whether an entry could not be ordered because a backup must first reserve memory for it. The
+    /// request can be repeated once this is false.
+    #[must_use]
+    pub fn awaits_room(&self) -> bool {
+        self.backups.iter().any(|b| b.asking != Asking::No)
+            && self.working_copies() >= self.min_copies
+    }
+
+    /// Checks that every backup has memory for the entry that was just ordered. The inner error is
+    /// the refusal of a backup that is full. The outer error means that the backups are being asked.
+    #[inline]
+    pub(super) fn check_room(
+        &mut self,
+        work: &Work,
+        now_ms: u64,
+    ) -> Result<Result<(), Refusal>, Refusal> {
+        if self.backups.is_empty() {
+            return Ok(Ok(()));
+        }
+        // Twice the recent demand is kept ready, so that a steady stream of new rows never waits.
+        let needed = work.room();
+        let recent = match self.shard.rows().is_empty() && needed.rows == 0 {
+            true => Room::NONE,
+            false => self.wanted.map(|figure| figure - figure / 16),
+        };
+        self.wanted = recent.zip(needed + needed, u64::max);
+        if needed.rows == 0 {
+            return Ok(Ok(()));
+        }
+        let mut checked = Ok(Ok(()));
+        for backup in &mut self.backups {
+            let promised = self.shard.room_after(backup.confirmed);
+            if backup.granted.covers(promised + needed) {
+                continue;
+            }
+            if let Some((refusal, at_ms)) = &backup.shortage
+                && now_ms < at_ms + BACKUP_SHORTAGE_KEPT.as_millis() as u64
+            {
+                return Ok(Err(refusal.clone()));
+            }
+            backup.asking = Asking::Due;
+            let why = "the shard's backups are reserving memory for new rows".into();
+            checked = Err(Refusal::Unavailable { why });
+        }
+        checked
+    }
+}

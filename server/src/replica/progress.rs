@@ -1,0 +1,137 @@
+//! What a primary knows of one backup: how much of the log it holds, how much memory it has ready,
+//! and for how long it has not answered.
+
+use std::time::Duration;
+
+use mneme_proto::ids::{LogIndex, NodeId};
+use mneme_proto::refusal::Refusal;
+
+use crate::limits::{
+    BACKUP_IDLE_SILENCE, BACKUP_LOOK_INTERVAL, BACKUP_SILENCE, BACKUP_STALL, BACKUP_START_SILENCE,
+};
+use crate::shard::rows::Room;
+
+/// Why a primary wants a backup removed from its set.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Removal {
+    /// The catalogue says that the backup's node has lost the copy.
+    #[error("its node has lost it")]
+    Gone,
+    /// The backup cannot hold the log, for this reason.
+    #[error("{0}")]
+    Unfit(String),
+    /// The lease of the backup's node is over.
+    #[error("its node is dead")]
+    Dead,
+    /// The backup does not answer, or refuses for this reason.
+    #[error("{}", .0.as_deref().unwrap_or("it does not answer"))]
+    Silent(Option<String>),
+    /// The backup's node answers, but confirms no entry.
+    #[error("it has confirmed no entry for {} s", BACKUP_STALL.as_secs())]
+    Stalled,
+}
+
+impl Removal {
+    /// Whether waiting cannot bring the backup back.
+    pub(super) const fn is_final(&self) -> bool {
+        matches!(self, Self::Gone | Self::Unfit(_))
+    }
+}
+
+/// The state of a request for more memory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Asking {
+    #[default]
+    No,
+    Due,
+    Sent,
+}
+
+/// One backup in one epoch.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    pub(super) node: NodeId,
+    /// The last entry that the backup has confirmed in this epoch.
+    pub(super) confirmed: LogIndex,
+    /// The commit point that the backup knows.
+    pub(super) told: LogIndex,
+    /// The memory that the backup has reserved for entries after `confirmed`.
+    pub(super) granted: Room,
+    /// Why the backup granted less than was wanted, and when.
+    pub(super) shortage: Option<(Refusal, u64)>,
+    pub(super) asking: Asking,
+    /// Whether the catalogue calls the backup's node dead.
+    pub(super) is_dead: bool,
+    pub(super) removal: Option<Removal>,
+    pub(super) silence: Silence,
+}
+
+/// For how long a backup has owed an answer. Time is added up look by look, so that a primary that
+/// was paused does not blame its backups for the pause.
+#[derive(Debug, Default)]
+pub(super) struct Silence {
+    looked_ms: Option<u64>,
+    /// The time without a sign of life.
+    unheard: Duration,
+    /// The part of `unheard` in which a request waited.
+    unheard_awaited: Duration,
+    /// The time without a confirmation in which a request waited.
+    stalled: Duration,
+    /// Why the backup refused the last message.
+    pub(super) refusal: Option<String>,
+}
+
+impl Silence {
+    /// Notes a sign of life that confirms nothing.
+    pub(super) const fn hear(&mut self) {
+        (self.unheard, self.unheard_awaited) = (Duration::ZERO, Duration::ZERO);
+    }
+
+    fn add(&mut self, now_ms: u64, is_awaited: bool) {
+        let looked_ms = self.looked_ms.replace(now_ms).unwrap_or(now_ms);
+        let passed = Duration::from_millis(now_ms.saturating_sub(looked_ms));
+        let passed = passed.min(2 * BACKUP_LOOK_INTERVAL);
+        self.unheard += passed;
+        if is_awaited {
+            self.unheard_awaited += passed;
+            self.stalled += passed;
+        }
+    }
+}
+
+impl Progress {
+    pub(super) fn new(node: NodeId) -> Self {
+        Self {
+            node,
+            ..Self::default()
+        }
+    }
+
+    /// Counts the time for which the backup has owed an answer, and decides whether it is overdue.
+    /// While no request waits, a copy is worth more than a prompt removal, so a node that is
+    /// restarted in a quiet moment keeps its copies.
+    pub(super) fn look(&mut self, now_ms: u64, is_awaited: bool, is_starting: bool) {
+        let silence = &mut self.silence;
+        silence.add(now_ms, is_awaited);
+        let limit = match is_starting {
+            true => BACKUP_START_SILENCE,
+            false => BACKUP_SILENCE,
+        };
+        let removal = if self.is_dead && is_awaited && !is_starting {
+            Removal::Dead
+        } else if silence.unheard_awaited >= limit || silence.unheard >= BACKUP_IDLE_SILENCE {
+            Removal::Silent(silence.refusal.clone())
+        } else if silence.stalled >= BACKUP_STALL && !is_starting {
+            Removal::Stalled
+        } else {
+            return;
+        };
+        self.removal.get_or_insert(removal);
+    }
+
+    /// Notes that the backup owes nothing, or has just confirmed a message.
+    pub(super) fn acquit(&mut self) {
+        self.silence = Silence::default();
+        self.removal.take_if(|removal| !removal.is_final());
+    }
+}

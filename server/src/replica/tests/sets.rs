@@ -1,0 +1,202 @@
+//! A primary with one backup: memory, silence and the minimum of copies. The simulation checks the
+//! log under faults.
+
+use mneme_proto::ids::NodeId;
+
+use super::*;
+use crate::limits::{
+    BACKUP_IDLE_SILENCE, BACKUP_LOOK_INTERVAL, BACKUP_SHORTAGE_KEPT, BACKUP_SILENCE, BACKUP_STALL,
+};
+
+const OTHER: NodeId = NodeId(2);
+const MEMBER: Member = Member {
+    node: OTHER,
+    is_dead: false,
+    is_gone: false,
+};
+
+fn copy(room: Option<u64>) -> Logged {
+    let rules = Arc::new(TableRules::new(TableId(1), &spec("t")));
+    let mut rows = PlainRows::default();
+    rows.room = room;
+    Replica::new(Shard::new(rules, 0, EPOCH, rows))
+}
+
+/// A primary with an open session and a row at `KEY`, and its backup, which has room for so many
+/// rows.
+fn pair(min_copies: u32, room: Option<u64>) -> (Logged, Logged) {
+    let (mut primary, mut backup) = (copy(None), copy(room));
+    backup.follow(EPOCH);
+    primary.lead(EPOCH, &[MEMBER], min_copies, 0);
+    assert!(primary.open_session(EPOCH, 0, || SESSION.0).is_err());
+    exchange(&mut primary, &mut backup);
+    let opened = primary.open_session(EPOCH, 0, || SESSION.0);
+    assert_eq!(opened, Ok(SESSION));
+    exchange(&mut primary, &mut backup);
+    insert(&mut primary, &mut backup, 1, KEY, 0);
+    (primary, backup)
+}
+
+fn exchange_at(primary: &mut Logged, backup: &mut Logged, now_ms: u64) {
+    let (mut bytes, work) = (Vec::new(), &mut Work::default());
+    primary.write_append(OTHER, usize::MAX, &mut bytes);
+    let append = &Append::parse_all(&bytes).expect("a message")[0];
+    primary.confirm(OTHER, append.reply(backup.accept(append, work)), now_ms);
+    primary.commit(work);
+}
+
+fn exchange(primary: &mut Logged, backup: &mut Logged) {
+    exchange_at(primary, backup, 0);
+}
+
+/// Pushes as a node does: again once the backup has answered a request for memory.
+fn insert(primary: &mut Logged, backup: &mut Logged, sequence: u64, key: u64, ms: u64) -> Outcome {
+    let outcome = add_to(primary, sequence, key, ms).or_else(|_| {
+        assert!(primary.awaits_room());
+        exchange_at(primary, backup, ms);
+        add_to(primary, sequence, key, ms)
+    });
+    exchange_at(primary, backup, ms);
+    outcome.expect("ordered")
+}
+
+/// The time after which a primary wants its backup removed, if it looks at every interval and calls
+/// `between` in between.
+fn patience(primary: &mut Logged, is_awaited: bool, between: impl Fn(&mut Logged)) -> Option<u128> {
+    let times = (0..100_000).step_by(BACKUP_LOOK_INTERVAL.as_millis() as usize);
+    let mut overdue = times.filter(|now_ms| {
+        between(primary);
+        primary.look(OTHER, *now_ms, is_awaited).is_some()
+    });
+    overdue.next().map(u128::from)
+}
+
+/// I-1, I-4.
+#[test]
+fn an_entry_is_applied_when_the_backup_holds_it() {
+    let (mut primary, mut backup) = pair(1, None);
+    add_one(&mut primary, 2);
+    let ticket = primary.ticket().expect("an entry waits");
+    primary.commit(&mut Work::default());
+    assert_eq!(
+        (value(&primary), primary.fate(ticket)),
+        (Some(1.0), Fate::Waiting)
+    );
+    exchange(&mut primary, &mut backup);
+    assert_eq!(
+        (value(&primary), primary.fate(ticket)),
+        (Some(2.0), Fate::Committed)
+    );
+    assert_eq!(value(&backup), Some(1.0));
+    assert!(primary.has_news_for(OTHER) && !primary.is_owed_by(OTHER));
+    exchange(&mut primary, &mut backup);
+    assert_eq!(
+        (value(&backup), primary.has_news_for(OTHER)),
+        (Some(2.0), false)
+    );
+}
+
+/// I-2, I-3.
+#[test]
+fn a_deposed_primary_leaves_its_push_in_doubt_and_the_next_one_answers_the_repeat() {
+    let (mut old, mut new) = pair(1, None);
+    let outcome = add_one(&mut old, 2);
+    let (ticket, mut bytes) = (old.ticket().expect("an entry waits"), Vec::new());
+    old.write_append(OTHER, usize::MAX, &mut bytes);
+    let append = &Append::parse_all(&bytes).expect("a message")[0];
+    new.accept(append, &mut Work::default());
+    old.follow(Epoch(2));
+    new.lead(Epoch(2), &[MEMBER], 1, 0);
+    assert_eq!(old.fate(ticket), Fate::InDoubt);
+    assert!(!old.is_serving() && !new.is_serving());
+    let late = new.accept(append, &mut Work::default());
+    assert!(matches!(late, Verdict::Unready(_)), "{late:?}");
+    exchange(&mut new, &mut old);
+    let rows_of = |outcome| matches!(outcome, Outcome::Applied { rows: 1, .. });
+    assert!(rows_of(outcome) && rows_of(add_one(&mut new, 2)));
+    assert_eq!((value(&new), new.ticket()), (Some(2.0), None));
+}
+
+/// I-12: a full backup makes the primary refuse new rows, and stays in its set.
+#[test]
+fn new_rows_are_refused_when_the_backup_is_full() {
+    let (mut primary, mut backup) = pair(1, Some(3));
+    let outcomes: Vec<_> = (2..6)
+        .map(|sequence| insert(&mut primary, &mut backup, sequence, 100 + sequence, 0))
+        .collect();
+    let is_full =
+        |o: &Outcome| matches!(o, Outcome::Refused(r) if matches!(**r, Refusal::Limit { .. }));
+    let full: Vec<_> = outcomes.iter().map(is_full).collect();
+    assert_eq!(full, [false, false, true, true]);
+    assert!(!is_full(&insert(&mut primary, &mut backup, 6, KEY, 0)));
+    assert_eq!(primary.look(OTHER, 0, true), None);
+    let later_ms = BACKUP_SHORTAGE_KEPT.as_millis() as u64;
+    assert!(add_to(&mut primary, 7, 200, later_ms).is_err() && primary.awaits_room());
+}
+
+#[test]
+fn a_silent_backup_is_removed_sooner_while_a_request_waits() {
+    let owed = || {
+        let (mut primary, _) = pair(1, None);
+        add_one(&mut primary, 2);
+        primary
+    };
+    let (silent, alive) = (
+        |_: &mut Logged| {},
+        |primary: &mut Logged| primary.hear(OTHER),
+    );
+    let after = |limit: std::time::Duration| Some(limit.as_millis());
+    assert_eq!(patience(&mut owed(), true, silent), after(BACKUP_SILENCE));
+    assert_eq!(
+        patience(&mut owed(), false, silent),
+        after(BACKUP_IDLE_SILENCE)
+    );
+    assert_eq!(patience(&mut owed(), true, alive), after(BACKUP_STALL));
+    assert_eq!(patience(&mut owed(), false, alive), None);
+    assert_eq!(patience(&mut pair(1, None).0, true, silent), None);
+    let mut paused = owed();
+    assert_eq!(
+        [0, 60_000].map(|ms| paused.look(OTHER, ms, true)),
+        [None, None]
+    );
+}
+
+/// I-1: nothing is acknowledged with fewer copies than the minimum.
+#[test]
+fn a_silent_backup_is_kept_at_the_minimum_and_pushes_go_on_when_it_is_back() {
+    let (mut primary, mut backup) = pair(2, None);
+    add_one(&mut primary, 2);
+    assert_eq!(patience(&mut primary, true, |_| {}), None);
+    let refusal = add_to(&mut primary, 3, KEY, 0).expect_err("too few copies");
+    assert!(
+        refusal.to_string().contains("--min-replicas 1"),
+        "{refusal}"
+    );
+    add_to(&mut primary, 2, KEY, 0).expect("an ordered part is never refused");
+    exchange(&mut primary, &mut backup);
+    add_one(&mut primary, 3);
+    primary.lead(Epoch(2), &[], 2, 0);
+    let refusal = add_to(&mut primary, 4, KEY, 0).expect_err("too few copies");
+    assert!(matches!(refusal, Refusal::TableState { .. }), "{refusal}");
+    assert_eq!(value(&primary), Some(3.0));
+}
+
+/// I-1: a copy that was restored from older files is never served over a newer one.
+#[test]
+fn a_primary_that_lacks_committed_entries_never_serves() {
+    let (_, mut newer) = pair(1, None);
+    let mut older = copy(None);
+    newer.follow(Epoch(2));
+    older.lead(Epoch(2), &[MEMBER], 1, 0);
+    exchange(&mut older, &mut newer);
+    older.lead(Epoch(3), &[], 1, 0);
+    assert!(older.is_outdated() && !older.is_serving());
+}
+
+#[test]
+fn a_message_that_is_cut_off_is_not_parsed() {
+    let ((mut primary, _), mut bytes) = (pair(1, None), Vec::new());
+    add_one(&mut primary, 2);
+    primary.write_append(OTHER, usize::MAX, &mut bytes);
+    assert!((1..bytes.len()).all(|cut| Append::parse_all(&bytes[..cut]).is_none()));
+}

@@ -1,0 +1,156 @@
+//! The uncommitted tail of a shard's log: how entries join it, and how they are committed.
+
+use mneme_proto::ids::{LogIndex, TableGeneration};
+use mneme_proto::refusal::Refusal;
+
+use super::entry::{Body, Entry, EntryId};
+use super::rows::{Room, Rows};
+use super::waiting::Waiting;
+use super::work::Work;
+use super::{Shard, Unfit, refusal_of};
+
+impl<R: Rows> Shard<R> {
+    /// The last applied entry.
+    pub fn applied(&self) -> EntryId {
+        let (epoch, index) = (self.applied.epoch, self.applied.index);
+        EntryId { epoch, index }
+    }
+
+    /// The last entry of the log, committed or not.
+    pub fn held(&self) -> EntryId {
+        self.waiting.last().map_or(self.applied(), Entry::id)
+    }
+
+    /// Whether any entry waits for its commit.
+    #[inline]
+    pub fn has_uncommitted(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// The uncommitted entry at `index`.
+    pub fn uncommitted(&self, index: LogIndex) -> Option<&Entry> {
+        self.waiting.entry(index.0)
+    }
+
+    /// The uncommitted entries after `index`, oldest first.
+    pub fn uncommitted_after(&self, index: LogIndex) -> impl Iterator<Item = &Entry> {
+        self.waiting.after(index)
+    }
+
+    /// The loads whose seals hold once all entries are committed.
+    pub fn pending_seals(&self) -> Vec<TableGeneration> {
+        let mut seals = self.applied.seals.clone();
+        for entry in self.waiting.after(self.applied.index) {
+            match entry.body {
+                Body::Seal(load) if !seals.contains(&load) => seals.push(load),
+                Body::Reopen(load) => seals.retain(|sealed| *sealed != load),
+                _ => {}
+            }
+        }
+        seals
+    }
+
+    /// The memory that the uncommitted entries after `index` take.
+    pub(crate) fn room_after(&self, index: LogIndex) -> Room {
+        self.waiting.room_after(index)
+    }
+
+    /// Reserves `room` beyond what the uncommitted entries take.
+    pub(crate) fn reserve_ahead(&mut self, room: Room) -> Result<(), Refusal> {
+        let id_bytes = self.waiting.promised_id_bytes() + room.id_bytes.min(u32::MAX.into());
+        let reserved = self.rows.ids_mut().reserve(id_bytes);
+        reserved.map_err(|error| refusal_of(&error))?;
+        self.rows.reserve(self.waiting.promised() + room.rows)
+    }
+
+    /// Appends the entry that was just ordered to the uncommitted entries.
+    pub fn hold(&mut self, work: &mut Work) {
+        let inserts = work.inserts;
+        self.waiting.push(work.take(), inserts);
+    }
+
+    /// Appends `work.entry`, received from the shard's primary, to the uncommitted entries. Returns
+    /// false for an entry that the shard holds already. An entry of another epoch replaces the
+    /// uncommitted entry at its index and discards all that follow.
+    ///
+    /// # Errors
+    /// [`Unfit`]; the entry is not appended.
+    pub fn receive(&mut self, work: &mut Work) -> Result<bool, Unfit> {
+        let (found, epoch) = (work.entry.index, work.entry.epoch);
+        if epoch > self.epoch {
+            let current = self.epoch;
+            return Err(Unfit::Epoch {
+                current,
+                found: epoch,
+            });
+        }
+        let held = self.waiting.entry(found.0);
+        if found <= self.applied.index || held.is_some_and(|held| held.epoch == epoch) {
+            return Ok(false);
+        }
+        let expected = self.next();
+        if found > expected || work.entry.body == Body::Rows {
+            return Err(Unfit::Order { expected, found });
+        }
+        self.waiting.drop_from(found);
+        self.admit(work)?;
+        self.time.follow();
+        self.hold(work);
+        Ok(true)
+    }
+
+    /// Applies the uncommitted entries up to index `to`, which every replica must hold.
+    pub fn commit(&mut self, to: LogIndex, work: &mut Work) {
+        while let Some(entry) = self.waiting.pop(to) {
+            self.apply(&entry);
+            work.give_back(entry);
+        }
+    }
+
+    /// Applies the entry that was just ordered, without holding it. No other entry may be waiting.
+    pub fn apply_ordered(&mut self, work: &Work) {
+        debug_assert!(self.waiting.is_empty());
+        self.apply(&work.entry);
+    }
+
+    /// Takes `work.entry`, the next entry of the shard's own log on disk. It commits what the entry
+    /// shows to be committed, and everything up to `committed`. The rest stays uncommitted, because
+    /// a later primary may have replaced it (I-4).
+    ///
+    /// # Errors
+    /// [`Unfit`]; no row is changed.
+    pub fn replay(&mut self, work: &mut Work, committed: LogIndex) -> Result<(), Unfit> {
+        let (expected, found) = (self.next(), work.entry.index);
+        if found != expected || work.entry.body == Body::Rows {
+            return Err(Unfit::Order { expected, found });
+        }
+        let committed = committed.max(work.entry.committed.unwrap_or(found));
+        self.commit(committed, work);
+        self.admit(work)?;
+        match found <= committed {
+            true => self.apply_ordered(work),
+            false => self.hold(work),
+        }
+        Ok(())
+    }
+
+    /// Discards the uncommitted entries. A listed copy must never do that, because it may have
+    /// confirmed them.
+    pub fn drop_waiting(&mut self) {
+        self.waiting = Waiting::default();
+    }
+
+    /// Looks an entry's rows up and reserves the memory that it takes.
+    pub(super) fn admit(&mut self, work: &mut Work) -> Result<(), Unfit> {
+        let effects = &work.entry.effects;
+        let shape = (self.rules.row_bytes, self.rules.state_bytes);
+        let dense = self.rules.dense.as_ref();
+        let places = dense.map(|layout| layout.rows_of_shard(self.shard));
+        let is_out = |place: &u64| places.is_some_and(|places| *place >= places);
+        let is_set = !effects.is_empty() && !effects.removes;
+        if is_set && effects.shape() != shape || effects.places.iter().any(is_out) {
+            return Err(Unfit::Shape(work.entry.index));
+        }
+        Ok(work.admit(self)?)
+    }
+}
