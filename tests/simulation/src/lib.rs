@@ -14,6 +14,8 @@
 //! * [`chaos`]: fault injection.
 //! * [`oracle`]: the invariants that must hold under all faults.
 //!
+//! Its tables have one copy. [`sets`] is a second simulation, of a shard with several.
+//!
 //! The oracle sees every answer and checks that acknowledged changes, including pushes, persist and
 //! take effect once (I-2), revisions never decrease, no generation or incarnation is reused (I-6),
 //! only a node's newest incarnation serves (I-3), and watchers miss no change. It also tracks the
@@ -38,6 +40,7 @@ pub mod pusher;
 pub mod pushes;
 pub mod reader;
 pub mod regions;
+pub mod sets;
 pub mod world;
 
 use std::sync::Arc;

@@ -63,8 +63,8 @@ impl Store {
 }
 
 impl LogStore<PlainRows> for Store {
-    fn append(&mut self, work: &Work, _: &Shard<PlainRows>) {
-        self.indexes().appended = work.entry.index;
+    fn append(&mut self, entry: &Entry, _: &Shard<PlainRows>) {
+        self.indexes().appended = entry.index;
     }
 
     fn take_durable(&mut self) -> Option<LogIndex> {

@@ -2,6 +2,8 @@
 //!
 //! `MNEME_SIM_SEEDS=N` tries N seeds. `MNEME_SIM_SEED=S` replays the seed that a failure printed.
 
+mod sets;
+
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -25,7 +27,7 @@ fn number(variable: &str) -> Option<u64> {
 }
 
 /// Searches on all processors for a seed that violates an invariant.
-fn search(seeds: u64, fault: Option<Fault>) -> Option<(u64, String)> {
+fn search(seeds: u64, run: impl Fn(u64) -> Result<(), String> + Sync) -> Option<(u64, String)> {
     let (next, over) = (AtomicU64::new(0), AtomicBool::new(false));
     let found = Mutex::new(None);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -41,7 +43,7 @@ fn search(seeds: u64, fault: Option<Fault>) -> Option<(u64, String)> {
                     if seed > 0 && seed.is_multiple_of(1000) {
                         println!("{seed} histories are begun");
                     }
-                    if let Err(rule) = run(seed, fault) {
+                    if let Err(rule) = run(seed) {
                         over.store(true, Ordering::Relaxed);
                         *found.lock().expect("no panic") = Some((seed, rule));
                     }
@@ -50,6 +52,11 @@ fn search(seeds: u64, fault: Option<Fault>) -> Option<(u64, String)> {
         }
     });
     found.into_inner().expect("no panic")
+}
+
+/// The first seed in which a planted bug violates an invariant.
+fn find(fault: Fault) -> (u64, String) {
+    search(FOUND_WITHIN, |seed| run(seed, Some(fault)).map(drop)).expect("found")
 }
 
 /// I-2, I-3, I-6, I-7, I-9: whatever goes wrong, what was acknowledged holds and took effect once,
@@ -61,7 +68,7 @@ fn no_seed_breaks_a_rule() {
         return;
     }
     let seeds = number("MNEME_SIM_SEEDS").unwrap_or(SEEDS);
-    if let Some((seed, rule)) = search(seeds, None) {
+    if let Some((seed, rule)) = search(seeds, |seed| run(seed, None).map(drop)) {
         panic!("seed {seed}: {rule}; to see it again: MNEME_SIM_SEED={seed}");
     }
 }
@@ -78,75 +85,75 @@ fn a_seed_is_one_history() {
 /// I-3
 #[test]
 fn a_lease_not_checked_after_a_pause_is_found() {
-    let (seed, rule) = search(FOUND_WITHIN, Some(Fault::LeaseNotChecked)).expect("found");
+    let (seed, rule) = find(Fault::LeaseNotChecked);
     assert!(rule.contains("I-3"), "seed {seed}: {rule}");
 }
 
 /// I-6
 #[test]
 fn a_generation_used_again_is_found() {
-    let (seed, rule) = search(FOUND_WITHIN, Some(Fault::GenerationReused)).expect("found");
+    let (seed, rule) = find(Fault::GenerationReused);
     assert!(rule.contains("I-6"), "seed {seed}: {rule}");
 }
 
 #[test]
 fn a_change_that_a_watch_drops_is_found() {
-    let (seed, rule) = search(FOUND_WITHIN, Some(Fault::ChangeDropped)).expect("found");
+    let (seed, rule) = find(Fault::ChangeDropped);
     assert!(rule.contains("does not recover"), "seed {seed}: {rule}");
 }
 
 /// I-7
 #[test]
 fn a_reader_that_ignores_its_lease_is_found() {
-    let (seed, rule) = search(FOUND_WITHIN, Some(Fault::ReadersLeaseIgnored)).expect("found");
+    let (seed, rule) = find(Fault::ReadersLeaseIgnored);
     assert!(rule.contains("I-7"), "seed {seed}: {rule}");
 }
 
 /// I-7
 #[test]
 fn a_new_lease_for_a_region_that_is_wanted_back_is_found() {
-    let (seed, rule) = search(FOUND_WITHIN, Some(Fault::NewLeaseForOldRegions)).expect("found");
+    let (seed, rule) = find(Fault::NewLeaseForOldRegions);
     assert!(rule.contains("I-7"), "seed {seed}: {rule}");
 }
 
 /// I-6
 #[test]
 fn memory_released_under_its_readers_is_found() {
-    let (seed, rule) = search(FOUND_WITHIN, Some(Fault::ReadersNotAwaited)).expect("found");
+    let (seed, rule) = find(Fault::ReadersNotAwaited);
     assert!(rule.contains("I-6"), "seed {seed}: {rule}");
 }
 
 /// I-2
 #[test]
 fn sessions_that_are_counted_are_found() {
-    let (seed, rule) = search(FOUND_WITHIN, Some(Fault::SessionsCounted)).expect("found");
+    let (seed, rule) = find(Fault::SessionsCounted);
     assert!(rule.contains("I-2"), "seed {seed}: {rule}");
 }
 
 /// I-2
 #[test]
 fn a_repeat_in_flight_that_is_ordered_again_is_found() {
-    let (seed, rule) = search(FOUND_WITHIN, Some(Fault::RepeatOrdered)).expect("found");
+    let (seed, rule) = find(Fault::RepeatOrdered);
     assert!(rule.contains("I-2"), "seed {seed}: {rule}");
 }
 
 /// I-2
 #[test]
 fn parts_of_a_group_that_do_not_see_each_other_are_found() {
-    let (seed, rule) = search(FOUND_WITHIN, Some(Fault::GroupUnseen)).expect("found");
+    let (seed, rule) = find(Fault::GroupUnseen);
     assert!(rule.contains("I-2"), "seed {seed}: {rule}");
 }
 
 /// I-2
 #[test]
 fn a_push_sent_again_after_its_session_expired_is_found() {
-    let (seed, rule) = search(FOUND_WITHIN, Some(Fault::DoubtForgotten)).expect("found");
+    let (seed, rule) = find(Fault::DoubtForgotten);
     assert!(rule.contains("I-2"), "seed {seed}: {rule}");
 }
 
 /// I-9
 #[test]
 fn a_pull_that_asks_the_catalogue_first_is_found() {
-    let (seed, rule) = search(FOUND_WITHIN, Some(Fault::MapAskedFirst)).expect("found");
+    let (seed, rule) = find(Fault::MapAskedFirst);
     assert!(rule.contains("I-9"), "seed {seed}: {rule}");
 }

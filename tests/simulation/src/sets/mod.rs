@@ -1,0 +1,190 @@
+//! A simulation of one replica set: three nodes, the catalogue and three clients, on a network that
+//! loses, delays and repeats messages. Nodes are killed, paused, cut off and lose their disks.
+//!
+//! The copies are the [`Replica`](mneme_server::replica::Replica) that a node runs, and the
+//! catalogue is the real state machine with the real leases and controller. Raft is left to the
+//! other simulation, so a history takes milliseconds.
+//!
+//! * `catalogue`, `node`, `client`: the actors.
+//! * `files`: a copy's log and checkpoint.
+//! * `network`: the clock, and the messages in flight.
+//! * `chaos`: the faults.
+//! * `rules`: what must hold after every step and at the end.
+//! * `loose`: wrong readings of the protocol, which can be planted.
+
+mod catalogue;
+mod chaos;
+mod client;
+mod files;
+mod loose;
+mod network;
+mod node;
+mod rules;
+
+use std::sync::Arc;
+
+use mneme_proto::ids::{NodeId, TableId};
+use mneme_proto::schema::{Dtype, Durability, RowSchema, TableKind, TableSpec};
+use mneme_server::shard::rules::TableRules;
+use rand::Rng;
+
+use catalogue::Catalogue;
+use client::Client;
+use network::{Host, Network};
+use node::Node;
+use rules::Rules;
+
+pub use loose::Loose;
+
+/// How long faults are injected, in virtual milliseconds.
+const STORM_MS: u64 = 12_000;
+
+/// The time after the last fault within which pushes must resume and all copies must agree.
+const RECOVERY_MS: u64 = 30_000;
+
+/// Every actor acts at this interval.
+const TICK_MS: u64 = 50;
+
+/// The only table.
+const TABLE: TableId = TableId(1);
+
+/// What happened in a history that broke no rule.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Summary {
+    /// Pushes that were acknowledged.
+    pub pushes: u64,
+    /// Promotions that a node carried out.
+    pub fail_overs: u64,
+    /// Those in which the new primary held uncommitted entries.
+    pub fail_overs_with_uncommitted: u64,
+    /// Uncommitted entries that a later primary replaced.
+    pub truncations: u64,
+    /// Copies that were removed from the set.
+    pub removals: u64,
+}
+
+impl std::ops::AddAssign for Summary {
+    fn add_assign(&mut self, other: Self) {
+        self.pushes += other.pushes;
+        self.fail_overs += other.fail_overs;
+        self.fail_overs_with_uncommitted += other.fail_overs_with_uncommitted;
+        self.truncations += other.truncations;
+        self.removals += other.removals;
+    }
+}
+
+/// What all actors share.
+struct World {
+    network: Network,
+    rules: Rules,
+    table: Arc<TableRules>,
+    durability: Durability,
+    /// Whether primaries keep their backups until the faults are over. A removed copy stays removed,
+    /// so only such histories have many fail-overs.
+    is_patient: bool,
+    loose: Option<Loose>,
+    summary: Summary,
+}
+
+impl World {
+    fn now_ms(&self) -> u64 {
+        self.network.now_ms
+    }
+
+    fn is(&self, loose: Loose) -> bool {
+        self.loose == Some(loose)
+    }
+
+    fn is_calm(&self) -> bool {
+        self.now_ms() >= STORM_MS
+    }
+}
+
+/// One history.
+struct History {
+    world: World,
+    catalogue: Catalogue,
+    nodes: Vec<Node>,
+    clients: Vec<Client>,
+}
+
+/// Runs the history of `seed`, with `loose` planted if given.
+///
+/// # Errors
+/// The broken rule, with the virtual time.
+pub fn run(seed: u64, loose: Option<Loose>) -> Result<Summary, String> {
+    let mut history = History::new(seed, loose);
+    let ended = history.run();
+    let now_ms = history.world.now_ms();
+    ended.map_err(|rule| format!("at {now_ms} ms: {rule}"))?;
+    Ok(history.world.summary)
+}
+
+impl History {
+    fn new(seed: u64, loose: Option<Loose>) -> Self {
+        let mut network = Network::new(seed);
+        let durability = match network.rng.random_bool(0.75) {
+            true => Durability::Disk,
+            false => Durability::Memory,
+        };
+        let spec = TableSpec {
+            shards: 1,
+            tenant: "default".into(),
+            durability,
+            ..TableSpec::new("t", TableKind::Hashed, RowSchema::single(Dtype::F32, 1))
+        };
+        let (copies, is_patient) = (network.rng.random_range(2..=3), network.rng.random());
+        let mut world = World {
+            network,
+            rules: Rules::default(),
+            table: Arc::new(TableRules::new(TABLE, &spec)),
+            durability,
+            is_patient,
+            loose,
+            summary: Summary::default(),
+        };
+        let mut catalogue = Catalogue::new();
+        let mut nodes: Vec<_> = (1..=copies).map(|id| Node::new(NodeId(id))).collect();
+        for node in &mut nodes {
+            node.start(&mut world, &mut catalogue);
+        }
+        catalogue.create(spec, nodes.iter().map(|node| node.id).collect());
+        for node in &mut nodes {
+            node.follow(&mut world, &catalogue.map_on(node.id));
+            catalogue.report(node.id, node.incarnation(), true);
+        }
+        Self {
+            world,
+            catalogue,
+            nodes,
+            clients: (0..3).map(Client::new).collect(),
+        }
+    }
+
+    fn run(&mut self) -> Result<(), String> {
+        for tick_ms in (0..STORM_MS + RECOVERY_MS).step_by(TICK_MS as usize) {
+            while let Some((from, to, message)) = self.world.network.next_until(tick_ms) {
+                let world = &mut self.world;
+                match to {
+                    Host::Catalogue => self.catalogue.receive(world, from, message),
+                    Host::Node(id) => self.nodes[id.0 as usize - 1].receive(world, from, message),
+                    Host::Client(id) => self.clients[id].receive(world, message),
+                }
+                self.check_step()?;
+            }
+            self.disturb();
+            self.catalogue.tick(&mut self.world);
+            for node in &mut self.nodes {
+                node.tick(&mut self.world, &mut self.catalogue);
+            }
+            for client in &mut self.clients {
+                client.tick(&mut self.world, &self.catalogue);
+            }
+            self.check_step()?;
+            if self.has_ended()? {
+                return Ok(());
+            }
+        }
+        Err("pushes do not resume, or the copies do not agree".into())
+    }
+}

@@ -1,0 +1,124 @@
+//! What must hold in every history.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mneme_proto::ids::{LogIndex, NodeId};
+use mneme_server::limits::CLIENT_LEASE;
+use mneme_server::shard::entry::EntryId;
+
+use super::History;
+use super::client::SHARED_KEY;
+use super::loose::holds;
+use super::node::SimulatedCopy;
+
+/// What has happened so far, as far as the rules need it.
+#[derive(Default)]
+pub(super) struct Rules {
+    /// The first rule that an actor has seen broken.
+    broken: Option<String>,
+    /// For indexes up to which a copy had applied its log: the entry, and the sum of the keys.
+    committed: BTreeMap<LogIndex, (EntryId, u64)>,
+    /// The last entry that a client may have seen.
+    seen: LogIndex,
+    /// Dead primaries whose memory clients may still read: its last entry, and until when.
+    dead_primaries: Vec<(LogIndex, u64)>,
+    /// The keys of the acknowledged pushes.
+    pub(super) acknowledged: Vec<u64>,
+    /// The nodes whose copies a fault has destroyed.
+    pub(super) destroyed: BTreeSet<NodeId>,
+    /// The nodes whose copies a primary has asked to remove.
+    pub(super) removal_asked: BTreeSet<NodeId>,
+}
+
+impl Rules {
+    pub(super) fn broken(&mut self, rule: String) {
+        self.broken.get_or_insert(rule);
+    }
+
+    /// Whether the node's copy must still be able to serve the shard.
+    pub(super) fn can_rely_on(&self, node: NodeId) -> bool {
+        !self.destroyed.contains(&node) && !self.removal_asked.contains(&node)
+    }
+
+    /// Notes that a primary has died whose lease lasts until `until_ms`.
+    pub(super) fn outlives(&mut self, last: LogIndex, now_ms: u64, until_ms: u64) {
+        let until_ms = until_ms.min(now_ms + CLIENT_LEASE.as_millis() as u64);
+        self.dead_primaries.push((last, until_ms));
+    }
+
+    /// I-4, I-10: all copies apply the same entries, to the same effect.
+    fn check_applied(&mut self, node: NodeId, copy: &SimulatedCopy) -> Result<(), String> {
+        let (applied, keys) = (copy.applied(), copy.rows().all().keys().sum());
+        match *self.committed.entry(applied.index).or_insert((applied, keys)) {
+            first if first == (applied, keys) => Ok(()),
+            first => Err(format!("I-4: {node} has applied {applied:?}, another copy {first:?}")),
+        }
+    }
+}
+
+impl History {
+    pub(super) fn check_step(&mut self) -> Result<(), String> {
+        let world = &mut self.world;
+        world.rules.broken.take().map_or(Ok(()), Err)?;
+        let mut readable = Vec::new();
+        for node in &self.nodes {
+            let (Some(process), Some(copy)) = (&node.process, node.copy()) else {
+                continue;
+            };
+            world.rules.check_applied(node.id, copy)?;
+            readable.extend(process.is_readable(world).then(|| copy.last()));
+        }
+        if readable.len() > 1 {
+            return Err("I-3: two primaries serve".into());
+        }
+        let (now_ms, rules) = (world.now_ms(), &mut world.rules);
+        rules.dead_primaries.retain(|dead| now_ms < dead.1);
+        rules.seen = readable.iter().copied().fold(rules.seen, LogIndex::max);
+        let dead = rules.dead_primaries.iter().map(|dead| dead.0);
+        if let Some(last) = readable.into_iter().chain(dead).find(|l| *l < rules.seen) {
+            return Err(format!("I-4: reads go back from entry {} to {last}", rules.seen));
+        }
+        let newest = rules.committed.values().next_back();
+        let newest = newest.map_or(EntryId::default(), |(entry, _)| *entry);
+        match self.listed().find(|(_, copy)| !holds(copy, newest)) {
+            Some((node, _)) => Err(format!("I-1: {node} is listed and lacks {newest:?}")),
+            None => Ok(()),
+        }
+    }
+
+    /// The listed copies that are in a process's memory.
+    fn listed(&self) -> impl Iterator<Item = (NodeId, &SimulatedCopy)> {
+        let listed = self.catalogue.set().replicas.iter().filter(|r| !r.gone);
+        listed.filter_map(|r| Some((r.node, self.nodes[r.node.0 as usize - 1].copy()?)))
+    }
+
+    /// Whether the faults are over, every client has pushed again, and all copies agree. The rows
+    /// must then show each acknowledged push once (I-1, I-2).
+    pub(super) fn has_ended(&self) -> Result<bool, String> {
+        let rules = &self.world.rules;
+        if !self.nodes.iter().any(|node| rules.can_rely_on(node.id)) {
+            // A primary asked for the removal of the others and was destroyed; that may be final.
+            return Ok(self.world.is_calm());
+        }
+        let copies: Vec<_> = self.listed().map(|(_, copy)| copy).collect();
+        let is_settled = |copy: &&SimulatedCopy| copy.applied() == copies[0].held();
+        if !self.clients.iter().all(|client| client.is_done)
+            || copies.len() < self.catalogue.set().replicas.len()
+            || !copies.iter().all(is_settled)
+        {
+            return Ok(false);
+        }
+        let rows = copies[0].rows();
+        if copies.iter().any(|copy| copy.rows().all() != rows.all()) {
+            return Err("I-10: the copies differ".into());
+        }
+        let value = |key| rows.get(key).map(|(row, _)| row[0]);
+        if let Some(key) = rules.acknowledged.iter().find(|k| value(**k) != Some(1.0)) {
+            return Err(format!("I-2: the push to {key} left {:?}", value(*key)));
+        }
+        match value(SHARED_KEY) == Some((rows.all().len() - 1) as f32) {
+            true => Ok(true),
+            false => Err("I-2: the shared key does not count each push once".into()),
+        }
+    }
+}
