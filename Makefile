@@ -18,7 +18,7 @@ DEMO_BINARY := $(if $(wildcard $(BUILT)/build/ibverbs-sys-*),$(BINARY),-p mneme-
 DEMO_TABLE := .demo/model.safetensors
 DEMO_TENSOR := embeddings.word_embeddings.weight
 
-.PHONY: help packages demo build wheel docs test test-workspace test-python test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim soak
+.PHONY: help packages demo build wheel docs test test-workspace test-python test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim soak
 
 help: ## List the targets.
 	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-8s %s\n' "$$name" "$$what"; done
@@ -43,7 +43,7 @@ wheel: ## Build the manylinux wheel into target/wheels (needs pip).
 docs: ## Build the documentation site into target/docs/site (installs mdbook there if missing).
 	scripts/build_docs $(TARGET)
 
-test: test-loom test-address test-miri test-doc test-simulation test-workspace test-python vm ## Run all tests.
+test: test-loom test-address test-miri test-doc test-simulation test-workspace test-python test-guests ## Run all tests, the long ones in their short forms.
 
 # The process tests run the real binary, so it is built first, in the tests' profile.
 test-workspace:
@@ -57,12 +57,16 @@ test-python:
 
 # Guests are emulated, so the path of a row is optimized for them.
 GUEST_BUILD := --locked --workspace --all-features $(foreach crate,net client server,--config profile.dev.package.mneme-$(crate).opt-level=1)
-# `make vm ONLY=word` runs the tests with that word in their name.
+# `make vm ONLY=word` runs the tests with any of these words in their names.
 vm: ## Test RDMA and CXL in emulated guests (downloads Debian packages into the user's cache).
 	@why=$$(tests/vm/guest/fetch --check) || { echo "SKIP vm: $$why"; exit 0; }; set -x; \
 	tests/vm/guest/image; \
 	$(CARGO) build $(GUEST_BUILD) --lib --bins --examples; \
 	$(CARGO) test $(GUEST_BUILD) --test vm -- --test-threads 1 $(ONLY)
+
+# The short form of `make vm`: rows by RDMA, on a CXL device, and on one that two hosts share.
+test-guests:
+	$(MAKE) vm ONLY="rows_are_served_and_trained_over_rdma bulk_rows_come_back another_host_reads"
 
 # Hundreds of histories of catalogue, nodes and clients, and mistakes that must be found.
 test-simulation:
@@ -111,9 +115,9 @@ fuzz: ## Fuzz every decoder with libFuzzer, FUZZ_SECONDS=60 each (needs: cargo i
 SEEDS ?= 10000
 SIMULATION := cd tests/simulation && CARGO_TARGET_DIR=$(abspath $(TARGET))/simulation $(CARGO) test --locked --test seeds
 sim: ## Simulate catalogue, nodes and clients: SEEDS=10000 histories of lost messages, disks and processes.
-	export MNEME_SIM_SEEDS=$(SEEDS) && $(SIMULATION) --release no_seed_breaks_a_rule
+	export MNEME_SIM_SEEDS=$(SEEDS) && $(SIMULATION) --release no_seed_breaks_a_rule -- --nocapture
 
-soak: ## Long runs, not in CI: property tests with many cases, deeper loom, process tests repeated.
+soak: vm ## Long runs, not in CI: property tests with many cases, deeper loom, process tests repeated.
 	PROPTEST_CASES=20000 $(CARGO) test --locked --release -p mneme-proto -p mneme-memory -p mneme-net -p mneme-meta -p mneme-server -p mneme-client
 	LOOM_MAX_PREEMPTIONS=5 RUSTFLAGS="--cfg loom -A dead_code -A unused" $(CARGO) test --locked --release -p mneme-memory --lib --target-dir $(TARGET)/loom
 	$(CARGO) build --locked --workspace --all-features --lib --bins --examples

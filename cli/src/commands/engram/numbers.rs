@@ -27,7 +27,8 @@ pub struct NumbersArgs {
     /// Heads of each order.
     #[arg(long, value_name = "H")]
     heads: Option<u32>,
-    /// Rows of a head, for each order; a head gets the next free prime from there on.
+    /// The least number of rows of a head, for each order. Each head gets the smallest prime from
+    /// that number on that no other head has.
     #[arg(long, value_name = "R,..", value_delimiter = ',')]
     sizes: Vec<u64>,
     /// Layers of the model that have Engram rows.

@@ -58,8 +58,9 @@ impl NodeWindows {
         })
     }
 
-    /// Returns the windows if their lease is valid. On `None` the call must use frames, which also
-    /// report why there is no session. Only a call that requires RDMA waits for anything here.
+    /// Returns the node's memory ranges that may be read by RDMA, if the lease on them is valid.
+    /// On `None` the caller pulls by frames instead, and that pull reports any fault of the node.
+    /// A call that was told to use RDMA waits for the connection; any other call never waits here.
     pub(crate) async fn ready(self: &Arc<Self>, rows: Rows, call: Call) -> Option<Arc<Attached>> {
         let to = &self.link;
         let session = to.rdma.reads.session(to, call).await.ok()??;
