@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mneme_proto::control::{
-    CatalogueRequest, CatalogueResponse, ClusterStatus, TableRef, TableSummary,
+    CatalogueRequest, CatalogueResponse, ClusterStatus, TableCopies, TableRef, TableSummary,
 };
 use mneme_proto::grant::{Grant, Level};
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Durability, TableKind, TableSpec};
+use mneme_proto::schema::{Durability, SchemaError, TableKind, TableSpec};
 use mneme_proto::table_options::{RowSeed, TableOptions};
 
 use crate::cluster::{ClusterLinks, unexpected};
@@ -29,6 +29,8 @@ pub struct CreateOptions {
     to_load: bool,
     protected: bool,
     row_seed: Option<RowSeed>,
+    replicas: Option<u32>,
+    min_replicas: Option<u32>,
 }
 
 impl CreateOptions {
@@ -63,10 +65,38 @@ impl CreateOptions {
         self
     }
 
-    fn table_options(&self) -> TableOptions {
+    /// Sets the number of copies of each shard, each on a node of its own. The default is 1. With
+    /// two or more, the table loses no acknowledged push and is served while any one node fails.
+    #[must_use]
+    pub const fn replicas(mut self, replicas: u32) -> Self {
+        self.replicas = Some(replicas);
+        self
+    }
+
+    /// Sets the number of copies below which a shard refuses pushes. The default is 1.
+    #[must_use]
+    pub const fn min_replicas(mut self, min_replicas: u32) -> Self {
+        self.min_replicas = Some(min_replicas);
+        self
+    }
+
+    /// The settings that a table created with these options has beside its spec.
+    ///
+    /// # Errors
+    /// [`SchemaError`] if a number of copies is 0 or too large.
+    pub fn table_options(&self) -> Result<TableOptions, SchemaError> {
+        // One copy is sent as the default, which catalogues of earlier releases understand.
+        let copies = |name, number| match number {
+            Some(0) => Err(SchemaError::new(name, "it must be at least 1")),
+            None | Some(1) => Ok(0),
+            Some(number) => Ok(number),
+        };
         let mut options = TableOptions::default();
         (options.protected, options.row_seed) = (self.protected, self.row_seed);
-        options
+        options.replicas = copies(TableOptions::REPLICAS, self.replicas)?;
+        options.min_replicas = copies(TableOptions::MIN_REPLICAS, self.min_replicas)?;
+        options.validate()?;
+        Ok(options)
     }
 }
 
@@ -203,7 +233,7 @@ impl Client {
             spec,
             loading: options.to_load,
             expected_rows: options.expected_rows,
-            options: options.table_options(),
+            options: options.table_options().map_err(Refusal::from)?,
         };
         let map = self.0.cluster.ask_map(request, deadline).await?;
         match options.to_load {
@@ -253,8 +283,8 @@ impl Client {
         self.0.open_served(&map, deadline).await
     }
 
-    /// Changes a table's options while pushes continue: the optimizer's `lr`, `max-rows` and
-    /// `max-bytes`. The value `none` removes a limit.
+    /// Changes a table's options while pushes continue: the optimizer's `lr`, `min_replicas`,
+    /// `max-rows` and `max-bytes`. The value `none` removes a limit.
     ///
     /// It returns when each node of the table has confirmed the change or has lost its lease, so
     /// every later push uses the new options. Nodes that were not reached are logged as a warning;
@@ -396,6 +426,24 @@ impl Client {
         {
             CatalogueResponse::Tables(tables) => Ok(tables),
             other => Err(unexpected(&other)),
+        }
+    }
+
+    /// The state of the replica sets of all replicated tables that this client may read.
+    ///
+    /// # Errors
+    /// [`ClientError::Catalogue`].
+    pub async fn list_copies(&self) -> Result<Vec<TableCopies>, ClientError> {
+        let cluster = &self.0.cluster;
+        match cluster
+            .ask(CatalogueRequest::ListCopies, cluster.deadline(None))
+            .await
+        {
+            Ok(CatalogueResponse::Copies(tables)) => Ok(tables),
+            Ok(other) => Err(unexpected(&other)),
+            // A cluster of release 0.2.0 or older has no replicated tables.
+            Err(ClientError::Refused(Refusal::Version { .. })) => Ok(Vec::new()),
+            Err(error) => Err(error),
         }
     }
 

@@ -95,7 +95,7 @@ pub use interrupt::{Interrupt, SharedInterrupt};
 pub use mneme_net::rdma::{DeviceChoice, Rdma, RdmaError};
 pub use mneme_net::{CatalogueError, CertError, HostPort, NetError};
 pub use mneme_proto::control::{
-    ClusterStatus, NodeStatus, PoolReport, SealedReplica, SealedVersion, TableSummary,
+    ClusterStatus, NodeStatus, PoolReport, SealedReplica, SealedVersion, TableCopies, TableSummary,
     TableVersions,
 };
 pub use mneme_proto::engram::{EngramGeometry, EngramLayer, EngramSpec, VocabularyDigest};
@@ -127,6 +127,7 @@ pub use table::describe::{ShardReport, TableReport};
 pub use table::missing::MissingShard;
 pub use table::recover::{RecoveredShard, RecoveryReport};
 pub use table::scan::{Scan, ScanRows};
+pub use table::verify::{Verdict, VerifiedCopy, VerifiedShard, VerifyReport};
 pub use versions::load::{LoadAt, LoadRows, Loader};
 
 /// The doc tests compile the Rust blocks of the manual's page on this crate.

@@ -111,6 +111,23 @@ pub(crate) const TRY_HALVED_ABOVE: Duration = Duration::from_secs(2);
 /// as dead. It is short against a node's lease.
 pub(crate) const DEAD_CHECKED_EVERY: Duration = Duration::from_millis(50);
 
+/// A read of sealed rows goes to another copy when its node has answered nothing for this long. It
+/// is far above the time of a frame, and above a retransmission.
+pub(crate) const COPY_SILENT_AFTER: Duration = Duration::from_millis(300);
+
+/// How long the catalogue may take to announce that a node is dead: its lease, and an election.
+pub(crate) const DEATH_ANNOUNCED_WITHIN: Duration = Duration::from_secs(6);
+
+/// How often a dispatcher whose parts pause between tries looks for a new primary in its map.
+pub(crate) const PRIMARY_CHECKED_EVERY: Duration = Duration::from_millis(10);
+
+/// The retries after a fail-over that the budget need not pay for. The wait for the new primary has
+/// emptied the budget, and that primary may get its map a moment after the client.
+pub(crate) const RETRIES_AFTER_FAIL_OVER: u32 = 6;
+
+/// The pause before copies that were at different positions are compared again.
+pub(crate) const VERIFY_PAUSE: Duration = Duration::from_millis(100);
+
 /// The default for how long the coalescer lets a small pull wait for others to join.
 pub const COALESCE_US_DEFAULT: u64 = 20;
 

@@ -12,8 +12,8 @@ use mneme_proto::refusal::Refusal;
 
 use crate::error::NodeFault;
 use crate::limits::{
-    PAUSE_FIRST, PAUSE_MAX, PAUSE_OVER_BUDGET, RETRY_FLOOR_PER_S, RETRY_RESERVE, RETRY_SHARE,
-    RETRY_TIME_MIN, TRIES_MAX, TRY_HALVED_ABOVE,
+    PAUSE_FIRST, PAUSE_MAX, PAUSE_OVER_BUDGET, RETRIES_AFTER_FAIL_OVER, RETRY_FLOOR_PER_S,
+    RETRY_RESERVE, RETRY_SHARE, RETRY_TIME_MIN, TRIES_MAX, TRY_HALVED_ABOVE,
 };
 
 /// Retries that all calls of a client share, so that an outage does not multiply its load.
@@ -72,6 +72,17 @@ pub(crate) enum Retry {
 }
 
 impl Retry {
+    /// Like [`Retry::of`]. With `has_spare` the shard has another copy, which takes over from one
+    /// that is out of service.
+    pub(crate) fn of_copy(fault: &NodeFault, has_spare: bool) -> Self {
+        match fault {
+            NodeFault::Refused(refusal) if has_spare && refusal.is_out_of_service() => {
+                Self::UntilDeadline
+            }
+            _ => Self::of(fault),
+        }
+    }
+
     pub(crate) fn of(fault: &NodeFault) -> Self {
         match fault {
             NodeFault::Deadline(_)
@@ -100,9 +111,19 @@ pub(crate) struct Backoff {
     failures: u32,
     /// The failures of kind [`Retry::Briefly`].
     lasting_failures: u32,
+    /// Up to this many failures, retries need no budget.
+    free_failures: u32,
 }
 
 impl Backoff {
+    /// The retries at a new primary, which begin anew.
+    pub(crate) fn after_fail_over() -> Self {
+        Self {
+            free_failures: RETRIES_AFTER_FAIL_OVER,
+            ..Self::default()
+        }
+    }
+
     /// When a try that begins now times out. It leaves time for another one, so that a silent link
     /// does not use up the deadline, except at the very end.
     pub(crate) fn timeout(self, now: Instant, deadline: Instant) -> Instant {
@@ -123,7 +144,7 @@ impl Backoff {
     /// The pause before the next try. A retry that the [`Budget`] has not paid for waits longer.
     /// `chance` is uniform in `[0, 1)`.
     pub(crate) fn pause(self, is_paid: bool, chance: f64) -> Duration {
-        match is_paid {
+        match is_paid || self.failures <= self.free_failures {
             true => jittered(exponential(self.failures), chance),
             false => jittered(PAUSE_OVER_BUDGET, chance),
         }

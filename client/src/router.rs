@@ -1,7 +1,10 @@
 //! The router: a table's map made ready for the hot path. Key to shard to node, in a few
 //! arithmetic steps and one load.
 //!
-//! The router does no I/O, holds no links and is immutable.
+//! The router does no I/O, holds no links and is immutable. [`copies`] chooses the copy that each
+//! shard is routed to.
+
+mod copies;
 
 use std::sync::Arc;
 
@@ -12,12 +15,14 @@ use mneme_proto::ids::{
 };
 use mneme_proto::limits::SHARDS_MAX;
 use mneme_proto::map::{
-    Coherence, LOADING_REMEDY, Medium, NodeEntry, PathCost, PathKind, ShardEntry, TableMap,
-    TableState,
+    Coherence, LOADING_REMEDY, Medium, NodeEntry, PathCost, PathKind, ReplicaEntry, ShardEntry,
+    TableMap, TableState,
 };
 use mneme_proto::mix64::mix64;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
+
+pub(crate) use copies::Preference;
 
 /// Why bytes are not a usable map.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -76,9 +81,11 @@ struct ShardRoute {
     /// Index into `nodes`, or [`NO_NODE`].
     node: u32,
     epoch: u64,
+    /// Whether another copy could take over from that node.
+    has_spare: bool,
 }
 
-/// The node index of a shard that currently has no replica.
+/// The node index of a shard that has no primary at present.
 pub(crate) const NO_NODE: u32 = u32::MAX;
 
 /// The cost assumed for a node that reports none: a call of a few tens of µs.
@@ -114,6 +121,10 @@ pub(crate) struct Router {
     pub(crate) nodes: Vec<Arc<NodeRoute>>,
     /// Whether any node offers RDMA.
     pub(crate) offers_rdma: bool,
+    /// Whether the table was created with several copies of each shard.
+    pub(crate) is_replicated: bool,
+    /// The sum of the shards' epochs, which changes with every fail-over.
+    pub(crate) epochs: u64,
 }
 
 impl Router {
@@ -121,29 +132,21 @@ impl Router {
     pub(crate) fn new(archive: &[u8]) -> Result<Self, MapError> {
         let map: TableMap = codec::decode(archive)?;
         check(&map)?;
-        Ok(Self::of(map, archive))
+        Ok(Self::of(map, archive, &Preference::default()))
     }
 
-    /// The router for a load. It routes the shards of dead nodes to their stand-in replicas.
-    pub(crate) fn for_load(&self) -> Self {
-        let mut map = self.map();
-        for shard in &mut map.shards {
-            shard
-                .replicas
-                .sort_by_key(|replica| map.nodes[replica.node as usize].dead);
-        }
-        Self::of(map, &self.archive)
+    /// Whether shards are read from any of their copies, so that a [`Preference`] matters.
+    pub(crate) fn reads_any_copy(&self) -> bool {
+        self.is_replicated && self.generation != TableGeneration(0)
     }
 
-    fn of(map: TableMap, archive: &[u8]) -> Self {
-        let shards: Vec<ShardRoute> = map
-            .shards
-            .iter()
-            .map(|shard| ShardRoute {
-                node: shard.primary().map_or(NO_NODE, |r| r.node),
-                epoch: shard.epoch.0,
-            })
-            .collect();
+    /// The router of the same map with another choice among sealed copies.
+    pub(crate) fn preferring(&self, preference: &Preference) -> Self {
+        Self::of(self.map(), &self.archive, preference)
+    }
+
+    fn of(map: TableMap, archive: &[u8], preference: &Preference) -> Self {
+        let shards = copies::routes(&map, preference);
         let nodes = nodes_of(&map);
         let spec = map.spec;
         let mut by_rank: Vec<u32> = (0..shards.len() as u32).collect();
@@ -162,6 +165,10 @@ impl Router {
             default_row: spec.default_row(),
             hash_shift: 63 - spec.shards.trailing_zeros(),
             spec: Arc::new(spec),
+            is_replicated: map.options.copies() > 1,
+            epochs: shards
+                .iter()
+                .fold(0, |sum, shard| shard.epoch.wrapping_add(sum)),
             shards,
             by_rank,
             rank,
@@ -218,7 +225,7 @@ impl Router {
         self.by_rank[rank as usize]
     }
 
-    /// Index of the shard's primary in `nodes`, or [`NO_NODE`].
+    /// Index in `nodes` of the shard's primary or of the chosen sealed copy, or [`NO_NODE`].
     #[inline]
     pub(crate) fn node_of(&self, shard: u32) -> u32 {
         self.shards[shard as usize].node
@@ -235,7 +242,7 @@ impl Router {
     /// [`Refusal::Unavailable`] while the shard has none.
     pub(crate) fn primary(&self, shard: u32) -> Result<&Arc<NodeRoute>, Refusal> {
         self.node(shard).ok_or_else(|| Refusal::Unavailable {
-            why: format!("shard {shard} has no replica at present"),
+            why: format!("shard {shard} has no primary at present"),
         })
     }
 
@@ -265,7 +272,60 @@ impl Router {
         self.shards[shard as usize].epoch
     }
 
-    /// The nodes that hold a shard of the table.
+    /// Whether another copy of the shard could take over from the one that it is routed to.
+    pub(crate) fn has_spare(&self, shard: u32) -> bool {
+        self.shards[shard as usize].has_spare
+    }
+
+    /// Whether any shard that is routed to this node has a spare copy.
+    pub(crate) fn has_spare_for(&self, node: u32) -> bool {
+        self.is_replicated && self.shards.iter().any(|s| s.node == node && s.has_spare)
+    }
+
+    /// Whether the shard is routed to this process, and it is not known to be dead.
+    pub(crate) fn routes_to(&self, shard: u32, route: &NodeRoute) -> bool {
+        self.node(shard).is_some_and(|now| {
+            (now.id, now.incarnation) == (route.id, route.incarnation) && !self.is_dead(now)
+        })
+    }
+
+    /// Whether the map lists this process, and it is not dead.
+    pub(crate) fn lists_alive(&self, route: &NodeRoute) -> bool {
+        let mut nodes = self.nodes.iter();
+        nodes.any(|now| (now.id, now.incarnation, now.dead) == (route.id, route.incarnation, false))
+    }
+
+    /// For each node, the shards of which it has a copy that `is_wanted`. A shard without such a
+    /// copy is listed with its first one, so that asking that node shows what is wrong.
+    pub(crate) fn copies_by_node(
+        &self,
+        is_wanted: impl Fn(&NodeRoute, &ReplicaEntry) -> bool,
+    ) -> Vec<(Arc<NodeRoute>, Vec<ShardIndex>)> {
+        let mut all: Vec<_> = self.nodes.iter().map(|n| (n.clone(), vec![])).collect();
+        for (shard, index) in self.map().shards.iter().zip(0..) {
+            let wanted = |copy: &&ReplicaEntry| is_wanted(&self.nodes[copy.node as usize], copy);
+            let mut copies: Vec<_> = shard.replicas.iter().filter(wanted).collect();
+            if !self.is_replicated {
+                // A second entry is a stand-in, which the shard's own copy makes unnecessary.
+                copies.truncate(1);
+            }
+            if copies.is_empty() {
+                copies.extend(shard.replicas.first());
+            }
+            for copy in copies {
+                all[copy.node as usize].1.push(ShardIndex(index));
+            }
+        }
+        all.retain(|(_, shards)| !shards.is_empty());
+        all
+    }
+
+    /// [`Router::copies_by_node`] of the copies that are not lost and whose nodes are not dead.
+    pub(crate) fn live_copies(&self) -> Vec<(Arc<NodeRoute>, Vec<ShardIndex>)> {
+        self.copies_by_node(|node, copy| !node.dead && !copy.lost)
+    }
+
+    /// The nodes that a shard of the table is routed to.
     pub(crate) fn routes(&self) -> Vec<Arc<NodeRoute>> {
         let shards = self.shards_by_node();
         shards.into_iter().map(|(route, _)| route).collect()
@@ -379,7 +439,11 @@ fn pools_of(map: &TableMap) -> Vec<Option<&Medium>> {
 /// it.
 fn shared_pools_of(map: &TableMap) -> Vec<Vec<PoolOffer>> {
     let mut offers = vec![Vec::<PoolOffer>::new(); map.nodes.len()];
-    for replica in map.shards.iter().filter_map(ShardEntry::primary) {
+    let readable = |shard: &ShardEntry| match map.state {
+        TableState::Sealed => shard.replicas.len(),
+        _ => usize::from(shard.primary().is_some()),
+    };
+    for replica in map.shards.iter().flat_map(|s| &s.replicas[..readable(s)]) {
         let (node, own) = (
             &map.nodes[replica.node as usize],
             &mut offers[replica.node as usize],

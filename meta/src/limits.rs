@@ -243,12 +243,28 @@ pub const SERVE_WAIT: Duration = Duration::from_secs(4);
 /// How long a rebuild of the catalogue waits for its nodes to serve again what they have.
 pub const RETURN_WAIT: Duration = Duration::from_secs(10);
 
-/// A node's lease. A node that is silent for this long gets no new shards.
-pub const NODE_LEASE: Duration = Duration::from_secs(3);
+/// A node's lease. A node that is silent for this long is dead, and its backups take over. With a
+/// heartbeat every half second, pushes then resume within three seconds.
+pub const NODE_LEASE: Duration = Duration::from_millis(2500);
 
-/// How often the controller runs: a node is declared dead at most this long after its lease
-/// expires.
+/// How often the controller runs while no lease is about to end and no shard needs a primary.
 pub const CONTROL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The shortest pause of the controller.
+pub const CONTROL_INTERVAL_MIN: Duration = Duration::from_millis(5);
+
+/// How often the controller looks for a copy to promote while a shard has no primary.
+pub const PROMOTION_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A copy is promoted only if its node was heard from this recently: two heartbeats.
+pub const PROMOTED_HEARD_WITHIN: Duration = Duration::from_secs(1);
+
+/// Promotions in one command, which then takes about a megabyte.
+pub const PROMOTIONS_MAX: usize = 65_536;
+
+/// A copy whose log index rises by this much between two reports was salvaged. A salvage skips 2^32
+/// indexes, and no shard commits half as many entries while its node's reports are held up.
+pub const SALVAGE_ADVANCE_MIN: u64 = 1 << 31;
 
 /// The most parts in which one node sends its records for a rebuild. At a few megabytes each, they
 /// hold more than the tables of the largest cluster.

@@ -46,6 +46,10 @@ pub struct Gauges {
     pub nodes: (usize, usize),
     /// The number of tables in each state, by the state's name.
     pub tables: Vec<(&'static str, usize)>,
+    /// Shards of replicated tables with fewer live copies than their table asks for.
+    pub under_replicated_shards: u32,
+    /// Mutable shards that wait for a promotion.
+    pub shards_without_primary: u32,
 }
 
 /// Counters and gauges of one member.
@@ -60,6 +64,8 @@ pub struct Metrics {
     log_index: Gauge,
     links: Gauge,
     cert_not_after: Gauge,
+    under_replicated_shards: Gauge,
+    shards_without_primary: Gauge,
     cert_reloads_refused: Counter,
     handshakes_failed: Counter,
     nodes: Family<StateLabels, Gauge>,
@@ -87,6 +93,14 @@ impl Default for Metrics {
         let log_index = gauge("raft_log_index", "Last log index on disk");
         let links = gauge("links", "Links open");
         let cert_not_after = gauge("cert_not_after_seconds", "End of the certificate");
+        let under_replicated_shards = gauge(
+            "under_replicated_shards",
+            "Shards of replicated tables with fewer live copies than their table asks for",
+        );
+        let shards_without_primary = gauge(
+            "shards_without_primary",
+            "Mutable shards that wait for a backup to be promoted",
+        );
         let mut counter = |name: &str, help: &str| {
             let counter = Counter::default();
             registry.register(name, help, counter.clone());
@@ -114,6 +128,8 @@ impl Default for Metrics {
             log_index,
             links,
             cert_not_after,
+            under_replicated_shards,
+            shards_without_primary,
             cert_reloads_refused,
             handshakes_failed,
             nodes,
@@ -138,6 +154,8 @@ impl Metrics {
         self.term.set(signed(now.term));
         self.applied_index.set(signed(now.applied_index));
         self.log_index.set(signed(now.log_index));
+        (self.under_replicated_shards).set(now.under_replicated_shards.into());
+        (self.shards_without_primary).set(now.shards_without_primary.into());
         let endpoint = &now.endpoint;
         self.links.set(signed(endpoint.links as u64));
         self.cert_not_after.set(signed(endpoint.cert_not_after_s));

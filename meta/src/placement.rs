@@ -3,12 +3,14 @@
 //!
 //! A pull costs one frame for each node that it touches, so a table gets as few nodes as its size
 //! needs. They come from different failure domains, and share its shards in proportion to their
-//! free memory.
+//! free memory. The copies of a shard go to different nodes, and to different domains as far as the
+//! table's nodes have any. The backups of one node's primaries are spread over the other nodes, so
+//! that these share its load after a fail-over.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-pub use mneme_proto::capacity::{check_tier, free_bytes};
+pub use mneme_proto::capacity::{check_tier, free_bytes, too_few_nodes};
 use mneme_proto::ids::NodeId;
 use mneme_proto::limits::{
     DENSE_ROW_OVERHEAD_BYTES, HASHED_ROW_OVERHEAD_BYTES, SHARDS_MAX, SHARDS_PER_NODE_DEFAULT,
@@ -33,34 +35,94 @@ pub struct Target<'a> {
     pub free_bytes: u64,
 }
 
-/// Chooses a node for each shard of a new table. The result is empty if `targets` is. If `spec`
-/// sets a number of shards, that number is kept and spread over as many nodes as possible.
+/// Chooses `copies` nodes for each shard of a new table, the primary first. The result is empty if
+/// there are too few `targets`. If `spec` sets a number of shards, that number is kept and spread
+/// over as many nodes as possible.
 #[must_use]
-pub fn place(spec: &TableSpec, expected_rows: Option<u64>, targets: &[Target<'_>]) -> Vec<NodeId> {
-    let ranked = ranked(targets);
-    if ranked.is_empty() {
+pub fn place(
+    spec: &TableSpec,
+    copies: u32,
+    expected_rows: Option<u64>,
+    targets: &[Target<'_>],
+) -> Vec<Vec<NodeId>> {
+    let copies = copies as usize;
+    let ranked = ranked(targets, copies);
+    if ranked.len() < copies {
         return Vec::new();
     }
+    let for_all_copies = |(nodes, shards): (usize, u32)| (nodes * copies, shards);
     let (nodes, shards) = match (spec.shards, spec.kind, expected_rows) {
-        (shards @ 1.., ..) => (shards as usize, shards.min(SHARDS_MAX)),
-        (0, TableKind::Dense { rows }, _) | (0, _, Some(rows)) => sized(spec, rows, &ranked),
+        (shards @ 1.., ..) => for_all_copies((shards as usize, shards.min(SHARDS_MAX))),
+        (0, TableKind::Dense { rows }, _) | (0, _, Some(rows)) => {
+            for_all_copies(sized(spec, rows, &ranked))
+        }
         (0, TableKind::Hashed, None) => {
             let nodes = ranked.len().min(UNSIZED_NODES_MAX);
             let shards = (nodes as u32 * SHARDS_PER_NODE_DEFAULT).min(UNSIZED_SHARDS_MAX);
             // A row limit can be raised later, so it may only increase the number of nodes and
             // shards.
             let limit = spec.rows_max().map(|max| sized(spec, max.rows, &ranked));
-            (nodes, shards.next_power_of_two()).max(limit.unwrap_or_default())
+            (nodes, shards.next_power_of_two()).max(for_all_copies(limit.unwrap_or_default()))
         }
     };
-    share_out(shards as usize, &ranked[..nodes.min(ranked.len())])
+    let nodes = &ranked[..nodes.clamp(copies, ranked.len())];
+    let primaries = share_out(shards as usize, nodes).into_iter();
+    let mut sets: Vec<_> = primaries.map(|primary| vec![primary]).collect();
+    add_copies(&mut sets, copies, nodes);
+    sets
+}
+
+/// Fills the replica sets of a table up to `copies` members, as far as there are `targets`. The
+/// table stays on the nodes that it has, and gains others until it has `nodes`.
+pub fn refill(sets: &mut [Vec<NodeId>], copies: u32, nodes: usize, targets: &[Target<'_>]) {
+    let copies = copies as usize;
+    let members: BTreeSet<NodeId> = sets.iter().flatten().copied().collect();
+    let is_member = |target: &Target<'_>| members.contains(&target.node);
+    let (mut own, others): (Vec<_>, Vec<_>) = targets.iter().copied().partition(is_member);
+    let mut others = ranked(&others, copies);
+    others.sort_by_key(|other| own.iter().any(|target| target.domain == other.domain));
+    others.truncate(nodes.max(copies).saturating_sub(own.len()));
+    own.append(&mut others);
+    add_copies(sets, copies, &own);
+}
+
+/// Adds nodes to each set until it has `copies`: from the domain in which the set has the fewest,
+/// the node with the fewest copies for its free memory. A node counts again for each set that it
+/// already shares with the set's primary.
+fn add_copies(sets: &mut [Vec<NodeId>], copies: usize, targets: &[Target<'_>]) {
+    let places: BTreeMap<_, _> = targets.iter().map(|t| t.node).zip(0_usize..).collect();
+    let mut held = vec![0_u32; targets.len()];
+    for at in sets.iter().flatten().filter_map(|node| places.get(node)) {
+        held[*at] += 1;
+    }
+    let mut shared = BTreeMap::<Option<NodeId>, Vec<u32>>::new();
+    for set in sets {
+        while set.len() < copies {
+            let shared = shared.entry(set.first().copied());
+            let shared = shared.or_insert_with(|| vec![0; targets.len()]);
+            let members = set.iter().filter_map(|node| places.get(node));
+            let domains: Vec<_> = members.map(|at| targets[*at].domain).collect();
+            let beside = |at: usize| domains.iter().filter(|d| **d == targets[at].domain).count();
+            let load = |at: usize| (&targets[at], held[at] + shared[at]);
+            let order = |a: &usize, b: &usize| {
+                (beside(*a).cmp(&beside(*b))).then_with(|| by_load(load(*a), load(*b)))
+            };
+            let free = (0..targets.len()).filter(|at| !set.contains(&targets[*at].node));
+            let Some(best) = free.min_by(order) else {
+                break;
+            };
+            held[best] += 1;
+            shared[best] += 1;
+            set.push(targets[best].node);
+        }
+    }
 }
 
 /// Chooses new nodes for `shards` shards whose nodes were lost and that hold about `bytes` in
 /// total. The result is empty if `targets` is.
 #[must_use]
 pub fn place_again(shards: usize, bytes: u64, targets: &[Target<'_>]) -> Vec<NodeId> {
-    let ranked = ranked(targets);
+    let ranked = ranked(targets, 1);
     let nodes = nodes_for(bytes, &ranked).max(shards.div_ceil(SPREAD_SHARDS_MIN as usize));
     share_out(shards, &ranked[..nodes.min(ranked.len())])
 }
@@ -98,12 +160,15 @@ fn by_load((a, a_shards): (&Target<'_>, u32), (b, b_shards): (&Target<'_>, u32))
 }
 
 /// Sorts targets by preference: the least loaded node of each failure domain, then the second of
-/// each, and so on. Nodes that are nearly full are left out.
-fn ranked<'a>(targets: &[Target<'a>]) -> Vec<Target<'a>> {
+/// each, and so on. Nodes that are nearly full are left out, unless fewer than `needed` would remain.
+fn ranked<'a>(targets: &[Target<'a>], needed: usize) -> Vec<Target<'a>> {
     let free: u128 = targets.iter().map(|t| u128::from(t.free_bytes)).sum();
     let least = free / targets.len().max(1) as u128 / u128::from(NEARLY_FULL_PART);
     let mut targets = targets.to_vec();
-    targets.retain(|target| u128::from(target.free_bytes) >= least);
+    let has_room = |target: &Target<'_>| u128::from(target.free_bytes) >= least;
+    if targets.iter().filter(|target| has_room(target)).count() >= needed {
+        targets.retain(has_room);
+    }
     targets.sort_by(|a, b| by_load((a, a.shards), (b, b.shards)));
     let mut taken = BTreeMap::<&str, u32>::new();
     let with_round = |target: Target<'a>| {
@@ -146,6 +211,11 @@ mod tests {
 
     fn spec(kind: TableKind) -> TableSpec {
         TableSpec::new("t", kind, RowSchema::single(Dtype::U8, 264))
+    }
+
+    /// The nodes of a table with one copy.
+    fn place(spec: &TableSpec, rows: Option<u64>, targets: &[Target<'_>]) -> Vec<NodeId> {
+        super::place(spec, 1, rows, targets).concat()
     }
 
     /// Shards by node.
@@ -198,6 +268,45 @@ mod tests {
         }
         let held: Vec<_> = cluster.iter().map(|target| target.shards).collect();
         assert_eq!(held, [100, 100, 200]);
+    }
+
+    #[test]
+    fn copies_go_to_different_nodes_and_primaries_are_spread() {
+        let mut hashed = spec(TableKind::Hashed);
+        hashed.shards = 64;
+        let cluster = targets(&[1000, 1001, 1002, 1003]);
+        for copies in [2, 3, 4] {
+            let sets = super::place(&hashed, copies, None, &cluster);
+            assert!(sets.iter().all(|set| counts(set).len() == copies as usize));
+            let primaries: Vec<_> = sets.iter().map(|set| set[0]).collect();
+            assert!(counts(&primaries).iter().all(|(_, count)| *count == 16));
+            let is_even = |(_, count): &(u64, u32)| count.abs_diff(16 * copies) <= 1;
+            assert!(counts(&sets.concat()).iter().all(is_even), "{sets:?}");
+            // Every other node takes over a part of a node's primaries.
+            let led = sets.iter().filter(|set| set[0] == NodeId(0));
+            assert_eq!(counts(&led.flatten().copied().collect::<Vec<_>>()).len(), 4);
+        }
+        assert!(super::place(&hashed, 5, None, &cluster).is_empty());
+        // A node that is nearly full is better than too few.
+        assert!(!super::place(&hashed, 2, None, &targets(&[1, 300])).is_empty());
+    }
+
+    #[test]
+    fn copies_go_to_different_domains() {
+        let mut cluster = targets(&[1 << 40; 5]);
+        cluster[4].domain = "other";
+        for rows in [None, Some(10)] {
+            let sets = super::place(&spec(TableKind::Hashed), 2, rows, &cluster);
+            assert!(!sets.is_empty() && sets.iter().all(|set| set.contains(&NodeId(4))));
+        }
+    }
+
+    #[test]
+    fn short_sets_are_filled_from_few_nodes() {
+        let mut sets = vec![vec![NodeId(0)], vec![], vec![NodeId(1), NodeId(0)]];
+        refill(&mut sets, 3, 2, &targets(&[1 << 30; 8]));
+        assert_eq!(counts(&sets.concat()), [(0, 3), (1, 3), (2, 3)]);
+        assert_eq!((sets[0][0], sets[2][0]), (NodeId(0), NodeId(1)));
     }
 
     #[test]

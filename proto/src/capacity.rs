@@ -31,3 +31,13 @@ pub fn check_tier<'a>(
     let why = format!("no live node has a pool of tier {tier}: start one with --memory {pool}");
     Err(SchemaError::new("tier", why))
 }
+
+/// The refusal of a table with more copies than there are nodes that can take shards.
+#[must_use]
+pub fn too_few_nodes(copies: u32, nodes: usize) -> SchemaError {
+    let why = format!(
+        "{copies} copies need {copies} nodes, and only {nodes} can take shards: start more nodes \
+         (see `mneme status`), or ask for fewer copies"
+    );
+    SchemaError::new(crate::table_options::TableOptions::REPLICAS, why)
+}

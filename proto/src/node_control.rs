@@ -111,8 +111,13 @@ pub enum NodeRequest {
     /// Like `Describe`, but it also answers while shards are out of service.
     Inspect { table: TableId },
     /// Read what is intact of the mutable shards that are lost or damaged. With `apply` they are
-    /// served so from then on; without it nothing changes.
-    Salvage { table: TableId, apply: bool },
+    /// served so from then on; without it nothing changes. `only` limits it to some shards, so
+    /// that one copy of a replicated shard is salvaged.
+    Salvage {
+        table: TableId,
+        apply: bool,
+        only: Option<Vec<ShardIndex>>,
+    },
     /// The position and the digest of each mutable copy of the table on this node, backups too.
     Digests { table: TableId },
 }

@@ -31,6 +31,10 @@ pub struct Options {
     #[pyo3(item)]
     create: bool,
     #[pyo3(item)]
+    replicas: Option<u32>,
+    #[pyo3(item)]
+    min_replicas: Option<u32>,
+    #[pyo3(item)]
     seal: bool,
     #[pyo3(item)]
     no_publish: bool,
@@ -121,6 +125,8 @@ impl Options {
             .dry_run(self.dry_run)
             .state(self.state)
             .create(self.create)
+            .replicas(self.replicas)
+            .min_replicas(self.min_replicas)
             .seal(self.seal)
             .no_publish(self.no_publish)
             .on_duplicate(self.on_duplicate.parse()?))

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use mneme_admin::limits::LONG_STEP_DEADLINE;
-use mneme_admin::reports::{Description, Recovery, Status, TableLine};
+use mneme_admin::reports::{Description, Recovery, Status, TableLine, Verification};
 use mneme_client::{CONFIG_VARIABLE, ClientConfig, ClientError, Level, TENANT_DEFAULT, blocking};
 use mneme_proto::ids::{TableGeneration, TableId};
 use numpy::PyUntypedArray;
@@ -229,12 +229,19 @@ impl Link {
         }
     }
 
-    fn create_table(&self, py: Python<'_>, wanted: &str, protect: bool) -> PyResult<()> {
+    fn create_table(
+        &self,
+        py: Python<'_>,
+        wanted: &str,
+        protect: bool,
+        copies: (u32, u32),
+    ) -> PyResult<()> {
         let wanted = Wanted::from_json(wanted).and_then(Wanted::into_spec);
         let spec = wanted.map_err(|error| errors::of_client(py, None, &error.into()))?;
         let name = spec.name.clone();
         self.call(py, Some(&name), |client| {
             let options = mneme_client::CreateOptions::default().protected(protect);
+            let options = options.replicas(copies.0).min_replicas(copies.1);
             client.create_table_with(spec, options).map(drop)
         })
     }
@@ -302,6 +309,15 @@ impl Link {
                 accept_loss,
                 Some(deadline),
             )?)
+        })
+    }
+
+    /// As `mneme table verify --json`.
+    #[pyo3(signature = (name, deadline))]
+    fn verify_table(&self, py: Python<'_>, name: &str, deadline: Option<f64>) -> PyResult<String> {
+        let deadline = deadline_of(py, deadline)?.unwrap_or(mneme_admin::limits::VERIFY_DEADLINE);
+        self.call(py, Some(name), |client| {
+            json(&Verification::run(&client.table(name)?, Some(deadline))?)
         })
     }
 

@@ -113,10 +113,10 @@ mod tests {
         assert!(!lease.is_live(0));
         lease.renewed(1000);
         lease.renewed(500);
-        assert!(lease.is_live(1000 + 2699));
-        assert!(!lease.is_live(1000 + 2700));
-        assert_eq!(lease.left_ms(1000 + 2600), 100);
-        assert_eq!(lease.left_ms(1000 + 2800), 0);
+        assert!(lease.is_live(1000 + 2249));
+        assert!(!lease.is_live(1000 + 2250));
+        assert_eq!(lease.left_ms(1000 + 2150), 100);
+        assert_eq!(lease.left_ms(1000 + 2350), 0);
         assert!(now_ms() > 0);
     }
 

@@ -167,10 +167,10 @@ pub const LOADS_MAX: usize = 64;
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The length of the lease that the catalogue grants a node. The node stops using it 10 % early.
-pub const NODE_LEASE: Duration = Duration::from_secs(3);
+pub const NODE_LEASE: Duration = Duration::from_millis(2500);
 
 /// The node's lease as the node counts it, from the time when it sent the renewal.
-pub const NODE_LEASE_HELD: Duration = Duration::from_millis(2700);
+pub const NODE_LEASE_HELD: Duration = Duration::from_millis(2250);
 
 /// The lease that the node grants a client which reads regions directly. Releasing a dropped region
 /// waits at most this long.

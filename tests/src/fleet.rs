@@ -3,8 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
-use mneme_client::ClientConfig;
 use mneme_client::blocking::Client;
+use mneme_client::{ClientConfig, PathChoice};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -29,6 +29,8 @@ pub struct NodeSetup {
     pub cert: Option<&'static str>,
     /// Further options of `mneme server`.
     pub options: &'static str,
+    /// The network namespace and the address of the node's host, if not the test's own.
+    pub host: Option<(String, String)>,
 }
 
 /// `mneme meta`, and `mneme server` as `n0`, `n1` and so on.
@@ -66,13 +68,19 @@ impl Fleet {
     /// If any step fails. All other methods also panic on failure.
     #[must_use]
     pub fn start(pools_mib: &[u64]) -> Self {
+        Self::start_at("127.0.0.1", pools_mib)
+    }
+
+    /// Like [`Fleet::start`], with the member at this address of the calling thread's host.
+    #[must_use]
+    pub fn start_at(address: &str, pools_mib: &[u64]) -> Self {
         let folder = TempDir::new().expect("a temporary directory");
         Mneme::new()
             .in_folder(folder.path())
             .ok(&["cert", "init", "ca"]);
         issue(folder.path(), "catalogue", "m1");
         issue(folder.path(), "admin", "admin");
-        let catalogue = format!("127.0.0.1:{}", free_port());
+        let catalogue = format!("{address}:{}", free_port());
         let config = format!("catalogue = [\"{catalogue}\"]\nidentity = \"certs/admin\"\n");
         std::fs::write(folder.path().join("client.toml"), config).expect("writable");
         let meta = member(folder.path(), &catalogue);
@@ -134,7 +142,14 @@ impl Fleet {
     /// A new client with the certificate `admin`.
     #[must_use]
     pub fn client(&self) -> Client {
-        let config = ClientConfig::load(&self.path("client.toml")).expect("a configuration");
+        self.client_by(PathChoice::Auto)
+    }
+
+    /// A new client with the certificate `admin` that uses this path.
+    #[must_use]
+    pub fn client_by(&self, path: PathChoice) -> Client {
+        let mut config = ClientConfig::load(&self.path("client.toml")).expect("a configuration");
+        config.path = path;
         Client::connect(config).expect("a client")
     }
 
@@ -151,9 +166,13 @@ impl Fleet {
 
     fn launch(&self, node: usize) -> Process {
         let ((setup, port), name) = (&self.setups[node], format!("n{node}"));
+        let (enter, address) = match &setup.host {
+            Some((namespace, address)) => (format!("ip netns exec {namespace}"), address.as_str()),
+            None => (String::new(), "127.0.0.1"),
+        };
         let line = format!(
-            "{} && exec '{}' server --catalogue {} --listen 127.0.0.1:{port} --memory dram:{}MiB \
-             {} {} --data '{}' --cert '{}' --http 127.0.0.1:0",
+            "{} && exec {enter} '{}' server --catalogue {} --listen {address}:{port} \
+             --memory dram:{}MiB {} {} --data '{}' --cert '{}' --http 127.0.0.1:0",
             setup.before.as_deref().unwrap_or("true"),
             binary().display(),
             self.catalogue,

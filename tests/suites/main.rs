@@ -30,6 +30,7 @@ mod programs;
 mod rdma;
 mod released;
 mod replaced;
+mod replicas;
 mod retries;
 mod storm;
 mod threads;

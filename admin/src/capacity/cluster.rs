@@ -8,20 +8,21 @@ use mneme_client::blocking::Client;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableKind, TableSpec, TierChoice};
 
-use super::sizes::{check_tier, free_bytes, table_bytes};
+use super::sizes::{check_copies, check_tier, free_bytes, table_bytes};
 use crate::limits::{MEMORY_ASKED_EVERY, MEMORY_FREED_WITHIN};
 use crate::text::{bytes, of};
 use crate::{ImportError, Refused};
 
-/// Checks that the cluster has enough free memory for `rows` rows. `reused` is the number of bytes
-/// that the table already holds. This runs before anything is created, and the nodes check again.
+/// Checks that the cluster has enough free memory for `copies` copies of `rows` rows. `reused` is
+/// the number of bytes that the table already holds. This runs before anything is created, and the
+/// nodes check again.
 ///
 /// # Errors
 /// [`ImportError::Refused`] with the bytes that are wanted and those that are free.
 pub fn check_cluster(
     client: &Client,
     what: &dyn Display,
-    mut spec: TableSpec,
+    (mut spec, copies): (TableSpec, u32),
     rows: u64,
     sealed: bool,
     reused: u64,
@@ -31,10 +32,12 @@ pub fn check_cluster(
     if sealed && spec.kind != TableKind::Hashed {
         spec.kind = TableKind::Dense { rows };
     }
-    let wanted = table_bytes(&spec, rows, sealed, 1).saturating_sub(reused);
+    let wanted = table_bytes(&spec, rows, sealed, 1).saturating_mul(copies.into());
+    let wanted = wanted.saturating_sub(reused);
     let until = Instant::now() + MEMORY_FREED_WITHIN;
     let cluster = client.status()?;
     check_tier(&cluster, spec.tier).map_err(Refusal::from)?;
+    check_copies(&cluster, spec.tier, copies).map_err(Refusal::from)?;
     let mut free = free_bytes(&cluster, spec.tier);
     while wanted > free && Instant::now() < until {
         thread::sleep(MEMORY_ASKED_EVERY);
@@ -45,10 +48,13 @@ pub fn check_cluster(
             TierChoice::Auto => String::new(),
             tier => format!(" of tier {tier}"),
         };
+        let rows = match copies {
+            1 => of(rows, "row"),
+            _ => format!("{copies} copies of {}", of(rows, "row")),
+        };
         let line = format!(
-            "{what}: the memory that {} would take is {wanted} B, the cluster has {free} B free \
+            "{what}: the memory that {rows} would take is {wanted} B, the cluster has {free} B free \
              ({} asked, {} free): add a node or larger pools{tier}",
-            of(rows, "row"),
             bytes(wanted),
             bytes(free)
         );

@@ -10,4 +10,4 @@ pub use cluster::check_cluster;
 pub use nodes::{for_keys, for_version};
 pub(crate) use nodes::{for_replacement, plan_version};
 pub(crate) use quota::within_limits;
-pub use sizes::{check_tier, free_bytes, page_bytes, table_bytes};
+pub use sizes::{check_copies, check_tier, free_bytes, page_bytes, table_bytes};

@@ -9,6 +9,7 @@ use mneme_client::blocking::{Client, Table};
 use mneme_memory::plan::{index_bytes, mutable_bytes_on, sealed_bytes_on};
 use mneme_proto::capacity::free_bytes;
 use mneme_proto::ids::NodeId;
+use mneme_proto::map::{NodeEntry, TableMap};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
 
@@ -41,18 +42,22 @@ pub fn for_keys(client: &Client, table: &Table, keys: &[u64]) -> Result<(), Impo
     if spec.dense_layout().is_some() {
         return Ok(());
     }
-    let nodes = table.map().nodes;
+    let map = table.map();
     let wanted = |keys: &[u64]| {
         let new = table.rows_per_shard(keys)?;
         let mut wanted = Bytes::new();
         for shard in &report.shards {
             let rows = shard.region.rows + new[shard.shard.0 as usize];
-            let page = page_bytes(nodes.iter().filter(|n| n.node == shard.node), spec.tier);
-            let bytes = mutable_bytes_on(page, rows, spec.row_bytes(), spec.state_bytes(), true);
-            *wanted.entry(shard.node).or_default() += bytes.saturating_sub(shard.region.bytes);
-            // While an index grows, the old and the new one exist together.
-            if bytes > shard.region.bytes && index_bytes(rows) > index_bytes(shard.region.rows) {
-                *wanted.entry(shard.node).or_default() += index_bytes(rows * 2 / 3);
+            for node in nodes_of(&map, shard.shard.0) {
+                let (page, wanted) = (page_bytes([node], spec.tier), wanted.entry(node.node));
+                let bytes =
+                    mutable_bytes_on(page, rows, spec.row_bytes(), spec.state_bytes(), true);
+                let mut more = bytes.saturating_sub(shard.region.bytes);
+                // While an index grows, the old and the new one exist together.
+                if more > 0 && index_bytes(rows) > index_bytes(shard.region.rows) {
+                    more += index_bytes(rows * 2 / 3);
+                }
+                *wanted.or_default() += more;
             }
         }
         Ok::<_, ImportError>(wanted)
@@ -104,13 +109,11 @@ pub(crate) fn plan_version<'k>(
         None => table.rows_per_shard(keys)?,
     };
     let mut wanted = Bytes::new();
-    for (shard, rows) in map.shards.iter().zip(rows) {
-        for replica in shard.replicas.iter().take(1) {
-            let page = page_bytes([&map.nodes[replica.node as usize]], map.spec.tier);
-            let bytes = sealed_bytes_on(page, rows, map.spec.row_bytes(), dense.is_none());
-            *wanted
-                .entry(map.nodes[replica.node as usize].node)
-                .or_default() += bytes;
+    for (shard, rows) in (0..).zip(rows) {
+        for node in nodes_of(&map, shard) {
+            let page = page_bytes([node], map.spec.tier);
+            *wanted.entry(node.node).or_default() +=
+                sealed_bytes_on(page, rows, map.spec.row_bytes(), dense.is_none());
         }
     }
     let Some(previous) = table.versions()?.previous else {
@@ -137,12 +140,14 @@ pub(crate) fn for_replacement<'k>(
     keys: impl Iterator<Item = &'k u64>,
 ) -> Result<(), ImportError> {
     let (spec, report) = (table.spec(), table.describe()?);
-    if !report.dead.is_empty() {
-        // The reset moves shards to other nodes, so only the cluster as a whole can be checked.
+    let map = table.map();
+    let copies = map.copies();
+    if !report.dead.is_empty() || copies.replicas > 1 && copies.under_replicated_shards > 0 {
+        // The reset puts shards on other nodes, so only the cluster as a whole can be checked.
         return super::check_cluster(
             client,
             &"after the reset",
-            TableSpec::clone(&spec),
+            (TableSpec::clone(&spec), 1),
             rows,
             false,
             report.bytes,
@@ -150,34 +155,38 @@ pub(crate) fn for_replacement<'k>(
     }
     // The map lists all shards. The report lacks those that are out of service, and the reset makes
     // these anew too.
-    let (map, dense) = (table.map(), spec.dense_layout());
-    let rows = table.rows_per_shard(keys)?;
+    let dense = spec.dense_layout();
+    let is_hashed = dense.is_none();
     let mut wanted = Bytes::new();
-    for (index, (shard, rows)) in (0..).zip(map.shards.iter().zip(rows)) {
+    for (index, rows) in (0..).zip(table.rows_per_shard(keys)?) {
         let is_served = report.shards.iter().any(|served| served.shard.0 == index);
-        let Some(primary) = shard.primary().filter(|_| dense.is_none() || !is_served) else {
-            continue;
-        };
-        let node = &map.nodes[primary.node as usize];
-        let rows = dense
-            .as_ref()
-            .map_or(rows, |layout| layout.rows_of_shard(index));
-        let (page, is_hashed) = (page_bytes([node], spec.tier), dense.is_none());
-        // While an index grows, the old and the new one exist together.
-        *wanted.entry(node.node).or_default() +=
-            mutable_bytes_on(page, rows, spec.row_bytes(), spec.state_bytes(), is_hashed)
-                + if is_hashed {
-                    index_bytes(rows * 2 / 3)
-                } else {
-                    0
-                };
+        let rows = dense.map_or(rows, |layout| layout.rows_of_shard(index));
+        for node in nodes_of(&map, index).filter(|_| is_hashed || !is_served) {
+            let page = page_bytes([node], spec.tier);
+            // While an index grows, the old and the new one exist together.
+            let growing = if is_hashed {
+                index_bytes(rows * 2 / 3)
+            } else {
+                0
+            };
+            *wanted.entry(node.node).or_default() += growing
+                + mutable_bytes_on(page, rows, spec.row_bytes(), spec.state_bytes(), is_hashed);
+        }
     }
-    for shard in report.shards.iter().filter(|_| dense.is_none()) {
-        wanted
-            .entry(shard.node)
-            .and_modify(|bytes| *bytes = bytes.saturating_sub(shard.region.bytes));
+    for shard in report.shards.iter().filter(|_| is_hashed) {
+        for node in nodes_of(&map, shard.shard.0) {
+            let freed = |bytes: &mut u64| *bytes = bytes.saturating_sub(shard.region.bytes);
+            wanted.entry(node.node).and_modify(freed);
+        }
     }
     check(client, table, &wanted, REMEDY)
+}
+
+/// The nodes that have a copy of a shard.
+fn nodes_of(map: &TableMap, shard: u32) -> impl Iterator<Item = &NodeEntry> {
+    let copies = map.shards[shard as usize].replicas.iter();
+    let copies = copies.take(map.options.copies() as usize);
+    copies.map(|copy| &map.nodes[copy.node as usize])
 }
 
 /// Checks the nodes' free memory, and retries briefly: memory that was just released shows up only

@@ -2,7 +2,7 @@
 
 use mneme_memory::plan::{mutable_bytes_on, sealed_bytes_on};
 use mneme_proto::capacity;
-use mneme_proto::control::ClusterStatus;
+use mneme_proto::control::{ClusterStatus, NodeStatus};
 use mneme_proto::map::NodeEntry;
 use mneme_proto::schema::{SchemaError, TableKind, TableSpec, TierChoice};
 
@@ -49,6 +49,27 @@ pub fn page_bytes<'a>(nodes: impl IntoIterator<Item = &'a NodeEntry>, tier: Tier
 pub fn check_tier(cluster: &ClusterStatus, tier: TierChoice) -> Result<(), SchemaError> {
     let alive = cluster.nodes.iter().filter(|node| node.alive);
     capacity::check_tier(tier, alive.map(|node| &node.pools[..]))
+}
+
+/// Refuses several copies if fewer live nodes offer the tier.
+///
+/// # Errors
+/// [`SchemaError`] with the remedy.
+pub fn check_copies(
+    cluster: &ClusterStatus,
+    tier: TierChoice,
+    copies: u32,
+) -> Result<(), SchemaError> {
+    let is_fit = |node: &&NodeStatus| {
+        let is_writable = !node.disk.as_ref().is_some_and(|disk| disk.unwritable);
+        node.alive && is_writable && capacity::free_bytes(&node.pools, tier).is_some()
+    };
+    match cluster.nodes.iter().filter(is_fit).count() {
+        nodes if copies > 1 && nodes < copies as usize => {
+            Err(capacity::too_few_nodes(copies, nodes))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// What the pools of a tier have left on all nodes that are alive.

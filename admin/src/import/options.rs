@@ -4,6 +4,7 @@ use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mneme_client::CreateOptions;
 use mneme_files::OnDuplicate;
 use mneme_proto::schema::{Dtype, KeyType, TierChoice};
 
@@ -29,6 +30,8 @@ pub struct Import {
     pub(super) replace_previous: bool,
     pub(super) shards: Option<NonZeroU32>,
     pub(super) tier: Option<TierChoice>,
+    replicas: Option<u32>,
+    min_replicas: Option<u32>,
     pub(super) on_duplicate: OnDuplicate,
     pub(super) values: Vec<String>,
     pub(super) skip_bad_rows: bool,
@@ -56,6 +59,8 @@ impl Import {
             replace_previous: false,
             shards: None,
             tier: None,
+            replicas: None,
+            min_replicas: None,
             on_duplicate: OnDuplicate::Refuse,
             values: Vec::new(),
             skip_bad_rows: false,
@@ -154,6 +159,22 @@ impl Import {
         }
     }
 
+    /// The copies of each shard of the new table, 1 by default. Needs `create`.
+    pub fn replicas(self, replicas: impl Into<Option<u32>>) -> Self {
+        Self {
+            replicas: replicas.into(),
+            ..self
+        }
+    }
+
+    /// The copies below which a shard of the new table refuses pushes. Needs `create`.
+    pub fn min_replicas(self, min_replicas: impl Into<Option<u32>>) -> Self {
+        Self {
+            min_replicas: min_replicas.into(),
+            ..self
+        }
+    }
+
     /// What to do when a key occurs twice. By default the file is refused.
     pub fn on_duplicate(self, on_duplicate: OnDuplicate) -> Self {
         Self {
@@ -197,6 +218,12 @@ impl Import {
         }
     }
 
+    pub(super) fn create_options(&self) -> CreateOptions {
+        CreateOptions::default()
+            .replicas(self.replicas.unwrap_or(1))
+            .min_replicas(self.min_replicas.unwrap_or(1))
+    }
+
     /// Refuses options that exclude each other, and options that lack the one they need.
     pub(super) fn validate(&self) -> Result<(), ImportError> {
         let conflicts = [
@@ -234,6 +261,10 @@ impl Import {
                 "--shards needs --create",
             ),
             (self.tier.is_some() && !self.create, "--tier needs --create"),
+            (
+                self.replicas.or(self.min_replicas).is_some() && !self.create,
+                "--replicas and --min-replicas need --create",
+            ),
         ];
         match conflicts.into_iter().find(|(found, _)| *found) {
             Some((_, why)) => Err(ImportError::Options(why.into())),

@@ -3,8 +3,8 @@
 use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
+use mneme_client::ClientError;
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientError, CreateOptions};
 use mneme_files::RowKeys;
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
@@ -30,7 +30,9 @@ pub(super) fn fits(
         let spec = new_spec(import, client, source);
         spec.validate()
             .map_err(|why| ImportError::Mismatch(format!("{file}: {why}")))?;
-        return check_cluster(client, &file, spec, rows, import.seal, 0);
+        let options = import.create_options().table_options();
+        let copies = options.map_err(Refusal::from)?.copies();
+        return check_cluster(client, &file, (spec, copies), rows, import.seal, 0);
     };
     if import.dry_run {
         may_replace(import, client, found)?;
@@ -46,7 +48,15 @@ pub(super) fn fits(
         .map_err(|error| error.about(&file))?;
     }
     if is_gone(found) && !import.seal {
-        return check_cluster(client, &file, found.spec.clone(), rows, false, found.bytes);
+        // A reset makes as many copies as there are nodes for, and at least one.
+        return check_cluster(
+            client,
+            &file,
+            (found.spec.clone(), 1),
+            rows,
+            false,
+            found.bytes,
+        );
     }
     let table = client.table(&import.name)?;
     let fits = match import {
@@ -82,7 +92,7 @@ pub(super) fn open(
 ) -> Result<Table, ImportError> {
     Ok(match existing {
         None => {
-            let options = CreateOptions::default().expected_rows(Some(source.rows()));
+            let options = import.create_options().expected_rows(Some(source.rows()));
             client.create_table_with(
                 new_spec(import, client, source),
                 options.to_load(import.seal),

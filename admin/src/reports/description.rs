@@ -11,6 +11,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, Initializer, Optimizer, OptionValue, Plane, Rounding};
 use serde::Serialize;
 
+use super::copies::{Copies, SetLine};
 use super::outage::Outage;
 use super::tables::{kind_word, rows_of};
 use crate::text::{bytes, columns, count, fields, number, plain, shards_text};
@@ -33,6 +34,8 @@ pub struct Description {
     row_bytes: u32,
     state_bytes: u32,
     shards: u32,
+    #[serde(flatten)]
+    copies: Copies,
     /// The durability that acknowledged rows have at present.
     durability: Durability,
     /// The configured durability. It is present only while the nodes are still writing the table's
@@ -60,7 +63,10 @@ pub struct Description {
     /// The grants by principal. Only admins may see them.
     #[serde(skip_serializing_if = "Option::is_none")]
     grants: Option<BTreeMap<String, Level>>,
+    /// One copy of each shard: its primary, or the sealed copy that this client reads.
     placement: Vec<ShardLine>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    replica_sets: Vec<SetLine>,
     #[serde(flatten)]
     outage: Option<Outage>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -183,6 +189,8 @@ impl Description {
             previous_generation: report.previous.0,
             grants: grants.map(|all| all.into_iter().map(|g| (g.principal, g.level)).collect()),
             placement: placement.collect(),
+            copies: (&map.copies()).into(),
+            replica_sets: SetLine::all(map),
             outage: Outage::of(map, &report.out_of_service),
             out_of_service: report.out_of_service.iter().map(Into::into).collect(),
             lost_shards: report.lost.iter().map(|shard| shard.0).collect(),
@@ -218,6 +226,11 @@ impl Description {
     /// shard is shown.
     fn missing_lines(&self) -> Vec<(&'static str, String)> {
         let mut lines = Vec::from_iter(self.outage.iter().map(|o| ("unavailable", o.place())));
+        lines.extend(
+            self.copies
+                .shortage(self.shards)
+                .map(|line| ("copies", line)),
+        );
         let mut by_node: BTreeMap<&str, Vec<&OutageLine>> = BTreeMap::new();
         for line in &self.out_of_service {
             by_node.entry(&line.node).or_default().push(line);
@@ -277,6 +290,10 @@ impl Description {
             ("shards", self.shards.to_string()),
             ("generation", self.generation.to_string()),
         ];
+        if self.copies.replicas > 1 {
+            lines.push(("replicas", self.copies.replicas.to_string()));
+            lines.push(("min replicas", self.copies.min_replicas.to_string()));
+        }
         lines.extend(self.protected.then(|| ("protected", "yes".into())));
         let kept = "kept on disk until `mneme table release --mutable`";
         lines.extend(self.keeps_mutable.then(|| ("mutable rows", kept.into())));
@@ -296,16 +313,28 @@ impl Description {
         format!("{head}\n\n{}", self.by_node())
     }
 
+    /// Sums up each node's copies. Those of one shard count alike.
     fn by_node(&self) -> String {
         let mut nodes: BTreeMap<&str, (u64, u64, u64)> = BTreeMap::new();
         for shard in &self.placement {
-            let sums = nodes.entry(&shard.node).or_default();
-            *sums = (sums.0 + 1, sums.1 + shard.rows, sums.2 + shard.bytes);
+            let set = self.replica_sets.get(shard.shard as usize);
+            for node in set.map_or(std::slice::from_ref(&shard.node), SetLine::live) {
+                let sums = nodes.entry(node).or_default();
+                *sums = (sums.0 + 1, sums.1 + shard.rows, sums.2 + shard.bytes);
+            }
         }
         let rows = nodes.into_iter().map(|(node, (shards, rows, held))| {
             [node.into(), shards.to_string(), count(rows), bytes(held)]
         });
-        columns(&["node", "shards", "rows", "memory"], rows)
+        let led = SetLine::primaries(&self.replica_sets);
+        if led.is_empty() {
+            return columns(&["node", "shards", "rows", "memory"], rows);
+        }
+        let rows = rows.map(|[node, shards, rows, memory]: [String; 4]| {
+            let primaries = led.get(node.as_str()).unwrap_or(&0).to_string();
+            [node, shards, primaries, rows, memory]
+        });
+        columns(&["node", "shards", "primaries", "rows", "memory"], rows)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Reports on a cluster, its tables and their rows. Each serializes to the JSON that its command
 //! prints with `--json`, and has a text form for people.
 
+mod copies;
 mod description;
 mod outage;
 mod recovery;
@@ -8,6 +9,7 @@ mod status;
 mod tables;
 mod whereabouts;
 
+pub use copies::Verification;
 pub use description::{Description, engram_lines};
 pub use recovery::Recovery;
 pub use status::{Status, state_word};

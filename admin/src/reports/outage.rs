@@ -17,11 +17,13 @@ pub(super) struct Outage {
 }
 
 impl Outage {
-    /// The outage of a mutable or sealed table, if any of its primaries is on a dead node.
+    /// The outage of a mutable or sealed table, if any shard has only dead nodes for it.
     pub(super) fn of(map: &TableMap, out_of_service: &[MissingShard]) -> Option<Self> {
-        let primaries = map.shards.iter().filter_map(ShardEntry::primary);
-        let names: Vec<&String> = primaries
-            .filter_map(|primary| map.nodes.get(primary.node as usize))
+        let is_down = |shard: &&ShardEntry| map.live_copies(shard).next().is_none();
+        let down = map.shards.iter().filter(is_down);
+        let names: Vec<&String> = down
+            .filter_map(|shard| shard.replicas.iter().min_by_key(|copy| copy.lost))
+            .filter_map(|copy| map.nodes.get(copy.node as usize))
             .filter(|node| node.dead)
             .map(|node| &node.name)
             .chain(out_of_service.iter().map(|missing| &missing.node))

@@ -6,6 +6,7 @@ use mneme_proto::control::{ClusterStatus, NodeStatus, TableSummary};
 use mneme_proto::schema::TableKind;
 use serde::Serialize;
 
+use super::copies::Copies;
 use super::outage::Outage;
 use crate::limits::TABLES_COUNTED_MAX;
 use crate::text::{bytes, columns, count};
@@ -23,6 +24,8 @@ pub struct TableLine {
     shards: u32,
     generation: u64,
     #[serde(flatten)]
+    copies: Copies,
+    #[serde(flatten)]
     outage: Option<Outage>,
 }
 
@@ -39,6 +42,7 @@ impl From<&TableSummary> for TableLine {
             row_bytes: spec.row_bytes(),
             shards: spec.shards,
             generation: table.generation.0,
+            copies: Copies::default(),
             outage: None,
         }
     }
@@ -65,13 +69,17 @@ impl TableLine {
     }
 
     fn state_text(&self) -> String {
-        match &self.outage {
+        let state = match &self.outage {
             Some(outage) => format!(
                 "{} {}",
                 outage.state(self.state, self.shards),
                 outage.place()
             ),
             None => self.state.into(),
+        };
+        match self.copies.shortage(self.shards) {
+            Some(shortage) => format!("{state}, {shortage}"),
+            None => state,
         }
     }
 }
@@ -88,6 +96,7 @@ pub(super) fn lines(
     status: &ClusterStatus,
 ) -> Result<Vec<TableLine>, ClientError> {
     let summaries = &status.tables;
+    let replicated = client.list_copies()?;
     let any_dead = status.nodes.iter().any(|n| n.entry.dead && n.shards > 0);
     let has_fault = |node: &NodeStatus| {
         let disk = node.disk.as_ref().filter(|_| !node.entry.dead);
@@ -97,6 +106,9 @@ pub(super) fn lines(
     let mut asks = summaries.len() <= TABLES_COUNTED_MAX || any_fault;
     let counted = |summary: &TableSummary| {
         let mut line = TableLine::from(summary);
+        if let Ok(at) = replicated.binary_search_by_key(&summary.table, |copies| copies.table) {
+            line.copies = (&replicated[at]).into();
+        }
         if any_dead {
             line.find_outage(client, summary)?;
         }
@@ -141,7 +153,10 @@ pub fn list_text(tables: &[TableLine]) -> String {
             count(table.rows),
             bytes(table.bytes),
             format!("{} B", table.row_bytes),
-            table.shards.to_string(),
+            match table.copies.replicas {
+                1 => table.shards.to_string(),
+                replicas => format!("{} x {replicas}", table.shards),
+            },
         ]
     });
     columns(&header, rows)

@@ -40,14 +40,27 @@ impl Redis {
     /// # Errors
     /// As [`Redis::start`].
     pub fn start_with(options: &[&str], rows: u64, row_bytes: usize) -> Result<Self> {
+        Self::start_program("redis-server", options, rows, row_bytes)
+    }
+
+    /// Like [`Redis::start_with`], with another server of the same protocol.
+    ///
+    /// # Errors
+    /// As [`Redis::start`].
+    pub fn start_program(
+        program: &str,
+        options: &[&str],
+        rows: u64,
+        row_bytes: usize,
+    ) -> Result<Self> {
         let port = free_port()?;
-        let server = Command::new("redis-server")
+        let server = Command::new(program)
             .args(["--port", &port.to_string(), "--bind", "127.0.0.1"])
             .args(["--save", "", "--daemonize", "no"])
             .args(options)
             .stdout(Stdio::null())
             .spawn()
-            .context("redis-server: apt-get install redis-server")?;
+            .with_context(|| format!("{program}: apt-get install {program}"))?;
         let peer = Self {
             port,
             row_bytes,
@@ -68,6 +81,31 @@ impl Redis {
             requests: stream,
             buffer: Vec::new(),
             row_bytes: self.row_bytes,
+        })
+    }
+
+    /// The server's port on the loopback address.
+    #[must_use]
+    pub const fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// Times MSET followed by `WAIT`, or with `is_synced` by `WAITAOF`, for `replicas` replicas. Both
+    /// commands are sent at once, so a call is one round trip.
+    ///
+    /// # Errors
+    /// I/O, a refusal, or replicas that do not confirm.
+    pub fn run_replicated_mset(
+        &self,
+        (replicas, is_synced): (u32, bool),
+        mut keys: Keys,
+        batch: usize,
+        seconds: f64,
+    ) -> io::Result<Figure> {
+        let (mut connection, mut batch_keys) = (self.connection()?, vec![0; batch]);
+        measure(batch, seconds, || {
+            keys.fill(&mut batch_keys);
+            connection.mset_and_wait(&batch_keys, replicas, is_synced)
         })
     }
 
@@ -148,6 +186,38 @@ impl Connection {
 
     /// Stores rows with one MSET.
     fn mset(&mut self, keys: &[u64]) -> io::Result<()> {
+        self.encode_mset(keys);
+        self.send()?;
+        self.ok()
+    }
+
+    /// Stores rows, and waits until `replicas` replicas have them. With `is_synced` these and the
+    /// primary have them on disk.
+    fn mset_and_wait(&mut self, keys: &[u64], replicas: u32, is_synced: bool) -> io::Result<()> {
+        if replicas == 0 {
+            // With `appendfsync always` the primary answers after its own fsync.
+            return self.mset(keys);
+        }
+        self.encode_mset(keys);
+        let (wanted, timeout_ms) = (replicas.to_string(), "30000");
+        let wait: &[&str] = match is_synced {
+            true => &["WAITAOF", "1", &wanted, timeout_ms],
+            false => &["WAIT", &wanted, timeout_ms],
+        };
+        self.push_header(b'*', wait.len());
+        wait.iter().for_each(|word| self.argument(word.as_bytes()));
+        self.send()?;
+        self.ok()?;
+        if is_synced && [self.header()?, self.header()?] != [(b'*', 2), (b':', 1)] {
+            return Err(bad("redis did not sync its own file"));
+        }
+        match self.header()? == (b':', replicas.into()) {
+            true => Ok(()),
+            false => Err(bad("redis: too few replicas confirmed")),
+        }
+    }
+
+    fn encode_mset(&mut self, keys: &[u64]) {
         let mut row = vec![0; self.row_bytes];
         self.command(1 + 2 * keys.len());
         self.argument(b"MSET");
@@ -156,7 +226,9 @@ impl Connection {
             self.argument(&key.to_le_bytes());
             self.argument(&row);
         }
-        self.send()?;
+    }
+
+    fn ok(&mut self) -> io::Result<()> {
         let mut ok = [0; 5];
         self.answers.read_exact(&mut ok)?;
         if &ok == b"+OK\r\n" {

@@ -11,6 +11,7 @@ use mneme_admin::{Import, OnDuplicate, Progress};
 use mneme_proto::schema::{Dtype, KeyType, TierChoice};
 
 use super::Session;
+use super::copies::CopyArgs;
 use crate::interrupt::Interrupt;
 
 /// Bring the rows of a file into a table.
@@ -46,6 +47,8 @@ pub struct ImportCommand {
     /// Store nothing; print what would be taken, and the first rows.
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    copies: CopyArgs,
 }
 
 /// The options of `mneme import` that programs fill in. [`Import`] has all of them.
@@ -164,6 +167,8 @@ pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
         .values(&command.values)
         .skip_bad_rows(command.skip_bad_rows)
         .replace(command.replace)
+        .replicas(command.copies.replicas)
+        .min_replicas(command.copies.min_replicas)
         .dry_run(command.dry_run)
         .deadline(session.deadline);
     let checked = import.check(&client)?;

@@ -4,6 +4,7 @@ pub mod bench;
 pub mod catalogue;
 pub mod cert;
 mod check;
+mod copies;
 pub mod demo;
 pub mod dev;
 pub mod doctor;

@@ -1,13 +1,34 @@
-//! Missing shards and their recovery, for blocking callers.
+//! Missing shards, their recovery and the comparison of copies, for blocking callers.
 
 use std::time::Duration;
 
-use super::Table;
+use mneme_proto::control::TableCopies;
+
+use super::{Client, Table};
 use crate::error::ClientError;
 use crate::table::missing::MissingShard;
 use crate::table::recover::RecoveryReport;
+use crate::table::verify::VerifyReport;
+
+impl Client {
+    /// See [`crate::Client::list_copies`].
+    ///
+    /// # Errors
+    /// The same as the async method.
+    pub fn list_copies(&self) -> Result<Vec<TableCopies>, ClientError> {
+        self.drive(self.inner.list_copies())
+    }
+}
 
 impl Table {
+    /// See [`crate::Table::verify`].
+    ///
+    /// # Errors
+    /// The same as the async method.
+    pub fn verify(&self, deadline: Option<Duration>) -> Result<VerifyReport, ClientError> {
+        self.drive(self.inner.verify(deadline))
+    }
+
     /// See [`crate::Table::missing_shards`].
     ///
     /// # Errors

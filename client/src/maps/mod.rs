@@ -4,12 +4,14 @@
 //! * [`follow`]: decides when to request a map after a change was announced.
 //! * [`watch`]: receives the catalogue's announcements.
 //! * [`confirm`]: waits until the nodes have taken over a change.
+//! * [`fail_over`]: leaves a copy that has failed or is no longer the primary.
 //! * [`nodes`]: control requests to the nodes of a table.
 //!
 //! A node's answer takes precedence over the map: calls use the cached map, and a node's refusal
 //! triggers a refresh (I-9).
 
 mod confirm;
+mod fail_over;
 mod follow;
 pub(crate) mod nodes;
 pub(crate) mod watch;
@@ -24,14 +26,14 @@ use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::ids::Revision;
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout_at;
 
 use crate::cluster::ClusterLinks;
 use crate::error::{ClientError, NodeFault};
 use crate::limits::{CONNECT_TIMEOUT, WATCH_WAIT_MS};
 use crate::retry::wants_new_map;
-use crate::router::Router;
+use crate::router::{Preference, Router};
 use follow::{Following, Next};
 
 /// This client's cached map of one table.
@@ -45,13 +47,24 @@ pub(crate) struct CachedMap {
     soon: AtomicBool,
     /// The announced revision that the map must still reach.
     following: std::sync::Mutex<Following>,
+    /// Which sealed copies are read. It is locked while `router` is replaced.
+    preference: std::sync::Mutex<Preference>,
+    /// Notified when `router` was replaced.
+    replaced: Notify,
 }
 
 impl CachedMap {
     pub(crate) fn new(cluster: Arc<ClusterLinks>, router: Router) -> Self {
+        let preference = Preference {
+            host: cluster.nodes.host().map(str::to_owned),
+            salt: rand::random(),
+            avoided: Vec::new(),
+        };
         Self {
             cluster,
-            router: ArcSwap::from_pointee(router),
+            router: ArcSwap::from_pointee(with_preference(router, &preference)),
+            preference: preference.into(),
+            replaced: Notify::new(),
             refreshing: Mutex::new(()),
             soon: AtomicBool::new(false),
             following: std::sync::Mutex::default(),
@@ -107,12 +120,23 @@ impl CachedMap {
 
     /// Stores `router` unless the cached one is newer. Returns the router to use.
     pub(crate) fn store(&self, router: Router) -> Arc<Router> {
-        let made = Arc::new(router);
-        self.router.rcu(|current| {
-            let newer = made.revision >= current.revision;
-            if newer { made.clone() } else { current.clone() }
-        });
+        let preference = self.preference();
+        if router.revision >= self.router.load().revision {
+            self.replace(with_preference(router, &preference));
+        }
         self.router()
+    }
+
+    /// The caller holds the lock of the preference.
+    fn replace(&self, router: Router) {
+        self.router.store(Arc::new(router));
+        self.replaced.notify_waiters();
+    }
+
+    fn preference(&self) -> MutexGuard<'_, Preference> {
+        self.preference
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Brings the map up to an announced revision in the background, retrying as long as needed.
@@ -235,6 +259,13 @@ impl CachedMap {
             fresh.check_served()?;
         }
         Ok(())
+    }
+}
+
+fn with_preference(router: Router, preference: &Preference) -> Router {
+    match router.reads_any_copy() {
+        true => router.preferring(preference),
+        false => router,
     }
 }
 

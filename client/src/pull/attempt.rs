@@ -14,9 +14,9 @@ use super::coalesce::joint::{JointKeys, JointRows, Served};
 use super::coalesce::lanes::{Admission, FrameSender, Lanes};
 use super::plan::{FrameOptions, FramePlan, Plan, PlanPool};
 use super::scatter::{Failed, fill_duplicates_but, scatter};
-use crate::cluster::ClusterLinks;
 use crate::error::NodeFault;
 use crate::in_flight::Backlog;
+use crate::maps::CachedMap;
 use crate::options::Out;
 use crate::paths::frames::{Exchanged, Outgoing, exchange};
 use crate::paths::remote::hints::SlotHints;
@@ -25,7 +25,7 @@ use crate::router::Router;
 /// The context of one attempt of a pull, without the keys.
 #[derive(Clone, Copy)]
 pub(super) struct Attempt<'a> {
-    pub(super) cluster: &'a Arc<ClusterLinks>,
+    pub(super) map: &'a Arc<CachedMap>,
     pub(super) plans: &'a Arc<PlanPool>,
     /// The coalescer's lanes, if the pull is small enough to share a frame.
     pub(super) lanes: Option<&'a Lanes>,
@@ -91,7 +91,7 @@ impl Attempt<'_> {
         poll_fn(|cx| {
             let keys = keys.take().expect("it is ready at once");
             let lane = lanes.lane(self.router, node, self.ask);
-            let bound = Duration::from_micros(self.cluster.config.coalesce_us);
+            let bound = Duration::from_micros(self.map.cluster.config.coalesce_us);
             let (admission, opened) = lane.enter(keys, self.now, self.by, bound, cx.waker());
             if let Some(carrier) = opened {
                 self.carry(carrier);
@@ -103,10 +103,10 @@ impl Attempt<'_> {
 
     /// Spawns the task that sends the shared frame which this pull opened.
     fn carry(self, carrier: FrameSender) {
-        let (cluster, plans) = (self.cluster.clone(), self.plans.clone());
+        let (map, plans) = (self.map.clone(), self.plans.clone());
         let (router, ask, hints) = (self.router.clone(), self.ask, self.hints.cloned());
-        let fetch = move |keys| fetch_joint(cluster, plans, router, ask, hints, keys);
-        self.cluster.runtime.spawn(carrier.run(fetch));
+        let fetch = move |keys| fetch_joint(map, plans, router, ask, hints, keys);
+        self.map.cluster.runtime.spawn(carrier.run(fetch));
     }
 
     /// Sends all frames of the plan, several at a time, and scatters rows as they come.
@@ -132,7 +132,7 @@ impl Attempt<'_> {
     /// Sends one frame's keys: alone, or with other small pulls of the same kind.
     async fn request(self, plan: &Plan, cut: &FramePlan) -> Reply {
         let Some(route) = self.router.nodes.get(cut.node as usize) else {
-            let why = "its shard has no replica at present".into();
+            let why = "its shard has no primary at present".into();
             return Reply::Frame(Exchanged::Refused(Refusal::Unavailable { why }));
         };
         if self.router.is_dead(route) {
@@ -154,14 +154,21 @@ impl Attempt<'_> {
             rows,
             bytes: rows * self.ask.row_bytes(self.router) as u64,
         };
-        let to = self.cluster.nodes.to(route);
-        Reply::Frame(exchange(&to, self.ask.path, send, self.by).await)
+        let to = self.map.cluster.nodes.to(route);
+        if !self.router.is_replicated {
+            return Reply::Frame(exchange(&to, self.ask.path, send, self.by).await);
+        }
+        let groups = &plan.groups[cut.groups.clone()];
+        let shards: Vec<u32> = groups.iter().map(|group| group.shard).collect();
+        let exchanging = exchange(&to, self.ask.path, send, self.by);
+        let exchanged = Box::pin(self.map.while_routed(self.router, &shards, exchanging)).await;
+        Reply::Frame(exchanged.unwrap_or_else(Exchanged::InDoubt))
     }
 }
 
 /// Pulls the keys of a shared frame. Returns `None` if they do not fit this map.
 async fn fetch_joint(
-    cluster: Arc<ClusterLinks>,
+    map: Arc<CachedMap>,
     plans: Arc<PlanPool>,
     router: Arc<Router>,
     ask: FrameOptions,
@@ -181,7 +188,7 @@ async fn fetch_joint(
     // Every pull in the frame was routed with this same map.
     plan.group(&router, &wanted.keys, pending, row_bytes).ok()?;
     let all = Attempt {
-        cluster: &cluster,
+        map: &map,
         plans: &plans,
         lanes: None,
         router: &router,

@@ -29,10 +29,11 @@ use mneme_proto::frame::{Missing, Status};
 use mneme_proto::limits::ERROR_KEYS_NAMED_MAX;
 use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashSet;
+use tokio::time::timeout_at;
 
 use crate::cluster::ClusterLinks;
 use crate::error::{ClientError, NodeFault, UnavailableKeys};
-use crate::limits::COALESCE_KEYS_MAX;
+use crate::limits::{COALESCE_KEYS_MAX, COPY_SILENT_AFTER};
 use crate::maps::CachedMap;
 use crate::options::Out;
 use crate::paths::remote::RemoteTable;
@@ -80,7 +81,9 @@ impl RetryLimit {
                 .nodes
                 .get(failed.node as usize)
                 .is_some_and(|n| n.dead);
-            match Retry::of(&failed.why) {
+            match Retry::of_copy(&failed.why, router.has_spare_for(failed.node)) {
+                // A partial pull of sealed rows does not give up while they have another copy.
+                retry if router.reads_any_copy() && router.has_spare_for(failed.node) => retry,
                 // A fresh map may show that the node is back.
                 _ if !self.waits_for_dead && failed.why == NodeFault::Dead => Retry::Briefly,
                 _ if !self.waits_for_dead && is_dead => Retry::Never,
@@ -140,6 +143,11 @@ impl Puller {
             check_shape(&router, ask, out)?;
             let by = backoff.timeout(now, deadline);
             if pending.is_none() && can_read(ask) {
+                // Attaching to a silent node must leave time for another copy.
+                let by = match router.reads_any_copy() {
+                    true => by.min(now + COPY_SILENT_AFTER),
+                    false => by,
+                };
                 pending = Box::pin(self.read(&router, keys, ask, out, by)).await?;
             }
             let mut hints = None;
@@ -151,7 +159,7 @@ impl Puller {
                 return Ok(Vec::new());
             }
             let call = Attempt {
-                cluster: &self.cluster,
+                map: &self.map,
                 plans: &self.plans,
                 lanes: coalesce.then_some(&self.lanes),
                 router: &router,
@@ -178,6 +186,9 @@ impl Puller {
                 return Ok(failed.into_iter().map(|f| named(&router, f)).collect());
             };
             let whole = fresh.generation != router.generation || failed.iter().any(is_gone);
+            if router.is_replicated && fresh.epochs != router.epochs {
+                backoff = Backoff::after_fail_over();
+            }
             pending = (!whole).then(|| positions_of(failed));
             (router, now) = (fresh, Instant::now());
         }
@@ -192,6 +203,9 @@ impl Puller {
         deadline: Instant,
     ) -> Result<Option<Arc<Router>>, Refusal> {
         let now = Instant::now();
+        if let Some(fresh) = self.other_copies(router, failed) {
+            return Ok((now < deadline).then_some(fresh));
+        }
         let pause = backoff.pause(self.cluster.budget.spend(now), rand::random());
         let at = retry_at(now, pause, deadline);
         if at < deadline {
@@ -201,8 +215,28 @@ impl Puller {
             );
             self.map.after_faults(router, faults, by).await?;
         }
-        tokio::time::sleep_until(at.into()).await;
+        let has_failed_over = |now: &Router| now.is_replicated && now.epochs != router.epochs;
+        let _ = timeout_at(at.into(), self.map.until(has_failed_over)).await;
         Ok((Instant::now() < deadline).then(|| self.map.router()))
+    }
+
+    /// Avoids the nodes at which sealed rows have failed. Returns the router for an immediate
+    /// retry, if it sends any of their shards to a copy that has not failed.
+    fn other_copies(&self, router: &Router, failed: &[Failed]) -> Option<Arc<Router>> {
+        if !router.reads_any_copy() {
+            return None;
+        }
+        for failed in failed {
+            self.map
+                .avoid(router.nodes.get(failed.node as usize)?, &failed.why);
+        }
+        let fresh = self.map.router();
+        let has_moved = |failed: &Failed| {
+            let route = &router.nodes[failed.node as usize];
+            let mut own = (0..router.shards()).filter(|s| router.node_of(*s) == failed.node);
+            own.any(|shard| router.has_spare(shard) && !fresh.routes_to(shard, route))
+        };
+        failed.iter().any(has_moved).then_some(fresh)
     }
 }
 

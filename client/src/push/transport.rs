@@ -29,12 +29,10 @@ pub(super) async fn perform(map: &CachedMap, request: Request) -> Reply {
         router: &request.router,
         timeout: request.timeout,
     };
-    let reply = match &request.operation {
-        Operation::Push(parts) => call.push(parts).await,
-        // These are rare. Boxes keep their state out of the task of every frame.
-        Operation::OpenSessions(shards, path) => Box::pin(call.open(shards, *path)).await,
-        Operation::Void(part, sequence) => Box::pin(call.void(part, *sequence)).await,
-        Operation::RefreshMap => Box::pin(call.refresh_map()).await,
+    let operation = &request.operation;
+    let reply = match call.router.is_replicated {
+        true => Box::pin(call.make_at_primary(operation)).await,
+        false => call.make(operation).await,
     };
     reply.unwrap_or_else(|fault| match fault {
         ControlFault::Refused(refusal) => Reply::Failed(NodeFault::Refused(refusal)),
@@ -51,6 +49,31 @@ struct Call<'a> {
 }
 
 impl Call<'_> {
+    async fn make(self, operation: &Operation) -> Result<Reply, ControlFault> {
+        match operation {
+            Operation::Push(parts) => self.push(parts).await,
+            // These are rare. Boxes keep their state out of the task of every frame.
+            Operation::OpenSessions(shards, path) => Box::pin(self.open(shards, *path)).await,
+            Operation::Void(part, sequence) => Box::pin(self.void(part, *sequence)).await,
+            Operation::RefreshMap => Box::pin(self.refresh_map()).await,
+        }
+    }
+
+    /// Like `make`, but stops waiting for a node that is no longer the primary of the request's
+    /// shards. Its parts are then in doubt, and are repeated under their sequences (I-2).
+    async fn make_at_primary(self, operation: &Operation) -> Result<Reply, ControlFault> {
+        let shards: Vec<u32> = match operation {
+            Operation::Push(parts) => parts.iter().map(|(part, _)| part.shard()).collect(),
+            Operation::OpenSessions(shards, _) => shards.clone(),
+            Operation::Void(part, _) => vec![part.shard()],
+            Operation::RefreshMap => Vec::new(),
+        };
+        let made = self
+            .map
+            .while_routed(self.router, &shards, self.make(operation));
+        (made.await).unwrap_or_else(|fault| Ok(Reply::Unanswered(fault)))
+    }
+
     fn node(self, shard: u32) -> Result<Arc<NodeLink>, ControlFault> {
         let route = self.router.primary(shard).map_err(ControlFault::Refused)?;
         Ok(self.map.cluster.nodes.to(route))

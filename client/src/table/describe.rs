@@ -26,7 +26,8 @@ pub struct TableReport {
     pub rows: u64,
     /// The bytes that `shards` take, including headers and indexes.
     pub bytes: u64,
-    /// Every shard with its node and region, in order of shards.
+    /// Every shard with its node and region, in order of shards. Of a replicated shard it has the
+    /// primary, or the sealed copy that this client reads; [`Table::map`] has all copies.
     pub shards: Vec<ShardReport>,
     /// The names of dead nodes. Their shards are missing from `shards`.
     pub dead: Vec<String>,
@@ -64,33 +65,34 @@ impl Table {
     pub async fn describe(&self) -> Result<TableReport, ClientError> {
         let cached = self.cached();
         let deadline = self.cluster().deadline(None);
-        let router = cached.refresh(&cached.router(), deadline).await?;
+        cached.refresh(&cached.router(), deadline).await?;
+        let (router, inspected) = match cached.router() {
+            router if router.check_served().is_err() => (router, Vec::new()),
+            _ => self.inspect_all(deadline).await?,
+        };
         let map = router.map();
         let (mut shards, mut dead) = (Vec::new(), Vec::new());
         let (mut out_of_service, mut is_on_disk) = (
             Vec::new(),
             map.spec.durability == Durability::Disk || map.generation.0 != 0,
         );
-        if router.check_served().is_ok() {
-            for (route, _) in router.shards_by_node() {
-                if route.dead {
-                    dead.push(route.name.to_string());
-                    continue;
-                }
-                let found = self.inspect(&route, deadline).await?;
-                is_on_disk &= found.is_on_disk;
-                let outages = found.out_of_service.into_iter();
-                out_of_service.extend(outages.map(|outage| MissingShard::of(&route, outage)));
-                let entry = map.nodes.iter().find(|entry| entry.node == route.id);
-                let media = entry.map_or(&[][..], |entry| entry.media.as_slice());
-                shards.extend(found.served.into_iter().map(|(shard, region)| ShardReport {
-                    shard,
-                    node: route.id,
-                    node_name: route.name.to_string(),
-                    tier: media.get(usize::from(region.medium)).map(|m| m.tier),
-                    region,
-                }));
-            }
+        for (route, _, found) in inspected {
+            let Some(found) = found else {
+                dead.push(route.name.to_string());
+                continue;
+            };
+            is_on_disk &= found.is_on_disk;
+            let outages = found.out_of_service.into_iter();
+            out_of_service.extend(outages.map(|outage| MissingShard::of(&route, outage)));
+            let entry = map.nodes.iter().find(|entry| entry.node == route.id);
+            let media = entry.map_or(&[][..], |entry| entry.media.as_slice());
+            shards.extend(found.served.into_iter().map(|(shard, region)| ShardReport {
+                shard,
+                node: route.id,
+                node_name: route.name.to_string(),
+                tier: media.get(usize::from(region.medium)).map(|m| m.tier),
+                region,
+            }));
         }
         shards.sort_by_key(|report| report.shard);
         out_of_service.sort_by_key(|missing: &MissingShard| missing.shard);

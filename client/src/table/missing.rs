@@ -1,5 +1,6 @@
 //! The shards of a table whose rows cannot be read at present.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -12,7 +13,10 @@ use mneme_proto::refusal::Refusal;
 use super::Table;
 use crate::error::ClientError;
 use crate::maps::nodes::unexpected;
-use crate::router::NodeRoute;
+use crate::router::{NodeRoute, Router};
+
+/// A node, the shards that it was asked about, and its answer unless it is dead.
+pub(super) type Inspected = (Arc<NodeRoute>, Vec<ShardIndex>, Option<Inspection>);
 
 /// A shard whose rows cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,8 +28,8 @@ pub struct MissingShard {
     pub node: String,
     /// The reason, and what brings the shard back.
     pub why: String,
-    /// Whether the shard's node has just started and is still recovering the shard. The node will
-    /// then serve it without an operator's help.
+    /// Whether the shard's node has just started and is still recovering the shard, or a backup is
+    /// about to take over. The shard will then be served without an operator's help.
     pub is_recovering: bool,
 }
 
@@ -49,13 +53,11 @@ impl Table {
     /// [`ClientError::Catalogue`].
     pub async fn missing_shards(&self) -> Result<Vec<MissingShard>, ClientError> {
         let (cached, deadline) = (self.cached(), self.cluster().deadline(None));
-        let router = cached.refresh(&cached.router(), deadline).await?;
-        let map = &router.map();
-        let of_node = |(route, shards): (Arc<NodeRoute>, Vec<ShardIndex>)| async move {
-            let mut outages = match route.dead {
-                true => Vec::new(),
-                false => self.inspect(&route, deadline).await?.out_of_service,
-            };
+        cached.refresh(&cached.router(), deadline).await?;
+        let (router, inspected) = self.inspect_all(deadline).await?;
+        let (map, mut missing) = (router.map(), Vec::new());
+        for (route, shards, found) in inspected {
+            let mut outages = found.unwrap_or_default().out_of_service;
             outages.retain(|outage| !outage.is_recovering);
             for shard in shards {
                 let is_lost = map.shards[shard.0 as usize].replicas.iter().all(|r| r.lost);
@@ -74,13 +76,81 @@ impl Table {
                     is_recovering: false,
                 });
             }
-            let missing = outages.into_iter().map(|o| MissingShard::of(&route, o));
-            Ok::<Vec<_>, ClientError>(missing.collect())
-        };
-        let nodes = router.shards_by_node().into_iter();
-        let mut missing = try_join_all(nodes.map(of_node)).await?.concat();
+            missing.extend(outages.into_iter().map(|o| MissingShard::of(&route, o)));
+        }
         missing.sort_by_key(|missing| missing.shard);
         Ok(missing)
+    }
+
+    /// Asks each node that is not dead about the shards that are routed to it, and returns the
+    /// router that was used. If a node of a replicated table fails, its successors are asked.
+    pub(super) async fn inspect_all(
+        &self,
+        deadline: Instant,
+    ) -> Result<(Arc<Router>, Vec<Inspected>), ClientError> {
+        let cached = self.cached();
+        loop {
+            let router = cached.router();
+            let mut nodes = router.shards_by_node();
+            nodes.extend(without_primary(&router));
+            let inspect = |(route, shards)| self.inspect_routed(&router, route, shards, deadline);
+            let error = match try_join_all(nodes.into_iter().map(inspect)).await {
+                Ok(inspected) => return Ok((router, inspected)),
+                Err(error) => error,
+            };
+            let fresh = cached.router();
+            let has_moved = |shard| {
+                router
+                    .node(shard)
+                    .is_some_and(|n| !fresh.routes_to(shard, n))
+            };
+            let is_rerouted = !Arc::ptr_eq(&router, &fresh) && (0..router.shards()).any(has_moved);
+            if !router.is_replicated || !is_rerouted || Instant::now() >= deadline {
+                return Err(error);
+            }
+        }
+    }
+
+    async fn inspect_routed(
+        &self,
+        router: &Router,
+        route: Arc<NodeRoute>,
+        shards: Vec<ShardIndex>,
+        deadline: Instant,
+    ) -> Result<Inspected, ClientError> {
+        if route.dead {
+            return Ok((route, shards, None));
+        }
+        let (cached, asked) = (self.cached(), self.inspect(&route, deadline));
+        if !router.is_replicated {
+            let found = asked.await?;
+            return Ok((route, shards, Some(found)));
+        }
+        let numbers: Vec<u32> = shards.iter().map(|shard| shard.0).collect();
+        let found = cached.while_routed(router, &numbers, asked).await;
+        let mut found = found.unwrap_or_else(|fault| {
+            cached.avoid(&route, &fault);
+            Err(cached.node_error(&route, fault.into()))
+        })?;
+        let is_asked = |shard: &ShardIndex| shards.binary_search(shard).is_ok();
+        found.served.retain(|(shard, _)| is_asked(shard));
+        found
+            .out_of_service
+            .retain(|outage| is_asked(&outage.shard));
+        // The node has no word on a shard whose primary it is not, or not yet.
+        let told = found.served.iter().map(|(shard, _)| *shard);
+        let told: BTreeSet<_> = told
+            .chain(found.out_of_service.iter().map(|o| o.shard))
+            .collect();
+        let silent = shards.iter().filter(|shard| !told.contains(shard));
+        found
+            .out_of_service
+            .extend(silent.map(|&shard| ShardOutage {
+                shard,
+                why: "it waits for a copy to take over".into(),
+                is_recovering: true,
+            }));
+        Ok((route, shards, Some(found)))
     }
 
     /// Asks a node for its shards of the table.
@@ -113,4 +183,25 @@ impl Table {
             other => Err(unexpected(route, &other)),
         }
     }
+}
+
+/// The shards that wait for a promotion, by the node of their first live copy.
+fn without_primary(router: &Router) -> Vec<(Arc<NodeRoute>, Vec<ShardIndex>)> {
+    let mut vacant = (0..router.shards())
+        .filter(|s| router.node(*s).is_none())
+        .peekable();
+    if vacant.peek().is_none() {
+        return Vec::new();
+    }
+    let (map, mut by_node) = (router.map(), BTreeMap::<u32, Vec<_>>::new());
+    for shard in vacant {
+        if let Some(copy) = map.live_copies(&map.shards[shard as usize]).next() {
+            by_node
+                .entry(copy.node)
+                .or_default()
+                .push(ShardIndex(shard));
+        }
+    }
+    let routed = |(node, shards): (u32, _)| (router.nodes[node as usize].clone(), shards);
+    by_node.into_iter().map(routed).collect()
 }

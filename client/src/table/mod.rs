@@ -10,6 +10,7 @@ mod persist;
 pub(crate) mod recover;
 pub(crate) mod scan;
 pub(crate) mod strings;
+pub(crate) mod verify;
 mod whereabouts;
 
 use std::sync::Arc;

@@ -1,6 +1,8 @@
 //! Bringing lost and damaged shards of a mutable table back with the rows that can still be read.
 
-use std::time::Duration;
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use mneme_proto::control::{
@@ -79,6 +81,9 @@ impl Table {
     /// shards keep their rows. What cannot be read is lost for good, even if its files turn up
     /// later. It needs the grant `admin`, and may be repeated after an error.
     ///
+    /// A replicated shard is recovered only if no copy of it is intact. The copy that loses least is
+    /// kept, and the others are dropped.
+    ///
     /// # Errors
     /// [`Refusal::TableState`] for a sealed table, and for shards that only lack memory;
     /// [`Refusal::Unavailable`] while a node is recovering the table or its disk is full;
@@ -121,27 +126,92 @@ impl Table {
                 .await?;
             router = cached.refresh(&router, soon()).await?;
         }
-        let request = NodeRequest::Salvage { table, apply };
-        let mut nodes = router.shards_by_node();
-        nodes.retain(|(route, _)| !route.dead);
-        let answers = nodes
-            .iter()
-            .map(|(route, _)| cached.ask_node(route, &request, until));
-        for ((route, _), answer) in nodes.iter().zip(join_all(answers).await) {
-            let answer = answer?;
-            let NodeResponse::Salvaged(shards) = answer else {
-                return Err(unexpected(route, &answer));
-            };
-            report.shards.extend(
-                shards
-                    .into_iter()
-                    .map(|shard| RecoveredShard::of(route, shard)),
-            );
+        let mut nodes = candidates(&router);
+        if router.is_replicated {
+            let planned = self.salvage_on(&nodes, false, until).await?;
+            let best = best_copies(planned);
+            for (route, only) in &mut nodes {
+                let own = best.iter().filter(|shard| *shard.node == *route.name);
+                *only = Some(own.map(|shard| shard.shard).collect());
+            }
+            report.shards.extend(match apply {
+                true => self.salvage_on(&nodes, true, until).await?,
+                false => best,
+            });
+        } else {
+            report
+                .shards
+                .extend(self.salvage_on(&nodes, apply, until).await?);
         }
         report.shards.sort_by_key(|shard| shard.shard);
         cached.refresh(&router, soon()).await?;
         Ok(report)
     }
+
+    async fn salvage_on(
+        &self,
+        nodes: &[Candidate],
+        apply: bool,
+        until: Instant,
+    ) -> Result<Vec<RecoveredShard>, ClientError> {
+        let mut asking = Vec::new();
+        for (route, only) in nodes.iter().filter(|(_, only)| *only != Some(Vec::new())) {
+            let (table, only) = (self.id(), only.clone());
+            asking.push(async move {
+                let request = NodeRequest::Salvage { table, apply, only };
+                match self.cached().ask_node(route, &request, until).await? {
+                    NodeResponse::Salvaged(shards) => {
+                        let shards = shards.into_iter();
+                        Ok(shards.map(|s| RecoveredShard::of(route, s)).collect())
+                    }
+                    answer => Err(unexpected(route, &answer)),
+                }
+            });
+        }
+        let shards: Result<Vec<Vec<_>>, _> = join_all(asking).await.into_iter().collect();
+        Ok(shards?.concat())
+    }
+}
+
+/// A live node, and the shards that it may salvage if not all of them.
+type Candidate = (Arc<NodeRoute>, Option<Vec<ShardIndex>>);
+
+/// The copies that may be salvaged. Of a replicated shard these are its last copy that is not lost,
+/// or all copies if there is none. Any other salvage would give up rows that another copy has.
+fn candidates(router: &Router) -> Vec<Candidate> {
+    let mut nodes: Vec<Candidate> = match router.is_replicated {
+        true => router
+            .nodes
+            .iter()
+            .map(|n| (n.clone(), Some(Vec::new())))
+            .collect(),
+        false => router.routes().into_iter().map(|n| (n, None)).collect(),
+    };
+    let shards = router.map().shards.into_iter().zip(0..);
+    for (shard, index) in shards.filter(|_| router.is_replicated) {
+        let left = shard.replicas.iter().filter(|copy| !copy.lost).count();
+        for copy in shard
+            .replicas
+            .iter()
+            .filter(|c| left == usize::from(!c.lost))
+        {
+            let only = nodes[copy.node as usize].1.get_or_insert_default();
+            only.push(ShardIndex(index));
+        }
+    }
+    nodes.retain(|(route, _)| !route.dead);
+    nodes
+}
+
+/// For each shard, the copy whose salvage loses least.
+fn best_copies(mut copies: Vec<RecoveredShard>) -> Vec<RecoveredShard> {
+    copies.sort_by_key(|copy| {
+        let damage = (copy.is_emptied, copy.checkpoint_damaged);
+        let entries_lost = copy.entries_lost.unwrap_or(u64::MAX);
+        (copy.shard, damage, entries_lost, Reverse(copy.rows))
+    });
+    copies.dedup_by_key(|copy| copy.shard);
+    copies
 }
 
 /// Lists the lost shards of removed nodes, which start empty on live nodes. Also lists the dead
@@ -149,31 +219,36 @@ impl Table {
 /// return with its rows.
 fn on_dead_nodes(router: &Router, is_listed: impl Fn(&str) -> bool) -> RecoveryReport {
     let (map, mut report) = (router.map(), RecoveryReport::default());
-    let is_lost = |shard: &ShardIndex| map.shards[shard.0 as usize].replicas.iter().all(|r| r.lost);
-    for (route, shards) in router
-        .shards_by_node()
-        .iter()
-        .filter(|(route, _)| route.dead)
-    {
-        if is_listed(&route.name) {
-            report.dead.push(route.name.to_string());
+    for (shard, index) in map.shards.iter().zip(0..) {
+        let nodes = shard
+            .replicas
+            .iter()
+            .map(|copy| (copy, &router.nodes[copy.node as usize]));
+        let nodes: Vec<_> = nodes.take(map.options.copies() as usize).collect();
+        let is_lost = shard.replicas.iter().all(|copy| copy.lost);
+        if nodes
+            .iter()
+            .any(|(copy, node)| !node.dead && (is_lost || !copy.lost))
+        {
             continue;
         }
-        let emptied = |&shard| Salvaged {
-            shard,
-            why: "its node is gone".into(),
-            rows: map
-                .spec
-                .dense_layout()
-                .map_or(0, |dense| dense.rows_of_shard(shard.0)),
-            has_files: false,
-            entries_lost: None,
-            checkpoint_damaged: false,
-        };
-        let lost = shards.iter().filter(|shard| is_lost(shard)).map(emptied);
-        report
-            .shards
-            .extend(lost.map(|shard| RecoveredShard::of(route, shard)));
+        let awaited = nodes.iter().filter(|(_, n)| n.dead && is_listed(&n.name));
+        let awaited: Vec<_> = awaited.map(|(_, node)| node.name.to_string()).collect();
+        if let Some((_, route)) = nodes.first().filter(|_| is_lost && awaited.is_empty()) {
+            let dense = map.spec.dense_layout();
+            let emptied = Salvaged {
+                shard: ShardIndex(index),
+                why: "its node is gone".into(),
+                rows: dense.map_or(0, |dense| dense.rows_of_shard(index)),
+                has_files: false,
+                entries_lost: None,
+                checkpoint_damaged: false,
+            };
+            report.shards.push(RecoveredShard::of(route, emptied));
+        }
+        report.dead.extend(awaited);
     }
+    report.dead.sort_unstable();
+    report.dead.dedup();
     report
 }

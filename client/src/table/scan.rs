@@ -1,24 +1,26 @@
 //! Scans all rows of a table, shard by shard and in slot order, for exports and inspection.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::stream::{self, BoxStream, StreamExt};
 use mneme_proto::control::{NodeRequest, NodeResponse};
-use mneme_proto::ids::ShardIndex;
+use mneme_proto::ids::{Incarnation, ShardIndex};
 use mneme_proto::limits::FRAME_KEYS_MAX;
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::string_ids::IdList;
+use tokio::time::timeout_at;
 use tracing::Instrument;
 
 use super::Table;
 use super::missing::MissingShard;
-use crate::error::ClientError;
+use crate::error::{ClientError, NodeFault};
 use crate::limits::SCAN_BYTES;
 use crate::maps::nodes::unexpected;
-use crate::retry::Tries;
-use crate::router::Router;
+use crate::paths::frames::control::{ControlFault, control};
+use crate::retry::{Backoff, Retry, Tries, retry_at};
+use crate::router::{NodeRoute, Router};
 
 /// A scan in progress. It keeps the generation that it began with, so it sees one whole version of
 /// a sealed table (I-8). It sees each row of a mutable table as it is when the scan reaches it.
@@ -130,7 +132,7 @@ impl Scan {
     ///
     /// # Errors
     /// [`Refusal::GenerationGone`] if the generation was replaced, [`Refusal::Conflict`] if a
-    /// mutable shard was reloaded: scan again;
+    /// mutable shard was reloaded or has failed over in the middle: scan again;
     /// [`ClientError::Unavailable`]. The same step may be tried again after an error.
     pub async fn next(&mut self, rows_max: u32) -> Result<Option<ScanRows>, ClientError> {
         while self.shard < self.end {
@@ -189,35 +191,21 @@ impl Scan {
             with_state: self.with_state,
         };
         cluster.budget.earn();
-        let mut tries = Tries::new(cluster.deadline(self.deadline));
+        let deadline = cluster.deadline(self.deadline);
+        if self.router.is_replicated {
+            return self.step_at_any_copy(shard.0, &request, deadline).await;
+        }
+        let mut tries = Tries::new(deadline);
         loop {
-            let by = tries.begin(std::time::Instant::now());
+            let by = tries.begin(Instant::now());
             let route = self.router.primary(shard.0)?.clone();
             let error = match cached.ask_node(&route, &request, by).await {
-                Ok(NodeResponse::Rows {
-                    keys,
-                    rows,
-                    next,
-                    ids,
-                }) => {
-                    if keys.is_empty() || rows.len() % keys.len() == 0 {
-                        return Ok(Step {
-                            keys,
-                            rows,
-                            next,
-                            ids,
-                        });
-                    }
-                    let what = format!("{} keys with {} B of rows", keys.len(), rows.len());
-                    let from = format!("node '{}'", route.name);
-                    return Err(ClientError::Unexpected { from, what });
-                }
-                Ok(other) => return Err(unexpected(&route, &other)),
+                Ok(answer) => return Step::of(&route, answer),
                 Err(error) => error,
             };
             let stale = error.refusal().is_some_and(Refusal::wants_new_map);
             let passing = error.refusal().is_none_or(Refusal::is_transient);
-            let now = std::time::Instant::now();
+            let now = Instant::now();
             let pause = tries.pause(now, &cluster.budget, rand::random());
             let Some(pause) = pause.filter(|_| stale || passing) else {
                 return Err(error);
@@ -227,6 +215,70 @@ impl Scan {
                 self.follow(cached.refresh(&self.router, by).await?, error)?;
             }
         }
+    }
+
+    /// Makes one step in a replicated table, and follows the shard to the copy that serves it.
+    async fn step_at_any_copy(
+        &mut self,
+        shard: u32,
+        request: &NodeRequest,
+        deadline: Instant,
+    ) -> Result<Step, ClientError> {
+        let cached = self.table.cached().clone();
+        let (cluster, mut backoff) = (&cached.cluster, Backoff::default());
+        loop {
+            self.follow_copy(shard, cached.router())?;
+            let router = self.router.clone();
+            let by = backoff.timeout(Instant::now(), deadline);
+            let (fault, error) = match router.primary(shard) {
+                Err(refusal) => (NodeFault::Refused(refusal.clone()), refusal.into()),
+                Ok(route) => {
+                    let link = cluster.nodes.to(route);
+                    let asked = control(&link, cluster.config.path, request, by);
+                    let fault = match cached.while_routed(&router, &[shard], asked).await {
+                        Ok(Ok(answer)) => return Step::of(route, answer),
+                        Ok(Err(ControlFault::Refused(refusal))) => NodeFault::Refused(refusal),
+                        Ok(Err(ControlFault::Node(_))) | Err(_) if router.is_dead(route) => {
+                            NodeFault::Dead
+                        }
+                        Ok(Err(ControlFault::Node(fault))) | Err(fault) => fault,
+                    };
+                    cached.avoid(route, &fault);
+                    (fault.clone(), cached.node_error(route, fault.into()))
+                }
+            };
+            let is_final = matches!(
+                fault,
+                NodeFault::Dead | NodeFault::Refused(Refusal::GenerationGone { .. })
+            );
+            let retries = backoff.failed(Retry::of_copy(&fault, router.has_spare(shard)));
+            let now = Instant::now();
+            let pause = backoff.pause(cluster.budget.spend(now), rand::random());
+            let at = retry_at(now, pause, deadline);
+            if is_final || !retries || at >= deadline {
+                return Err(error);
+            }
+            cached.refresh_soon(&router);
+            let has_moved = |now: &Router| process(now, shard) != process(&router, shard);
+            let _ = timeout_at(at.into(), cached.until(has_moved)).await;
+        }
+    }
+
+    /// Goes on with the current router of a replicated table. Sealed copies have the same slots,
+    /// but a cursor into mutable rows is valid only in the process that gave it.
+    fn follow_copy(&mut self, shard: u32, fresh: Arc<Router>) -> Result<(), Refusal> {
+        if fresh.generation != self.router.generation {
+            return Ok(()); // The nodes say whether they still have the scan's version.
+        }
+        let has_moved = process(&fresh, shard) != process(&self.router, shard);
+        if has_moved && self.cursor != 0 && !fresh.reads_any_copy() {
+            return Err(Refusal::Conflict {
+                what: format!("the scan of shard {shard} of '{}'", fresh.spec.name),
+                why: "its primary has changed: scan again".into(),
+            });
+        }
+        self.router = fresh;
+        Ok(())
     }
 
     /// Goes on with a newer map, if the contents are still the ones that the scan began with.
@@ -246,4 +298,34 @@ struct Step {
     keys: Vec<u64>,
     rows: Vec<u8>,
     next: Option<u64>,
+}
+
+impl Step {
+    fn of(route: &NodeRoute, answer: NodeResponse) -> Result<Self, ClientError> {
+        let NodeResponse::Rows {
+            keys,
+            rows,
+            next,
+            ids,
+        } = answer
+        else {
+            return Err(unexpected(route, &answer));
+        };
+        if !keys.is_empty() && rows.len() % keys.len() != 0 {
+            let what = format!("{} keys with {} B of rows", keys.len(), rows.len());
+            let from = format!("node '{}'", route.name);
+            return Err(ClientError::Unexpected { from, what });
+        }
+        Ok(Self {
+            ids,
+            keys,
+            rows,
+            next,
+        })
+    }
+}
+
+/// The process that a shard is routed to.
+fn process(router: &Router, shard: u32) -> Option<Incarnation> {
+    router.node(shard).map(|route| route.incarnation)
 }

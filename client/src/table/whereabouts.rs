@@ -41,7 +41,8 @@ impl Table {
         let shard = router.shard(key).map_err(Refusal::from)?;
         let route = router.primary(shard)?;
         let map = router.map();
-        let replica = map.shards[shard as usize].primary();
+        let mut replicas = map.shards[shard as usize].replicas.iter();
+        let replica = replicas.find(|replica| replica.node == router.node_of(shard));
         let region = replica.and_then(|replica| replica.region.as_ref());
         let medium = |region: &Descriptor| {
             let node = &map.nodes[replica?.node as usize];

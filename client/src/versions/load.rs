@@ -6,25 +6,20 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mneme_net::background::boxed;
-use mneme_proto::control::{NodeRequest, NodeResponse, SealedReplica};
+use mneme_proto::control::{NodeRequest, SealedReplica};
 use mneme_proto::dense::DenseLayout;
-use mneme_proto::frame::{FrameKind, LoadHeader};
 use mneme_proto::ids::{ShardIndex, TableGeneration};
 use mneme_proto::limits::FRAME_KEYS_MAX;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableKind, TableSpec};
 use mneme_proto::string_ids;
 use tokio::task::JoinSet;
-use zerocopy::IntoBytes;
-use zerocopy::little_endian::U64;
 
+use super::copies::{Participant, Participants};
+use super::frame::LoadFrame;
 use super::seal::sealed_of;
 use crate::error::ClientError;
 use crate::limits::{FRAMES_IN_FLIGHT, PUSH_FRAME_BYTES, made_within};
-use crate::maps::nodes::unexpected;
-use crate::paths::frames::control::response;
-use crate::paths::frames::{Outgoing, exchange};
-use crate::retry::Tries;
 use crate::router::Router;
 use crate::table::Table;
 use crate::table::strings::to_store;
@@ -55,6 +50,7 @@ pub enum LoadAt<'a> {
 pub struct Loader {
     table: Table,
     router: Arc<Router>,
+    nodes: Arc<Participants>,
     generation: TableGeneration,
     /// The layout of the new version, if the table is dense.
     dense: Option<DenseLayout>,
@@ -131,12 +127,14 @@ impl Table {
         let counts = self.load_counts(rows, dense)?;
         let step = deadline.unwrap_or(self.cluster().config.deadline);
         let (generation, router) = self.begin_generation(true, Instant::now() + step).await?;
-        let router = Arc::new(router.for_load());
+        // A shard whose nodes are all dead has a stand-in. A copy that was lost is made again.
+        let nodes = router.copies_by_node(|node, _| !node.dead);
         let put = vec![0; router.shards() as usize];
         let row_bytes = router.spec.row_bytes().into();
         let loader = Loader {
             table: self.clone(),
             router,
+            nodes: Arc::new(Participants::new(self.cached(), nodes)),
             generation,
             dense,
             deadline: step,
@@ -146,26 +144,15 @@ impl Table {
             replicas: Vec::new(),
             over: false,
         };
-        let requests = loader
-            .router
-            .shards_by_node()
-            .into_iter()
-            .map(|(route, shards)| {
-                let rows = |shard: ShardIndex| (shard, counts[shard.0 as usize]);
-                let request = NodeRequest::BeginLoad {
-                    table: loader.router.table,
-                    generation,
-                    shards: shards.into_iter().map(rows).collect(),
-                };
-                (route, request)
-            });
+        let rows = |shard: &ShardIndex| (*shard, counts[shard.0 as usize]);
+        let begin = |node: &Participant| NodeRequest::BeginLoad {
+            table: self.id(),
+            generation,
+            shards: node.shards.iter().map(rows).collect(),
+        };
         let until = Instant::now() + loader.whole;
-        match loader
-            .table
-            .cached()
-            .ask_nodes(requests.collect(), until)
-            .await
-        {
+        let begun = loader.nodes.ask_all(begin, until).await;
+        match begun {
             Ok(_) => Ok(loader),
             Err(error) => {
                 loader.abandon().await;
@@ -276,9 +263,8 @@ impl Loader {
             while self.sending.len() >= FRAMES_IN_FLIGHT {
                 self.sent().await?;
             }
-            let (table, router) = (self.table.clone(), Arc::clone(&self.router));
-            let (generation, until) = (self.generation, self.until());
-            let send = send(table, router, generation, frame, until);
+            let (table, nodes) = (self.table.clone(), Arc::clone(&self.nodes));
+            let send = frame.send(table, nodes, self.generation, self.until());
             self.sending
                 .spawn_on(boxed(send), &self.table.cluster().runtime);
         }
@@ -310,15 +296,9 @@ impl Loader {
             self.sent().await?;
         }
         let (table, generation) = (self.router.table, self.generation);
-        let finish = |(route, _)| (route, NodeRequest::FinishLoad { table, generation });
-        let requests = self
-            .router
-            .shards_by_node()
-            .into_iter()
-            .map(finish)
-            .collect();
+        let finish = |_: &Participant| NodeRequest::FinishLoad { table, generation };
         let until = Instant::now() + self.whole;
-        let answers = self.table.cached().ask_nodes(requests, until).await?;
+        let answers = self.nodes.ask_all(finish, until).await?;
         self.replicas = sealed_of(answers)?;
         Ok(&self.replicas)
     }
@@ -350,7 +330,7 @@ impl Loader {
         self.over = true;
         self.sending.shutdown().await;
         self.table
-            .abandon(&self.router.routes(), self.router.table, self.generation)
+            .abandon(&self.nodes.routes(), self.router.table, self.generation)
             .await;
     }
 
@@ -466,80 +446,16 @@ impl Loader {
     }
 }
 
-/// Sends one frame; a repeat rewrites the same rows.
-async fn send(
-    table: Table,
-    router: Arc<Router>,
-    generation: TableGeneration,
-    frame: LoadFrame,
-    until: Instant,
-) -> Result<(), ClientError> {
-    let cluster = table.cluster();
-    let route = router.primary(frame.shard)?;
-    let to = cluster.nodes.to(route);
-    let header = LoadHeader {
-        table: router.table.0.into(),
-        generation: generation.0.into(),
-        first: frame.first.into(),
-        shard: frame.shard.into(),
-        rows: (frame.count as u32).into(),
-        keyed: u8::from(!frame.keys.is_empty()),
-        reserved: [0; 7],
-    };
-    let head = [header.as_bytes(), frame.keys.as_bytes()].concat();
-    let bytes = frame.rows.len();
-    let mut body = vec![Bytes::from(head), frame.rows];
-    if !frame.ids.is_empty() {
-        body.push(frame.ids.into());
-    }
-    let mut tries = Tries::new(until);
-    cluster.budget.earn();
-    loop {
-        let by = tries.begin(Instant::now());
-        let send = Outgoing {
-            kind: FrameKind::Load,
-            want: FrameKind::Control,
-            body: body.clone(),
-            rows: frame.count as u64,
-            bytes: bytes as u64,
-        };
-        let exchanged = exchange(&to, cluster.config.path, send, by).await;
-        let fault = match response(exchanged) {
-            Ok(NodeResponse::Done) => return Ok(()),
-            Ok(other) => return Err(unexpected(route, &other)),
-            Err(fault) => fault,
-        };
-        match tries.pause(Instant::now(), &cluster.budget, rand::random()) {
-            Some(pause) if fault.may_pass() => tokio::time::sleep(pause).await,
-            _ => return Err(table.cached().node_error(route, fault)),
-        }
-    }
-}
-
 impl Drop for Loader {
     fn drop(&mut self) {
         if self.over {
             return;
         }
-        let (table, router, generation) =
-            (self.table.clone(), self.router.clone(), self.generation);
+        let (table, nodes, generation) = (self.table.clone(), self.nodes.routes(), self.generation);
         self.table.cluster().runtime.spawn(boxed(async move {
-            let nodes = router.routes();
-            table.abandon(&nodes, router.table, generation).await;
+            table.abandon(&nodes, table.id(), generation).await;
         }));
     }
-}
-
-/// The rows of one shard that are sent in one frame.
-struct LoadFrame {
-    shard: u32,
-    /// The local row number or slot of the first row.
-    first: u64,
-    count: usize,
-    keys: Vec<U64>,
-    /// Their string ids, as a list.
-    ids: Vec<u8>,
-    rows: Bytes,
 }
 
 fn kind_error(found: &str, wanted: &str) -> ClientError {

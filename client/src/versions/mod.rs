@@ -3,6 +3,8 @@
 //! A version is loaded beside the one that is read ([`load`]) or made of a mutable table
 //! ([`seal`]), published by one command of the catalogue, and can be rolled back (I-8).
 
+mod copies;
+mod frame;
 pub(crate) mod load;
 mod replaced;
 pub(crate) mod seal;

@@ -1,6 +1,7 @@
 //! The mutable table that a sealed version replaced. Its nodes keep its rows and optimizer state on
 //! disk until a rollback restores them or they are released.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use mneme_proto::control::{
@@ -10,6 +11,7 @@ use mneme_proto::map::{ShardEntry, TableState};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::table_options::ReplacedShard;
 
+use super::copies::{Participant, Participants};
 use crate::cluster::unexpected;
 use crate::error::ClientError;
 use crate::limits::{REPLACED_POLL_INTERVAL, made_within};
@@ -66,33 +68,38 @@ impl Table {
         if self.map().options.replaced.is_none() {
             return Ok(None);
         }
-        let request = NodeRequest::Replaced { table: self.id() };
+        let (table, nodes) = (self.id(), Participants::new(cached, router.live_copies()));
+        let request = |_: &Participant| NodeRequest::Replaced { table };
         loop {
-            let requests = router
-                .routes()
-                .into_iter()
-                .map(|node| (node, request.clone()));
-            let (mut rows, mut is_written) = (0, true);
-            for (node, answer) in cached.ask_nodes(requests.collect(), until).await? {
+            // One kept copy of each shard suffices. The others are found gone after the rollback.
+            let (mut kept, mut missing, mut is_written) = (BTreeMap::new(), BTreeMap::new(), true);
+            for (node, answer) in nodes.ask_all(request, until).await? {
                 let NodeResponse::Replaced(shards) = answer else {
                     return Err(maps::nodes::unexpected(&node, &answer));
                 };
                 for (shard, state) in shards {
                     match state {
-                        ReplacedShard::Kept(of_shard) => rows += of_shard,
-                        ReplacedShard::Writing => is_written = false,
+                        ReplacedShard::Kept(rows) => {
+                            kept.insert(shard, rows);
+                        }
+                        ReplacedShard::Writing => {
+                            is_written = false;
+                            kept.entry(shard).or_insert(0);
+                        }
                         ReplacedShard::Missing(why) => {
-                            return Err(self.refused(&format!(
-                                "shard {shard} of its mutable rows on node '{}' cannot be \
-                                 restored: {why}",
-                                node.name
-                            )));
+                            missing.insert(shard, (node.name.clone(), why));
                         }
                     }
                 }
             }
+            if let Some((shard, (node, why))) = missing.iter().find(|(s, _)| !kept.contains_key(s))
+            {
+                return Err(self.refused(&format!(
+                    "shard {shard} of its mutable rows on node '{node}' cannot be restored: {why}"
+                )));
+            }
             if is_written {
-                return Ok(Some(rows));
+                return Ok(Some(kept.values().sum()));
             }
             if Instant::now() + 2 * REPLACED_POLL_INTERVAL >= until {
                 return Err(self.refused(
@@ -120,8 +127,8 @@ impl Table {
         loop {
             cached.fetch(until).await?;
             let map = self.map();
-            let mut replicas = map.shards.iter().filter_map(ShardEntry::primary);
-            if map.state != TableState::Mutable || replicas.all(|r| r.region.is_some()) {
+            let is_served = |s: &ShardEntry| s.primary().is_some_and(|r| r.region.is_some());
+            if map.state != TableState::Mutable || map.shards.iter().all(is_served) {
                 return Ok(cached.router().check_served()?);
             }
             // A node that is still reading its shards may not answer in time.

@@ -11,6 +11,7 @@ use mneme_proto::control::{
 };
 use mneme_proto::ids::{TableGeneration, TableId};
 
+use super::copies::Participants;
 use crate::cluster::unexpected;
 use crate::error::ClientError;
 use crate::limits::{SEAL_RENEWED_EVERY, made_within};
@@ -32,7 +33,7 @@ impl Table {
         until += made_within(self.describe().await?.bytes);
         let (generation, router) = self.begin_generation(false, until).await?;
         let table = router.table;
-        let nodes = router.routes();
+        let nodes = Participants::new(self.cached(), router.live_copies());
         let request = NodeRequest::SealShards { table, generation };
         let sealed = self.seal_on(&nodes, &request, until).await;
         let (published, forget) = match sealed {
@@ -46,7 +47,7 @@ impl Table {
             Err(error) => (Err(error), true),
         };
         if forget {
-            self.abandon(&nodes, table, generation).await;
+            self.abandon(&nodes.routes(), table, generation).await;
         }
         published.map(|()| generation)
     }
@@ -55,15 +56,18 @@ impl Table {
     /// is repeated to the nodes that have finished until the slowest one has.
     async fn seal_on(
         &self,
-        nodes: &[Arc<NodeRoute>],
+        nodes: &Participants,
         request: &NodeRequest,
         until: Instant,
     ) -> Result<Vec<(Arc<NodeRoute>, NodeResponse)>, ClientError> {
-        let ask = |node: Arc<NodeRoute>| {
+        let renew = |node: Arc<NodeRoute>| {
             self.cached()
                 .ask_nodes(vec![(node, request.clone())], until)
         };
-        let mut sealing: FuturesUnordered<_> = nodes.iter().cloned().map(ask).collect();
+        let mut sealing = FuturesUnordered::new();
+        for node in nodes.all() {
+            sealing.push(nodes.ask(node, request.clone(), until));
+        }
         let (mut renewing, mut answers, mut failed) = (FuturesUnordered::new(), Vec::new(), None);
         let mut due = tokio::time::interval(SEAL_RENEWED_EVERY);
         due.reset();
@@ -78,7 +82,7 @@ impl Table {
                 Some(_) = renewing.next() => {}
                 _ = due.tick(), if !sealing.is_empty() && failed.is_none() => {
                     for (node, _) in &answers {
-                        renewing.push(ask(Arc::clone(node)));
+                        renewing.push(renew(Arc::clone(node)));
                     }
                 }
             }

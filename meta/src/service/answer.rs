@@ -209,7 +209,9 @@ impl Member {
                 disk,
                 vitals,
             } => self.heartbeat(node, incarnation, pools, disk, vitals).await,
-            Ask::Report { .. } | Ask::ReportPositions { .. } => self.report(request).await,
+            Ask::Report { .. } | Ask::ReportPositions { .. } | Ask::RemoveCopies { .. } => {
+                self.report(request).await
+            }
             Ask::NodeState { node } => Ok(CatalogueResponse::NodeState(
                 self.view.read(|state| state.node_state(node)),
             )),
@@ -230,6 +232,7 @@ impl Member {
                     .await
             }
             Ask::ListTables => Ok(self.list_tables(peer)),
+            Ask::ListCopies => Ok(self.list_copies(peer)),
             Ask::Versions { table } => self.versions(&table),
             Ask::GetMap { table } => Ok(CatalogueResponse::Map(self.encoded_map(peer, &table)?)),
             Ask::Watch { from, wait_ms } => self.watch(peer, from, wait_ms).await,
@@ -261,7 +264,7 @@ impl Member {
         use CatalogueRequest as Ask;
         let command = match request {
             Ask::DropTable { table } => Command::DropTable { table },
-            Ask::ResetTable { table } => Command::ResetTable { table },
+            Ask::ResetTable { table } => self.reset_command(table)?,
             Ask::BeginLoad { table, stand_ins } => {
                 let stand_ins = match stand_ins {
                     true => self.moves(&table)?,
@@ -274,10 +277,7 @@ impl Member {
             Ask::ReleaseMutable { table } => Command::ReleaseMutable { table },
             Ask::RemoveNode { name } => Command::RemoveNode { name },
             Ask::RenameNode { from, to } => Command::RenameNode { from, to },
-            Ask::ReplaceLostShards { table } => {
-                let moves = self.moves(&table)?;
-                Command::ReplaceLostShards { table, moves }
-            }
+            Ask::ReplaceLostShards { table } => self.replace_lost_command(table)?,
             Ask::Publish {
                 table,
                 generation,
@@ -315,7 +315,7 @@ impl Member {
         }
     }
 
-    /// Records a node's report. A repeat changes nothing.
+    /// Records a node's report, or its removal of copies. A repeat changes nothing.
     async fn report(&self, request: CatalogueRequest) -> Answer {
         let command = match request {
             CatalogueRequest::Report {
@@ -336,12 +336,35 @@ impl Member {
                 incarnation,
                 positions,
             },
+            CatalogueRequest::RemoveCopies {
+                node,
+                incarnation,
+                table,
+                copies,
+            } => Command::RemoveCopies {
+                primary: (node, incarnation),
+                table,
+                copies,
+            },
             other => {
                 let why = format!("{} is no report", access::word(&other));
                 return Err(Refusal::Internal { why }.into());
             }
         };
-        done(self.write(command).await?)
+        let outcome = self.write(command).await?;
+        self.hasten_promotions();
+        done(outcome)
+    }
+
+    fn list_copies(&self, peer: &Principal) -> CatalogueResponse {
+        CatalogueResponse::Copies(self.view.read(|state| {
+            let shown = |t: &&TableRecord| t.is_replicated() && access::may_read(peer, t);
+            state
+                .tables()
+                .filter(shown)
+                .map(|t| state.copies(t))
+                .collect()
+        }))
     }
 
     fn list_tables(&self, peer: &Principal) -> CatalogueResponse {
@@ -485,7 +508,7 @@ impl Member {
     fn versions(&self, table: &TableRef) -> Answer {
         let versions = self
             .view
-            .read(|state| state.table(table).map(TableRecord::versions))?;
+            .read(|state| state.table(table).map(|table| state.versions(table)))?;
         Ok(CatalogueResponse::Versions(versions))
     }
 

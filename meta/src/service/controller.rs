@@ -2,25 +2,32 @@
 //! command in the log, conditional on the state that the leader saw. The controller keeps no other
 //! state.
 //!
-//! [`died`] does no I/O: it takes the state, the leases and the time, and returns the nodes to
-//! declare dead.
+//! [`died`] and [`promotions`] do no I/O: they take the state, the leases and the time, and return
+//! the nodes to declare dead and the copies to promote.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use mneme_proto::ids::{Incarnation, NodeId};
+use mneme_proto::ids::{Incarnation, NodeId, ShardId, ShardIndex};
 use mneme_proto::map::TableState;
-use tokio::time::sleep;
+use mneme_proto::schema::Durability;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
 
-use crate::limits::CONTROL_INTERVAL;
+use crate::limits::{
+    CONTROL_INTERVAL, CONTROL_INTERVAL_MIN, NODE_LEASE, PROMOTION_INTERVAL, PROMOTIONS_MAX,
+};
 use crate::service::leases::Leases;
 use crate::service::member::Member;
 use crate::state::State;
 use crate::state::command::Command;
+use crate::state::fail_over::Promotion;
+use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
 
 /// Returns the nodes whose leases have expired, each with its incarnation. They get no new lease
 /// until the outcome of declaring them dead is known.
-fn died(state: &State, leases: &mut Leases, now: Duration) -> Vec<(NodeId, Incarnation)> {
+pub fn died(state: &State, leases: &mut Leases, now: Duration) -> Vec<(NodeId, Incarnation)> {
     let nodes = state.nodes().map(|node| &node.entry);
     nodes
         .filter(|node| !node.dead && leases.condemn(node.node, node.incarnation, now))
@@ -28,34 +35,134 @@ fn died(state: &State, leases: &mut Leases, now: Duration) -> Vec<(NodeId, Incar
         .collect()
 }
 
+/// The tables of which a shard waits for a primary.
+fn vacant(state: &State) -> impl Iterator<Item = &TableRecord> {
+    state
+        .tables()
+        .filter(|table| table.tally.vacant > 0 && table.takes_pushes())
+}
+
+/// Chooses a primary for each shard that has none and whose last primary's lease is over (I-3). Any
+/// listed copy holds all acknowledged pushes (I-1), so the choice only spreads the table's load.
+#[must_use]
+pub fn promotions(state: &State, leases: &Leases, now: Duration) -> Vec<Promotion> {
+    let mut chosen = Vec::new();
+    for table in vacant(state) {
+        let mut led = BTreeMap::<NodeId, u32>::new();
+        for primary in table.shards.iter().filter_map(ShardRecord::primary) {
+            *led.entry(primary.node).or_default() += 1;
+        }
+        let needs_log = table.spec.durability == Durability::Disk;
+        let is_fit = |copy: &&ReplicaRecord| {
+            state.is_promotable(copy)
+                && leases.is_responsive(copy.node, copy.incarnation, now)
+                && !(needs_log && leases.fault(copy.node).is_some())
+        };
+        let has_ended = |(node, incarnation)| leases.has_ended(node, incarnation, now);
+        for (shard, index) in table.shards.iter().zip(0..) {
+            if !shard
+                .vacancy
+                .is_some_and(|v| v.leased_to.is_none_or(has_ended))
+            {
+                continue;
+            }
+            let fit = shard.members().filter(is_fit);
+            if let Some(copy) = fit.min_by_key(|copy| led.get(&copy.node).copied()) {
+                *led.entry(copy.node).or_default() += 1;
+                chosen.push(Promotion {
+                    shard: ShardId {
+                        table: table.id,
+                        shard: ShardIndex(index),
+                    },
+                    epoch: shard.epoch,
+                    node: copy.node,
+                    incarnation: copy.incarnation,
+                });
+            }
+        }
+    }
+    chosen.truncate(PROMOTIONS_MAX);
+    chosen
+}
+
+/// The time until the next lease of a live node ends. Zero if one has ended.
+fn next_expiry(state: &State, leases: &Leases, now: Duration) -> Duration {
+    let nodes = state.nodes().map(|node| &node.entry);
+    let leased = nodes.filter(|node| !node.dead && !leases.is_condemned(node.node));
+    let left = leased.map(|node| NODE_LEASE.saturating_sub(leases.silent(node.node, now)));
+    left.min().unwrap_or(NODE_LEASE)
+}
+
 /// Spawns the control loop. It acts while the member leads and ends when the member is dropped.
-pub(super) fn control(member: Weak<Member>) {
+/// It runs when a lease ends or a copy can be promoted, and otherwise every [`CONTROL_INTERVAL`].
+pub(super) fn control(member: Weak<Member>, woken: Arc<Notify>) {
     tokio::spawn(async move {
+        let (mut pause, mut ran) = (CONTROL_INTERVAL, Instant::now());
         loop {
-            sleep(CONTROL_INTERVAL).await;
+            let _ = timeout(pause, woken.notified()).await;
             let Some(member) = member.upgrade() else {
                 return;
             };
-            if member.leads() {
+            pause = CONTROL_INTERVAL;
+            if !member.leads() {
+                continue;
+            }
+            if ran.elapsed() >= CONTROL_INTERVAL || member.has_work() {
+                ran = Instant::now();
                 member.control_once().await;
             }
+            pause = member.control_pause();
         }
     });
 }
 
 impl Member {
+    /// Has the controller look at once whether a copy can be promoted.
+    pub(super) fn hasten_promotions(&self) {
+        self.controller.notify_one();
+    }
+
+    /// Whether a lease has ended or a copy can be promoted. It takes no quorum round, so the
+    /// answer is only a hint.
+    fn has_work(&self) -> bool {
+        let (leases, now) = self.leases();
+        self.view.read(|state| {
+            next_expiry(state, &leases, now).is_zero()
+                || !promotions(state, &leases, now).is_empty()
+        })
+    }
+
+    fn control_pause(&self) -> Duration {
+        let (leases, now) = self.leases();
+        self.view.read(|state| {
+            let longest = match vacant(state).next() {
+                Some(_) => PROMOTION_INTERVAL,
+                None => CONTROL_INTERVAL,
+            };
+            next_expiry(state, &leases, now).clamp(CONTROL_INTERVAL_MIN, longest)
+        })
+    }
+
     async fn control_once(self: &Arc<Self>) {
         // Leases are valid only in a term in which a quorum has confirmed this leader.
         if self.linearizable().await.is_err() {
             return;
         }
-        let (over, term) = {
+        let (over, chosen, term) = {
             let (mut leases, now) = self.leases();
             let over = self.view.read(|state| died(state, &mut leases, now));
-            (over, leases.term())
+            let chosen = self.view.read(|state| promotions(state, &leases, now));
+            (over, chosen, leases.term())
         };
         for (node, incarnation) in over {
             tokio::spawn(self.clone().declare_dead(node, incarnation, term));
+        }
+        if !chosen.is_empty() {
+            let shards = chosen.len();
+            match self.write(Command::Promote(chosen)).await {
+                Ok(_) => tracing::info!(shards, "copies were promoted to primaries"),
+                Err(declined) => tracing::debug!(?declined, "no copy was promoted"),
+            }
         }
         // Finish placing tables that are being created: their creators may have stopped waiting.
         let unmade: Vec<_> = self.view.read(|state| {
@@ -80,29 +187,42 @@ impl Member {
             Err(declined) => tracing::debug!(%node, ?declined, "not declared dead"),
         }
         self.leases().0.acquit(term, node);
+        self.hasten_promotions();
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use mneme_proto::control::NodeRegistration;
+    use mneme_proto::control::{NodeRegistration, ShardReport, ShardStatus};
+    use mneme_proto::map::{Coherence, Descriptor, Medium, RegionState, Tier};
+    use mneme_proto::schema::{Dtype, RowSchema, TableKind, TableSpec};
+    use mneme_proto::table_options::TableOptions;
 
     use super::*;
-    use crate::limits::NODE_LEASE;
 
     const START: Duration = Duration::from_secs(100);
     const NODE: NodeId = NodeId(1);
 
-    fn register(state: &mut State) {
-        state.apply(Command::Register(NodeRegistration {
-            name: "n1".into(),
+    fn registration(name: &str) -> NodeRegistration {
+        NodeRegistration {
+            name: name.into(),
             address: "h:1".into(),
             domain: String::new(),
             pools: vec![],
-            media: vec![],
+            media: vec![Medium {
+                tier: Tier::Dram,
+                coherence: Coherence::Host,
+                page_bytes: 4096,
+                numa: -1,
+                paths: vec![],
+            }],
             held: vec![],
             succeeds: None,
-        }));
+        }
+    }
+
+    fn register(state: &mut State) {
+        state.apply(Command::Register(registration("n1")));
     }
 
     /// A new leader waits a full lease, and declares a node dead only once.
@@ -122,6 +242,86 @@ mod tests {
         state.apply(Command::NodeDied { node, incarnation });
         leases.acquit(leases.term(), NODE);
         assert_eq!(died(&state, &mut leases, over), []);
+    }
+
+    /// I-3: a restart of the primary does not end its lease, and a silent backup is not promoted.
+    #[test]
+    fn a_promotion_waits_for_the_lease_and_for_a_node_that_is_heard() {
+        let (mut state, mut leases) = (State::default(), Leases::new(START));
+        let register = |state: &mut State, name: &str, succeeds| {
+            state.apply(Command::Register(NodeRegistration {
+                succeeds,
+                ..registration(name)
+            }))
+        };
+        for name in ["n1", "n2", "n3"] {
+            register(&mut state, name, None);
+        }
+        let mut options = TableOptions::default();
+        options.replicas = 3;
+        let schema = RowSchema::single(Dtype::F32, 1);
+        state.apply(Command::CreateTable {
+            creator: None,
+            request: 1,
+            spec: TableSpec {
+                tenant: "default".into(),
+                ..TableSpec::new("t", TableKind::Hashed, schema)
+            },
+            loading: false,
+            candidates: vec![],
+            placed: [1, 2, 3].repeat(4).into_iter().map(NodeId).collect(),
+            options,
+        });
+        for node in [2, 3] {
+            report_shards(&mut state, NodeId(node), 4);
+        }
+        let heard = START + 2 * NODE_LEASE;
+        leases.hear(NODE, Incarnation(1), heard, vec![]);
+        register(&mut state, "n1", Some(Incarnation(1)));
+        leases.hear(NODE, Incarnation(4), heard, vec![]);
+        let over = heard + NODE_LEASE;
+        let chosen = |leases: &Leases, now| -> Vec<u64> {
+            let promotions = promotions(&state, leases, now);
+            promotions
+                .iter()
+                .map(|promotion| promotion.node.0)
+                .collect()
+        };
+        assert!(chosen(&leases, over).is_empty());
+        let almost = over - Duration::from_millis(1);
+        leases.hear(NodeId(2), Incarnation(2), almost, vec![]);
+        assert!(chosen(&leases, almost).is_empty());
+        assert_eq!(chosen(&leases, over), [2; 4]);
+        leases.hear(NodeId(3), Incarnation(3), almost, vec![]);
+        assert_eq!(chosen(&leases, over), [2, 3, 2, 3]);
+    }
+
+    /// Has a node report the mutable regions of the first table.
+    fn report_shards(state: &mut State, node: NodeId, shards: u32) {
+        let record = state.node(node).expect("it is registered");
+        let report = |shard| ShardReport {
+            shard: ShardId {
+                table: 1.into(),
+                shard: ShardIndex(shard),
+            },
+            epoch: 1.into(),
+            generation: 0.into(),
+            status: ShardStatus::Serving(Descriptor {
+                region: 1.into(),
+                generation: record.generations_from,
+                state: RegionState::Mutable,
+                medium: 0,
+                rows: 0,
+                bytes: 0,
+                digest: 0,
+            }),
+        };
+        let command = Command::Report {
+            node,
+            incarnation: record.entry.incarnation,
+            shards: (0..shards).map(report).collect(),
+        };
+        state.apply(command);
     }
 
     /// The leader hears from a newer incarnation before the state shows it.

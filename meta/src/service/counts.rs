@@ -43,7 +43,7 @@ impl Counts {
     fn sum(&self, table: &TableRecord) -> (u64, u64) {
         let (mut rows, mut bytes) = (0_u64, 0_u64);
         let shards = (0..).zip(&table.shards);
-        for (index, primary) in shards.filter_map(|(at, s)| Some((at, s.primary()?))) {
+        for (index, primary) in shards.filter_map(|(at, s)| Some((at, s.replicas.first()?))) {
             let more = match (
                 self.of(table, primary.node),
                 primary.region(table.generation),
@@ -61,7 +61,7 @@ impl Counts {
     fn of(&self, table: &TableRecord, node: NodeId) -> Option<&TableCount> {
         let counts = self.0.get(&node)?;
         let count = &counts[counts.binary_search_by_key(&table.id, |c| c.table).ok()?];
-        let primary = table.shards.get(count.shard.0 as usize)?.primary()?;
+        let primary = table.shards.get(count.shard.0 as usize)?.replicas.first()?;
         (primary.node == node && primary.copy.0 == count.began.0 && !primary.gone).then_some(count)
     }
 }

@@ -11,7 +11,7 @@ use mneme_proto::control::{DiskReport, PoolReport};
 use mneme_proto::ids::{Incarnation, NodeId};
 use mneme_proto::schema::TierChoice;
 
-use crate::limits::{FAILURE_BYTES_MAX, NODE_LEASE};
+use crate::limits::{FAILURE_BYTES_MAX, NODE_LEASE, PROMOTED_HEARD_WITHIN};
 use crate::placement::{Target, free_bytes};
 use crate::service::counts::Counts;
 use crate::state::State;
@@ -31,6 +31,8 @@ pub struct Leases {
     term: u64,
     since: Duration,
     heard: BTreeMap<NodeId, Heard>,
+    /// When the leases of processes end that a later incarnation has replaced.
+    replaced: BTreeMap<Incarnation, Duration>,
     /// Nodes that are being declared dead.
     condemned: BTreeSet<NodeId>,
     pub(super) counts: Counts,
@@ -44,6 +46,7 @@ impl Leases {
             term: 0,
             since: now,
             heard: BTreeMap::new(),
+            replaced: BTreeMap::new(),
             condemned: BTreeSet::new(),
             counts: Counts::default(),
         }
@@ -74,7 +77,32 @@ impl Leases {
             pools,
             disk: None,
         };
-        self.heard.insert(node, heard);
+        let last = self.heard.insert(node, heard);
+        if let Some(last) = last.filter(|last| last.incarnation != incarnation) {
+            self.replaced.retain(|_, end| *end > now);
+            self.replaced.insert(last.incarnation, last.at + NODE_LEASE);
+        }
+    }
+
+    /// Whether the lease of a process is over that can renew it no more. Registering again does not
+    /// end it, because clients may still read the memory of the process (I-3).
+    #[must_use]
+    pub fn has_ended(&self, node: NodeId, incarnation: Incarnation, now: Duration) -> bool {
+        let heard = self
+            .heard
+            .get(&node)
+            .filter(|h| h.incarnation == incarnation);
+        let end = heard.map(|heard| heard.at + NODE_LEASE);
+        let end = end.or_else(|| self.replaced.get(&incarnation).copied());
+        now >= end.unwrap_or(self.since + NODE_LEASE)
+    }
+
+    /// Whether this leader has just heard from this process.
+    #[must_use]
+    pub fn is_responsive(&self, node: NodeId, incarnation: Incarnation, now: Duration) -> bool {
+        self.heard.get(&node).is_some_and(|heard| {
+            heard.incarnation == incarnation && now < heard.at + PROMOTED_HEARD_WITHIN
+        })
     }
 
     /// Records the disk report of a node that was just heard from.
@@ -108,6 +136,8 @@ impl Leases {
             // If the state is ahead, the new incarnation's lease starts now.
             Some(heard) if heard.incarnation != incarnation => {
                 if heard.incarnation < incarnation {
+                    self.replaced
+                        .insert(heard.incarnation, heard.at + NODE_LEASE);
                     (heard.incarnation, heard.at) = (incarnation, now);
                 }
                 false
@@ -209,6 +239,23 @@ mod tests {
         assert!(leases.is_alive(NODE, again + NODE_LEASE / 2));
         leases.lead(1, again + NODE_LEASE);
         assert!(!leases.is_alive(NODE, again + NODE_LEASE));
+    }
+
+    /// I-3: neither a registration nor a change of leader ends a lease.
+    #[test]
+    fn a_replaced_process_keeps_its_lease() {
+        let (mut leases, old) = (Leases::new(START), Incarnation(1));
+        assert!(!leases.has_ended(NODE, old, START + NODE_LEASE / 2));
+        let heard = START + 2 * NODE_LEASE;
+        leases.hear(NODE, old, heard, vec![]);
+        for later in [2, 3] {
+            leases.hear(NODE, Incarnation(later), heard + NODE_LEASE / 2, vec![]);
+            assert!(!leases.has_ended(NODE, old, heard + NODE_LEASE / 2));
+            assert!(leases.has_ended(NODE, old, heard + NODE_LEASE));
+        }
+        leases.lead(1, heard + NODE_LEASE);
+        assert!(!leases.has_ended(NODE, old, heard + NODE_LEASE));
+        assert!(leases.has_ended(NODE, old, heard + 2 * NODE_LEASE));
     }
 
     /// A new incarnation may reach the leases before or after it reaches the state.

@@ -9,7 +9,7 @@ use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{Config, ServerState};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
 use crate::elections::Elections;
@@ -63,6 +63,8 @@ pub struct Member {
     pub(super) offers: Mutex<Offers>,
     /// True once the member has been removed from its group and has recorded that on disk.
     pub(super) removed: watch::Sender<bool>,
+    /// Wakes the control loop.
+    pub(super) controller: Arc<Notify>,
     elections: Arc<Elections>,
     store: CatalogueStore,
     inbox: Inbox,
@@ -133,6 +135,7 @@ impl Member {
             placing: tokio::sync::Mutex::default(),
             offers: Mutex::default(),
             removed: watch::Sender::new(false),
+            controller: Arc::default(),
             clock: setup.clock,
             leases,
             rebuild_records: Mutex::default(),
@@ -140,7 +143,7 @@ impl Member {
         });
         retire(&member);
         tend(Arc::downgrade(&member));
-        control(Arc::downgrade(&member));
+        control(Arc::downgrade(&member), member.controller.clone());
         Ok(member)
     }
 
@@ -319,6 +322,12 @@ impl Member {
             (state.revision(), alive, state.nodes().count(), tables)
         });
         drop(leases);
+        let (under_replicated_shards, shards_without_primary) = self.view.read(|state| {
+            let replicated = || state.tables().filter(|table| table.is_replicated());
+            let short = replicated().map(|table| state.copies(table).under_replicated_shards);
+            let mutable = replicated().filter(|table| table.takes_pushes());
+            (short.sum(), mutable.map(|table| table.tally.vacant).sum())
+        });
         self.metrics.text(&Gauges {
             revision: revision.0,
             leads: raft.state == ServerState::Leader,
@@ -328,6 +337,8 @@ impl Member {
             endpoint,
             nodes: (alive, nodes - alive),
             tables: tables.to_vec(),
+            under_replicated_shards,
+            shards_without_primary,
         })
     }
 }

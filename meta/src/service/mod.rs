@@ -41,6 +41,7 @@ use crate::raft::{MemberId, config};
 use crate::service::bootstrap::was_removed;
 
 pub use clock::Clock;
+pub use controller::{died, promotions};
 pub use leases::Leases;
 pub use member::{Member, MemberSetup};
 

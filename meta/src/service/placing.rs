@@ -3,16 +3,21 @@
 
 use mneme_net::{Principal, Role};
 use mneme_proto::control::TableRef;
-use mneme_proto::ids::TableId;
+use mneme_proto::ids::{NodeId, ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableSpec, TierChoice};
 use mneme_proto::table_options::{RowSeed, TableOptions};
 
-use crate::placement::{check_tier, place, place_again};
+use crate::placement::{check_tier, place, place_again, refill, too_few_nodes};
 use crate::service::access;
 use crate::service::answer::{Answer, unexpected};
 use crate::service::member::{Declined, Member};
+use crate::state::State;
 use crate::state::command::{Command, Move, Outcome};
+use crate::state::record::{ShardRecord, TableRecord};
+
+/// Which shards of a table get new members.
+type Choose = fn(&State, &TableRecord) -> Vec<ShardIndex>;
 
 impl Member {
     pub(super) async fn create_table(
@@ -25,15 +30,18 @@ impl Member {
     ) -> Answer {
         self.check_remembered()?;
         spec.validate().map_err(Refusal::from)?;
+        options.validate().map_err(Refusal::from)?;
         let name = (spec.tenant.clone(), spec.name.clone());
-        let tier = spec.tier;
+        let (tier, copies) = (spec.tier, options.copies());
         options.replaced = None;
         options.row_seed.get_or_insert(RowSeed::of_new_table(&spec));
         let turn = self.placing.lock().await;
         let placed = {
             let (leases, now) = self.leases();
-            self.view
-                .read(|state| place(&spec, expected_rows, &leases.targets(state, spec.tier, now)))
+            self.view.read(|state| {
+                let targets = leases.targets(state, spec.tier, now);
+                place(&spec, copies, expected_rows, &targets).concat()
+            })
         };
         let command = Command::CreateTable {
             creator: (peer.role == Role::Client).then(|| peer.name.clone()),
@@ -53,16 +61,22 @@ impl Member {
                 self.until_served(peer, table, true).await
             }
             Ok(other) => Err(unexpected(&other)),
-            Err(Declined::Refused(Refusal::NoNodes)) => Err(self.no_nodes(&name.1, tier).into()),
+            Err(Declined::Refused(Refusal::NoNodes)) => {
+                Err(self.no_nodes(&name.1, tier, copies).into())
+            }
             Err(declined) => Err(declined),
         }
     }
 
-    /// Explains why no node can take a table's shards: no node has the tier, or a live node has a
-    /// disk fault, in which case the refusal names it.
-    fn no_nodes(&self, table: &str, tier: TierChoice) -> Refusal {
-        let (leases, _) = self.leases();
+    /// Explains why a table's shards cannot be placed: there are fewer nodes than copies, no node
+    /// has the tier, or a live node has a disk fault, in which case the refusal names it.
+    fn no_nodes(&self, table: &str, tier: TierChoice, copies: u32) -> Refusal {
+        let (leases, now) = self.leases();
         let named = self.view.read(|state| {
+            let fit = leases.targets(state, tier, now).len();
+            if (1..copies as usize).contains(&fit) {
+                return Some(too_few_nodes(copies, fit).into());
+            }
             let live = state.nodes().filter(|node| !node.entry.dead);
             if let Err(error) = check_tier(tier, live.map(|node| leases.pools(node))) {
                 return Some(error.into());
@@ -102,12 +116,78 @@ impl Member {
         })
     }
 
-    /// Moves the shards of a table that is being created from dead nodes to live ones.
+    /// New members for the chosen sets of a replicated table: live nodes in place of the dead ones,
+    /// and of the copies that were removed. `None` if the table has one copy.
+    ///
+    /// # Errors
+    /// [`Refusal::UnknownTable`]; [`Refusal::NoNodes`] if a set would have no member.
+    fn new_members(&self, table: &TableRef, choose: Choose) -> Result<Option<Vec<Move>>, Refusal> {
+        let (leases, now) = self.leases();
+        self.view.read(|state| {
+            let table = state.table(table)?;
+            if !table.is_replicated() {
+                return Ok(None);
+            }
+            let staying = |shard: &ShardRecord| -> Vec<NodeId> {
+                let nodes = shard.members().map(|copy| copy.node);
+                nodes.filter(|node| !state.is_dead(*node)).collect()
+            };
+            let before: Vec<_> = table.shards.iter().map(staying).collect();
+            let (mut sets, targets) = (before.clone(), leases.targets(state, table.spec.tier, now));
+            refill(
+                &mut sets,
+                table.options.copies(),
+                table.nodes().len(),
+                &targets,
+            );
+            let mut moves = Vec::new();
+            for index in choose(state, table) {
+                let at = index.0 as usize;
+                if sets[at].is_empty() {
+                    return Err(Refusal::NoNodes);
+                }
+                moves.extend(
+                    sets[at][before[at].len()..]
+                        .iter()
+                        .map(|node| (index, *node)),
+                );
+            }
+            Ok(Some(moves))
+        })
+    }
+
+    /// The command that empties a table, and makes the sets of a replicated one full again.
+    pub(super) fn reset_command(&self, table: TableRef) -> Result<Command, Refusal> {
+        let all: Choose = |_, table| (0..table.spec.shards).map(ShardIndex).collect();
+        let moves = self.new_members(&table, all)?.unwrap_or_default();
+        Ok(Command::ResetTable { table, moves })
+    }
+
+    /// The command that recreates the lost shards of removed nodes.
+    pub(super) fn replace_lost_command(&self, table: TableRef) -> Result<Command, Refusal> {
+        let moves = match self.new_members(&table, State::shards_on_dead_nodes)? {
+            Some(moves) => moves,
+            None => self.moves(&table)?,
+        };
+        Ok(Command::ReplaceLostShards { table, moves })
+    }
+
+    /// Moves the copies of a table that is being created from dead nodes to live ones. A set that
+    /// has other members goes on without a dead one if no node can replace it.
     pub(super) async fn move_off_dead_nodes(&self, table: TableId) -> Result<(), Declined> {
-        let moves = self.moves(&TableRef::Id(table))?;
-        if !moves.is_empty() {
-            self.write(Command::MoveShards { table, moves }).await?;
+        let id = TableRef::Id(table);
+        let waits = |state: &State| {
+            let table = state.table(&id);
+            table.map(|table| !state.shards_awaiting_dead_nodes(table).is_empty())
+        };
+        if !self.view.read(waits)? {
+            return Ok(());
         }
+        let moves = match self.new_members(&id, State::shards_awaiting_dead_nodes)? {
+            Some(moves) => moves,
+            None => self.moves(&id)?,
+        };
+        self.write(Command::MoveShards { table, moves }).await?;
         Ok(())
     }
 }

@@ -10,6 +10,7 @@ use mneme_proto::refusal::Refusal;
 use tokio::time::{Instant, timeout_at};
 
 use crate::limits::{SERVE_WAIT, WATCH_WAIT};
+use crate::placement::too_few_nodes;
 use crate::service::access;
 use crate::service::member::{Declined, Member};
 use crate::state::State;
@@ -28,13 +29,25 @@ enum CreationProgress {
     UnderWay { serving: u32, all: u32 },
 }
 
-fn creation_progress(state: &State, table: TableId) -> Result<CreationProgress, Refusal> {
+/// With `is_new`, a table whose sets cannot be full has failed.
+fn creation_progress(
+    state: &State,
+    table: TableId,
+    is_new: bool,
+) -> Result<CreationProgress, Refusal> {
     let record = state.table(&TableRef::Id(table))?;
     if record.state() != TableState::Creating {
         return Ok(CreationProgress::Over);
     }
-    if !state.shards_on_dead_nodes(record).is_empty() {
+    if !state.shards_awaiting_dead_nodes(record).is_empty() {
         return Ok(CreationProgress::OnDeadNodes);
+    }
+    let copies = record.options.copies();
+    if is_new && record.tally.replicas < record.spec.shards * copies {
+        let nodes = record.nodes().len();
+        return Ok(CreationProgress::Failed(
+            too_few_nodes(copies, nodes).into(),
+        ));
     }
     if let Some((shard, node, why)) = record.failure() {
         let name = state.node(node).map(|n| n.entry.name.clone());
@@ -71,7 +84,10 @@ impl Member {
         let deadline = Instant::now() + SERVE_WAIT;
         loop {
             revisions.borrow_and_update();
-            let failure = match self.view.read(|state| creation_progress(state, table))? {
+            let failure = match self
+                .view
+                .read(|state| creation_progress(state, table, created))?
+            {
                 CreationProgress::Over => return Ok(()),
                 CreationProgress::Failed(refusal) => refusal,
                 CreationProgress::OnDeadNodes => match self.move_off_dead_nodes(table).await {

@@ -5,7 +5,7 @@
 //! so that every member decides the same. Variants and fields are positional on disk:
 //! `log_store/format.rs` says how they may grow.
 
-use mneme_proto::control::{NodeRegistration, SealedReplica, ShardReport, TableRef};
+use mneme_proto::control::{CopyRemoval, NodeRegistration, SealedReplica, ShardReport, TableRef};
 use mneme_proto::grant::Level;
 use mneme_proto::ids::{
     ClusterId, Generation, Incarnation, NodeId, Revision, ShardIndex, TableGeneration, TableId,
@@ -17,6 +17,7 @@ use mneme_proto::schema::TableSpec;
 use mneme_proto::table_options::TableOptions;
 use serde::{Deserialize, Serialize};
 
+use crate::state::fail_over::Promotion;
 use crate::state::rebuild::Rebuilt;
 use crate::state::replica_set::SetChange;
 use crate::state::stored_spec;
@@ -79,7 +80,7 @@ pub enum Command {
         loading: bool,
         /// Where its shards may go, unless they are `placed`.
         candidates: Vec<Candidate>,
-        /// The node of each shard.
+        /// The nodes of each shard, one shard after the other, and the primary first.
         #[serde(deserialize_with = "mneme_proto::since::version::<3, _, _>")]
         placed: Vec<NodeId>,
         /// The table's settings beside its spec.
@@ -100,6 +101,9 @@ pub enum Command {
     ResetTable {
         /// The table.
         table: TableRef,
+        /// The new members of replica sets that are short or have members on dead nodes.
+        #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
+        moves: Vec<Move>,
     },
     /// Allocates a table generation to load, or to seal into.
     BeginLoad {
@@ -227,6 +231,17 @@ pub enum Command {
         table: TableRef,
         /// Where shards of dead nodes may go.
         moves: Vec<Move>,
+    },
+    /// Gives shards that have no primary a new one. The last primary's lease is over.
+    Promote(Vec<Promotion>),
+    /// A primary removes copies from its sets.
+    RemoveCopies {
+        /// The node that asks, and its running process.
+        primary: (NodeId, Incarnation),
+        /// The table.
+        table: TableId,
+        /// The copies.
+        copies: Vec<CopyRemoval>,
     },
 }
 

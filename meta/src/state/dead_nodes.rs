@@ -3,10 +3,13 @@
 //! A dead node may return with its rows, so they are given up only when something replaces them or
 //! an operator says so:
 //!
-//! * A table that is being made or reset has no rows: its shards move at once.
+//! * A table that is being made or reset has no rows: its shards move at once. The same holds
+//!   for a single copy of a replicated table that its node has not made.
 //! * A new version is loaded onto *stand-ins*, which take the shards over when it is published. A
 //!   load that fails leaves the table as it was.
 //! * Removing a node gives up the rows that only it held.
+
+use std::collections::BTreeMap;
 
 use mneme_proto::control::{Change, TableRef};
 use mneme_proto::ids::{CopyId, NodeId, ShardIndex, TableId};
@@ -15,10 +18,12 @@ use mneme_proto::refusal::Refusal;
 
 use crate::state::State;
 use crate::state::command::{Move, Outcome};
-use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
+use crate::state::record::{MUTABLE, ReplicaRecord, ShardRecord, TableRecord};
 
 impl State {
-    fn is_dead(&self, node: NodeId) -> bool {
+    /// Whether a node is dead, or not known at all.
+    #[must_use]
+    pub fn is_dead(&self, node: NodeId) -> bool {
         self.node(node).is_none_or(|node| node.entry.dead)
     }
 
@@ -32,6 +37,42 @@ impl State {
         let shards = (0..).zip(&table.shards);
         let found = shards.filter(|(_, shard)| self.is_on_dead_nodes(shard));
         found.map(|(index, _)| ShardIndex(index)).collect()
+    }
+
+    /// The shards of a table that is being created which wait for a dead node.
+    #[must_use]
+    pub fn shards_awaiting_dead_nodes(&self, table: &TableRecord) -> Vec<ShardIndex> {
+        let is_awaited = |r: &ReplicaRecord| self.is_dead(r.node) && r.region(MUTABLE).is_none();
+        let waits = |s: &ShardRecord| self.is_on_dead_nodes(s) || s.members().any(is_awaited);
+        let found = (0..).zip(&table.shards).filter(|(_, shard)| waits(shard));
+        found.map(|(index, _)| ShardIndex(index)).collect()
+    }
+
+    /// The sets of these shards without their members on dead nodes, and filled from `moves`. A set
+    /// that would be empty is left out. The caller must begin the sets anew.
+    pub(super) fn refilled(
+        &self,
+        table: &TableRecord,
+        shards: impl Iterator<Item = usize>,
+        moves: &[Move],
+    ) -> BTreeMap<usize, Vec<ReplicaRecord>> {
+        let staying = |index: usize| {
+            let members = table.shards[index].members();
+            let members = members.filter(|copy| !self.is_dead(copy.node));
+            (index, members.cloned().collect::<Vec<_>>())
+        };
+        let mut sets: BTreeMap<_, _> = shards.map(staying).collect();
+        for &(index, node) in moves.iter().filter(|(_, node)| !self.is_dead(*node)) {
+            if let Some(set) = sets.get_mut(&(index.0 as usize))
+                && set.len() < table.options.copies() as usize
+                && set.iter().all(|copy| copy.node != node)
+            {
+                let incarnation = self.nodes[&node].entry.incarnation;
+                set.push(ReplicaRecord::new(node, incarnation, CopyId::default()));
+            }
+        }
+        sets.retain(|_, set| !set.is_empty());
+        sets
     }
 
     #[doc(hidden)]
@@ -55,10 +96,11 @@ impl State {
     /// Moves the shards of a table that is being created off dead nodes. Their leases have expired,
     /// so a shard never has two primaries (I-3).
     pub(super) fn move_shards(&mut self, id: TableId, moves: &[Move]) -> Result<Outcome, Refusal> {
-        let state = self.table(&TableRef::Id(id))?.state();
-        let arrivals = self.arrivals(id, moves);
-        if state == TableState::Creating {
-            self.begin_moved(id, arrivals);
+        let table = self.table(&TableRef::Id(id))?;
+        if table.state() == TableState::Creating {
+            let shards = self.shards_awaiting_dead_nodes(table).into_iter();
+            let sets = self.refilled(table, shards.map(|index| index.0 as usize), moves);
+            self.begin_sets(id, sets);
         }
         Ok(self.done())
     }
@@ -86,33 +128,28 @@ impl State {
         moves: &[Move],
     ) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
-        let mut arrivals = self.arrivals(record.id, moves);
         // A node that is only stopped may still have the rows on its disk.
         let is_removed = |r: &ReplicaRecord| self.nodes.get(&r.node).is_none_or(|n| n.removed);
-        arrivals.retain(|(index, _)| {
+        let lost = (0..record.shards.len()).filter(|index| {
             let shard = &record.shards[*index];
-            shard.is_lost()
-                && shard
-                    .replicas
-                    .iter()
-                    .filter(|r| !r.stand_in)
-                    .all(is_removed)
+            shard.is_lost() && shard.members().all(is_removed)
         });
         if record.takes_pushes() {
-            self.begin_moved(record.id, arrivals);
+            let sets = self.refilled(record, lost, moves);
+            self.begin_sets(record.id, sets);
         }
         Ok(self.done())
     }
 
-    /// Replaces the sets of these shards by one empty copy each.
-    fn begin_moved(&mut self, id: TableId, arrivals: Vec<(usize, ReplicaRecord)>) {
-        if arrivals.is_empty() {
+    /// Replaces the sets of these shards, and begins them with empty copies.
+    fn begin_sets(&mut self, id: TableId, sets: BTreeMap<usize, Vec<ReplicaRecord>>) {
+        if sets.is_empty() {
             return;
         }
         self.advance();
         self.reshape(id, |table| {
-            for (index, copy) in arrivals {
-                table.shards[index].replicas = vec![copy];
+            for (index, set) in sets {
+                table.shards[index].replicas = set;
                 table.shards[index].begin();
             }
         });
@@ -141,7 +178,12 @@ impl State {
             if !matches!(table.state(), TableState::Creating | TableState::Loading) {
                 let its = table.replicas_mut().filter(|replica| replica.node == node);
                 its.for_each(|replica| replica.gone = true);
-                table.forget_previous();
+                let previous = table.previous;
+                let is_kept = |r: &ReplicaRecord| !r.gone && r.contents.contains_key(&previous);
+                let is_whole = table.shards.iter().all(|s| s.members().any(is_kept));
+                if !(table.is_replicated() && is_whole) {
+                    table.forget_previous();
+                }
                 table.count();
                 changed.push(table.id);
             }

@@ -1,5 +1,5 @@
-//! The changes that each node must act on. What happens to one node is in no other node's feed, so
-//! its death or restart costs the others nothing.
+//! The changes that each node must act on. What happens to one node is only in the feeds of the
+//! nodes that share a replica set with it, so its death or restart costs the others nothing.
 //!
 //! Feeds are an index over the commands that this process applied. They are not stored, and no
 //! outcome depends on them. A node that asks for more than they hold reloads its tables.

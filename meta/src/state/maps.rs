@@ -39,39 +39,45 @@ impl State {
                 nodes.len() as u32 - 1
             })
         };
-        let replica_entry =
-            |told: bool, at: usize, replica: &ReplicaRecord, node: u32| ReplicaEntry {
-                node,
-                incarnation: replica.incarnation,
-                role: if at == 0 {
-                    ReplicaRole::Primary
-                } else {
-                    ReplicaRole::Backup
-                },
-                region: replica
-                    .region(table.generation)
-                    .filter(|_| told && !replica.gone)
-                    .cloned(),
-                lost: replica.gone,
-                digest: replica
-                    .contents
-                    .get(&table.generation)
-                    .map_or(0, |contents| contents.digest),
+        let replica_entry = |told: bool, replica: &ReplicaRecord, role, node| ReplicaEntry {
+            node,
+            incarnation: replica.incarnation,
+            role,
+            region: replica
+                .region(table.generation)
+                .filter(|_| told && !replica.gone)
+                .cloned(),
+            lost: replica.gone,
+            digest: replica
+                .contents
+                .get(&table.generation)
+                .map_or(0, |contents| contents.digest),
+        };
+        let shard_entry = |shard: &ShardRecord| {
+            let is_sealed_for_client = reader.is_none() && !table.takes_pushes();
+            let has_primary = shard.vacancy.is_none() || is_sealed_for_client;
+            let mut replicas: Vec<_> = shard.replicas.iter().collect();
+            if reader.is_none() && (shard.vacancy.is_some() || is_sealed_for_client) {
+                // Clients of releases up to 0.2.0 ask only the first replica.
+                replicas.sort_by_key(|r| {
+                    let is_served = r.region(table.generation).is_some();
+                    (r.stand_in, !self.is_live(r), !is_served)
+                });
+            }
+            let entry = |(at, replica)| {
+                let role = match at == 0 && has_primary {
+                    true => ReplicaRole::Primary,
+                    false => ReplicaRole::Backup,
+                };
+                replica_entry(told(shard), replica, role, index_of(replica))
             };
-        let shards = table
-            .shards
-            .iter()
-            .map(|shard| ShardEntry {
+            ShardEntry {
                 epoch: shard.epoch,
                 began: shard.began(reader),
-                replicas: shard
-                    .replicas
-                    .iter()
-                    .enumerate()
-                    .map(|(at, replica)| replica_entry(told(shard), at, replica, index_of(replica)))
-                    .collect(),
-            })
-            .collect();
+                replicas: replicas.into_iter().enumerate().map(entry).collect(),
+            }
+        };
+        let shards = table.shards.iter().map(shard_entry).collect();
         TableMap {
             cluster: self.cluster.unwrap_or_default(),
             table: table.id,

@@ -11,6 +11,7 @@ pub mod compact;
 mod dead_nodes;
 mod even_placement;
 pub mod events;
+pub mod fail_over;
 mod feeds;
 mod grants;
 mod maps;
@@ -132,7 +133,7 @@ impl State {
             }
             Command::AbandonTable { table } => self.abandon_table(table),
             Command::DropTable { table } => self.drop_table(&table),
-            Command::ResetTable { table } => self.reset_table(&table),
+            Command::ResetTable { table, moves } => self.reset_table(&table, &moves),
             Command::BeginLoad { table, stand_ins } => self.begin_load(&table, &stand_ins),
             Command::Publish {
                 table,
@@ -154,6 +155,12 @@ impl State {
             Command::Revoke { revocation, now_ms } => self.revoke(revocation, now_ms),
             Command::Unrevoke { name } => self.unrevoke(&name),
             Command::ChangeSet(change) => self.change_set(change),
+            Command::Promote(promotions) => Ok(self.promote(&promotions)),
+            Command::RemoveCopies {
+                primary,
+                table,
+                copies,
+            } => self.remove_copies(primary, table, &copies),
             Command::MoveShards { table, moves } => self.move_shards(table, &moves),
             Command::ReleasePrevious { table } => self.release_previous(&table),
             Command::RemoveNode { name } => self.remove_node(&name),
@@ -212,6 +219,7 @@ impl State {
             Change::Table(id) | Change::Dropped(id) => self.tables.get(&id).map(|t| t.nodes()),
             Change::Node(node) => {
                 self.feeds.restart(node, self.revision);
+                self.tell_peers(node);
                 None
             }
         };

@@ -17,7 +17,7 @@ use crate::limits::{
 };
 use crate::state::State;
 use crate::state::command::{GenerationBlock, Outcome};
-use crate::state::record::{MUTABLE, NodeRecord, ReplicaRecord, TableRecord};
+use crate::state::record::{MUTABLE, NodeRecord, ReplicaRecord, TableRecord, Vacancy};
 
 /// What a node reports holding, by shard. A sealed shard may be held in several generations.
 type HeldByShard = BTreeMap<ShardId, Vec<Held>>;
@@ -115,8 +115,8 @@ impl State {
     }
 
     /// Marks a node dead after its lease has expired. The shards whose primary it is get new
-    /// epochs, so that what it serves later cannot be mistaken for what it served before. Its
-    /// copies stay listed.
+    /// epochs, so that what it serves later cannot be mistaken for what it served before, and
+    /// those with other copies wait for a promotion. Its copies stay listed.
     pub(super) fn node_died(
         &mut self,
         node: NodeId,
@@ -147,12 +147,18 @@ impl State {
         record.entry.dead = dead;
         self.advance();
         self.note(Change::Node(node));
-        for table in self.tables.values_mut().filter(|t| dead && t.is_on(node)) {
-            let its = table
-                .shards
-                .iter_mut()
-                .filter(|shard| shard.is_led_by(node));
-            its.for_each(|shard| shard.epoch.0 += 1);
+        let is_affected =
+            |table: &TableRecord| (dead || table.is_replicated()) && table.is_on(node);
+        for table in self.tables.values_mut().filter(|table| is_affected(table)) {
+            let (takes_pushes, allocated) = (table.takes_pushes(), table.allocated);
+            for shard in &mut table.shards {
+                if dead && shard.is_led_by(node) {
+                    shard.end_primary(takes_pushes, Vacancy::default());
+                } else if !dead && let Some(copy) = shard.replica_mut(node) {
+                    copy.loads_missed = allocated;
+                }
+            }
+            table.count();
         }
     }
 
@@ -207,11 +213,14 @@ impl TableRecord {
     /// whether the node holds its part of the previous version.
     fn rejoin(&mut self, node: NodeId, incarnation: Incarnation, held: &HeldByShard) -> bool {
         let (table, current, previous) = (self.id, self.generation, self.previous);
+        let (takes_pushes, is_replicated) = (self.takes_pushes(), self.is_replicated());
+        let rules = RowRules {
+            may_return: self.spec.durability == Durability::Disk,
+            is_touched: is_replicated && takes_pushes,
+        };
         let mut previous_held = true;
         for (index, shard) in self.shards.iter_mut().enumerate() {
             let (led, next) = (shard.is_led_by(node), Epoch(shard.epoch.0 + 1));
-            let copies = shard.replicas.iter().filter(|r| !r.stand_in).count();
-            let may_return = self.spec.durability == Durability::Disk && copies == 1;
             let Some(replica) = shard.replica_mut(node) else {
                 continue;
             };
@@ -220,14 +229,24 @@ impl TableRecord {
                 shard: ShardIndex(index as u32),
             };
             let held = held.get(&id).map_or(&[][..], Vec::as_slice);
+            let vacancy = Vacancy {
+                leased_to: Some((node, replica.incarnation)),
+            };
             replica.incarnation = incarnation;
             replica.failed = None;
+            if is_replicated {
+                replica.loads_missed = self.allocated;
+            }
             if replica.stand_in {
                 replica.contents.clear();
                 continue;
             }
             if current == MUTABLE {
-                if !replica.keep_rows(held, CopyId(next.0), may_return) || led {
+                let kept = replica.keep_rows(held, CopyId(next.0), rules);
+                if led {
+                    shard.end_primary(takes_pushes, vacancy);
+                }
+                if !kept {
                     shard.epoch = next;
                 }
                 continue;
@@ -243,7 +262,7 @@ impl TableRecord {
             replica.gone = !digest(current).is_some_and(|d| holds(current, d));
             previous_held &= digest(previous).is_some_and(|d| holds(previous, d));
             if led {
-                shard.epoch = next;
+                shard.end_primary(takes_pushes, vacancy);
             }
         }
         self.count();
@@ -251,27 +270,34 @@ impl TableRecord {
     }
 }
 
+/// How a table's mutable copies are judged when their node restarts.
+#[derive(Clone, Copy)]
+struct RowRules {
+    /// Set for copies on disk. Such a copy keeps its id while it is gone, since nothing is
+    /// committed without a listed copy. A start over the wrong directory thus loses no rows.
+    may_return: bool,
+    /// Set for a replicated table, whose copies receive entries without any report of that. An
+    /// empty copy must not pass for a whole one (I-1).
+    is_touched: bool,
+}
+
 impl ReplicaRecord {
     /// Returns whether the node's new process holds the copy's mutable rows. If not, they ended
     /// with the old process, and the copy gets the new id `next`. It is then empty if the old copy
     /// was, and otherwise gone. A copy that was never reported has no rows, because a node serves
     /// it only after reporting it.
-    ///
-    /// `may_return` is set for a shard's only copy if it is stored on disk. Such a copy keeps its
-    /// id while it is gone, since nothing is pushed meanwhile. A start over the wrong directory
-    /// thus loses no rows.
-    fn keep_rows(&mut self, held: &[Held], next: CopyId, may_return: bool) -> bool {
+    fn keep_rows(&mut self, held: &[Held], next: CopyId, rules: RowRules) -> bool {
         let began = Epoch(self.copy.0);
         let kept = held.contains(&Held::Rows { began });
         if !kept {
             let had_rows = self.contents.contains_key(&MUTABLE);
             // A node that calls a shard untouched after it reported pushes has an older directory.
             let untouched = held.contains(&Held::Untouched) && self.position.index.0 == 0;
-            self.gone |= had_rows && !untouched;
-            if !(self.gone && may_return) {
+            self.gone |= rules.is_touched || had_rows && !untouched;
+            if !(self.gone && rules.may_return) {
                 (self.copy, self.position) = (next, LogPosition::default());
             }
-        } else if self.gone && may_return {
+        } else if self.gone && rules.may_return {
             self.restore();
         }
         self.contents.retain(|generation, contents| {

@@ -9,13 +9,14 @@ use mneme_proto::ids::{Epoch, Incarnation, NodeId, ShardId, ShardIndex};
 use mneme_proto::recovery::{CopyPosition, NodeState};
 use mneme_proto::refusal::Refusal;
 
+use crate::limits::SALVAGE_ADVANCE_MIN;
 use crate::state::State;
 use crate::state::command::Outcome;
-use crate::state::record::{ReplicaRecord, TableRecord};
+use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
 
 impl State {
-    /// Raises the positions of a node's copies. A copy that is gone and has come further is back:
-    /// its node has salvaged it.
+    /// Raises the positions of a node's copies. A shard's only copy that is gone and has come
+    /// further is back: its node has salvaged it. A salvaged copy of a larger set replaces the set.
     pub(super) fn report_positions(
         &mut self,
         node: NodeId,
@@ -25,15 +26,9 @@ impl State {
         self.check_incarnation(node, incarnation)?;
         let mut restored = BTreeSet::new();
         for copy in positions {
-            let Some(replica) = self.mutable_copy(node, copy) else {
-                continue;
-            };
-            if replica.gone && copy.position.index > replica.position.index {
-                replica.restore();
+            let shard = self.mutable_shard(copy.shard);
+            if shard.is_some_and(|shard| shard.advance_copy(node, copy)) {
                 restored.insert(copy.shard.table);
-            }
-            if copy.position.index >= replica.position.index {
-                replica.position = copy.position;
             }
         }
         if !restored.is_empty() {
@@ -45,12 +40,10 @@ impl State {
         Ok(self.done())
     }
 
-    fn mutable_copy(&mut self, node: NodeId, copy: &CopyPosition) -> Option<&mut ReplicaRecord> {
-        let table = self.tables.get_mut(&copy.shard.table);
+    fn mutable_shard(&mut self, shard: ShardId) -> Option<&mut ShardRecord> {
+        let table = self.tables.get_mut(&shard.table);
         let table = table.filter(|table| table.takes_pushes())?;
-        let shard = table.shards.get_mut(copy.shard.shard.0 as usize)?;
-        let replica = shard.replica_mut(node)?;
-        (replica.copy.0 == copy.began.0 && !replica.stand_in).then_some(replica)
+        table.shards.get_mut(shard.shard.0 as usize)
     }
 
     /// What a starting node compares its data directory with.
@@ -86,11 +79,47 @@ impl State {
     }
 }
 
+impl ShardRecord {
+    /// Records the position of a node's copy. Returns whether that changed the set.
+    fn advance_copy(&mut self, node: NodeId, copy: &CopyPosition) -> bool {
+        let (is_alone, is_last) = (!self.has_several_copies(), !self.has_copy_beside(node));
+        let is_reported = |r: &&mut ReplicaRecord| r.copy.0 == copy.began.0 && !r.stand_in;
+        let Some(replica) = self.replica_mut(node).filter(is_reported) else {
+            return false;
+        };
+        let Some(advance) = copy.position.index.0.checked_sub(replica.position.index.0) else {
+            return false;
+        };
+        replica.position = copy.position;
+        if is_alone {
+            let is_back = replica.gone && advance > 0;
+            if is_back {
+                replica.restore();
+            }
+            return is_back;
+        }
+        if advance < SALVAGE_ADVANCE_MIN || !is_last {
+            return false;
+        }
+        if replica.gone {
+            replica.restore();
+        }
+        // The other copies do not have the salvaged one's log, so they must never come back.
+        if !self.is_led_by(node) {
+            self.vacancy.get_or_insert_default();
+        }
+        self.replicas.retain(|replica| replica.node == node);
+        self.epoch.0 += 1;
+        true
+    }
+}
+
 impl ReplicaRecord {
     /// Notes that the node holds the mutable rows of a copy that was gone.
     pub(super) fn restore(&mut self) {
         *self = Self {
             position: self.position,
+            loads_missed: self.loads_missed,
             ..Self::with_rows(self.node, self.incarnation, self.copy)
         };
     }

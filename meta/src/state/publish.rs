@@ -1,4 +1,7 @@
 //! Publishing: one command flips a table to a sealed generation, whole or not at all (I-8).
+//!
+//! Every copy of a shard must hold the generation with the same digest. A copy of a replicated table
+//! is excused from that if it is gone or its node was away, and is then removed from its set.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +37,7 @@ impl State {
         replicas: Vec<SealedReplica>,
         keep_mutable: bool,
     ) -> Result<Outcome, Refusal> {
-        let named = by_replica(replicas)?;
+        let mut named = by_replica(replicas)?;
         let record = self
             .tables
             .get(&table)
@@ -42,11 +45,12 @@ impl State {
                 table: format!("#{table}"),
             })?;
         record.check_publishable(generation)?;
+        record.retain_current(&mut named);
         for ((_, node), replica) in &named {
             let node = self.check_incarnation(*node, replica.incarnation)?;
             check_region(node, &replica.region, self.given.generation.0)?;
         }
-        record.check_named(generation, &named)?;
+        self.check_named(record, generation, &named)?;
         if record.generation == generation {
             return Ok(self.done());
         }
@@ -80,26 +84,27 @@ fn by_replica(replicas: Vec<SealedReplica>) -> Result<Named, Refusal> {
     Ok(named)
 }
 
-impl TableRecord {
-    /// The table's published generation, and its previous and staged ones that are complete.
+impl State {
+    /// A table's published generation, and its previous and staged ones that are complete.
     #[must_use]
-    pub fn versions(&self) -> TableVersions {
-        let staged = self.loads.iter().filter_map(|load| self.version(*load));
+    pub fn versions(&self, table: &TableRecord) -> TableVersions {
+        let staged = table.loads.iter();
         TableVersions {
-            table: self.id,
-            published: self.generation,
-            previous: Some(self.previous)
+            table: table.id,
+            published: table.generation,
+            previous: Some(table.previous)
                 .filter(|previous| *previous != MUTABLE)
-                .and_then(|previous| self.version(previous)),
-            staged: staged.collect(),
+                .and_then(|previous| self.version(table, previous)),
+            staged: staged.filter_map(|g| self.version(table, *g)).collect(),
         }
     }
 
     /// The replicas of a generation, as `Publish` lists them. `None` if any has not been reported.
-    fn version(&self, generation: TableGeneration) -> Option<SealedVersion> {
+    fn version(&self, table: &TableRecord, generation: TableGeneration) -> Option<SealedVersion> {
         let mut replicas = Vec::new();
-        for (shard, index) in self.shards.iter().zip(0..) {
-            for replica in shard.holders(|replica| replica.region(generation).is_some()) {
+        for (shard, index) in table.shards.iter().zip(0..) {
+            let holds = |replica: &ReplicaRecord| replica.region(generation).is_some();
+            for replica in self.holders(table, shard, generation, holds) {
                 replicas.push(SealedReplica {
                     shard: ShardIndex(index),
                     node: replica.node,
@@ -114,6 +119,82 @@ impl TableRecord {
         })
     }
 
+    /// The replicas that must hold a generation: the stand-in for a dead node's replica if `holds`
+    /// is true of it, otherwise the members that are not excused. There is at least one.
+    fn holders<'a>(
+        &self,
+        table: &TableRecord,
+        shard: &'a ShardRecord,
+        generation: TableGeneration,
+        holds: impl Fn(&ReplicaRecord) -> bool,
+    ) -> Vec<&'a ReplicaRecord> {
+        if let Some(stand_in) = shard.replicas.iter().find(|r| r.stand_in && holds(r)) {
+            return vec![stand_in];
+        }
+        let may_lack =
+            |r: &ReplicaRecord| generation <= r.loads_missed || generation == table.previous;
+        let is_excused = |r: &ReplicaRecord| {
+            !self.is_live(r) || may_lack(r) && !r.contents.contains_key(&generation)
+        };
+        let is_held = shard.members().any(&holds);
+        let must_hold = |r: &&ReplicaRecord| !is_held || holds(r) || !is_excused(r);
+        shard.members().filter(must_hold).collect()
+    }
+
+    /// Checks that `named` lists exactly the replicas that must hold the generation, that those of
+    /// one shard agree, and that none has changed since it was sealed.
+    fn check_named(
+        &self,
+        table: &TableRecord,
+        generation: TableGeneration,
+        named: &Named,
+    ) -> Result<(), Refusal> {
+        let mut replicas = 0;
+        for (shard, index) in table.shards.iter().zip(0..) {
+            let of = |replica: &ReplicaRecord| named.get(&(ShardIndex(index), replica.node));
+            let mut digest = None;
+            for replica in self.holders(table, shard, generation, |r| of(r).is_some()) {
+                replicas += 1;
+                let what = || format!("shard {index} on node {}", replica.node);
+                let sealed = of(replica).ok_or_else(|| conflict(what(), "it is not named"))?;
+                replica
+                    .check_sealed(generation, sealed)
+                    .map_err(|why| conflict(what(), why))?;
+                if *digest.get_or_insert(sealed.region.digest) != sealed.region.digest {
+                    let why = "its rows differ from those of another copy: load them again";
+                    return Err(conflict(what(), why));
+                }
+            }
+        }
+        if replicas == named.len() {
+            return Ok(());
+        }
+        let why = format!("{} replicas are named, it has {replicas}", named.len());
+        Err(conflict(format!("table '{}'", table.spec.name), why))
+    }
+}
+
+impl TableRecord {
+    /// Leaves out the named copies of a replicated table that were removed or whose processes have
+    /// ended since they were sealed, and a stand-in whose shard does not need it.
+    fn retain_current(&self, named: &mut Named) {
+        if !self.is_replicated() {
+            return;
+        }
+        let copy = |index: ShardIndex, node| self.shards.get(index.0 as usize)?.replica(node);
+        named.retain(|&(index, node), sealed| {
+            copy(index, node).is_some_and(|copy| copy.incarnation == sealed.incarnation)
+        });
+        for (shard, index) in self.shards.iter().zip(0..) {
+            let key = |copy: &ReplicaRecord| (ShardIndex(index), copy.node);
+            if let Some(stand_in) = shard.replicas.iter().find(|copy| copy.stand_in)
+                && shard.members().any(|copy| named.contains_key(&key(copy)))
+            {
+                named.remove(&key(stand_in));
+            }
+        }
+    }
+
     fn check_publishable(&self, generation: TableGeneration) -> Result<(), Refusal> {
         let known = self.loads.contains(&generation)
             || generation == self.generation
@@ -123,29 +204,6 @@ impl TableRecord {
         }
         let what = format!("generation {generation} of table '{}'", self.spec.name);
         Err(conflict(what, "its load was given up; load it again"))
-    }
-
-    /// Checks that `named` lists exactly the table's replicas, and that none has changed since it
-    /// was sealed.
-    fn check_named(&self, generation: TableGeneration, named: &Named) -> Result<(), Refusal> {
-        let mut replicas = 0;
-        for (shard, index) in self.shards.iter().zip(0..) {
-            for replica in shard.holders(|r| named.contains_key(&(ShardIndex(index), r.node))) {
-                replicas += 1;
-                let what = || format!("shard {index} on node {}", replica.node);
-                let sealed = named
-                    .get(&(ShardIndex(index), replica.node))
-                    .ok_or_else(|| conflict(what(), "it is not named"))?;
-                replica
-                    .check_sealed(generation, sealed)
-                    .map_err(|why| conflict(what(), why))?;
-            }
-        }
-        if replicas == named.len() {
-            return Ok(());
-        }
-        let why = format!("{} replicas are named, it has {replicas}", named.len());
-        Err(conflict(format!("table '{}'", self.spec.name), why))
     }
 
     /// The table's spec once this version is published: a dense table takes its row count from the
@@ -176,6 +234,12 @@ impl TableRecord {
     fn flip(&mut self, generation: TableGeneration, named: Named) {
         for (shard, index) in self.shards.iter_mut().zip(0..) {
             let is_named = |r: &ReplicaRecord| named.contains_key(&(ShardIndex(index), r.node));
+            if shard.has_several_copies() && !shard.members().all(is_named) {
+                shard.epoch.0 += 1;
+                if !shard.primary().is_some_and(is_named) {
+                    shard.vacancy.get_or_insert_default();
+                }
+            }
             shard.replicas.retain(is_named);
             if let [only] = &mut shard.replicas[..]
                 && only.stand_in
@@ -184,7 +248,7 @@ impl TableRecord {
                 shard.epoch.0 += 1;
             }
         }
-        let whole = self.generation != MUTABLE && self.replicas().all(|replica| !replica.gone);
+        let whole = self.generation != MUTABLE && !self.shards.iter().any(ShardRecord::is_lost);
         self.previous = if whole { self.generation } else { MUTABLE };
         self.generation = generation;
         self.loading = false;
@@ -195,11 +259,11 @@ impl TableRecord {
             let replica = shard
                 .replica_mut(node)
                 .expect("check_named found every named replica");
-            replica.gone = false;
+            let has_previous = !std::mem::take(&mut replica.gone) && previous != MUTABLE;
             replica.failed = None;
-            replica.contents.retain(|held, _| {
-                loads.contains(held) || (*held == previous && previous != MUTABLE)
-            });
+            replica
+                .contents
+                .retain(|held, _| loads.contains(held) || (*held == previous && has_previous));
             replica.contents.insert(
                 generation,
                 Contents {
@@ -208,20 +272,6 @@ impl TableRecord {
                 },
             );
         }
-    }
-}
-
-impl ShardRecord {
-    /// The replicas that must hold a generation: the stand-in for a dead node's replica if `holds`
-    /// is true of it, otherwise the regular replicas.
-    fn holders(
-        &self,
-        holds: impl Fn(&ReplicaRecord) -> bool,
-    ) -> impl Iterator<Item = &ReplicaRecord> {
-        let stands_in = self.replicas.iter().any(|r| r.stand_in && holds(r));
-        self.replicas
-            .iter()
-            .filter(move |r| r.stand_in == stands_in)
     }
 }
 

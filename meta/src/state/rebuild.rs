@@ -4,7 +4,12 @@
 //! that state in a catalogue that has never had a table. The last ids given out may be unknown to
 //! every node, so each rebuild starts a new term, whose ids lie above those of all earlier terms
 //! (I-6). Clients and nodes then see that their epochs and revisions are stale, and reload.
+//!
+//! Replica sets are those of a table's newest record, which has the highest epochs. A primary
+//! stores that record before it acknowledges a push without a removed copy, so a removed copy stays
+//! removed. Of the listed copies, the one with the highest log index becomes the primary.
 
+use std::cmp::Reverse;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +20,7 @@ use mneme_proto::ids::{
 };
 use mneme_proto::map::{NodeEntry, TableState};
 use mneme_proto::records::{self, Fate, NodeRecords, PlannedNode, PlannedTable, RebuildPlan};
+use mneme_proto::recovery::CopyPosition;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::revocation::{Revocation, Revocations};
 use serde::{Deserialize, Serialize};
@@ -24,7 +30,7 @@ use crate::state::command::Outcome;
 use crate::state::events::Events;
 use crate::state::feeds::Feeds;
 use crate::state::record::{
-    Contents, MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord, Tally,
+    Contents, MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord, Tally, Vacancy,
 };
 use crate::state::revocations::merged;
 use crate::state::{Given, State};
@@ -142,7 +148,7 @@ pub fn plan(records: &[NodeRecords]) -> Result<(Rebuilt, RebuildPlan), Refusal> 
             line.missing = sources.missing(&table);
             line.fate = match table.state() {
                 TableState::Lost => Fate::Lost,
-                _ if line.missing.is_empty() => Fate::Whole,
+                _ if table.shards.iter().all(|s| sources.has_answered(s)) => Fate::Whole,
                 _ => Fate::Partly,
             };
             tables.push(table);
@@ -175,6 +181,10 @@ struct Sources<'a> {
     answered: BTreeMap<NodeId, &'a NodeRecords>,
     /// What answering nodes hold of each shard.
     held: BTreeMap<(NodeId, TableId, ShardIndex), Vec<&'a Held>>,
+    /// How far the mutable copies of running nodes have come.
+    positions: BTreeMap<(NodeId, TableId, ShardIndex), &'a CopyPosition>,
+    /// Each answering node's record of each of its tables.
+    records: BTreeMap<(TableId, NodeId), &'a records::TableRecord>,
     /// Nodes that did not answer, as a table's newest record names them.
     missing: BTreeMap<NodeId, NodeEntry>,
 }
@@ -182,8 +192,13 @@ struct Sources<'a> {
 impl<'a> Sources<'a> {
     fn new(records: &'a [NodeRecords], term: u64) -> Self {
         let mut held = BTreeMap::<_, Vec<_>>::new();
+        let (mut positions, mut by_table) = (BTreeMap::new(), BTreeMap::new());
         for node in records {
             for table in &node.tables {
+                by_table.insert((table.record.table, node.entry.node), &table.record);
+                for copy in &table.positions {
+                    positions.insert((node.entry.node, copy.shard.table, copy.shard.shard), copy);
+                }
                 for (shard, what) in &table.held {
                     let key = (node.entry.node, table.record.table, *shard);
                     held.entry(key).or_default().push(what);
@@ -194,6 +209,8 @@ impl<'a> Sources<'a> {
             base: below(term),
             answered: records.iter().map(|r| (r.entry.node, r)).collect(),
             held,
+            positions,
+            records: by_table,
             missing: BTreeMap::new(),
         }
     }
@@ -216,15 +233,64 @@ impl<'a> Sources<'a> {
         newest.into_values().collect()
     }
 
-    /// Whether the table still exists: all of its nodes that answered have a record of it. A node
-    /// without one was told that the table is dropped, or never created its shards.
+    /// Whether the table still exists. A node that answered and has no record of it was told that
+    /// the table is dropped, never created its shards, or was removed from all its sets. The last
+    /// is assumed as long as every shard has another copy.
     fn is_there(&self, record: &records::TableRecord) -> bool {
-        record.nodes.iter().all(|node| {
-            self.answered.get(&node.node).is_none_or(|answered| {
-                let mut tables = answered.tables.iter();
-                tables.any(|table| table.record.table == record.table)
-            })
+        let may_have = |node: &NodeEntry| {
+            !self.answered.contains_key(&node.node)
+                || self.records.contains_key(&(record.table, node.node))
+        };
+        if record.options.copies() == 1 {
+            return record.nodes.iter().all(may_have);
+        }
+        record.shards.iter().all(|shard| {
+            let mut copies = shard.replicas.iter();
+            copies.any(|copy| may_have(&record.nodes[copy.node as usize]))
         })
+    }
+
+    /// Whether a node that has a copy of the shard has answered.
+    fn has_answered(&self, shard: &ShardRecord) -> bool {
+        let mut copies = shard.members().filter(|copy| !copy.gone);
+        copies.any(|copy| self.answered.contains_key(&copy.node))
+    }
+
+    /// The id of a shard's copies that are not gone; they were created together. A record has the
+    /// id of its own node's copy only, and a copy that is gone may have been given another.
+    fn copy_id(&self, newest: &records::TableRecord, index: ShardIndex) -> Epoch {
+        let (at, table) = (index.0 as usize, newest.table);
+        if newest.options.copies() == 1 {
+            return newest.shards[at].began;
+        }
+        let all = self
+            .records
+            .range((table, NodeId(0))..=(table, NodeId(u64::MAX)));
+        let ids = all.filter_map(|((_, node), record)| {
+            let shard = record.shards.get(at)?;
+            let is_own = |r: &&records::ReplicaRecord| record.nodes[r.node as usize].node == *node;
+            let copy = shard
+                .replicas
+                .iter()
+                .find(is_own)
+                .or(shard.replicas.first())?;
+            (!copy.lost).then_some(shard.began)
+        });
+        ids.max().unwrap_or(newest.shards[at].began)
+    }
+
+    /// Makes the running copy with the highest index the primary of a set of several. If no copy is
+    /// running, the controller promotes one when it is back.
+    fn choose_primary(&self, shard: &mut ShardRecord) {
+        let runs = |copy: &ReplicaRecord| {
+            let node = self.answered.get(&copy.node);
+            !copy.gone && node.is_some_and(|node| !node.entry.dead)
+        };
+        let rank = |copy: &ReplicaRecord| Reverse((runs(copy), !copy.gone, copy.position.index));
+        shard.replicas.sort_by_key(rank);
+        if !shard.replicas.first().is_some_and(runs) {
+            shard.vacancy = Some(Vacancy::default());
+        }
     }
 
     /// Builds the catalogue's record of a table from the newest record that a node has.
@@ -243,22 +309,29 @@ impl<'a> Sources<'a> {
         let previous = self.previous(record);
         let loads = self.loads(record);
         let shards = record.shards.iter().zip(0..).map(|(shard, index)| {
+            let index = ShardIndex(index);
+            let began = self.copy_id(record, index);
             let replicas = shard.replicas.iter().enumerate().map(|(at, replica)| {
                 let node = &record.nodes[replica.node as usize];
-                let shard = (shard, ShardIndex(index));
-                let mut rebuilt = self.replica(record, shard, replica, node, previous);
-                rebuilt.stand_in = at > 0 && replica.lost;
+                let mut rebuilt = self.replica(record, (index, began), replica, node, previous);
+                rebuilt.stand_in = record.options.copies() == 1 && at > 0 && replica.lost;
                 for &load in &loads {
-                    let digest = self.digest(node.node, record.table, shard.1, load);
+                    let digest = self.digest(node.node, record.table, index, load);
                     let (region, digest) = (None, digest.unwrap_or_default());
                     rebuilt.contents.insert(load, Contents { region, digest });
                 }
                 rebuilt
             });
-            ShardRecord {
+            let mut shard = ShardRecord {
                 epoch: Epoch(self.base),
                 replicas: replicas.collect(),
+                vacancy: None,
+            };
+            let takes_pushes = record.generation == MUTABLE && record.state != TableState::Loading;
+            if takes_pushes && shard.has_several_copies() {
+                self.choose_primary(&mut shard);
             }
+            shard
         });
         let shards = shards.collect();
         let mut table = TableRecord {
@@ -315,7 +388,13 @@ impl<'a> Sources<'a> {
         };
         let whole = record.shards.iter().zip(0..).all(|(shard, index)| {
             let mut replicas = shard.replicas.iter();
-            replicas.all(|r| holds(ShardIndex(index), record.nodes[r.node as usize].node))
+            let holds = |r: &records::ReplicaRecord| {
+                holds(ShardIndex(index), record.nodes[r.node as usize].node)
+            };
+            match record.options.copies() {
+                1 => replicas.all(holds),
+                _ => replicas.any(holds),
+            }
         });
         if whole { record.previous } else { MUTABLE }
     }
@@ -338,7 +417,7 @@ impl<'a> Sources<'a> {
     fn replica(
         &self,
         table: &records::TableRecord,
-        (shard, index): (&records::ShardRecord, ShardIndex),
+        (index, copy): (ShardIndex, Epoch),
         replica: &records::ReplicaRecord,
         node: &NodeEntry,
         previous: TableGeneration,
@@ -349,8 +428,13 @@ impl<'a> Sources<'a> {
         let mut rebuilt = ReplicaRecord::new(
             node.node,
             last_life.unwrap_or(replica.incarnation),
-            CopyId(shard.began.0),
+            CopyId(copy.0),
         );
+        let is_replicated = table.options.copies() > 1;
+        let known = self.positions.get(&(node.node, table.table, index));
+        if let Some(known) = known.filter(|known| is_replicated && known.began == copy) {
+            rebuilt.position = known.position;
+        }
         let mut hold = |generation, digest| {
             let region = None;
             rebuilt
@@ -362,8 +446,8 @@ impl<'a> Sources<'a> {
         let lost = if current != MUTABLE {
             // Keep the published digest, even if the node holds different contents (I-8).
             hold(current, replica.digest);
-            if previous != MUTABLE {
-                hold(previous, digest(previous).unwrap_or(0));
+            if let Some(digest) = digest(previous).filter(|_| previous != MUTABLE) {
+                hold(previous, digest);
             }
             answered.is_some() && digest(current) != Some(replica.digest)
         } else if table.state == TableState::Loading {
@@ -372,8 +456,8 @@ impl<'a> Sources<'a> {
             hold(MUTABLE, 0);
             let held = self.held.get(&(node.node, table.table, index));
             let kept = held.into_iter().flatten().any(|held| match held {
-                Held::Untouched => true,
-                Held::Rows { began } => *began == shard.began,
+                Held::Untouched => !is_replicated,
+                Held::Rows { began } => *began == copy,
                 Held::Sealed { .. } => false,
             });
             replica.lost || (answered.is_some() && !kept)

@@ -1,7 +1,7 @@
 //! The catalogue's records: nodes, tables, shards, replicas and their contents.
 //!
 //! These are plain data with query methods. The commands that change them are in `nodes`, `tables`,
-//! `replica_set`, `report` and `publish`.
+//! `replica_set`, `fail_over`, `report` and `publish`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,8 +55,7 @@ pub struct ReplicaRecord {
     /// The node's running process, or its last one.
     pub incarnation: Incarnation,
     /// Whether the node has lost the contents. Such a replica is not served and cannot become the
-    /// primary. Sealed rows, and a shard's only copy on disk, come back when the node holds them
-    /// again.
+    /// primary. Sealed rows and copies on disk come back when the node holds them again.
     pub gone: bool,
     /// Why the node could not make the shard of a table being created.
     pub failed: Option<Box<str>>,
@@ -72,6 +71,18 @@ pub struct ReplicaRecord {
     /// The log position of the mutable rows in the node's last report. It never decreases.
     #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
     pub position: LogPosition,
+    /// The newest generation that was allocated when the node last restarted or came back from the
+    /// dead. A load up to this one may have gone on without the node.
+    #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
+    pub loads_missed: TableGeneration,
+}
+
+/// The state of a replica set between the end of a primary and the promotion of the next.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Vacancy {
+    /// The last primary, if its lease may still be running. Its clients may read its memory for
+    /// that long, so no promotion happens before (I-3).
+    pub leased_to: Option<(NodeId, Incarnation)>,
 }
 
 /// A shard with its replica set.
@@ -80,28 +91,47 @@ pub struct ReplicaRecord {
 pub struct ShardRecord {
     /// Epoch of the set (I-3).
     pub epoch: Epoch,
-    /// Primary first.
+    /// The primary first. During a vacancy the last primary is first.
     pub replicas: Vec<ReplicaRecord>,
+    /// Present while the shard has no primary.
+    pub vacancy: Option<Vacancy>,
 }
 
-/// The stored form of a shard. The last field is the epoch in which its rows were created. Formats
-/// before 3 identify a copy by that epoch; later formats use the copy's id.
-type Stored<R> = (Epoch, R, Epoch);
+/// The stored form of a shard.
+#[derive(Serialize, Deserialize)]
+struct Stored<R> {
+    epoch: Epoch,
+    replicas: R,
+    /// The epoch in which its rows were created. Formats before 3 identify a copy by that epoch;
+    /// later formats use the copy's id.
+    began: Epoch,
+    #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
+    vacancy: Option<Vacancy>,
+}
 
 impl From<Stored<Vec<ReplicaRecord>>> for ShardRecord {
-    fn from((epoch, mut replicas, began): Stored<Vec<ReplicaRecord>>) -> Self {
-        for replica in &mut replicas {
+    fn from(mut stored: Stored<Vec<ReplicaRecord>>) -> Self {
+        for replica in &mut stored.replicas {
             if replica.copy == CopyId::default() {
-                replica.copy = CopyId(began.0);
+                replica.copy = CopyId(stored.began.0);
             }
         }
-        Self { epoch, replicas }
+        Self {
+            epoch: stored.epoch,
+            replicas: stored.replicas,
+            vacancy: stored.vacancy,
+        }
     }
 }
 
 impl Serialize for ShardRecord {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let stored: Stored<_> = (self.epoch, &self.replicas, self.began(None));
+        let stored = Stored {
+            epoch: self.epoch,
+            replicas: &self.replicas,
+            began: self.began(None),
+            vacancy: self.vacancy,
+        };
         stored.serialize(to)
     }
 }
@@ -118,10 +148,13 @@ pub struct Tally {
     pub lost: u32,
     /// Replicas that their nodes could not create.
     pub failed: u32,
-    /// Rows of primaries, as last reported.
+    /// Rows as last reported, of one copy of each shard.
     pub rows: u64,
     /// Their bytes.
     pub bytes: u64,
+    /// Shards that have no primary.
+    #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
+    pub vacant: u32,
 }
 
 /// A table.
@@ -166,6 +199,7 @@ impl ReplicaRecord {
             copy,
             stand_in: false,
             position: LogPosition::default(),
+            loads_missed: MUTABLE,
         }
     }
 
@@ -193,15 +227,29 @@ impl ShardRecord {
         self.replicas.iter().all(|replica| replica.gone)
     }
 
-    /// The copy that is the primary, or would be if it were not gone.
+    /// The copy that is the primary. A shard's only copy is its primary even while it is gone.
     #[must_use]
     pub fn primary(&self) -> Option<&ReplicaRecord> {
-        self.replicas.first()
+        self.replicas.first().filter(|_| self.vacancy.is_none())
     }
 
-    /// Whether the node's copy is the primary, or would be if it were not gone.
+    /// Whether the node's copy is the primary.
     pub(super) fn is_led_by(&self, node: NodeId) -> bool {
         self.primary().is_some_and(|r| r.node == node)
+    }
+
+    /// The members of the set, which are all replicas but a stand-in.
+    pub fn members(&self) -> impl Iterator<Item = &ReplicaRecord> {
+        self.replicas.iter().filter(|replica| !replica.stand_in)
+    }
+
+    pub(super) fn has_several_copies(&self) -> bool {
+        self.members().nth(1).is_some()
+    }
+
+    /// Whether a copy that is not gone is listed on another node than `node`.
+    pub(super) fn has_copy_beside(&self, node: NodeId) -> bool {
+        self.members().any(|r| r.node != node && !r.gone)
     }
 
     pub(super) fn replica(&self, node: NodeId) -> Option<&ReplicaRecord> {
@@ -216,7 +264,7 @@ impl ShardRecord {
     /// that of the first copy. A node drops its copy if the map shows a different id.
     pub(super) fn began(&self, reader: Option<NodeId>) -> Epoch {
         let own = reader.and_then(|node| self.replica(node));
-        let copy = own.or(self.primary()).map(|replica| replica.copy);
+        let copy = own.or(self.replicas.first()).map(|replica| replica.copy);
         Epoch(copy.unwrap_or_default().0)
     }
 }
@@ -226,17 +274,17 @@ impl Tally {
     pub(super) fn of(shard: &ShardRecord, generation: TableGeneration) -> Self {
         let mut tally = Self {
             lost: u32::from(shard.is_lost()),
+            vacant: u32::from(shard.vacancy.is_some()),
             ..Self::default()
         };
-        for (at, replica) in shard.replicas.iter().enumerate() {
+        for replica in &shard.replicas {
             let region = replica.region(generation);
             tally.replicas += 1;
             tally.serving += u32::from(!replica.gone && region.is_some());
             tally.failed += u32::from(replica.failed.is_some());
-            if let Some(primary) = region.filter(|_| at == 0) {
-                tally.rows = primary.rows;
-                tally.bytes = primary.bytes;
-            }
+        }
+        if let Some(region) = shard.members().find_map(|r| r.region(generation)) {
+            (tally.rows, tally.bytes) = (region.rows, region.bytes);
         }
         tally
     }
@@ -247,6 +295,7 @@ impl Tally {
         self.serving = self.serving - before.serving + now.serving;
         self.lost = self.lost - before.lost + now.lost;
         self.failed = self.failed - before.failed + now.failed;
+        self.vacant = self.vacant - before.vacant + now.vacant;
         // Wrapping arithmetic, because a node may report any number of rows.
         self.rows = self.rows.wrapping_sub(before.rows).wrapping_add(now.rows);
         self.bytes = self
@@ -278,6 +327,12 @@ impl TableRecord {
     #[must_use]
     pub fn takes_pushes(&self) -> bool {
         self.generation == MUTABLE && !self.loading
+    }
+
+    /// Whether the table was created with more than one copy of each shard.
+    #[must_use]
+    pub fn is_replicated(&self) -> bool {
+        self.options.copies() > 1
     }
 
     /// Refuses what would destroy rows of a protected table; `what` completes "it cannot be".

@@ -8,7 +8,7 @@ use mneme_proto::refusal::Refusal;
 
 use crate::state::State;
 use crate::state::command::Outcome;
-use crate::state::record::{Contents, MUTABLE, TableRecord};
+use crate::state::record::{Contents, MUTABLE, ShardRecord, TableRecord};
 
 impl State {
     /// Makes the table mutable again under new epochs. The published version becomes a staged one,
@@ -26,9 +26,16 @@ impl State {
         let (id, mut spec) = (record.id, record.spec.clone());
         spec.kind = replaced.kind;
         spec.validate()?;
+        let needs_primary = |shard: &ShardRecord| {
+            shard.has_several_copies() && !shard.primary().is_some_and(|r| self.is_live(r))
+        };
+        let vacant: Vec<bool> = record.shards.iter().map(needs_primary).collect();
         let revision = self.advance();
         self.reshape(id, |record| {
             record.spec = spec;
+            for (shard, _) in record.shards.iter_mut().zip(vacant).filter(|(_, is)| *is) {
+                shard.vacancy.get_or_insert_default();
+            }
             record.unseal();
         });
         Ok(Outcome::Table {

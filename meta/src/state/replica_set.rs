@@ -1,10 +1,10 @@
 //! A shard's replica set: the copies that belong to it, and how that membership changes.
 //!
 //! A set lists copies, not processes: a listed copy is a member whatever its node has missed, and
-//! an unlisted copy never is. The first copy is the primary, unless it is gone. A change names the
-//! epoch and the incarnations that its sender knows, and is refused if any of them is stale, so
-//! only one of two concurrent changes succeeds. As long as every shard has one copy, only tests
-//! send changes.
+//! an unlisted copy never is. The first copy is the primary, unless the set has a vacancy. A change
+//! names the epoch and the incarnations that its sender knows, and is refused if any of them is
+//! stale, so only one of two concurrent changes succeeds. `fail_over` makes such changes to many
+//! sets at once.
 
 use mneme_proto::control::TableRef;
 use mneme_proto::ids::{CopyId, Epoch, Incarnation, NodeId, ShardId};
@@ -57,11 +57,13 @@ pub enum SetStep {
 }
 
 impl ShardRecord {
-    /// A shard of a new table, with an empty copy on one node.
-    pub(super) fn new(node: NodeId, incarnation: Incarnation) -> Self {
+    /// A shard of a new table, with an empty copy on each of these nodes. The first is the primary.
+    pub(super) fn new(nodes: impl Iterator<Item = (NodeId, Incarnation)>) -> Self {
+        let empty = |(node, incarnation)| ReplicaRecord::new(node, incarnation, CopyId::default());
         let mut shard = Self {
             epoch: Epoch(0),
-            replicas: vec![ReplicaRecord::new(node, incarnation, CopyId::default())],
+            replicas: nodes.map(empty).collect(),
+            vacancy: None,
         };
         shard.begin();
         shard
@@ -72,6 +74,8 @@ impl ShardRecord {
     pub(super) fn begin(&mut self) {
         self.epoch.0 += 1;
         let copy = CopyId(self.epoch.0);
+        // All copies are empty, so the first can be the primary unless a lease is in the way.
+        self.vacancy.take_if(|vacancy| vacancy.leased_to.is_none());
         self.replicas.retain(|replica| !replica.stand_in);
         for replica in &mut self.replicas {
             *replica = ReplicaRecord::new(replica.node, replica.incarnation, copy);
@@ -79,7 +83,7 @@ impl ShardRecord {
     }
 
     /// The set after `step`, in the next epoch, or the reason why the step is invalid.
-    fn after(&self, step: SetStep) -> Result<Self, &'static str> {
+    pub(super) fn after(&self, step: SetStep) -> Result<Self, &'static str> {
         let place = |node| self.replicas.iter().position(|r| r.node == node);
         let mut next = self.clone();
         next.epoch.0 += 1;
@@ -90,9 +94,10 @@ impl ShardRecord {
                     return Err("that node has lost its copy");
                 }
                 next.replicas[..=at].rotate_right(1);
+                next.vacancy = None;
             }
             _ if self.primary().is_none_or(|primary| primary.gone) => {
-                return Err("its primary has lost its copy");
+                return Err("it has no primary that holds its copy");
             }
             SetStep::Add { copy, .. } if copy == CopyId::default() => {
                 return Err("the copy has no id");
@@ -119,7 +124,7 @@ impl ShardRecord {
 }
 
 impl State {
-    /// The only way to change a set's members: a compare-and-swap on its epoch and on the
+    /// Changes one set: a compare-and-swap on its epoch and on the
     /// incarnations that the change names.
     pub(super) fn change_set(&mut self, change: SetChange) -> Result<Outcome, Refusal> {
         let (id, index) = (change.shard, change.shard.shard.0 as usize);
@@ -151,7 +156,7 @@ impl State {
                 current: shard.epoch,
             });
         }
-        if let Some(primary) = shard.primary() {
+        if let Some(primary) = shard.replicas.first() {
             self.check_incarnation(primary.node, change.primary)?;
         }
         match change.step {

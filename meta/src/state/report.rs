@@ -1,7 +1,8 @@
 //! Applies the reports that nodes send about their own regions.
 //!
 //! A report about a table, epoch or generation that is no longer current is not an error: the node
-//! will learn of the change and report again. It is simply not recorded.
+//! will learn of the change and report again. It is simply not recorded. The sets of a replicated
+//! table change their epochs while their copies stay, so there any epoch of the copy's life counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,7 @@ use crate::limits::FAILURE_BYTES_MAX;
 use crate::state::State;
 use crate::state::command::Outcome;
 use crate::state::record::{
-    Contents, MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord, Tally,
+    Contents, MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord, Tally, Vacancy,
 };
 
 /// What a report changed in a table, in ascending order of impact.
@@ -75,7 +76,11 @@ impl State {
 impl TableRecord {
     fn note_made(&mut self) {
         if !self.made && self.generation == MUTABLE {
-            self.made = self.tally.serving == self.tally.replicas;
+            let gone = match self.is_replicated() && self.tally.lost == 0 {
+                true => self.replicas().filter(|replica| replica.gone).count() as u32,
+                false => 0,
+            };
+            self.made = self.tally.serving + gone == self.tally.replicas;
         }
     }
 
@@ -96,16 +101,30 @@ impl TableRecord {
         let is_load = self.loads.contains(&generation);
         let (current, previous) = (self.generation, self.previous);
         let being_made = !self.made && current == MUTABLE;
+        let is_replicated = self.is_replicated();
         let Some(shard) = self.shards.get_mut(report.shard.shard.0 as usize) else {
             return Effect::None;
         };
-        let out_of_date = shard.epoch != report.epoch;
-        if out_of_date || (self.loading && generation == MUTABLE) {
+        let epoch = shard.epoch;
+        let is_about = |copy: &ReplicaRecord| {
+            let life = copy.copy.0..=epoch.0;
+            report.epoch == epoch || is_replicated && life.contains(&report.epoch.0)
+        };
+        if !shard.replica(node).is_some_and(is_about) || (self.loading && generation == MUTABLE) {
             return Effect::None;
         }
-        let Some(replica) = shard.replica_mut(node) else {
-            return Effect::None;
-        };
+        if is_replicated
+            && matches!(report.status, ShardStatus::Failed(_))
+            && let Some(effect) = match generation {
+                MUTABLE if being_made => None,
+                MUTABLE if current == MUTABLE => Some(shard.lose_rows(node)),
+                _ if generation == current => None,
+                _ => shard.go_on_without(node, generation, is_load),
+            }
+        {
+            return effect;
+        }
+        let replica = shard.replica_mut(node).expect("it was found above");
         match report.status {
             ShardStatus::Serving(region) if is_load => replica.hold(generation, region),
             ShardStatus::Serving(region) if generation == current => {
@@ -114,6 +133,7 @@ impl TableRecord {
             ShardStatus::Serving(region) if generation == previous => {
                 match replica.contents.get(&generation) {
                     Some(kept) if kept.digest == region.digest => replica.hold(generation, region),
+                    None if is_replicated => Effect::None,
                     _ => {
                         self.forget_previous();
                         Effect::Map
@@ -136,6 +156,46 @@ impl TableRecord {
             // The generation is neither current, nor previous, nor being loaded.
             ShardStatus::Serving(_) | ShardStatus::Failed(_) => Effect::None,
         }
+    }
+}
+
+impl ShardRecord {
+    /// Marks a mutable copy gone that its node has stopped serving. The last copy stays as it is:
+    /// its node tells clients what is wrong with it.
+    fn lose_rows(&mut self, node: NodeId) -> Effect {
+        if !self.has_copy_beside(node) {
+            return Effect::None;
+        }
+        if self.is_led_by(node) {
+            // The process has ended its readers' leases itself, so no promotion waits for its own.
+            self.end_primary(true, Vacancy::default());
+        }
+        let replica = self.replica_mut(node);
+        replica.map_or(Effect::None, |replica| replica.lose(MUTABLE))
+    }
+
+    /// Handles a node that lacks a load or the previous version, if the other copies go on without
+    /// it. Returns `None` if the generation ends instead.
+    fn go_on_without(
+        &mut self,
+        node: NodeId,
+        generation: TableGeneration,
+        is_load: bool,
+    ) -> Option<Effect> {
+        let holds = |copy: &ReplicaRecord| copy.contents.contains_key(&generation);
+        if is_load {
+            // A node that was left out of a load gives its part up after a while.
+            let copy = self.replica(node)?;
+            return (generation <= copy.loads_missed && !holds(copy)).then_some(Effect::None);
+        }
+        let is_spare = self
+            .members()
+            .any(|r| r.node != node && !r.gone && holds(r));
+        let copy = self.replica_mut(node).filter(|_| is_spare)?;
+        Some(match copy.contents.remove(&generation) {
+            Some(_) => Effect::Figures,
+            None => Effect::None,
+        })
     }
 }
 

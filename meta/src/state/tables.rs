@@ -35,30 +35,36 @@ impl State {
             return Ok(self.table_outcome(table));
         }
         spec.validate()?;
+        options.validate()?;
+        let copies = options.copies() as usize;
         let name = (spec.tenant.clone(), spec.name.clone());
         if self.names.contains_key(&name) {
             return Err(Refusal::TableExists { table: spec.name });
         }
-        if placed.is_empty() {
+        if placed.is_empty() && copies == 1 {
             placed = self.place_evenly(spec.shards, candidates)?;
+        }
+        if placed.len() < copies {
+            return Err(Refusal::NoNodes);
         }
         if !placed.iter().all(|node| self.nodes.contains_key(node)) {
             let why = "a node was removed while the table was placed".into();
             return Err(Refusal::Unavailable { why });
         }
-        spec.shards = placed.len() as u32;
+        spec.shards = (placed.len() / copies) as u32;
         self.check_room(&spec)?;
 
         self.advance();
         self.given.table.0 += 1;
         let id = self.given.table;
+        let mut take = |node: &NodeId| {
+            let record = self.nodes.get_mut(node).expect("it is a candidate");
+            record.shards += 1;
+            (*node, record.entry.incarnation)
+        };
         let shards = placed
-            .into_iter()
-            .map(|node| {
-                let record = self.nodes.get_mut(&node).expect("it is a candidate");
-                record.shards += 1;
-                ShardRecord::new(node, record.entry.incarnation)
-            })
+            .chunks_exact(copies)
+            .map(|set| ShardRecord::new(set.iter().map(&mut take)))
             .collect();
         self.names.insert(name, id);
         let mut record = TableRecord {
@@ -173,8 +179,13 @@ impl State {
 
     /// Empties a table by starting a new epoch, which makes nodes recreate the shards and fences
     /// pushes meant for the old rows. A table that is being created is left alone: it is already
-    /// empty, and a retried reset must not make its nodes start over.
-    pub(super) fn reset_table(&mut self, table: &TableRef) -> Result<Outcome, Refusal> {
+    /// empty, and a retried reset must not make its nodes start over. The sets of a replicated
+    /// table lose their members on dead nodes, and are filled from `moves`.
+    pub(super) fn reset_table(
+        &mut self,
+        table: &TableRef,
+        moves: &[Move],
+    ) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
         record.check_unprotected("emptied")?;
         if record.state() == TableState::Sealed {
@@ -188,8 +199,13 @@ impl State {
         if record.state() == TableState::Creating {
             return Ok(self.table_outcome(id));
         }
+        let all = (0..record.shards.len()).filter(|_| record.is_replicated());
+        let sets = self.refilled(record, all, moves);
         self.advance();
         self.reshape(id, |record| {
+            for (index, set) in sets {
+                record.shards[index].replicas = set;
+            }
             (record.made, record.loading) = (false, false);
             (record.generation, record.previous) = (MUTABLE, MUTABLE);
             record.loads.clear();
@@ -228,6 +244,7 @@ impl State {
             }
         }
         spec.validate()?;
+        settings.validate()?;
         let id = record.id;
         if spec != record.spec || settings != record.options {
             self.advance();

@@ -164,7 +164,10 @@ fn commands() -> Vec<Command> {
         },
         Command::AbandonTable { table: id },
         Command::DropTable { table: table() },
-        Command::ResetTable { table: table() },
+        Command::ResetTable {
+            table: table(),
+            moves: vec![],
+        },
         Command::BeginLoad {
             table: table(),
             stand_ins: vec![],

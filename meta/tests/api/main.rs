@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is a failed test")]
 
 mod conformance;
+mod fail_over;
 mod fixture;
 mod golden;
 mod grants;

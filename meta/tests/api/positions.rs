@@ -76,6 +76,7 @@ fn a_position_goes_back_only_with_a_reset() {
     assert_eq!(known(&cluster, &last), [9]);
     cluster.state.apply(Command::ResetTable {
         table: TableRef::Id(table),
+        moves: vec![],
     });
     assert!(known(&cluster, &last).is_empty());
 }

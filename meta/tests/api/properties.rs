@@ -204,6 +204,7 @@ impl World {
                 if let Some(table) = self.table(table) {
                     self.apply(Command::ResetTable {
                         table: TableRef::Id(table),
+                        moves: vec![],
                     });
                 }
             }

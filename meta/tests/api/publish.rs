@@ -146,7 +146,7 @@ fn the_generation_before_can_be_published_again() {
     let map = cluster.map(table);
     assert_eq!((map.state, map.previous), (TableState::Sealed, second));
     let record = cluster.state.table(&TableRef::Id(table)).unwrap();
-    assert_eq!(record.versions().previous, None);
+    assert_eq!(cluster.state.versions(record).previous, None);
 }
 
 #[test]

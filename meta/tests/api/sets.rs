@@ -1,5 +1,4 @@
-//! Replica sets of two and three copies. Placement creates one copy, and the set's primary asks for
-//! more.
+//! Single changes of a replica set, which begins with one copy and grows to two or three.
 
 // A panic in a step is a failed test.
 
@@ -450,7 +449,10 @@ impl World {
             }
             Step::Reset => {
                 let (epoch, table) = (self.sets.shard().epoch, TableRef::Id(self.sets.table));
-                self.sets.cluster.state.apply(Command::ResetTable { table });
+                self.sets.cluster.state.apply(Command::ResetTable {
+                    table,
+                    moves: vec![],
+                });
                 if self.sets.shard().epoch != epoch {
                     self.acknowledged.clear();
                     self.make_empty();

@@ -261,6 +261,7 @@ fn a_table_to_load_is_made_mutable_by_a_reset() {
     let table = table_of(&cluster.create_as(1, spec("t"), true));
     let reset = Command::ResetTable {
         table: TableRef::Id(table),
+        moves: vec![],
     };
     cluster.state.apply(reset);
     assert_eq!(cluster.table_state(table), TableState::Creating);
@@ -294,6 +295,7 @@ fn mutable_rows_are_lost_with_their_process_until_reset() {
 
     cluster.state.apply(Command::ResetTable {
         table: TableRef::Id(table),
+        moves: vec![],
     });
     assert_eq!(cluster.table_state(table), TableState::Creating);
     cluster.serve(table, &mut nodes[0]);
@@ -302,6 +304,7 @@ fn mutable_rows_are_lost_with_their_process_until_reset() {
     let before = cluster.state.clone();
     cluster.state.apply(Command::ResetTable {
         table: TableRef::Id(table),
+        moves: vec![],
     });
     assert_eq!(cluster.state, before);
     cluster.serve(table, &mut nodes[1]);
@@ -379,6 +382,7 @@ fn a_sealed_table_is_not_reset_and_a_lost_one_is_imported_again() {
     cluster.import(table, &mut nodes);
     let refused = refusal_of(cluster.state.apply(Command::ResetTable {
         table: TableRef::Id(table),
+        moves: vec![],
     }));
     assert!(matches!(refused, Refusal::TableState { .. }));
 

@@ -16,6 +16,7 @@ import numpy.typing as npt
 
 from mneme import _mneme, words
 from mneme.calls import Call, Pushes, drain
+from mneme.errors import InvalidError
 from mneme.files import Imported, import_file
 from mneme.table import Table
 
@@ -60,6 +61,14 @@ def _toml(name: str, value: Any) -> str:
     if isinstance(value, os.PathLike):
         value = os.fspath(value)
     return json.dumps(value, ensure_ascii=False)
+
+
+def _copies(name: str, given: object) -> int:
+    """A number of copies. The extension checks it against the limits."""
+    count = words.number(given)
+    if isinstance(count, bool) or not isinstance(count, int) or not 0 <= count < 2**32:
+        raise InvalidError(f"{name}: {given!r} is no number of copies")
+    return count
 
 
 class Client:
@@ -170,6 +179,8 @@ class Client:
         tier: Literal["auto", "dram", "cxl"] = "auto",
         rdma_reads: bool = True,
         protect: bool = False,
+        replicas: int = 1,
+        min_replicas: int = 1,
     ) -> Table:
         """Makes a table and opens it.
 
@@ -191,6 +202,10 @@ class Client:
         `tier` is the memory that the rows lie in.
         `rdma_reads=False` forbids one-sided RDMA READs. With `protect=True` the table cannot be
         dropped, reset or sealed. `describe` tells all that is effective.
+
+        `replicas` is the number of copies of each shard, each on a node of its own. With 2 or more
+        the table loses no acknowledged push and is served while any one node fails. A shard refuses
+        pushes while it has fewer than `min_replicas` copies.
 
         Raises `InvalidError` naming what is wrong, `TableExistsError`, `LimitError`.
         """
@@ -222,7 +237,8 @@ class Client:
             "max_bytes": max_bytes,
         }
         plain = {key: words.number(value) for key, value in wanted.items()}
-        self._link.create_table(json.dumps(plain, default=words.in_json), bool(protect))
+        copies = (_copies("replicas", replicas), _copies("min_replicas", min_replicas))
+        self._link.create_table(json.dumps(plain, default=words.in_json), bool(protect), copies)
         return self.table(name)
 
     def import_file(
@@ -245,6 +261,8 @@ class Client:
         skip_bad_rows: bool = False,
         replace: bool = False,
         dry_run: bool = False,
+        replicas: Optional[int] = None,
+        min_replicas: Optional[int] = None,
         deadline: Optional[float] = None,
     ) -> Imported:
         """Brings the rows of a file or folder into a table, as `mneme import` does.
@@ -264,7 +282,8 @@ class Client:
         `create` makes the table, hashed where there are keys. `seal` publishes the rows as one new
         version; with `no_publish` it waits for `mneme table publish`. `dtype` says what bytes
         without a type are, `on_duplicate` which row of a key counts: "refuse", "first" or "last".
-        `deadline` is that of each step, in seconds.
+        `deadline` is that of each step, in seconds. `replicas` and `min_replicas` are those of
+        `create_table`, and need `create`.
 
         `cast` converts the values to a dtype: "f32" for the float64 of pandas. Ids that are strings
         make a table of string ids, unless `key_type` says otherwise. `state` sets the optimizer
@@ -285,6 +304,8 @@ class Client:
             "create": create,
             "seal": seal,
             "no_publish": no_publish,
+            "replicas": None if replicas is None else _copies("replicas", replicas),
+            "min_replicas": None if min_replicas is None else _copies("min_replicas", min_replicas),
             "on_duplicate": on_duplicate,
             "values": values,
             "skip_bad_rows": skip_bad_rows,

@@ -211,7 +211,8 @@ class Table(_mneme.Table):
         `max_rows` and `max_bytes` (of memory) refuse pushes that would add more; `None` lifts them.
         `durability` is "memory" or "disk"; with "disk" the call returns when all rows are on disk.
         `rdma_reads=False` forbids one-sided RDMA READs. With `protect=True` the table cannot be
-        dropped, reset, sealed or replaced by another version.
+        dropped, reset, sealed or replaced by another version. A shard refuses pushes while it has
+        fewer than `min_replicas` copies.
 
         It returns when each node has confirmed the change or has lost its lease, so every later
         push uses it. The result names the nodes that were not reached; usually it is empty.
@@ -330,6 +331,15 @@ class Table(_mneme.Table):
         report: dict[str, Any] = json.loads(
             self._client._link.recover_table(self.name, accept_loss, deadline)
         )
+        return report
+
+    def verify(self, *, deadline: Optional[float] = None) -> dict[str, Any]:
+        """Compares the copies of each shard: keys, rows, optimizer state and string ids.
+
+        Returns what `mneme table verify --json` prints; its "equal" is the result. Copies are
+        compared at one log position, so pushes must pause for a moment within `deadline` seconds.
+        """
+        report: dict[str, Any] = json.loads(self._client._link.verify_table(self.name, deadline))
         return report
 
     def reset(self) -> None:

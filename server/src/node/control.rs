@@ -50,8 +50,8 @@ impl Node {
             NodeRequest::Describe { table } => self.describe(table).await,
             NodeRequest::Replaced { table } => self.holdings.describe_replaced(table).await,
             NodeRequest::Inspect { table } => self.inspect(table).await,
-            NodeRequest::Salvage { table, apply } => {
-                let salvaged = self.recovery.salvage(table, apply).await;
+            NodeRequest::Salvage { table, apply, only } => {
+                let salvaged = self.recovery.salvage(table, apply, only).await;
                 salvaged.map(NodeResponse::Salvaged)
             }
             NodeRequest::Digests { table } => self.digests(table).await,

@@ -88,7 +88,11 @@ fn frames(client: &Client, session: SessionId) -> Vec<(Level, &'static str, Resu
         control(NodeRequest::Describe { table }),
         control(NodeRequest::Inspect { table }),
         control(NodeRequest::Digests { table }),
-        control(NodeRequest::Salvage { table, apply: true }),
+        control(NodeRequest::Salvage {
+            table,
+            apply: true,
+            only: None,
+        }),
         control(NodeRequest::Attach {
             table,
             generation: TableGeneration(0),

@@ -3,5 +3,6 @@
 mod absent;
 mod faults;
 mod fences;
+mod replicas;
 mod rig;
 mod rows;

@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use super::Session;
 use super::numbers::NumbersArgs;
+use crate::commands::copies::CopyArgs;
 use crate::commands::table::create::{parse_plane, row_schema};
 use crate::output::{bytes, count, fields};
 
@@ -40,6 +41,8 @@ pub struct CreateArgs {
     /// The memory that the rows lie in. auto: any.
     #[arg(long, value_name = "dram|cxl|auto", default_value_t)]
     tier: TierChoice,
+    #[command(flatten)]
+    copies: CopyArgs,
     /// Make nothing; print the numbers.
     #[arg(long)]
     dry_run: bool,
@@ -82,6 +85,7 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
         )
     };
     spec.validate()?;
+    let copies = args.copies.copies()?;
     let made = Made {
         table: &args.name,
         rows,
@@ -91,8 +95,8 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
     if !args.dry_run {
         let client = session.client()?;
         let what = format!("table '{}'", args.name);
-        check_cluster(&client, &what, spec.clone(), rows, true, 0)?;
-        client.create_table_to_load(spec)?;
+        check_cluster(&client, &what, (spec.clone(), copies), rows, true, 0)?;
+        client.create_table_with(spec, args.copies.options().to_load(true))?;
         client.close();
     }
     session.output.print(&made, || made.text())?;

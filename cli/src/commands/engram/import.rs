@@ -16,6 +16,7 @@ use mneme_proto::schema::{Dtype, Plane, RowSchema, TableKind, TableSpec, TierCho
 
 use super::Session;
 use super::numbers::NumbersArgs;
+use crate::commands::copies::CopyArgs;
 use crate::commands::import::progress;
 use crate::files::{self, Column, KeysFrom, RowFile, Wanted, read_ahead};
 use crate::output::of;
@@ -72,6 +73,8 @@ pub struct ImportArgs {
     /// The memory that the rows of the new table lie in [default: auto, which is any].
     #[arg(long, value_name = "dram|cxl|auto", requires = "create")]
     tier: Option<TierChoice>,
+    #[command(flatten)]
+    copies: CopyArgs,
 }
 
 /// Runs the command.
@@ -84,6 +87,10 @@ pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
     if given.is_some() && args.raw_index {
         bail!("--raw-index is for rows without multipliers, primes and offsets: there are some");
     }
+    if args.copies.are_given() && !args.create {
+        bail!("--replicas and --min-replicas need --create");
+    }
+    let copies = args.copies.copies()?;
     let client = session.client()?;
     let existing = find(&client, &args.name)?;
     let numbers = args.agreed(existing.as_ref(), given)?;
@@ -109,8 +116,15 @@ pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
     let table = match &existing {
         Some(_) => client.table(&args.name)?,
         None => {
-            check_cluster(&client, &args.file.display(), spec.clone(), rows, true, 0)?;
-            client.create_table_to_load(spec)?
+            check_cluster(
+                &client,
+                &args.file.display(),
+                (spec.clone(), copies),
+                rows,
+                true,
+                0,
+            )?;
+            client.create_table_with(spec, args.copies.options().to_load(true))?
         }
     };
     let stored = capacity::for_version(&client, &table, rows, [].iter(), args.replace_previous)

@@ -2,9 +2,8 @@
 
 use anyhow::bail;
 use clap::{Args, ValueEnum};
-use mneme_admin::capacity::check_tier;
+use mneme_admin::capacity::{check_copies, check_tier};
 use mneme_admin::reports::Description;
-use mneme_client::CreateOptions;
 use mneme_memory::parse_size;
 use mneme_proto::limits::DENSE_ROWS_MAX;
 use mneme_proto::schema::{
@@ -14,6 +13,7 @@ use mneme_proto::schema::{
 use mneme_proto::table_limits::TableLimits;
 
 use super::plan::Plan;
+use crate::commands::copies::CopyArgs;
 use crate::commands::{Session, parse_assignment, parse_key};
 
 /// Make a table.
@@ -47,6 +47,8 @@ pub struct CreateArgs {
     /// Number of shards, a power of two; they are spread over all nodes [default: by its size].
     #[arg(long, value_name = "S")]
     shards: Option<u32>,
+    #[command(flatten)]
+    copies: CopyArgs,
     /// disk: a push is acknowledged after its fsync, and rows survive a restart. memory: pushes are
     /// faster, and rows are lost with their node's process.
     #[arg(long, value_name = "memory|disk", default_value_t)]
@@ -221,16 +223,20 @@ impl CreateArgs {
 pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
     let tenant = session.client_config()?.tenant;
     let spec = args.spec(&tenant)?;
+    let copies = args.copies.copies()?;
     let client = session.client()?;
     if args.dry_run {
         let cluster = client.status()?;
         check_tier(&cluster, spec.tier)?;
-        let plan = Plan::of(spec, args.rows, args.expected_rows, &cluster);
+        check_copies(&cluster, spec.tier, copies)?;
+        let plan = Plan::of(spec, copies, args.rows, args.expected_rows, &cluster);
         client.close();
         session.output.print(&plan, || plan.text())?;
         return Ok(());
     }
-    let options = CreateOptions::default()
+    let options = args
+        .copies
+        .options()
         .expected_rows(args.expected_rows)
         .protected(args.protect);
     let table = client.create_table_with(spec, options)?;

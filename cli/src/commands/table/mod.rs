@@ -9,7 +9,8 @@ mod versions;
 
 use anyhow::bail;
 use clap::{ArgGroup, Args, Subcommand};
-use mneme_admin::reports::{TableLine, list_text};
+use mneme_admin::limits::VERIFY_DEADLINE;
+use mneme_admin::reports::{TableLine, Verification, list_text};
 use mneme_client::ChangeReport;
 use mneme_memory::parse_size;
 use mneme_proto::schema::Durability;
@@ -46,6 +47,10 @@ enum TableCommand {
     Release(versions::ReleaseArgs),
     Scan(scan::ScanArgs),
     Recover(recover::RecoverArgs),
+    /// Compare the copies of each shard: keys, rows, optimizer state and string ids. It fails
+    /// unless they are equal. Copies are compared at one log position, so pushes must pause for a
+    /// moment before --deadline.
+    Verify(Named),
 }
 
 /// A table by name.
@@ -55,7 +60,8 @@ struct Named {
     name: String,
 }
 
-/// Change a table's learning rate, limits, durability, RDMA READs or protection while pushes run.
+/// Change a table's learning rate, limits, durability, minimum of copies, RDMA READs or protection
+/// while pushes run.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("change").required(true).multiple(true))]
 struct SetArgs {
@@ -74,6 +80,12 @@ struct SetArgs {
     /// What an acknowledged push survives. With disk, the command ends when all rows are on disk.
     #[arg(long, value_name = "memory|disk", group = "change")]
     durability: Option<Durability>,
+    /// Refuse pushes to a shard while it has fewer copies.
+    #[arg(long, value_name = "N", group = "change")]
+    min_replicas: Option<u32>,
+    /// The catalogue refuses it with the remedy.
+    #[arg(long, value_name = "N", group = "change", hide = true)]
+    replicas: Option<u32>,
     /// Whether clients may fetch rows by one-sided RDMA READ. With false the node checks the grant
     /// of every pull.
     #[arg(long, value_name = "true|false", group = "change")]
@@ -124,7 +136,13 @@ impl SetArgs {
             .map(|reads| ("rdma_reads".into(), reads.to_string()));
         let protect = (self.protect || self.no_protect)
             .then(|| (TableOptions::PROTECT.into(), self.protect.to_string()));
+        let copies = [
+            (TableOptions::REPLICAS, self.replicas),
+            (TableOptions::MIN_REPLICAS, self.min_replicas),
+        ];
+        let copies = copies.map(|(name, number)| Some((name.into(), number?.to_string())));
         let others = limits
+            .chain(copies.into_iter().flatten())
             .chain(self.durability.map(Durability::option))
             .chain(reads)
             .chain(protect);
@@ -190,7 +208,19 @@ pub fn run(args: &TableArgs, session: &Session) -> anyhow::Result<()> {
         TableCommand::Release(args) => versions::release(args, session),
         TableCommand::Scan(args) => scan::run(args, session),
         TableCommand::Recover(args) => recover::run(args, session),
+        TableCommand::Verify(args) => verify(&args.name, session),
     }
+}
+
+fn verify(name: &str, session: &Session) -> anyhow::Result<()> {
+    let (client, table) = session.table(name)?;
+    let deadline = session.deadline.unwrap_or(VERIFY_DEADLINE);
+    let verification = Verification::run(&table, Some(deadline))?;
+    client.close();
+    session
+        .output
+        .print(&verification, || verification.text())?;
+    verification.failure().map_or(Ok(()), |why| bail!(why))
 }
 
 fn list(session: &Session) -> anyhow::Result<()> {

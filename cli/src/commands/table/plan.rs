@@ -18,6 +18,7 @@ pub struct Plan {
     row_bytes: u32,
     state_bytes: u32,
     shards: u32,
+    replicas: u32,
     nodes: usize,
     mutable_bytes: u64,
     sealed_bytes: u64,
@@ -25,11 +26,12 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Estimates the memory for `spec`. A hashed table is placed for `expected_rows` and is assumed
-    /// to hold `rows` keys.
+    /// Estimates the memory for all `copies` of `spec`. A hashed table is placed for
+    /// `expected_rows` and is assumed to hold `rows` keys.
     #[must_use]
     pub fn of(
         mut spec: TableSpec,
+        copies: u32,
         rows: Option<u64>,
         expected_rows: Option<u64>,
         cluster: &ClusterStatus,
@@ -46,8 +48,9 @@ impl Plan {
                 free_bytes: placement::free_bytes(&node.pools, spec.tier)?,
             })
         });
-        let mut nodes = place(&spec, expected_rows, &targets.collect::<Vec<_>>());
-        spec.shards = spec.shards.max(nodes.len() as u32).max(1);
+        let sets = place(&spec, copies, expected_rows, &targets.collect::<Vec<_>>());
+        spec.shards = spec.shards.max(sets.len() as u32).max(1);
+        let mut nodes = sets.concat();
         nodes.sort_unstable();
         nodes.dedup();
         let rows = match spec.kind {
@@ -59,15 +62,17 @@ impl Plan {
             entries.filter(|entry| nodes.contains(&entry.node)),
             spec.tier,
         );
+        let bytes = |sealed| table_bytes(&spec, rows, sealed, page).saturating_mul(copies.into());
         Self {
+            replicas: copies,
             kind: kind_word(&spec.kind),
             rows,
             row_bytes: spec.row_bytes(),
             state_bytes: spec.state_bytes(),
             shards: spec.shards,
             nodes: nodes.len(),
-            mutable_bytes: table_bytes(&spec, rows, false, page),
-            sealed_bytes: table_bytes(&spec, rows, true, page),
+            mutable_bytes: bytes(false),
+            sealed_bytes: bytes(true),
             free_bytes: free_bytes(cluster, spec.tier),
             name: spec.name,
         }
@@ -83,6 +88,7 @@ impl Plan {
             ("row", format!("{} B", self.row_bytes)),
             ("state", format!("{} B a row", self.state_bytes)),
             ("shards", self.shards.to_string()),
+            ("replicas", self.replicas.to_string()),
             ("nodes", self.nodes.to_string()),
             ("memory while mutable", bytes(self.mutable_bytes)),
             ("memory when sealed", bytes(self.sealed_bytes)),

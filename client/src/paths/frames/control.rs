@@ -21,6 +21,15 @@ pub(crate) enum ControlFault {
     Node(NodeFault),
 }
 
+impl From<NodeFault> for ControlFault {
+    fn from(fault: NodeFault) -> Self {
+        match fault {
+            NodeFault::Refused(refusal) => Self::Refused(refusal),
+            fault => Self::Node(fault),
+        }
+    }
+}
+
 impl ControlFault {
     /// Whether the same request may succeed a little later, or with a new map.
     pub(crate) fn may_pass(&self) -> bool {

@@ -104,6 +104,11 @@ impl NodeLinks {
         }
     }
 
+    /// This host's boot id.
+    pub(crate) fn host(&self) -> Option<&str> {
+        self.host.as_deref()
+    }
+
     pub(crate) fn adapter(&self) -> &Adapter {
         &self.dialer.adapter
     }

@@ -112,7 +112,10 @@ impl MappedTable {
         if self.mapped.load().as_deref().is_some_and(is_newer) {
             self.replace(|current| {
                 let current = current.filter(|mapped| is_newer(mapped))?;
-                let mut made = MappedShards::empty(router.clone(), current.nodes.clone());
+                // The lease of a node that was left for another copy must not hold up reads.
+                let (mut nodes, routes) = (current.nodes.clone(), router.routes());
+                nodes.retain(|(node, _)| routes.iter().any(|route| route.id == node.route.id));
+                let mut made = MappedShards::empty(router.clone(), nodes);
                 made.keep(current);
                 let count = |set: &MappedShards| set.shards.iter().flatten().count();
                 // A restarted node names its regions, and with them its pools, in a later map.

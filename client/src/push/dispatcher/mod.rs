@@ -38,7 +38,8 @@ use super::order::Order;
 use super::part::{Outcome, Part, Push};
 use super::request::Request;
 use crate::error::Fate;
-use crate::retry::Budget;
+use crate::limits::PRIMARY_CHECKED_EVERY;
+use crate::retry::{Backoff, Budget};
 use crate::router::Router;
 use state::{InFlight, NodeState, PartState, PushState, ShardState, Slot, Stage};
 pub(super) use state::{PushId, RequestId};
@@ -86,7 +87,7 @@ pub(super) struct Dispatcher {
     /// The pushes that are running, and failed ones that may be resumed.
     pushes: FxHashMap<PushId, PushState>,
     shards: FxHashMap<u32, ShardState>,
-    /// `None` stands for the shards that have no replica.
+    /// `None` stands for the shards that have no primary.
     nodes: FxHashMap<Option<NodeId>, NodeState>,
     requests: FxHashMap<RequestId, InFlight>,
     /// The deadlines of the running pushes.
@@ -94,6 +95,8 @@ pub(super) struct Dispatcher {
     // The next two lists may name parts that have moved on; `PartState::stage` is authoritative.
     delayed: BTreeSet<(Instant, u64)>,
     awaiting_map: Vec<u64>,
+    /// When the driver is to pass in its current router, which may name a new primary.
+    map_due: Option<Instant>,
     /// Nodes for which something may have become sendable.
     dirty: BTreeSet<Option<NodeId>>,
     is_refreshing: bool,
@@ -115,6 +118,7 @@ impl Dispatcher {
             deadlines: BTreeSet::new(),
             delayed: BTreeSet::new(),
             awaiting_map: Vec::new(),
+            map_due: None,
             dirty: BTreeSet::new(),
             is_refreshing: false,
             is_closed: false,
@@ -238,7 +242,10 @@ impl Dispatcher {
         if Arc::ptr_eq(&self.router, &router) {
             return;
         }
-        self.router = router;
+        let before = std::mem::replace(&mut self.router, router);
+        if self.router.is_replicated && self.router.epochs != before.epochs {
+            self.fail_over(&before);
+        }
         let queues = self.nodes.values_mut();
         let queued: Vec<_> = queues.flat_map(|n| std::mem::take(&mut n.queue)).collect();
         for (_, _, number) in queued {
@@ -246,6 +253,21 @@ impl Dispatcher {
                 self.schedule(number);
             }
         }
+    }
+
+    /// Begins the retries of the parts anew whose shards have a new epoch, and ends their pauses.
+    fn fail_over(&mut self, before: &Router) {
+        let mut paused = Vec::new();
+        for (number, part) in &mut self.parts {
+            let shard = part.part.shard();
+            if before.epoch(shard) != self.router.epoch(shard) {
+                part.backoff = Backoff::after_fail_over();
+                if matches!(part.stage, Stage::Delayed(_) | Stage::AwaitingMap) {
+                    paused.push(*number);
+                }
+            }
+        }
+        paused.into_iter().for_each(|number| self.schedule(number));
     }
 
     /// Handles the timeouts that are due, and returns what has to be done.
@@ -267,6 +289,8 @@ impl Dispatcher {
         while let Some(node) = self.dirty.pop_first() {
             self.dispatch(node, cx);
         }
+        let awaits_primary = self.router.is_replicated && !self.delayed.is_empty();
+        self.map_due = awaits_primary.then(|| cx.now + PRIMARY_CHECKED_EVERY);
         std::mem::take(&mut self.actions)
     }
 
@@ -274,7 +298,7 @@ impl Dispatcher {
     pub(super) fn next_timeout(&self) -> Option<Instant> {
         let deadline = self.deadlines.first().map(|(at, _)| *at);
         let delay = self.delayed.first().map(|(at, _)| *at);
-        deadline.into_iter().chain(delay).min()
+        deadline.into_iter().chain(delay).chain(self.map_due).min()
     }
 
     /// Whether no part is unfinished.

@@ -37,6 +37,13 @@ impl Dispatcher {
         match reply {
             Reply::Pushed(results) => match &results[at] {
                 Ok(applied) => self.finish_part(number, (*applied).into()),
+                // The refusal may have come before the shard looked at the sequence, so it says
+                // nothing of the unanswered frame. Voiding the sequence tells its outcome.
+                Err(refusal)
+                    if consumes_sequence(refusal) && self.parts[&number].doubt.is_some() =>
+                {
+                    self.fail(number, NodeFault::Refused(refusal.clone()), cx);
+                }
                 Err(refusal) if consumes_sequence(refusal) => {
                     self.finish_part(number, Fate::Refused(refusal.clone()).into());
                 }
@@ -119,10 +126,11 @@ impl Dispatcher {
             state.sequence = None;
         }
         let state = self.parts.get_mut(&number).expect("the part is unfinished");
-        if !state.backoff.failed(Retry::of(&fault)) || self.is_closed {
+        let shard = state.part.shard();
+        let retry = Retry::of_copy(&fault, self.router.has_spare(shard));
+        if !state.backoff.failed(retry) || self.is_closed {
             return self.fail(number, fault, cx);
         }
-        let shard = state.part.shard();
         let needs_map = wants_new_map(&fault) || self.router.node(shard).is_none();
         if state.is_voiding {
             let shard = self.shards.entry(shard).or_default();

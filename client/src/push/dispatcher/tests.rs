@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mneme_proto::codec;
 use mneme_proto::frame::PushMode;
 use mneme_proto::ids::SessionId;
 use mneme_proto::limits::SESSION_WINDOW;
+use mneme_proto::map::{ReplicaRole, TableMap};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableKind;
 use rand::rngs::SmallRng;
@@ -18,7 +20,7 @@ use crate::options::{PathChoice, Values};
 use crate::push::merge::{Extras, merge};
 use crate::push::part::{Applied, Sequence};
 use crate::push::request::{Operation, Reply};
-use crate::testing::router;
+use crate::testing::{replicated_map, router, spec};
 
 const SECOND: Duration = Duration::from_secs(1);
 const TIMEOUT: NodeFault = NodeFault::Deadline("the answer");
@@ -362,4 +364,56 @@ fn resume_all(world: &mut World, pushes: &[(PushId, Vec<u64>)]) {
     for &(id, _) in pushes {
         world.step(|dispatcher, cx| dispatcher.release(id, cx));
     }
+}
+
+/// I-2: a refusal that a node gives without looking at the sequence says nothing of an earlier frame.
+#[test]
+fn a_refused_repeat_does_not_hide_that_a_part_was_applied() {
+    let mut world = World::new(1, 1, 1);
+    let id = world.push(1, &[7], 10 * SECOND);
+    world.answer(0);
+    world.lose(0);
+    world.deliver_strays();
+    world.answer(0);
+    world.silence(SECOND / 10);
+    let (repeat, request) = world.requests.remove(0);
+    assert!(matches!(request.operation, Operation::Push(_)));
+    let refused = Reply::Pushed(vec![Err(Refusal::NoNodes)]);
+    world.step(|dispatcher, cx| dispatcher.handle_reply(repeat, refused, cx));
+    world.heal();
+    assert!(world.succeeded(id));
+    assert_eq!(world.applied[&7], [1]);
+}
+
+/// I-2: the part goes to the new primary as soon as the map names it, under its old sequence.
+#[test]
+fn a_part_waits_for_the_new_primary_and_keeps_its_sequence() {
+    let mut map = replicated_map(spec(TableKind::Hashed, 1, 1), 2, 2);
+    let router = |map: &TableMap| Arc::new(Router::new(&codec::encode(map)).expect("a map"));
+    let mut world = World::new(1, 1, 1);
+    world.dispatcher = Dispatcher::new(router(&map));
+    let id = world.push(1, &[7], 60 * SECOND);
+    world.answer(0);
+    map.shards[0].epoch.0 += 1;
+    map.shards[0].replicas[0].role = ReplicaRole::Backup;
+    world.step(|dispatcher, _| dispatcher.set_router(router(&map)));
+    world.lose(0);
+    world.deliver_strays();
+    for _ in 0..300 {
+        while let Some((_, request)) = world.requests.first() {
+            assert!(matches!(request.operation, Operation::RefreshMap));
+            world.answer(0);
+        }
+        world.silence(SECOND / 10);
+    }
+    map.shards[0].epoch.0 += 1;
+    map.shards[0].replicas.reverse();
+    map.shards[0].replicas[0].role = ReplicaRole::Primary;
+    world.step(|dispatcher, _| dispatcher.set_router(router(&map)));
+    let (_, request) = world.requests.last().expect("no pause is left");
+    assert!(matches!(request.operation, Operation::Push(_)));
+    assert_eq!(request.router.node_of(0), 1);
+    world.heal();
+    assert!(world.succeeded(id));
+    assert_eq!((world.sessions, &world.applied[&7]), (1, &vec![1]));
 }

@@ -84,6 +84,7 @@ pub fn node_requests() -> Vec<NodeRequest> {
         NodeRequest::Salvage {
             table: TABLE,
             apply: true,
+            only: Some(vec![SHARD]),
         },
         NodeRequest::Digests { table: TABLE },
     ]

@@ -40,6 +40,7 @@ type Shards = Vec<(ShardIndex, Arc<MutableShard>)>;
 impl Recovery {
     /// Reads the intact rows of a table's lost and damaged shards on this node. With `apply`, the
     /// shards are served with these rows when the call returns. Without `apply`, nothing changes.
+    /// `only` limits both to some shards.
     ///
     /// # Errors
     /// [`Refusal::TableState`] for a table that is not mutable, and for shards that a restart
@@ -49,6 +50,7 @@ impl Recovery {
         &self,
         table: TableId,
         apply: bool,
+        only: Option<Vec<ShardIndex>>,
     ) -> Result<Vec<Salvaged>, Refusal> {
         let _only_one = self.salvaging.lock().await;
         let (holdings, catalogue) = (&self.holdings, &self.holdings.catalogue);
@@ -56,7 +58,8 @@ impl Recovery {
         table.check_mutable()?;
         self.storage.log.scanned().await;
         self.storage.log.failure().map_or(Ok(()), Err)?;
-        let wanted = self.wanted(&table, &catalogue.positions().await?).await?;
+        let known = catalogue.positions().await?;
+        let wanted = self.wanted(&table, &known, only.as_deref()).await?;
         let mut numbers = catalogue.numbers(2 * wanted.len() as u64).await?;
         let maker = self.storage.shard_maker(&table.spec, &table.rules);
         let wanted = wanted.into_iter().map(|shard| (shard, numbers.split(2)));
@@ -76,10 +79,16 @@ impl Recovery {
     }
 
     /// The shards of a table that only a salvage brings back.
-    async fn wanted(&self, table: &Table, known: &[CopyPosition]) -> Result<Vec<Wanted>, Refusal> {
+    async fn wanted(
+        &self,
+        table: &Table,
+        known: &[CopyPosition],
+        only: Option<&[ShardIndex]>,
+    ) -> Result<Vec<Wanted>, Refusal> {
         let cell = self.holdings.table_cell(table.id);
         let (held, mut wanted) = (cell.lock().await, Vec::new());
         let places = (0..).zip(&table.places);
+        let places = places.filter(|(at, _)| only.is_none_or(|o| o.contains(&ShardIndex(*at))));
         for (index, place) in places.filter(|(_, p)| p.mine && p.mutable.is_none()) {
             // A salvaged copy would replace another copy that has all rows.
             let set = held

@@ -1,0 +1,148 @@
+//! Leaves a copy of a replicated table that has failed or is no longer the primary.
+//!
+//! A node that was killed or cut off closes no link, so a request to it would wait for its timeout.
+//! Such a request ends as soon as the map routes its shard elsewhere. Sealed rows need no word from
+//! the catalogue: the client avoids a node that failed until it answers a probe.
+
+use std::future::pending;
+use std::pin::pin;
+use std::sync::{Arc, Weak};
+use std::time::Instant;
+
+use mneme_net::background::boxed;
+use mneme_proto::control::NodeRequest;
+use mneme_proto::refusal::Refusal;
+use tokio::time::{sleep, timeout_at};
+
+use super::CachedMap;
+use crate::error::{ClientError, NodeFault};
+use crate::limits::{COPY_SILENT_AFTER, DEATH_ANNOUNCED_WITHIN, PATH_REST_FIRST, PATH_REST_MAX};
+use crate::retry::jittered;
+use crate::router::{NodeRoute, Router};
+
+impl CachedMap {
+    /// Waits until `holds` is true of the current router.
+    pub(crate) async fn until(&self, holds: impl Fn(&Router) -> bool) {
+        loop {
+            let replaced = self.replaced.notified();
+            if holds(&self.router()) {
+                return;
+            }
+            replaced.await;
+        }
+    }
+
+    /// Runs a request about `shards` to the node that `router` routes them to.
+    ///
+    /// # Errors
+    /// [`NodeFault::Lost`] if one of the shards is routed elsewhere first, or if the node of sealed
+    /// shards with spare copies is silent. The node may still carry the request out.
+    pub(crate) async fn while_routed<T>(
+        &self,
+        router: &Router,
+        shards: &[u32],
+        request: impl Future<Output = T>,
+    ) -> Result<T, NodeFault> {
+        let Some(route) = shards.first().and_then(|shard| router.node(*shard)) else {
+            return Ok(request.await);
+        };
+        let has_left = |now: &Router| !shards.iter().all(|shard| now.routes_to(*shard, route));
+        let silence = async {
+            if !router.reads_any_copy() || !shards.iter().any(|shard| router.has_spare(*shard)) {
+                return pending().await;
+            }
+            let link = self.cluster.nodes.to(route);
+            loop {
+                let heard = link.heard();
+                sleep(COPY_SILENT_AFTER).await;
+                if link.heard() == heard {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            answer = request => Ok(answer),
+            () = self.until(has_left) => Err(NodeFault::Lost("another copy takes over".into())),
+            () = silence => Err(NodeFault::Lost("it is silent".into())),
+        }
+    }
+
+    /// Runs a request to one of the nodes of a replicated table. Returns `None` if the node dies or
+    /// restarts first, or if that turns out to be why the request failed.
+    ///
+    /// # Errors
+    /// Those of `request`.
+    pub(crate) async fn while_alive<T>(
+        &self,
+        route: &NodeRoute,
+        request: impl Future<Output = Result<T, ClientError>>,
+    ) -> Result<Option<T>, ClientError> {
+        if !self.router().is_replicated {
+            return request.await.map(Some);
+        }
+        let mut ended = pin!(self.until(|now| !now.lists_alive(route)));
+        let error = tokio::select! {
+            biased;
+            () = &mut ended => return Ok(None),
+            answer = request => match answer {
+                Ok(answer) => return Ok(Some(answer)),
+                Err(error) => error,
+            },
+        };
+        let until = Instant::now() + DEATH_ANNOUNCED_WITHIN;
+        let has_ended = match &error {
+            ClientError::Unavailable(_) => timeout_at(until.into(), ended).await.is_ok(),
+            // The refusal may be that of the node's next process.
+            _ => (self.fetch(until).await).is_ok_and(|now| !now.lists_alive(route)),
+        };
+        if has_ended { Ok(None) } else { Err(error) }
+    }
+
+    /// Routes sealed shards away from a node whose read failed in this way, until it answers again.
+    pub(crate) fn avoid(self: &Arc<Self>, route: &Arc<NodeRoute>, fault: &NodeFault) {
+        // Every copy would refuse a version that was replaced.
+        if matches!(fault, NodeFault::Refused(Refusal::GenerationGone { .. })) {
+            return;
+        }
+        let (mut preference, router) = (self.preference(), self.router());
+        let process = (route.id, route.incarnation);
+        let is_routed = (0..router.shards()).any(|shard| router.routes_to(shard, route));
+        if !router.reads_any_copy() || !is_routed || preference.avoided.contains(&process) {
+            return;
+        }
+        tracing::debug!(node = %route.name, %fault, "reads go to other copies");
+        preference.avoided.push(process);
+        self.replace(router.preferring(&preference));
+        let probing = probe(Arc::downgrade(self), route.clone());
+        self.cluster.runtime.spawn(boxed(probing));
+    }
+}
+
+/// Asks an avoided node with growing pauses until it serves the table again or is replaced, so that
+/// no read has to find that out.
+async fn probe(map: Weak<CachedMap>, route: Arc<NodeRoute>) {
+    let (mut pause, process) = (PATH_REST_FIRST, (route.id, route.incarnation));
+    loop {
+        sleep(jittered(pause, rand::random())).await;
+        pause = (2 * pause).min(PATH_REST_MAX);
+        let Some(map) = map.upgrade().filter(|map| !map.cluster.is_closed()) else {
+            return;
+        };
+        let router = map.router();
+        let request = NodeRequest::Describe {
+            table: router.table,
+        };
+        let by = Instant::now() + COPY_SILENT_AFTER;
+        let is_listed = (router.nodes.iter()).any(|node| (node.id, node.incarnation) == process);
+        if is_listed && map.ask_node(&route, &request, by).await.is_err() {
+            continue;
+        }
+        let (mut preference, router) = (map.preference(), map.router());
+        preference.avoided.retain(|avoided| *avoided != process);
+        if router.reads_any_copy() {
+            map.replace(router.preferring(&preference));
+        }
+        return;
+    }
+}

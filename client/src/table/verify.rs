@@ -1,0 +1,222 @@
+//! Compares the copies of a table's shards by their digests.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::try_join_all;
+use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::ids::ShardIndex;
+use mneme_proto::recovery::{CopyDigest, LogPosition};
+
+use super::Table;
+use crate::error::ClientError;
+use crate::limits::VERIFY_PAUSE;
+use crate::maps::nodes::unexpected;
+use crate::router::{NodeRoute, Router};
+
+/// The result of [`Table::verify`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct VerifyReport {
+    /// All shards, in order.
+    pub shards: Vec<VerifiedShard>,
+}
+
+/// The copies of one shard, and whether they agree.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct VerifiedShard {
+    /// The shard.
+    pub shard: ShardIndex,
+    /// What the comparison found.
+    pub verdict: Verdict,
+    /// The live copies. Copies that are lost or on dead nodes are not compared.
+    pub copies: Vec<VerifiedCopy>,
+}
+
+/// One copy as its node described it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct VerifiedCopy {
+    /// The name of its node.
+    pub node: String,
+    /// The index of its last committed log entry; 0 for sealed rows.
+    pub index: u64,
+    /// The number of its rows.
+    pub rows: u64,
+    /// The digest of its keys, rows, optimizer state and string ids. `None` if the copy changed
+    /// while it was read, or its node does not serve it.
+    pub digest: Option<u64>,
+}
+
+/// What the comparison of a shard's copies found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Verdict {
+    /// All live copies have the same contents.
+    Equal,
+    /// Copies at the same log position have different contents.
+    Different,
+    /// The copies were never read at one position before the deadline, or none is live.
+    Undecided,
+}
+
+impl Verdict {
+    /// The verdict's name in JSON and in printed tables.
+    #[must_use]
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Equal => "equal",
+            Self::Different => "different",
+            Self::Undecided => "undecided",
+        }
+    }
+
+    fn of(copies: &[VerifiedCopy]) -> Self {
+        let read = || copies.iter().filter(|copy| copy.digest.is_some());
+        let contents = |copy: &VerifiedCopy| (copy.rows, copy.digest);
+        if read().any(|a| read().any(|b| a.index == b.index && contents(a) != contents(b))) {
+            return Self::Different;
+        }
+        match copies.first() {
+            Some(first) if read().filter(|c| c.index == first.index).count() == copies.len() => {
+                Self::Equal
+            }
+            _ => Self::Undecided,
+        }
+    }
+}
+
+impl VerifyReport {
+    /// Whether the live copies of every shard are equal.
+    #[must_use]
+    pub fn is_equal(&self) -> bool {
+        self.shards.iter().all(|s| s.verdict == Verdict::Equal)
+    }
+}
+
+impl Table {
+    /// Compares the live copies of each shard: keys, rows, optimizer state and string ids.
+    ///
+    /// Nodes read all their mutable rows for this. Copies can be compared only at the same log
+    /// position, so the call repeats until that was so for each shard, or until `deadline`. A shard
+    /// that takes pushes all the time stays [`Verdict::Undecided`]. Sealed copies are compared by
+    /// the digests that their nodes checked when they loaded them.
+    ///
+    /// # Errors
+    /// [`Refusal::TableLost`](crate::Refusal::TableLost); [`ClientError::Unavailable`] if a node
+    /// that is not dead does not answer; [`ClientError::Catalogue`].
+    #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
+    pub async fn verify(&self, deadline: Option<Duration>) -> Result<VerifyReport, ClientError> {
+        let (cached, until) = (self.cached(), self.cluster().deadline(deadline));
+        let mut router = cached
+            .fetch(until.min(self.cluster().deadline(None)))
+            .await?;
+        let undecided = |shard| VerifiedShard {
+            shard: ShardIndex(shard),
+            verdict: Verdict::Undecided,
+            copies: Vec::new(),
+        };
+        let mut shards: Vec<_> = (0..router.shards()).map(undecided).collect();
+        loop {
+            router.check_served()?;
+            let began = Instant::now();
+            let mut found = self.read_copies(&router, until).await?;
+            for shard in shards
+                .iter_mut()
+                .filter(|s| s.verdict == Verdict::Undecided)
+            {
+                shard.copies = found.remove(&shard.shard).unwrap_or_default();
+                shard.verdict = Verdict::of(&shard.copies);
+            }
+            let is_open =
+                |s: &VerifiedShard| s.verdict == Verdict::Undecided && !s.copies.is_empty();
+            // Another round needs about as long as this one took.
+            let is_late = Instant::now() + VERIFY_PAUSE + 2 * began.elapsed() >= until;
+            if is_late || !shards.iter().any(is_open) {
+                return Ok(VerifyReport { shards });
+            }
+            tokio::time::sleep(VERIFY_PAUSE).await;
+            router = cached.router();
+        }
+    }
+
+    /// Asks all nodes at once for the digests of their live copies.
+    async fn read_copies(
+        &self,
+        router: &Router,
+        until: Instant,
+    ) -> Result<BTreeMap<ShardIndex, Vec<VerifiedCopy>>, ClientError> {
+        let (mut nodes, is_sealed) = (router.live_copies(), router.generation.0 != 0);
+        nodes.retain(|(route, _)| !route.dead);
+        let mut asking = Vec::new();
+        for (route, _) in &nodes {
+            let digests = self.digests(route, is_sealed, until);
+            asking.push(self.cached().while_alive(route, digests));
+        }
+        let mut copies = BTreeMap::<_, Vec<_>>::new();
+        for ((route, shards), digests) in nodes.iter().zip(try_join_all(asking).await?) {
+            let digests = digests.into_iter().flatten();
+            let digests: BTreeMap<_, _> = digests.map(|copy| (copy.shard, copy)).collect();
+            for shard in shards {
+                let found = digests.get(shard);
+                copies.entry(*shard).or_default().push(VerifiedCopy {
+                    node: route.name.to_string(),
+                    index: found.map_or(0, |copy| copy.position.index.0),
+                    rows: found.map_or(0, |copy| copy.rows),
+                    digest: found.and_then(|copy| copy.digest),
+                });
+            }
+        }
+        Ok(copies)
+    }
+
+    async fn digests(
+        &self,
+        route: &Arc<NodeRoute>,
+        is_sealed: bool,
+        until: Instant,
+    ) -> Result<Vec<CopyDigest>, ClientError> {
+        if is_sealed {
+            let served = self.inspect(route, until).await?.served.into_iter();
+            return Ok(Vec::from_iter(served.map(|(shard, region)| CopyDigest {
+                shard,
+                position: LogPosition::default(),
+                rows: region.rows,
+                digest: Some(region.digest),
+            })));
+        }
+        let request = NodeRequest::Digests { table: self.id() };
+        match self.cached().ask_node(route, &request, until).await? {
+            NodeResponse::Digests(digests) => Ok(digests),
+            other => Err(unexpected(route, &other)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn verdict(copies: &[(u64, Option<u64>)]) -> Verdict {
+        let copy = |&(index, digest): &(u64, Option<u64>)| VerifiedCopy {
+            node: "n".into(),
+            index,
+            rows: 1,
+            digest,
+        };
+        Verdict::of(&copies.iter().map(copy).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn only_copies_at_one_position_are_compared() {
+        assert_eq!(verdict(&[(7, Some(1)), (7, Some(1))]), Verdict::Equal);
+        assert_eq!(verdict(&[(7, Some(1)), (7, Some(2))]), Verdict::Different);
+        assert_eq!(verdict(&[(7, Some(1)), (8, Some(2))]), Verdict::Undecided);
+        assert_eq!(verdict(&[(7, Some(1)), (7, None)]), Verdict::Undecided);
+        assert_eq!(verdict(&[]), Verdict::Undecided);
+        let one_lags = [(6, Some(3)), (7, Some(1)), (7, Some(2))];
+        assert_eq!(verdict(&one_lags), Verdict::Different);
+    }
+}

@@ -1,0 +1,97 @@
+//! One frame of a load. All copies of its shard get the same frame, so they have the same slots and
+//! the same digest (I-8).
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use futures::future::try_join_all;
+use mneme_proto::control::NodeResponse;
+use mneme_proto::frame::{FrameKind, LoadHeader};
+use mneme_proto::ids::TableGeneration;
+use zerocopy::IntoBytes;
+use zerocopy::little_endian::U64;
+
+use super::copies::Participants;
+use crate::error::ClientError;
+use crate::maps::nodes::unexpected;
+use crate::paths::frames::control::response;
+use crate::paths::frames::{Outgoing, exchange};
+use crate::retry::Tries;
+use crate::router::NodeRoute;
+use crate::table::Table;
+
+/// The rows of one shard that are sent in one frame.
+pub(super) struct LoadFrame {
+    pub(super) shard: u32,
+    /// The local row number or slot of the first row.
+    pub(super) first: u64,
+    pub(super) count: usize,
+    pub(super) keys: Vec<U64>,
+    /// Their string ids, as a list.
+    pub(super) ids: Vec<u8>,
+    pub(super) rows: Bytes,
+}
+
+impl LoadFrame {
+    /// Sends the frame to every copy of its shard.
+    pub(super) async fn send(
+        self,
+        table: Table,
+        nodes: Arc<Participants>,
+        generation: TableGeneration,
+        until: Instant,
+    ) -> Result<(), ClientError> {
+        let header = LoadHeader {
+            table: table.id().0.into(),
+            generation: generation.0.into(),
+            first: self.first.into(),
+            shard: self.shard.into(),
+            rows: (self.count as u32).into(),
+            keyed: u8::from(!self.keys.is_empty()),
+            reserved: [0; 7],
+        };
+        let head = [header.as_bytes(), self.keys.as_bytes()].concat();
+        let mut frame = Outgoing {
+            kind: FrameKind::Load,
+            want: FrameKind::Control,
+            rows: self.count as u64,
+            bytes: self.rows.len() as u64,
+            body: vec![Bytes::from(head), self.rows],
+        };
+        if !self.ids.is_empty() {
+            frame.body.push(self.ids.into());
+        }
+        let mut sending = Vec::new();
+        for node in nodes.of_shard(self.shard) {
+            sending.push(nodes.run(node, send_to(&table, &node.route, &frame, until)));
+        }
+        try_join_all(sending).await.map(drop)
+    }
+}
+
+/// Sends a frame to one node; a repeat rewrites the same rows.
+async fn send_to(
+    table: &Table,
+    route: &Arc<NodeRoute>,
+    frame: &Outgoing,
+    until: Instant,
+) -> Result<(), ClientError> {
+    let cluster = table.cluster();
+    let to = cluster.nodes.to(route);
+    let mut tries = Tries::new(until);
+    cluster.budget.earn();
+    loop {
+        let by = tries.begin(Instant::now());
+        let exchanged = exchange(&to, cluster.config.path, frame.clone(), by).await;
+        let fault = match response(exchanged) {
+            Ok(NodeResponse::Done) => return Ok(()),
+            Ok(other) => return Err(unexpected(route, &other)),
+            Err(fault) => fault,
+        };
+        match tries.pause(Instant::now(), &cluster.budget, rand::random()) {
+            Some(pause) if fault.may_pass() => tokio::time::sleep(pause).await,
+            _ => return Err(table.cached().node_error(route, fault)),
+        }
+    }
+}

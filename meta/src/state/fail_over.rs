@@ -1,0 +1,154 @@
+//! Fail-over: the end of a primary, the promotion of the next, and the removal of copies.
+//!
+//! When the primary of a set with several copies dies, restarts or loses its copy, the set has a
+//! [`Vacancy`] until the controller promotes a copy. A promotion removes nobody: only a primary
+//! removes copies, because only it knows what they hold (I-1).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mneme_proto::control::{Change, CopyRemoval, TableCopies, TableRef};
+use mneme_proto::ids::{Epoch, Incarnation, NodeId, ShardId, TableId};
+use mneme_proto::map::TableState;
+use mneme_proto::refusal::Refusal;
+use serde::{Deserialize, Serialize};
+
+use crate::state::State;
+use crate::state::command::Outcome;
+use crate::state::record::{MUTABLE, ReplicaRecord, ShardRecord, TableRecord, Vacancy};
+use crate::state::replica_set::SetStep;
+
+/// The controller's choice of a primary for a shard that has none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Promotion {
+    /// The shard.
+    pub shard: ShardId,
+    /// The epoch of the vacancy.
+    pub epoch: Epoch,
+    /// The node of the copy.
+    pub node: NodeId,
+    /// The process that becomes the primary.
+    pub incarnation: Incarnation,
+}
+
+impl ShardRecord {
+    /// Ends the primary's epoch. A shard's only copy stays its primary. Sealed copies are served
+    /// alike, so a set of several keeps its epoch.
+    pub(super) fn end_primary(&mut self, takes_pushes: bool, vacancy: Vacancy) {
+        if !self.has_several_copies() {
+            self.epoch.0 += 1;
+        } else if takes_pushes {
+            self.epoch.0 += 1;
+            self.vacancy = Some(vacancy);
+        }
+    }
+}
+
+impl State {
+    /// Whether a copy may become the primary as far as the state knows: its node is not dead, and
+    /// the running process has recovered the copy and reported its region.
+    #[must_use]
+    pub fn is_promotable(&self, copy: &ReplicaRecord) -> bool {
+        self.is_live(copy) && copy.region(MUTABLE).is_some()
+    }
+
+    pub(super) fn is_live(&self, copy: &ReplicaRecord) -> bool {
+        !copy.gone && !self.is_dead(copy.node)
+    }
+
+    /// The state of a table's replica sets.
+    #[must_use]
+    pub fn copies(&self, table: &TableRecord) -> TableCopies {
+        let live = |shard: &ShardRecord| shard.members().filter(|r| self.is_live(r)).count() as u32;
+        let live = table.shards.iter().map(live);
+        TableCopies::count(table.id, &table.options, table.takes_pushes(), live)
+    }
+
+    /// Carries out the promotions that are still valid, and skips the others.
+    pub(super) fn promote(&mut self, promotions: &[Promotion]) -> Outcome {
+        let mut told = BTreeMap::<TableId, BTreeSet<NodeId>>::new();
+        for promotion in promotions {
+            let Some(next) = self.promoted(promotion) else {
+                continue;
+            };
+            let ShardId { table, shard } = promotion.shard;
+            let nodes = next.replicas.iter().map(|replica| replica.node);
+            told.entry(table).or_default().extend(nodes);
+            let table = self.tables.get_mut(&table).expect("`promoted` found it");
+            table.shards[shard.0 as usize] = next;
+        }
+        if !told.is_empty() {
+            self.advance();
+        }
+        for (id, nodes) in told {
+            self.tables.entry(id).and_modify(|table| table.count());
+            self.note_to(nodes, Change::Table(id));
+        }
+        self.done()
+    }
+
+    /// The set after a promotion, unless anything that the promotion names is over (I-3).
+    fn promoted(&self, promotion: &Promotion) -> Option<ShardRecord> {
+        let (node, incarnation) = (promotion.node, promotion.incarnation);
+        let table = self.tables.get(&promotion.shard.table)?;
+        let shard = table.shards.get(promotion.shard.shard.0 as usize)?;
+        let copy = shard.replica(node)?;
+        let is_due = table.takes_pushes() && shard.vacancy.is_some();
+        let is_current = shard.epoch == promotion.epoch && copy.incarnation == incarnation;
+        if !(is_due && is_current && self.is_promotable(copy)) {
+            return None;
+        }
+        shard.after(SetStep::Promote { node, incarnation }).ok()
+    }
+
+    /// Removes copies from the sets that `primary` still leads in the epochs that it names.
+    pub(super) fn remove_copies(
+        &mut self,
+        (primary, incarnation): (NodeId, Incarnation),
+        table: TableId,
+        copies: &[CopyRemoval],
+    ) -> Result<Outcome, Refusal> {
+        self.check_incarnation(primary, incarnation)?;
+        let record = self.table(&TableRef::Id(table))?;
+        if record.state() == TableState::Creating {
+            // The controller replaces a copy that is never made, so that the set begins full.
+            let why = format!("table '{}' is still being created", record.spec.name);
+            return Err(Refusal::Unavailable { why });
+        }
+        let mut leaving = BTreeMap::<usize, BTreeSet<NodeId>>::new();
+        for removal in copies.iter().filter(|removal| removal.node != primary) {
+            let index = removal.shard.0 as usize;
+            let is_valid = |shard: &ShardRecord| {
+                shard.epoch == removal.epoch
+                    && shard
+                        .primary()
+                        .is_some_and(|r| r.node == primary && !r.gone)
+                    && shard.replica(removal.node).is_some()
+            };
+            if record.takes_pushes() && record.shards.get(index).is_some_and(is_valid) {
+                leaving.entry(index).or_default().insert(removal.node);
+            }
+        }
+        if !leaving.is_empty() {
+            self.advance();
+            self.reshape(table, |record| {
+                for (index, nodes) in leaving {
+                    let shard = &mut record.shards[index];
+                    shard.replicas.retain(|copy| !nodes.contains(&copy.node));
+                    shard.epoch.0 += 1;
+                }
+            });
+        }
+        Ok(self.done())
+    }
+
+    /// Tells the nodes that share a replica set with `node` that its entry in their maps changed.
+    pub(super) fn tell_peers(&mut self, node: NodeId) {
+        for table in self.tables.values().filter(|table| table.is_replicated()) {
+            let sets = table.shards.iter().filter(|s| s.replica(node).is_some());
+            let members = sets.flat_map(ShardRecord::members).map(|copy| copy.node);
+            let peers = members.filter(|peer| *peer != node).collect();
+            self.feeds
+                .push(peers, self.revision, &Change::Table(table.id));
+        }
+    }
+}

@@ -1,0 +1,368 @@
+//! Replicated tables in the state machine: vacancies, promotions, removals, versions and rebuilds.
+
+use mneme_meta::log_store::format::{decode, encode};
+use mneme_meta::state::State;
+use mneme_meta::state::command::{Command, Outcome};
+use mneme_meta::state::events::Since;
+use mneme_meta::state::fail_over::Promotion;
+use mneme_meta::state::rebuild::plan;
+use mneme_meta::state::record::{ShardRecord, TableRecord};
+use mneme_proto::control::{Change, CopyRemoval, Held, HeldShard, ShardStatus, TableRef};
+use mneme_proto::ids::{ClusterId, Epoch, LogIndex, NodeId, ShardId, ShardIndex, TableId};
+use mneme_proto::map::TableState;
+use mneme_proto::records::{self, Fate, NodeRecords, RememberedTable};
+use mneme_proto::recovery::{CopyPosition, LogPosition};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::Durability;
+use mneme_proto::table_options::TableOptions;
+
+use crate::fixture::{Cluster, Process, refusal_of, spec, table_of};
+
+const SHARD: ShardIndex = ShardIndex(0);
+const ROWS: Held = Held::Rows { began: Epoch(1) };
+
+/// Four nodes, and a table whose only shard is on the first three. Node 0 is its primary.
+struct Set {
+    cluster: Cluster,
+    nodes: Vec<Process>,
+    table: TableId,
+}
+
+impl Set {
+    fn new(durability: Durability) -> Self {
+        let mut cluster = Cluster::new();
+        let nodes = Vec::from_iter((0..4).map(|n| cluster.register(&format!("n{n}"), vec![])));
+        let (mut spec, mut options) = (spec("t"), TableOptions::default());
+        (spec.shards, spec.durability, options.replicas) = (1, durability, 3);
+        let table = table_of(&cluster.state.apply(Command::CreateTable {
+            creator: None,
+            request: 1,
+            spec,
+            loading: false,
+            candidates: vec![],
+            placed: nodes[..3].iter().map(|process| process.node).collect(),
+            options,
+        }));
+        let mut set = Self {
+            cluster,
+            nodes,
+            table,
+        };
+        (0..3).for_each(|node| set.serve(node));
+        assert_eq!(set.record().state(), TableState::Mutable);
+        set
+    }
+
+    fn id(&self) -> ShardId {
+        ShardId {
+            table: self.table,
+            shard: SHARD,
+        }
+    }
+
+    fn record(&self) -> &TableRecord {
+        self.cluster.state.table(&TableRef::Id(self.table)).unwrap()
+    }
+
+    fn shard(&self) -> &ShardRecord {
+        &self.record().shards[0]
+    }
+
+    fn number(&self, node: NodeId) -> usize {
+        self.nodes.iter().position(|p| p.node == node).unwrap()
+    }
+
+    fn members(&self) -> Vec<usize> {
+        self.shard()
+            .members()
+            .map(|r| self.number(r.node))
+            .collect()
+    }
+
+    fn gone(&self) -> Vec<usize> {
+        let gone = self.shard().members().filter(|r| r.gone);
+        gone.map(|r| self.number(r.node)).collect()
+    }
+
+    /// The primary, on which the maps of clients and the renewals of nodes must agree.
+    fn primary(&self) -> Option<usize> {
+        let map = self.cluster.map(self.table);
+        let primary = map.shards[0]
+            .primary()
+            .map(|r| map.nodes[r.node as usize].node);
+        for process in &self.nodes {
+            let assigned = self.cluster.state.assignments(process.node, 0.into());
+            let mut shards = assigned.tables.iter().flat_map(|(_, shards)| shards);
+            assert_eq!(shards.any(|s| s.is_primary), primary == Some(process.node));
+        }
+        primary.map(|node| self.number(node))
+    }
+
+    /// Applies a command, and checks that the state keeps its sums and survives a snapshot.
+    fn apply(&mut self, command: Command) -> Outcome {
+        let outcome = self.cluster.state.apply(command);
+        let mut counted = self.record().clone();
+        counted.count();
+        assert_eq!(&counted, self.record());
+        let stored = encode("state", &self.cluster.state).unwrap();
+        assert_eq!(
+            decode::<State>("state", &stored).unwrap(),
+            self.cluster.state
+        );
+        outcome
+    }
+
+    fn serve(&mut self, node: usize) {
+        self.cluster.serve(self.table, &mut self.nodes[node]);
+    }
+
+    fn fail(&mut self, node: usize, epoch: Epoch) {
+        let mut shards = self
+            .cluster
+            .serving_report(self.table, &mut self.nodes[node]);
+        (shards[0].epoch, shards[0].status) = (epoch, ShardStatus::Failed("no disk".into()));
+        let Process {
+            node, incarnation, ..
+        } = self.nodes[node];
+        self.apply(Command::Report {
+            node,
+            incarnation,
+            shards,
+        });
+    }
+
+    fn die(&mut self, node: usize) {
+        let Process {
+            node, incarnation, ..
+        } = self.nodes[node];
+        self.apply(Command::NodeDied { node, incarnation });
+    }
+
+    fn restart(&mut self, node: usize, held: &[Held]) {
+        let shard = self.id();
+        let held = held.iter().cloned().map(|held| HeldShard { shard, held });
+        self.nodes[node] = self.cluster.register(&format!("n{node}"), held.collect());
+    }
+
+    fn promote(&mut self, node: usize) {
+        self.apply(Command::Promote(vec![Promotion {
+            shard: self.id(),
+            epoch: self.shard().epoch,
+            node: self.nodes[node].node,
+            incarnation: self.nodes[node].incarnation,
+        }]));
+    }
+
+    fn remove(&mut self, by: usize, epoch: Epoch, nodes: &[usize]) {
+        let removal = |node: &usize| CopyRemoval {
+            shard: SHARD,
+            epoch,
+            node: self.nodes[*node].node,
+        };
+        self.apply(Command::RemoveCopies {
+            primary: (self.nodes[by].node, self.nodes[by].incarnation),
+            table: self.table,
+            copies: nodes.iter().map(removal).collect(),
+        });
+    }
+
+    fn position(&self, index: u64) -> CopyPosition {
+        CopyPosition {
+            shard: self.id(),
+            began: Epoch(1),
+            position: LogPosition {
+                index: LogIndex(index),
+                journal: 1,
+            },
+        }
+    }
+
+    /// What a running node would tell a new catalogue now.
+    fn records(&self, node: usize, index: u64) -> NodeRecords {
+        let (state, process) = (&self.cluster.state, &self.nodes[node]);
+        NodeRecords {
+            cluster: ClusterId(77),
+            term: 0,
+            entry: state.node(process.node).unwrap().entry.clone(),
+            pools: vec![],
+            generations_from: process.generations.first,
+            digest: 1,
+            roster: Default::default(),
+            parts: 1,
+            part: None,
+            tables: vec![RememberedTable {
+                record: records::TableRecord::from(&state.map_on(self.record(), process.node)),
+                held: vec![(SHARD, ROWS)],
+                positions: vec![self.position(index)],
+            }],
+            revoked: vec![],
+        }
+    }
+}
+
+/// I-3: there is no primary between the death of one and the promotion of the next.
+#[test]
+fn a_dead_primary_leaves_a_vacancy_that_its_peers_hear_of() {
+    let mut set = Set::new(Durability::Disk);
+    let (epoch, before) = (set.shard().epoch, set.cluster.state.revision());
+    set.die(0);
+    assert_eq!((set.primary(), set.shard().epoch.0), (None, epoch.0 + 1));
+    let feed = |node: usize| set.cluster.state.since_on(set.nodes[node].node, before);
+    assert_eq!(feed(1), Since::Changes(vec![Change::Table(set.table)]));
+    assert_eq!(feed(3), Since::Changes(vec![]));
+    assert_eq!(
+        set.cluster
+            .state
+            .copies(set.record())
+            .under_replicated_shards,
+        1
+    );
+    for unfit in [0, 3] {
+        set.promote(unfit);
+        assert_eq!(set.primary(), None);
+    }
+    set.promote(2);
+    set.promote(1);
+    assert_eq!((set.primary(), set.members()), (Some(2), vec![2, 0, 1]));
+}
+
+#[test]
+fn a_restarted_primary_is_promoted_only_once_it_has_recovered() {
+    let mut set = Set::new(Durability::Disk);
+    let old = (set.nodes[0].node, set.nodes[0].incarnation);
+    for _ in 0..2 {
+        set.restart(0, &[ROWS]);
+        assert_eq!(set.shard().vacancy.unwrap().leased_to, Some(old));
+    }
+    set.promote(0);
+    assert_eq!(set.primary(), None);
+    set.serve(0);
+    set.promote(0);
+    assert_eq!(set.primary(), Some(0));
+}
+
+/// I-1: a backup that has lost its rows does not pass for one that never had any.
+#[test]
+fn an_empty_copy_is_never_promoted() {
+    let mut set = Set::new(Durability::Memory);
+    set.restart(1, &[Held::Untouched]);
+    set.serve(1);
+    set.die(0);
+    set.promote(1);
+    assert_eq!((set.primary(), set.gone()), (None, vec![1]));
+}
+
+#[test]
+fn only_the_primary_of_the_epoch_removes_copies() {
+    let mut set = Set::new(Durability::Disk);
+    let epoch = set.shard().epoch;
+    set.remove(1, epoch, &[0, 2]);
+    set.remove(0, Epoch(epoch.0 + 1), &[1]);
+    set.remove(0, epoch, &[0]);
+    assert_eq!((set.members(), set.shard().epoch), (vec![0, 1, 2], epoch));
+    set.remove(0, epoch, &[1, 2]);
+    assert_eq!((set.members(), set.shard().epoch.0), (vec![0], epoch.0 + 1));
+    // A removed copy stays removed, until a reset makes the set full again.
+    set.restart(1, &[ROWS]);
+    assert_eq!(set.members(), [0]);
+    let moves = [3, 1, 2].map(|node| (SHARD, set.nodes[node].node)).to_vec();
+    let table = TableRef::Id(set.table);
+    set.apply(Command::ResetTable { table, moves });
+    assert_eq!((set.members(), set.primary()), (vec![0, 3, 1], Some(0)));
+}
+
+#[test]
+fn a_failed_copy_is_gone_unless_it_is_the_last() {
+    let mut set = Set::new(Durability::Disk);
+    // All reports name the first epoch, which the first of them ends.
+    let epoch = set.shard().epoch;
+    (0..3).for_each(|node| set.fail(node, epoch));
+    assert_eq!((set.gone(), set.primary()), (vec![0, 1], None));
+    assert_eq!(set.shard().vacancy.unwrap().leased_to, None);
+    set.restart(1, &[ROWS]);
+    assert_eq!(set.gone(), [0]);
+}
+
+#[test]
+fn a_salvaged_copy_replaces_its_set_and_a_late_position_does_not() {
+    let mut set = Set::new(Durability::Disk);
+    (0..3).for_each(|node| set.restart(node, &[]));
+    for (index, members) in [(9, vec![0, 1, 2]), (9 + (1 << 32), vec![1])] {
+        assert_eq!(set.record().state(), TableState::Lost);
+        set.apply(Command::ReportPositions {
+            node: set.nodes[1].node,
+            incarnation: set.nodes[1].incarnation,
+            positions: vec![set.position(index)],
+        });
+        assert_eq!(set.members(), members);
+    }
+    set.serve(1);
+    set.promote(1);
+    assert_eq!(set.primary(), Some(1));
+}
+
+/// I-8.
+#[test]
+fn a_version_needs_equal_copies_on_all_nodes_that_were_there() {
+    let mut set = Set::new(Durability::Disk);
+    let (table, generation) = (set.table, set.cluster.begin_load(set.table));
+    let sealed = set.cluster.sealed(table, &mut set.nodes);
+    let mut different = sealed.clone();
+    different[2].region.digest += 1;
+    for wrong in [different, sealed[..2].to_vec()] {
+        let refused = refusal_of(set.cluster.publish(table, generation, wrong));
+        assert!(matches!(refused, Refusal::Conflict { .. }), "{refused}");
+    }
+    set.die(0);
+    set.restart(1, &[ROWS]);
+    set.apply(Command::Publish {
+        table,
+        generation,
+        replicas: sealed[1..].to_vec(),
+        keep_mutable: true,
+    });
+    assert_eq!(
+        (set.record().state(), set.members()),
+        (TableState::Sealed, vec![2])
+    );
+    let table = TableRef::Id(table);
+    set.apply(Command::RestoreMutable { table });
+    set.serve(2);
+    set.promote(2);
+    assert_eq!(set.primary(), Some(2));
+}
+
+#[test]
+fn clients_find_a_live_sealed_copy_first() {
+    let mut set = Set::new(Durability::Disk);
+    set.cluster.import(set.table, &mut set.nodes);
+    set.die(0);
+    let map = set.cluster.map(set.table);
+    let first = map.shards[0].primary().unwrap();
+    assert_eq!(map.nodes[first.node as usize].node, set.nodes[1].node);
+}
+
+/// I-1: node 0 has the highest index, but it was removed in an epoch that it never heard of.
+#[test]
+fn a_rebuild_keeps_the_newest_set_and_its_furthest_copy_leads() {
+    let mut set = Set::new(Durability::Disk);
+    let stale = set.records(0, 99);
+    set.die(0);
+    set.promote(1);
+    set.remove(1, set.shard().epoch, &[0]);
+    let (mut records, table) = (vec![stale, set.records(1, 7), set.records(2, 8)], set.table);
+    let mut rebuild = |records: &[NodeRecords]| {
+        let (rebuilt, plan) = plan(records).unwrap();
+        assert_eq!(plan.tables[0].fate, Fate::Whole);
+        set.cluster = Cluster::new();
+        set.apply(Command::Rebuild(rebuilt));
+        assert_eq!(set.record().id, table);
+        (set.members(), set.gone(), set.shard().vacancy.is_some())
+    };
+    assert_eq!(rebuild(&records), (vec![2, 1], vec![], false));
+    // A node that has forgotten the table costs its own copy only.
+    records[2].tables.clear();
+    assert_eq!(rebuild(&records), (vec![1, 2], vec![2], false));
+    records[1].entry.dead = true;
+    assert_eq!(rebuild(&records), (vec![1, 2], vec![2], true));
+}

@@ -1,0 +1,47 @@
+//! Tables with several copies, on three nodes that fail. `MNEME_KILLS=N` makes the rounds longer.
+//!
+//! * [`workload`]: pushes whose effects can be counted, and readers that watch them.
+//! * [`faults`]: that workload while nodes are killed, stopped, cut off or wiped.
+//! * [`sealed`]: versions, and reads of them while a node fails.
+//! * [`commands`]: what users ask for and are shown.
+//! * [`released`]: the clients of earlier releases.
+
+mod commands;
+mod faults;
+mod released;
+mod sealed;
+pub mod workload;
+
+use mneme_tests::fleet::Fleet;
+use mneme_tests::limits::SOON;
+use mneme_tests::wait_until;
+use serde_json::Value;
+
+fn three_nodes() -> Fleet {
+    Fleet::start(&[256; 3])
+}
+
+/// Creates a table of 8 shards whose rows count the gradients of -1 that they get.
+fn create(fleet: &Fleet, name: &str, options: &str) -> Value {
+    let row = "--kind hashed --dtype f32 --dim 1 --optimizer sgd --opt lr=1 --shards 8";
+    fleet.ok(&format!("table create {name} {row} {options}"))
+}
+
+/// The rounds of a long run, or `short`.
+fn rounds(short: usize) -> usize {
+    std::env::var("MNEME_KILLS").map_or(short, |n| n.parse().expect("a number"))
+}
+
+/// Starts a node that has ended, and waits until it serves.
+fn revive(fleet: &mut Fleet, node: usize) {
+    fleet.start_again(node).line("ready");
+    wait_until(SOON, "a live node", || fleet.node(node)["state"] == "alive");
+}
+
+/// Checks that a table's copies are equal. Returns the fewest and the most that a shard has.
+fn equal_copies(fleet: &Fleet, name: &str) -> (usize, usize) {
+    let report = fleet.ok(&format!("table verify {name} --deadline 20s"));
+    let shards = report["shards"].as_array().unwrap().iter();
+    let copies = shards.map(|shard| shard["copies"].as_array().unwrap().len());
+    (copies.clone().min().unwrap(), copies.max().unwrap())
+}

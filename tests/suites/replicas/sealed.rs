@@ -1,0 +1,114 @@
+//! Sealed versions of replicated tables.
+
+use std::time::{Duration, Instant};
+
+use mneme_client::{LoadRows, PathChoice, string_key};
+use mneme_tests::files::{f32_bytes, write_npy};
+use mneme_tests::fleet::Fleet;
+use mneme_tests::rows::Rows;
+
+use super::{create, equal_copies, revive, rounds, three_nodes, workload};
+
+const ROWS: usize = 4096;
+
+/// Imports a hashed table `t` whose row `n` is `n`.
+fn import(fleet: &Fleet) -> (Vec<u64>, Vec<f32>) {
+    let keys: Vec<u64> = (0..ROWS as u64).collect();
+    let values: Vec<f32> = keys.iter().map(|key| *key as f32).collect();
+    write_npy(
+        &fleet.path("rows.npy"),
+        "<f4",
+        &[ROWS as _, 1],
+        &f32_bytes(&values),
+    );
+    let lines: String = keys.iter().map(|key| format!("{key}\n")).collect();
+    std::fs::write(fleet.path("keys.txt"), lines).unwrap();
+    fleet.ok("import t rows.npy --keys keys.txt --create --seal --shards 8 --replicas 2");
+    (keys, values)
+}
+
+/// The catalogue is stopped too, so the clients leave the node without being told (I-9).
+#[test]
+fn no_read_fails_while_a_node_is_killed_or_stopped() {
+    let mut fleet = three_nodes();
+    let (keys, values) = import(&fleet);
+    assert_eq!(equal_copies(&fleet, "t"), (2, 2));
+    for at in 0..rounds(2) {
+        let open = |path| Rows::open(&fleet.client_by(path), "t");
+        let warm = [PathChoice::Quic, PathChoice::Auto].map(open);
+        let (cold, scanned) = (open(PathChoice::Auto), open(PathChoice::Quic));
+        (0..20).for_each(|_| warm.iter().for_each(|rows| drop(rows.pull(&keys))));
+        let mut scan = scanned.table.scan(None).unwrap();
+        let mut found = scan.next(100).unwrap().unwrap().keys;
+        let node = rand::random_range(0..3);
+        fleet.meta.pause();
+        match at % 2 {
+            0 => fleet.nodes[node].kill(),
+            _ => fleet.nodes[node].pause(),
+        }
+        for rows in warm.iter().chain([&cold]) {
+            let began = Instant::now();
+            (0..20).for_each(|_| assert_eq!(rows.pull(&keys), values));
+            assert!(
+                began.elapsed() < Duration::from_secs(2),
+                "{:?}",
+                began.elapsed()
+            );
+        }
+        while let Some(rows) = scan.next(100).unwrap() {
+            found.extend(rows.keys);
+        }
+        found.sort_unstable();
+        assert_eq!(found, keys);
+        fleet.meta.resume();
+        assert_eq!(fleet.ok("export t out.safetensors")["rows"], ROWS);
+        fleet.nodes[node].kill();
+        revive(&mut fleet, node);
+    }
+    assert_eq!(equal_copies(&fleet, "t"), (2, 2));
+}
+
+/// I-8: all copies get the same frames, whatever the order in which these arrive.
+#[test]
+fn a_load_goes_on_without_a_node_that_dies() {
+    let mut fleet = three_nodes();
+    create(&fleet, "t", "--key-type string --replicas 3");
+    let table = fleet.client().table("t").unwrap();
+    let ids: Vec<String> = (0..ROWS).map(|n| format!("item/{n}")).collect();
+    let keys: Vec<u64> = ids.iter().map(|id| string_key(id)).collect();
+    let mut loader = table.load(LoadRows::Keys(&keys), None).unwrap();
+    for (at, ids) in ids.chunks(64).enumerate() {
+        if at == 32 {
+            fleet.nodes[0].kill();
+        }
+        loader.put_strings(ids, &f32_bytes(&[7.0; 64])).unwrap();
+    }
+    loader.publish().unwrap();
+    assert_eq!(equal_copies(&fleet, "t"), (2, 2));
+    let described = fleet.ok("table describe t");
+    assert_eq!(described["rows"], ROWS);
+    assert_eq!(
+        described["replica_sets"][0]["missing"],
+        serde_json::json!([])
+    );
+}
+
+#[test]
+fn a_sealed_table_goes_back_to_the_copies_that_remain() {
+    let mut fleet = three_nodes();
+    create(&fleet, "t", "--replicas 3");
+    let (rows, keys) = (Rows::open(&fleet.client(), "t"), Vec::from_iter(0..500));
+    rows.gradient(&keys, &[-1.0; 500]);
+    fleet.ok("table seal t");
+    assert_eq!(equal_copies(&fleet, "t"), (3, 3));
+    fleet.lose(0);
+    fleet.ok("table rollback t");
+    let rows = Rows::open(&fleet.client(), "t");
+    rows.gradient(&keys, &[-1.0; 500]);
+    assert_eq!(workload::pull(&rows, &keys), [2.0; 500]);
+    assert_eq!(equal_copies(&fleet, "t"), (2, 2));
+    // The seal begins before the catalogue knows of this death.
+    fleet.nodes[1].kill();
+    fleet.ok("table seal t --deadline 20s");
+    assert_eq!(Rows::open(&fleet.client(), "t").pull(&keys), [2.0; 500]);
+}
