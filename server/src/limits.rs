@@ -184,7 +184,7 @@ pub const BACKUP_SILENCE: Duration = Duration::from_secs(1);
 /// nodes are starting too.
 pub const BACKUP_START_SILENCE: Duration = Duration::from_secs(15);
 
-/// The same while no request waits. Uncommitted entries keep the write-ahead log from being cut, so
+/// The same while no request waits, or while `--min-replicas` needs the backup. Uncommitted entries keep the write-ahead log from being cut, so
 /// this cannot be unlimited.
 pub const BACKUP_IDLE_SILENCE: Duration = Duration::from_secs(60);
 

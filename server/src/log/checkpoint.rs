@@ -20,6 +20,7 @@ use super::primary::Primary;
 use super::{JournalId, LOG_VERSION, LogError, lock};
 use crate::limits::{CHECKPOINT_PIECE_BYTES, CHECKPOINT_SYNC_BYTES};
 use crate::shard::copy::index_of_head;
+use crate::shard::entry::Body;
 use crate::shard::work::Work;
 use crate::shard::{Shard, Unfit};
 
@@ -99,19 +100,22 @@ fn copy(
     shard.copy_head(&mut head);
     let index = shard.last();
     drop(shard);
-    Ok((index, write_copy(file, journal.id, head, locked, between)?))
+    Ok((
+        index,
+        write_copy(file, journal.id, (head, Vec::new()), locked, between)?,
+    ))
 }
 
-/// Writes a copy's head and then all rows, a piece for each call of `locked`. Returns the file's
-/// length.
+/// Writes a copy's head, then all rows, a piece for each call of `locked`, and then the encoded
+/// entries of `tail`. Returns the file's length.
 pub(super) fn write_copy<'a>(
     file: &dyn DiskFile,
     journal: JournalId,
-    head: Vec<u8>,
+    (head, tail): (Vec<u8>, Vec<Vec<u8>>),
     locked: impl Fn() -> Result<MutexGuard<'a, Primary>>,
     between: &mut Between<'_>,
 ) -> Result<u64> {
-    let (mut work, mut record) = (Work::default(), head);
+    let (mut work, mut record, mut tail) = (Work::default(), head, tail.into_iter());
     let (rows, bytes) = locked().map(|shard| (shard.rows().len(), shard.copy_bytes()))?;
     let row_bytes = bytes / rows.max(1);
     let at_once = (CHECKPOINT_PIECE_BYTES / row_bytes.max(1)).clamp(1, FRAME_KEYS_MAX.into());
@@ -127,7 +131,11 @@ pub(super) fn write_copy<'a>(
             synced = offset;
         }
         between(record.len() as u64)?;
-        let Some(from) = cursor else { break };
+        let Some(from) = cursor else {
+            let Some(entry) = tail.next() else { break };
+            record = entry;
+            continue;
+        };
         cursor = locked()?.copy_rows(from, at_once as usize, &mut work);
         rows += work.entry.effects.len() as u64;
         record.clear();
@@ -173,11 +181,17 @@ pub(super) fn read(
     while reader.offset < header.bytes.get() {
         reader.next(&mut record)?;
         work.entry.decode(&record).map_err(|e| reader.damaged(e))?;
-        shard.take_rows(&mut work).map_err(|unfit| match unfit {
+        let taken = match work.entry.body {
+            Body::Rows => {
+                seen = seen.max(work.entry.index);
+                shard.take_rows(&mut work)
+            }
+            _ => shard.replay(&mut work, seen),
+        };
+        taken.map_err(|unfit| match unfit {
             Unfit::Room(refusal) => LogError::Memory(refusal),
             other => reader.damaged(other),
         })?;
-        seen = seen.max(work.entry.index);
         between(record.len() as u64)?;
     }
     file.evict();

@@ -12,7 +12,8 @@ const NO_JOURNAL: JournalId = JournalId(0);
 
 impl Log {
     /// Writes a shard's rows and optimizer state to the file `name` in `folder`, whole or not at
-    /// all. The shard must have no entry that waits for its commit. Push sessions are left out.
+    /// all. Push sessions are left out. Uncommitted entries follow the rows: copies of one shard may have
+    /// stopped at different entries, and their next primary makes them equal.
     ///
     /// # Errors
     /// [`LogError`]: the disk is full or fails, or the node stops.
@@ -24,15 +25,29 @@ impl Log {
     ) -> Result<()> {
         let (disk, mut head) = (Folder::at(folder.to_owned())?, Vec::new());
         disk.check_room(lock(shard).copy_bytes())?;
-        lock(shard).copy_head_without_sessions(&mut head);
+        let closed = lock(shard);
+        closed.copy_head_without_sessions(&mut head);
+        let tail = closed.uncommitted_after(closed.last()).map(|entry| {
+            let mut bytes = Vec::new();
+            entry.encode(&mut bytes);
+            bytes
+        });
+        let tail = Vec::from_iter(tail);
+        drop(closed);
         let temporary = format!("{name}.tmp");
         let mut between = |_| match self.is_closed() {
             true => Err(LogError::Interrupted),
             false => Ok(()),
         };
         let file = disk.create(&temporary)?;
-        checkpoint::write_copy(&*file, NO_JOURNAL, head, || Ok(lock(shard)), &mut between)
-            .inspect_err(|_| drop(disk.remove(&temporary)))?;
+        checkpoint::write_copy(
+            &*file,
+            NO_JOURNAL,
+            (head, tail),
+            || Ok(lock(shard)),
+            &mut between,
+        )
+        .inspect_err(|_| drop(disk.remove(&temporary)))?;
         disk.rename(&temporary, name)?;
         disk.sync()
     }
@@ -51,6 +66,8 @@ impl Log {
     pub fn read_standalone(folder: &Path, name: &str, shard: &Mutex<Primary>) -> Result<()> {
         let file = Folder::at(folder.to_owned())?.expect(name)?;
         let mut shard = lock(shard);
-        checkpoint::read(&*file, NO_JOURNAL, shard.unlogged(), |_| 0, &mut |_| Ok(())).map(drop)
+        checkpoint::read(&*file, NO_JOURNAL, shard.unlogged(), |_| 0, &mut |_| Ok(()))?;
+        shard.await_role();
+        Ok(())
     }
 }

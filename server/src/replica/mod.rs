@@ -177,6 +177,12 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     pub fn recovered_from(&mut self, mut store: S) {
         store.applied(&self.shard);
         (self.store, self.durable) = (Some(store), self.shard.held().index);
+        self.await_role();
+    }
+
+    /// Keeps a copy that was just read from a file from committing its uncommitted entries before it
+    /// is given its role.
+    pub fn await_role(&mut self) {
         self.is_starting = true;
         if self.shard.has_uncommitted() {
             self.demote();
@@ -246,13 +252,6 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         if !self.backups.is_empty() || !self.is_serving() {
             self.demote();
         }
-    }
-
-    /// Applies the whole log of a closed copy. It then has every acknowledged push, and perhaps
-    /// some that are in doubt.
-    pub fn commit_closed(&mut self) {
-        debug_assert!(self.shard.is_replaced());
-        self.apply_up_to(LogIndex(u64::MAX), &mut Work::default());
     }
 
     fn held_here(&mut self) -> LogIndex {

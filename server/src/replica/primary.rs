@@ -170,7 +170,10 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
                 }
                 backup.acquit();
             }
-            Verdict::Busy => backup.silence.hear(),
+            Verdict::Busy => {
+                backup.silence.hear();
+                backup.silence.is_busy = true;
+            }
             // A recovery may take minutes. Only a primary that has not served yet waits for it.
             Verdict::Recovering if is_starting => backup.silence.hear(),
             Verdict::Recovering => backup.silence.refusal = Some("its node has restarted".into()),
@@ -202,10 +205,11 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             false => backup.acquit(),
         }
         let removal = backup.removal.clone()?;
+        let may_return = !removal.is_final() && !backup.silence.is_too_long();
         // Below the minimum no push is taken, with or without this backup, and it may come back.
         // But a primary that is opening serves no reads either.
-        let is_kept = self.working_copies() < self.min_copies && self.is_serving();
-        (removal.is_final() || !is_kept).then_some(removal)
+        let is_needed = self.working_copies() < self.min_copies && self.is_serving();
+        (!(may_return && is_needed)).then_some(removal)
     }
 
     fn working_copies(&self) -> usize {

@@ -27,7 +27,7 @@ pub enum Removal {
     #[error("{}", .0.as_deref().unwrap_or("it does not answer"))]
     Silent(Option<String>),
     /// The backup's node answers, but confirms no entry.
-    #[error("it has confirmed no entry for {} s", BACKUP_STALL.as_secs())]
+    #[error("its node answers, but confirms no entry")]
     Stalled,
 }
 
@@ -77,6 +77,8 @@ pub(super) struct Silence {
     unheard_awaited: Duration,
     /// The time without a confirmation in which a request waited.
     stalled: Duration,
+    /// Whether the backup has said that it is following a map, which may take a long time.
+    pub(super) is_busy: bool,
     /// Why the backup refused the last message.
     pub(super) refusal: Option<String>,
 }
@@ -85,6 +87,11 @@ impl Silence {
     /// Notes a sign of life that confirms nothing.
     pub(super) const fn hear(&mut self) {
         (self.unheard, self.unheard_awaited) = (Duration::ZERO, Duration::ZERO);
+    }
+
+    /// Whether the backup has owed an answer for too long to be waited for in any case.
+    pub(super) fn is_too_long(&self) -> bool {
+        self.unheard.max(self.stalled) >= BACKUP_IDLE_SILENCE
     }
 
     fn add(&mut self, now_ms: u64, is_awaited: bool) {
@@ -117,16 +124,16 @@ impl Progress {
             true => BACKUP_START_SILENCE,
             false => BACKUP_SILENCE,
         };
+        let is_stalled = silence.stalled >= BACKUP_STALL && !silence.is_busy;
         let removal = if self.is_dead && is_awaited && !is_starting {
-            Removal::Dead
+            Some(Removal::Dead)
         } else if silence.unheard_awaited >= limit || silence.unheard >= BACKUP_IDLE_SILENCE {
-            Removal::Silent(silence.refusal.clone())
-        } else if silence.stalled >= BACKUP_STALL && !is_starting {
-            Removal::Stalled
+            Some(Removal::Silent(silence.refusal.clone()))
         } else {
-            return;
+            let is_over = (is_stalled || silence.is_too_long()) && !is_starting;
+            is_over.then_some(Removal::Stalled)
         };
-        self.removal.get_or_insert(removal);
+        self.removal = self.removal.take().filter(Removal::is_final).or(removal);
     }
 
     /// Notes that the backup owes nothing, or has just confirmed a message.

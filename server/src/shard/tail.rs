@@ -5,7 +5,7 @@ use mneme_proto::refusal::Refusal;
 
 use super::entry::{Body, Entry, EntryId};
 use super::rows::{Room, Rows};
-use super::waiting::Waiting;
+use super::waiting::{Earlier, Waiting};
 use super::work::Work;
 use super::{Shard, Unfit, refusal_of};
 
@@ -48,6 +48,17 @@ impl<R: Rows> Shard<R> {
             }
         }
         seals
+    }
+
+    /// How many of `places` have no row, and get none from an uncommitted entry.
+    pub(crate) fn count_new(&mut self, places: &[u64]) -> u64 {
+        let mut slots = Vec::new();
+        self.rows.locate_each(places, &mut slots);
+        self.waiting.map();
+        let is_set = |place: u64| matches!(self.waiting.row(place), Earlier::Set { .. });
+        let found = places.iter().zip(slots);
+        let new = found.filter(|(place, slot)| slot.is_none() && !is_set(**place));
+        new.count() as u64
     }
 
     /// The memory that the uncommitted entries after `index` take.

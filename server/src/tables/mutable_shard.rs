@@ -89,10 +89,10 @@ impl MutableShard {
         self.touched.load(Ordering::Acquire)
     }
 
-    /// Returns whether any entry was applied, so that the shard may differ from a new one.
+    /// Returns whether it has had any entry, so that the shard may differ from a new one.
     #[must_use]
     pub fn has_changed(&self) -> bool {
-        self.core().last().0 > 0
+        self.core().held().index.0 > 0
     }
 
     /// Notes that the data directory has recorded that this shard accepts pushes.

@@ -16,7 +16,6 @@ use mneme_proto::table_limits::RowsMax;
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use zerocopy::little_endian::U64;
 
-use crate::shard::rows::Rows;
 use crate::tables::Table;
 
 /// Keys of one shard that may be new.
@@ -74,6 +73,11 @@ impl Allowance {
             *held = share;
             self.credit.store(0, Ordering::Relaxed);
         }
+    }
+
+    /// Makes the next insert count the rows, because the node may have become the primary of more.
+    pub fn recount(&self) {
+        self.credit.store(0, Ordering::Relaxed);
     }
 
     /// Lets a frame insert rows for those of its keys that have none.
@@ -142,9 +146,8 @@ pub fn share(table: &Table, max: RowsMax) -> u64 {
     max.share(here as u32, table.places.len() as u32)
 }
 
-/// How many of the keys have no row, each counted once.
+/// How many of the keys neither have a row nor are about to get one, each counted once.
 fn new_keys<'k>(table: &Table, keys: impl Iterator<Item = ShardKeys<'k>>) -> u64 {
-    let mut slots = Vec::new();
     let new = |(shard, keys): ShardKeys<'k>| {
         let mut keys: Vec<u64> = keys.iter().map(|key| key.get()).collect();
         keys.retain(|key| table.rules.padding_key != Some(*key));
@@ -155,8 +158,7 @@ fn new_keys<'k>(table: &Table, keys: impl Iterator<Item = ShardKeys<'k>>) -> u64
         let Some(mutable) = place.and_then(|place| place.mutable.as_ref()) else {
             return 0;
         };
-        mutable.core().rows().locate_each(&keys, &mut slots);
-        slots.iter().filter(|slot| slot.is_none()).count() as u64
+        mutable.core().unlogged().count_new(&keys)
     };
     keys.map(new).sum()
 }

@@ -260,8 +260,9 @@ impl Reader {
         session.clone()
     }
 
-    /// Renews a lease if that is due. Recalled regions are unmapped before the new lease takes
-    /// effect, and the node is told as soon as no read uses them.
+    /// Renews a lease if that is due. Reads of the regions that the node recalls are stopped before
+    /// the new lease takes effect. If none is still running, a second request tells the node so;
+    /// otherwise a later renewal does.
     async fn renew(&self, session: &Session, kind: lease::Rows) {
         let held = match session.lease.is_valid(kind, self.now_ns()) {
             true => session.applied.try_lock().ok(),

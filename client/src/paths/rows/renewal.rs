@@ -54,7 +54,8 @@ impl MappedTable {
     }
 
     /// Renews the lease if that is due. Regions that the node is draining are removed from all
-    /// tables before the new lease takes effect. The node is told as soon as no reader uses them.
+    /// tables before the new lease takes effect. If no reader still uses them, a second request
+    /// tells the node so; otherwise a later renewal does.
     async fn renew(&self, session: &ReadSession, to: &Arc<NodeLink>, rows: Rows, by: Instant) {
         let holder = session.holder();
         // While the lease is valid, one call renews it and the others do not wait.

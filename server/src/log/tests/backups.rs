@@ -85,3 +85,27 @@ fn a_new_journal_takes_the_uncommitted_entries() {
     let restarted = Rig::start(disk.after_kill(), &rig.records).unwrap();
     assert_eq!(ends(&restarted), [(0, 0), (1, 1)]);
 }
+
+/// I-1: copies that a publish has closed at different entries are equal again after a rollback.
+#[test]
+fn a_closed_copy_keeps_its_uncommitted_entries_in_its_file() {
+    let (folder, closed, restored) = (tempfile::tempdir().unwrap(), empty_shard(), empty_shard());
+    let mut rig = Rig::open(FakeDisk::default(), &[]).unwrap();
+    rig.begin(empty_shard());
+    lock(&rig.shards[0]).follow(EPOCH);
+    lock(&closed).lead(EPOCH, &[BACKUP], 1, 0);
+    send(&mut lock(&closed), &mut rig);
+    lock(&closed).open_session(EPOCH, 0, || 1).unwrap();
+    lock(&closed).close(EPOCH);
+    let written = rig.log.write_standalone(folder.path(), "0", &closed);
+    written.unwrap();
+    Log::read_standalone(folder.path(), "0", &restored).unwrap();
+    let restored = &mut *lock(&restored);
+    restored.commit(&mut Work::default());
+    assert_eq!((restored.last().0, restored.held().index.0), (1, 2));
+    restored.lead(Epoch(2), &[BACKUP], 1, 0);
+    lock(&rig.shards[0]).follow(Epoch(2));
+    send(restored, &mut rig);
+    assert!(restored.is_serving());
+    assert_eq!(ends(&rig)[1], (2, 3));
+}

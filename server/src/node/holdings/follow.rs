@@ -63,7 +63,7 @@ impl Holdings {
         {
             return Err(self.report_unmade(&table, why).await);
         }
-        block_in_place(|| self.put_record(&map, &mut held))?;
+        block_in_place(|| self.put_record(&map, &table, &mut held))?;
         let share = table.spec.rows_max().map(|max| share(&table, max));
         table.allowance.set(share.unwrap_or(u64::MAX)).await;
         let mut failures = block_in_place(|| {
@@ -71,7 +71,7 @@ impl Holdings {
             let mine = table.places.iter().filter(|place| place.mine).count();
             held.find_staged(&map.loads, mine);
             let failures = self.storage.reconcile(&mut table, &mut held, numbers)?;
-            self.end_unwanted_seals(&map, &table);
+            end_unwanted_seals(&map, &table);
             Ok::<_, Refusal>(failures)
         })?;
         if map.state != TableState::Creating {
@@ -96,6 +96,7 @@ impl Holdings {
         held.revision = map.revision;
         let table = self.catalogue.serve(Arc::new(table), map.revision);
         self.replication.follow(&table);
+        table.allowance.recount();
         Ok(table)
     }
 
@@ -151,7 +152,12 @@ impl Holdings {
     /// Stores the table's record beside its rows, for rebuilding a lost catalogue. A table that is
     /// already on disk is served even if the disk is too full for the update, unless the map removes
     /// a copy: a rebuild must not list a copy without which pushes were acknowledged (I-1).
-    fn put_record(&self, map: &TableMap, held: &mut HeldTable) -> Result<(), Refusal> {
+    fn put_record(
+        &self,
+        map: &TableMap,
+        table: &Table,
+        held: &mut HeldTable,
+    ) -> Result<(), Refusal> {
         let (record, directory) = (TableRecord::from(map), &self.storage.directory);
         if held
             .record
@@ -161,10 +167,12 @@ impl Holdings {
             return Ok(());
         }
         if let Err(error) = directory.put_table(&record) {
-            let mut before = held.record.iter().flat_map(|known| &known.shards);
-            let mut sets = record.shards.iter().zip(&mut before);
-            let removes = sets.any(|(now, before)| now.replicas.len() < before.replicas.len());
-            if !directory.has_table(map.table) || removes && record.generation.0 == 0 {
+            let before = held.record.iter().flat_map(|known| &known.shards);
+            let mut sets = table.places.iter().zip(&record.shards).zip(before);
+            let removes = sets.any(|((place, now), before)| {
+                place.is_primary() && now.replicas.len() < before.replicas.len()
+            });
+            if !directory.has_table(map.table) || removes && table.is_mutable() {
                 return Err(internal(error));
             }
             tracing::warn!("{error}: the record is written when there is room");
@@ -203,18 +211,15 @@ impl Holdings {
         held.staged.retain(|load| is_wanted(map, *load));
         self.open_loads.keep(map.table, |load| is_wanted(map, load));
     }
+}
 
-    /// Lets primaries that were sealed for a dropped load take pushes again. Any other seal gets an
-    /// idle timeout, because it may have begun at a primary that has ended since.
-    fn end_unwanted_seals(&self, map: &TableMap, table: &Table) {
-        for (_, shard) in table.primaries() {
-            let mut core = shard.core();
-            for load in core.pending_seals() {
-                match is_wanted(map, load) {
-                    true => self.open_loads.time_seal((table.id, load), now_ms()),
-                    false => core.seal(load, false, now_ms()),
-                }
-            }
+/// Lets the primaries that were sealed for a dropped load take pushes again.
+fn end_unwanted_seals(map: &TableMap, table: &Table) {
+    for (_, shard) in table.primaries() {
+        let mut core = shard.core();
+        let seals = core.pending_seals().into_iter();
+        for load in seals.filter(|load| !is_wanted(map, *load)) {
+            core.seal(load, false, now_ms());
         }
     }
 }

@@ -14,7 +14,6 @@ use tokio::task::block_in_place;
 
 use super::Holdings;
 use crate::limits::DISK_RESERVE_BYTES;
-use crate::log::Primary;
 use crate::node::directory::ReplacedFile;
 use crate::node::storage::HeldTable;
 use crate::tables::{MutableShard, Outage, Table};
@@ -97,7 +96,7 @@ impl Holdings {
         if let Some(flush) = flush {
             flush.wait().await?;
         }
-        shard.change(Primary::commit_closed);
+        shard.commit();
         block_in_place(|| self.storage.write_replaced(table, index, shard))
     }
 
@@ -114,6 +113,11 @@ impl Holdings {
             if held.mutable.contains_key(&index) {
                 self.storage.log.based(journal.id).await?;
             }
+        }
+        if table.is_replicated && !held.journals().is_empty() {
+            // The uncommitted entries of the files are in the log, not in the checkpoints.
+            self.storage.log.admit().await?;
+            self.storage.log.flush().await?;
         }
         block_in_place(|| self.storage.delete_replaced(table, held))
     }

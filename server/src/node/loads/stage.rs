@@ -123,9 +123,14 @@ impl Loads {
             held.unloaded.retain(|(of, _), _| *of != generation);
             block_in_place(|| self.storage.drop_sealed_files(table.id, generation));
         }
-        if self.open.end_seal(key) {
-            // Release the table's lock first, because a full disk may keep the log waiting.
-            drop(held);
+        let was_sealing = self.open.end_seal(key);
+        // Release the table's lock first, because a full disk may keep the log waiting.
+        drop(held);
+        if table.is_replicated {
+            // The catalogue may go on with the load at the other copies. Pushes may resume only by
+            // a map that does not list it, or the published version would lack them (I-1).
+            self.holdings.refresh(table.id).await?;
+        } else if was_sealing {
             let shards = table.shards().map(|(_, shard)| &**shard).collect();
             set_sealed(shards, generation, false).await?;
         }
@@ -135,6 +140,13 @@ impl Loads {
     /// Aborts the loads and seals that have been idle for too long. Those that were published
     /// meanwhile are only removed from the list.
     pub(crate) async fn forget_idle_loads(&self) {
+        // A copy also gets a seal from its primary, whose client may never have reached this node.
+        let tables = self.holdings.engine.tables.all();
+        for table in tables.iter().filter(|table| table.is_replicated) {
+            for load in table.shards().flat_map(|(_, s)| s.core().pending_seals()) {
+                self.open.time_seal((table.id, load), now_ms());
+            }
+        }
         for (table, generation) in self.open.idle(now_ms()) {
             let published = self
                 .holdings

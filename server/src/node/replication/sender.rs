@@ -9,6 +9,7 @@ use bytes::Bytes;
 use mneme_proto::codec;
 use mneme_proto::control::CopyRemoval;
 use mneme_proto::ids::{NodeId, ShardIndex, TableId};
+use rustc_hash::FxHashSet;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use zerocopy::IntoBytes;
@@ -43,6 +44,8 @@ struct Message {
     bytes: Vec<u8>,
     /// Whether a backup was left out that has yet to hear of a commit point.
     omits_news: bool,
+    /// How many shards were visited before the message was full.
+    visited: usize,
 }
 
 impl Sender {
@@ -92,7 +95,7 @@ impl Sender {
         let Some(table) = self.shared.engine.tables.get(self.table) else {
             return;
         };
-        let (behind, ahead) = self.shards.split_at(first % self.shards.len());
+        let (behind, ahead) = self.shards.split_at(first);
         for index in ahead.iter().chain(behind) {
             if let Some(shard) = &table.places[index.0 as usize].mutable {
                 visit(*index, shard);
@@ -101,10 +104,11 @@ impl Sender {
     }
 
     async fn send(&self) {
-        let (mut with_news, mut pause) = (false, RETRY_PAUSE[0]);
-        // Each message begins with another shard, so that a busy one cannot fill them all.
-        for first in 0.. {
+        let (mut first, mut with_news, mut pause) = (0, false, RETRY_PAUSE[0]);
+        loop {
             let message = self.next_message(first, std::mem::take(&mut with_news));
+            // The next message begins where this one was full, so that no shard starves.
+            first = (first + message.visited) % self.shards.len();
             if message.bytes.is_empty() {
                 // The commit point usually travels with the next entries.
                 match message.omits_news {
@@ -144,7 +148,9 @@ impl Sender {
             let mut core = shard.core();
             let (has_news, bytes) = (core.has_news_for(node), &mut message.bytes);
             let is_due = core.is_owed_by(node) || has_news && (with_news || !bytes.is_empty());
-            match is_due && bytes.len() < REPLICATION_FRAME_BYTES {
+            let has_room = bytes.len() < REPLICATION_FRAME_BYTES;
+            message.visited += usize::from(has_room);
+            match is_due && has_room {
                 true => core.write_append(node, REPLICATION_FRAME_BYTES, bytes),
                 false => message.omits_news |= has_news,
             }
@@ -155,6 +161,7 @@ impl Sender {
     /// Sends a message, and hands the replies to their shards. Returns whether any backup has
     /// confirmed it.
     async fn exchange(&self, message: Bytes) -> bool {
+        let is_full = message.len() >= REPLICATION_FRAME_BYTES;
         let replies = tokio::select! {
             replies = self.transmit(message) => replies,
             never = self.probe() => never,
@@ -166,6 +173,15 @@ impl Sender {
         else {
             return false;
         };
+        if is_full {
+            // The backups of shards that did not fit into the message are busy, not silent.
+            let answered: FxHashSet<_> = replies.iter().map(|reply| reply.shard).collect();
+            self.each_shard(0, |index, shard| {
+                if !answered.contains(&index) {
+                    shard.core().hear(self.node());
+                }
+            });
+        }
         let (now_ms, mut has_confirmed) = (now_ms(), false);
         for reply in replies {
             let place = table.places.get(reply.shard.0 as usize);

@@ -27,7 +27,7 @@ impl Storage {
         }
     }
 
-    /// Writes a closed shard, whose entries are all applied, to its file. A shard that never took a
+    /// Writes a closed shard to its file. A shard that never took a
     /// push needs none.
     pub(crate) fn write_replaced(
         &self,

@@ -166,7 +166,8 @@ fn a_silent_backup_is_removed_sooner_while_a_request_waits() {
 fn a_silent_backup_is_kept_at_the_minimum_and_pushes_go_on_when_it_is_back() {
     let (mut primary, mut backup) = pair(2, None);
     add_one(&mut primary, 2);
-    assert_eq!(patience(&mut primary, true, |_| {}), None);
+    let limit_ms = BACKUP_IDLE_SILENCE.as_millis();
+    assert_eq!(patience(&mut primary, true, |_| {}), Some(limit_ms));
     let refusal = add_to(&mut primary, 3, KEY, 0).expect_err("too few copies");
     assert!(
         refusal.to_string().contains("--min-replicas 1"),
