@@ -30,6 +30,6 @@ pub const PREVIEW_ROWS: u64 = 5;
 /// The number of values per row in a dry run's text output. Its JSON has all of them.
 pub const PREVIEW_VALUES: usize = 8;
 
-/// How long the copies of a table are compared if the caller names no deadline. Nodes read all their
-/// rows in that time, and a table that takes pushes without a pause is given up after it.
+/// How long the copies of a table are compared if the caller names no deadline. Nodes read all
+/// their rows in that time, and a table that takes pushes without a pause is given up after it.
 pub const VERIFY_DEADLINE: Duration = Duration::from_secs(60);

@@ -160,7 +160,8 @@ fn by_load((a, a_shards): (&Target<'_>, u32), (b, b_shards): (&Target<'_>, u32))
 }
 
 /// Sorts targets by preference: the least loaded node of each failure domain, then the second of
-/// each, and so on. Nodes that are nearly full are left out, unless fewer than `needed` would remain.
+/// each, and so on. Nodes that are nearly full are left out, unless fewer than `needed` would
+/// remain.
 fn ranked<'a>(targets: &[Target<'a>], needed: usize) -> Vec<Target<'a>> {
     let free: u128 = targets.iter().map(|t| u128::from(t.free_bytes)).sum();
     let least = free / targets.len().max(1) as u128 / u128::from(NEARLY_FULL_PART);

@@ -53,8 +53,8 @@ pub fn check_cluster(
             _ => format!("{copies} copies of {}", of(rows, "row")),
         };
         let line = format!(
-            "{what}: the memory that {rows} would take is {wanted} B, the cluster has {free} B free \
-             ({} asked, {} free): add a node or larger pools{tier}",
+            "{what}: the memory that {rows} would take is {wanted} B, the cluster has {free} B \
+             free ({} asked, {} free): add a node or larger pools{tier}",
             bytes(wanted),
             bytes(free)
         );

@@ -1,8 +1,8 @@
 //! What copies cost: pushes with 1, 2 and 3 copies, beside valkey with as many replicas.
 //!
-//! Both get the same keys and the same bytes of rows, and acknowledge a call when every copy has it:
-//! in memory (`WAIT`), or fsynced (`appendfsync always` and `WAITAOF`). Each has one process for
-//! each copy, on this host. Data goes to the temporary directory (`TMPDIR`).
+//! Both get the same keys and the same bytes of rows, and acknowledge a call when every copy has
+//! it: in memory (`WAIT`), or fsynced (`appendfsync always` and `WAITAOF`). Each has one process
+//! for each copy, on this host. Data goes to the temporary directory (`TMPDIR`).
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;

@@ -90,8 +90,8 @@ impl Redis {
         self.port
     }
 
-    /// Times MSET followed by `WAIT`, or with `is_synced` by `WAITAOF`, for `replicas` replicas. Both
-    /// commands are sent at once, so a call is one round trip.
+    /// Times MSET followed by `WAIT`, or with `is_synced` by `WAITAOF`, for `replicas` replicas.
+    /// Both commands are sent at once, so a call is one round trip.
     ///
     /// # Errors
     /// I/O, a refusal, or replicas that do not confirm.

@@ -81,8 +81,8 @@ impl Table {
     /// shards keep their rows. What cannot be read is lost for good, even if its files turn up
     /// later. It needs the grant `admin`, and may be repeated after an error.
     ///
-    /// A replicated shard is recovered only if no copy of it is intact. The copy that loses least is
-    /// kept, and the others are dropped.
+    /// A replicated shard is recovered only if no copy of it is intact. The copy that loses least
+    /// is kept, and the others are dropped.
     ///
     /// # Errors
     /// [`Refusal::TableState`] for a sealed table, and for shards that only lack memory;

@@ -466,6 +466,7 @@ impl State {
     }
 
     pub fn control(&self, request: NodeRequest) -> NodeResponse {
+        let too_new = Refusal::Version { theirs: 3, ours: 2 };
         match request {
             NodeRequest::OpenSessions { shards, .. } => {
                 let mut next = lock(&self.next_session);
@@ -549,16 +550,11 @@ impl State {
             }
             NodeRequest::Describe { table } => {
                 let mine = self.replicas(table, TableGeneration(0)).into_iter();
-                NodeResponse::Shards(
-                    mine.map(|replica| (replica.shard, replica.region))
-                        .collect(),
-                )
+                NodeResponse::Shards(mine.map(|r| (r.shard, r.region)).collect())
             }
             NodeRequest::Inspect { .. }
             | NodeRequest::Salvage { .. }
-            | NodeRequest::Digests { .. } => {
-                NodeResponse::Refused(Refusal::Version { theirs: 3, ours: 2 })
-            }
+            | NodeRequest::Digests { .. } => NodeResponse::Refused(too_new),
             NodeRequest::LocalAccess if self.local.get().is_some() => NodeResponse::LocalAccess {
                 socket: self.local.get().expect("it has one").name.clone(),
                 ticket: [1; 32],

@@ -342,7 +342,7 @@ impl Member {
                 table,
                 copies,
             } => Command::RemoveCopies {
-                primary: (node, incarnation),
+                by: (node, incarnation),
                 table,
                 copies,
             },

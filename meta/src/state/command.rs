@@ -236,8 +236,8 @@ pub enum Command {
     Promote(Vec<Promotion>),
     /// A primary removes copies from its sets.
     RemoveCopies {
-        /// The node that asks, and its running process.
-        primary: (NodeId, Incarnation),
+        /// The primary's node, and its running process.
+        by: (NodeId, Incarnation),
         /// The table.
         table: TableId,
         /// The copies.

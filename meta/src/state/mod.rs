@@ -156,11 +156,7 @@ impl State {
             Command::Unrevoke { name } => self.unrevoke(&name),
             Command::ChangeSet(change) => self.change_set(change),
             Command::Promote(promotions) => Ok(self.promote(&promotions)),
-            Command::RemoveCopies {
-                primary,
-                table,
-                copies,
-            } => self.remove_copies(primary, table, &copies),
+            Command::RemoveCopies { by, table, copies } => self.remove_copies(by, table, &copies),
             Command::MoveShards { table, moves } => self.move_shards(table, &moves),
             Command::ReleasePrevious { table } => self.release_previous(&table),
             Command::RemoveNode { name } => self.remove_node(&name),

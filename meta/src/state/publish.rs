@@ -1,7 +1,7 @@
 //! Publishing: one command flips a table to a sealed generation, whole or not at all (I-8).
 //!
-//! Every copy of a shard must hold the generation with the same digest. A copy of a replicated table
-//! is excused from that if it is gone or its node was away, and is then removed from its set.
+//! Every copy of a shard must hold the generation with the same digest. A copy of a replicated
+//! table is excused from that if it is gone or its node was away, and is then removed from its set.
 
 use std::collections::BTreeMap;
 

@@ -160,7 +160,7 @@ impl Set {
             node: self.nodes[*node].node,
         };
         self.apply(Command::RemoveCopies {
-            primary: (self.nodes[by].node, self.nodes[by].incarnation),
+            by: (self.nodes[by].node, self.nodes[by].incarnation),
             table: self.table,
             copies: nodes.iter().map(removal).collect(),
         });

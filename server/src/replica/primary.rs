@@ -213,7 +213,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     }
 
     fn working_copies(&self) -> usize {
-        1 + self.backups.iter().filter(|b| b.removal.is_none()).count()
+        let works = |backup: &&Progress| backup.removal.is_none() && !backup.is_dead;
+        1 + self.backups.iter().filter(works).count()
     }
 
     /// Refuses to order a change of rows while the set has fewer working copies than the minimum.

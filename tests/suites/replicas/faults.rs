@@ -1,5 +1,5 @@
-//! The workload while one node fails. Each round has a new table, because a removed copy is not made
-//! again.
+//! The workload while one node fails. Each round has a new table, because a removed copy is not
+//! made again.
 
 use std::time::Duration;
 

@@ -23,7 +23,10 @@ fn import(fleet: &Fleet) -> (Vec<u64>, Vec<f32>) {
     );
     let lines: String = keys.iter().map(|key| format!("{key}\n")).collect();
     std::fs::write(fleet.path("keys.txt"), lines).unwrap();
-    fleet.ok("import t rows.npy --keys keys.txt --create --seal --shards 8 --replicas 2");
+    let file = "rows.npy --keys keys.txt --key-type u64";
+    fleet.ok(&format!(
+        "import t {file} --create --seal --shards 8 --replicas 2"
+    ));
     (keys, values)
 }
 

@@ -366,7 +366,8 @@ fn resume_all(world: &mut World, pushes: &[(PushId, Vec<u64>)]) {
     }
 }
 
-/// I-2: a refusal that a node gives without looking at the sequence says nothing of an earlier frame.
+/// I-2: a refusal that a node gives without looking at the sequence says nothing of an earlier
+/// frame.
 #[test]
 fn a_refused_repeat_does_not_hide_that_a_part_was_applied() {
     let mut world = World::new(1, 1, 1);
