@@ -88,14 +88,21 @@ test-address:
 test-miri:
 	@if $(CARGO) miri --version >/dev/null 2>&1; then MIRIFLAGS=-Zmiri-disable-isolation $(CARGO) miri test -p mneme-proto --lib --target-dir $(TARGET)/miri; else echo "SKIP miri: not installed (rustup component add miri, on a nightly toolchain)"; fi
 
-bench: ## Measure against redis, memcached, bare loops and transfers (installs the peers with apt if missing).
+bench: export PATH := $(PATH):$(abspath $(TARGET))/valkey/bin
+bench: ## Measure against valkey, redis, memcached, bare loops and transfers (installs missing peers). QUICK=1: five minutes at MTU 1500.
 	for peer in redis-server memcached; do command -v $$peer >/dev/null || { echo "installing $$peer with apt"; apt-get install -y $$peer; }; done
+	command -v valkey-server >/dev/null || micromamba create --yes --prefix $(abspath $(TARGET))/valkey --override-channels --channel conda-forge "valkey-server=9"
 	$(CARGO) build --locked --profile dist --workspace --all-features --bins
+ifdef QUICK
+	scripts/at_mtu 1500 $(TARGET)/dist/peers --only network --rounds 3 --out $(TARGET)/peers/mtu-1500
+else
+	for mtu in 1500 9000; do scripts/at_mtu $$mtu $(TARGET)/dist/peers --only network --out $(TARGET)/peers/mtu-$$mtu; done
 	$(TARGET)/dist/peers --only engine,pull,push,import
 	benches/scaling.py --mneme $(TARGET)/dist/mneme $$([ $$EUID = 0 ] || echo --share 0)
 	$(TARGET)/dist/durability
 	@why=$$(tests/vm/guest/fetch --check) || { echo "SKIP rdma: $$why"; exit 0; }; set -x; \
 	tests/vm/guest/boot --rdma --folder . --folder $(TARGET)/dist -- benches/rdma.py --mneme $(TARGET)/dist/mneme
+endif
 
 lint: ## Format, clippy, rustdoc, the house rules, ruff and mypy, all without warnings.
 	scripts/lint_python $(TARGET)

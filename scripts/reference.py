@@ -192,7 +192,8 @@ def rust_errors(crate: str, name: str, old: str) -> str:
 
 
 def configuration(old: str) -> str:
-    source = (ROOT / "client/src/config.rs").read_text()
+    files = (ROOT / "client/src" / name for name in ("config.rs", "settings.rs"))
+    source = "".join(file.read_text() for file in files)
     example = dict(re.findall(r'^/// (\w+) = ("[^"]*"|\S+)', source, re.MULTILINE))
     rows = []
     for key, attributes, doc in rust_members("client", "struct ClientConfig"):
@@ -200,6 +201,9 @@ def configuration(old: str) -> str:
             default = f"`{example[key]}`" if key in example else "none"
             is_optional = re.search(r"#\[serde\(\s*default", attributes)
             rows.append((f"`{key}`", default if is_optional else "required", doc))
+    for key, _, doc in rust_members("client", "struct ClientSettings"):
+        if key != "config":
+            rows.append((f"`{key}`", f"`{example[key]}`", doc))
     return annotated_table(("key", "default", "meaning"), rows, old)
 
 

@@ -15,6 +15,7 @@ pub mod engine;
 pub mod growth;
 pub mod import;
 pub mod limits;
+pub mod network;
 pub mod peers;
 pub mod plot;
 pub mod pulls;

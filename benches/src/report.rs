@@ -103,7 +103,7 @@ pub struct Table {
     lines: Vec<Line>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Line {
     workload: String,
     peer: String,
@@ -141,6 +141,15 @@ impl Table {
         let mut lines = self.lines.iter();
         let line = lines.find(|line| line.workload == workload && line.peer == peer)?;
         Some(line.median().rows_per_s)
+    }
+
+    /// The part of the table that is about one workload.
+    #[must_use]
+    pub fn only(&self, workload: &str) -> Self {
+        let lines = self.lines.iter().filter(|line| line.workload == workload);
+        Self {
+            lines: lines.cloned().collect(),
+        }
     }
 
     /// The names of the peers that ran a workload.

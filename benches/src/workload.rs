@@ -41,8 +41,8 @@ impl FromStr for Draw {
     }
 }
 
-/// Keys drawn in advance, so that drawing is not measured. They repeat after [`KEYS_DRAWN`] keys,
-/// which is more rows than any cache holds.
+/// Keys drawn in advance, so that drawing is not measured. They repeat after at least
+/// [`KEYS_DRAWN`] keys, which is more rows than any cache holds.
 #[derive(Debug)]
 pub struct Draws {
     keys: Vec<u64>,
@@ -63,7 +63,8 @@ impl Draws {
             Draw::Zipf(exponent) => {
                 let ranks = Zipf::new(rows as f64, exponent)?;
                 let key = |rank: f64| ((rank as u128 - 1) * SPREAD % u128::from(rows)) as u64;
-                (0..KEYS_DRAWN)
+                // Rare keys must not come round again, or a cache would learn them.
+                (0..KEYS_DRAWN.max(4 * rows as usize))
                     .map(|_| key(ranks.sample(&mut rng)))
                     .collect()
             }

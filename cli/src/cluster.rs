@@ -15,14 +15,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, anyhow, bail};
-use mneme_client::{Client, ClientConfig, Rdma, RdmaError};
+use mneme_client::{Client, ClientConfig, Rdma, RdmaError, TcpMode};
 use mneme_memory::PoolSpec;
 use mneme_net::cert::{CA_FILE, CERT_FILE};
 use mneme_net::limits::CERT_WARNINGS;
 use mneme_net::{CertError, HostPort, Identity, LinkOptions, Role, cert, private};
 use mneme_proto::map::TableState;
 use mneme_server::limits::BUSY_POLL_US_DEFAULT;
-use mneme_server::{Node, NodeHandle, NodeOptions};
+use mneme_server::{Node, NodeHandle, NodeOptions, NodeSettings};
 use rustix::fs::{FlockOperation, flock};
 use tokio::task::JoinSet;
 
@@ -51,6 +51,8 @@ pub struct ClusterOptions {
     pub local: bool,
     /// Whether clients may use RDMA, and on which device.
     pub rdma: Rdma,
+    /// What clients may use over TCP.
+    pub tcp: TcpMode,
     /// Where the catalogue serves HTTP; nodes take free ports of the same address.
     pub http: Option<SocketAddr>,
     /// Whether `/metrics` names tables and tenants.
@@ -60,11 +62,11 @@ pub struct ClusterOptions {
 }
 
 impl ClusterOptions {
-    /// The options of one node. `share` is its default number of serving threads.
-    fn of_node(&self, identity: Identity, catalogue: Vec<HostPort>, share: usize) -> NodeOptions {
+    /// The settings of one node. `share` is its default number of serving threads.
+    fn of_node(&self, identity: Identity, catalogue: Vec<HostPort>, share: usize) -> NodeSettings {
         let name = identity.principal().name.clone();
         let free_port = |addr: SocketAddr| SocketAddr::new(addr.ip(), 0);
-        NodeOptions {
+        let mut settings = NodeSettings::from(NodeOptions {
             listen: free_port(self.listen),
             advertise: None,
             catalogue,
@@ -80,7 +82,9 @@ impl ClusterOptions {
             local: self.local,
             rdma: self.rdma.clone(),
             links: LinkOptions::default(),
-        }
+        });
+        settings.tcp = self.tcp;
+        settings
     }
 }
 
@@ -136,7 +140,8 @@ impl Cluster {
         for name in names {
             let node =
                 options.of_node(certs.identity(Role::Node, &name)?, addresses.clone(), share);
-            starting.spawn_blocking(move || Node::start(node).map(|node| (name, node)));
+            starting
+                .spawn_blocking(move || Node::start_with_settings(node).map(|node| (name, node)));
         }
         let (mut nodes, mut refused) = (Vec::new(), None);
         while let Some(started) = starting.join_next().await {

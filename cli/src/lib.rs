@@ -37,3 +37,4 @@ mod values;
 pub use cli::run;
 pub use mneme_files as files;
 pub use settings::default_client_config as client_config;
+pub use settings::default_client_settings as client_settings;

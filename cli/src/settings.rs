@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use clap::builder::FalseyValueParser;
 use clap::{Arg, ArgAction, Command};
-use mneme_client::ClientConfig;
 use mneme_client::discovery::{last_dev, last_dev_record, user_dir};
+use mneme_client::{ClientConfig, ClientSettings};
 
 /// Keys of the file that configure clients rather than stand for an option.
-const CLIENT_KEYS: [&str; 13] = [
+const CLIENT_KEYS: [&str; 15] = [
     "catalogue",
     "identity",
     "tenant",
@@ -28,6 +28,8 @@ const CLIENT_KEYS: [&str; 13] = [
     "rdma_hints",
     "segmentation_offload",
     "devices",
+    "tcp",
+    "cache_bytes",
 ];
 
 /// A parsed TOML file.
@@ -87,7 +89,7 @@ impl ConfigFile {
     ///
     /// # Errors
     /// The file is missing, or its client settings are invalid.
-    pub fn client(&self) -> anyhow::Result<ClientConfig> {
+    pub fn client(&self) -> anyhow::Result<ClientSettings> {
         if self.absent {
             return Self::load(&self.path)?.client();
         }
@@ -97,13 +99,13 @@ impl ConfigFile {
             .map(|(key, value)| (key.clone(), value.clone()))
             .collect();
         let named = || format!("'{}'", self.path.display());
-        let mut config: ClientConfig = own.try_into().with_context(named)?;
-        config.validate().with_context(named)?;
+        let mut settings = ClientSettings::from_toml(&own.to_string()).with_context(named)?;
+        let config = &mut settings.config;
         if config.identity.is_relative() {
             let folder = self.path.parent().unwrap_or(Path::new(""));
             config.identity = folder.join(&config.identity);
         }
-        Ok(config)
+        Ok(settings)
     }
 }
 
@@ -111,7 +113,7 @@ impl ConfigFile {
 ///
 /// # Errors
 /// No file is named and no `mneme dev` has run, or the file is unreadable or invalid.
-pub fn client_config(named: Option<&ConfigFile>) -> anyhow::Result<ClientConfig> {
+pub fn client_settings(named: Option<&ConfigFile>) -> anyhow::Result<ClientSettings> {
     if let Some(file) = named {
         return file.client();
     }
@@ -130,11 +132,19 @@ pub fn client_config(named: Option<&ConfigFile>) -> anyhow::Result<ClientConfig>
 /// # Errors
 /// No file is named and no `mneme dev` has run, or the file is unreadable or invalid.
 pub fn default_client_config(file: Option<&Path>) -> anyhow::Result<ClientConfig> {
+    Ok(default_client_settings(file)?.config)
+}
+
+/// Like [`client_config`](crate::client_config), with the settings that a `ClientConfig` lacks.
+///
+/// # Errors
+/// No file is named and no `mneme dev` has run, or the file is unreadable or invalid.
+pub fn default_client_settings(file: Option<&Path>) -> anyhow::Result<ClientSettings> {
     let named = match file {
         Some(path) => Some(ConfigFile::load(path)?),
         None => ConfigFile::named(&[])?,
     };
-    client_config(named.as_ref())
+    client_settings(named.as_ref())
 }
 
 /// The directory of the user's data: `$XDG_DATA_HOME/mneme` or `~/.local/share/mneme`.
@@ -285,7 +295,7 @@ mod tests {
     fn every_key_of_a_client_is_known() {
         let error = toml::from_str::<ClientConfig>("other = 1").unwrap_err();
         let taken: Vec<_> = error.message().split('`').skip(3).step_by(2).collect();
-        assert_eq!(taken, CLIENT_KEYS);
+        assert_eq!([&taken[..], &["tcp", "cache_bytes"]].concat(), CLIENT_KEYS);
     }
 
     #[test]
@@ -328,7 +338,7 @@ mod tests {
     #[test]
     fn the_client_part_of_a_file() {
         let text = "catalogue = ['127.0.0.1:7400']\nidentity = 'certs/client'\nbatch = 64";
-        let config = file(text).client().expect("a client's");
+        let config = file(text).client().expect("a client's").config;
         assert_eq!(config.identity, Path::new("/etc/certs/client"));
         let error = file("batch = 64").client().expect_err("no catalogue");
         assert!(format!("{error:#}").contains("catalogue"), "{error:#}");

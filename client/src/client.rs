@@ -12,6 +12,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, SchemaError, TableKind, TableSpec};
 use mneme_proto::table_options::{RowSeed, TableOptions};
 
+use crate::cache::CacheStats;
 use crate::cluster::{ClusterLinks, unexpected};
 use crate::config::ClientConfig;
 use crate::error::ClientError;
@@ -124,7 +125,7 @@ impl Client {
     /// # Errors
     /// As [`Client::connect`].
     pub async fn connect_with_settings(settings: ClientSettings) -> Result<Self, ClientError> {
-        let cluster = ClusterLinks::new(settings.config)?;
+        let cluster = ClusterLinks::new(settings)?;
         // Not the deadline of calls, which may be too short to connect: no later call could finish
         // the attempt.
         let deadline = Instant::now() + cluster.config.connect_timeout;
@@ -143,6 +144,12 @@ impl Client {
     #[must_use]
     pub fn config(&self) -> &ClientConfig {
         &self.0.cluster.config
+    }
+
+    /// What the cache of hot rows has done so far: see [`ClientSettings::cache_bytes`].
+    #[must_use]
+    pub fn cache_stats(&self) -> CacheStats {
+        self.0.cluster.caches.stats()
     }
 
     /// Keeps the pushes of this client and of another one from overtaking a push that the other has

@@ -2,6 +2,7 @@
 //!
 //! All table operations use these links, but this module knows nothing about tables.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -11,6 +12,7 @@ use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use tokio::runtime::Handle;
 use tokio::time::timeout_at;
 
+use crate::cache::Caches;
 use crate::clock::halfway;
 use crate::config::ClientConfig;
 use crate::error::ClientError;
@@ -18,6 +20,7 @@ use crate::limits::LAST_WORD;
 use crate::paths::frames::io_threads::Port;
 use crate::paths::frames::links::NodeLinks;
 use crate::retry::Budget;
+use crate::settings::ClientSettings;
 
 /// The links of one client.
 #[derive(Debug)]
@@ -26,6 +29,7 @@ pub(crate) struct ClusterLinks {
     pub(crate) endpoint: Endpoint,
     pub(crate) catalogue: CatalogueLink,
     pub(crate) nodes: NodeLinks,
+    pub(crate) caches: Arc<Caches>,
     pub(crate) budget: Budget,
     /// The runtime for tasks that outlive a call.
     pub(crate) runtime: Handle,
@@ -37,8 +41,9 @@ impl ClusterLinks {
     ///
     /// # Errors
     /// [`ClientError::Config`], [`ClientError::Identity`], [`ClientError::Socket`].
-    pub(crate) fn new(config: ClientConfig) -> Result<Self, ClientError> {
-        config.validate()?;
+    pub(crate) fn new(settings: ClientSettings) -> Result<Self, ClientError> {
+        settings.validate()?;
+        let config = settings.config.clone();
         let identity = Identity::load(&config.identity)?;
         let options = LinkOptions {
             segmentation_offload: config.segmentation_offload,
@@ -48,7 +53,8 @@ impl ClusterLinks {
         let ports = Port::all(&config, &endpoint, &options)?;
         Ok(Self {
             catalogue: CatalogueLink::new(endpoint.clone(), config.catalogue.clone()),
-            nodes: NodeLinks::new(ports, endpoint.background().clone(), &config),
+            nodes: NodeLinks::new(ports, endpoint.background().clone(), &settings),
+            caches: Caches::new(settings.cache_bytes),
             budget: Budget::new(Instant::now()),
             runtime: Handle::current(),
             is_closed: AtomicBool::new(false),
@@ -61,6 +67,7 @@ impl ClusterLinks {
     pub(crate) async fn close(&self, deadline: Instant) {
         self.is_closed.store(true, Ordering::Relaxed);
         self.nodes.close_rdma(halfway(deadline)).await;
+        self.nodes.close_tcp();
         let all = self.nodes.of_io_threads().chain([&self.endpoint]);
         join_all(all.map(|endpoint| endpoint.close("the client closed", deadline))).await;
     }

@@ -37,12 +37,14 @@ pub const TENANT_DEFAULT: &str = "default";
 /// coalesce_us = 20                 # 0 turns the coalescer off
 /// busy_poll_us = 1000              # 0: a blocking call sleeps while it waits
 /// io_threads = 0                   # threads that carry QUIC links; 0: the callers do
-/// path = "auto"                    # or "local", "rdma", "quic": of calls that name none
+/// path = "auto"                    # or "local", "rdma", "tcp", "quic": of calls that name none
 /// rdma = "auto"                    # or "off", or a device: "mlx5_0,port=1,gid=3"
 /// rdma_hints = 1500000             # slot hints of each hashed table; 0: it is not READ
 /// segmentation_offload = true      # false for network cards that lose such packets
 /// # devices = ["/dev/dax0.0"]      # where shared pools are sought; by default on all DAX devices
 /// ```
+///
+/// Files with the keys `tcp` or `cache_bytes` are read by [`crate::ClientSettings::load`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClientConfig {
@@ -122,6 +124,12 @@ pub enum ConfigError {
         /// What is wrong, with the line.
         why: String,
     },
+    /// A text is not TOML, or has an unknown key or a value of the wrong type.
+    #[error("{why}")]
+    Invalid {
+        /// What is wrong, with the line or the key.
+        why: String,
+    },
     /// A value that cannot be used.
     #[error("{field}: {why}")]
     Value {
@@ -160,31 +168,36 @@ impl ClientConfig {
     /// # Errors
     /// [`ConfigError`] naming the file and the line.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let read = |source| ConfigError::Read {
-            path: path.to_owned(),
-            source,
-        };
-        let bytes = fs::metadata(path).map_err(read)?.len();
-        if bytes > CONFIG_BYTES_MAX {
-            let why = format!("{bytes} B are over the limit of {CONFIG_BYTES_MAX} B");
-            return Err(ConfigError::Content {
-                path: path.to_owned(),
-                why,
-            });
-        }
-        let text = fs::read_to_string(path).map_err(read)?;
+        let text = read(path)?;
         let content = |why: String| ConfigError::Content {
             path: path.to_owned(),
             why,
         };
-        let mut config: Self =
-            toml::from_str(&text).map_err(|e| content(e.to_string().trim_end().to_owned()))?;
+        let mut config: Self = toml::from_str(&text).map_err(|error| {
+            let is_unknown = |key: &&str| {
+                error
+                    .message()
+                    .starts_with(&format!("unknown field `{key}`"))
+            };
+            content(match ["tcp", "cache_bytes"].into_iter().find(is_unknown) {
+                Some(key) => format!(
+                    "ClientConfig has no `{key}`: read the file with ClientSettings, and connect \
+                     with Client::connect_with_settings"
+                ),
+                None => error.to_string().trim_end().to_owned(),
+            })
+        })?;
         config.validate().map_err(|e| content(e.to_string()))?;
-        if config.identity.is_relative() {
-            let folder = path.parent().unwrap_or(Path::new(""));
-            config.identity = folder.join(&config.identity);
-        }
+        config.resolve_identity(path);
         Ok(config)
+    }
+
+    /// Takes a relative `identity` from the directory of `file`.
+    pub(crate) fn resolve_identity(&mut self, file: &Path) {
+        if self.identity.is_relative() {
+            let folder = file.parent().unwrap_or(Path::new(""));
+            self.identity = folder.join(&self.identity);
+        }
     }
 
     /// Reads the file that `MNEME_CONFIG` names.
@@ -192,8 +205,7 @@ impl ClientConfig {
     /// # Errors
     /// [`ConfigError::NotNamed`], or as [`ClientConfig::load`].
     pub fn from_env() -> Result<Self, ConfigError> {
-        let path = std::env::var_os(CONFIG_VARIABLE).ok_or(ConfigError::NotNamed)?;
-        Self::load(Path::new(&path))
+        Self::load(&named_file()?)
     }
 
     /// Reads the file that `MNEME_CONFIG` names, or else the `client.toml` of this user's last
@@ -205,9 +217,7 @@ impl ClientConfig {
     /// # Errors
     /// [`ConfigError::NotFound`] if there is neither, or the errors of [`ClientConfig::load`].
     pub fn discover() -> Result<Self, ConfigError> {
-        let named = std::env::var_os(CONFIG_VARIABLE).map(PathBuf::from);
-        let path = named.or_else(discovery::last_dev);
-        Self::load(&path.ok_or(ConfigError::NotFound)?)
+        Self::load(&discovered_file()?)
     }
 
     /// The TOML text that [`ClientConfig::load`] reads back.
@@ -249,6 +259,35 @@ impl ClientConfig {
             why: e.why,
         })
     }
+}
+
+/// Reads a configuration file, unless it is too large to be one.
+pub(crate) fn read(path: &Path) -> Result<String, ConfigError> {
+    let read = |source| ConfigError::Read {
+        path: path.to_owned(),
+        source,
+    };
+    let bytes = fs::metadata(path).map_err(read)?.len();
+    if bytes > CONFIG_BYTES_MAX {
+        let why = format!("{bytes} B are over the limit of {CONFIG_BYTES_MAX} B");
+        return Err(ConfigError::Content {
+            path: path.to_owned(),
+            why,
+        });
+    }
+    fs::read_to_string(path).map_err(read)
+}
+
+/// The file that `MNEME_CONFIG` names.
+pub(crate) fn named_file() -> Result<PathBuf, ConfigError> {
+    let named = std::env::var_os(CONFIG_VARIABLE).map(PathBuf::from);
+    named.ok_or(ConfigError::NotNamed)
+}
+
+/// The file that `MNEME_CONFIG` names, or else that of this user's last `mneme dev`.
+pub(crate) fn discovered_file() -> Result<PathBuf, ConfigError> {
+    let path = named_file().ok().or_else(discovery::last_dev);
+    path.ok_or(ConfigError::NotFound)
 }
 
 fn tenant_default() -> String {
@@ -408,7 +447,8 @@ mod tests {
             ("deadline = '0s'", "deadline"),
             ("io_threads = 65", "io_threads: it must be 0 to 64"),
             ("tenant = ''", "tenant"),
-            ("path = 'tcp'", "expected one of `auto`, `local`, `quic`"),
+            ("cache_bytes = 1", "read the file with ClientSettings"),
+            ("path = 'udp'", "expected one of `auto`, `local`, `quic`"),
             ("rdma = 'auto,sl=16'", "give 0 to 15"),
         ] {
             let error = load(&format!("{base}{line}\n"))

@@ -58,6 +58,7 @@
 compile_error!("rows and frames are little-endian and are lent to callers in place");
 
 pub mod blocking;
+mod cache;
 mod client;
 mod clock;
 mod cluster;
@@ -85,6 +86,7 @@ mod testing;
 mod versions;
 
 pub use bytes::Bytes;
+pub use cache::CacheStats;
 pub use client::{Client, CreateOptions};
 pub use config::{CONFIG_VARIABLE, ClientConfig, ConfigError, Span, TENANT_DEFAULT};
 pub use engram::{Engram, Shape, Ticket, Tokens, Vocabulary};
@@ -93,6 +95,7 @@ pub use error::{
 };
 pub use interrupt::{Interrupt, SharedInterrupt};
 pub use mneme_net::rdma::{DeviceChoice, Rdma, RdmaError};
+pub use mneme_net::tcp::TcpMode;
 pub use mneme_net::{CatalogueError, CertError, HostPort, NetError};
 pub use mneme_proto::control::{
     ClusterStatus, NodeStatus, PoolReport, SealedReplica, SealedVersion, TableCopies, TableSummary,
@@ -113,7 +116,7 @@ pub use mneme_proto::table_limits::TableLimits;
 pub use mneme_proto::table_options::{RowSeed, TableOptions};
 pub use options::{
     ChangeReport, PartialPull, PathChoice, PathReport, PullOptions, PushOptions, PushReport,
-    Values, WhereReport,
+    Transport, Values, WhereReport,
 };
 pub use paths::adapter::RdmaStats;
 #[doc(hidden)] // the simulation counts leases with it

@@ -249,6 +249,43 @@ const _: () = assert!(FRAME_ROWS_BYTES + REFUSALS_BYTES < FRAME_BODY_BYTES_MAX a
 const _: () = assert!(COALESCE_KEYS_MAX <= COALESCED_FRAME_KEYS);
 const _: () = assert!(COALESCED_FRAME_KEYS <= FRAME_KEYS_MAX as usize);
 
+/// A frame without an answer over TCP is repeated over QUIC after this time, or at half of its time
+/// if that is earlier. It leaves room for a retransmission, which Linux sends after 200 ms.
+pub(crate) const TCP_HEDGED_AFTER: Duration = Duration::from_millis(500);
+
+/// Where frames are slow, they are repeated only after this multiple of their usual time.
+pub(crate) const TCP_HEDGED_TIMES_USUAL: u32 = 8;
+
+/// A frame that was repeated sooner than this, because its deadline was near, says nothing about
+/// the health of TCP.
+pub(crate) const TCP_SLOW_FAILURE: Duration = Duration::from_millis(200);
+
+/// Pulls that take TCP before it is compared with QUIC. By then the moving average of their cost
+/// has forgotten the slow start of a new connection.
+pub(crate) const TCP_TRIAL_PULLS: u32 = 32;
+
+/// TCP that was measured as slower than QUIC is measured again after this time.
+pub(crate) const TCP_RETRIED_AFTER: Duration = Duration::from_secs(2);
+
+/// Bytes of rows that one pull frame asks for over TCP. Each frame has a connection of its own, so
+/// the node gathers one while the client decrypts and scatters another, and each fits a core's
+/// cache.
+pub(crate) const TCP_FRAME_ROWS_BYTES: usize = 256 << 10;
+
+/// How long cached rows count after a node has answered a pull of their version. It is as long as
+/// the lease on mapped rows, so a revoked grant ends both alike.
+pub(crate) const CACHE_LEASE: Duration = Duration::from_secs(2);
+
+/// Locks of one table's cache. More would cost a large pull more than they save its threads.
+pub(crate) const CACHE_STRIPES: usize = 32;
+
+/// The highest use count of a cached row.
+pub(crate) const CACHE_USES_MAX: u8 = 8;
+
+/// One insertion in this many lowers a use count in its set. A hot row then outlasts a scan of
+/// dozens of times the cache's size.
+pub(crate) const CACHE_AGED_EVERY: u64 = 8;
+
 /// How often an RDMA session is renewed: two renewals can be late before its lease of 2 s is over.
 pub(crate) const RDMA_RENEWED_EVERY: Duration = Duration::from_millis(500);
 

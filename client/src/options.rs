@@ -28,6 +28,53 @@ pub enum PathChoice {
     /// `rdma`, regardless of cost. Calls fail if it cannot be set up. Once it has worked for a
     /// node, calls fall back to `quic` during an RDMA outage.
     Rdma,
+    /// `tcp`, regardless of cost. Calls fail if it cannot be set up. Once it has worked for a node,
+    /// calls fall back to `quic` while it fails.
+    Tcp,
+}
+
+/// How rows travel between a client and a node. Unlike [`PathKind`], it may gain variants.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Transport {
+    /// Reads of mapped memory, or frames over the node's Unix socket.
+    Local,
+    /// One-sided READs, or frames over queue pairs.
+    Rdma,
+    /// Frames over QUIC.
+    Quic,
+    /// Frames over TCP with TLS 1.3.
+    Tcp,
+    /// Frames over TCP without encryption.
+    TcpClear,
+}
+
+impl Transport {
+    /// The name in reports and metrics.
+    #[must_use]
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Local => "local",
+            Self::Rdma => "rdma",
+            Self::Quic => "quic",
+            Self::Tcp => "tcp",
+            Self::TcpClear => "tcp-clear",
+        }
+    }
+
+    pub(crate) const fn kind(self) -> PathKind {
+        match self {
+            Self::Local => PathKind::Local,
+            Self::Rdma => PathKind::Rdma,
+            Self::Quic | Self::Tcp | Self::TcpClear => PathKind::Quic,
+        }
+    }
+}
+
+impl fmt::Display for Transport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.word())
+    }
 }
 
 impl fmt::Display for PathChoice {
@@ -37,6 +84,7 @@ impl fmt::Display for PathChoice {
             Self::Local => "local",
             Self::Quic => "quic",
             Self::Rdma => "rdma",
+            Self::Tcp => "tcp",
         })
     }
 }
@@ -48,7 +96,7 @@ impl FromStr for PathChoice {
         mneme_proto::words::parse(
             "path",
             word,
-            &[Self::Auto, Self::Local, Self::Quic, Self::Rdma],
+            &[Self::Auto, Self::Local, Self::Quic, Self::Rdma, Self::Tcp],
         )
     }
 }
@@ -211,8 +259,10 @@ pub struct WhereReport {
 #[derive(Debug, Clone, Copy, PartialEq)]
 #[non_exhaustive]
 pub struct PathReport {
-    /// Which path.
+    /// The kind of path. TCP has no kind of its own and counts as `Quic`: see `transport`.
     pub path: PathKind,
+    /// Which path.
+    pub transport: Transport,
     /// Predicted time of a pull of this one row over a connected path, µs.
     pub predicted_us: f64,
     /// The time of a pull of this one row as measured by this client, µs. `None` before the first

@@ -8,6 +8,7 @@ mod copies;
 
 use std::sync::Arc;
 
+use mneme_net::tcp::TcpMode;
 use mneme_proto::codec::{self, CodecError};
 use mneme_proto::dense::DenseLayout;
 use mneme_proto::ids::{
@@ -51,6 +52,8 @@ pub(crate) struct NodeRoute {
     pub(crate) local: Option<LocalOffer>,
     /// The cost of READs, if the node offers RDMA.
     pub(crate) rdma: Option<PathCost>,
+    /// What the node allows over TCP and the cost of that, if it offers TCP.
+    pub(crate) tcp: Option<(TcpMode, PathCost)>,
     /// The node's pools in which other hosts may map regions of this table.
     pub(crate) shared: Vec<PoolOffer>,
 }
@@ -482,6 +485,7 @@ fn nodes_of(map: &TableMap) -> Vec<Arc<NodeRoute>> {
             shared,
             cost: path(PathKind::Quic).map_or(COST_UNKNOWN, |path| path.cost),
             rdma: path(PathKind::Rdma).map(|path| path.cost),
+            tcp: pool.and_then(TcpMode::offered),
             local: path(PathKind::Local).map(|path| LocalOffer {
                 host: path.locator.as_str().into(),
                 cost: path.cost,

@@ -3,21 +3,145 @@
 //! Programs build [`ClientConfig`] and [`PushOptions`] as struct literals, so a new field would
 //! break them. Each converts into a `#[non_exhaustive]` type here, which is where new settings go.
 
-use crate::config::ClientConfig;
+use std::path::Path;
+
+use mneme_net::tcp::TcpMode;
+
+use crate::config::{self, ClientConfig, ConfigError};
 use crate::options::PushOptions;
 
-/// All settings of a client, for [`crate::Client::connect_with_settings`].
+/// All settings of a client, for [`crate::Client::connect_with_settings`]. In TOML they are the
+/// keys of [`ClientConfig`] and these, with their defaults:
+///
+/// ```toml
+/// tcp = "tls"                      # or "off"; "clear": no encryption, if a node allows it too
+/// cache_bytes = 0                  # memory for hot rows of sealed tables, such as "1GiB"
+/// ```
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct ClientSettings {
     /// The cluster, the identity, and how calls are made.
     pub config: ClientConfig,
+    /// Whether TCP may be used, and whether without encryption.
+    pub tcp: TcpMode,
+    /// Memory for hot rows of sealed tables, all tables together. 0 turns the cache off.
+    pub cache_bytes: u64,
 }
 
 impl From<ClientConfig> for ClientSettings {
     fn from(config: ClientConfig) -> Self {
-        Self { config }
+        Self {
+            config,
+            tcp: TcpMode::default(),
+            cache_bytes: 0,
+        }
     }
+}
+
+impl ClientSettings {
+    /// Like [`ClientConfig::load`], for a file that may have all keys of a client.
+    ///
+    /// # Errors
+    /// [`ConfigError`] naming the file and the key.
+    pub fn load(path: &Path) -> Result<Self, ConfigError> {
+        let mut settings = Self::from_toml(&config::read(path)?).map_err(|error| {
+            let (path, why) = (path.to_owned(), error.to_string());
+            ConfigError::Content { path, why }
+        })?;
+        settings.config.resolve_identity(path);
+        Ok(settings)
+    }
+
+    /// Like [`ClientConfig::from_env`], for a file that may have all keys of a client.
+    ///
+    /// # Errors
+    /// [`ConfigError::NotNamed`], or as [`ClientSettings::load`].
+    pub fn from_env() -> Result<Self, ConfigError> {
+        Self::load(&config::named_file()?)
+    }
+
+    /// Like [`ClientConfig::discover`], for a file that may have all keys of a client.
+    ///
+    /// # Errors
+    /// [`ConfigError::NotFound`], or as [`ClientSettings::load`].
+    pub fn discover() -> Result<Self, ConfigError> {
+        Self::load(&config::discovered_file()?)
+    }
+
+    /// Parses and validates the text of a client's file. A relative `identity` stays relative.
+    ///
+    /// # Errors
+    /// [`ConfigError::Invalid`] or [`ConfigError::Value`], naming the key.
+    pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
+        let invalid = |error: toml::de::Error| ConfigError::Invalid {
+            why: error.to_string().trim_end().to_owned(),
+        };
+        let mut keys: toml::Table = text.parse().map_err(invalid)?;
+        let (tcp, cache_bytes) = (keys.remove("tcp"), keys.remove("cache_bytes"));
+        let settings = Self {
+            config: keys.try_into().map_err(invalid)?,
+            tcp: tcp.map_or(Ok(TcpMode::default()), parse_tcp)?,
+            cache_bytes: cache_bytes.map_or(Ok(0), parse_cache_bytes)?,
+        };
+        settings.validate()?;
+        Ok(settings)
+    }
+
+    /// The TOML text that [`ClientSettings::from_toml`] reads back. Keys that [`ClientConfig`] does
+    /// not have are left out where they have their defaults.
+    ///
+    /// # Errors
+    /// As [`ClientConfig::to_toml`].
+    pub fn to_toml(&self) -> Result<String, ConfigError> {
+        let mut text = self.config.to_toml()?;
+        if self.tcp != TcpMode::default() {
+            text += &format!("tcp = \"{}\"\n", self.tcp);
+        }
+        if self.cache_bytes > 0 {
+            text += &format!("cache_bytes = {}\n", self.cache_bytes);
+        }
+        Ok(text)
+    }
+
+    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
+        self.config.validate()?;
+        match (self.cache_bytes > 0).then(host_memory_bytes).flatten() {
+            Some(memory) if self.cache_bytes > memory => Err(ConfigError::Value {
+                field: "cache_bytes",
+                why: format!(
+                    "{} B are more than this host's {memory} B",
+                    self.cache_bytes
+                ),
+            }),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn parse_tcp(value: toml::Value) -> Result<TcpMode, ConfigError> {
+    let mode = value.as_str().and_then(|word| word.parse().ok());
+    mode.ok_or_else(|| ConfigError::Value {
+        field: "tcp",
+        why: format!("{value} is none of \"tls\", \"clear\", \"off\""),
+    })
+}
+
+fn parse_cache_bytes(value: toml::Value) -> Result<u64, ConfigError> {
+    let bytes = match &value {
+        toml::Value::Integer(bytes) => u64::try_from(*bytes).ok(),
+        toml::Value::String(size) => mneme_memory::parse_size(size).ok(),
+        _ => None,
+    };
+    bytes.ok_or_else(|| ConfigError::Value {
+        field: "cache_bytes",
+        why: format!("{value} is no size: give a number of bytes, or a size such as \"1GiB\""),
+    })
+}
+
+fn host_memory_bytes() -> Option<u64> {
+    let text = std::fs::read_to_string("/proc/meminfo").ok()?;
+    let kib = text.strip_prefix("MemTotal:")?.split_whitespace().next()?;
+    Some(kib.parse::<u64>().ok()? << 10)
 }
 
 /// All settings of one push, for [`crate::Table::push_with_settings`].
@@ -31,5 +155,41 @@ pub struct PushSettings {
 impl From<PushOptions> for PushSettings {
     fn from(options: PushOptions) -> Self {
         Self { options }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BASE: &str = "catalogue = ['a:1']\nidentity = 'certs'\n";
+
+    #[test]
+    fn later_keys_are_read_and_written() {
+        let text = format!("{BASE}tcp = 'clear'\ncache_bytes = '2MiB'");
+        let written = ClientSettings::from_toml(&text).unwrap().to_toml().unwrap();
+        let settings = ClientSettings::from_toml(&written).unwrap();
+        assert_eq!(
+            (settings.tcp, settings.cache_bytes),
+            (TcpMode::Clear, 2 << 20)
+        );
+
+        let plain = ClientSettings::from_toml(BASE).unwrap();
+        assert_eq!((plain.tcp, plain.cache_bytes), (TcpMode::Tls, 0));
+        assert_eq!(plain.to_toml().unwrap(), plain.config.to_toml().unwrap());
+    }
+
+    #[test]
+    fn bad_values_are_named() {
+        for (line, said) in [
+            ("tcp = true", "tcp: true is none of"),
+            ("cache_bytes = -1", "cache_bytes: -1 is no size"),
+            ("cache_bytes = '1000TiB'", "more than this host's"),
+            ("cache = 1", "unknown field `cache`"),
+            ("deadline = '0s'", "deadline"),
+        ] {
+            let error = ClientSettings::from_toml(&format!("{BASE}{line}")).unwrap_err();
+            assert!(error.to_string().contains(said), "{error}");
+        }
     }
 }

@@ -43,6 +43,13 @@ impl Background {
         }
     }
 
+    /// Creates a tracker on the same runtime, whose tasks this one does not count.
+    #[must_use]
+    pub fn beside(&self) -> Self {
+        let _within = self.runtime.enter();
+        Self::current()
+    }
+
     /// The runtime that the tasks run on.
     #[must_use]
     pub const fn runtime(&self) -> &Handle {

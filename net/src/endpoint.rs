@@ -16,6 +16,7 @@ use tokio::time::timeout_at;
 
 use crate::background::Background;
 use crate::background::boxed;
+use crate::buffers::Buffers;
 use crate::cert::{CertError, Role};
 use crate::error::{HandshakeFault, NetError};
 use crate::guard::Guard;
@@ -56,6 +57,8 @@ struct Inner {
     /// The queue of accepted links for each thread.
     accepted: Vec<tokio::sync::Mutex<mpsc::Receiver<Link>>>,
     background: Background,
+    /// The buffers of the TCP links beside this endpoint's links.
+    buffers: Arc<Buffers>,
     tasks: Mutex<Vec<AbortHandle>>,
 }
 
@@ -191,6 +194,7 @@ impl Endpoint {
             reloads_refused: AtomicU64::new(0),
             accepted: served.accepted,
             background: Background::current(),
+            buffers: Arc::default(),
             tasks: Mutex::new(served.tasks),
         });
         let watching = tokio::spawn(boxed(watch_files(Arc::downgrade(&inner), interval)));
@@ -209,6 +213,18 @@ impl Endpoint {
     #[must_use]
     pub fn background(&self) -> &Background {
         &self.0.background
+    }
+
+    pub(crate) fn buffers(&self) -> Arc<Buffers> {
+        Arc::clone(&self.0.buffers)
+    }
+
+    /// Counts a handshake at the TCP port beside this endpoint.
+    pub(crate) fn count_handshake(&self, is_done: bool) {
+        if let Some(serving) = &self.0.serving {
+            let HandshakeCounts { done, failed, .. } = &serving.counts;
+            (if is_done { done } else { failed }).fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     /// The current identity.

@@ -27,6 +27,13 @@ pub(crate) struct BadFrame {
     pub(crate) error: FrameError,
 }
 
+impl BadFrame {
+    /// Whether the frame's checksum does not match.
+    pub(crate) const fn is_damage(&self) -> bool {
+        matches!(self.error, FrameError::Crc { .. })
+    }
+}
+
 impl From<ReadError> for ReadFault {
     fn from(error: ReadError) -> Self {
         Self::Stream(error)
@@ -94,6 +101,26 @@ pub(crate) fn parse_header(
             _ => u64::from_le_bytes(std::array::from_fn(|i| bytes[8 + i])),
         };
         BadFrame { request, error }
+    })
+}
+
+/// Checks that a header claims a body of at most `limit` bytes.
+pub(crate) fn check_claim(
+    header: &FrameHeader,
+    kind: FrameKind,
+    limit: u32,
+) -> Result<(), BadFrame> {
+    let claimed = header.body_bytes.get();
+    if claimed <= limit {
+        return Ok(());
+    }
+    Err(BadFrame {
+        request: header.request.get(),
+        error: FrameError::TooLarge {
+            kind,
+            claimed,
+            limit,
+        },
     })
 }
 

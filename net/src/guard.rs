@@ -3,6 +3,7 @@
 //! [`crate::revoked`].
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::SystemTime;
 
@@ -18,6 +19,8 @@ use crate::revoked::Revoked;
 pub struct Guard {
     watched: Mutex<Watched>,
     revoked: RwLock<Revoked>,
+    /// How many lists of revoked certificates the guard has been given.
+    lists: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -39,10 +42,16 @@ impl Guard {
     pub fn revoke(&self, revocations: &[Revocation]) {
         let revoked = self.revoked.write();
         *revoked.unwrap_or_else(PoisonError::into_inner) = Revoked::new(revocations);
+        self.lists.fetch_add(1, Ordering::Release);
         let links = self.links().into_iter();
         links
             .filter(|link| self.has_revoked(&link.certificate()))
             .for_each(|link| link.revoke());
+    }
+
+    /// A number that changes whenever [`Guard::has_revoked`] may give another answer.
+    pub(crate) fn lists(&self) -> u64 {
+        self.lists.load(Ordering::Acquire)
     }
 
     /// Whether a certificate is revoked.

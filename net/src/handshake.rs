@@ -133,7 +133,7 @@ pub(crate) fn dial_error(
 }
 
 /// Converts a TLS alert from the peer into the reason why it rejected this end.
-fn of_alert(alert: u64, not_after: SystemTime) -> Option<HandshakeFault> {
+pub(crate) fn of_alert(alert: u64, not_after: SystemTime) -> Option<HandshakeFault> {
     Some(match alert {
         45 => HandshakeFault::Expired {
             whose: "this end's",

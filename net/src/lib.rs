@@ -8,6 +8,7 @@
 //!   Several threads may share the port, each with its own socket.
 //! * [`link`]: one request and one answer per stream, with a deadline.
 //! * [`local`]: the same frames over a Unix socket, with file descriptor passing.
+//! * [`tcp`]: the same frames over TCP connections beside a link, with TLS 1.3 or in the clear.
 //! * [`rdma`]: the same frames over queue pairs, and one-sided READs.
 //! * [`catalogue`]: the connection to the catalogue's leader, for nodes and clients.
 //! * `http` (cargo feature `http`): health probes and metrics of a server.
@@ -33,6 +34,7 @@ pub mod addr;
 pub mod advertise;
 pub mod background;
 pub mod body;
+mod buffers;
 pub mod busy;
 pub mod catalogue;
 pub mod cert;
@@ -61,6 +63,7 @@ pub mod semaphore;
 mod silence;
 mod socket;
 mod steering;
+pub mod tcp;
 mod tls;
 mod versions;
 

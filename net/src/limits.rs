@@ -179,7 +179,7 @@ const _: () = assert!(HANDSHAKES_BEFORE_RETRY < HANDSHAKES_MAX);
 const _: () = assert!(HANDSHAKES_MAX + HANDSHAKES_WAITING_MAX < INCOMING_MAX);
 const _: () = assert!(STREAM_WINDOW_BYTES > FRAME_BODY_BYTES_MAX);
 
-/// Smallest receive buffer on a local socket. A request of a few hundred keys fits, so it is read
+/// Smallest buffer on a Unix or TCP socket. A request of a few hundred keys fits, so it is read
 /// with one system call.
 pub const LOCAL_BUFFER_BYTES_MIN: usize = 64 << 10;
 
@@ -209,6 +209,47 @@ pub const LOCAL_CONNECTIONS_PER_LINK: usize = 32;
 
 /// Pause before connecting again when the listener's backlog is full.
 pub const LOCAL_CONNECT_PAUSE: Duration = Duration::from_millis(1);
+
+/// Connections of one TCP link, and thus its concurrent calls. Further calls go over QUIC.
+pub const TCP_CONNECTIONS_PER_LINK: usize = 16;
+
+/// Connections that the kernel may hold for a TCP listener until they are accepted.
+pub const TCP_BACKLOG: i32 = 1024;
+
+/// Accepted TCP connections that wait for a handshake permit. Each holds a file descriptor.
+pub const TCP_HANDSHAKES_WAITING_MAX: usize = 512;
+
+/// Bytes of a TLS handshake that are read at a time: a whole flight with its certificate.
+pub const TCP_HANDSHAKE_READ_BYTES: usize = 4096;
+
+/// TLS records that are encrypted and then sent with one system call. They stay in the processor's
+/// cache, and fit the 64 KiB that the kernel hands to a network card at once.
+pub const TCP_RECORDS_PER_SEND: usize = 3;
+
+/// Records that one TLS key may protect: the limit of AES-GCM (RFC 8446, section 5.5).
+pub const TLS_RECORDS_MAX: u64 = 1 << 24;
+
+/// A dialer does not use a TCP connection that was idle for longer. Some NATs and firewalls forget
+/// one after four minutes.
+pub const TCP_IDLE_KEPT: Duration = Duration::from_secs(120);
+
+/// A node closes a TCP connection that is idle for this long, which also frees those of dead hosts.
+pub const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(150);
+
+/// After this much idle time a dialer checks that a TCP connection is still open before it sends.
+/// The check is one system call, which is negligible after such a pause.
+pub const TCP_IDLE_CHECKED_AFTER: Duration = Duration::from_millis(1);
+
+/// A TCP connection is closed if its peer does not read an answer for this long.
+pub const TCP_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a ticket for a TCP connection in the clear is valid. A dialer uses it immediately.
+pub const TCP_TICKET_LIFE: Duration = Duration::from_secs(5);
+
+/// Unused tickets of one listener, which its principals share fairly.
+pub const TCP_TICKETS_MAX: usize = 4096;
+
+const _: () = assert!(TCP_IDLE_KEPT.as_secs() < TCP_IDLE_TIMEOUT.as_secs());
 
 /// First pause before the catalogue is asked again; doubled up to [`CATALOGUE_BACKOFF_MAX`].
 pub const CATALOGUE_BACKOFF: Duration = Duration::from_millis(20);

@@ -90,7 +90,7 @@ pub struct FrameHeader {
     pub request: U64,
     /// Bytes after this header.
     pub body_bytes: U32,
-    /// CRC32C of the body for `Control` and `Refused`, else 0: rows are covered by TLS.
+    /// CRC32C of the body for `Control` and `Refused`, and on TCP without TLS; else 0.
     pub body_crc: U32,
 }
 
@@ -130,7 +130,7 @@ pub enum FrameError {
         why: String,
     },
     /// The body's checksum does not match.
-    #[error("a control frame arrived damaged: CRC32C {found:08x}, expected {expected:08x}")]
+    #[error("a frame arrived damaged: CRC32C {found:08x}, expected {expected:08x}")]
     Crc {
         /// Computed over the body.
         found: u32,

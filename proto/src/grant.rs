@@ -125,7 +125,7 @@ impl NodeRequest {
                 | RdmaRequest::Close { .. },
             ) => return None,
             Self::LocalAccess | Self::LocalHello { .. } | Self::Renew { .. } => return None,
-            Self::PoolAccess | Self::PoolRenew { .. } => return None,
+            Self::PoolAccess | Self::PoolRenew { .. } | Self::TcpTicket => return None,
         };
         Some((*table, level))
     }

@@ -229,11 +229,15 @@ pub struct PathEntry {
     /// Which path.
     pub kind: PathKind,
     /// The path's address: `host:port` for QUIC, and the device for RDMA. For a local path it is
-    /// the boot id of the node's host, or `pool:ID` for a pool that other hosts map.
+    /// the boot id of the node's host, or `pool:ID` for a pool that other hosts map. For TCP, see
+    /// [`PathEntry::of_tcp`].
     pub locator: String,
     /// Predicted cost.
     pub cost: PathCost,
 }
+
+const TCP_TLS: &str = "tcp:tls";
+const TCP_CLEAR: &str = "tcp:clear";
 
 impl PathEntry {
     /// Creates the local path to a shared pool, which any host with the pool's device can map.
@@ -243,6 +247,31 @@ impl PathEntry {
             kind: PathKind::Local,
             locator: format!("pool:{pool}"),
             cost,
+        }
+    }
+
+    /// Creates the path over TCP, at the node's QUIC address. `clear` says whether the node also
+    /// allows it without encryption.
+    ///
+    /// Released clients cannot decode a new [`PathKind`], so this is an entry of the kind `Quic`
+    /// with the locator `tcp:tls` or `tcp:clear`. It must follow the real entry for QUIC, because
+    /// they read the first of each kind.
+    #[must_use]
+    pub fn of_tcp(clear: bool, cost: PathCost) -> Self {
+        Self {
+            kind: PathKind::Quic,
+            locator: if clear { TCP_CLEAR } else { TCP_TLS }.into(),
+            cost,
+        }
+    }
+
+    /// If this is the path over TCP: whether the node allows it without encryption.
+    #[must_use]
+    pub fn tcp_allows_clear(&self) -> Option<bool> {
+        match (self.kind, self.locator.as_str()) {
+            (PathKind::Quic, TCP_TLS) => Some(false),
+            (PathKind::Quic, TCP_CLEAR) => Some(true),
+            _ => None,
         }
     }
 

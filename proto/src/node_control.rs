@@ -120,6 +120,8 @@ pub enum NodeRequest {
     },
     /// The position and the digest of each mutable copy of the table on this node, backups too.
     Digests { table: TableId },
+    /// Get a ticket for one TCP connection without encryption.
+    TcpTicket,
 }
 
 /// A response from a node.
@@ -179,4 +181,6 @@ pub enum NodeResponse {
     Salvaged(Vec<Salvaged>),
     /// The answer to `Digests`.
     Digests(Vec<CopyDigest>),
+    /// The answer to `TcpTicket`. The ticket is good once and for a few seconds.
+    TcpTicket { ticket: [u8; 32] },
 }

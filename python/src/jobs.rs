@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use mneme_client::{
-    Client, ClientConfig, ClientError, PullOptions, PushMode, PushOptions, PushOrder, PushReport,
+    Client, ClientError, ClientSettings, PullOptions, PushMode, PushOptions, PushOrder, PushReport,
     Status, Table, Values, blocking,
 };
 use mneme_proto::ids::{Revision, TableGeneration, TableId};
@@ -36,7 +36,7 @@ use crate::table::Pushed;
 pub struct Background {
     runtime: Arc<Thread>,
     client: Arc<OnceCell<Client>>,
-    config: ClientConfig,
+    settings: ClientSettings,
     /// The foreground client's push order. Neither client overtakes a push that the other gave up.
     order: PushOrder,
 }
@@ -237,7 +237,7 @@ impl Call {
 impl Background {
     /// # Errors
     /// The operating system cannot start the thread.
-    pub fn new(config: ClientConfig, order: PushOrder) -> io::Result<Self> {
+    pub fn new(settings: ClientSettings, order: PushOrder) -> io::Result<Self> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("mneme")
@@ -246,7 +246,7 @@ impl Background {
         Ok(Self {
             runtime: Arc::new(Thread(Some(runtime))),
             client: Arc::default(),
-            config,
+            settings,
             order,
         })
     }
@@ -266,7 +266,7 @@ impl Background {
     ) -> Job {
         let ending = Ending(Arc::default());
         let state = ending.0.clone();
-        let (client, config) = (self.client.clone(), self.config.clone());
+        let (client, settings) = (self.client.clone(), self.settings.clone());
         let order = self.order.clone();
         let queued = match &call {
             Call::Push { .. } => Some(QueuedPush::new(table, &self.runtime)),
@@ -286,7 +286,7 @@ impl Background {
                     None => None,
                 };
                 let connect = || async {
-                    let client = Client::connect(config).await?;
+                    let client = Client::connect_with_settings(settings).await?;
                     client.share_push_order(&order);
                     Ok::<_, ClientError>(client)
                 };

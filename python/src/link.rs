@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mneme_admin::limits::LONG_STEP_DEADLINE;
 use mneme_admin::reports::{Description, Recovery, Status, TableLine, Verification};
-use mneme_client::{CONFIG_VARIABLE, ClientConfig, ClientError, Level, TENANT_DEFAULT, blocking};
+use mneme_client::{CONFIG_VARIABLE, ClientError, ClientSettings, Level, TENANT_DEFAULT, blocking};
 use mneme_proto::ids::{TableGeneration, TableId};
 use numpy::PyUntypedArray;
 use pyo3::prelude::*;
@@ -25,7 +25,7 @@ use crate::table::deadline_of;
 #[pyclass(frozen, module = "mneme._mneme")]
 #[derive(Debug)]
 pub struct Link {
-    config: ClientConfig,
+    settings: ClientSettings,
     /// Locked only while the GIL is held, and never across its release, so a fork finds it
     /// unlocked.
     live: Mutex<Connection>,
@@ -47,7 +47,7 @@ pub struct Live(ProcessLocal<Links>);
 #[derive(Debug)]
 pub struct Links {
     pub client: blocking::Client,
-    config: ClientConfig,
+    settings: ClientSettings,
     background: OnceLock<Background>,
     /// The background tables that have a handle or a call in flight.
     background_tables: Mutex<HashMap<TableId, Weak<BackgroundTable>>>,
@@ -62,7 +62,7 @@ impl Links {
         if let Some(there) = self.background.get() {
             return Ok(there);
         }
-        let made = Background::new(self.config.clone(), self.client.push_order())?;
+        let made = Background::new(self.settings.clone(), self.client.push_order())?;
         Ok(self.background.get_or_init(|| made))
     }
 
@@ -107,7 +107,7 @@ impl Link {
             }
             Connection::Made(_) | Connection::Later => (),
         }
-        let made = connect(py, &self.config)?;
+        let made = connect(py, &self.settings)?;
         let mut connection = self.lock();
         match &*connection {
             // Another thread was faster.
@@ -156,12 +156,12 @@ impl Link {
     }
 }
 
-fn connect(py: Python<'_>, config: &ClientConfig) -> PyResult<Arc<Live>> {
-    let connected = py.detach(|| blocking::Client::connect(config.clone()));
+fn connect(py: Python<'_>, settings: &ClientSettings) -> PyResult<Arc<Live>> {
+    let connected = py.detach(|| blocking::Client::connect_with_settings(settings.clone()));
     let client = connected.map_err(|error| errors::of_client(py, None, &error))?;
     Ok(Arc::new(Live(ProcessLocal::new(Links {
         client,
-        config: config.clone(),
+        settings: settings.clone(),
         background: OnceLock::new(),
         background_tables: Mutex::default(),
     }))))
@@ -180,31 +180,36 @@ impl Link {
     /// `config` is the text of a client's TOML file. Connects now, or with the first call.
     #[new]
     fn new(py: Python<'_>, config: &str, now: bool) -> PyResult<Self> {
-        let read: Result<ClientConfig, _> = toml::from_str(config);
-        let mut config = read.map_err(|e| errors::plain(py, "ConfigError", e.message()))?;
-        config.interrupt = Some(SIGNALS);
+        let read = ClientSettings::from_toml(config);
+        let mut settings = read.map_err(|error| errors::plain(py, "ConfigError", error))?;
+        settings.config.interrupt = Some(SIGNALS);
         let connection = match now {
-            true => Connection::Made(connect(py, &config)?),
+            true => Connection::Made(connect(py, &settings)?),
             false => Connection::Later,
         };
         Ok(Self {
-            config,
+            settings,
             live: Mutex::new(connection),
         })
     }
 
     /// The text that makes the same client elsewhere.
     fn config(&self, py: Python<'_>) -> PyResult<String> {
-        let text = self.config.to_toml();
+        let text = self.settings.to_toml();
         text.map_err(|error| errors::plain(py, "ConfigError", error))
     }
 
     /// Which cluster's client it is, for people.
     fn about(&self) -> String {
-        let members = self.config.catalogue.iter().map(ToString::to_string);
+        let members = self
+            .settings
+            .config
+            .catalogue
+            .iter()
+            .map(ToString::to_string);
         let mut about = members.collect::<Vec<_>>().join(", ");
-        if self.config.tenant != TENANT_DEFAULT {
-            about += &format!(", tenant '{}'", self.config.tenant);
+        if self.settings.config.tenant != TENANT_DEFAULT {
+            about += &format!(", tenant '{}'", self.settings.config.tenant);
         }
         if matches!(*self.lock(), Connection::Closed) {
             about += ", closed";
@@ -360,6 +365,10 @@ impl Link {
         self.call(py, None, |client| json(&client.rdma_stats()))
     }
 
+    fn cache_stats(&self, py: Python<'_>) -> PyResult<String> {
+        self.call(py, None, |client| json(&client.cache_stats()))
+    }
+
     /// As `mneme table list --json`: the list alone.
     fn list_tables(&self, py: Python<'_>) -> PyResult<String> {
         self.call(py, None, |client| json(&TableLine::all(client)?))
@@ -403,7 +412,7 @@ pub fn configuration(py: Python<'_>, file: Option<OsString>, changes: &str) -> P
     let whole = changes.contains_key("catalogue") && changes.contains_key("identity");
     let mut keys = toml::Table::new();
     if file.is_some() || !whole {
-        let found = mneme_cli::client_config(file.as_deref().map(Path::new));
+        let found = mneme_cli::client_settings(file.as_deref().map(Path::new));
         let found = found.map_err(|error| {
             let is_named = file.is_some() || std::env::var_os(CONFIG_VARIABLE).is_some();
             let left_out = left_out(&changes).filter(|_| !is_named);
@@ -415,9 +424,8 @@ pub fn configuration(py: Python<'_>, file: Option<OsString>, changes: &str) -> P
             .map_err(|e: toml::de::Error| wrong(e.to_string()))?;
     }
     keys.extend(changes);
-    let made: ClientConfig = keys.try_into().map_err(|e| wrong(e.message().to_owned()))?;
-    let mut made = made;
-    made.validate().map_err(|error| wrong(error.to_string()))?;
-    made.identity = std::path::absolute(&made.identity)?;
+    let made = ClientSettings::from_toml(&keys.to_string());
+    let mut made = made.map_err(|error| wrong(error.to_string().replace('\n', " ")))?;
+    made.config.identity = std::path::absolute(&made.config.identity)?;
     made.to_toml().map_err(|error| wrong(error.to_string()))
 }

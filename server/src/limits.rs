@@ -125,7 +125,14 @@ pub fn links_max(threads: usize) -> usize {
     (threads * LINKS_PER_THREAD).min(LINKS_MAX)
 }
 
-/// Accepted local connections queued for one serving thread. More wait in the socket's backlog.
+/// TCP connections of a node, if its limit of open files is at least twice as high. Clients that
+/// get none use QUIC.
+pub const TCP_CONNECTIONS_MAX: usize = 65_536;
+
+/// Free UDP ports that a node tries until it finds one whose number is free for TCP too.
+pub const FREE_PORT_TRIES: u32 = 8;
+
+/// Accepted local or TCP connections queued for one serving thread. More wait to be accepted.
 pub const LOCAL_ARRIVALS_MAX: usize = 16;
 
 /// Rows of one scan answer, in bytes: half a control frame leaves room for keys and archive.

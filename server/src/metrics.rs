@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use mneme_net::EndpointStats;
 use mneme_proto::control::DiskReport;
-use mneme_proto::map::PathKind;
 use mneme_proto::refusal::Refusal;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
@@ -211,12 +210,18 @@ pub struct Metrics {
     pub rejected_nonfinite: Counter,
     /// Requests answered over QUIC.
     pub by_quic: SharedCounter,
+    /// Requests answered over TCP with TLS.
+    pub by_tcp: SharedCounter,
+    /// Requests answered over TCP in the clear.
+    pub by_tcp_clear: SharedCounter,
     /// Requests answered over the local socket.
     pub by_local: SharedCounter,
     /// Requests answered over RDMA.
     pub by_rdma: SharedCounter,
     /// Links open.
     pub links: Gauge,
+    /// TCP connections open.
+    pub tcp_connections: Gauge,
     /// Connections to the local socket.
     pub local_connections: Gauge,
     /// Requests being worked on.
@@ -330,10 +335,7 @@ impl Metrics {
         let r = &mut registry;
         let answered: Family<PathLabel, SharedCounter> =
             family(r, "answered", "Requests answered, by path", None);
-        let by = |path: PathKind| {
-            let path = path.word();
-            answered.get_or_create(&PathLabel { path }).clone()
-        };
+        let by = |path| answered.get_or_create(&PathLabel { path }).clone();
         Self {
             pulls: counter(r, "pulls", "Pull frames answered"),
             pushes: counter(r, "pushes", "Push frames answered"),
@@ -347,10 +349,13 @@ impl Metrics {
                 "push_rejected_nonfinite",
                 "Push parts refused because a gradient or result was not finite",
             ),
-            by_quic: by(PathKind::Quic),
-            by_local: by(PathKind::Local),
-            by_rdma: by(PathKind::Rdma),
+            by_quic: by("quic"),
+            by_tcp: by("tcp"),
+            by_tcp_clear: by("tcp-clear"),
+            by_local: by("local"),
+            by_rdma: by("rdma"),
             links: gauge(r, "links", "Links open"),
+            tcp_connections: gauge(r, "tcp_connections", "TCP connections open"),
             local_connections: gauge(r, "local_connections", "Connections to the local socket"),
             requests: Box::default(),
             threads: ThreadFamilies::new(r),

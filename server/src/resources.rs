@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rustix::process::{Resource, getrlimit};
 
-use crate::limits::{DISK_FREE_MIN_BYTES, FILES_SPARE};
+use crate::limits::{DISK_FREE_MIN_BYTES, FILES_SPARE, TCP_CONNECTIONS_MAX};
 
 /// Checks that the disk under `folder` is not full.
 ///
@@ -38,6 +38,13 @@ pub(crate) fn check_files(more: u64) -> Result<(), String> {
         "the table takes {more} open files there, and {open} of {limit} are in use: give fewer \
          --shards, or raise the node's limit (LimitNOFILE, `ulimit -Hn`)"
     ))
+}
+
+/// How many TCP connections the node serves. Half of its file descriptors stay free for regions and
+/// logs.
+pub(crate) fn tcp_connections_max() -> usize {
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    (limit / 2).min(TCP_CONNECTIONS_MAX as u64) as usize
 }
 
 fn open_files() -> u64 {

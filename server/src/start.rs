@@ -14,6 +14,7 @@ use mneme_net::catalogue::CatalogueLink;
 use mneme_net::http::HttpServer;
 use mneme_net::local::boot_id;
 use mneme_net::rdma::Rdma;
+use mneme_net::tcp::TcpMode;
 use mneme_net::{Endpoint, HostPort, Identity, LinkOptions, Principal};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::{ShardIndex, TableId};
@@ -78,11 +79,30 @@ pub struct NodeOptions {
 pub struct NodeSettings {
     /// The node's addresses, memory, data directory and identity.
     pub options: NodeOptions,
+    /// What clients may use over TCP, at the port number of `listen`.
+    pub tcp: TcpMode,
 }
 
 impl From<NodeOptions> for NodeSettings {
     fn from(options: NodeOptions) -> Self {
-        Self { options }
+        let tcp = TcpMode::default();
+        Self { options, tcp }
+    }
+}
+
+impl NodeSettings {
+    /// The TCP mode, or `Off` if the HTTP service has been given the node's own port number.
+    fn usable_tcp(&self) -> TcpMode {
+        let port = self.options.listen.port();
+        let is_taken = port != 0 && self.options.http.is_some_and(|http| http.port() == port);
+        if !is_taken || self.tcp == TcpMode::Off {
+            return self.tcp;
+        }
+        tracing::warn!(
+            "--http has TCP port {port}, so clients use quic, which is slower: give --http \
+             another port, or give --tcp off"
+        );
+        TcpMode::Off
     }
 }
 
@@ -138,7 +158,7 @@ impl Node {
     /// # Errors
     /// As [`Node::start`].
     pub fn start_with_settings(settings: NodeSettings) -> Result<NodeHandle, NodeError> {
-        let options = settings.options;
+        let (tcp, options) = (settings.usable_tcp(), settings.options);
         options.validate()?;
         let pools = options
             .pools
@@ -158,6 +178,7 @@ impl Node {
             addr: options.listen,
             identity: options.identity.clone(),
             links: options.links.clone(),
+            tcp,
             local: options.local,
             threads: options.threads,
             busy_poll: options.busy_poll,
@@ -230,6 +251,7 @@ async fn enter(
         domain: options.domain,
         host: boot_id().filter(|_| bound.socket.is_some()),
         socket: bound.socket.clone(),
+        tcp: bound.tcp,
         rdma: RdmaSharing::open(&options.rdma),
         pools,
         directory,

@@ -1,7 +1,7 @@
 //! A cluster by hand: an authority, a catalogue member and two nodes, each a process of its own,
 //! started with the commands that the README shows.
 
-use std::net::UdpSocket;
+use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use mneme_client::blocking::Client;
@@ -24,12 +24,14 @@ pub struct Trio {
     folder: TempDir,
 }
 
-/// A UDP port that was free a moment ago. It is below the ephemeral range, so that another test's
+/// A port that was free a moment ago. It is below the ephemeral range, so that another test's
 /// client cannot take it before the server has started.
 #[must_use]
 pub fn free_port() -> u16 {
     let mut drawn = std::iter::repeat_with(|| 10_000 + rand::random::<u16>() % 20_000);
-    let free = drawn.find(|port| UdpSocket::bind(("127.0.0.1", *port)).is_ok());
+    let is_free =
+        |addr: (&str, u16)| UdpSocket::bind(addr).is_ok() && TcpListener::bind(addr).is_ok();
+    let free = drawn.find(|port| is_free(("127.0.0.1", *port)));
     free.expect("the draws never end")
 }
 

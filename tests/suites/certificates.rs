@@ -32,17 +32,23 @@ fn calls_end_with_a_certificate_that_is_not_renewed() {
     let trio = Trio::start();
     let admin = trio.client();
     let all = Rows::create(&admin, hashed("emb", 1, sgd(1.0)));
-    all.assign(&[0, 1, 2], &[0.0; 3]);
+    all.assign(&[0, 1, 2, 3], &[0.0; 4]);
     let _config = trio.principal("ann");
     trio.mneme().ok(&["grant", "emb", "ann", "write"]);
 
     let first = SystemTime::now() + Duration::from_secs(10);
     issue_until(&trio, first);
-    let clients = [PathChoice::Auto, PathChoice::Quic, PathChoice::Local].map(|p| client(&trio, p));
+    let clients = [
+        PathChoice::Auto,
+        PathChoice::Quic,
+        PathChoice::Tcp,
+        PathChoice::Local,
+    ]
+    .map(|p| client(&trio, p));
     let second = first + Duration::from_secs(12);
     issue_until(&trio, second);
     let over = AtomicBool::new(false);
-    let pushed = [(); 3].map(|()| AtomicU64::new(0));
+    let pushed = [(); 4].map(|()| AtomicU64::new(0));
     std::thread::scope(|scope| {
         for (key, (client, pushed)) in clients.iter().zip(&pushed).enumerate() {
             let (rows, key, over) = (Rows::open(client, "emb"), key as u64, &over);

@@ -7,6 +7,7 @@ use mneme_client::blocking::Client;
 use mneme_net::cert::left;
 use mneme_net::date::utc;
 use mneme_net::limits::CERT_WARNINGS;
+use mneme_net::tcp::TcpMode;
 use mneme_proto::control::{ClusterStatus, DiskReport, NodeStatus, PoolReport};
 use serde::Serialize;
 
@@ -74,6 +75,8 @@ struct Node {
     id: u64,
     incarnation: u64,
     address: String,
+    /// What the node allows over TCP: `tls`, `clear` or `off`.
+    tcp: &'static str,
     domain: String,
     state: &'static str,
     alive: bool,
@@ -86,11 +89,13 @@ struct Node {
 
 impl From<&NodeStatus> for Node {
     fn from(node: &NodeStatus) -> Self {
+        let tcp = node.entry.media.iter().find_map(TcpMode::offered);
         Self {
             name: node.entry.name.clone(),
             id: node.entry.node.0,
             incarnation: node.entry.incarnation.0,
             address: node.entry.address.clone(),
+            tcp: tcp.map_or(TcpMode::Off, |(mode, _)| mode).word(),
             domain: node.entry.domain.clone(),
             state: state_word(node),
             alive: node.alive,
@@ -193,6 +198,9 @@ impl Status {
             let disk = node.disk.clone().unwrap_or_default();
             if disk.recovering_shards > 0 {
                 state += &format!(", recovering {} shards", disk.recovering_shards);
+            }
+            if node.tcp != TcpMode::default().word() {
+                state += &format!(", tcp {}", node.tcp);
             }
             [
                 node.name.clone(),

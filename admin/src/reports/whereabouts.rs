@@ -39,13 +39,14 @@ impl Whereabouts {
         key: u64,
         configured: PathChoice,
     ) -> Result<Self, ClientError> {
-        // RDMA is not encrypted, and is not tried where the configuration names another path.
+        // RDMA and TCP may be unencrypted, so they are not tried where the configuration names
+        // another path.
         let is_allowed = matches!(configured, PathChoice::Auto | PathChoice::Rdma);
         let rdma = is_allowed.then_some(PathChoice::Rdma);
-        for path in [PathChoice::Quic, PathChoice::Local]
-            .into_iter()
-            .chain(rdma)
-        {
+        let is_allowed = matches!(configured, PathChoice::Auto | PathChoice::Tcp);
+        let tcp = is_allowed.then_some(PathChoice::Tcp);
+        let always = [PathChoice::Quic, PathChoice::Local];
+        for path in always.into_iter().chain(tcp).chain(rdma) {
             let options = PullOptions {
                 path: Some(path),
                 ..PullOptions::default()
@@ -120,7 +121,7 @@ impl Whereabouts {
 impl From<WhereReport> for Whereabouts {
     fn from(report: WhereReport) -> Self {
         let path = |path: mneme_client::PathReport| PathLine {
-            name: path.path.word(),
+            name: path.transport.word(),
             predicted_us: path.predicted_us,
             observed_us: path.observed_us,
             chosen: path.chosen,

@@ -1,5 +1,5 @@
-//! Runs mneme and its peers in turns over the same rows; prints and writes one Markdown table and a
-//! plot.
+//! Runs mneme and its peers in turns over the same rows; prints each Markdown table as soon as it
+//! is measured, and writes them and a plot.
 //!
 //! Each round runs every peer once, and the median round is reported, so that the machine's noise
 //! affects all peers alike.
@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
 use mneme_benches::growth::Readers;
+use mneme_benches::network::Network;
 use mneme_benches::peers::mneme::PUSH_ROWS;
 use mneme_benches::peers::{mneme, redis};
 use mneme_benches::pulls::Pulls;
@@ -21,7 +22,7 @@ use mneme_client::PathChoice;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Compares mneme with redis, memcached, and bare loops and transfers of the same bytes.
+/// Compares mneme with redis, valkey, memcached, and bare loops and transfers of the same bytes.
 #[derive(Debug, Parser)]
 struct Options {
     /// Rows of the pulled table: more than a GiB of them.
@@ -64,6 +65,9 @@ enum Part {
     Pull,
     /// Pushes by every path, against redis MSET.
     Push,
+    /// Pulls and pushes by TCP and QUIC, against valkey, memcached, bare exchanges and the goals;
+    /// only when asked for. It has its own row sizes and batches.
+    Network,
     /// A table that grows from nothing under readers; only when asked for.
     Growth,
     /// A file that becomes a table, against `cp`; only when asked for.
@@ -109,15 +113,28 @@ const PUSH_DIM: u32 = 64;
 
 fn main() -> Result<()> {
     let options = Options::parse();
-    let mut table = Table::default();
-    if options.only.contains(&Part::Engine) {
-        engine_figures(&options, &mut table)?;
+    let mut text = String::new();
+    let mut print = |table: &str| {
+        println!("{table}\n");
+        text += &format!("{table}\n\n");
+    };
+    for part in &options.only {
+        let mut table = Table::default();
+        match part {
+            Part::Engine => engine_figures(&options, &mut table)?,
+            Part::Pull => pull_figures(&options, &mut table)?,
+            Part::Push => push_figures(&options, &mut table)?,
+            Part::Network | Part::Growth | Part::Import | Part::Writer => continue,
+        }
+        print(&table.markdown(&AGAINST));
     }
-    if options.only.contains(&Part::Pull) {
-        pull_figures(&options, &mut table)?;
-    }
-    if options.only.contains(&Part::Push) {
-        push_figures(&options, &mut table)?;
+    if options.only.contains(&Part::Network) {
+        let network = Network {
+            rows: options.rows,
+            seconds: options.seconds,
+            rounds: options.rounds,
+        };
+        network.run(&mut print)?;
     }
     if options.only.contains(&Part::Growth) {
         growth_figures()?;
@@ -128,8 +145,6 @@ fn main() -> Result<()> {
     if options.only.contains(&Part::Writer) {
         beside_writer(&options)?;
     }
-    let text = table.markdown(&AGAINST);
-    println!("{text}");
     write(&options, "peers.md", &text)
 }
 
@@ -304,6 +319,7 @@ fn push_figures(options: &Options, table: &mut Table) -> Result<()> {
             table.add(&name, "redis", figure);
             for (peer, path) in [
                 ("mneme quic", PathChoice::Quic),
+                ("mneme tcp", PathChoice::Tcp),
                 ("mneme local", PathChoice::Local),
             ] {
                 let figure = mneme::run_push(&client, path, PUSH_DIM, batch, seconds)?;

@@ -2,7 +2,9 @@
 
 use anyhow::{Context, Result};
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{LoadAt, LoadRows, PathChoice, PullOptions, PushOptions};
+use mneme_client::{
+    ClientSettings, LoadAt, LoadRows, PathChoice, PullOptions, PushOptions, TcpMode,
+};
 use mneme_proto::frame::{PushMode, Status};
 use mneme_proto::schema::{Dtype, Durability, Optimizer, RowSchema, TableKind, TableSpec};
 use mneme_tests::dev::Dev;
@@ -23,7 +25,7 @@ const TABLE: &str = "sealed";
 /// A cluster of one node, so that server and client have a core each, as redis and its client.
 #[must_use]
 pub fn start(pool: &str) -> Dev {
-    Dev::start_with(&["--nodes", "1", "--memory", pool])
+    Dev::start_with(&["--nodes", "1", "--memory", pool, "--tcp", "clear"])
 }
 
 /// A table of the default tenant, with durability `memory` to match the peers.
@@ -64,25 +66,62 @@ pub fn sealed_table(client: &Client, rows: u64, row_bytes: usize) -> Result<()> 
 pub struct Mneme<'a> {
     dev: &'a Dev,
     name: &'static str,
-    options: PullOptions,
+    path: PathChoice,
+    tcp: TcpMode,
+    cache_bytes: u64,
 }
 
 impl<'a> Mneme<'a> {
     /// One peer for each path of the client. All read the table that [`sealed_table`] creates.
     #[must_use]
     pub fn paths(dev: &'a Dev) -> Vec<Self> {
-        let by = |name, path| Self {
+        vec![
+            Self::by(dev, "mneme quic", PathChoice::Quic),
+            Self::by(dev, "mneme tcp", PathChoice::Tcp),
+            Self::by(dev, "mneme local", PathChoice::Local),
+        ]
+    }
+
+    /// The peer whose clients take `path`, with default settings otherwise.
+    #[must_use]
+    pub const fn by(dev: &'a Dev, name: &'static str, path: PathChoice) -> Self {
+        Self {
             dev,
             name,
-            options: PullOptions {
-                path: Some(path),
-                ..PullOptions::default()
-            },
-        };
-        vec![
-            by("mneme quic", PathChoice::Quic),
-            by("mneme local", PathChoice::Local),
-        ]
+            path,
+            tcp: TcpMode::Tls,
+            cache_bytes: 0,
+        }
+    }
+
+    /// Sets what the clients allow over TCP.
+    #[must_use]
+    pub const fn allowing(self, tcp: TcpMode) -> Self {
+        Self { tcp, ..self }
+    }
+
+    /// Gives each client a cache of hot rows.
+    #[must_use]
+    pub const fn caching(self, cache_bytes: u64) -> Self {
+        Self {
+            cache_bytes,
+            ..self
+        }
+    }
+
+    /// Times pushes by this peer's path, as [`run_push`] does.
+    ///
+    /// # Errors
+    /// A failed push.
+    pub fn run_push(&self, dim: u32, batch: usize, seconds: f64) -> Result<Figure> {
+        run_push(&self.client()?, self.path, dim, batch, seconds)
+    }
+
+    fn client(&self) -> Result<Client> {
+        let mut settings = ClientSettings::load(self.dev.config())?;
+        settings.config.path = self.path;
+        (settings.tcp, settings.cache_bytes) = (self.tcp, self.cache_bytes);
+        Ok(Client::connect_with_settings(settings)?)
     }
 }
 
@@ -92,28 +131,28 @@ impl Peer for Mneme<'_> {
     }
 
     fn reader(&self) -> Result<Box<dyn Reader + '_>> {
-        let client = self.dev.client();
+        let client = self.client()?;
         Ok(Box::new(Pulls {
             table: client.table(TABLE)?,
             _client: client,
-            options: &self.options,
             statuses: Vec::new(),
         }))
     }
 }
 
-struct Pulls<'a> {
+struct Pulls {
     table: Table,
     _client: Client,
-    options: &'a PullOptions,
     statuses: Vec<Status>,
 }
 
-impl Reader for Pulls<'_> {
+impl Reader for Pulls {
     fn read(&mut self, keys: &[u64], out: &mut [u8]) -> Result<()> {
         self.statuses.resize(keys.len(), Status::Missing);
         let statuses = &mut self.statuses;
-        Ok(self.table.pull_into(keys, out, statuses, self.options)?)
+        Ok(self
+            .table
+            .pull_into(keys, out, statuses, &PullOptions::default())?)
     }
 }
 

@@ -3,10 +3,12 @@
 
 pub mod bare_gather;
 pub mod bare_quinn;
+pub mod bare_tcp;
 pub mod bare_unix;
 pub mod memcached;
 pub mod mneme;
 pub mod redis;
+mod tls;
 
 use std::net::TcpStream;
 use std::process::Child;

@@ -1,12 +1,13 @@
-//! redis as a peer: its own server process on loopback TCP, RESP spoken directly with one
+//! redis or valkey as a peer: its own server process on loopback TCP, RESP spoken directly with one
 //! buffer each way, so that no client library's costs are counted against it.
 
 use std::io::{self, BufReader, Read, Write};
-use std::net::TcpStream;
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
 
+use super::tls::{Duplex, Tls};
 use super::{Peer, Reader, Server, connect, free_port};
 use crate::report::{Figure, measure};
 use crate::workload::{Keys, fill_row};
@@ -14,12 +15,17 @@ use crate::workload::{Keys, fill_row};
 /// Rows of one MSET while rows are loaded.
 const STORED_AT_ONCE: u64 = 4096;
 
-/// A running redis-server.
+/// The most I/O threads that valkey is given, as its configuration file advises.
+const IO_THREADS_MAX: usize = 8;
+
+/// One port of a running redis-server or valkey-server.
 #[derive(Debug)]
 pub struct Redis {
+    name: &'static str,
     port: u16,
+    tls: Option<Tls>,
     row_bytes: usize,
-    _server: Server,
+    server: Arc<Server>,
 }
 
 fn bad(why: impl Into<String>) -> io::Error {
@@ -53,6 +59,66 @@ impl Redis {
         rows: u64,
         row_bytes: usize,
     ) -> Result<Self> {
+        Self::launch(program, "redis", options, rows, row_bytes)
+    }
+
+    /// Starts one valkey-server with `rows` rows. Returns it as a peer without TLS and one with it.
+    ///
+    /// # Errors
+    /// When `valkey-server` is not installed, lacks TLS or does not answer.
+    pub fn valkey(rows: u64, row_bytes: usize) -> Result<[Self; 2]> {
+        let (tls, port, folder) = (Tls::new()?, free_port()?, tempfile::tempdir()?);
+        let both = folder.path().join("server.pem");
+        std::fs::write(&both, format!("{}{}", tls.cert_pem, tls.key_pem))?;
+        let (number, both) = (port.to_string(), both.to_string_lossy());
+        let options = [
+            ["--tls-port", &number],
+            ["--tls-cert-file", &both],
+            ["--tls-key-file", &both],
+            ["--tls-auth-clients", "no"],
+        ];
+        let plain = Self::launch(
+            "valkey-server",
+            "valkey",
+            options.as_flattened(),
+            rows,
+            row_bytes,
+        )?;
+        let encrypted = Self {
+            name: "valkey tls",
+            port,
+            tls: Some(tls),
+            row_bytes,
+            server: plain.server.clone(),
+        };
+        // The server has read its certificate once it answers on this port.
+        encrypted.connection()?.mset(&[0], fill_row)?;
+        Ok([plain, encrypted])
+    }
+
+    /// Starts a valkey-server with `rows` rows and an I/O thread for each core.
+    ///
+    /// # Errors
+    /// When `valkey-server` is not installed or does not answer.
+    pub fn valkey_with_io_threads(rows: u64, row_bytes: usize) -> Result<Self> {
+        let cores = std::thread::available_parallelism()?.get();
+        let options = ["--io-threads", &cores.clamp(2, IO_THREADS_MAX).to_string()];
+        Self::launch(
+            "valkey-server",
+            "valkey io-threads",
+            &options,
+            rows,
+            row_bytes,
+        )
+    }
+
+    fn launch(
+        program: &str,
+        name: &'static str,
+        options: &[&str],
+        rows: u64,
+        row_bytes: usize,
+    ) -> Result<Self> {
         let port = free_port()?;
         let server = Command::new(program)
             .args(["--port", &port.to_string(), "--bind", "127.0.0.1"])
@@ -60,25 +126,30 @@ impl Redis {
             .args(options)
             .stdout(Stdio::null())
             .spawn()
-            .with_context(|| format!("{program}: apt-get install {program}"))?;
+            .with_context(|| format!("{program} is not on the PATH: `make bench` installs it"))?;
         let peer = Self {
+            name,
             port,
+            tls: None,
             row_bytes,
-            _server: Server(server),
+            server: Arc::new(Server(server)),
         };
         let mut connection = peer.connection()?;
         for first in (0..rows).step_by(STORED_AT_ONCE as usize) {
             let keys: Vec<u64> = (first..rows.min(first + STORED_AT_ONCE)).collect();
-            connection.mset(&keys)?;
+            connection.mset(&keys, fill_row)?;
         }
         Ok(peer)
     }
 
     fn connection(&self) -> io::Result<Connection> {
-        let stream = connect(self.port)?;
+        let socket = connect(self.port)?;
+        let stream: Box<dyn Duplex> = match &self.tls {
+            Some(tls) => tls.client(socket).map_err(io::Error::other)?,
+            None => Box::new(socket),
+        };
         Ok(Connection {
-            answers: BufReader::with_capacity(1 << 20, stream.try_clone()?),
-            requests: stream,
+            stream: BufReader::with_capacity(1 << 20, stream),
             buffer: Vec::new(),
             row_bytes: self.row_bytes,
         })
@@ -109,7 +180,8 @@ impl Redis {
         })
     }
 
-    /// Times MSET of `batch` rows with keys below `rows`.
+    /// Times MSET of `batch` rows with keys below `rows`. All rows have the same bytes, as the
+    /// gradients of mneme's pushes do, so that making them is not measured.
     ///
     /// # Errors
     /// I/O, or a refusal.
@@ -119,14 +191,14 @@ impl Redis {
         let mut batch_keys = vec![0; batch];
         measure(batch, seconds, || {
             keys.fill(&mut batch_keys);
-            connection.mset(&batch_keys)
+            connection.mset(&batch_keys, |_, _| {})
         })
     }
 }
 
 impl Peer for Redis {
     fn name(&self) -> &'static str {
-        "redis"
+        self.name
     }
 
     fn reader(&self) -> Result<Box<dyn Reader + '_>> {
@@ -135,8 +207,7 @@ impl Peer for Redis {
 }
 
 struct Connection {
-    answers: BufReader<TcpStream>,
-    requests: TcpStream,
+    stream: BufReader<Box<dyn Duplex>>,
     buffer: Vec<u8>,
     row_bytes: usize,
 }
@@ -159,7 +230,7 @@ impl Connection {
     }
 
     fn send(&mut self) -> io::Result<()> {
-        self.requests.write_all(&self.buffer)
+        self.stream.get_mut().write_all(&self.buffer)
     }
 
     /// Reads one header line such as `*1024` or `$264` and returns its kind and number.
@@ -167,7 +238,7 @@ impl Connection {
         let mut line = [0u8; 32];
         let mut filled = 0;
         loop {
-            self.answers.read_exact(&mut line[filled..=filled])?;
+            self.stream.read_exact(&mut line[filled..=filled])?;
             if line[filled] == b'\n' {
                 break;
             }
@@ -184,9 +255,9 @@ impl Connection {
         Ok((line[0], number))
     }
 
-    /// Stores rows with one MSET.
-    fn mset(&mut self, keys: &[u64]) -> io::Result<()> {
-        self.encode_mset(keys);
+    /// Stores rows with one MSET. `fill` writes the row of a key.
+    fn mset(&mut self, keys: &[u64], fill: impl Fn(u64, &mut [u8])) -> io::Result<()> {
+        self.encode_mset(keys, fill);
         self.send()?;
         self.ok()
     }
@@ -196,9 +267,9 @@ impl Connection {
     fn mset_and_wait(&mut self, keys: &[u64], replicas: u32, is_synced: bool) -> io::Result<()> {
         if replicas == 0 {
             // With `appendfsync always` the primary answers after its own fsync.
-            return self.mset(keys);
+            return self.mset(keys, |_, _| {});
         }
-        self.encode_mset(keys);
+        self.encode_mset(keys, |_, _| {});
         let (wanted, timeout_ms) = (replicas.to_string(), "30000");
         let wait: &[&str] = match is_synced {
             true => &["WAITAOF", "1", &wanted, timeout_ms],
@@ -217,12 +288,12 @@ impl Connection {
         }
     }
 
-    fn encode_mset(&mut self, keys: &[u64]) {
+    fn encode_mset(&mut self, keys: &[u64], fill: impl Fn(u64, &mut [u8])) {
         let mut row = vec![0; self.row_bytes];
         self.command(1 + 2 * keys.len());
         self.argument(b"MSET");
         for &key in keys {
-            fill_row(key, &mut row);
+            fill(key, &mut row);
             self.argument(&key.to_le_bytes());
             self.argument(&row);
         }
@@ -230,7 +301,7 @@ impl Connection {
 
     fn ok(&mut self) -> io::Result<()> {
         let mut ok = [0; 5];
-        self.answers.read_exact(&mut ok)?;
+        self.stream.read_exact(&mut ok)?;
         if &ok == b"+OK\r\n" {
             Ok(())
         } else {
@@ -254,8 +325,8 @@ impl Connection {
             if self.header()? != (b'$', row_bytes as i64) {
                 return Err(bad("redis: a row is missing"));
             }
-            self.answers.read_exact(row)?;
-            self.answers.read_exact(&mut [0; 2])?;
+            self.stream.read_exact(row)?;
+            self.stream.read_exact(&mut [0; 2])?;
         }
         Ok(())
     }

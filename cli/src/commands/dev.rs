@@ -6,6 +6,7 @@ use anyhow::Context;
 use clap::Args;
 use mneme_memory::{PoolSpec, parse_size};
 use mneme_net::HostPort;
+use mneme_net::tcp::TcpMode;
 use serde::Serialize;
 
 use super::serve::{RdmaArgs, optional_addr, serving_threads, socket_addr, terminated};
@@ -55,6 +56,10 @@ pub struct DevArgs {
     /// Turn off local sockets and reads in place: all clients use the network.
     #[arg(long)]
     no_local: bool,
+    /// What clients may use over TCP, at the port number of UDP: `tls`, `off`, or `clear`, which
+    /// also lets rows travel without encryption to clients that allow it too.
+    #[arg(long, value_name = "MODE", default_value_t)]
+    tcp: TcpMode,
     #[command(flatten)]
     rdma: RdmaArgs,
     /// Write-ahead log between two checkpoints of a shard, such as 4GiB. Less shortens restarts
@@ -103,6 +108,7 @@ pub fn run(args: DevArgs, session: &Session) -> anyhow::Result<()> {
             memory: args.memory,
             local: !args.no_local,
             rdma: args.rdma.into(),
+            tcp: args.tcp,
             http: optional_addr(args.http.as_ref()).await?,
             metrics_names: !args.no_metrics_names,
             checkpoint_after: args.checkpoint_after,

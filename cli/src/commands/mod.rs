@@ -27,7 +27,7 @@ pub mod whereabouts;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use mneme_client::{ClientConfig, blocking};
+use mneme_client::{ClientConfig, ClientSettings, blocking};
 use mneme_net::{CatalogueLink, Endpoint, Identity, LinkOptions};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::frame::Missing;
@@ -54,11 +54,19 @@ impl Session {
     /// # Errors
     /// No cluster is configured, or the configuration file is unreadable or invalid.
     pub fn client_config(&self) -> anyhow::Result<ClientConfig> {
-        let mut config = settings::client_config(self.file.as_ref())?;
+        Ok(self.client_settings()?.config)
+    }
+
+    /// All settings of a client of the cluster.
+    ///
+    /// # Errors
+    /// As [`Session::client_config`].
+    pub fn client_settings(&self) -> anyhow::Result<ClientSettings> {
+        let mut settings = settings::client_settings(self.file.as_ref())?;
         if let Some(deadline) = self.deadline {
-            config.deadline = deadline;
+            settings.config.deadline = deadline;
         }
-        Ok(config)
+        Ok(settings)
     }
 
     /// A client of the cluster.
@@ -66,7 +74,9 @@ impl Session {
     /// # Errors
     /// The configuration is missing or invalid, or the catalogue is unreachable.
     pub fn client(&self) -> anyhow::Result<blocking::Client> {
-        Ok(blocking::Client::connect(self.client_config()?)?)
+        Ok(blocking::Client::connect_with_settings(
+            self.client_settings()?,
+        )?)
     }
 
     /// Sends the catalogue a request that the client has no method for. The deadline is the one on

@@ -9,9 +9,10 @@ use clap::{Args, Subcommand};
 use mneme_memory::{PoolSpec, parse_size};
 use mneme_meta::{Catalogue, CatalogueOptions, Clock};
 use mneme_net::rdma::Rdma;
+use mneme_net::tcp::TcpMode;
 use mneme_net::{HostPort, Identity, LinkOptions};
 use mneme_server::limits::{BUSY_POLL_US_DEFAULT, SERVING_THREADS_MAX};
-use mneme_server::{Node, NodeError, NodeHandle, NodeOptions};
+use mneme_server::{Node, NodeError, NodeHandle, NodeOptions, NodeSettings};
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
@@ -120,6 +121,10 @@ pub struct ServerArgs {
     /// Turn off the local socket and reads in place: clients on this host use the network too.
     #[arg(long)]
     no_local: bool,
+    /// What clients may use over TCP, at the port number of UDP: `tls`, `off`, or `clear`, which
+    /// also lets rows travel without encryption to clients that allow it too.
+    #[arg(long, value_name = "MODE", default_value_t)]
+    tcp: TcpMode,
     #[command(flatten)]
     rdma: RdmaArgs,
     /// Write-ahead log between two checkpoints of a shard, such as 4GiB. Less shortens restarts
@@ -302,8 +307,9 @@ pub fn server(mut args: ServerArgs, session: &Session) -> anyhow::Result<()> {
         let terminated = terminated()?;
         tokio::pin!(terminated);
         loop {
-            let options = options.clone();
-            let starting = tokio::task::spawn_blocking(|| Node::start(options));
+            let mut settings = NodeSettings::from(options.clone());
+            settings.tcp = args.tcp;
+            let starting = tokio::task::spawn_blocking(|| Node::start_with_settings(settings));
             let node = tokio::select! {
                 // A node that still waits for its catalogue has acknowledged nothing, so it is
                 // abandoned.

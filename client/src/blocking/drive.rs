@@ -17,6 +17,7 @@ use mneme_net::BusyPoll;
 use tokio::runtime::Runtime;
 use tokio::sync::Notify;
 
+use crate::clock::now_ns;
 use crate::cluster::ClusterLinks;
 use crate::error::ClientError;
 use crate::interrupt::{Interrupts, interruptible};
@@ -101,6 +102,10 @@ impl Driver {
         self.busy.begin();
         let output = self.call(cluster, call);
         self.busy.end();
+        if cluster.caches.is_on() {
+            // A pull that the cache answers ends without the runtime having polled a socket.
+            self.tend(now_ns());
+        }
         output
     }
 

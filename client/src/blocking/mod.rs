@@ -128,6 +128,12 @@ impl Client {
         self.inner.rdma_stats()
     }
 
+    /// See [`crate::Client::cache_stats`].
+    #[must_use]
+    pub fn cache_stats(&self) -> crate::CacheStats {
+        self.inner.cache_stats()
+    }
+
     /// See [`crate::Client::table`].
     ///
     /// # Errors

@@ -12,14 +12,13 @@
 //!   probed by one call. A call always gets a path: if all are suspended, it takes the one whose
 //!   suspension ends first.
 
-use mneme_proto::map::PathKind;
-
 use crate::limits::{PATH_REST_FIRST, PATH_REST_MAX};
+use crate::options::Transport;
 
 /// The estimated cost of one path for one call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PathEstimate {
-    pub(crate) path: PathKind,
+    pub(crate) path: Transport,
     /// The expected time of this call: from observations if there are any, otherwise predicted.
     pub(crate) call_ns: u64,
     /// The time to set the path up; 0 if it is already set up.
@@ -29,8 +28,8 @@ pub(crate) struct PathEstimate {
 /// The state of the choice among the paths to one destination.
 #[derive(Debug, Default)]
 pub(crate) struct Chooser {
-    taken: Option<PathKind>,
-    by_path: [PathState; PathKind::Quic as usize + 1],
+    taken: Option<Transport>,
+    by_path: [PathState; Transport::TcpClear as usize + 1],
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -63,7 +62,7 @@ impl Chooser {
         ways: &[PathEstimate],
         left_ns: u64,
         now_ns: u64,
-    ) -> Option<PathKind> {
+    ) -> Option<Transport> {
         let chosen = self.best(ways, left_ns, now_ns)?;
         for way in ways {
             let known = &mut self.by_path[way.path as usize];
@@ -111,22 +110,22 @@ impl Chooser {
     }
 
     /// Whether the path is suspended after a failure.
-    pub(crate) fn is_suspended(&self, path: PathKind, now_ns: u64) -> bool {
+    pub(crate) fn is_suspended(&self, path: Transport, now_ns: u64) -> bool {
         !self.by_path[path as usize].is_healthy(now_ns)
     }
 
     /// Whether the last call by this path failed.
-    pub(crate) fn has_failed(&self, path: PathKind) -> bool {
+    pub(crate) fn has_failed(&self, path: Transport) -> bool {
         self.by_path[path as usize].failures > 0
     }
 
     /// Records that a call over this path succeeded.
-    pub(crate) fn worked(&mut self, path: PathKind) {
+    pub(crate) fn worked(&mut self, path: Transport) {
         self.by_path[path as usize].failures = 0;
     }
 
     /// Records a failure of the path itself (not of the request), and suspends the path.
-    pub(crate) fn failed(&mut self, path: PathKind, now_ns: u64) {
+    pub(crate) fn failed(&mut self, path: Transport, now_ns: u64) {
         let known = &mut self.by_path[path as usize];
         known.failures += 1;
         known.suspend(now_ns);
@@ -136,7 +135,7 @@ impl Chooser {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use PathKind::{Local, Quic};
+    use Transport::{Local, Quic};
 
     const US: u64 = 1000;
     const LONG: u64 = 1_000_000 * US;

@@ -1,8 +1,8 @@
 //! Paths: the ways to reach a node's rows.
 //!
 //! * [`choice`]: chooses a call's path by its expected [`cost`].
-//! * [`frames`]: requests and answers as frames, over QUIC or RDMA to any node, or over a Unix
-//!   socket on this host.
+//! * [`frames`]: requests and answers as frames, over QUIC, TCP or RDMA to any node, or over a
+//!   Unix socket on this host.
 //! * [`rows`]: reads rows in place, under a [`lease`], from nodes on this host or in a shared pool.
 //! * [`remote`]: reads rows of other hosts by RDMA READ. [`adapter`] owns the device.
 //!

@@ -16,6 +16,7 @@ use super::plan::{FrameOptions, FramePlan, Plan, PlanPool};
 use super::scatter::{Failed, fill_duplicates_but, scatter};
 use crate::error::NodeFault;
 use crate::in_flight::Backlog;
+use crate::limits::TCP_FRAME_ROWS_BYTES;
 use crate::maps::CachedMap;
 use crate::options::Out;
 use crate::paths::frames::{Exchanged, Outgoing, exchange};
@@ -73,10 +74,26 @@ impl Attempt<'_> {
         }
         let mut plan = self.plans.take();
         plan.group(self.router, keys, pending, out.row_bytes)?;
+        self.cut_for_tcp(&mut plan, out.row_bytes);
         // Boxed, because this future takes kilobytes that would enlarge every small pull's task.
         let mut failed = Box::pin(self.send(&plan, out)).await;
         fill_duplicates_but(&plan.duplicates, &mut failed, out);
         Ok(failed)
+    }
+
+    /// Cuts a large plan into smaller frames if its first node is reached by TCP.
+    fn cut_for_tcp(self, plan: &mut Plan, row_bytes: usize) {
+        let keys_max = (TCP_FRAME_ROWS_BYTES / row_bytes).max(1);
+        let Some(large) = plan.cuts.iter().find(|cut| cut.keys.len() > keys_max) else {
+            return;
+        };
+        let route = self.router.nodes.get(large.node as usize);
+        let to = route.map(|route| self.map.cluster.nodes.to(route));
+        if to.is_some_and(|to| to.may_take_tcp(self.ask.path) && to.tcp.is_open()) {
+            // Frames of equal size, so that none is left with a few keys.
+            let keys = large.keys.len();
+            plan.cut(keys.div_ceil(keys.div_ceil(keys_max)));
+        }
     }
 
     /// Asks the coalescer whether a small pull goes alone or joins a shared frame. The task that

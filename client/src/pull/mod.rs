@@ -1,6 +1,6 @@
-//! Pulls. A pull first reads locally mapped rows. It then plans the remaining keys, sends one frame
-//! per node (more if frame limits require it), scatters the responses and retries the keys that
-//! failed.
+//! Pulls. A pull first reads locally mapped rows and cached ones. It then plans the remaining keys,
+//! sends one frame per node (more if frame limits require it), scatters the responses and retries
+//! the keys that failed.
 //!
 //! * [`in_place`]: reads rows of nodes on this host directly from memory.
 //! * [`one_sided`]: rows of other hosts, by RDMA READ.
@@ -31,6 +31,8 @@ use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashSet;
 use tokio::time::timeout_at;
 
+use crate::cache::{Lookup, TableCache};
+use crate::clock::now_ns;
 use crate::cluster::ClusterLinks;
 use crate::error::{ClientError, NodeFault, UnavailableKeys};
 use crate::limits::{COALESCE_KEYS_MAX, COPY_SILENT_AFTER};
@@ -55,6 +57,7 @@ pub(crate) struct Puller {
     pub(crate) mapped: Arc<MappedTable>,
     /// The table's shards that are read by RDMA READ.
     pub(crate) remote: RemoteTable,
+    cache: TableCache,
     /// The coalescer's state for small pulls in flight.
     lanes: Lanes,
     plans: Arc<PlanPool>,
@@ -112,6 +115,7 @@ impl Puller {
             map: map.clone(),
             mapped: MappedTable::new(all, map.cluster.config.devices.clone()),
             remote: RemoteTable::default(),
+            cache: TableCache::new(&map.cluster.caches),
             lanes: Lanes::new(map.router()),
             plans: plans.clone(),
         }
@@ -130,12 +134,11 @@ impl Puller {
         (mut router, mut pending): Begun,
         limit: RetryLimit,
     ) -> Result<Vec<UnavailableKeys>, ClientError> {
-        let budget = &self.cluster.budget;
-        budget.earn();
+        self.cluster.budget.earn();
         let coalesce = self.cluster.config.coalesce_us > 0 && keys.len() <= COALESCE_KEYS_MAX;
         let mut now = Instant::now();
         let (deadline, mut backoff) = (now + limit.within, Backoff::default());
-        let mut causes = Vec::new();
+        let (mut causes, mut cached, mut whole) = (Vec::new(), None, true);
         if pending.is_none() && router.check_served().is_err() {
             router = Box::pin(self.map.served(router, deadline)).await?;
         }
@@ -143,20 +146,19 @@ impl Puller {
             check_shape(&router, ask, out)?;
             let by = backoff.timeout(now, deadline);
             if pending.is_none() && can_read(ask) {
-                // Attaching to a silent node must leave time for another copy.
-                let by = match router.reads_any_copy() {
-                    true => by.min(now + COPY_SILENT_AFTER),
-                    false => by,
-                };
+                let by = attach_deadline(&router, now, by);
                 pending = Box::pin(self.read(&router, keys, ask, out, by)).await?;
             }
-            let mut hints = None;
-            if let Some(shards) = self.remote_shards(&router, ask) {
+            if whole {
+                cached = self.read_cached(&router, ask, (keys, &mut pending), out);
+            }
+            let (mut hints, may_read) = (None, cached.as_ref().is_none_or(|c| !c.must_confirm));
+            if let Some(shards) = self.remote_shards(&router, ask).filter(|_| may_read) {
                 let reading = self.read_remote(&shards, (keys, &mut pending), ask.path, out, by);
                 hints = Box::pin(reading).await?;
             }
             if pending.as_ref().is_some_and(Vec::is_empty) {
-                return Ok(Vec::new());
+                return complete(cached, keys, out, false).await;
             }
             let call = Attempt {
                 map: &self.map,
@@ -170,7 +172,7 @@ impl Puller {
             };
             let mut failed = call.make(keys, pending.as_deref(), out).await?;
             if failed.is_empty() {
-                return Ok(Vec::new());
+                return complete(cached, keys, out, true).await;
             }
             if let Some(refusal) = failed.iter().find_map(permanent) {
                 return Err(refusal.clone().of_table(&router.spec.name).into());
@@ -183,15 +185,31 @@ impl Puller {
                 false => None,
             };
             let Some(fresh) = fresh else {
-                return Ok(failed.into_iter().map(|f| named(&router, f)).collect());
+                return Ok(unavailable(&router, failed, cached));
             };
-            let whole = fresh.generation != router.generation || failed.iter().any(is_gone);
+            whole = fresh.generation != router.generation || failed.iter().any(is_gone);
             if router.is_replicated && fresh.epochs != router.epochs {
                 backoff = Backoff::after_fail_over();
             }
             pending = (!whole).then(|| positions_of(failed));
             (router, now) = (fresh, Instant::now());
         }
+    }
+
+    /// Reads the rows that the cache has, and leaves the other positions in `pending`.
+    fn read_cached(
+        &self,
+        router: &Arc<Router>,
+        ask: FrameOptions,
+        wanted: (&[u64], &mut Option<Vec<u32>>),
+        out: &mut Out<'_>,
+    ) -> Option<Lookup> {
+        // A sealed table refuses `init`, whether or not it has the rows.
+        if !self.cluster.caches.is_on() || ask.missing == Missing::Init {
+            return None;
+        }
+        let map = (&**router, self.map.is_current(router));
+        self.cache.read(map, wanted, out, now_ns)
     }
 
     /// Waits before the next try, and returns the map for it. `None` if the deadline has passed.
@@ -238,6 +256,42 @@ impl Puller {
         };
         failed.iter().any(has_moved).then_some(fresh)
     }
+}
+
+/// The deadline for attaching to a node in a try from `now` to `by`. A silent node must leave time
+/// for another copy.
+fn attach_deadline(router: &Router, now: Instant, by: Instant) -> Instant {
+    match router.reads_any_copy() {
+        true => by.min(now + COPY_SILENT_AFTER),
+        false => by,
+    }
+}
+
+/// Ends a pull that has all its rows, and caches them. `by_node` says whether a node answered it.
+async fn complete(
+    cached: Option<Lookup>,
+    keys: &[u64],
+    out: &Out<'_>,
+    by_node: bool,
+) -> Result<Vec<UnavailableKeys>, ClientError> {
+    if let Some(cached) = cached {
+        cached.complete(keys, out, by_node);
+        // Yield now and then, so that a task whose pulls always hit does not starve others.
+        tokio::task::coop::consume_budget().await;
+    }
+    Ok(Vec::new())
+}
+
+/// The keys that a pull gives up. Cached rows are among them if no node has confirmed them in time.
+fn unavailable(
+    router: &Router,
+    mut failed: Vec<Failed>,
+    cached: Option<Lookup>,
+) -> Vec<UnavailableKeys> {
+    if let Some((cached, first)) = cached.zip(failed.first_mut()) {
+        first.positions.extend(cached.expired_hits(now_ns()));
+    }
+    failed.into_iter().map(|f| named(router, f)).collect()
 }
 
 /// Replaces each timeout by the cause that an earlier try found at that node. `causes` has the

@@ -185,7 +185,7 @@ impl Plan {
 
     /// Cuts the groups into frames of at most `keys_max` keys, one node each. Frames of
     /// different nodes take turns, so that all nodes work from the start.
-    fn cut(&mut self, keys_max: usize) {
+    pub(super) fn cut(&mut self, keys_max: usize) {
         self.cuts.clear();
         let mut at = 0;
         while at < self.groups.len() {

@@ -10,7 +10,7 @@ use mneme_proto::refusal::Refusal;
 use super::Table;
 use crate::clock::now_ns;
 use crate::error::ClientError;
-use crate::options::{PathChoice, PathReport, WhereReport};
+use crate::options::{PathChoice, PathReport, Transport, WhereReport};
 use crate::paths::choice::PathEstimate;
 use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::rdma_path::RdmaNode;
@@ -87,20 +87,32 @@ impl Table {
             Err(_) if is_refused => Err(UNREGISTERED),
             rdma => rdma,
         };
-        // If the configuration forces RDMA and RDMA is unusable, a pull fails, so no path is
-        // chosen.
-        let fails = forced == PathChoice::Rdma && (is_refused || !node.rdma.has_worked());
-        let rdma_or_quic = rdma.map_or((PathKind::Quic, "connected already"), |why| {
-            (PathKind::Rdma, why)
-        });
+        let tcp = node.tcp_verdict(forced, bytes);
+        // If the configuration forces a path that is unusable, a pull fails, so none is chosen.
+        let fails = match forced {
+            PathChoice::Rdma => is_refused || !node.rdma.has_worked(),
+            PathChoice::Tcp => tcp.is_err() && !node.tcp.has_worked(),
+            _ => false,
+        };
+        let tcp_or = |quic| match tcp {
+            Ok(()) if forced == PathChoice::Tcp => {
+                (node.tcp.transport(), "the configuration says so")
+            }
+            Ok(()) => (node.tcp.transport(), "cheaper than quic"),
+            Err(_) => (Transport::Quic, quic),
+        };
+        let rdma_or_quic = rdma.map_or(tcp_or("connected already"), |why| (Transport::Rdma, why));
         let (chosen, why) = match (forced, node.local.offer()) {
-            (PathChoice::Quic, _) => (PathKind::Quic, "the configuration says so"),
-            (PathChoice::Local, _) => (PathKind::Local, "the configuration says so"),
-            (PathChoice::Auto, None) if reads => (PathKind::Local, "its pool is mapped here"),
+            (PathChoice::Quic, _) => (Transport::Quic, "the configuration says so"),
+            (PathChoice::Local, _) => (Transport::Local, "the configuration says so"),
+            (PathChoice::Auto, None) if reads => (Transport::Local, "its pool is mapped here"),
             (PathChoice::Rdma, _) => rdma_or_quic,
             (PathChoice::Auto, _) if !reads && node.may_take_rdma(forced) => rdma_or_quic,
-            (PathChoice::Auto, None) => (PathKind::Quic, "the only one from here"),
-            (PathChoice::Auto, Some(_)) if reads => (PathKind::Local, "its memory is mapped here"),
+            (PathChoice::Tcp, _) => tcp_or("tcp failed a moment ago"),
+            (PathChoice::Auto, None) if node.route.tcp.is_some() => tcp_or("connected already"),
+            (PathChoice::Auto, None) => (Transport::Quic, "the only one from here"),
+            (PathChoice::Auto, Some(_)) if reads => (Transport::Local, "its memory is mapped here"),
+            (PathChoice::Auto, Some(_)) if tcp.is_ok() => tcp_or("connected already"),
             (PathChoice::Auto, Some(_)) => by_frames(node, &[socket, quic]),
         };
         let us = |ns: u64| ns as f64 / 1000.0;
@@ -108,16 +120,19 @@ impl Table {
             .node(shard)
             .is_some_and(|route| !route.shared.is_empty());
         let paths = costs(node, medium, shares, is_readable, bytes);
-        let report = |(path, predicted_ns, seen_ns): (PathKind, u64, Option<u64>)| PathReport {
-            path,
+        let report = |(path, predicted_ns, seen_ns): (Transport, u64, Option<u64>)| PathReport {
+            path: path.kind(),
+            transport: path,
             predicted_us: us(predicted_ns),
             observed_us: seen_ns.map(us),
             chosen: path == chosen && !fails,
             why: match path == chosen && !fails {
                 true => why,
-                false if path == PathKind::Rdma => rdma.err().unwrap_or("dearer"),
+                false if path == Transport::Rdma => rdma.err().unwrap_or("dearer"),
+                false if path == node.tcp.transport() => tcp.err().unwrap_or("dearer"),
+                false if forced == PathChoice::Tcp => "the configuration asks for tcp",
                 false if forced == PathChoice::Rdma => "the configuration asks for rdma",
-                false if path == PathKind::Local => "not worth its set-up yet",
+                false if path == Transport::Local => "not worth its set-up yet",
                 false => "dearer",
             },
         };
@@ -132,7 +147,7 @@ fn costs(
     shares: bool,
     is_readable: bool,
     bytes: u64,
-) -> Vec<(PathKind, u64, Option<u64>)> {
+) -> Vec<(Transport, u64, Option<u64>)> {
     let mut paths = Vec::new();
     // Use the cost of the row's own pool: a node's pools were probed separately.
     let of_pool = |kind| Some(&medium?.path(kind)?.cost);
@@ -143,7 +158,7 @@ fn costs(
     {
         let seen = node.local.rows.estimate_ns(cost, 1, bytes);
         let cost = of_pool(PathKind::Local).unwrap_or(cost);
-        paths.push((PathKind::Local, cost.predict_ns(1, bytes), seen));
+        paths.push((Transport::Local, cost.predict_ns(1, bytes), seen));
     }
     if node.route.rdma.is_some() {
         let RdmaNode { reads, frames, .. } = &node.rdma;
@@ -152,7 +167,7 @@ fn costs(
             false => (&frames.cost, &frames.observed),
         };
         paths.push((
-            PathKind::Rdma,
+            Transport::Rdma,
             cost.predict_ns(1, bytes),
             observed.estimate_ns(cost, 1, bytes),
         ));
@@ -160,7 +175,12 @@ fn costs(
     let cost = &node.route.cost;
     let seen = node.observed.estimate_ns(cost, 1, bytes);
     let cost = of_pool(PathKind::Quic).unwrap_or(cost);
-    paths.push((PathKind::Quic, cost.predict_ns(1, bytes), seen));
+    paths.push((Transport::Quic, cost.predict_ns(1, bytes), seen));
+    if node.route.tcp.is_some() {
+        let (tcp, cost) = (&node.tcp, &node.tcp.cost);
+        let seen = tcp.observed.estimate_ns(cost, 1, bytes);
+        paths.push((tcp.transport(), cost.predict_ns(1, bytes), seen));
+    }
     paths
 }
 
@@ -174,7 +194,9 @@ fn by_rdma(
     let (RdmaNode { reads, frames, .. }, insists) = (&node.rdma, path == PathChoice::Rdma);
     let by_frame = frames.verdict(node, insists, bytes).map(|()| "by frame");
     match path {
-        PathChoice::Local | PathChoice::Quic => Err("the configuration forbids it"),
+        PathChoice::Local | PathChoice::Quic | PathChoice::Tcp => {
+            Err("the configuration forbids it")
+        }
         _ if node.adapter().is_absent() => Err("this client has no device"),
         _ if !node.may_take_rdma(path) => Err("dearer"),
         _ if !is_readable => by_frame,
@@ -186,14 +208,14 @@ fn by_rdma(
 }
 
 /// The path of a row that is not mapped here.
-fn by_frames(node: &NodeLink, ways: &[PathEstimate]) -> (PathKind, &'static str) {
+fn by_frames(node: &NodeLink, ways: &[PathEstimate]) -> (Transport, &'static str) {
     let chooser = node.local.chooser();
-    if chooser.is_suspended(PathKind::Local, now_ns()) {
-        return (PathKind::Quic, "local failed a moment ago");
+    if chooser.is_suspended(Transport::Local, now_ns()) {
+        return (Transport::Quic, "local failed a moment ago");
     }
     match chooser.best(ways, u64::MAX, now_ns()) {
-        Some(way) if way.path == PathKind::Local => (PathKind::Local, "by the node's socket"),
-        _ => (PathKind::Quic, "connected already"),
+        Some(way) if way.path == Transport::Local => (Transport::Local, "by the node's socket"),
+        _ => (Transport::Quic, "connected already"),
     }
 }
 

@@ -554,6 +554,7 @@ impl State {
             }
             NodeRequest::Inspect { .. }
             | NodeRequest::Salvage { .. }
+            | NodeRequest::TcpTicket
             | NodeRequest::Digests { .. } => NodeResponse::Refused(too_new),
             NodeRequest::LocalAccess if self.local.get().is_some() => NodeResponse::LocalAccess {
                 socket: self.local.get().expect("it has one").name.clone(),

@@ -19,9 +19,9 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connec
 use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
 
-use super::buffers::Buffers;
 use super::listener::broken;
 use super::stream::{Fault, FrameStream, Received};
+use crate::buffers::Buffers;
 use crate::cert::Role;
 use crate::error::NetError;
 use crate::frames::frame_parts;

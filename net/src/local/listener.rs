@@ -16,8 +16,8 @@ use ring::rand::{SecureRandom, SystemRandom};
 use tokio::net::UnixListener;
 use tokio::time::timeout;
 
-use super::buffers::Buffers;
 use super::stream::{Arriving, Fault, FrameStream, Received};
+use crate::buffers::Buffers;
 use crate::cert::Role;
 use crate::error::NetError;
 use crate::frames::{BadFrame, frame_parts};

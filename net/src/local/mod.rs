@@ -9,7 +9,6 @@
 //! The socket has a random name in the abstract namespace. It needs no directory, disappears with
 //! its node, and is visible only in the node's network namespace.
 
-mod buffers;
 mod link;
 mod listener;
 mod stream;

@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream as StdStream;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader, FrameKind};
+use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use mneme_proto::limits::LOCAL_FILES_MAX;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
@@ -17,8 +17,8 @@ use rustix::net::{
 use tokio::io::Interest;
 use tokio::net::UnixStream;
 
-use super::buffers::{Buffer, Buffers};
-use crate::frames::{BadFrame, check_body, malformed, parse_header};
+use crate::buffers::{Buffer, Buffers};
+use crate::frames::{BadFrame, check_body, check_claim, malformed, parse_header};
 use crate::limits::{LOCAL_PARTS_PER_SEND, LOCAL_SOCKET_BYTES};
 
 /// One end of a connection.
@@ -186,21 +186,6 @@ impl FrameStream {
         *bytes += received;
         Ok(received)
     }
-}
-
-fn check_claim(header: &FrameHeader, kind: FrameKind, limit: u32) -> Result<(), BadFrame> {
-    let claimed = header.body_bytes.get();
-    if claimed <= limit {
-        return Ok(());
-    }
-    Err(BadFrame {
-        request: header.request.get(),
-        error: FrameError::TooLarge {
-            kind,
-            claimed,
-            limit,
-        },
-    })
 }
 
 fn cut_short(header: Option<FrameHeader>, arrived: usize) -> BadFrame {

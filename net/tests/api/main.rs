@@ -11,4 +11,5 @@ mod links;
 mod local;
 mod reload;
 mod support;
+mod tcp;
 mod versions;

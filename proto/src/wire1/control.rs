@@ -213,6 +213,7 @@ frozen! {
         Today::ResolveSequence { .. } | Today::RefreshTable { .. } => None,
         Today::PoolAccess | Today::PoolRenew { .. } | Today::PoolAttach { .. } => None,
         Today::Inspect { .. } | Today::Salvage { .. } | Today::Digests { .. } => None,
+        Today::TcpTicket => None,
     }
 
     enum NodeResponse = control::NodeResponse {
@@ -231,6 +232,7 @@ frozen! {
         Today::Rdma(_) | Today::Replaced(_) => None,
         Today::Resolved { .. } => None,
         Today::Inspected(_) | Today::Salvaged(_) | Today::Digests(_) => None,
+        Today::TcpTicket { .. } => None,
     }
     struct AttachedShard = control::AttachedShard {
         shard: ShardIndex,

@@ -182,6 +182,7 @@ frozen! {
         Today::RefreshTable { table } => Some(Self::Persist { table }),
         Today::ResolveSequence { .. } => None,
         Today::Inspect { .. } | Today::Salvage { .. } | Today::Digests { .. } => None,
+        Today::TcpTicket => None,
     }
 
     enum NodeResponse = control::NodeResponse {
@@ -201,6 +202,7 @@ frozen! {
         Today::Replaced(_) => None,
         Today::Resolved { .. } => None,
         Today::Inspected(_) | Today::Salvaged(_) | Today::Digests(_) => None,
+        Today::TcpTicket { .. } => None,
     }
     struct AttachedShard = control::AttachedShard {
         shard: ShardIndex,

@@ -20,7 +20,7 @@ fn who(request: &NodeRequest) -> String {
         NodeRequest::LocalAccess => "`client`, `admin`",
         NodeRequest::LocalHello { .. } => "whoever shows a ticket or a session of the local socket",
         NodeRequest::Renew { .. } => "a session of the local socket",
-        NodeRequest::PoolAccess => "`client`, `admin`",
+        NodeRequest::PoolAccess | NodeRequest::TcpTicket => "`client`, `admin`",
         NodeRequest::PoolRenew { .. } => "the principal that opened the session",
         NodeRequest::Rdma(_) => {
             "`client`, `admin`, about their own sessions; grant `read` on a table that it names"

@@ -38,7 +38,8 @@ def connect(config: Union[str, os.PathLike[str], None] = None, **options: Any) -
     `MNEME_CONFIG` names, else that of the last `mneme dev`. `options` are keys of that file and
     come before it. With `catalogue=["host:7400"]` and `identity="certs/me"` no file is needed at
     all; others are `tenant`, `deadline` and `connect_timeout` (in seconds), `path` ("auto",
-    "local", "rdma" or "quic"), `rdma` ("auto", "off" or a device), `rdma_hints`, `coalesce_us`,
+    "local", "rdma", "tcp" or "quic"), `tcp` ("tls", "clear" or "off"), `cache_bytes` (for hot rows
+    of sealed tables), `rdma` ("auto", "off" or a device), `rdma_hints`, `coalesce_us`,
     `busy_poll_us`, `segmentation_offload`, and `io_threads`: threads that carry the connections to
     nodes, where one core is too slow for all rows of a process.
     `devices` lists where shared CXL pools are sought, if not on all DAX devices.
@@ -148,6 +149,13 @@ class Client:
         Background calls, such as `pull_async`, are not counted.
         """
         return dict(json.loads(self._link.rdma_stats()))
+
+    def cache_stats(self) -> dict[str, int]:
+        """Counts `hits` and `misses` of the cache of hot rows, and the `bytes` it may fill.
+
+        Background calls, such as `pull_async`, have a cache of their own and are not counted.
+        """
+        return dict(json.loads(self._link.cache_stats()))
 
     def table(self, name: str) -> Table:
         """Opens a table. Raises `NoTableError`."""

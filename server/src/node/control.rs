@@ -64,6 +64,7 @@ impl Node {
             | NodeRequest::PoolRenew { .. }
             | NodeRequest::PoolAttach { .. }
             | NodeRequest::Rdma(_)
+            | NodeRequest::TcpTicket
             | NodeRequest::LocalAccess
             | NodeRequest::LocalHello { .. }
             | NodeRequest::Renew { .. }

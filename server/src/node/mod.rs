@@ -35,6 +35,7 @@ use std::sync::Arc;
 
 use mneme_memory::Pool;
 use mneme_net::catalogue::CatalogueLink;
+use mneme_net::tcp::TcpMode;
 use mneme_net::{Endpoint, Guard};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -85,6 +86,8 @@ pub(crate) struct Process {
     pub(crate) host: Option<String>,
     /// The local socket for those clients.
     pub(crate) socket: Option<String>,
+    /// What the node offers over TCP.
+    pub(crate) tcp: TcpMode,
     pub(crate) rdma: RdmaSharing,
     pub(crate) pools: Vec<Arc<Pool>>,
     pub(crate) directory: DataDir,
@@ -131,6 +134,7 @@ impl Node {
             domain: process.domain,
             host: process.host,
             rdma: process.rdma.offer(),
+            tcp: process.tcp,
             pools: &process.pools,
             directory: &directory,
             ownership: &ownership,

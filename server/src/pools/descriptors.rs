@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use mneme_memory::{MutableWriter, Pool, PoolError, RegionHeader, SealedShard};
+use mneme_net::tcp::TcpMode;
 use mneme_proto::ids::ClusterId;
 use mneme_proto::map::{
     CostOrigin, Descriptor, Medium, PathCost, PathEntry, PathKind, RegionState, Tier,
@@ -18,6 +19,16 @@ const QUIC_COST: PathCost = PathCost {
     row_ns: 60,
     kib_ns: 1_000,
     setup_us: 2_000,
+    origin: CostOrigin::Configured,
+};
+
+/// The cost of frames over TCP, from a measurement within one host. Clients replace it by their own
+/// observations.
+const TCP_COST: PathCost = PathCost {
+    fixed_ns: 15_000,
+    row_ns: 60,
+    kib_ns: 350,
+    setup_us: 500,
     origin: CostOrigin::Configured,
 };
 
@@ -96,6 +107,18 @@ impl Pools {
         for medium in &mut self.media {
             medium.paths.extend(rdma.clone());
             medium.paths.sort_by_key(|path| path.kind == PathKind::Quic);
+        }
+        self
+    }
+
+    /// Adds TCP to the paths of the node's pools, unless it is off.
+    #[must_use]
+    pub fn with_tcp(mut self, mode: TcpMode) -> Self {
+        if mode != TcpMode::Off {
+            for medium in &mut self.media {
+                let path = PathEntry::of_tcp(mode == TcpMode::Clear, TCP_COST);
+                medium.paths.push(path);
+            }
         }
         self
     }

@@ -1,5 +1,5 @@
-//! Request handling, independent of the transport. The transports are [`quic`], [`rdma`] and
-//! [`local`]. Each supplies an authenticated caller and a complete frame, and sends back what
+//! Request handling, independent of the transport. The transports are [`quic`], [`tcp`], [`rdma`]
+//! and [`local`]. Each supplies an authenticated caller and a complete frame, and sends back what
 //! [`Service::answer`] returns. Slow work runs on the background runtime, so that pulls do not wait
 //! behind it.
 
@@ -8,6 +8,7 @@ mod backups;
 mod local;
 mod quic;
 mod rdma;
+mod tcp;
 mod threads;
 
 use std::cell::RefCell;
@@ -18,6 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mneme_net::local::LocalArrival;
+use mneme_net::tcp::{TcpArrival, TcpTickets};
 use mneme_net::{BusyPoll, Certificate, Endpoint, FairSemaphore, Principal, Role};
 use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
@@ -36,6 +38,7 @@ use crate::limits::{
     LOCAL_CONNECTIONS_MAX, LOCAL_STRANGERS_MAX, LOCAL_STRANGERS_WAITING_MAX, links_max,
 };
 use crate::metrics::ThreadMetrics;
+use crate::resources::tcp_connections_max;
 use crate::sharing::tickets::LocalPeer;
 use crate::sharing::{Reader, Sharing};
 use crate::tables::Table;
@@ -68,6 +71,7 @@ impl<B> Clone for Resources<B> {
 #[derive(Clone)]
 struct ConnectionLimits {
     links: FairSemaphore,
+    tcp: FairSemaphore,
     local: FairSemaphore,
     /// Permits for local connections that have not yet authenticated.
     strangers: FairSemaphore,
@@ -77,6 +81,7 @@ impl ConnectionLimits {
     fn new(threads: usize) -> Self {
         Self {
             links: FairSemaphore::new(links_max(threads), 0),
+            tcp: FairSemaphore::new(tcp_connections_max(), 0),
             local: FairSemaphore::new(LOCAL_CONNECTIONS_MAX, 0),
             strangers: FairSemaphore::new(LOCAL_STRANGERS_MAX, LOCAL_STRANGERS_WAITING_MAX),
         }
@@ -88,6 +93,8 @@ struct Listeners {
     thread: usize,
     endpoint: Endpoint,
     arrivals: mpsc::Receiver<LocalArrival>,
+    tcp_arrivals: mpsc::Receiver<TcpArrival>,
+    tcp_tickets: Option<Arc<TcpTickets>>,
     limits: ConnectionLimits,
     busy_poll: Duration,
 }
@@ -102,6 +109,8 @@ struct Service<B> {
     scratch: RefCell<Scratch>,
     busy: Arc<BusyPoll>,
     limits: ConnectionLimits,
+    /// `None` unless the node allows TCP in the clear.
+    tcp_tickets: Option<Arc<TcpTickets>>,
     metrics: ThreadMetrics,
 }
 
@@ -130,6 +139,7 @@ async fn serve<B: Background>(listeners: Listeners, resources: Resources<B>) {
     let service = Rc::new(Service {
         metrics: resources.engine.metrics.of_thread(listeners.thread),
         limits: listeners.limits,
+        tcp_tickets: listeners.tcp_tickets,
         engine: resources.engine,
         sharing: resources.sharing,
         background: resources.background,
@@ -139,6 +149,7 @@ async fn serve<B: Background>(listeners: Listeners, resources: Resources<B>) {
     });
     tokio::select! {
         () = quic::serve(&service, &listeners.endpoint, listeners.thread) => {}
+        () = tcp::serve(&service, listeners.tcp_arrivals) => {}
         () = rdma::serve(&service, listeners.busy_poll) => {}
         () = local::serve(&service, listeners.arrivals) => {}
     }
@@ -318,6 +329,7 @@ impl<B: Background> Service<B> {
             NodeRequest::Rdma(request) => {
                 NodeResponse::Rdma(self.about_rdma(caller, request, None).await?)
             }
+            NodeRequest::TcpTicket => self.tcp_ticket(caller)?,
             NodeRequest::LocalAccess => sharing.access(caller.certificate)?,
             NodeRequest::Renew { applied } => renew(caller.local()?.session, applied),
             NodeRequest::PoolAccess => sharing.pool_access(caller.principal())?,

@@ -1,9 +1,9 @@
 //! The threads that answer clients.
 //!
-//! * *Serving threads* drive links and local connections. Each has its own single-threaded runtime,
-//!   which is faster than moving tasks between threads.
+//! * *Serving threads* drive links, and TCP and local connections. Each has its own single-threaded
+//!   runtime, which is faster than moving tasks between threads.
 //! * *Handshake threads* verify certificates and maintain idle links.
-//! * The *listening thread* starts and stops the others, and distributes local connections.
+//! * The *listening thread* starts and stops the others, and accepts TCP and local connections.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,20 +11,25 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use mneme_net::{Endpoint, Identity, LinkOptions, LocalListener, NetError};
+use mneme_net::tcp::{TcpListener, TcpMode};
+use mneme_net::{Endpoint, FairSemaphore, Identity, LinkOptions, LocalListener, NetError};
 use mneme_proto::revocation::Revocations;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
 
 use super::{Background, ConnectionLimits, Listeners, Resources, local};
-use crate::limits::{CLOSE_WAIT, LOCAL_ARRIVALS_MAX, SERVING_THREADS_PER_HANDSHAKE_THREAD};
+use crate::limits::{
+    CLOSE_WAIT, FREE_PORT_TRIES, LOCAL_ARRIVALS_MAX, SERVING_THREADS_PER_HANDSHAKE_THREAD,
+};
 
 /// The configuration of a node's listeners and serving threads.
 pub(crate) struct Listen {
     pub(crate) addr: SocketAddr,
     pub(crate) identity: Identity,
     pub(crate) links: LinkOptions,
+    /// What to allow over TCP, at the port number of `addr`.
+    pub(crate) tcp: TcpMode,
     /// Whether to offer a Unix socket to clients on this host.
     pub(crate) local: bool,
     /// Serving threads, at least one.
@@ -41,6 +46,8 @@ pub(crate) struct Bound {
     pub(crate) endpoint: Endpoint,
     /// The name of the local socket, if the node has one.
     pub(crate) socket: Option<String>,
+    /// What the node offers over TCP: `Off` also if it could not have the port.
+    pub(crate) tcp: TcpMode,
 }
 
 /// The started threads, before they are told to serve.
@@ -152,10 +159,8 @@ async fn run<B: Background>(
 ) {
     let limits = ConnectionLimits::new(serving.len());
     let runtimes: Vec<Handle> = serving.iter().map(|s| s.runtime.clone()).collect();
-    let links = Some(limits.links.clone());
-    let made = Endpoint::bind_threads(listen.addr, listen.identity, listen.links, &runtimes, links);
-    let endpoint = match made {
-        Ok(endpoint) => endpoint,
+    let (endpoint, tcp) = match bind(&listen, &runtimes, &limits.links) {
+        Ok(ports) => ports,
         Err(error) => {
             // The receiver is gone only if the node's start was given up.
             let _ = bound.send(Err(error));
@@ -167,18 +172,30 @@ async fn run<B: Background>(
     let _ = bound.send(Ok(Bound {
         endpoint: endpoint.clone(),
         socket: socket.as_ref().map(|socket| socket.name().to_owned()),
+        tcp: tcp.as_ref().map_or(TcpMode::Off, |_| listen.tcp),
     }));
+    let tcp_tickets = tcp.as_ref().and_then(TcpListener::tickets);
+    let tcp_queues = serving
+        .iter()
+        .map(|_| tokio::sync::mpsc::channel(LOCAL_ARRIVALS_MAX));
+    let (tcp_queues, tcp_arrivals): (Vec<_>, Vec<_>) = tcp_queues.unzip();
+    if let Some(tcp) = tcp {
+        // Handshakes begin at once, as on QUIC. The task ends with this runtime.
+        tokio::spawn(tcp.run(endpoint.clone(), tcp_queues.clone()));
+    }
     let Ok((resources, stop)) = wanted.await else {
         return;
     };
     let mut queues = Vec::new();
-    for (thread, serving) in serving.iter().enumerate() {
+    for (thread, (serving, tcp_arrivals)) in serving.iter().zip(tcp_arrivals).enumerate() {
         let (queue, arrivals) = tokio::sync::mpsc::channel(LOCAL_ARRIVALS_MAX);
         queues.push(queue);
         let listeners = Listeners {
             thread,
             endpoint: endpoint.clone(),
             arrivals,
+            tcp_arrivals,
+            tcp_tickets: tcp_tickets.clone(),
             limits: limits.clone(),
             busy_poll: listen.busy_poll,
         };
@@ -194,6 +211,40 @@ async fn run<B: Background>(
     endpoint
         .close("the node stops", Instant::now() + CLOSE_WAIT)
         .await;
+}
+
+/// Binds the UDP port, and the TCP port of the same number. If only the latter is in use, the node
+/// serves without TCP. Where any free port will do, it tries others first.
+fn bind(
+    listen: &Listen,
+    runtimes: &[Handle],
+    links: &FairSemaphore,
+) -> Result<(Endpoint, Option<TcpListener>), NetError> {
+    let mut tries = match listen.addr.port() {
+        0 => FREE_PORT_TRIES,
+        _ => 1,
+    };
+    loop {
+        let (identity, options) = (listen.identity.clone(), listen.links.clone());
+        let links = Some(links.clone());
+        let endpoint = Endpoint::bind_threads(listen.addr, identity, options, runtimes, links)?;
+        if listen.tcp == TcpMode::Off {
+            return Ok((endpoint, None));
+        }
+        let addr = endpoint.local_addr();
+        tries -= 1;
+        match TcpListener::bind(addr, listen.tcp == TcpMode::Clear) {
+            Ok(tcp) => return Ok((endpoint, Some(tcp))),
+            Err(_) if tries > 0 => {}
+            Err(error) => {
+                tracing::warn!(
+                    "cannot use TCP at {addr}: {error}; clients use quic, which is slower: free \
+                     the port and restart, or give --tcp off"
+                );
+                return Ok((endpoint, None));
+            }
+        }
+    }
 }
 
 /// Binds the socket for clients on this host. If that fails, the node serves without it.

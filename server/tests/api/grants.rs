@@ -130,6 +130,7 @@ const fn name_of(request: &NodeRequest) -> &'static str {
         NodeRequest::Inspect { .. } => "inspect",
         NodeRequest::Digests { .. } => "ask for digests",
         NodeRequest::Salvage { .. } => "salvage",
+        NodeRequest::TcpTicket => "ask for a TCP ticket",
         NodeRequest::LocalAccess => "ask for the local socket",
         NodeRequest::LocalHello { .. } => "present a ticket",
         NodeRequest::Renew { .. } => "renew a lease",

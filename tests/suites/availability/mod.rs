@@ -41,5 +41,6 @@ fn assert_rows(fleet: &Fleet, table: &str, value: f32) {
 
 /// The status of a page of a process, once it listens.
 fn probe(process: &Process, path: &str) -> Option<u16> {
-    Some(http::get(*process.tcp_ports().first()?, path)?.status)
+    let mut ports = process.tcp_ports().into_iter();
+    Some(ports.find_map(|port| http::get(port, path))?.status)
 }

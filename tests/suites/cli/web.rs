@@ -37,6 +37,14 @@ fn metrics_count_what_happens() {
 #[test]
 fn without_the_option_nothing_listens() {
     let group = Group::start();
-    let mut processes = group.members.values().chain([&group.server]);
-    assert!(processes.all(|process| process.tcp_ports().is_empty()));
+    assert!(
+        group
+            .members
+            .values()
+            .all(|member| member.tcp_ports().is_empty())
+    );
+    let [for_rows] = group.server.tcp_ports()[..] else {
+        panic!("a node has one TCP port");
+    };
+    assert!(http::get(for_rows, "/livez").is_none());
 }

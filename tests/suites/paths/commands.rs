@@ -12,7 +12,7 @@ fn table(dev: &Dev) {
 fn a_bench_takes_the_path_that_is_asked_for() {
     let dev = Dev::start();
     table(&dev);
-    for path in ["local", "quic"] {
+    for path in ["local", "quic", "tcp"] {
         for what in ["pull", "push"] {
             let args = [
                 "bench",
@@ -33,9 +33,9 @@ fn a_bench_takes_the_path_that_is_asked_for() {
             assert!(figures["rows_per_s"].as_f64() > Some(0.0), "{figures:#}");
         }
     }
-    let args = ["bench", "pull", "t", "--path", "tcp"];
+    let args = ["bench", "pull", "t", "--path", "udp"];
     dev.mneme()
-        .refused(2, &args, &["tcp", "auto, local, rdma, quic"]);
+        .refused(2, &args, &["udp", "auto, local, rdma, tcp, quic"]);
 }
 
 /// Set-up is paid once per client and node, not per table.
@@ -63,7 +63,7 @@ fn where_says_what_each_path_costs_and_why_one_is_taken() {
     let place = dev.mneme().json(&["where", "t", "7"]);
     let paths = place["paths"].as_array().expect("a list");
     let names: Vec<&str> = paths.iter().filter_map(|p| p["name"].as_str()).collect();
-    assert_eq!(names, ["local", "quic"], "{place:#}");
+    assert_eq!(names, ["local", "quic", "tcp"], "{place:#}");
     for path in paths {
         assert!(path["predicted_us"].is_number() && path["observed_us"].is_number());
         assert_eq!(path["chosen"], path["name"] == "local", "{place:#}");

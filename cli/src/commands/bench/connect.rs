@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use clap::Args;
 use hdrhistogram::Histogram;
-use mneme_client::{ClientConfig, ClientError, PathChoice, PullOptions, blocking};
+use mneme_client::{ClientError, ClientSettings, PathChoice, PullOptions, blocking};
 use mneme_proto::schema::{Dtype, RowSchema, TableKind, TableSpec};
 use serde::Serialize;
 
@@ -96,14 +96,14 @@ impl Times {
 /// # Errors
 /// If the configuration is invalid, or connecting, creating a table, pulling or printing fails.
 pub fn run(args: &ConnectArgs, session: &Session) -> anyhow::Result<()> {
-    let mut config = session.client_config()?;
-    config.path = args.path.map_or(config.path, PathChoice::from);
+    let mut settings = session.client_settings()?;
+    settings.config.path = args.path.map_or(settings.config.path, PathChoice::from);
     let owner = session.client()?;
     let run: u32 = rand::random();
     let names: Vec<String> = (0..args.tables)
         .map(|n| format!("bench-connect-{run:08x}-{n}"))
         .collect();
-    let measured = make(&owner, &names).and_then(|()| measure(&config, args, &names));
+    let measured = make(&owner, &names).and_then(|()| measure(&settings, args, &names));
     // Drop the tables even after a failure.
     for name in &names {
         let _ = owner.drop_table(name);
@@ -127,7 +127,7 @@ fn make(owner: &blocking::Client, names: &[String]) -> Result<(), ClientError> {
 
 /// Measures one client after the other. All stay connected until the end.
 fn measure(
-    config: &ClientConfig,
+    settings: &ClientSettings,
     args: &ConnectArgs,
     names: &[String],
 ) -> Result<Report, ClientError> {
@@ -140,7 +140,9 @@ fn measure(
         let key = [number % BENCH_CONNECT_ROWS];
         let mut row = [0.0; 64];
         let mut pull = |table: &blocking::Table| table.pull_f32(&key, &mut row, &options).map(drop);
-        let client = times.time("connect", || blocking::Client::connect(config.clone()))?;
+        let client = times.time("connect", || {
+            blocking::Client::connect_with_settings(settings.clone())
+        })?;
         for (at, name) in names.iter().enumerate() {
             let table = times.time("map", || client.table(name))?;
             if at > 0 {
@@ -153,7 +155,7 @@ fn measure(
             times.time("thousandth_pull", || pull(&table))?;
             let place = table.where_key(key[0])?;
             let chosen = place.paths.iter().find(|path| path.chosen);
-            path = chosen.map_or(path, |chosen| chosen.path.word());
+            path = chosen.map_or(path, |chosen| chosen.transport.word());
             times.time("cold_pull", || pull(&client.table(name)?))?;
         }
         clients.push(client);

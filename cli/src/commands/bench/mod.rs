@@ -77,6 +77,8 @@ pub(super) enum PathWord {
     Local,
     /// RDMA: rows by READ, all else by frames.
     Rdma,
+    /// TCP, with TLS unless client and node both allow it in the clear.
+    Tcp,
     /// QUIC.
     Quic,
 }
@@ -87,6 +89,7 @@ impl From<PathWord> for PathChoice {
             PathWord::Auto => Self::Auto,
             PathWord::Local => Self::Local,
             PathWord::Rdma => Self::Rdma,
+            PathWord::Tcp => Self::Tcp,
             PathWord::Quic => Self::Quic,
         }
     }
@@ -187,10 +190,10 @@ pub fn run(args: &BenchArgs, session: &Session) -> anyhow::Result<()> {
         }
     };
     client.close();
-    let mut config = session.client_config()?;
-    config.path = load.path.map_or(config.path, PathChoice::from);
+    let mut settings = session.client_settings()?;
+    settings.config.path = load.path.map_or(settings.config.path, PathChoice::from);
     let job = Job {
-        config,
+        settings,
         table: load.name.clone(),
         work: match pushes {
             true => Work::push_to(&spec),

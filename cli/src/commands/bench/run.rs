@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientConfig, ClientError, PathKind, PullOptions, PushOptions, Values};
+use mneme_client::{ClientError, ClientSettings, PullOptions, PushOptions, Transport, Values};
 use mneme_proto::frame::{PushMode, Status};
 use mneme_proto::schema::{Optimizer, TableSpec};
 use rand::SeedableRng;
@@ -50,7 +50,7 @@ impl Work {
 #[derive(Debug)]
 pub struct Job {
     /// How threads reach the cluster.
-    pub config: ClientConfig,
+    pub settings: ClientSettings,
     /// The table.
     pub table: String,
     /// What each call does.
@@ -105,7 +105,7 @@ impl Job {
     /// If a client cannot connect or open the table.
     pub fn run(&self, space: &KeySpace, keys: Distribution) -> anyhow::Result<Measured> {
         let start = Barrier::new(self.threads);
-        let connect = || Client::connect(self.config.clone());
+        let connect = || Client::connect_with_settings(self.settings.clone());
         let shared = self.shared_client.then(connect).transpose()?;
         let results: Vec<Result<Measured, ClientError>> = std::thread::scope(|scope| {
             let thread = |seed: usize| {
@@ -176,10 +176,12 @@ impl Job {
         if let Ok(place) = table.where_key(keys[0])
             && let Some(path) = place.paths.iter().find(|path| path.chosen)
         {
-            // The choice between RDMA and QUIC depends on a call's size: report the majority.
-            let path = match path.path {
-                _ if 2 * over_rdma > measured.times.len() => PathKind::Rdma,
-                PathKind::Rdma => PathKind::Quic,
+            // Whether RDMA is chosen depends on a call's size: report the majority. TCP is listed
+            // last, and is measured only if it was used.
+            let used = place.paths.last().filter(|last| last.observed_us.is_some());
+            let path = match path.transport {
+                _ if 2 * over_rdma > measured.times.len() => Transport::Rdma,
+                Transport::Rdma => used.map_or(Transport::Quic, |last| last.transport),
                 other => other,
             };
             measured.path = path.word();

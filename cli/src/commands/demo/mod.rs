@@ -14,7 +14,7 @@ use clap::Args;
 use hdrhistogram::Histogram;
 use mneme_admin::reports::Whereabouts;
 use mneme_client::blocking::Client;
-use mneme_client::{ClientConfig, PathChoice, Rdma};
+use mneme_client::{ClientConfig, PathChoice, Rdma, TcpMode};
 use mneme_memory::PoolSpec;
 use serde::Serialize;
 
@@ -140,6 +140,7 @@ pub fn run(args: &DemoArgs, session: &Session) -> anyhow::Result<()> {
             memory: vec![PoolSpec::dram(NODE_BYTES)],
             local: matches!(path, PathChoice::Auto | PathChoice::Local),
             rdma,
+            tcp: TcpMode::default(),
             http: None,
             metrics_names: true,
             checkpoint_after: None,

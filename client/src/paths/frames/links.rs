@@ -12,10 +12,10 @@ use futures::future::{join, join_all};
 use mneme_net::error::unanswered;
 use mneme_net::limits::CONNECT_SILENCE;
 use mneme_net::local::boot_id;
+use mneme_net::tcp::TcpMode;
 use mneme_net::{Background, Endpoint, HostPort, Link, NetError, Principal, Role, SingleFlight};
 use mneme_proto::ids::{Incarnation, NodeId};
 
-use crate::config::ClientConfig;
 use crate::error::NodeFault;
 use crate::limits::PAUSE_MAX;
 use crate::paths::adapter::Adapter;
@@ -23,8 +23,10 @@ use crate::paths::cost::Observed;
 use crate::paths::frames::io_threads::Port;
 use crate::paths::frames::rdma_path::RdmaNode;
 use crate::paths::frames::socket::LocalNode;
+use crate::paths::frames::tcp::TcpNode;
 use crate::retry::jittered;
 use crate::router::NodeRoute;
+use crate::settings::ClientSettings;
 
 /// The links to all nodes. Each incarnation of a node has its own entry.
 #[derive(Debug)]
@@ -43,6 +45,7 @@ struct Dialer {
     /// The background tasks of the callers' runtime.
     background: Background,
     connect_timeout: Duration,
+    tcp: TcpMode,
 }
 
 /// All connections to one incarnation of a node.
@@ -59,6 +62,7 @@ pub(crate) struct NodeLink {
     /// The state of the `local` path: the node's Unix socket and its mapped memory.
     pub(crate) local: LocalNode,
     pub(crate) rdma: RdmaNode,
+    pub(crate) tcp: TcpNode,
 }
 
 #[derive(Default)]
@@ -89,13 +93,15 @@ impl fmt::Debug for NodeLink {
 }
 
 impl NodeLinks {
-    pub(crate) fn new(ports: Vec<Port>, background: Background, config: &ClientConfig) -> Self {
+    pub(crate) fn new(ports: Vec<Port>, background: Background, settings: &ClientSettings) -> Self {
+        let config = &settings.config;
         let runtime = |port: &Port| port.endpoint.background().runtime().clone();
         let dialer = Dialer {
             adapter: Arc::new(Adapter::new(config, ports.iter().map(runtime).collect())),
             ports,
             background,
             connect_timeout: config.connect_timeout,
+            tcp: settings.tcp,
         };
         Self {
             dialer: Arc::new(dialer),
@@ -124,6 +130,11 @@ impl NodeLinks {
             .await
         };
         join_all(nodes.into_iter().map(close)).await;
+    }
+
+    /// Closes the idle TCP connections to all nodes.
+    pub(crate) fn close_tcp(&self) {
+        self.by_node.iter().for_each(|node| node.tcp.close());
     }
 
     /// The sockets of the client's own threads.
@@ -168,6 +179,12 @@ impl NodeLinks {
             observed: Observed::default(),
             local: LocalNode::default(),
             rdma: RdmaNode::new(route, earlier.as_ref().map(|link| &link.rdma)),
+            tcp: TcpNode::new(
+                route,
+                self.dialer.tcp,
+                self.dialer.ports.len(),
+                earlier.as_ref().map(|link| &link.tcp),
+            ),
         });
         made.local.offered(route, self.host.as_deref());
         self.by_node.insert(key, made.clone());
@@ -236,9 +253,13 @@ impl NodeLink {
         &self.dialer.background
     }
 
+    /// The deadline of a connection attempt that starts now.
+    pub(super) fn connect_deadline(&self) -> Instant {
+        Instant::now() + self.dialer.connect_timeout
+    }
+
     async fn dial(self: Arc<Self>, port: usize) -> Result<(), NodeFault> {
-        let until = Instant::now() + self.dialer.connect_timeout;
-        let link = self.connect(port, until).await?;
+        let link = self.connect(port, self.connect_deadline()).await?;
         self.links[port].current.store(Some(Arc::new(link)));
         Ok(())
     }
@@ -312,6 +333,7 @@ impl NodeLink {
             for (own, found) in self.links.iter().zip(&found) {
                 own.current.compare_and_swap(found, None);
             }
+            self.tcp.close();
         }
     }
 }

@@ -4,10 +4,12 @@
 //! * [`links`]: one entry for each incarnation of a node, with its QUIC links.
 //! * [`io_threads`]: the threads that drive these links.
 //! * [`quic`]: frames over QUIC, to any node.
+//! * [`tcp`]: frames over TCP connections beside these links, where [`tcp_choice`] prefers them.
 //! * [`socket`]: frames over the Unix socket of a node on this host, and the lease on its memory.
 //! * [`pool`]: the lease on a pool that a node on another host shares with this one.
 //! * [`rdma`]: frames over queue pairs. [`rdma_session`] owns the pairs, including those for READs,
 //!   and [`rdma_path`] decides when they are created and used.
+//! * [`repeat`]: the fallback from RDMA and TCP to QUIC.
 //! * [`control`]: control requests, which carry no rows.
 
 pub(crate) mod control;
@@ -18,7 +20,10 @@ mod quic;
 mod rdma;
 pub(crate) mod rdma_path;
 pub(crate) mod rdma_session;
+mod repeat;
 pub(crate) mod socket;
+pub(crate) mod tcp;
+mod tcp_choice;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -28,12 +33,12 @@ use mneme_net::{Answer, Body, NetError};
 use mneme_proto::codec;
 use mneme_proto::control::NodeRequest;
 use mneme_proto::frame::FrameKind;
-use mneme_proto::map::{PathCost, PathKind};
+use mneme_proto::map::PathCost;
 use mneme_proto::refusal::Refusal;
 
 use crate::clock::now_ns;
 use crate::error::NodeFault;
-use crate::options::PathChoice;
+use crate::options::{PathChoice, Transport};
 use crate::paths::choice::PathEstimate;
 use crate::paths::cost::{Observed, SOCKET_COST};
 use links::NodeLink;
@@ -99,19 +104,24 @@ impl Exchanged {
 }
 
 impl NodeLink {
-    /// Chooses between the local socket and QUIC, for a frame that does not go over RDMA.
+    /// Whether the node is on this host, and its socket has not failed.
+    fn is_local(&self) -> bool {
+        self.local.offer().is_some() && !self.local.chooser().has_failed(Transport::Local)
+    }
+
+    /// Chooses between the local socket and the network, for a frame that does not go over RDMA.
     fn path_of_frames(
         self: &Arc<Self>,
         path: PathChoice,
         send: &Outgoing,
         deadline: Instant,
-    ) -> PathKind {
+    ) -> Transport {
         match path {
-            PathChoice::Quic | PathChoice::Rdma => return PathKind::Quic,
+            PathChoice::Quic | PathChoice::Rdma | PathChoice::Tcp => return Transport::Quic,
             // A shared pool carries no frames.
-            PathChoice::Local if self.local.pool.offer.get().is_some() => return PathKind::Quic,
-            PathChoice::Local => return PathKind::Local,
-            PathChoice::Auto if self.local.offer().is_none() => return PathKind::Quic,
+            PathChoice::Local if self.local.pool.offer.get().is_some() => return Transport::Quic,
+            PathChoice::Local => return Transport::Local,
+            PathChoice::Auto if self.local.offer().is_none() => return Transport::Quic,
             PathChoice::Auto => {}
         }
         let left = deadline.saturating_duration_since(Instant::now());
@@ -120,8 +130,8 @@ impl NodeLink {
         let best = chooser.best(&ways, u64::MAX, now_ns());
         let chosen = chooser.choose(&ways, left.as_nanos() as u64, now_ns());
         drop(chooser);
-        let chosen = chosen.unwrap_or(PathKind::Quic);
-        if best.is_some_and(|best| best.path != chosen && best.path == PathKind::Local) {
+        let chosen = chosen.unwrap_or(Transport::Quic);
+        if best.is_some_and(|best| best.path != chosen && best.path == Transport::Local) {
             socket::begin_session(self); // too slow for this call, but later ones can use it
         }
         chosen
@@ -141,12 +151,12 @@ impl NodeLink {
         };
         [
             PathEstimate {
-                path: PathKind::Local,
+                path: Transport::Local,
                 call_ns: self.local.frames.expect_ns(&SOCKET_COST, rows, bytes),
                 setup_ns: socket_ns,
             },
             PathEstimate {
-                path: PathKind::Quic,
+                path: Transport::Quic,
                 call_ns: self.observed.expect_ns(&self.route.cost, rows, bytes),
                 setup_ns: dial_ns,
             },
@@ -169,7 +179,7 @@ pub(crate) async fn exchange(
     {
         return exchanged;
     }
-    if to.path_of_frames(path, &send, deadline) == PathKind::Local {
+    if to.path_of_frames(path, &send, deadline) == Transport::Local {
         let spare = (path == PathChoice::Auto).then(|| send.clone());
         let watch = CostTimer::of(&send, to.local.is_connected());
         let exchanged = socket::exchange(to, send, deadline).await;
@@ -179,6 +189,9 @@ pub(crate) async fn exchange(
         };
         tracing::debug!(node = %to.route.name, %why, "the local socket failed: on by quic");
         return by_quic(to, spare, deadline).await;
+    }
+    if send.kind != FrameKind::Control && to.may_take_tcp(path) {
+        return tcp::exchange(to, path, send, deadline).await;
     }
     by_quic(to, send, deadline).await
 }

@@ -1,9 +1,9 @@
 //! Decides whether a call to a node uses RDMA, and manages the session that it uses.
 //!
 //! With the path `auto`, no call waits for a set-up. A session is opened in the background once it
-//! would have paid for itself, and is used while it is cheaper than QUIC. With the path `rdma`,
-//! calls wait for the session, and fail if RDMA has never worked to this node. In both cases, later
-//! failures fall back to QUIC.
+//! would have paid for itself, and is used while it is cheaper than QUIC and TCP. With the path
+//! `rdma`, calls wait for the session, and fail if RDMA has never worked to this node. In both
+//! cases, later failures fall back to QUIC.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -14,7 +14,7 @@ use mneme_net::SingleFlight;
 use mneme_net::background::boxed;
 use mneme_net::rdma::{FramePair, Pair, ReadPair};
 use mneme_proto::ids::TableId;
-use mneme_proto::map::{PathCost, PathKind};
+use mneme_proto::map::PathCost;
 
 use super::links::NodeLink;
 use super::rdma_session::{MakePairs, RdmaSession};
@@ -24,7 +24,7 @@ use crate::limits::{
     CONNECT_TIMEOUT, PATH_REST_MAX, RDMA_GIVEN_UP_AFTER, RDMA_RENEWED_EVERY, RDMA_RETRIED_AFTER,
     RDMA_SLOW_FAILURE, RDMA_UNUSED_MAX,
 };
-use crate::options::PathChoice;
+use crate::options::{PathChoice, Transport};
 use crate::paths::adapter::Adapter;
 use crate::paths::choice::{Chooser, PathEstimate};
 use crate::paths::cost::{Observed, RDMA_FRAME_COST};
@@ -59,14 +59,12 @@ impl RdmaNode {
 impl NodeLink {
     /// Whether a call with this path choice should consider RDMA at all.
     pub(crate) fn may_take_rdma(&self, path: PathChoice) -> bool {
-        let is_local =
-            || self.local.offer().is_some() && !self.local.chooser().has_failed(PathKind::Local);
         match path {
             PathChoice::Auto => {
-                self.route.rdma.is_some() && !self.adapter().is_absent() && !is_local()
+                self.route.rdma.is_some() && !self.adapter().is_absent() && !self.is_local()
             }
             PathChoice::Rdma => true,
-            PathChoice::Local | PathChoice::Quic => false,
+            PathChoice::Local | PathChoice::Quic | PathChoice::Tcp => false,
         }
     }
 }
@@ -126,7 +124,7 @@ impl<P: Pair> RdmaPath<P> {
         let was_slow =
             now_ns() - begun_ns > RDMA_SLOW_FAILURE.as_nanos() as u64 || Instant::now() >= by;
         if is_to_blame && was_slow && !session.has_cost_time.swap(true, Ordering::Relaxed) {
-            self.flapping().failed(PathKind::Rdma, now_ns());
+            self.flapping().failed(Transport::Rdma, now_ns());
         }
     }
 
@@ -139,7 +137,7 @@ impl<P: Pair> RdmaPath<P> {
     fn estimate(&self, to: &NodeLink, rows: u64, bytes: u64, is_open: bool) -> [PathEstimate; 2] {
         [
             PathEstimate {
-                path: PathKind::Rdma,
+                path: Transport::Rdma,
                 call_ns: self.observed.expect_ns(&self.cost, rows, bytes),
                 setup_ns: if is_open {
                     0
@@ -149,8 +147,8 @@ impl<P: Pair> RdmaPath<P> {
             },
             // No set-up cost: the QUIC link is needed for RDMA too.
             PathEstimate {
-                path: PathKind::Quic,
-                call_ns: to.observed.expect_ns(&to.route.cost, rows, bytes),
+                path: Transport::Quic,
+                call_ns: to.network_ns(rows, bytes),
                 setup_ns: 0,
             },
         ]
@@ -166,10 +164,10 @@ impl<P: Pair> RdmaPath<P> {
         let chooser = self.chooser();
         let best = chooser.best(&self.estimate(to, 1, bytes, true), u64::MAX, now_ns());
         match self.live() {
-            None if chooser.has_failed(PathKind::Rdma) => Err("its set-up failed"),
+            None if chooser.has_failed(Transport::Rdma) => Err("its set-up failed"),
             None => Err("not worth its set-up yet"),
             Some(session) if session.is_stalled() => Err("it does not answer"),
-            Some(_) if insists || best.is_some_and(|way| way.path == PathKind::Rdma) => Ok(()),
+            Some(_) if insists || best.is_some_and(|way| way.path == Transport::Rdma) => Ok(()),
             Some(_) => Err("dearer"),
         }
     }
@@ -186,7 +184,7 @@ impl<P: Pair> RdmaPath<P> {
         let (live, now_ns) = (self.live(), now_ns());
         if !call.insists {
             let ways = self.estimate(to, call.rows, call.bytes, live.is_some());
-            if self.chooser().choose(&ways, u64::MAX, now_ns) != Some(PathKind::Rdma) {
+            if self.chooser().choose(&ways, u64::MAX, now_ns) != Some(Transport::Rdma) {
                 return Ok(None);
             }
         }
@@ -194,7 +192,7 @@ impl<P: Pair> RdmaPath<P> {
             session.used_ns.store(now_ns, Ordering::Relaxed);
             return Ok((!session.is_stalled()).then_some(session));
         }
-        if self.flapping().is_suspended(PathKind::Rdma, now_ns) {
+        if self.flapping().is_suspended(Transport::Rdma, now_ns) {
             return Ok(None);
         }
         let (background, open) = (to.background(), || {
@@ -203,9 +201,9 @@ impl<P: Pair> RdmaPath<P> {
         if call.insists && !to.rdma.has_worked() {
             let opened = self.opening.join(background, call.by, open).await;
             opened.unwrap_or(Err(NodeFault::Deadline("an RDMA session")))?;
-        } else if call.insists && !self.chooser().has_failed(PathKind::Rdma) {
+        } else if call.insists && !self.chooser().has_failed(Transport::Rdma) {
             self.opening.join(background, halfway(call.by), open).await;
-        } else if !call.insists || !self.chooser().is_suspended(PathKind::Rdma, now_ns) {
+        } else if !call.insists || !self.chooser().is_suspended(Transport::Rdma, now_ns) {
             drop(self.opening.begin(background, open));
         }
         Ok(self.live())
@@ -217,13 +215,13 @@ impl<P: Pair> RdmaPath<P> {
         }
         let opened = RdmaSession::open(&to, self.make, call.reads).await;
         let session = Arc::new(opened.inspect_err(|why| {
-            self.chooser().failed(PathKind::Rdma, now_ns());
+            self.chooser().failed(Transport::Rdma, now_ns());
             let is_told = call.insists && !to.rdma.has_worked();
             if why.is_final() && !is_told {
                 to.adapter().cannot(&to.route.name, why);
             }
         })?);
-        self.chooser().worked(PathKind::Rdma);
+        self.chooser().worked(Transport::Rdma);
         self.observed.forget();
         self.session.store(Some(session.clone()));
         to.rdma.has_worked.store(true, Ordering::Relaxed);
@@ -243,7 +241,7 @@ impl<P: Pair> RdmaPath<P> {
             {
                 worked = Instant::now();
                 if opened.elapsed() > PATH_REST_MAX {
-                    self.flapping().worked(PathKind::Rdma);
+                    self.flapping().worked(Transport::Rdma);
                 }
             }
             let unused = Duration::from_nanos(

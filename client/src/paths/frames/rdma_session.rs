@@ -9,7 +9,6 @@ use futures::future::try_join_all;
 use mneme_net::rdma::{Pair, RdmaError, Unconnected};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::TableId;
-use mneme_proto::map::PathKind;
 use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -20,6 +19,7 @@ use super::{Outgoing, quic};
 use crate::clock::now_ns;
 use crate::error::NodeFault;
 use crate::limits::CONNECT_TIMEOUT;
+use crate::options::Transport;
 use crate::paths::adapter::Adapter;
 use crate::paths::lease::Lease;
 
@@ -44,7 +44,7 @@ pub(crate) struct RdmaSession<P> {
 /// The fault for a node that cannot be reached over RDMA.
 pub(crate) fn no_path(why: impl ToString) -> NodeFault {
     NodeFault::NoPath {
-        path: PathKind::Rdma.word(),
+        path: Transport::Rdma.word(),
         why: why.to_string(),
     }
 }

@@ -11,7 +11,7 @@ use mneme_net::local::LocalLink;
 use mneme_net::{NetError, SingleFlight};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::FrameKind;
-use mneme_proto::map::{PathCost, PathKind};
+use mneme_proto::map::PathCost;
 
 use super::control::{ControlFault, response};
 use super::links::NodeLink;
@@ -20,6 +20,7 @@ use super::{Exchanged, Outgoing, quic, sort};
 use crate::clock::now_ns;
 use crate::error::NodeFault;
 use crate::limits::CONNECT_TIMEOUT;
+use crate::options::Transport;
 use crate::paths::choice::Chooser;
 use crate::paths::cost::Observed;
 use crate::paths::lease::LeaseState;
@@ -138,7 +139,7 @@ async fn start(to: Arc<NodeLink>) -> Result<(), NodeFault> {
             Ok(())
         }
         Err(why) => {
-            to.local.chooser().failed(PathKind::Local, now_ns());
+            to.local.chooser().failed(Transport::Local, now_ns());
             Err(why)
         }
     }
@@ -146,7 +147,7 @@ async fn start(to: Arc<NodeLink>) -> Result<(), NodeFault> {
 
 fn no_path(why: impl Into<String>) -> NodeFault {
     NodeFault::NoPath {
-        path: PathKind::Local.word(),
+        path: Transport::Local.word(),
         why: why.into(),
     }
 }
@@ -209,7 +210,7 @@ pub(super) async fn exchange(to: &Arc<NodeLink>, send: Outgoing, deadline: Insta
     let request = to.next_request();
     match session.call(send.kind, request, send.body, deadline).await {
         Ok(answer) => {
-            to.local.chooser().worked(PathKind::Local);
+            to.local.chooser().worked(Transport::Local);
             sort(answer, send.want)
         }
         Err(NetError::Deadline { waiting_for }) => {
@@ -217,7 +218,7 @@ pub(super) async fn exchange(to: &Arc<NodeLink>, send: Outgoing, deadline: Insta
         }
         Err(error) => {
             if error.is_link_lost() {
-                to.local.chooser().failed(PathKind::Local, now_ns());
+                to.local.chooser().failed(Transport::Local, now_ns());
             }
             Exchanged::failed(error)
         }

@@ -9,14 +9,14 @@ use mneme_memory::attached::{AttachError, AttachSpec, Attached};
 use mneme_proto::control::{AttachedShard, NodeResponse, PoolEntry};
 use mneme_proto::ids::{RegionId, ShardId, ShardIndex};
 use mneme_proto::limits::LOCAL_FILES_MAX;
-use mneme_proto::map::{PathKind, TableState};
+use mneme_proto::map::TableState;
 
 use super::MappedTable;
 use super::mapped::MappedShards;
 use super::session::ReadSession;
 use crate::clock::now_ns;
 use crate::limits::CONNECT_TIMEOUT;
-use crate::options::PathChoice;
+use crate::options::{PathChoice, Transport};
 use crate::paths::frames::control::ControlFault;
 use crate::paths::frames::links::{NodeLink, NodeLinks};
 use crate::router::Router;
@@ -39,7 +39,10 @@ impl MappedTable {
         let mut is_partial = false;
         for (route, shards) in router.shards_by_node() {
             let node = links.to(&route);
-            let rests = node.local.chooser().is_suspended(PathKind::Local, now_ns());
+            let rests = node
+                .local
+                .chooser()
+                .is_suspended(Transport::Local, now_ns());
             if node.local.offer().is_none() && self.pools_here(&route).is_empty() {
                 continue;
             }
@@ -82,8 +85,8 @@ impl MappedTable {
         self.install(router, nodes, fresh, is_partial);
         // Shards that have no memory yet are requested again, with growing pauses.
         match brought || !is_partial {
-            true => self.chooser().worked(PathKind::Local),
-            false => self.chooser().failed(PathKind::Local, now_ns()),
+            true => self.chooser().worked(Transport::Local),
+            false => self.chooser().failed(Transport::Local, now_ns()),
         }
     }
 

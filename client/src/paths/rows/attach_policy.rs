@@ -3,12 +3,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use mneme_proto::map::PathKind;
-
 use super::MappedTable;
 use crate::clock::{halfway, now_ns};
 use crate::limits::FLUSH_WAITED_BYTES;
-use crate::options::PathChoice;
+use crate::options::{PathChoice, Transport};
 use crate::paths::choice::PathEstimate;
 use crate::paths::cost::SOCKET_COST;
 use crate::paths::frames::links::{NodeLink, NodeLinks};
@@ -69,10 +67,10 @@ impl MappedTable {
             .of(router)
             .is_none_or(|m| m.shards.iter().all(Option::is_none));
         let chooser = self.chooser();
-        if chooser.is_suspended(PathKind::Local, now_ns()) {
+        if chooser.is_suspended(Transport::Local, now_ns()) {
             AttachDecision::Skip
         } else if is_first
-            && !chooser.has_failed(PathKind::Local)
+            && !chooser.has_failed(Transport::Local)
             && flush_bytes <= FLUSH_WAITED_BYTES
         {
             AttachDecision::Wait(halfway(by))
@@ -109,7 +107,7 @@ impl MappedTable {
             return AttachDecision::Skip;
         };
         if path == PathChoice::Local {
-            let rests = self.chooser().is_suspended(PathKind::Local, now_ns());
+            let rests = self.chooser().is_suspended(Transport::Local, now_ns());
             return match !rests || self.of(router).is_none() {
                 true => AttachDecision::Wait(by),
                 false => AttachDecision::Skip,
@@ -132,12 +130,12 @@ impl MappedTable {
         let setup_ns = u64::from(cost.setup_us.saturating_sub(connected_us)) * 1000 + dial_ns;
         let ways = [
             PathEstimate {
-                path: PathKind::Local,
+                path: Transport::Local,
                 call_ns: node.local.rows.expect_ns(cost, rows, bytes),
                 setup_ns: setup_ns.max(1), // never 0, because shards are missing
             },
             PathEstimate {
-                path: PathKind::Quic,
+                path: Transport::Quic,
                 call_ns: frames,
                 setup_ns: quic.setup_ns.min(socket.setup_ns),
             },
@@ -147,8 +145,8 @@ impl MappedTable {
         let best = chooser.best(&ways, u64::MAX, now_ns());
         let chosen = chooser.choose(&ways, left.as_nanos() as u64, now_ns());
         match (chosen, best.map(|way| way.path)) {
-            (Some(PathKind::Local), _) => AttachDecision::Wait(by),
-            (_, Some(PathKind::Local)) => AttachDecision::InBackground,
+            (Some(Transport::Local), _) => AttachDecision::Wait(by),
+            (_, Some(Transport::Local)) => AttachDecision::InBackground,
             _ => AttachDecision::Skip,
         }
     }

@@ -122,7 +122,7 @@ pub mod raw {
 
     use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
     use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-    use rustls::crypto::ring;
+    use rustls::crypto::{CryptoProvider, ring};
     use rustls::pki_types::pem::PemObject;
     use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
     use rustls::{DigitallySignedStruct, SignatureScheme};
@@ -176,18 +176,26 @@ pub mod raw {
         }
     }
 
-    pub fn client(dir: Option<&Path>, alpn: &[u8]) -> quinn::ClientConfig {
-        let builder =
-            rustls::ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-                .with_protocol_versions(&[&rustls::version::TLS13])
-                .expect("TLS 1.3 is there")
-                .dangerous()
-                .with_custom_certificate_verifier(Arc::new(AnyServer));
+    pub fn tls_client(
+        dir: Option<&Path>,
+        alpn: &[u8],
+        provider: CryptoProvider,
+    ) -> rustls::ClientConfig {
+        let builder = rustls::ClientConfig::builder_with_provider(Arc::new(provider))
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .expect("TLS 1.3 is there")
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(AnyServer));
         let mut config = match dir.map(pair) {
             Some((chain, key)) => builder.with_client_auth_cert(chain, key).expect("a pair"),
             None => builder.with_no_client_auth(),
         };
         config.alpn_protocols = vec![alpn.to_vec()];
+        config
+    }
+
+    pub fn client(dir: Option<&Path>, alpn: &[u8]) -> quinn::ClientConfig {
+        let config = tls_client(dir, alpn, ring::default_provider());
         quinn::ClientConfig::new(Arc::new(
             QuicClientConfig::try_from(config).expect("AES-128 is there"),
         ))

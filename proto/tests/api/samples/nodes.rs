@@ -87,6 +87,7 @@ pub fn node_requests() -> Vec<NodeRequest> {
             only: Some(vec![SHARD]),
         },
         NodeRequest::Digests { table: TABLE },
+        NodeRequest::TcpTicket,
     ]
 }
 
@@ -138,6 +139,7 @@ pub fn node_responses() -> Vec<NodeResponse> {
         super::recovery::inspected(),
         super::recovery::salvaged(),
         super::recovery::digests(),
+        NodeResponse::TcpTicket { ticket: [76; 32] },
     ]
 }
 

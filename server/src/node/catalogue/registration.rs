@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use mneme_memory::Pool;
 use mneme_memory::device::Owner;
 use mneme_net::catalogue::{CatalogueError, CatalogueLink};
+use mneme_net::tcp::TcpMode;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, HeldShard, NodeRegistration};
 use mneme_proto::ids::{ClusterId, Generation, Incarnation, NodeId, Revision};
 use mneme_proto::refusal::Refusal;
@@ -102,6 +103,8 @@ pub(crate) struct Applicant<'a> {
     pub(crate) host: Option<String>,
     /// The node's RDMA device, if it offers one.
     pub(crate) rdma: Option<&'a str>,
+    /// What the node offers over TCP.
+    pub(crate) tcp: TcpMode,
     pub(crate) pools: &'a [Arc<Pool>],
     pub(crate) directory: &'a DataDir,
     pub(crate) ownership: &'a Ownership,
@@ -203,7 +206,8 @@ impl Applicant<'_> {
         }
         Ok(
             Pools::new(self.pools, cluster, &self.address, self.host.as_deref())?
-                .with_rdma(self.rdma),
+                .with_rdma(self.rdma)
+                .with_tcp(self.tcp),
         )
     }
 }

@@ -1,28 +1,28 @@
-//! A pool of receive buffers for frames. Buffers are reused, so that a frame does not wait for
-//! allocation and zeroing. They grow with the bytes received, not with the length that a header
-//! claims (I-12). An idle connection holds no buffer.
+//! A pool of buffers for frames on Unix and TCP sockets. Buffers are reused, so that a frame does
+//! not wait for allocation and zeroing. They grow with the bytes received, not with the length that
+//! a header claims (I-12). An idle connection holds no buffer.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::limits::{LOCAL_BUFFER_BYTES_MIN, LOCAL_IDLE_BYTES_MAX};
 
-/// The buffer pool of one listener or link. The most recently used buffer is reused first, because
-/// it is still in the processor's caches.
+/// The buffer pool of one thread, endpoint or link. The most recently used buffer is reused first,
+/// because it is still in the processor's caches.
 #[derive(Debug, Default)]
-pub(super) struct Buffers {
+pub(crate) struct Buffers {
     idle: Mutex<Vec<Vec<u8>>>,
 }
 
 /// One buffer. Dropping it returns it to the pool.
 #[derive(Debug)]
-pub(super) struct Buffer {
+pub(crate) struct Buffer {
     bytes: Vec<u8>,
     home: Arc<Buffers>,
 }
 
 impl Buffers {
     /// Takes a buffer of at least `LOCAL_BUFFER_BYTES_MIN` bytes, with arbitrary contents.
-    pub(super) fn take(self: &Arc<Self>) -> Buffer {
+    pub(crate) fn take(self: &Arc<Self>) -> Buffer {
         let bytes = self.idle_of(LOCAL_BUFFER_BYTES_MIN);
         Buffer {
             bytes: bytes.unwrap_or_else(|| vec![0; LOCAL_BUFFER_BYTES_MIN]),
@@ -50,7 +50,7 @@ impl Buffer {
     /// Grows the buffer for a frame of `wanted` bytes, of which `arrived` have been received.
     /// Switches to an idle buffer if one is large enough. Otherwise it at most doubles, and only
     /// when it is full.
-    pub(super) fn grow(&mut self, arrived: usize, wanted: usize) {
+    pub(crate) fn grow(&mut self, arrived: usize, wanted: usize) {
         if self.bytes.len() >= wanted {
             return;
         }
@@ -63,7 +63,7 @@ impl Buffer {
         }
     }
 
-    pub(super) fn bytes_mut(&mut self) -> &mut [u8] {
+    pub(crate) fn bytes_mut(&mut self) -> &mut [u8] {
         &mut self.bytes
     }
 }

@@ -1,0 +1,248 @@
+//! The cache of hot rows of sealed tables. A sealed version never changes, so hits are exact.
+//!
+//! Each table has a cache of one generation, and a pull uses it only with a map of that generation
+//! (I-8). Hits count only within [`CACHE_LEASE`] of a pull that a node answered for the generation,
+//! which confirms the grant too (I-7, I-13). When half of that time has passed, the next pull sends
+//! at least one key to a node.
+//!
+//! The tables of a client share its `cache_bytes` equally, except that a small dense table takes
+//! only what it needs.
+
+mod rows;
+
+use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use arc_swap::ArcSwapOption;
+use mneme_proto::ids::TableGeneration;
+use mneme_proto::map::TableState;
+use mneme_proto::schema::TableKind;
+
+use crate::limits::CACHE_LEASE;
+use crate::options::Out;
+use crate::router::Router;
+use rows::RowCache;
+
+/// What a client's cache of hot rows has done.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
+#[non_exhaustive]
+pub struct CacheStats {
+    /// Keys whose rows came from the cache.
+    pub hits: u64,
+    /// Keys of sealed tables that the cache did not answer. Rows that were read in place count as
+    /// neither.
+    pub misses: u64,
+    /// The memory that the caches of the open tables take when they are full.
+    pub bytes: u64,
+}
+
+/// The caches of all tables of a client.
+#[derive(Debug, Default)]
+pub(crate) struct Caches {
+    bytes: u64,
+    /// The tables that use the cache, each with the most bytes that it has a use for.
+    tables: Mutex<Vec<(Weak<Slot>, u64)>>,
+    hits: AtomicU64,
+    misses: AtomicU64,
+}
+
+/// Holds the cache of a table's current generation. Another table may empty it to take its share.
+type Slot = ArcSwapOption<Version>;
+
+/// One table's part of the cache.
+#[derive(Debug)]
+pub(crate) struct TableCache {
+    all: Arc<Caches>,
+    slot: Arc<Slot>,
+}
+
+/// The cached rows of one generation.
+struct Version {
+    generation: TableGeneration,
+    rows: RowCache,
+    /// Until when hits count, on the lease clock.
+    valid_until_ns: AtomicU64,
+}
+
+/// What the cache has done for one pull.
+#[derive(Debug)]
+pub(crate) struct Lookup {
+    version: Arc<Version>,
+    /// The positions that the cache was asked for, and those that it left to the nodes.
+    asked: Vec<u32>,
+    misses: Vec<u32>,
+    /// When the rows had been copied. The pull's frames are sent later.
+    read_ns: u64,
+    /// Whether the pull must get an answer from a node. An RDMA READ is none.
+    pub(crate) must_confirm: bool,
+}
+
+impl Caches {
+    pub(crate) fn new(bytes: u64) -> Arc<Self> {
+        Arc::new(Self {
+            bytes,
+            ..Self::default()
+        })
+    }
+
+    pub(crate) const fn is_on(&self) -> bool {
+        self.bytes > 0
+    }
+
+    pub(crate) fn stats(&self) -> CacheStats {
+        let bytes = |(slot, _): &(Weak<Slot>, u64)| Some(slot.upgrade()?.load_full()?.rows.bytes());
+        CacheStats {
+            hits: self.hits.load(Ordering::Relaxed),
+            misses: self.misses.load(Ordering::Relaxed),
+            bytes: self.tables().iter().filter_map(bytes).sum(),
+        }
+    }
+
+    fn tables(&self) -> MutexGuard<'_, Vec<(Weak<Slot>, u64)>> {
+        self.tables.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Gives `slot` an empty cache for the map's generation. Caches that are larger than their new
+    /// share are dropped, and made again by their next pull.
+    fn allot(&self, slot: &Arc<Slot>, router: &Router) -> Arc<Version> {
+        let mut tables = self.tables();
+        if let Some(made) = slot
+            .load_full()
+            .filter(|v| v.generation == router.generation)
+        {
+            return made;
+        }
+        let row_bytes = router.spec.row_bytes() as usize;
+        let wanted = match router.spec.kind {
+            // Twice the rows, because keys do not spread evenly over the sets.
+            TableKind::Dense { rows } => RowCache::bytes_for(rows.saturating_mul(2), row_bytes),
+            TableKind::Hashed => u64::MAX,
+        };
+        let own = Arc::downgrade(slot);
+        tables.retain(|(other, _)| other.strong_count() > 0 && !other.ptr_eq(&own));
+        tables.push((own, wanted));
+        let share = fair_share(
+            self.bytes,
+            tables.iter().map(|(_, wanted)| *wanted).collect(),
+        );
+        for other in tables.iter().filter_map(|(other, _)| other.upgrade()) {
+            if other
+                .load()
+                .as_ref()
+                .is_some_and(|v| v.rows.bytes() > share)
+            {
+                other.store(None);
+            }
+        }
+        let made = Arc::new(Version {
+            generation: router.generation,
+            rows: RowCache::new(share.min(wanted), row_bytes),
+            valid_until_ns: AtomicU64::new(0),
+        });
+        slot.store(Some(made.clone()));
+        made
+    }
+}
+
+/// The most that one table may have of `bytes`, if each has what it wants up to that amount.
+fn fair_share(mut bytes: u64, mut wanted: Vec<u64>) -> u64 {
+    wanted.sort_unstable();
+    for (at, &least) in wanted.iter().enumerate() {
+        let share = bytes / (wanted.len() - at) as u64;
+        if least > share {
+            return share;
+        }
+        bytes -= least;
+    }
+    u64::MAX
+}
+
+impl TableCache {
+    pub(crate) fn new(all: &Arc<Caches>) -> Self {
+        Self {
+            all: all.clone(),
+            slot: Arc::default(),
+        }
+    }
+
+    /// Copies cached rows to `out`, and removes their positions from `pending`, where `None` means
+    /// all. Returns `None` if the pull does not use the cache. `is_current` says whether `router`
+    /// is the table's latest map. `clock` is read after the copy (I-7).
+    pub(crate) fn read(
+        &self,
+        (router, is_current): (&Router, bool),
+        (keys, pending): (&[u64], &mut Option<Vec<u32>>),
+        out: &mut Out<'_>,
+        clock: impl Fn() -> u64,
+    ) -> Option<Lookup> {
+        if pending.as_ref().is_some_and(Vec::is_empty) {
+            return None;
+        }
+        let version = self.version(router, is_current)?;
+        let asked = pending.take();
+        let asked = asked.unwrap_or_else(|| (0..keys.len() as u32).collect());
+        let mut misses = version.rows.read(keys, &asked, out);
+        let (read_ns, half_ns) = (clock(), CACHE_LEASE.as_nanos() as u64 / 2);
+        let must_confirm = read_ns + half_ns >= version.valid_until_ns.load(Ordering::Relaxed);
+        if must_confirm && misses.is_empty() {
+            misses.extend(asked.first());
+        }
+        let (hit, missed) = ((asked.len() - misses.len()) as u64, misses.len() as u64);
+        self.all.hits.fetch_add(hit, Ordering::Relaxed);
+        self.all.misses.fetch_add(missed, Ordering::Relaxed);
+        *pending = Some(misses.clone());
+        Some(Lookup {
+            version,
+            asked,
+            misses,
+            read_ns,
+            must_confirm,
+        })
+    }
+
+    fn version(&self, router: &Router, is_current: bool) -> Option<Arc<Version>> {
+        let (known, is_sealed) = (self.slot.load_full(), router.state == TableState::Sealed);
+        match known {
+            Some(known) if is_sealed && known.generation == router.generation => Some(known),
+            // A pull that began with an older map must not replace the newer rows.
+            _ if !is_current => None,
+            _ if is_sealed => Some(self.all.allot(&self.slot, router)),
+            Some(_) => {
+                let (mut tables, own) = (self.all.tables(), Arc::downgrade(&self.slot));
+                tables.retain(|(other, _)| !other.ptr_eq(&own));
+                self.slot.store(None);
+                None
+            }
+            None => None,
+        }
+    }
+}
+
+impl Lookup {
+    /// Stores the rows of a pull that is complete. `by_node` says whether a node answered it.
+    pub(crate) fn complete(&self, keys: &[u64], out: &Out<'_>, by_node: bool) {
+        if by_node {
+            let until_ns = self.read_ns + CACHE_LEASE.as_nanos() as u64;
+            let valid = &self.version.valid_until_ns;
+            valid.fetch_max(until_ns, Ordering::Relaxed);
+        }
+        self.version.rows.insert(keys, &self.misses, out);
+    }
+
+    /// For a pull that has failed in part: the positions of its hits, if they no longer count.
+    pub(crate) fn expired_hits(&self, now_ns: u64) -> impl Iterator<Item = u32> {
+        let is_over = now_ns >= self.version.valid_until_ns.load(Ordering::Relaxed);
+        let asked = self.asked.iter().copied();
+        asked.filter(move |at| is_over && self.misses.binary_search(at).is_err())
+    }
+}
+
+impl fmt::Debug for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "cached rows of generation {}", self.generation)
+    }
+}
+
+#[cfg(test)]
+mod tests;

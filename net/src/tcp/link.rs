@@ -1,0 +1,305 @@
+//! The dialer's side of TCP links: a pool of connections to one node, one for each concurrent call.
+
+use std::os::fd::AsRawFd;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use bytes::Bytes;
+use mneme_proto::codec;
+use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::frame::{FrameError, FrameKind};
+use mneme_proto::refusal::Refusal;
+use rustix::process::{Resource, getrlimit};
+use tokio::net::TcpStream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout_at;
+
+use super::handshake;
+use super::records::RecordError;
+use super::stream::{Fault, FrameStream};
+use crate::cert::Certificate;
+use crate::endpoint::Endpoint;
+use crate::error::{HandshakeFault, NetError};
+use crate::frames::frame_parts;
+use crate::handshake::of_alert;
+use crate::limits::{TCP_CONNECTIONS_PER_LINK, TCP_IDLE_CHECKED_AFTER, TCP_IDLE_KEPT};
+use crate::link::{Answer, Link};
+
+/// TCP connections to the node at the other end of a QUIC link. Clones share them.
+///
+/// The QUIC link vouches for the node: no connection is used once that link has closed, whether by
+/// expiry, revocation or silence, and all are replaced when it has moved to new certificates.
+#[derive(Debug, Clone)]
+pub struct TcpLink(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    endpoint: Endpoint,
+    quic: Link,
+    clear: bool,
+    /// Idle connections, the most recently used last.
+    idle: Mutex<Vec<Open>>,
+    /// One permit for each connection: idle, in use or being opened.
+    permits: Arc<Semaphore>,
+}
+
+#[derive(Debug)]
+struct Open {
+    stream: FrameStream,
+    /// The QUIC link's peer certificate when this connection was opened. The link gets a new
+    /// allocation each time it is renewed.
+    beside: Arc<Certificate>,
+    used: Instant,
+    _permit: OwnedSemaphorePermit,
+}
+
+/// A connection that is reserved for one call. Dropping it unused returns it to its link.
+#[derive(Debug)]
+pub struct TcpConnection {
+    link: TcpLink,
+    /// `None` during the call, so that a cancelled call closes the connection.
+    open: Option<Open>,
+}
+
+impl TcpLink {
+    /// Creates a link with TLS beside `quic`, which `endpoint` has dialled. It connects on demand.
+    #[must_use]
+    pub fn beside(endpoint: &Endpoint, quic: &Link) -> Self {
+        Self::new(endpoint, quic, false)
+    }
+
+    /// Like [`TcpLink::beside`], but without encryption. Each connection fetches a ticket over
+    /// `quic` first.
+    #[must_use]
+    pub fn in_the_clear(endpoint: &Endpoint, quic: &Link) -> Self {
+        Self::new(endpoint, quic, true)
+    }
+
+    fn new(endpoint: &Endpoint, quic: &Link, clear: bool) -> Self {
+        Self(Arc::new(Inner {
+            endpoint: endpoint.clone(),
+            quic: quic.clone(),
+            clear,
+            idle: Mutex::default(),
+            permits: Arc::new(Semaphore::new(TCP_CONNECTIONS_PER_LINK)),
+        }))
+    }
+
+    /// The QUIC link that this one exists beside.
+    #[must_use]
+    pub fn quic(&self) -> &Link {
+        &self.0.quic
+    }
+
+    /// Like [`Link::call`], on an idle connection or a new one. If the link has all the connections
+    /// that it may have and they are busy, the call goes over QUIC instead of waiting.
+    ///
+    /// # Errors
+    /// Those of [`TcpLink::connect`], before anything is sent, and of [`TcpConnection::call`].
+    /// [`NetError::Closed`] as soon as the QUIC link closes.
+    pub async fn call(
+        &self,
+        kind: FrameKind,
+        request: u64,
+        body: Vec<Bytes>,
+        deadline: Instant,
+    ) -> Result<Answer, NetError> {
+        let connection = match self.idle() {
+            Some(idle) => Some(idle),
+            None => Box::pin(self.connect(deadline)).await?,
+        };
+        let Some(connection) = connection else {
+            return self.0.quic.call(kind, request, body, deadline).await;
+        };
+        tokio::select! {
+            biased;
+            answer = connection.call(kind, request, body, deadline) => answer,
+            why = self.0.quic.closed_for() => Err(self.closed(why)),
+        }
+    }
+
+    /// Reserves an idle connection, if there is one. It never waits.
+    #[must_use]
+    pub fn idle(&self) -> Option<TcpConnection> {
+        if self.0.quic.is_closed() {
+            self.0.idle().clear();
+            return None;
+        }
+        let (now, certificate) = (Instant::now(), self.0.quic.certificate());
+        let is_old = |open: &Open| now - open.used > TCP_IDLE_KEPT;
+        loop {
+            let open = {
+                let mut idle = self.0.idle();
+                let old = idle.iter().take_while(|open| is_old(open)).count();
+                idle.drain(..old);
+                idle.pop()?
+            };
+            if Arc::ptr_eq(&open.beside, &certificate)
+                && !open.stream.is_worn()
+                && (now - open.used < TCP_IDLE_CHECKED_AFTER || open.stream.is_quiet())
+            {
+                return Some(self.reserved(open));
+            }
+        }
+    }
+
+    /// Opens a connection, which the current runtime then drives. Returns `None` if the link has
+    /// [`TCP_CONNECTIONS_PER_LINK`] already.
+    ///
+    /// # Errors
+    /// [`NetError::Handshake`] if the port is closed, the node refuses, or this process is short of
+    /// file descriptors; [`NetError::Deadline`]; [`NetError::Closed`] if the QUIC link is.
+    pub async fn connect(&self, deadline: Instant) -> Result<Option<TcpConnection>, NetError> {
+        if let Some(why) = self.0.quic.close_reason() {
+            return Err(self.closed(why));
+        }
+        let Ok(permit) = Arc::clone(&self.0.permits).try_acquire_owned() else {
+            return Ok(None);
+        };
+        let (beside, addr) = (self.0.quic.certificate(), self.0.quic.peer_addr());
+        let waiting_for = "a TCP connection";
+        let opened = timeout_at(deadline.into(), self.0.open(deadline)).await;
+        let opened = opened.map_err(|_| NetError::Deadline { waiting_for })?;
+        Ok(Some(self.reserved(Open {
+            stream: opened.map_err(|why| NetError::Handshake { addr, why })?,
+            beside,
+            used: Instant::now(),
+            _permit: permit,
+        })))
+    }
+
+    fn reserved(&self, open: Open) -> TcpConnection {
+        TcpConnection {
+            link: self.clone(),
+            open: Some(open),
+        }
+    }
+
+    fn closed(&self, why: String) -> NetError {
+        let addr = self.0.quic.peer_addr();
+        NetError::Closed { addr, why }
+    }
+}
+
+impl Inner {
+    fn idle(&self) -> MutexGuard<'_, Vec<Open>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Connects, authenticates, and waits for the node's greeting.
+    async fn open(&self, deadline: Instant) -> Result<FrameStream, HandshakeFault> {
+        let socket = TcpStream::connect(self.quic.peer_addr()).await;
+        let mut socket = socket.map_err(|error| other(Fault::Io(error)))?;
+        check_spare_files(&socket)?;
+        socket.set_nodelay(true).map_err(other)?;
+        let records = match self.clear {
+            true => None,
+            false => {
+                let expect = self.quic.peer().into();
+                Some(handshake::dial(&mut socket, &self.endpoint, expect).await?)
+            }
+        };
+        let mut stream = FrameStream::new(socket, records, self.endpoint.buffers());
+        if self.clear {
+            let ticket = vec![self.ticket(deadline).await?];
+            let hello = frame_parts(self.quic.version(), FrameKind::Control, 0, ticket);
+            stream.send(&hello.map_err(other)?).await.map_err(other)?;
+        }
+        match stream.receive(u32::MAX).await {
+            Ok((_, FrameKind::Control, _)) => Ok(stream),
+            Ok((_, _, refusal)) => Err(refused(&refusal)),
+            Err(fault @ Fault::Record(RecordError::Alert(alert))) => {
+                let not_after = self.endpoint.identity().not_after();
+                Err(of_alert(alert.into(), not_after).unwrap_or_else(|| other(fault)))
+            }
+            Err(fault) => Err(other(fault)),
+        }
+    }
+
+    async fn ticket(&self, deadline: Instant) -> Result<Bytes, HandshakeFault> {
+        let ask = vec![codec::encode_bytes(&NodeRequest::TcpTicket)];
+        let answer = self.quic.call(FrameKind::Control, 0, ask, deadline).await;
+        let Answer { kind, body, .. } = answer.map_err(other)?;
+        let body = body.into_contiguous();
+        if kind == FrameKind::Refused {
+            return Err(refused(&body));
+        }
+        match codec::decode(&body).map_err(other)? {
+            NodeResponse::TcpTicket { ticket } => Ok(Bytes::copy_from_slice(&ticket)),
+            _ => Err(other("the node did not answer with a ticket")),
+        }
+    }
+}
+
+impl TcpConnection {
+    /// Sends a request and waits for its answer. Dropping the future closes the connection, and
+    /// disturbs no other call.
+    ///
+    /// # Errors
+    /// [`NetError::TooLarge`] before anything is sent; [`NetError::Deadline`]; [`NetError::Closed`]
+    /// if this connection broke; [`NetError::Frame`] for a malformed or damaged answer. A refusal
+    /// is not an error but an answer of kind `Refused`.
+    pub async fn call(
+        mut self,
+        kind: FrameKind,
+        request: u64,
+        body: Vec<Bytes>,
+        deadline: Instant,
+    ) -> Result<Answer, NetError> {
+        let wire = self.link.0.quic.wire();
+        let body = match wire.request(kind, body) {
+            Ok(body) => body,
+            Err(refusal) => return Ok(Answer::refused(request, &refusal)),
+        };
+        let parts = frame_parts(wire.version, kind, request, body)?;
+        let mut open = self.open.take().expect("a connection makes one call");
+        let exchange = async {
+            open.stream.send(&parts).await?;
+            open.stream.receive(u32::MAX).await
+        };
+        let waiting_for = "the answer";
+        let (header, kind, body) = match timeout_at(deadline.into(), exchange).await {
+            Ok(Ok(received)) => received,
+            Ok(Err(Fault::Frame(bad))) => return Err(bad.error.into()),
+            Ok(Err(fault)) => return Err(self.link.closed(fault.to_string())),
+            Err(_) => return Err(NetError::Deadline { waiting_for }),
+        };
+        if header.request.get() != request {
+            let why = format!("answers request {}, not {request}", header.request);
+            let what = "answer";
+            return Err(FrameError::Malformed { what, why }.into());
+        }
+        open.used = Instant::now();
+        self.open = Some(open);
+        let body = wire.answer_today(kind, body)?.into();
+        Ok(Answer { header, kind, body })
+    }
+}
+
+impl Drop for TcpConnection {
+    fn drop(&mut self) {
+        if let Some(open) = self.open.take() {
+            self.link.0.idle().push(open);
+        }
+    }
+}
+
+/// Fails once half of the process's file descriptors are in use. QUIC needs none per node, so TCP
+/// must not take those that the program needs. The kernel gives out the lowest free number, which
+/// therefore counts the open files.
+fn check_spare_files(socket: &TcpStream) -> Result<(), HandshakeFault> {
+    match getrlimit(Resource::Nofile).current {
+        Some(limit) if socket.as_raw_fd() as u64 >= limit / 2 => Err(other(format!(
+            "this process uses half of the {limit} files that it may open: raise `ulimit -n`"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+fn refused(body: &[u8]) -> HandshakeFault {
+    codec::decode::<Refusal>(body).map_or_else(other, other)
+}
+
+fn other(why: impl std::fmt::Display) -> HandshakeFault {
+    HandshakeFault::Other(why.to_string())
+}

@@ -1,0 +1,146 @@
+//! A node's TCP port: accepts connections, authenticates them, and hands them to serving threads.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
+
+use mneme_proto::frame::{FRAME_MAGIC, FrameKind};
+use mneme_proto::refusal::Refusal;
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use super::handshake;
+use super::requests::{TcpArrival, refuse_stranger};
+use super::stream::FrameStream;
+use super::tickets::TcpTickets;
+use crate::background::boxed;
+use crate::cert::Certificate;
+use crate::endpoint::Endpoint;
+use crate::limits::{
+    HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, HTTP_ACCEPT_PAUSE, LOCAL_HELLO_BYTES_MAX, TCP_BACKLOG,
+    TCP_HANDSHAKES_WAITING_MAX,
+};
+use crate::semaphore::{FairSemaphore, Party};
+
+/// A bound TCP port.
+#[derive(Debug)]
+pub struct TcpListener {
+    socket: tokio::net::TcpListener,
+    tickets: Option<Arc<TcpTickets>>,
+}
+
+/// What the handshakes of a listener share.
+struct Handshakes {
+    endpoint: Endpoint,
+    tickets: Option<Arc<TcpTickets>>,
+    permits: FairSemaphore,
+    threads: Vec<mpsc::Sender<TcpArrival>>,
+    /// Count of authenticated connections, for assigning them to threads round-robin.
+    arrivals: AtomicUsize,
+}
+
+impl TcpListener {
+    /// Listens at `addr`; `[::]` takes IPv4 too. With `clear` it also admits connections without
+    /// encryption. Must be called within a runtime.
+    ///
+    /// # Errors
+    /// The operating system's error, most often that the port is in use.
+    pub fn bind(addr: SocketAddr, clear: bool) -> io::Result<Self> {
+        let socket = Socket::new(Domain::for_address(addr), Type::STREAM, Some(Protocol::TCP))?;
+        if addr.is_ipv6() {
+            socket.set_only_v6(!addr.ip().is_unspecified())?;
+        }
+        // Otherwise a restart would have to wait until the old connections have left TIME_WAIT.
+        socket.set_reuse_address(true)?;
+        socket.set_nonblocking(true)?;
+        socket.bind(&addr.into())?;
+        socket.listen(TCP_BACKLOG)?;
+        Ok(Self {
+            socket: tokio::net::TcpListener::from_std(socket.into())?,
+            tickets: clear.then(|| Arc::new(TcpTickets::new())),
+        })
+    }
+
+    /// The tickets for connections in the clear, if the listener admits those.
+    #[must_use]
+    pub fn tickets(&self) -> Option<Arc<TcpTickets>> {
+        self.tickets.clone()
+    }
+
+    /// Accepts connections until the future is dropped, and sends the authenticated ones to
+    /// `threads` in turn. Handshakes run on the current runtime, with the identity and the
+    /// revocations of `endpoint`. Hosts share the permits for handshakes fairly (I-12, I-13).
+    pub async fn run(self, endpoint: Endpoint, threads: Vec<mpsc::Sender<TcpArrival>>) {
+        let handshakes = Arc::new(Handshakes {
+            endpoint,
+            tickets: self.tickets,
+            permits: FairSemaphore::new(HANDSHAKES_MAX, TCP_HANDSHAKES_WAITING_MAX),
+            threads,
+            arrivals: AtomicUsize::new(0),
+        });
+        loop {
+            match self.socket.accept().await {
+                Ok((socket, addr)) => {
+                    tokio::spawn(boxed(handshakes.clone().admit(socket, addr)));
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "no TCP connection was accepted: too many open files?");
+                    tokio::time::sleep(HTTP_ACCEPT_PAUSE).await;
+                }
+            }
+        }
+    }
+}
+
+impl Handshakes {
+    async fn admit(self: Arc<Self>, socket: TcpStream, addr: SocketAddr) {
+        let admitting = async {
+            let permit = self.permits.clone().take(vec![Party::at(addr.ip())]).await;
+            let permit = permit.ok_or_else(|| io::Error::other("its host has too many"))?;
+            let (stream, certificate) = self.authenticate(socket).await?;
+            let arrival = TcpArrival::new(stream, certificate, addr, self.endpoint.guard())?;
+            io::Result::Ok((arrival, permit))
+        };
+        let admitted = timeout(HANDSHAKE_TIMEOUT, admitting).await;
+        let admitted = admitted.unwrap_or_else(|late| Err(late.into()));
+        self.endpoint.count_handshake(admitted.is_ok());
+        match admitted {
+            Ok((arrival, _permit)) => {
+                let turn = self.arrivals.fetch_add(1, Ordering::Relaxed) % self.threads.len();
+                // The send fails only when the node is stopping.
+                let _ = self.threads[turn].send(arrival).await;
+            }
+            Err(why) => tracing::debug!(%addr, %why, "a TCP handshake failed"),
+        }
+    }
+
+    async fn authenticate(&self, mut socket: TcpStream) -> io::Result<(FrameStream, Certificate)> {
+        socket.set_nodelay(true)?;
+        let (mut first, buffers) = ([0], self.endpoint.buffers());
+        socket.peek(&mut first).await?;
+        if first[0] != FRAME_MAGIC[0] {
+            let (records, certificate) = handshake::accept(&mut socket, &self.endpoint).await?;
+            return Ok((
+                FrameStream::new(socket, Some(records), buffers),
+                certificate,
+            ));
+        }
+        let mut stream = FrameStream::new(socket, None, buffers);
+        let hello = stream.receive(LOCAL_HELLO_BYTES_MAX).await;
+        let (_, kind, token) = hello.map_err(io::Error::other)?;
+        let tickets = self.tickets.as_ref().filter(|_| kind == FrameKind::Control);
+        if let Some(certificate) = tickets.and_then(|all| all.redeem(&token, Instant::now())) {
+            return Ok((stream, certificate));
+        }
+        let refusal = Refusal::PermissionDenied {
+            principal: "a peer without a valid ticket".into(),
+            action: "use TCP without encryption".into(),
+        };
+        refuse_stranger(&mut stream, &refusal).await;
+        Err(io::Error::other(refusal))
+    }
+}

@@ -1,0 +1,213 @@
+//! The server side of one authenticated TCP connection: its requests, one at a time.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use mneme_proto::codec;
+use mneme_proto::frame::FrameKind;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::version::WIRE_VERSION;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::records::Records;
+use super::stream::{Fault, FrameStream};
+use crate::buffers::Buffers;
+use crate::cert::{Certificate, Role};
+use crate::error::NetError;
+use crate::frames::{BadFrame, frame_parts};
+use crate::guard::Guard;
+use crate::limits::{REQUEST_READ_TIMEOUT, TCP_IDLE_TIMEOUT, TCP_WRITE_TIMEOUT};
+use crate::request::{refusal_of, refused_request};
+use crate::versions::Wire;
+
+/// An authenticated connection that is not yet registered with a runtime.
+#[derive(Debug)]
+pub struct TcpArrival {
+    socket: std::net::TcpStream,
+    records: Option<Box<Records>>,
+    peer: Peer,
+}
+
+/// The pool of buffers for one thread's connections.
+#[derive(Debug, Default)]
+pub struct TcpBuffers(Arc<Buffers>);
+
+/// The requests of one connection. Dropping it closes the connection, which fails the call that
+/// is waiting on it and no other.
+#[derive(Debug)]
+pub struct TcpRequests {
+    stream: FrameStream,
+    peer: Peer,
+    /// The id of the request to be answered next.
+    id: u64,
+    /// The wire version of that request, which its answer must use.
+    wire: Wire,
+}
+
+#[derive(Debug)]
+struct Peer {
+    certificate: Arc<Certificate>,
+    addr: SocketAddr,
+    guard: Arc<Guard>,
+    /// The guard's count of revocation lists when the certificate was last looked up in one.
+    checked: Option<u64>,
+}
+
+impl Peer {
+    /// Whether the certificate is neither expired nor revoked. It takes a lock only after the list
+    /// of revocations has changed.
+    fn is_valid(&mut self) -> bool {
+        let lists = Some(self.guard.lists());
+        if self.checked != lists && !self.guard.has_revoked(&self.certificate) {
+            self.checked = lists;
+        }
+        self.checked == lists && SystemTime::now() < self.certificate.ends()
+    }
+}
+
+impl TcpArrival {
+    pub(super) fn new(
+        stream: FrameStream,
+        certificate: Certificate,
+        addr: SocketAddr,
+        guard: Arc<Guard>,
+    ) -> io::Result<Self> {
+        let (socket, records) = stream.into_parts();
+        Ok(Self {
+            socket: socket.into_std()?,
+            records,
+            peer: Peer {
+                certificate: Arc::new(certificate),
+                addr,
+                guard,
+                checked: None,
+            },
+        })
+    }
+
+    /// Registers the connection with the current runtime. The dialer then waits for
+    /// [`TcpRequests::greet`] or [`TcpRequests::refuse`].
+    ///
+    /// # Errors
+    /// The operating system's error if the socket cannot be registered.
+    pub fn requests(self, buffers: &TcpBuffers) -> io::Result<TcpRequests> {
+        let socket = TcpStream::from_std(self.socket)?;
+        Ok(TcpRequests {
+            stream: FrameStream::new(socket, self.records, Arc::clone(&buffers.0)),
+            peer: self.peer,
+            id: 0,
+            wire: Wire::of(WIRE_VERSION, Role::Node),
+        })
+    }
+}
+
+impl TcpRequests {
+    /// The certificate that the peer showed: in the handshake, or when it fetched its ticket.
+    #[must_use]
+    pub fn certificate(&self) -> Arc<Certificate> {
+        Arc::clone(&self.peer.certificate)
+    }
+
+    /// The peer's address.
+    #[must_use]
+    pub const fn peer_addr(&self) -> SocketAddr {
+        self.peer.addr
+    }
+
+    /// Whether the connection uses TLS.
+    #[must_use]
+    pub const fn is_encrypted(&self) -> bool {
+        self.stream.is_encrypted()
+    }
+
+    /// Tells the dialer that it may send requests.
+    ///
+    /// # Errors
+    /// As [`TcpRequests::answer`].
+    pub async fn greet(&mut self) -> Result<(), NetError> {
+        self.answer(FrameKind::Control, Vec::new()).await
+    }
+
+    /// Reads the next request, and converts its body to the current wire version. Returns `None`
+    /// when the connection is to be closed: the peer has closed it, it was idle for
+    /// [`TCP_IDLE_TIMEOUT`], or the peer's certificate has expired or was revoked. A frame that is
+    /// malformed, damaged, of an unsupported version or too large is answered with a refusal here.
+    ///
+    /// # Errors
+    /// [`NetError::Frame`] after such a refusal, [`NetError::Deadline`] if a request's bytes do
+    /// not arrive, [`NetError::Closed`]. The connection is then of no further use.
+    pub async fn next(&mut self) -> Result<Option<(FrameKind, Bytes)>, NetError> {
+        let arriving = match timeout(TCP_IDLE_TIMEOUT, self.stream.begin()).await {
+            Ok(Ok(arriving)) => arriving,
+            Ok(Err(Fault::Ended)) | Err(_) => return Ok(None),
+            Ok(Err(fault)) => return Err(self.closed(&fault)),
+        };
+        let waiting_for = "the bytes of a request";
+        let received = timeout(REQUEST_READ_TIMEOUT, self.stream.finish(arriving, u32::MAX));
+        let (refusal, error) = match received.await {
+            Err(_) => return Err(NetError::Deadline { waiting_for }),
+            Ok(_) if !self.peer.is_valid() => return Ok(None),
+            Ok(Ok((header, kind, body))) => {
+                (self.id, self.wire.version) = (header.request.get(), header.version.get());
+                match self.wire.request_today(kind, body) {
+                    Ok(body) => return Ok(Some((kind, body))),
+                    Err(refusal) => (refusal.clone(), refused_request(&refusal)),
+                }
+            }
+            // The network has damaged the request. A refusal would be final, so none is sent, and
+            // the dialer repeats the request on another connection.
+            Ok(Err(Fault::Frame(bad))) if bad.is_damage() => return Err(bad.error.into()),
+            Ok(Err(Fault::Frame(BadFrame { request, error }))) => {
+                self.id = request;
+                (refusal_of(&error), error)
+            }
+            Ok(Err(fault)) => return Err(self.closed(&fault)),
+        };
+        // Report the request's error, even if the refusal cannot be sent.
+        let _ = self.refuse(&refusal).await;
+        Err(error.into())
+    }
+
+    /// Answers the request, and returns once the kernel has all of the answer.
+    ///
+    /// # Errors
+    /// After [`NetError::TooLarge`] the request can still be refused. After [`NetError::Deadline`]
+    /// (the peer does not read) or [`NetError::Closed`] the connection is unusable.
+    pub async fn answer(&mut self, kind: FrameKind, body: Vec<Bytes>) -> Result<(), NetError> {
+        let (kind, body) = self.wire.answer(kind, body);
+        let parts = frame_parts(self.wire.version, kind, self.id, body)?;
+        let waiting_for = "the other end to read its answer";
+        match timeout(TCP_WRITE_TIMEOUT, self.stream.send(&parts)).await {
+            Ok(sent) => sent.map_err(|fault| self.closed(&fault)),
+            Err(_) => Err(NetError::Deadline { waiting_for }),
+        }
+    }
+
+    /// Refuses the request as a whole, or the connection in place of the greeting.
+    ///
+    /// # Errors
+    /// As [`TcpRequests::answer`].
+    pub async fn refuse(&mut self, refusal: &Refusal) -> Result<(), NetError> {
+        let body = codec::encode_bytes(refusal);
+        self.answer(FrameKind::Refused, vec![body]).await
+    }
+
+    fn closed(&self, fault: &Fault) -> NetError {
+        NetError::Closed {
+            addr: self.peer.addr,
+            why: fault.to_string(),
+        }
+    }
+}
+
+/// Sends a refusal in place of the greeting. The connection is closed next, so errors are ignored.
+pub(super) async fn refuse_stranger(stream: &mut FrameStream, refusal: &Refusal) {
+    let body = vec![codec::encode_bytes(refusal)];
+    if let Ok(parts) = frame_parts(WIRE_VERSION, FrameKind::Refused, 0, body) {
+        let _ = stream.send(&parts).await;
+    }
+}

@@ -1,0 +1,263 @@
+//! Frames on a TCP connection, the same at both ends. A small frame takes one system call to send
+//! and one to receive. A large one is encrypted and sent in pieces, so that the receiver decrypts
+//! one piece while the sender encrypts the next.
+
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Poll, ready};
+
+use bytes::Bytes;
+use crc32c::crc32c_append;
+use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader, FrameKind};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
+use tokio::net::TcpStream;
+use zerocopy::{FromBytes, IntoBytes};
+
+use super::records::{
+    CONTENT_BYTES_MAX, HEADER_BYTES, OVERHEAD_BYTES, RECORD_BYTES_MAX, RecordError, Records,
+};
+use crate::buffers::{Buffer, Buffers};
+use crate::frames::{BadFrame, check_body, check_claim, malformed, parse_header};
+use crate::limits::{LOCAL_BUFFER_BYTES_MIN, TCP_RECORDS_PER_SEND};
+
+/// One end of a connection. After any error it must be dropped.
+#[derive(Debug)]
+pub(super) struct FrameStream {
+    socket: TcpStream,
+    /// `None` on a connection in the clear.
+    records: Option<Box<Records>>,
+    buffers: Arc<Buffers>,
+}
+
+/// A frame that arrived: its header, its kind and its body.
+pub(super) type Received = (FrameHeader, FrameKind, Bytes);
+
+/// A frame of which some bytes have arrived.
+///
+/// `buffer[..plain]` is the frame so far. With TLS, `buffer[opened..received]` is an incomplete
+/// record, and the gap before it is what the overhead of earlier records took.
+#[derive(Debug)]
+pub(super) struct Arriving {
+    buffer: Buffer,
+    plain: usize,
+    opened: usize,
+    received: usize,
+    /// In the clear: the CRC32C of the body so far.
+    crc: u32,
+}
+
+/// Why a frame could not be sent or received.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Fault {
+    #[error("the other end closed the TCP connection")]
+    Ended,
+    #[error("TCP: {0}")]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Record(#[from] RecordError),
+    #[error("{}", .0.error)]
+    Frame(BadFrame),
+}
+
+impl From<BadFrame> for Fault {
+    fn from(bad: BadFrame) -> Self {
+        Self::Frame(bad)
+    }
+}
+
+impl FrameStream {
+    pub(super) const fn new(
+        socket: TcpStream,
+        records: Option<Box<Records>>,
+        buffers: Arc<Buffers>,
+    ) -> Self {
+        Self {
+            socket,
+            records,
+            buffers,
+        }
+    }
+
+    pub(super) fn into_parts(self) -> (TcpStream, Option<Box<Records>>) {
+        (self.socket, self.records)
+    }
+
+    pub(super) const fn is_encrypted(&self) -> bool {
+        self.records.is_some()
+    }
+
+    /// Whether the connection should be replaced, because its keys are half used up.
+    pub(super) fn is_worn(&self) -> bool {
+        self.records.as_deref().is_some_and(Records::is_half_used)
+    }
+
+    /// Whether the peer has neither closed this idle connection nor sent anything on it. This asks
+    /// the kernel, because the runtime may not have run since the last call.
+    pub(super) fn is_quiet(&self) -> bool {
+        let peeked = rustix::net::recv(&self.socket, &mut [0; 1], rustix::net::RecvFlags::PEEK);
+        matches!(peeked, Err(rustix::io::Errno::AGAIN))
+    }
+
+    /// Sends a frame as `frame_parts` made it.
+    pub(super) async fn send(&mut self, parts: &[Bytes]) -> Result<(), Fault> {
+        let Some(records) = &mut self.records else {
+            return Ok(send_clear(&mut self.socket, parts).await?);
+        };
+        let mut left: usize = parts.iter().map(Bytes::len).sum();
+        let mut source = Parts(&[], parts.iter());
+        let mut buffer = self.buffers.take();
+        while left > 0 {
+            let mut filled = 0;
+            for _ in 0..left.div_ceil(CONTENT_BYTES_MAX).min(TCP_RECORDS_PER_SEND) {
+                let content = left.min(CONTENT_BYTES_MAX);
+                let record = &mut buffer.bytes_mut()[filled..][..content + OVERHEAD_BYTES];
+                source.copy_to(&mut record[HEADER_BYTES..][..content]);
+                records.seal(record)?;
+                (filled, left) = (filled + record.len(), left - content);
+            }
+            self.socket.write_all(&buffer.as_ref()[..filled]).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits for the first bytes of a frame. It takes a buffer only once they are there, so an idle
+    /// connection holds none.
+    pub(super) async fn begin(&mut self) -> Result<Arriving, Fault> {
+        poll_fn(|cx| {
+            ready!(self.socket.poll_read_ready(cx))?;
+            let mut buffer = self.buffers.take();
+            let mut free = ReadBuf::new(buffer.bytes_mut());
+            ready!(Pin::new(&mut self.socket).poll_read(cx, &mut free))?;
+            Poll::Ready(match free.filled().len() {
+                0 => Err(Fault::Ended),
+                received => Ok(Arriving {
+                    buffer,
+                    plain: 0,
+                    opened: 0,
+                    received,
+                    crc: 0,
+                }),
+            })
+        })
+        .await
+    }
+
+    /// Receives the rest of a frame whose body is at most `body_max` bytes. Bytes after the frame
+    /// are an error, because a connection carries one request at a time.
+    pub(super) async fn finish(
+        &mut self,
+        mut arriving: Arriving,
+        body_max: u32,
+    ) -> Result<Received, Fault> {
+        let (mut head, mut end) = (None, FRAME_HEADER_BYTES);
+        let (header, kind) = loop {
+            arriving.take_in(self.records.as_deref_mut())?;
+            if head.is_none()
+                && let Some(bytes) = arriving.buffer.as_ref()[..arriving.plain].first_chunk()
+            {
+                let (header, kind) = parse_header(bytes)?;
+                check_claim(&header, kind, body_max)?;
+                end += header.body_bytes.get() as usize;
+                head = Some((header, kind));
+            }
+            if let Some(head) = head.filter(|_| arriving.plain >= end) {
+                break head;
+            }
+            match self.socket.read(arriving.room_for(end)).await? {
+                0 => return Err(Fault::Ended),
+                received => arriving.received += received,
+            }
+        };
+        let request = header.request.get();
+        if arriving.plain > end || arriving.received > arriving.opened {
+            let why = "more bytes follow it before it is answered".into();
+            return Err(malformed(request, why).into());
+        }
+        let (found, expected) = (arriving.crc, header.body_crc.get());
+        let body = Bytes::from_owner(arriving.buffer).slice(FRAME_HEADER_BYTES..end);
+        if self.is_encrypted() {
+            check_body(&header, kind, &body)?;
+        } else if found != expected {
+            let error = FrameError::Crc { found, expected };
+            return Err(BadFrame { request, error }.into());
+        }
+        Ok((header, kind, body))
+    }
+
+    /// Receives a whole frame whose body is at most `body_max` bytes.
+    pub(super) async fn receive(&mut self, body_max: u32) -> Result<Received, Fault> {
+        let arriving = self.begin().await?;
+        self.finish(arriving, body_max).await
+    }
+}
+
+impl Arriving {
+    /// Decrypts or checksums the bytes that were received last, while they are in the cache.
+    fn take_in(&mut self, records: Option<&mut Records>) -> Result<(), RecordError> {
+        let bytes = &mut self.buffer.bytes_mut()[..self.received];
+        let Some(records) = records else {
+            let body = bytes.get(self.plain.max(FRAME_HEADER_BYTES)..);
+            self.crc = crc32c_append(self.crc, body.unwrap_or_default());
+            (self.plain, self.opened) = (self.received, self.received);
+            return Ok(());
+        };
+        while let Some(opened) = records.open(&mut bytes[self.plain..], self.opened - self.plain)? {
+            self.plain += opened.content_bytes;
+            self.opened += opened.record_bytes;
+        }
+        Ok(())
+    }
+
+    /// The free part of the buffer, for more of a frame of `frame_bytes`. It is never empty.
+    fn room_for(&mut self, frame_bytes: usize) -> &mut [u8] {
+        let overhead = frame_bytes / CONTENT_BYTES_MAX * OVERHEAD_BYTES + RECORD_BYTES_MAX;
+        let wanted = (frame_bytes + overhead).next_multiple_of(LOCAL_BUFFER_BYTES_MIN);
+        self.buffer.grow(self.received, wanted);
+        let bytes = self.buffer.bytes_mut();
+        if self.received == bytes.len() {
+            // The peer sends short or padded records, whose overhead has filled the buffer.
+            bytes.copy_within(self.opened..self.received, self.plain);
+            self.received -= self.opened - self.plain;
+            self.opened = self.plain;
+        }
+        &mut bytes[self.received..]
+    }
+}
+
+/// Sends a frame without copying it, with the CRC32C of its body in the header.
+async fn send_clear(socket: &mut TcpStream, parts: &[Bytes]) -> io::Result<()> {
+    let (header, body) = parts.split_first().expect("a frame has a header");
+    let mut header = FrameHeader::read_from_bytes(header).expect("the header is a part of its own");
+    let crc = body.iter().fold(0, |crc, part| crc32c_append(crc, part));
+    header.body_crc = crc.into();
+    let mut slices = Vec::with_capacity(parts.len());
+    slices.push(IoSlice::new(header.as_bytes()));
+    slices.extend(body.iter().map(|part| IoSlice::new(part)));
+    let mut slices = &mut slices[..];
+    while !slices.is_empty() {
+        let sent = socket.write_vectored(slices).await?;
+        IoSlice::advance_slices(&mut slices, sent);
+    }
+    Ok(())
+}
+
+/// The unsent bytes of a frame: the rest of one part, and the parts after it.
+struct Parts<'a>(&'a [u8], std::slice::Iter<'a, Bytes>);
+
+impl Parts<'_> {
+    fn copy_to(&mut self, mut out: &mut [u8]) {
+        while !out.is_empty() {
+            if self.0.is_empty() {
+                self.0 = self.1.next().expect("the caller has counted the bytes");
+            }
+            let (now, later) = self.0.split_at(self.0.len().min(out.len()));
+            let (filled, rest) = out.split_at_mut(now.len());
+            filled.copy_from_slice(now);
+            (self.0, out) = (later, rest);
+        }
+    }
+}
+
+const _: () = assert!(TCP_RECORDS_PER_SEND * RECORD_BYTES_MAX <= LOCAL_BUFFER_BYTES_MIN);

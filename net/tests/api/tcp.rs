@@ -1,0 +1,352 @@
+//! Links over TCP, with TLS and in the clear: calls, limits, certificates and bad input.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use bytes::Bytes;
+use futures::future::join_all;
+use mneme_net::cert::issue_between;
+use mneme_net::limits::TCP_CONNECTIONS_PER_LINK;
+use mneme_net::tcp::{TcpBuffers, TcpLink, TcpListener, TcpRequests, TcpTickets};
+use mneme_net::{Endpoint, HandshakeFault, Identity, LinkOptions, NetError, Role};
+use mneme_proto::codec;
+use mneme_proto::control::NodeResponse;
+use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
+use mneme_proto::limits::FRAME_BODY_BYTES_MAX;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::revocation::Revocation;
+use mneme_proto::version::ALPN;
+use zerocopy::IntoBytes;
+
+use crate::support::{Authority, in_ms, raw, soon, until};
+
+/// A node that echoes pulls over TCP and holds other requests there. Over QUIC it answers every
+/// request with a ticket.
+struct Node {
+    authority: Authority,
+    endpoint: Endpoint,
+    tickets: Arc<TcpTickets>,
+}
+
+impl Node {
+    fn start() -> Self {
+        let authority = Authority::new();
+        let bind = || {
+            let endpoint = authority.node();
+            let listener = TcpListener::bind(endpoint.local_addr(), true).ok()?;
+            Some((endpoint, listener))
+        };
+        let (endpoint, listener) = (0..8).find_map(|_| bind()).expect("a free port");
+        let tickets = listener.tickets().unwrap();
+        let (queue, mut arrivals) = tokio::sync::mpsc::channel(1);
+        tokio::spawn(listener.run(endpoint.clone(), vec![queue]));
+        tokio::spawn(async move {
+            while let Some(arrival) = arrivals.recv().await {
+                tokio::spawn(echo(arrival.requests(&TcpBuffers::default()).unwrap()));
+            }
+        });
+        tokio::spawn(issue_tickets(endpoint.clone(), tickets.clone()));
+        Self {
+            authority,
+            endpoint,
+            tickets,
+        }
+    }
+
+    /// A link with TLS and one in the clear, beside one QUIC link.
+    async fn links(&self, dialer: &Endpoint) -> [TcpLink; 2] {
+        let quic = dialer.connect(self.endpoint.local_addr(), Role::Node, soon());
+        let quic = quic.await.unwrap();
+        [TcpLink::beside, TcpLink::in_the_clear].map(|new| new(dialer, &quic))
+    }
+
+    /// Runs a blocking peer against the node's TCP port.
+    async fn raw<T: Send + 'static>(
+        &self,
+        peer: impl FnOnce(SocketAddr) -> T + Send + 'static,
+    ) -> T {
+        let addr = self.endpoint.local_addr();
+        tokio::task::spawn_blocking(move || peer(addr))
+            .await
+            .unwrap()
+    }
+
+    fn ticket(&self) -> [u8; 32] {
+        let identity = self.authority.identity(Role::Client, "c1");
+        let issued = self.tickets.issue(identity.certificate(), Instant::now());
+        issued.unwrap()
+    }
+
+    fn revoke(&self, name: &str) {
+        self.endpoint.guard().revoke(&[Revocation {
+            name: name.into(),
+            role: None,
+            issued_until_ms: u64::MAX,
+        }]);
+    }
+}
+
+async fn echo(mut requests: TcpRequests) -> Result<(), NetError> {
+    requests.greet().await?;
+    while let Some((kind, body)) = requests.next().await? {
+        match kind {
+            FrameKind::Pull => requests.answer(FrameKind::Pulled, vec![body]).await?,
+            _ => std::future::pending().await,
+        }
+    }
+    Ok(())
+}
+
+async fn issue_tickets(endpoint: Endpoint, tickets: Arc<TcpTickets>) {
+    while let Some(link) = endpoint.accept().await {
+        let tickets = tickets.clone();
+        tokio::spawn(async move {
+            while let Some(mut request) = link.next().await {
+                let _ = request.read().await;
+                let ticket = tickets.issue(&link.certificate(), Instant::now()).unwrap();
+                let answer = codec::encode_bytes(&NodeResponse::TcpTicket { ticket });
+                let _ = request.answer(FrameKind::Control, vec![answer]).await;
+            }
+        });
+    }
+}
+
+fn pattern(bytes: usize) -> Bytes {
+    (0..bytes).map(|at| (at % 251) as u8).collect()
+}
+
+async fn check(link: &TcpLink, body: Bytes) {
+    let parts = vec![body.slice(..body.len() / 3), body.slice(body.len() / 3..)];
+    let answer = link.call(FrameKind::Pull, 7, parts, soon()).await.unwrap();
+    assert_eq!(answer.kind, FrameKind::Pulled);
+    assert!(answer.body.into_contiguous() == body, "{} B", body.len());
+}
+
+/// A frame with the checksum of its body.
+fn frame(kind: FrameKind, body: &[u8]) -> Vec<u8> {
+    [FrameHeader::checked(kind, 9, body).as_bytes(), body].concat()
+}
+
+/// Reads a frame. Returns `None` if the node closes the connection instead.
+fn read_frame(from: &mut impl Read) -> Option<(FrameKind, Vec<u8>)> {
+    let mut header = [0; FRAME_HEADER_BYTES];
+    if let Err(error) = from.read_exact(&mut header) {
+        assert_ne!(
+            error.kind(),
+            std::io::ErrorKind::WouldBlock,
+            "it stays open"
+        );
+        return None;
+    }
+    let (header, kind) = FrameHeader::parse(&header).ok()?;
+    let mut body = vec![0; header.body_bytes.get() as usize];
+    from.read_exact(&mut body).unwrap();
+    Some((kind, body))
+}
+
+fn connect(addr: SocketAddr) -> TcpStream {
+    let socket = TcpStream::connect(addr).unwrap();
+    let patience = Duration::from_secs(20);
+    socket.set_read_timeout(Some(patience)).unwrap();
+    socket
+}
+
+/// Connects in the clear. Returns the connection if the node greets it.
+fn enter(addr: SocketAddr, ticket: [u8; 32]) -> Option<TcpStream> {
+    let mut socket = connect(addr);
+    socket
+        .write_all(&frame(FrameKind::Control, &ticket))
+        .unwrap();
+    (read_frame(&mut socket)?.0 == FrameKind::Control).then_some(socket)
+}
+
+fn with_rustls(addr: SocketAddr, config: rustls::ClientConfig) -> impl Read + Write {
+    let tls = rustls::ClientConnection::new(Arc::new(config), "mneme".try_into().unwrap());
+    rustls::StreamOwned::new(tls.unwrap(), connect(addr))
+}
+
+#[tokio::test]
+async fn frames_of_every_size_arrive_whole_on_one_connection() {
+    let node = Node::start();
+    let largest = pattern(FRAME_BODY_BYTES_MAX as usize);
+    for link in node.links(&node.authority.dialer()).await {
+        let around = |edge: usize| (edge - 1..=edge + 1).map(|n| n - FRAME_HEADER_BYTES);
+        let edges = [25, 1 << 14, 3 << 14, (1 << 16) - 88, 1 << 16, 1 << 20];
+        for bytes in edges.into_iter().flat_map(around).chain([largest.len()]) {
+            check(&link, largest.slice(..bytes)).await;
+        }
+        let too_large = vec![largest.clone(), pattern(1)];
+        let refused = link.call(FrameKind::Pull, 1, too_large, soon()).await;
+        assert!(matches!(refused, Err(NetError::TooLarge { .. })));
+        check(&link, pattern(1)).await;
+    }
+    assert_eq!(node.endpoint.stats().handshakes, 3);
+}
+
+/// The records are those of TLS 1.3: rustls reads and writes them, with each cipher, and may cut a
+/// frame into records of any size.
+#[tokio::test]
+async fn rustls_speaks_with_the_record_layer() {
+    let node = Node::start();
+    let dir = node.authority.identity(Role::Client, "c1").dir().to_owned();
+    for (suite, record_bytes) in [(0, None), (1, Some(32)), (2, Some(1000))] {
+        let mut provider = rustls::crypto::ring::default_provider();
+        provider.cipher_suites = vec![provider.cipher_suites[suite]];
+        let mut config = raw::tls_client(Some(&dir), ALPN, provider);
+        config.max_fragment_size = record_bytes;
+        let body = pattern(200_000);
+        node.raw(move |addr| {
+            let mut tls = with_rustls(addr, config);
+            assert_eq!(read_frame(&mut tls), Some((FrameKind::Control, vec![])));
+            for _ in 0..2 {
+                tls.write_all(&frame(FrameKind::Pull, &body)).unwrap();
+                assert!(read_frame(&mut tls) == Some((FrameKind::Pulled, body.to_vec())));
+            }
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn calls_that_wait_or_are_cancelled_hold_no_other_up() {
+    let node = Node::start();
+    for link in node.links(&node.authority.dialer()).await {
+        let opening = (0..TCP_CONNECTIONS_PER_LINK).map(|_| link.connect(soon()));
+        let all = join_all(opening).await.into_iter();
+        let mut held: Vec<_> = all.map(|opened| opened.unwrap().unwrap()).collect();
+        let beyond = link.call(FrameKind::Pull, 1, vec![], soon()).await.unwrap();
+        assert_eq!(beyond.kind, FrameKind::Control, "it went over QUIC");
+
+        let unanswered = held.remove(0).call(FrameKind::Push, 2, vec![], soon());
+        drop(held);
+        tokio::select! {
+            biased;
+            _ = unanswered => panic!("a push is never answered"),
+            () = check(&link, pattern(10)) => {}
+        }
+        let late = link.call(FrameKind::Push, 3, vec![], in_ms(20)).await;
+        assert!(matches!(late, Err(NetError::Deadline { .. })), "{late:?}");
+        check(&link, pattern(10)).await;
+        assert!(link.connect(soon()).await.unwrap().is_some());
+    }
+}
+
+/// I-12, I-13: nobody gets a greeting without a certificate of the cluster or an unused ticket.
+#[tokio::test]
+async fn strangers_are_turned_away() {
+    let node = Node::start();
+    let (ticket, other) = (node.ticket(), Authority::new());
+    let foreign = other.identity(Role::Client, "c1").dir().to_owned();
+    let own = node.authority.dir_of(Role::Client, "c1");
+    node.raw(move |addr| {
+        assert!(enter(addr, [7; 32]).is_none());
+        assert!(enter(addr, ticket).is_some());
+        assert!(enter(addr, ticket).is_none());
+        for (dir, alpn) in [(None, ALPN), (Some(&*foreign), ALPN), (Some(&*own), b"h2")] {
+            let config = raw::tls_client(dir, alpn, rustls::crypto::ring::default_provider());
+            assert_eq!(read_frame(&mut with_rustls(addr, config)), None);
+        }
+        let claim = FrameHeader::new(FrameKind::Push, 1, FRAME_BODY_BYTES_MAX);
+        for first in [b"GET / HTTP/1.1\r\n\r\n", claim.as_bytes()] {
+            let mut socket = connect(addr);
+            socket.write_all(first).unwrap();
+            assert_eq!(read_frame(&mut socket), None);
+        }
+    })
+    .await;
+    let failed = || node.endpoint.stats().handshakes_failed;
+    until("all are counted", || failed() == 7).await;
+}
+
+/// I-12: a bad frame ends its own connection, with a refusal unless the network may be at fault.
+#[tokio::test]
+async fn bad_frames_end_their_connection() {
+    let node = Node::start();
+    let good = frame(FrameKind::Pull, b"some keys");
+    let changed = |at: usize, byte: u8| {
+        let mut frame = good.clone();
+        frame[at] = byte;
+        frame
+    };
+    for (bytes, said) in [
+        (changed(1, b'X'), Some("not a mneme frame")),
+        (changed(4, 99), Some("version")),
+        (changed(6, 99), Some("unknown frame kind")),
+        (changed(19, 0xff), Some("over the limit")),
+        (good.repeat(2), Some("more bytes follow")),
+        (changed(30, 0), None),
+    ] {
+        let ticket = node.ticket();
+        node.raw(move |addr| {
+            let mut socket = enter(addr, ticket).unwrap();
+            socket.write_all(&bytes).unwrap();
+            if let Some(said) = said {
+                let refusal: Refusal = codec::decode(&read_frame(&mut socket).unwrap().1).unwrap();
+                assert!(refusal.to_string().contains(said), "{refusal}");
+            }
+            assert_eq!(read_frame(&mut socket), None);
+        })
+        .await;
+    }
+    for link in node.links(&node.authority.dialer()).await {
+        check(&link, pattern(10)).await;
+    }
+}
+
+/// The node checks the certificate itself: these connections are held past their QUIC link's end.
+#[tokio::test]
+async fn connections_end_with_their_certificate() {
+    let node = Node::start();
+    let (dir, end) = (
+        node.authority.dir_of(Role::Client, "brief"),
+        SystemTime::now() + Duration::from_secs(2),
+    );
+    let (ca, begin) = (node.authority.path(), end - Duration::from_secs(3600));
+    issue_between(&ca, Role::Client, "brief", &dir, begin, end).unwrap();
+    let brief = Identity::load(&dir).unwrap();
+    let ends = brief.certificate().ends();
+    let brief = Endpoint::dialer(brief, LinkOptions::default()).unwrap();
+    let mut held = Vec::new();
+    for dialer in [brief, node.authority.dialer()] {
+        for link in node.links(&dialer).await {
+            check(&link, pattern(10)).await;
+            held.push((link.idle().unwrap(), link));
+        }
+    }
+    node.revoke("c1");
+    until("the expiry", || SystemTime::now() >= ends).await;
+    for (connection, link) in held {
+        let called = connection.call(FrameKind::Pull, 1, vec![], soon()).await;
+        assert!(matches!(called, Err(NetError::Closed { .. })), "{called:?}");
+        let again = link.call(FrameKind::Pull, 1, vec![], soon()).await;
+        assert!(again.unwrap_err().is_link_lost());
+    }
+}
+
+/// The dialer checks the node's certificate at the TCP port too.
+#[tokio::test]
+async fn another_node_at_the_tcp_port_is_refused() {
+    let authority = Authority::new();
+    let (node, listener) = (0..8)
+        .map(|_| authority.node())
+        .find_map(|node| {
+            Some((
+                node.clone(),
+                TcpListener::bind(node.local_addr(), false).ok()?,
+            ))
+        })
+        .unwrap();
+    let other = Endpoint::dialer(authority.identity(Role::Node, "n2"), LinkOptions::default());
+    tokio::spawn(listener.run(other.unwrap(), vec![tokio::sync::mpsc::channel(1).0]));
+    let dialer = authority.dialer();
+    let quic = dialer.connect(node.local_addr(), Role::Node, soon()).await;
+    let refused = TcpLink::beside(&dialer, &quic.unwrap())
+        .connect(soon())
+        .await;
+    let Err(NetError::Handshake { why, .. }) = refused else {
+        panic!("{refused:?}");
+    };
+    assert!(matches!(why, HandshakeFault::Name { .. }), "{why}");
+}

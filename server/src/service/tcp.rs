@@ -1,0 +1,111 @@
+//! Serves requests over TCP. Each connection carries one request at a time, and its own task
+//! answers it. The certificate of its handshake, or of its ticket, identifies the caller.
+
+use std::rc::Rc;
+use std::time::Instant;
+
+use mneme_net::tcp::{TcpArrival, TcpBuffers, TcpRequests};
+use mneme_net::{Certificate, NetError, Party};
+use mneme_proto::control::NodeResponse;
+use mneme_proto::frame::FrameKind;
+use mneme_proto::refusal::Refusal;
+use tokio::sync::mpsc;
+
+use super::{Background, Caller, Service};
+
+/// Serves the connections that are assigned to this thread.
+pub(super) async fn serve<B: Background>(
+    service: &Rc<Service<B>>,
+    mut arrivals: mpsc::Receiver<TcpArrival>,
+) {
+    let buffers = TcpBuffers::default();
+    while let Some(arrival) = arrivals.recv().await {
+        let (service, requests) = (Rc::clone(service), arrival.requests(&buffers));
+        tokio::task::spawn_local(async move {
+            match requests {
+                Ok(requests) => {
+                    // A closed connection or a cancelled call is normal, so only log it.
+                    if let Err(error) = admit(&service, requests).await {
+                        tracing::debug!(%error, "a TCP connection ended");
+                    }
+                }
+                Err(error) => tracing::warn!(%error, "a TCP connection cannot be served"),
+            }
+        });
+    }
+}
+
+/// Serves a connection if the node's limit allows it. Hosts and principals share that limit fairly
+/// (I-13).
+async fn admit<B: Background>(
+    service: &Service<B>,
+    mut requests: TcpRequests,
+) -> Result<(), NetError> {
+    let certificate = requests.certificate();
+    let parties = vec![
+        Party::at(requests.peer_addr().ip()),
+        Party::Principal(certificate.principal.clone()),
+    ];
+    let metrics = &service.engine.metrics;
+    let Some(_permit) = service.limits.tcp.try_take(parties) else {
+        let why = "the node serves as many TCP connections of this client as it may".into();
+        let refusal = Refusal::Unavailable { why };
+        metrics.refused(&refusal);
+        return requests.refuse(&refusal).await;
+    };
+    metrics.tcp_connections.inc();
+    let served = serve_connection(service, &certificate, &mut requests).await;
+    metrics.tcp_connections.dec();
+    served
+}
+
+async fn serve_connection<B: Background>(
+    service: &Service<B>,
+    certificate: &Certificate,
+    requests: &mut TcpRequests,
+) -> Result<(), NetError> {
+    let caller = Caller {
+        certificate,
+        local: None,
+    };
+    let answered = match requests.is_encrypted() {
+        true => &service.engine.metrics.by_tcp,
+        false => &service.engine.metrics.by_tcp_clear,
+    };
+    requests.greet().await?;
+    while let Some((kind, body)) = requests.next().await? {
+        if kind == FrameKind::Control && !requests.is_encrypted() {
+            // Answers to control requests contain tickets and remote keys.
+            let refusal = Refusal::Mode {
+                mode: "a control request over TCP in the clear".into(),
+                why: "it is not encrypted: send it over QUIC".into(),
+            };
+            requests.refuse(&refusal).await?;
+            continue;
+        }
+        let answer = service.answer(caller, kind, body).await;
+        answered.inc();
+        // A connection carries one call at a time, so closing it ends only this one.
+        let Some(answer) = answer else { return Ok(()) };
+        let sent = requests.answer(answer.kind, answer.body).await;
+        service.busy.begin();
+        sent?;
+    }
+    Ok(())
+}
+
+impl<B: Background> Service<B> {
+    /// Issues a ticket for one connection in the clear.
+    pub(super) fn tcp_ticket(&self, caller: Caller<'_>) -> Result<NodeResponse, Refusal> {
+        let tickets = self.tcp_tickets.as_ref().ok_or_else(|| Refusal::Mode {
+            mode: "TCP without encryption".into(),
+            why: "this node was not started with --tcp clear".into(),
+        })?;
+        match tickets.issue(caller.certificate, Instant::now()) {
+            Some(ticket) => Ok(NodeResponse::TcpTicket { ticket }),
+            None => Err(Refusal::Unavailable {
+                why: "this client has too many unused tickets".into(),
+            }),
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! The `tcp` path of real nodes: when it is taken, with which encryption, and what its faults cost.
+
+use std::time::{Duration, Instant};
+
+use mneme_client::blocking::Client;
+use mneme_client::{ClientSettings, PathChoice, PullOptions, TcpMode, Transport};
+use mneme_tests::hosts::Hosts;
+use mneme_tests::limits::SOON;
+use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd};
+use mneme_tests::{Dev, Trio, http, wait_until};
+
+/// A node whose clients are like those of another host.
+fn far(tcp: &str) -> Dev {
+    Dev::start_with(&["--nodes", "1", "--no-local", "--tcp", tcp])
+}
+
+fn client(dev: &Dev, path: PathChoice, tcp: TcpMode) -> Client {
+    let mut settings = ClientSettings::load(dev.config()).unwrap();
+    (settings.config.path, settings.tcp) = (path, tcp);
+    Client::connect_with_settings(settings).unwrap()
+}
+
+/// Requests answered by `tcp` and by `tcp-clear`.
+fn answered(dev: &mut Dev) -> [f64; 2] {
+    let metrics = dev.process().metrics();
+    let series = |path| format!("mneme_answered_total{{path=\"{path}\"}}");
+    ["tcp", "tcp-clear"].map(|path| http::series(&metrics, &series(path)).unwrap())
+}
+
+fn chosen(rows: &Rows) -> Option<Transport> {
+    let paths = rows.table.where_key(1).unwrap().paths;
+    let chosen = paths.iter().find(|path| path.chosen);
+    chosen.map(|path| path.transport)
+}
+
+/// Adds one to the row of key 1, and checks that every push so far took effect once (I-2).
+fn step(rows: &Rows, steps: &mut f32) {
+    rows.gradient(&[1], &[-1.0]);
+    *steps += 1.0;
+    assert_eq!(rows.lane(1), *steps);
+}
+
+fn refusal(rows: &Rows, within: Duration) -> String {
+    let options = PullOptions {
+        deadline: Some(within),
+        ..PullOptions::default()
+    };
+    let pulled = rows.table.pull_f32(&[1], &mut [0.0], &options);
+    pulled.unwrap_err().to_string()
+}
+
+#[test]
+fn rows_travel_in_the_clear_only_if_both_ends_allow_it() {
+    use TcpMode::{Clear, Tls};
+    const ROWS: u64 = 3000;
+    let keys: Vec<u64> = (0..ROWS).rev().collect();
+    for (node, cases) in [
+        ("tls", [(Tls, Transport::Tcp), (Clear, Transport::Tcp)]),
+        (
+            "clear",
+            [(Tls, Transport::Tcp), (Clear, Transport::TcpClear)],
+        ),
+    ] {
+        let mut dev = far(node);
+        let _ = Rows::create(&dev.client(), in_memory(dense("t", ROWS, 100, sgd(1.0))));
+        for (round, (allowed, expected)) in cases.into_iter().enumerate() {
+            let before = answered(&mut dev);
+            let rows = Rows::open(&client(&dev, PathChoice::Tcp, allowed), "t");
+            let values: Vec<f32> = (0..ROWS * 100).map(|at| at as f32 + round as f32).collect();
+            rows.assign(&keys, &values);
+            assert!(rows.pull(&keys) == values);
+            let (after, clear) = (answered(&mut dev), expected == Transport::TcpClear);
+            assert_eq!(
+                [after[0] > before[0], after[1] > before[1]],
+                [!clear, clear]
+            );
+            assert_eq!(chosen(&rows), Some(expected));
+        }
+        assert_eq!(dev.mneme().json(&["status"])["nodes"][0]["tcp"], node);
+        let status = dev.mneme().ok(&["status"]).stdout;
+        assert_eq!(status.contains("tcp clear"), node == "clear", "{status}");
+
+        let text = std::fs::read_to_string(dev.config()).unwrap();
+        std::fs::write(dev.config(), text + "tcp = 'clear'\n").unwrap();
+        let place = dev.mneme().json(&["where", "t", "1"]);
+        assert_eq!(place["paths"][1]["name"], cases[1].1.word(), "{place:#}");
+        assert!(place["paths"][1]["observed_us"].is_number(), "{place:#}");
+    }
+}
+
+#[test]
+fn a_client_moves_to_tcp_by_itself_unless_an_end_forbids_it() {
+    let mut dev = far("tls");
+    let never = client(&dev, PathChoice::Auto, TcpMode::Off);
+    let (rows, mut steps) = (
+        Rows::create(&never, in_memory(hashed("t", 1, sgd(1.0)))),
+        0.0,
+    );
+    (0..100).for_each(|_| step(&rows, &mut steps));
+    assert_eq!(answered(&mut dev), [0.0; 2]);
+    let insisting = Rows::open(&client(&dev, PathChoice::Tcp, TcpMode::Off), "t");
+    assert!(refusal(&insisting, SOON).contains("tcp = \"off\""));
+
+    for io_threads in [0, 2] {
+        let mut settings = ClientSettings::load(dev.config()).unwrap();
+        settings.config.io_threads = io_threads;
+        let client = Client::connect_with_settings(settings).unwrap();
+        let (rows, before) = (Rows::open(&client, "t"), answered(&mut dev)[0]);
+        wait_until(SOON, "frames over TCP", || {
+            (0..10).for_each(|_| step(&rows, &mut steps));
+            answered(&mut dev)[0] > before + 20.0
+        });
+        client.close();
+        wait_until(SOON, "the end of its connections", || {
+            http::total(&dev.process().metrics(), "mneme_tcp_connections") == 0.0
+        });
+    }
+
+    let dev = far("off");
+    let _ = Rows::create(&dev.client(), hashed("t", 1, sgd(1.0)));
+    let said = refusal(&Rows::open(&dev.client_by(PathChoice::Tcp), "t"), SOON);
+    assert!(
+        said.contains("no `tcp` path: the node does not offer it"),
+        "{said}"
+    );
+}
+
+/// I-1, I-2: a client that requires TCP outlives its node's processes, and returns to TCP.
+#[test]
+fn a_killed_node_is_reached_by_tcp_again() {
+    let mut trio = Trio::start();
+    let rows = Rows::create(&trio.client_by(PathChoice::Tcp), hashed("t", 1, sgd(1.0)));
+    let mut steps = 0.0;
+    step(&rows, &mut steps);
+    for node in 0..2 {
+        trio.servers[node].kill();
+    }
+    refusal(&rows, Duration::from_millis(300));
+    for node in 0..2 {
+        trio.servers[node] = trio.server(node);
+    }
+    wait_until(SOON, "the node", || {
+        rows.pull_with(&[1], Default::default()).is_ok()
+    });
+    wait_until(SOON, "TCP again", || {
+        step(&rows, &mut steps);
+        rows.table
+            .where_key(1)
+            .unwrap()
+            .paths
+            .last()
+            .unwrap()
+            .observed_us
+            .is_some()
+    });
+}
+
+/// A node whose TCP port belongs to another program serves by QUIC, and says so.
+#[test]
+fn a_taken_port_costs_only_speed() {
+    let mut trio = Trio::start();
+    trio.servers[0].kill();
+    let _other = std::net::TcpListener::bind(trio.address(0)).unwrap();
+    trio.servers[0] = trio.server(0);
+    wait_until(SOON, "the warning and the status", || {
+        trio.servers[0].stderr().contains("cannot use TCP at")
+            && trio.mneme().ok(&["status"]).stdout.contains("tcp off")
+    });
+}
+
+/// A firewall drops TCP from the start, or only requests or only answers of open connections. No
+/// call fails, and a push that is repeated over QUIC takes effect once (I-2). It needs root.
+#[test]
+fn a_firewall_that_drops_tcp_costs_no_call() {
+    let Some(hosts) = Hosts::new(2) else {
+        return;
+    };
+    let listen = format!("{}:0", hosts.address(1));
+    let options = ["--nodes", "1", "--no-local", "--listen", &listen];
+    let dev = Dev::start_in(Some(hosts.namespace(1)), &options);
+    hosts.at(2, || {
+        hosts.filter("ip protocol tcp counter name seen drop;");
+        let spec = in_memory(hashed("t", 1, sgd(1.0)));
+        let (rows, mut steps) = (Rows::create(&dev.client(), spec), 0.0);
+        wait_until(SOON, "an attempt to connect", || {
+            (0..20).for_each(|_| step(&rows, &mut steps));
+            hosts.seen() > 0
+        });
+        let begun = Instant::now();
+        step(&rows, &mut steps);
+        assert!(
+            begun.elapsed() < Duration::from_secs(2),
+            "it waited for TCP"
+        );
+        let insisting = Rows::open(&dev.client_by(PathChoice::Tcp), "t");
+        assert!(refusal(&insisting, Duration::from_millis(300)).contains("TCP"));
+
+        for from in [hosts.address(1), hosts.address(2)] {
+            hosts.filter("");
+            let rows = Rows::open(&dev.client_by(PathChoice::Tcp), "t");
+            step(&rows, &mut steps);
+            assert_eq!(chosen(&rows), Some(Transport::Tcp));
+            hosts.filter(&format!("ip saddr {from} ip protocol tcp drop;"));
+            step(&rows, &mut steps);
+            assert_eq!(chosen(&rows), Some(Transport::Quic));
+        }
+    });
+}
