@@ -54,7 +54,7 @@ impl Set {
     fn way_of(&self, key: u64) -> Option<usize> {
         // Without branches, so that the processor loads the sets of several keys at a time.
         let ways = self.keys.iter().enumerate();
-        let matches = ways.fold(0u32, |all, (way, k)| all | u32::from(*k == key) << way);
+        let matches = ways.fold(0u32, |all, (way, k)| all | (u32::from(*k == key) << way));
         let way = matches.trailing_zeros() as usize;
         (self.uses.get(way)?.load(Ordering::Relaxed) > 0).then_some(way)
     }
@@ -146,7 +146,7 @@ impl RowCache {
 
     /// Places the keys at `positions`, and orders them by stripe with a counting sort.
     fn by_stripe(&self, keys: &[u64], positions: &[u32]) -> Vec<Wanted> {
-        let scaled = |bits: u64, count: usize| ((bits & 0xffff_ffff) * count as u64 >> 32) as u32;
+        let scaled = |bits: u64, count: usize| (((bits & 0xffff_ffff) * count as u64) >> 32) as u32;
         let place = |position: u32| {
             let mixed = mix64(keys[position as usize]);
             Wanted {

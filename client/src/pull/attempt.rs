@@ -84,7 +84,8 @@ impl Attempt<'_> {
     /// Cuts a large plan into smaller frames if its first node is reached by TCP.
     fn cut_for_tcp(self, plan: &mut Plan, row_bytes: usize) {
         let keys_max = (TCP_FRAME_ROWS_BYTES / row_bytes).max(1);
-        let Some(large) = plan.cuts.iter().find(|cut| cut.keys.len() > keys_max) else {
+        // Cutting a frame only in two was measured to cost a quarter more processor time.
+        let Some(large) = plan.cuts.iter().find(|cut| cut.keys.len() > 2 * keys_max) else {
             return;
         };
         let route = self.router.nodes.get(large.node as usize);

@@ -73,7 +73,6 @@ impl Table {
         let bytes = u64::from(router.spec.row_bytes());
         let mapped = self.0.puller.mapped.of(router);
         let reads = mapped.is_some_and(|mapped| mapped.has(shard) && mapped.is_open());
-        let [socket, quic] = node.estimate_frames(1, bytes);
         let forced = self.cluster().config.path;
         let attached = self.0.puller.remote.attached(router, shard);
         let windows = attached
@@ -94,13 +93,7 @@ impl Table {
             PathChoice::Tcp => tcp.is_err() && !node.tcp.has_worked(),
             _ => false,
         };
-        let tcp_or = |quic| match tcp {
-            Ok(()) if forced == PathChoice::Tcp => {
-                (node.tcp.transport(), "the configuration says so")
-            }
-            Ok(()) => (node.tcp.transport(), "cheaper than quic"),
-            Err(_) => (Transport::Quic, quic),
-        };
+        let tcp_or = |why_quic| tcp.unwrap_or((Transport::Quic, why_quic));
         let rdma_or_quic = rdma.map_or(tcp_or("connected already"), |why| (Transport::Rdma, why));
         let (chosen, why) = match (forced, node.local.offer()) {
             (PathChoice::Quic, _) => (Transport::Quic, "the configuration says so"),
@@ -113,12 +106,11 @@ impl Table {
             (PathChoice::Auto, None) => (Transport::Quic, "the only one from here"),
             (PathChoice::Auto, Some(_)) if reads => (Transport::Local, "its memory is mapped here"),
             (PathChoice::Auto, Some(_)) if tcp.is_ok() => tcp_or("connected already"),
-            (PathChoice::Auto, Some(_)) => by_frames(node, &[socket, quic]),
+            (PathChoice::Auto, Some(_)) => by_frames(node, &node.estimate_frames(1, bytes)),
         };
         let us = |ns: u64| ns as f64 / 1000.0;
-        let shares = router
-            .node(shard)
-            .is_some_and(|route| !route.shared.is_empty());
+        let route = router.node(shard);
+        let shares = route.is_some_and(|route| !route.shared.is_empty());
         let paths = costs(node, medium, shares, is_readable, bytes);
         let report = |(path, predicted_ns, seen_ns): (Transport, u64, Option<u64>)| PathReport {
             path: path.kind(),

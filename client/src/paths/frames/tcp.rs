@@ -149,15 +149,24 @@ impl NodeLink {
         }
     }
 
-    /// Checks whether a pull of one row would prefer TCP to QUIC now. The error says why not.
-    pub(crate) fn tcp_verdict(&self, path: PathChoice, bytes: u64) -> Result<(), &'static str> {
+    /// Checks whether a pull of one row would prefer TCP to QUIC now, and says why or why not.
+    pub(crate) fn tcp_verdict(
+        &self,
+        path: PathChoice,
+        bytes: u64,
+    ) -> Result<(Transport, &'static str), &'static str> {
         match path {
             _ if self.tcp.mode == TcpMode::Off => Err("the configuration forbids it"),
             PathChoice::Auto if self.is_local() => Err("dearer"),
             PathChoice::Auto | PathChoice::Tcp => {
                 let ways = self.estimate_tcp(1, bytes);
                 let insists = path == PathChoice::Tcp;
-                self.tcp.choice().verdict(ways, insists, now_ns())
+                self.tcp.choice().verdict(ways, insists, now_ns())?;
+                let why = match insists {
+                    true => "the configuration says so",
+                    false => "cheaper than quic",
+                };
+                Ok((self.tcp.transport(), why))
             }
             _ => Err("the configuration asks for another path"),
         }
