@@ -46,7 +46,16 @@ impl CachedMap {
         let Some(route) = shards.first().and_then(|shard| router.node(*shard)) else {
             return Ok(request.await);
         };
-        let has_left = |now: &Router| !shards.iter().all(|shard| now.routes_to(*shard, route));
+        // Sealed shards also move when another node has recovered, which is no fault of this one.
+        let may_answer = |now: &Router| {
+            let process = (route.id, route.incarnation);
+            router.reads_any_copy()
+                && now.lists_alive(route)
+                && !self.preference().avoided.contains(&process)
+        };
+        let has_left = |now: &Router| {
+            !shards.iter().all(|shard| now.routes_to(*shard, route)) && !may_answer(now)
+        };
         let silence = async {
             if !router.reads_any_copy() || !shards.iter().any(|shard| router.has_spare(*shard)) {
                 return pending().await;

@@ -192,8 +192,10 @@ impl Scan {
         };
         cluster.budget.earn();
         let deadline = cluster.deadline(self.deadline);
-        if self.router.is_replicated {
-            return self.step_at_any_copy(shard.0, &request, deadline).await;
+        if self.router.is_replicated
+            && let Some(step) = self.step_at_any_copy(shard.0, &request, deadline).await?
+        {
+            return Ok(step);
         }
         let mut tries = Tries::new(deadline);
         loop {
@@ -218,16 +220,22 @@ impl Scan {
     }
 
     /// Makes one step in a replicated table, and follows the shard to the copy that serves it.
+    /// Returns `None` once the map is of another version: only the scan's own map then says where
+    /// its rows are.
     async fn step_at_any_copy(
         &mut self,
         shard: u32,
         request: &NodeRequest,
         deadline: Instant,
-    ) -> Result<Step, ClientError> {
+    ) -> Result<Option<Step>, ClientError> {
         let cached = self.table.cached().clone();
         let (cluster, mut backoff) = (&cached.cluster, Backoff::default());
         loop {
-            self.follow_copy(shard, cached.router())?;
+            let fresh = cached.router();
+            if fresh.generation != self.router.generation {
+                return Ok(None);
+            }
+            self.follow_copy(shard, fresh)?;
             let router = self.router.clone();
             let by = backoff.timeout(Instant::now(), deadline);
             let (fault, error) = match router.primary(shard) {
@@ -236,7 +244,7 @@ impl Scan {
                     let link = cluster.nodes.to(route);
                     let asked = control(&link, cluster.config.path, request, by);
                     let fault = match cached.while_routed(&router, &[shard], asked).await {
-                        Ok(Ok(answer)) => return Step::of(route, answer),
+                        Ok(Ok(answer)) => return Step::of(route, answer).map(Some),
                         Ok(Err(ControlFault::Refused(refusal))) => NodeFault::Refused(refusal),
                         Ok(Err(ControlFault::Node(_))) | Err(_) if router.is_dead(route) => {
                             NodeFault::Dead
@@ -267,9 +275,6 @@ impl Scan {
     /// Goes on with the current router of a replicated table. Sealed copies have the same slots,
     /// but a cursor into mutable rows is valid only in the process that gave it.
     fn follow_copy(&mut self, shard: u32, fresh: Arc<Router>) -> Result<(), Refusal> {
-        if fresh.generation != self.router.generation {
-            return Ok(()); // The nodes say whether they still have the scan's version.
-        }
         let has_moved = process(&fresh, shard) != process(&self.router, shard);
         if has_moved && self.cursor != 0 && !fresh.reads_any_copy() {
             return Err(Refusal::Conflict {

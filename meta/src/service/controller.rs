@@ -54,10 +54,10 @@ pub fn promotions(state: &State, leases: &Leases, now: Duration) -> Vec<Promotio
         }
         let needs_log = table.spec.durability == Durability::Disk;
         let is_fit = |copy: &&ReplicaRecord| {
-            state.is_promotable(copy)
-                && leases.is_responsive(copy.node, copy.incarnation, now)
-                && !(needs_log && leases.fault(copy.node).is_some())
+            state.is_promotable(copy) && leases.is_responsive(copy.node, copy.incarnation, now)
         };
+        // A copy on a full disk is the last choice, but it serves pulls. A failed log is gone.
+        let has_fault = |copy: &ReplicaRecord| needs_log && leases.fault(copy.node).is_some();
         let has_ended = |(node, incarnation)| leases.has_ended(node, incarnation, now);
         for (shard, index) in table.shards.iter().zip(0..) {
             if !shard
@@ -67,7 +67,9 @@ pub fn promotions(state: &State, leases: &Leases, now: Duration) -> Vec<Promotio
                 continue;
             }
             let fit = shard.members().filter(is_fit);
-            if let Some(copy) = fit.min_by_key(|copy| led.get(&copy.node).copied()) {
+            if let Some(copy) =
+                fit.min_by_key(|copy| (has_fault(copy), led.get(&copy.node).copied()))
+            {
                 *led.entry(copy.node).or_default() += 1;
                 chosen.push(Promotion {
                     shard: ShardId {
@@ -193,7 +195,7 @@ impl Member {
 
 #[cfg(test)]
 mod tests {
-    use mneme_proto::control::{NodeRegistration, ShardReport, ShardStatus};
+    use mneme_proto::control::{DiskReport, NodeRegistration, ShardReport, ShardStatus};
     use mneme_proto::map::{Coherence, Descriptor, Medium, RegionState, Tier};
     use mneme_proto::schema::{Dtype, RowSchema, TableKind, TableSpec};
     use mneme_proto::table_options::TableOptions;
@@ -293,6 +295,15 @@ mod tests {
         assert!(chosen(&leases, almost).is_empty());
         assert_eq!(chosen(&leases, over), [2; 4]);
         leases.hear(NodeId(3), Incarnation(3), almost, vec![]);
+        assert_eq!(chosen(&leases, over), [2, 3, 2, 3]);
+        let full = DiskReport {
+            fault: Some("full".into()),
+            unwritable: true,
+            ..DiskReport::default()
+        };
+        leases.hear_disk(NodeId(2), full.clone());
+        assert_eq!(chosen(&leases, over), [3; 4]);
+        leases.hear_disk(NodeId(3), full);
         assert_eq!(chosen(&leases, over), [2, 3, 2, 3]);
     }
 

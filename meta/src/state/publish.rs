@@ -45,7 +45,7 @@ impl State {
                 table: format!("#{table}"),
             })?;
         record.check_publishable(generation)?;
-        record.retain_current(&mut named);
+        record.update_named(generation, &mut named);
         for ((_, node), replica) in &named {
             let node = self.check_incarnation(*node, replica.incarnation)?;
             check_region(node, &replica.region, self.given.generation.0)?;
@@ -128,7 +128,10 @@ impl State {
         generation: TableGeneration,
         holds: impl Fn(&ReplicaRecord) -> bool,
     ) -> Vec<&'a ReplicaRecord> {
-        if let Some(stand_in) = shard.replicas.iter().find(|r| r.stand_in && holds(r)) {
+        let is_held = shard.members().any(&holds);
+        if let Some(stand_in) = shard.replicas.iter().find(|r| r.stand_in && holds(r))
+            && !(is_held && table.is_replicated())
+        {
             return vec![stand_in];
         }
         let may_lack =
@@ -136,7 +139,6 @@ impl State {
         let is_excused = |r: &ReplicaRecord| {
             !self.is_live(r) || may_lack(r) && !r.contents.contains_key(&generation)
         };
-        let is_held = shard.members().any(&holds);
         let must_hold = |r: &&ReplicaRecord| !is_held || holds(r) || !is_excused(r);
         shard.members().filter(must_hold).collect()
     }
@@ -175,9 +177,10 @@ impl State {
 }
 
 impl TableRecord {
-    /// Leaves out the named copies of a replicated table that were removed or whose processes have
-    /// ended since they were sealed, and a stand-in whose shard does not need it.
-    fn retain_current(&self, named: &mut Named) {
+    /// Brings the named copies of a replicated table up to date. It leaves out those that were
+    /// removed or whose processes have ended since they were sealed, and a stand-in whose shard
+    /// does not need it. It adds those whose nodes were away and are back with the generation.
+    fn update_named(&self, generation: TableGeneration, named: &mut Named) {
         if !self.is_replicated() {
             return;
         }
@@ -187,6 +190,17 @@ impl TableRecord {
         });
         for (shard, index) in self.shards.iter().zip(0..) {
             let key = |copy: &ReplicaRecord| (ShardIndex(index), copy.node);
+            let was_away = |copy: &&ReplicaRecord| generation <= copy.loads_missed && !copy.gone;
+            for copy in shard.members().filter(was_away) {
+                if let Some(region) = copy.region(generation) {
+                    named.entry(key(copy)).or_insert_with(|| SealedReplica {
+                        shard: ShardIndex(index),
+                        node: copy.node,
+                        incarnation: copy.incarnation,
+                        region: region.clone(),
+                    });
+                }
+            }
             if let Some(stand_in) = shard.replicas.iter().find(|copy| copy.stand_in)
                 && shard.members().any(|copy| named.contains_key(&key(copy)))
             {

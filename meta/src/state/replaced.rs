@@ -8,7 +8,7 @@ use mneme_proto::refusal::Refusal;
 
 use crate::state::State;
 use crate::state::command::Outcome;
-use crate::state::record::{Contents, MUTABLE, ShardRecord, TableRecord};
+use crate::state::record::{Contents, MUTABLE, ReplicaRecord, TableRecord, Vacancy};
 
 impl State {
     /// Makes the table mutable again under new epochs. The published version becomes a staged one,
@@ -26,17 +26,20 @@ impl State {
         let (id, mut spec) = (record.id, record.spec.clone());
         spec.kind = replaced.kind;
         spec.validate()?;
-        let needs_primary = |shard: &ShardRecord| {
-            shard.has_several_copies() && !shard.primary().is_some_and(|r| self.is_live(r))
-        };
-        let vacant: Vec<bool> = record.shards.iter().map(needs_primary).collect();
+        let mut dead = record.nodes();
+        dead.retain(|node| self.is_dead(*node));
         let revision = self.advance();
         self.reshape(id, |record| {
             record.spec = spec;
-            for (shard, _) in record.shards.iter_mut().zip(vacant).filter(|(_, is)| *is) {
-                shard.vacancy.get_or_insert_default();
-            }
             record.unseal();
+            for shard in record.shards.iter_mut().filter(|s| s.has_several_copies()) {
+                if shard
+                    .primary()
+                    .is_some_and(|r| r.gone || dead.contains(&r.node))
+                {
+                    shard.vacancy = Some(Vacancy::default());
+                }
+            }
         });
         Ok(Outcome::Table {
             table: id,
@@ -71,13 +74,18 @@ impl TableRecord {
         self.made = true;
         for shard in &mut self.shards {
             shard.epoch.0 += 1;
+            // An empty copy must not pass for a whole one (I-1). A copy that lost its rows before
+            // the publish has a later id than the others.
+            let first_id = shard.members().map(|copy| copy.copy).min();
+            let has_rows = |copy: &ReplicaRecord| Some(copy.copy) == first_id;
+            let has_whole = shard.members().any(|copy| has_rows(copy) && !copy.gone);
             for replica in shard.replicas.iter_mut().filter(|r| !r.stand_in) {
                 // The copy has rows from here on: a node that restarts without them has lost them.
                 let (region, digest) = (None, 0);
                 replica
                     .contents
                     .insert(MUTABLE, Contents { region, digest });
-                replica.gone = false;
+                replica.gone = !has_rows(replica) || replica.gone && has_whole;
             }
         }
     }

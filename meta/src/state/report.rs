@@ -31,6 +31,9 @@ enum Effect {
     Map,
 }
 
+/// Says whether a node is dead.
+type IsDead<'a> = &'a dyn Fn(NodeId) -> bool;
+
 impl State {
     pub(super) fn report(
         &mut self,
@@ -45,10 +48,11 @@ impl State {
             }
         }
         let mut effects = BTreeMap::new();
+        let is_dead = |node| self.nodes.get(&node).is_none_or(|node| node.entry.dead);
         for report in shards {
             let id = report.shard.table;
             if let Some(table) = self.tables.get_mut(&id) {
-                let effect = table.accept(node, report);
+                let effect = table.accept(node, report, &is_dead);
                 let total = effects.entry(id).or_insert(effect);
                 *total = effect.max(*total);
             }
@@ -84,19 +88,19 @@ impl TableRecord {
         }
     }
 
-    fn accept(&mut self, node: NodeId, report: ShardReport) -> Effect {
+    fn accept(&mut self, node: NodeId, report: ShardReport, is_dead: IsDead<'_>) -> Effect {
         let (index, generation) = (report.shard.shard.0 as usize, self.generation);
         let tally = |shards: &[ShardRecord]| {
             let shard = shards.get(index);
             shard.map_or_else(Tally::default, |shard| Tally::of(shard, generation))
         };
         let before = tally(&self.shards);
-        let effect = self.record(node, report);
+        let effect = self.record(node, report, is_dead);
         self.tally.replace(before, tally(&self.shards));
         effect
     }
 
-    fn record(&mut self, node: NodeId, report: ShardReport) -> Effect {
+    fn record(&mut self, node: NodeId, report: ShardReport, is_dead: IsDead<'_>) -> Effect {
         let generation = report.generation;
         let is_load = self.loads.contains(&generation);
         let (current, previous) = (self.generation, self.previous);
@@ -119,7 +123,10 @@ impl TableRecord {
                 MUTABLE if being_made => None,
                 MUTABLE if current == MUTABLE => Some(shard.lose_rows(node)),
                 _ if generation == current => None,
-                _ => shard.go_on_without(node, generation, is_load),
+                _ if is_load => shard
+                    .loads_without(node, generation, is_dead)
+                    .then_some(Effect::None),
+                _ => shard.lose_previous(node, generation),
             }
         {
             return effect;
@@ -174,20 +181,19 @@ impl ShardRecord {
         replica.map_or(Effect::None, |replica| replica.lose(MUTABLE))
     }
 
-    /// Handles a node that lacks a load or the previous version, if the other copies go on without
-    /// it. Returns `None` if the generation ends instead.
-    fn go_on_without(
-        &mut self,
-        node: NodeId,
-        generation: TableGeneration,
-        is_load: bool,
-    ) -> Option<Effect> {
+    /// Whether a load goes on although this node gives its part up: the node was left out of it,
+    /// and another live copy was not. Otherwise the load must end, which also ends a seal.
+    fn loads_without(&self, node: NodeId, load: TableGeneration, is_dead: IsDead<'_>) -> bool {
+        let takes_part =
+            |r: &ReplicaRecord| load > r.loads_missed || r.contents.contains_key(&load);
+        let carries_on = |r: &ReplicaRecord| takes_part(r) && !r.gone && !is_dead(r.node);
+        !self.replica(node).is_some_and(takes_part) && self.members().any(carries_on)
+    }
+
+    /// Forgets a node's copy of the previous version. Returns `None` if it is the last one, so that
+    /// the version ends instead.
+    fn lose_previous(&mut self, node: NodeId, generation: TableGeneration) -> Option<Effect> {
         let holds = |copy: &ReplicaRecord| copy.contents.contains_key(&generation);
-        if is_load {
-            // A node that was left out of a load gives its part up after a while.
-            let copy = self.replica(node)?;
-            return (generation <= copy.loads_missed && !holds(copy)).then_some(Effect::None);
-        }
         let is_spare = self
             .members()
             .any(|r| r.node != node && !r.gone && holds(r));

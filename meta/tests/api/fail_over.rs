@@ -16,7 +16,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
 use mneme_proto::table_options::TableOptions;
 
-use crate::fixture::{Cluster, Process, refusal_of, spec, table_of};
+use crate::fixture::{Cluster, Process, refusal_of, region, spec, table_of};
 
 const SHARD: ShardIndex = ShardIndex(0);
 const ROWS: Held = Held::Rows { began: Epoch(1) };
@@ -365,4 +365,58 @@ fn a_rebuild_keeps_the_newest_set_and_its_furthest_copy_leads() {
     assert_eq!(rebuild(&records), (vec![1, 2], vec![2], false));
     records[1].entry.dead = true;
     assert_eq!(rebuild(&records), (vec![1, 2], vec![2], true));
+}
+
+/// A seal keeps pushes out for as long as its load is open.
+#[test]
+fn a_load_ends_when_no_live_copy_carries_it_on() {
+    let mut set = Set::new(Durability::Disk);
+    let generation = set.cluster.begin_load(set.table);
+    let give_up = |set: &mut Set| {
+        let mut shards = set.cluster.serving_report(set.table, &mut set.nodes[0]);
+        (shards[0].generation, shards[0].status) = (generation, ShardStatus::Failed("idle".into()));
+        set.cluster.report(&set.nodes[0], shards);
+        set.record().loads.is_empty()
+    };
+    set.restart(0, &[ROWS]);
+    set.restart(1, &[ROWS]);
+    assert!(!give_up(&mut set));
+    set.die(2);
+    assert!(give_up(&mut set));
+}
+
+#[test]
+fn a_node_that_comes_back_with_a_version_keeps_its_copy() {
+    let mut set = Set::new(Durability::Disk);
+    let (table, generation) = (set.table, set.cluster.begin_load(set.table));
+    let sealed = set.cluster.sealed(table, &mut set.nodes);
+    set.restart(1, &[ROWS]);
+    let mut shards = set.cluster.serving_report(table, &mut set.nodes[1]);
+    let region = region(set.nodes[1].generation(), sealed[1].region.digest);
+    (shards[0].generation, shards[0].status) = (generation, ShardStatus::Serving(region));
+    set.cluster.report(&set.nodes[1], shards);
+    set.cluster.publish(table, generation, sealed);
+    assert_eq!(
+        (set.record().generation, set.members()),
+        (generation, vec![0, 1, 2])
+    );
+}
+
+/// I-1: the import gave the copy sealed rows, but not the mutable rows that it had lost.
+#[test]
+fn a_rollback_does_not_bring_a_lost_copy_back() {
+    let mut set = Set::new(Durability::Memory);
+    set.restart(0, &[]);
+    let (table, generation) = (set.table, set.cluster.begin_load(set.table));
+    let replicas = set.cluster.sealed(table, &mut set.nodes);
+    set.apply(Command::Publish {
+        table,
+        generation,
+        replicas,
+        keep_mutable: true,
+    });
+    assert!(set.gone().is_empty());
+    let table = TableRef::Id(table);
+    set.apply(Command::RestoreMutable { table });
+    assert_eq!((set.gone(), set.primary()), (vec![0], None));
 }

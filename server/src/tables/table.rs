@@ -220,7 +220,7 @@ impl Table {
             None if place.outage.is_some() && asked == current => {
                 Err(self.unavailable(shard, place))
             }
-            None if place.lost => Err(self.lost()),
+            None if place.lost && (!self.is_replicated || self.is_lost) => Err(self.lost()),
             None => Err(Refusal::NotServed {
                 shard: ShardIndex(shard),
             }),

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use mneme_client::{LoadRows, PathChoice, string_key};
 use mneme_tests::files::{f32_bytes, write_npy};
 use mneme_tests::fleet::Fleet;
+use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
+use mneme_tests::wait_until;
 
 use super::{create, equal_copies, revive, rounds, three_nodes, workload};
 
@@ -114,4 +116,27 @@ fn a_sealed_table_goes_back_to_the_copies_that_remain() {
     fleet.nodes[1].kill();
     fleet.ok("table seal t --deadline 20s");
     assert_eq!(Rows::open(&fleet.client(), "t").pull(&keys), [2.0; 500]);
+}
+
+/// I-8.
+#[test]
+fn a_scan_keeps_its_version_while_another_is_published_and_rerouted() {
+    let fleet = three_nodes();
+    let (keys, _) = import(&fleet);
+    let rows = Rows::open(&fleet.client_by(PathChoice::Quic), "t");
+    let mut scan = rows.table.scan(None).unwrap();
+    let mut found = scan.next(100).unwrap().unwrap().keys;
+    fleet.ok("import t rows.npy --keys keys.txt --seal");
+    // The client avoids the node while it is stopped, which changes the routes of the new version.
+    fleet.nodes[0].pause();
+    wait_until(SOON, "the new version", || {
+        drop(rows.pull(&keys));
+        rows.table.map().generation.0 == 2
+    });
+    fleet.nodes[0].resume();
+    while let Some(rows) = scan.next(100).unwrap() {
+        found.extend(rows.keys);
+    }
+    found.sort_unstable();
+    assert_eq!(found, keys);
 }

@@ -147,6 +147,15 @@ impl Holdings {
             None if is_written => self.lacks_room(&table, &held),
             None => None,
         };
+        if let Some(why) = obstacle.as_ref().filter(|_| table.is_replicated) {
+            // A client goes on without a missing copy, and this node's copies are whole.
+            let node = &self.catalogue.registration.name;
+            return Err(Refusal::TableState {
+                table: table.spec.name.clone(),
+                state: "sealed".into(),
+                remedy: format!("its mutable rows on node '{node}' cannot be restored: {why}"),
+            });
+        }
         if let (Some(why), Some((_, state))) = (obstacle, shards.first_mut()) {
             *state = ReplacedShard::Missing(why);
         }
