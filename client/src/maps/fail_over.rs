@@ -6,6 +6,7 @@
 
 use std::future::pending;
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
@@ -56,22 +57,30 @@ impl CachedMap {
         let has_left = |now: &Router| {
             !shards.iter().all(|shard| now.routes_to(*shard, route)) && !may_answer(now)
         };
+        let link = router
+            .reads_any_copy()
+            .then(|| self.cluster.nodes.to(route));
+        let ended = link.as_ref().map(|link| &link.reads_ended);
         let silence = async {
-            if !router.reads_any_copy() || !shards.iter().any(|shard| router.has_spare(*shard)) {
+            let Some(ended) = ended.filter(|_| shards.iter().any(|s| router.has_spare(*s))) else {
                 return pending().await;
-            }
-            let link = self.cluster.nodes.to(route);
+            };
             loop {
-                let heard = link.heard();
+                let before = ended.load(Ordering::Relaxed);
                 sleep(COPY_SILENT_AFTER).await;
-                if link.heard() == heard {
+                if ended.load(Ordering::Relaxed) == before {
                     return;
                 }
             }
         };
         tokio::select! {
             biased;
-            answer = request => Ok(answer),
+            answer = request => {
+                if let Some(ended) = ended {
+                    ended.fetch_add(1, Ordering::Relaxed);
+                }
+                Ok(answer)
+            }
             () = self.until(has_left) => Err(NodeFault::Lost("another copy takes over".into())),
             () = silence => Err(NodeFault::Lost("it is silent".into())),
         }

@@ -33,6 +33,11 @@ impl State {
             record.spec = spec;
             record.unseal();
             for shard in record.shards.iter_mut().filter(|s| s.has_several_copies()) {
+                // A primary that has read its rows from disk would wait long for a dead node.
+                if shard.members().any(|r| !r.gone && !dead.contains(&r.node)) {
+                    let absent = shard.replicas.iter_mut().filter(|r| dead.contains(&r.node));
+                    absent.for_each(|copy| copy.gone = true);
+                }
                 if shard
                     .primary()
                     .is_some_and(|r| r.gone || dead.contains(&r.node))

@@ -56,6 +56,8 @@ pub(crate) struct NodeLink {
     links: Box<[PortLink]>,
     /// Answers received on all links. It distinguishes a slow node from a silent one.
     answers: AtomicU64,
+    /// Reads of replicated sealed rows that have ended, on any path. It serves the same purpose.
+    pub(crate) reads_ended: AtomicU64,
     requests: AtomicU64,
     /// The observed cost of pulls over `quic`.
     pub(crate) observed: Observed,
@@ -175,6 +177,7 @@ impl NodeLinks {
                 .map(|_| PortLink::default())
                 .collect(),
             answers: AtomicU64::new(0),
+            reads_ended: AtomicU64::new(0),
             requests: AtomicU64::new(1),
             observed: Observed::default(),
             local: LocalNode::default(),
