@@ -6,9 +6,15 @@ use rand::Rng;
 use super::network::Host;
 use super::{History, STORM_MS};
 
+/// How long the prepared faults of [`History::play_scene`] take, in virtual milliseconds.
+const SCENE_MS: u64 = 8000;
+
 impl History {
     /// Perhaps injects a fault.
     pub(super) fn disturb(&mut self) {
+        if self.world.has_scene && self.world.now_ms() < SCENE_MS {
+            return self.play_scene();
+        }
         let network = &mut self.world.network;
         if network.now_ms >= STORM_MS {
             return;
@@ -21,6 +27,11 @@ impl History {
         let at = primary.map_or(any, |primary| primary.node.0 as usize - 1);
         let (kind, for_ms) = (rng.random_range(0..10), rng.random_range(0..4000));
         let [host, other] = [at, other].map(|at| Host::Node(self.nodes[at].id));
+        // A primary that is still opening has entries that only some copies hold.
+        let is_opening = self.nodes[at]
+            .copy()
+            .is_some_and(|c| c.is_primary() && !c.is_serving());
+        let is_due = is_due || is_opening && network.rng.random_bool(0.05);
         if repeats {
             network.repeat_to(other);
         }
@@ -35,6 +46,32 @@ impl History {
                 network.pause(Host::Catalogue, for_ms);
                 self.catalogue.change_leader(&self.world);
             }
+        }
+    }
+
+    /// The faults that random ones hardly ever amount to: the first primary has entries that its
+    /// successor lacks, the successor dies while it opens, and the first one is promoted again.
+    fn play_scene(&mut self) {
+        let [first, second] = [0, 1].map(|at| Host::Node(self.nodes[at].id));
+        let network = &mut self.world.network;
+        match network.now_ms {
+            500 => network.cut(first, second, SCENE_MS - 500),
+            600 => network.cut(second, first, SCENE_MS - 600),
+            700 => network.pause(first, 3500),
+            4000 => self.kill(1, SCENE_MS - 4000, false),
+            _ => {}
+        }
+    }
+
+    /// Restarts a backup that has just confirmed a part of a new primary's tail. Faults at random
+    /// times would hardly ever meet that moment.
+    pub(super) fn interrupt_catching_up(&mut self, at: usize) {
+        let is_catching_up = self.nodes[at].copy().is_some_and(|copy| {
+            !copy.is_primary() && copy.has_uncommitted() && copy.held().epoch < copy.epoch()
+        });
+        let is_wanted = self.world.is_patient && !self.world.is_calm();
+        if is_catching_up && is_wanted {
+            self.kill(at, 0, false);
         }
     }
 

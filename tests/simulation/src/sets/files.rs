@@ -35,7 +35,7 @@ impl Files {
 
     pub(super) fn sync(&self, records: usize) {
         let mut contents = self.0.borrow_mut();
-        contents.synced = records.max(contents.synced);
+        contents.synced = records.clamp(contents.synced, contents.records.len());
     }
 
     /// Loses the records behind the first `kept`.

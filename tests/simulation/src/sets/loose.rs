@@ -144,6 +144,7 @@ pub(super) fn accept(
     match world.loose {
         Some(Loose::OlderEpochsTaken) if append.epoch < copy.epoch() => append.epoch = copy.epoch(),
         Some(Loose::EpochForgottenAtRestart) if !has_map && append.epoch >= held.epoch => {
+            copy.unlogged().enter(append.epoch);
             copy.follow(append.epoch);
         }
         _ if !is_current => return unready,

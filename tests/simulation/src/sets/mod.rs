@@ -30,7 +30,7 @@ use rand::Rng;
 
 use catalogue::Catalogue;
 use client::Client;
-use network::{Host, Network};
+use network::{Host, Message, Network};
 use node::Node;
 use rules::Rules;
 
@@ -82,6 +82,8 @@ struct World {
     /// Whether primaries keep their backups until the faults are over. A removed copy stays removed,
     /// so only such histories have many fail-overs.
     is_patient: bool,
+    /// Whether the history begins with prepared faults instead of random ones.
+    has_scene: bool,
     loose: Option<Loose>,
     summary: Summary,
 }
@@ -134,12 +136,14 @@ impl History {
             ..TableSpec::new("t", TableKind::Hashed, RowSchema::single(Dtype::F32, 1))
         };
         let (copies, is_patient) = (network.rng.random_range(2..=3), network.rng.random());
+        let has_scene = copies == 3 && is_patient && network.rng.random_bool(0.25);
         let mut world = World {
             network,
             rules: Rules::default(),
             table: Arc::new(TableRules::new(TABLE, &spec)),
             durability,
             is_patient,
+            has_scene,
             loose,
             summary: Summary::default(),
         };
@@ -167,7 +171,13 @@ impl History {
                 let world = &mut self.world;
                 match to {
                     Host::Catalogue => self.catalogue.receive(world, from, message),
-                    Host::Node(id) => self.nodes[id.0 as usize - 1].receive(world, from, message),
+                    Host::Node(id) => {
+                        let is_reply = matches!(message, Message::Reply(_));
+                        self.nodes[id.0 as usize - 1].receive(world, from, message);
+                        if let (Host::Node(backup), true) = (from, is_reply) {
+                            self.interrupt_catching_up(backup.0 as usize - 1);
+                        }
+                    }
                     Host::Client(id) => self.clients[id].receive(world, message),
                 }
                 self.check_step()?;

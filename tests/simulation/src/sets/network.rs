@@ -7,7 +7,7 @@ use mneme_proto::heartbeat::Assignments;
 use mneme_proto::ids::{Epoch, Incarnation, NodeId, Revision, SessionId};
 use mneme_proto::map::TableMap;
 use mneme_proto::refusal::Refusal;
-use mneme_server::replica::Reply;
+use mneme_server::replica::{Append, Reply};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -60,8 +60,8 @@ pub(super) struct Network {
     cuts: BTreeMap<(Host, Host), u64>,
     /// Until when nothing arrives at a paused host. Its messages wait for it.
     pauses: BTreeMap<Host, u64>,
-    /// The messages between nodes so far. Any of them may arrive again.
-    history: Vec<(Host, Host, Message)>,
+    /// The messages between nodes so far, by receiver and epoch. Any of them may arrive again.
+    history: BTreeMap<(Host, Epoch), Vec<(Host, Message)>>,
 }
 
 impl Network {
@@ -73,14 +73,20 @@ impl Network {
             sent: 0,
             cuts: BTreeMap::new(),
             pauses: BTreeMap::new(),
-            history: Vec::new(),
+            history: BTreeMap::new(),
         }
     }
 
     pub(super) fn send(&mut self, from: Host, to: Host, message: Message) {
         let is_stormy = self.now_ms < STORM_MS;
-        if is_stormy && matches!(message, Message::Append(_) | Message::Reply(_)) {
-            self.history.push((from, to, message.clone()));
+        let epoch = match &message {
+            Message::Append(bytes) => Append::parse_all(bytes).map(|all| all[0].epoch),
+            Message::Reply(reply) => Some(reply.epoch),
+            _ => None,
+        };
+        if let Some(epoch) = epoch.filter(|_| is_stormy) {
+            let history = self.history.entry((to, epoch)).or_default();
+            history.push((from, message.clone()));
         }
         if self.is_cut(from, to) || is_stormy && self.rng.random_bool(0.02) {
             return;
@@ -98,20 +104,31 @@ impl Network {
         self.in_flight.insert(due, (from, to, message));
     }
 
-    /// Delivers old messages to `host` again.
+    /// Delivers one old message of each epoch to `host` again. It is one of the epoch's last, which
+    /// have the entries that a fail-over left uncommitted.
     pub(super) fn repeat_to(&mut self, host: Host) {
-        let old = self.history.iter().filter(|(_, to, _)| *to == host);
-        let old: Vec<_> = old.cloned().collect();
-        for _ in 0..old.len().min(4) {
-            let (from, to, message) = old[self.rng.random_range(0..old.len())].clone();
+        let epochs = self
+            .history
+            .range((host, Epoch(0))..=(host, Epoch(u64::MAX)));
+        let pick = |(_, old): (_, &Vec<(Host, Message)>)| {
+            old[self
+                .rng
+                .random_range(old.len().saturating_sub(8)..old.len())]
+            .clone()
+        };
+        for (from, message) in Vec::from_iter(epochs.map(pick)) {
             let delay_ms = self.rng.random_range(0..20);
-            self.deliver_in(delay_ms, from, to, message);
+            self.deliver_in(delay_ms, from, host, message);
         }
     }
 
     /// Takes the next message that arrives by `until_ms`, and moves the clock on.
     pub(super) fn next_until(&mut self, until_ms: u64) -> Option<(Host, Host, Message)> {
-        while let Some(next) = self.in_flight.first_entry().filter(|e| e.key().0 <= until_ms) {
+        while let Some(next) = self
+            .in_flight
+            .first_entry()
+            .filter(|e| e.key().0 <= until_ms)
+        {
             let ((due_ms, _), (from, to, message)) = next.remove_entry();
             self.now_ms = due_ms;
             match self.pauses.get(&to).filter(|until_ms| **until_ms > due_ms) {

@@ -104,7 +104,8 @@ impl Node {
         let Some(incarnation) = registered else {
             return;
         };
-        let readers_ms = self.recorded.map_or(0, |_| CLIENT_LEASE.as_millis() as u64);
+        let waits = self.recorded.is_some() && !world.is(Loose::ReturnedCopyLeadsAtOnce);
+        let readers_ms = u64::from(waits) * CLIENT_LEASE.as_millis() as u64;
         let copy = match &self.files {
             Some(files) => Some(loose::recover(world, files)),
             None if is_first || pretends => Some(self.empty_copy(world)),
@@ -133,7 +134,10 @@ impl Node {
     pub(super) fn follow(&mut self, world: &mut World, map: &TableMap) {
         let (set, host) = (&map.shards[0], self.host());
         let node_of = |index: u32| &map.nodes[index as usize];
-        let own = set.replicas.iter().find(|r| node_of(r.node).node == self.id);
+        let own = set
+            .replicas
+            .iter()
+            .find(|r| node_of(r.node).node == self.id);
         let Some(process) = &mut self.process else {
             return;
         };
@@ -156,7 +160,10 @@ impl Node {
         };
         let primary = set.primary().map(|primary| node_of(primary.node).node);
         let view = Some((set.epoch, primary));
-        let others = set.replicas.iter().filter(|r| node_of(r.node).node != self.id);
+        let others = set
+            .replicas
+            .iter()
+            .filter(|r| node_of(r.node).node != self.id);
         let members = others.map(|replica| Member {
             node: node_of(replica.node).node,
             is_dead: node_of(replica.node).dead,
@@ -335,7 +342,8 @@ impl Process {
             return;
         }
         self.assigned = revision;
-        let kept = assignments.tables.first().map(|(_, kept)| kept.first());
+        let listed = assignments.tables.first().map(|(_, kept)| kept.first());
+        let kept = listed.or(assignments.complete.then_some(None));
         let is_news = revision > self.followed && self.followed.0 > 0;
         let (Some(kept), Some(copy)) = (kept.filter(|_| is_news), &mut self.copy) else {
             return;

@@ -49,9 +49,15 @@ impl Rules {
     /// I-4, I-10: all copies apply the same entries, to the same effect.
     fn check_applied(&mut self, node: NodeId, copy: &SimulatedCopy) -> Result<(), String> {
         let (applied, keys) = (copy.applied(), copy.rows().all().keys().sum());
-        match *self.committed.entry(applied.index).or_insert((applied, keys)) {
+        match *self
+            .committed
+            .entry(applied.index)
+            .or_insert((applied, keys))
+        {
             first if first == (applied, keys) => Ok(()),
-            first => Err(format!("I-4: {node} has applied {applied:?}, another copy {first:?}")),
+            first => Err(format!(
+                "I-4: {node} has applied {applied:?}, another copy {first:?}"
+            )),
         }
     }
 }
@@ -76,7 +82,10 @@ impl History {
         rules.seen = readable.iter().copied().fold(rules.seen, LogIndex::max);
         let dead = rules.dead_primaries.iter().map(|dead| dead.0);
         if let Some(last) = readable.into_iter().chain(dead).find(|l| *l < rules.seen) {
-            return Err(format!("I-4: reads go back from entry {} to {last}", rules.seen));
+            return Err(format!(
+                "I-4: reads go back from entry {} to {last}",
+                rules.seen
+            ));
         }
         let newest = rules.committed.values().next_back();
         let newest = newest.map_or(EntryId::default(), |(entry, _)| *entry);

@@ -10,7 +10,7 @@ use crate::{number, search};
 const SEEDS: u64 = 1000;
 
 /// Each loose reading must be found within this many seeds.
-const FOUND_WITHIN: u64 = 20_000;
+const FOUND_WITHIN: u64 = 2000;
 
 /// I-1, I-2, I-3, I-4, I-10: whatever fails, one primary serves, every listed copy holds what was
 /// committed, and each acknowledged push takes effect once.
