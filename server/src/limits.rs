@@ -187,13 +187,18 @@ pub const CLIENT_LEASE: Duration = Duration::from_secs(2);
 /// removed from the set.
 pub const BACKUP_SILENCE: Duration = Duration::from_secs(1);
 
-/// The same for a primary that has just read its copy from disk. After a power failure the other
-/// nodes are starting too.
+/// A primary that has just read its copy from disk waits at least this long for a sign of life.
+/// After a power failure the other nodes are starting too.
 pub const BACKUP_START_SILENCE: Duration = Duration::from_secs(15);
 
-/// The same while no request waits, or while `--min-replicas` needs the backup. Uncommitted entries keep the write-ahead log from being cut, so
-/// this cannot be unlimited.
-pub const BACKUP_IDLE_SILENCE: Duration = Duration::from_secs(60);
+/// How long a backup may be silent while no request waits, or while `--min-replicas` needs it:
+/// enough to restart a host. Uncommitted entries keep the write-ahead log from being cut, so this
+/// cannot be unlimited.
+pub const BACKUP_IDLE_SILENCE: Duration = Duration::from_secs(600);
+
+/// How long requests wait for a backup whose node says that it is following a map. That can include
+/// reading or writing all rows of the table.
+pub const BACKUP_BUSY: Duration = Duration::from_secs(60);
 
 /// How long a backup whose node answers may confirm nothing. It is longer than [`LOG_STALL`], for
 /// which a busy backup waits for its own disk.
@@ -208,7 +213,8 @@ pub const BACKUP_PROBE_AFTER: Duration = Duration::from_millis(300);
 /// How long a backup holds a message while it fetches the map of the message's epoch.
 pub const BACKUP_MAP_WAIT: Duration = Duration::from_millis(200);
 
-/// For this long a primary refuses new rows after a backup said that it is full. Then it asks again.
+/// For this long a primary refuses new rows after a backup said that it is full. Then it asks
+/// again.
 pub const BACKUP_SHORTAGE_KEPT: Duration = Duration::from_millis(500);
 
 /// The most rows that a backup reserves memory for ahead, in one shard: two of the largest pushes.

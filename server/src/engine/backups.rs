@@ -176,7 +176,7 @@ fn backup_for<'t>(
     });
     let place = place.ok_or_else(no_backup)?;
     match &place.outage {
-        Some(outage) => Err(Verdict::Unfit(format!("it is {outage}"))),
+        Some(outage) => Err(Verdict::Unready(format!("it is {outage}"))),
         None => place.mutable.as_deref().ok_or_else(no_backup),
     }
 }

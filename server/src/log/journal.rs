@@ -130,8 +130,8 @@ impl State {
         });
     }
 
-    /// Whether a checkpoint would free no log, because the oldest entry that the journal needs waits
-    /// for other copies.
+    /// Whether a checkpoint would free no log, because the oldest entry that the journal needs
+    /// waits for other copies.
     pub(super) fn is_pinned_by_uncommitted(&self) -> bool {
         let first = self.waiting.front();
         first.is_some_and(|entry| entry.is_replicated && self.pin == Some(entry.start))

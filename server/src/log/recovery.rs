@@ -83,7 +83,8 @@ impl Log {
     }
 
     /// Recovers a journal's checkpoint and entries into a new shard, which then continues with that
-    /// journal. Entries that are not known to be committed stay uncommitted. `progress` counts up to [`Log::bytes_to_recover`].
+    /// journal. Entries that are not known to be committed stay uncommitted. `progress` counts up
+    /// to [`Log::bytes_to_recover`].
     ///
     /// # Errors
     /// [`LogError`]. The shard must be dropped then; the files stay as they are.

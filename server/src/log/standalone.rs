@@ -12,8 +12,8 @@ const NO_JOURNAL: JournalId = JournalId(0);
 
 impl Log {
     /// Writes a shard's rows and optimizer state to the file `name` in `folder`, whole or not at
-    /// all. Push sessions are left out. Uncommitted entries follow the rows: copies of one shard may have
-    /// stopped at different entries, and their next primary makes them equal.
+    /// all. Push sessions are left out. Uncommitted entries follow the rows: copies of one shard
+    /// may have stopped at different entries, and their next primary makes them equal.
     ///
     /// # Errors
     /// [`LogError`]: the disk is full or fails, or the node stops.

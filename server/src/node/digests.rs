@@ -26,8 +26,8 @@ impl Node {
     }
 }
 
-/// Sums a hash of each row, since copies keep their rows in different slots. The shard is locked for
-/// a piece at a time.
+/// Sums a hash of each row, since copies keep their rows in different slots. The shard is locked
+/// for a piece at a time.
 fn digest(table: TableId, index: ShardIndex, shard: &MutableShard) -> CopyDigest {
     shard.commit();
     let position = position_of(table, index, shard).position;

@@ -1,12 +1,13 @@
 //! A storage node: the memory and the shards of one process, and its membership in a cluster.
 //!
 //! `storage` has the shards in memory and on disk, `holdings` keeps them as the catalogue's maps
-//! require, `replication` sends entries to backups, `loads` builds sealed versions, and `recovery` reads mutable shards after a start. All
-//! of them work in the background. Serving threads find the results in the engine, so that no pull
-//! waits for them.
+//! require, `replication` sends entries to backups, `loads` builds sealed versions, and `recovery`
+//! reads mutable shards after a start. All of them work in the background. Serving threads find the
+//! results in the engine, so that no pull waits for them.
 //!
 //! ```text
-//! directory <- catalogue <- storage, replication <- holdings <- loads, recovery <- Node: watch, ...
+//! directory <- catalogue <- storage, replication <- holdings <- loads, recovery <- Node: watch,
+//! ...
 //! ```
 
 mod catalogue;

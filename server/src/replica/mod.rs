@@ -2,9 +2,9 @@
 //! the benchmarks all run this state machine, which does no I/O and reads no clock.
 //!
 //! [`Shard`] knows how to order an entry and how to apply one. [`Replica`] decides when an entry is
-//! committed: when every listed copy holds it, on disk where the copy has a [`LogStore`] (I-1, I-4).
-//! A shard's only copy without a store applies an entry in the step that orders it, and encodes
-//! nothing.
+//! committed: when every listed copy holds it, on disk where the copy has a [`LogStore`] (I-1,
+//! I-4). A shard's only copy without a store applies an entry in the step that orders it, and
+//! encodes nothing.
 //!
 //! The protocol follows PacificA. The catalogue lists a shard's copies under an epoch and names the
 //! primary. The primary sends its uncommitted entries to each backup, one [`Append`] at a time, and
@@ -180,8 +180,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         self.await_role();
     }
 
-    /// Keeps a copy that was just read from a file from committing its uncommitted entries before it
-    /// is given its role.
+    /// Keeps a copy that was just read from a file from committing its uncommitted entries before
+    /// it is given its role.
     pub fn await_role(&mut self) {
         self.is_starting = true;
         if self.shard.has_uncommitted() {

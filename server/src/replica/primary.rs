@@ -27,8 +27,8 @@ pub struct Member {
 }
 
 impl<R: Rows, S: LogStore<R>> Replica<R, S> {
-    /// Makes the copy the primary of `epoch`, unless it knows a later epoch. `members` are the other
-    /// listed copies. A copy that was not their primary before appends its opening entry.
+    /// Makes the copy the primary of `epoch`, unless it knows a later epoch. `members` are the
+    /// other listed copies. A copy that was not their primary before appends its opening entry.
     pub fn lead(&mut self, epoch: Epoch, members: &[Member], min_copies: u32, now_ms: u64) {
         if epoch < self.shard.epoch() || self.shard.is_replaced() || self.is_outdated() {
             return;
@@ -59,36 +59,46 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
 
     fn list(&mut self, members: &[Member], is_new_epoch: bool) {
         let mut before = std::mem::take(&mut self.backups);
-        // Confirmations end with their epoch: another primary may have replaced the entries since.
-        before.retain(|_| !is_new_epoch);
+        let may_return = self.is_logged();
         for member in members {
             let at = before.iter().position(|b| b.node == member.node);
             let mut backup = at.map_or(Progress::new(member.node), |at| before.swap_remove(at));
+            if is_new_epoch {
+                // Confirmations end with their epoch: another primary may have replaced the entries
+                // since.
+                backup = Progress {
+                    silence: backup.silence,
+                    ..Progress::new(member.node)
+                };
+            }
             // The backup may have restarted, and its disk may have an earlier commit point.
             backup.told = LogIndex(0);
-            backup.is_dead = member.is_dead;
-            if member.is_gone {
-                backup.removal = Some(Removal::Gone);
-            } else if backup.removal == Some(Removal::Gone) {
-                backup.removal = None;
-            }
+            // Files come back when a node is started over the right directory.
+            backup.absence = match (member.is_gone, member.is_dead) {
+                (true, _) => Some(Removal::Gone { may_return }),
+                (false, is_dead) => is_dead.then_some(Removal::Dead),
+            };
             self.backups.push(backup);
         }
     }
 
     fn open(&mut self, now_ms: u64, work: &mut Work) {
+        // A listed copy holds every committed entry. If it has applied all that it holds, its rows
+        // are current. One that was just read from disk could be from an old backup of the files.
+        let is_checked = !self.is_starting || self.backups.is_empty();
+        let is_current = is_checked && !self.shard.has_uncommitted();
         if !self.backups.is_empty() {
             self.shard.order_opening(now_ms, work);
             self.propose(work);
         }
-        if !self.shard.has_uncommitted() {
+        if let Some(store) = &mut self.store {
+            store.write_soon();
+        }
+        if is_current {
             return self.begin_serving();
         }
         self.role = Role::Opening(self.shard.held().index);
         self.shard.set_served(false);
-        if let Some(store) = &mut self.store {
-            store.write_soon();
-        }
     }
 
     /// Whether the copy is a primary with at least one backup.
@@ -193,9 +203,9 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         }
     }
 
-    /// Checks on the backup on `node`; call it at every `BACKUP_LOOK_INTERVAL` while the backup owes
-    /// an answer. `is_awaited` says whether a request waits for the shard. Returns the reason if the
-    /// catalogue is to be asked to remove the backup. Entries still need the backup until
+    /// Checks on the backup on `node`; call it at every `BACKUP_LOOK_INTERVAL` while the backup
+    /// owes an answer. `is_awaited` says whether a request waits for the shard. Returns the reason
+    /// if the catalogue is to be asked to remove the backup. Entries still need the backup until
     /// [`Replica::lead`] is given a set without it.
     pub fn look(&mut self, node: NodeId, now_ms: u64, is_awaited: bool) -> Option<Removal> {
         let (is_owed, is_starting) = (self.is_owed_by(node), self.is_starting);
@@ -204,7 +214,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             true => backup.look(now_ms, is_awaited, is_starting),
             false => backup.acquit(),
         }
-        let removal = backup.removal.clone()?;
+        let lost = backup.absence.clone().filter(Removal::is_final);
+        let removal = lost.or_else(|| backup.removal.clone())?;
         let may_return = !removal.is_final() && !backup.silence.is_too_long();
         // Below the minimum no push is taken, with or without this backup, and it may come back.
         // But a primary that is opening serves no reads either.
@@ -213,7 +224,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     }
 
     fn working_copies(&self) -> usize {
-        let works = |backup: &&Progress| backup.removal.is_none() && !backup.is_dead;
+        let works = |backup: &&Progress| backup.removal.is_none() && backup.absence.is_none();
         1 + self.backups.iter().filter(works).count()
     }
 
@@ -250,7 +261,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     }
 
     /// Checks that every backup has memory for the entry that was just ordered. The inner error is
-    /// the refusal of a backup that is full. The outer error means that the backups are being asked.
+    /// the refusal of a backup that is full. The outer error means that the backups are being
+    /// asked.
     #[inline]
     pub(super) fn check_room(
         &mut self,

@@ -7,7 +7,8 @@ use mneme_proto::ids::{LogIndex, NodeId};
 use mneme_proto::refusal::Refusal;
 
 use crate::limits::{
-    BACKUP_IDLE_SILENCE, BACKUP_LOOK_INTERVAL, BACKUP_SILENCE, BACKUP_STALL, BACKUP_START_SILENCE,
+    BACKUP_BUSY, BACKUP_IDLE_SILENCE, BACKUP_LOOK_INTERVAL, BACKUP_SILENCE, BACKUP_STALL,
+    BACKUP_START_SILENCE,
 };
 use crate::shard::rows::Room;
 
@@ -16,7 +17,10 @@ use crate::shard::rows::Room;
 pub enum Removal {
     /// The catalogue says that the backup's node has lost the copy.
     #[error("its node has lost it")]
-    Gone,
+    Gone {
+        /// Whether the copy was on disk, so that its node may hold it again.
+        may_return: bool,
+    },
     /// The backup cannot hold the log, for this reason.
     #[error("{0}")]
     Unfit(String),
@@ -34,7 +38,7 @@ pub enum Removal {
 impl Removal {
     /// Whether waiting cannot bring the backup back.
     pub(super) const fn is_final(&self) -> bool {
-        matches!(self, Self::Gone | Self::Unfit(_))
+        matches!(self, Self::Gone { may_return: false } | Self::Unfit(_))
     }
 }
 
@@ -60,8 +64,9 @@ pub(super) struct Progress {
     /// Why the backup granted less than was wanted, and when.
     pub(super) shortage: Option<(Refusal, u64)>,
     pub(super) asking: Asking,
-    /// Whether the catalogue calls the backup's node dead.
-    pub(super) is_dead: bool,
+    /// Why the backup cannot answer according to the catalogue: it is gone, or its node is dead.
+    pub(super) absence: Option<Removal>,
+    /// Why the backup is overdue, as of the last look.
     pub(super) removal: Option<Removal>,
     pub(super) silence: Silence,
 }
@@ -120,18 +125,23 @@ impl Progress {
     pub(super) fn look(&mut self, now_ms: u64, is_awaited: bool, is_starting: bool) {
         let silence = &mut self.silence;
         silence.add(now_ms, is_awaited);
-        let limit = match is_starting {
-            true => BACKUP_START_SILENCE,
-            false => BACKUP_SILENCE,
+        let may_be_starting = is_starting && silence.unheard < BACKUP_START_SILENCE;
+        let stall = match silence.is_busy {
+            true => BACKUP_BUSY,
+            false => BACKUP_STALL,
         };
-        let is_stalled = silence.stalled >= BACKUP_STALL && !silence.is_busy;
-        let removal = if self.is_dead && is_awaited && !is_starting {
-            Some(Removal::Dead)
-        } else if silence.unheard_awaited >= limit || silence.unheard >= BACKUP_IDLE_SILENCE {
+        let is_silent = silence.unheard_awaited >= BACKUP_SILENCE;
+        let removal = if may_be_starting {
+            None
+        } else if is_awaited && self.absence.is_some() {
+            self.absence.clone()
+        } else if is_silent && is_awaited || silence.unheard >= BACKUP_IDLE_SILENCE {
             Some(Removal::Silent(silence.refusal.clone()))
+        } else if silence.stalled >= stall && is_awaited {
+            Some(Removal::Stalled)
         } else {
-            let is_over = (is_stalled || silence.is_too_long()) && !is_starting;
-            is_over.then_some(Removal::Stalled)
+            // It stays overdue between requests, until it gives a sign of life.
+            self.removal.clone().filter(|_| is_silent)
         };
         self.removal = self.removal.take().filter(Removal::is_final).or(removal);
     }

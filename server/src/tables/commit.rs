@@ -1,6 +1,6 @@
 //! Commits the entries that one request has ordered on any number of shards: waits once for the
-//! write-ahead log and for the shards' backups, and applies the entries (I-1, I-4). A shard with one
-//! copy in memory needs no wait.
+//! write-ahead log and for the shards' backups, and applies the entries (I-1, I-4). A shard with
+//! one copy in memory needs no wait.
 
 use std::cell::RefCell;
 

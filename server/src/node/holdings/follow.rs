@@ -42,6 +42,7 @@ impl Holdings {
                 .ok_or(Refusal::UnknownTable { table });
         }
         let mut table = self.table_of(&map)?;
+        log_removed_copies(&table, &held);
         if !table.places.iter().any(|place| place.mine) {
             block_in_place(|| self.drop_held(map.table, &mut held, map.revision));
             return Ok(Arc::new(table));
@@ -142,7 +143,11 @@ impl Holdings {
     fn log_lost_shards(&self, table: &Table) {
         let lost = table.places.iter().filter(|p| p.lost && p.outage.is_none());
         let shards = lost.count();
-        if shards > 0 && (table.is_sealed() || table.spec.durability == Durability::Disk) {
+        if shards > 0 && table.is_replicated && !table.is_lost {
+            let (folder, name) = (self.storage.directory.table_dir(table.id), &table.spec.name);
+            let folder = folder.display();
+            tracing::warn!("{folder} lacks {shards} copies of '{name}'; other nodes serve them");
+        } else if shards > 0 && (table.is_sealed() || table.spec.durability == Durability::Disk) {
             let folder = self.storage.directory.table_dir(table.id);
             let (folder, lost) = (folder.display(), table.lost());
             tracing::error!("{folder} lacks {shards} shards, or is an older copy: {lost}");
@@ -150,8 +155,8 @@ impl Holdings {
     }
 
     /// Stores the table's record beside its rows, for rebuilding a lost catalogue. A table that is
-    /// already on disk is served even if the disk is too full for the update, unless the map removes
-    /// a copy: a rebuild must not list a copy without which pushes were acknowledged (I-1).
+    /// already on disk is served even if the disk is too full for the update, unless the map
+    /// removes a copy: a rebuild must not list a copy without which pushes were acknowledged (I-1).
     fn put_record(
         &self,
         map: &TableMap,
@@ -210,6 +215,21 @@ impl Holdings {
     pub(crate) fn drop_unwanted_loads(&self, map: &TableMap, held: &mut HeldTable) {
         held.staged.retain(|load| is_wanted(map, *load));
         self.open_loads.keep(map.table, |load| is_wanted(map, load));
+    }
+}
+
+/// Says which mutable copies the node is about to delete because their sets do not list them.
+fn log_removed_copies(table: &Table, held: &HeldTable) {
+    let is_removed = |shard: &&ShardIndex| {
+        let place = table.places.get(shard.0 as usize);
+        place.is_some_and(|place| !place.mine)
+    };
+    let (copies, name) = (
+        held.records.keys().filter(is_removed).count(),
+        &table.spec.name,
+    );
+    if copies > 0 && table.is_replicated {
+        tracing::warn!("{copies} copies of '{name}' were removed from their sets, and are deleted");
     }
 }
 

@@ -91,7 +91,8 @@ impl Holdings {
         index: ShardIndex,
         shard: &MutableShard,
     ) -> Result<Option<ReplacedFile>, Refusal> {
-        // Pushes that were ordered before the publish may be acknowledged, so the file must hold them.
+        // Pushes that were ordered before the publish may be acknowledged, so the file must hold
+        // them.
         let flush = shard.core().flush();
         if let Some(flush) = flush {
             flush.wait().await?;

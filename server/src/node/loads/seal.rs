@@ -22,7 +22,7 @@ use crate::node::parallel::parallel_map;
 use crate::shard::refusal_of;
 use crate::shard::rows::Rows;
 use crate::shard::work::Work;
-use crate::tables::{Commit, MutableShard};
+use crate::tables::{Commit, LocalShard, MutableShard, Outage};
 
 impl Loads {
     /// Copies the mutable shards of this node into a sealed generation. Pushes are refused until
@@ -40,9 +40,13 @@ impl Loads {
         self.catalogue.check_allocates()?;
         self.check_load(&table, generation)?;
         table.check_mutable()?;
-        table.check_in_service()?;
-        if table.places.iter().any(|place| place.lost) {
-            return Err(table.lost());
+        // A failed copy of a replicated shard is left out, and the publish removes it from its set.
+        let is_recovering = |place: &LocalShard| matches!(place.outage, Some(Outage::Recovering));
+        if !table.is_replicated || table.is_lost || table.places.iter().any(is_recovering) {
+            table.check_in_service()?;
+            if table.places.iter().any(|place| place.lost) {
+                return Err(table.lost());
+            }
         }
         self.check_resources(table.shards().count())?;
         self.storage.wait_for_memory(&table, table.bytes()).await;
@@ -87,8 +91,8 @@ impl Loads {
     }
 }
 
-/// Orders a log entry that begins or aborts a seal on each primary among `shards`. Returns when these entries,
-/// and so all earlier pushes, are committed.
+/// Orders a log entry that begins or aborts a seal on each primary among `shards`. Returns when
+/// these entries, and so all earlier pushes, are committed.
 pub(super) async fn set_sealed(
     shards: Vec<&MutableShard>,
     load: TableGeneration,

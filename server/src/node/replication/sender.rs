@@ -1,5 +1,5 @@
-//! The task that serves the backups which one node holds of one table. It has one message in flight;
-//! entries that are ordered meanwhile travel together in the next.
+//! The task that serves the backups which one node holds of one table. It has one message in
+//! flight; entries that are ordered meanwhile travel together in the next.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

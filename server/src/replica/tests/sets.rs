@@ -28,7 +28,6 @@ fn pair(min_copies: u32, room: Option<u64>) -> (Logged, Logged) {
     let (mut primary, mut backup) = (copy(None), copy(room));
     backup.follow(EPOCH);
     primary.lead(EPOCH, &[MEMBER], min_copies, 0);
-    assert!(primary.open_session(EPOCH, 0, || SESSION.0).is_err());
     exchange(&mut primary, &mut backup);
     let opened = primary.open_session(EPOCH, 0, || SESSION.0);
     assert_eq!(opened, Ok(SESSION));
@@ -63,7 +62,7 @@ fn insert(primary: &mut Logged, backup: &mut Logged, sequence: u64, key: u64, ms
 /// The time after which a primary wants its backup removed, if it looks at every interval and calls
 /// `between` in between.
 fn patience(primary: &mut Logged, is_awaited: bool, between: impl Fn(&mut Logged)) -> Option<u128> {
-    let times = (0..100_000).step_by(BACKUP_LOOK_INTERVAL.as_millis() as usize);
+    let times = (0..1_000_000).step_by(BACKUP_LOOK_INTERVAL.as_millis() as usize);
     let mut overdue = times.filter(|now_ms| {
         between(primary);
         primary.look(OTHER, *now_ms, is_awaited).is_some()
@@ -200,4 +199,28 @@ fn a_message_that_is_cut_off_is_not_parsed() {
     add_one(&mut primary, 2);
     primary.write_append(OTHER, usize::MAX, &mut bytes);
     assert!((1..bytes.len()).all(|cut| Append::parse_all(&bytes[..cut]).is_none()));
+}
+
+/// I-4: only a copy with uncommitted entries, or one fresh from disk, needs the others to serve.
+#[test]
+fn a_backup_that_has_applied_its_whole_log_serves_without_removing_anybody() {
+    let dead = Member {
+        is_dead: true,
+        ..MEMBER
+    };
+    let (mut old, mut new) = pair(2, None);
+    exchange(&mut old, &mut new);
+    new.lead(Epoch(2), &[dead], 2, 0);
+    assert!(new.is_serving() && add_to(&mut new, 2, KEY, 0).is_err());
+    assert_eq!(new.look(OTHER, 0, true), None);
+
+    let (_, mut restarted) = pair(1, None);
+    restarted.await_role();
+    restarted.lead(Epoch(2), &[dead], 1, 0);
+    assert!(!restarted.is_serving());
+    let waited = patience(&mut restarted, true, |_| {});
+    assert_eq!(
+        waited,
+        Some(crate::limits::BACKUP_START_SILENCE.as_millis())
+    );
 }

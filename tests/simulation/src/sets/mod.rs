@@ -79,8 +79,8 @@ struct World {
     rules: Rules,
     table: Arc<TableRules>,
     durability: Durability,
-    /// Whether primaries keep their backups until the faults are over. A removed copy stays removed,
-    /// so only such histories have many fail-overs.
+    /// Whether primaries keep their backups until the faults are over. A removed copy stays
+    /// removed, so only such histories have many fail-overs.
     is_patient: bool,
     /// Whether the history begins with prepared faults instead of random ones.
     has_scene: bool,
