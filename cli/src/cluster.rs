@@ -157,7 +157,7 @@ impl Cluster {
             return Err(error.into());
         }
         if let Some(why) = absent {
-            tracing::warn!("clients on other hosts use QUIC: {why}");
+            tracing::warn!("clients on other hosts use TCP or QUIC: {why}");
         }
         nodes.sort_by(|a, b| a.0.cmp(&b.0));
         Ok(Self {

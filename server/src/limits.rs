@@ -187,6 +187,13 @@ pub const CLIENT_LEASE: Duration = Duration::from_secs(2);
 /// removed from the set.
 pub const BACKUP_SILENCE: Duration = Duration::from_secs(1);
 
+/// A message that a backup has not answered over TCP within this time is sent again over QUIC. It
+/// leaves room for a retransmission, which Linux sends after 200 ms.
+pub const BACKUP_TCP_WAIT: Duration = Duration::from_millis(500);
+
+/// How long replication to a node stays on QUIC after TCP has failed or was slow.
+pub const BACKUP_TCP_PAUSE: Duration = Duration::from_secs(10);
+
 /// A primary that has just read its copy from disk waits at least this long for a sign of life.
 /// After a power failure the other nodes are starting too.
 pub const BACKUP_START_SILENCE: Duration = Duration::from_secs(15);

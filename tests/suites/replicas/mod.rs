@@ -2,12 +2,14 @@
 //!
 //! * [`workload`]: pushes whose effects can be counted, and readers that watch them.
 //! * [`faults`]: that workload while nodes are killed, stopped, cut off or wiped.
+//! * [`links`]: the paths between a primary and its backups.
 //! * [`sealed`]: versions, and reads of them while a node fails.
 //! * [`commands`]: what users ask for and are shown.
 //! * [`released`]: the clients of earlier releases.
 
 mod commands;
 mod faults;
+mod links;
 mod released;
 mod sealed;
 pub mod workload;

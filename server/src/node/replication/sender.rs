@@ -208,7 +208,11 @@ impl Sender {
             }
             let header = self.header(number * 2 * REPLICATION_FRAME_BYTES, message.len());
             let body = vec![header, message.slice_ref(piece)];
-            answer = self.shared.links.call(&self.peer, body).await?;
+            // A backup takes a whole message twice, but not a piece of one.
+            answer = match piece.len() == message.len() {
+                true => self.shared.links.call_by_tcp(&self.peer, body).await?,
+                false => self.shared.links.call(&self.peer, body).await?,
+            };
         }
         codec::decode(&answer).map_err(|error| error.to_string())
     }

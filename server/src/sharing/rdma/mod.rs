@@ -142,7 +142,7 @@ impl RdmaSharing {
             Ok((device, Ok(()))) => tracing::info!(device, "serving over RDMA too, not encrypted"),
             Ok((_, Err(why))) => tracing::warn!("clients use QUIC until this is mended: {why}"),
             Err(RdmaError::Off) => {}
-            Err(why) => tracing::warn!("clients on other hosts use QUIC: {why}"),
+            Err(why) => tracing::warn!("clients on other hosts use TCP or QUIC: {why}"),
         }
     }
 
