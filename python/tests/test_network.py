@@ -14,15 +14,16 @@ def test_rows_come_by_tcp_and_then_from_the_cache() -> None:
         table = client.create_table("t", dim=2, optimizer=None)
         keys, rows = np.arange(100), np.arange(200, dtype=np.float32).reshape(100, 2)
         table.push(keys, rows, mode="assign")
-        client.seal_table("t")
+        table.seal()
         for _ in range(3):
             assert np.array_equal(table.pull(keys), rows)
         stats = client.cache_stats()
         assert stats["hits"] >= 99 and 0 < stats["bytes"] <= 1 << 20
         assert client.status()["nodes"][0]["tcp"] == "tls"
 
-        with pickle.loads(pickle.dumps(mneme.connect(client.config, tcp="off", path="tcp"))) as off:
-            with pytest.raises(mneme.MnemeError, match='tcp = "off"'):
-                off.table("t").pull(keys)
+        with mneme.connect(client.config, tcp="off", path="tcp") as off:
+            pickled = pickle.dumps(off)
+        with pickle.loads(pickled) as off, pytest.raises(mneme.MnemeError, match='tcp = "off"'):
+            off.table("t").pull(keys)
         with pytest.raises(mneme.ConfigError, match="cache_bytes"):
             mneme.connect(client.config, cache_bytes="much")
