@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::Instant;
 
+use mneme_client::ShardReport;
 use mneme_client::blocking::{Client, Table};
 use mneme_memory::plan::{index_bytes, mutable_bytes_on, sealed_bytes_on};
 use mneme_proto::capacity::free_bytes;
@@ -14,9 +15,9 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
 
 use super::quota::missing;
-use super::sizes::page_bytes;
+use super::sizes::{page_bytes, takes_shards};
 use crate::limits::{MEMORY_ASKED_EVERY, MEMORY_FREED_WITHIN};
-use crate::text::bytes;
+use crate::text::{bytes, of};
 use crate::{ImportError, Refused};
 
 /// Bytes by node.
@@ -141,17 +142,30 @@ pub(crate) fn for_replacement<'k>(
 ) -> Result<(), ImportError> {
     let (spec, report) = (table.spec(), table.describe()?);
     let map = table.map();
-    let copies = map.copies();
-    if !report.dead.is_empty() || copies.replicas > 1 && copies.under_replicated_shards > 0 {
-        // The reset puts shards on other nodes, so only the cluster as a whole can be checked.
-        return super::check_cluster(
-            client,
-            &"after the reset",
-            (TableSpec::clone(&spec), 1),
-            rows,
-            false,
-            report.bytes,
+    let (mut fit, copies) = (client.status()?.nodes, map.options.copies());
+    fit.retain(|node| takes_shards(node, spec.tier));
+    let least = map.options.min_copies();
+    if least > 1 && fit.len() < least as usize {
+        let why = format!(
+            "the emptied table would refuse pushes: it needs {least} copies, and {} can take \
+             shards; start more, or run `mneme table set {} --min-replicas N`",
+            of(fit.len() as u64, "node"),
+            spec.name
         );
+        return Err(Refusal::Unavailable { why }.into());
+    }
+    // With no more nodes than copies, the reset gives every node every shard.
+    let is_everywhere = copies > 1 && fit.len() <= copies as usize;
+    let short = map.copies().under_replicated_shards;
+    if !is_everywhere && (!report.dead.is_empty() || copies > 1 && short > 0) {
+        // The reset puts shards on other nodes, so only the cluster as a whole can be checked.
+        let live = |shard: &ShardReport| {
+            let set = &map.shards[shard.shard.0 as usize];
+            shard.region.bytes * map.live_copies(set).count() as u64
+        };
+        let reused = report.shards.iter().map(live).sum();
+        let table = (TableSpec::clone(&spec), copies);
+        return super::check_cluster(client, &"after the reset", table, rows, false, reused);
     }
     // The map lists all shards. The report lacks those that are out of service, and the reset makes
     // these anew too.
@@ -161,7 +175,20 @@ pub(crate) fn for_replacement<'k>(
     for (index, rows) in (0..).zip(table.rows_per_shard(keys)?) {
         let is_served = report.shards.iter().any(|served| served.shard.0 == index);
         let rows = dense.map_or(rows, |layout| layout.rows_of_shard(index));
-        for node in nodes_of(&map, index).filter(|_| is_hashed || !is_served) {
+        let mut nodes = Vec::from_iter(nodes_of(&map, index));
+        let (set, holds) = (&map.shards[index as usize], is_served && !is_hashed);
+        if is_everywhere {
+            nodes = fit.iter().map(|node| &node.entry).collect();
+        }
+        // A dense shard that is served has its memory already.
+        let has_copy = |id| {
+            map.live_copies(set)
+                .any(|c| map.nodes[c.node as usize].node == id)
+        };
+        for node in nodes
+            .into_iter()
+            .filter(|node| !(holds && has_copy(node.node)))
+        {
             let page = page_bytes([node], spec.tier);
             // While an index grows, the old and the new one exist together.
             let growing = if is_hashed {

@@ -51,6 +51,12 @@ pub fn check_tier(cluster: &ClusterStatus, tier: TierChoice) -> Result<(), Schem
     capacity::check_tier(tier, alive.map(|node| &node.pools[..]))
 }
 
+/// Whether the catalogue would place new shards of this tier on a node.
+pub(super) fn takes_shards(node: &NodeStatus, tier: TierChoice) -> bool {
+    let is_writable = !node.disk.as_ref().is_some_and(|disk| disk.unwritable);
+    node.alive && is_writable && capacity::free_bytes(&node.pools, tier).is_some()
+}
+
 /// Refuses several copies if fewer live nodes offer the tier.
 ///
 /// # Errors
@@ -60,11 +66,12 @@ pub fn check_copies(
     tier: TierChoice,
     copies: u32,
 ) -> Result<(), SchemaError> {
-    let is_fit = |node: &&NodeStatus| {
-        let is_writable = !node.disk.as_ref().is_some_and(|disk| disk.unwritable);
-        node.alive && is_writable && capacity::free_bytes(&node.pools, tier).is_some()
-    };
-    match cluster.nodes.iter().filter(is_fit).count() {
+    match cluster
+        .nodes
+        .iter()
+        .filter(|node| takes_shards(node, tier))
+        .count()
+    {
         nodes if copies > 1 && nodes < copies as usize => {
             Err(capacity::too_few_nodes(copies, nodes))
         }

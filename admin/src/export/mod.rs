@@ -65,7 +65,10 @@ impl Exported {
         let note = match self.not_found {
             Some(keys) => format!("; the default row for {}", of(keys, "key")),
             None if !self.missing_shards.is_empty() => {
-                format!("; missing shards: {}", shards_text(&self.missing_shards))
+                format!(
+                    "; missing shards: {} (by number)",
+                    shards_text(&self.missing_shards)
+                )
             }
             None if self.state_left_out => "; optimizer state is left out (--state adds it)".into(),
             None => String::new(),

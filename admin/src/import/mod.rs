@@ -80,6 +80,7 @@ impl CheckedImport<'_> {
         } = self;
         target::fits(import, client, existing.as_ref(), &source)?;
         let mut report = Imported::of(import, &source);
+        report.replicas = import.replicas.unwrap_or(0);
         if import.dry_run {
             report.first_rows = report::preview(&mut source)?;
             source.stream(progress, |_, _, _| Ok(()))?;

@@ -30,7 +30,7 @@ pub struct Import {
     pub(super) replace_previous: bool,
     pub(super) shards: Option<NonZeroU32>,
     pub(super) tier: Option<TierChoice>,
-    replicas: Option<u32>,
+    pub(super) replicas: Option<u32>,
     min_replicas: Option<u32>,
     pub(super) on_duplicate: OnDuplicate,
     pub(super) values: Vec<String>,

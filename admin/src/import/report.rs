@@ -48,6 +48,9 @@ pub struct Imported {
     /// The elements of a row with their types, such as `64 x f32`.
     #[serde(skip)]
     pub elements: String,
+    /// The copies of each shard that were asked for with `create`, or 0.
+    #[serde(skip)]
+    pub replicas: u32,
     /// The files that were read.
     #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "as_text")]
     pub files: Vec<PathBuf>,
@@ -226,6 +229,13 @@ impl Imported {
             _ => format!("{}{}", self.summary(), self.values_text()),
         };
         let mut lines = vec![head];
+        if self.replicas > 1 {
+            let all = bytes(self.bytes.saturating_mul(self.replicas.into()));
+            lines.push(format!(
+                "{} copies of each row, {all} in all",
+                self.replicas
+            ));
+        }
         if let Some(why) = &self.first_skipped {
             lines.push(format!(
                 "skipped {}, the first: {why}",

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mneme_client::blocking::Table;
 use mneme_client::{ClientError, TableCopies, TableMap, Verdict, VerifiedCopy, VerifiedShard};
-use mneme_proto::map::ReplicaRole;
+use mneme_proto::map::{ReplicaEntry, ReplicaRole, ShardEntry};
 use serde::Serialize;
 
 use crate::text::{columns, count, of};
@@ -51,7 +51,23 @@ impl From<&TableCopies> for Copies {
     }
 }
 
+/// Whether a copy can serve. A node reports a sealed copy only when it has loaded it.
+fn is_live(map: &TableMap, copy: &ReplicaEntry) -> bool {
+    let is_loaded = map.generation.0 == 0 || copy.region.is_some();
+    is_loaded && !copy.lost && !map.nodes[copy.node as usize].dead
+}
+
 impl Copies {
+    pub(super) fn of(map: &TableMap) -> Self {
+        if map.generation.0 == 0 {
+            return (&map.copies()).into();
+        }
+        let live =
+            |set: &ShardEntry| set.replicas.iter().filter(|c| is_live(map, c)).count() as u32;
+        let live = map.shards.iter().map(live);
+        (&TableCopies::count(map.table, &map.options, false, live)).into()
+    }
+
     /// Describes the shards that lack copies, as in `5 of 8 shards under-replicated, down to 1 of 2
     /// copies`.
     pub(super) fn shortage(&self, shards: u32) -> Option<String> {
@@ -78,7 +94,7 @@ pub(super) struct SetLine {
     primary: Option<String>,
     /// The nodes of the live copies, the primary's too.
     live: Vec<String>,
-    /// The nodes of listed copies that are dead or have lost their copy.
+    /// The nodes of listed copies that are dead, or have lost or not loaded their copy.
     missing: Vec<String>,
 }
 
@@ -100,7 +116,7 @@ impl SetLine {
                 if copy.role == ReplicaRole::Primary && map.generation.0 == 0 {
                     line.primary = Some(node.name.clone());
                 }
-                match copy.lost || node.dead {
+                match !is_live(map, copy) {
                     true => line.missing.push(node.name.clone()),
                     false => line.live.push(node.name.clone()),
                 }
@@ -177,7 +193,7 @@ impl Verification {
         Ok(Self {
             table: table.spec().name.clone(),
             equal: report.is_equal(),
-            copies: (&table.map().copies()).into(),
+            copies: Copies::of(&table.map()),
             shards: report.shards.into_iter().map(Into::into).collect(),
         })
     }

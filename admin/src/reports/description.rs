@@ -189,7 +189,7 @@ impl Description {
             previous_generation: report.previous.0,
             grants: grants.map(|all| all.into_iter().map(|g| (g.principal, g.level)).collect()),
             placement: placement.collect(),
-            copies: (&map.copies()).into(),
+            copies: Copies::of(map),
             replica_sets: SetLine::all(map),
             outage: Outage::of(map, &report.out_of_service),
             out_of_service: report.out_of_service.iter().map(Into::into).collect(),

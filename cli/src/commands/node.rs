@@ -21,7 +21,8 @@ pub struct NodeArgs {
 enum NodeCommand {
     /// List the nodes with address, state and memory in use.
     List,
-    /// Forget a dead node that is gone for ever. Tables that had rows on it become lost.
+    /// Forget a dead node that is gone for ever. Tables that had their only copy of a shard on it
+    /// become lost.
     Remove {
         /// The node.
         name: String,
@@ -158,7 +159,7 @@ fn remove(name: &str, session: &Session) -> anyhow::Result<()> {
             lost if lost.is_empty() => format!("node '{name}' removed"),
             lost => format!(
                 "node '{name}' removed; save what is left with `mneme export --partial`, then \
-                 import or reset the lost tables: {lost}"
+                 recover (`mneme table recover`), import or reset the lost tables: {lost}"
             ),
         }
     })?;

@@ -31,7 +31,7 @@ pub struct VerifiedShard {
     pub shard: ShardIndex,
     /// What the comparison found.
     pub verdict: Verdict,
-    /// The live copies. Copies that are lost or on dead nodes are not compared.
+    /// The live copies. Copies that are lost, not loaded or on dead nodes are not compared.
     pub copies: Vec<VerifiedCopy>,
 }
 
@@ -148,7 +148,10 @@ impl Table {
         router: &Router,
         until: Instant,
     ) -> Result<BTreeMap<ShardIndex, Vec<VerifiedCopy>>, ClientError> {
-        let (mut nodes, is_sealed) = (router.live_copies(), router.generation.0 != 0);
+        let is_sealed = router.generation.0 != 0;
+        let mut nodes = router.copies_by_node(|node, copy| {
+            !node.dead && !copy.lost && (!is_sealed || copy.region.is_some())
+        });
         nodes.retain(|(route, _)| !route.dead);
         let mut asking = Vec::new();
         for (route, _) in &nodes {

@@ -32,7 +32,7 @@ impl Counts {
         for summary in &mut summaries {
             let table = state.table(&TableRef::Id(summary.table)).ok();
             if let Some(table) = table.filter(|table| table.takes_pushes()) {
-                (summary.rows, summary.bytes) = self.sum(table);
+                (summary.rows, summary.bytes) = self.sum(state, table);
             }
         }
         summaries
@@ -40,12 +40,14 @@ impl Counts {
 
     /// A table's rows and bytes. For a node that has sent no count yet, its last shard report is
     /// used.
-    fn sum(&self, table: &TableRecord) -> (u64, u64) {
+    fn sum(&self, state: &State, table: &TableRecord) -> (u64, u64) {
         let (mut rows, mut bytes) = (0_u64, 0_u64);
         let shards = (0..).zip(&table.shards);
         for (index, primary) in shards.filter_map(|(at, s)| Some((at, s.replicas.first()?))) {
+            // The count of a dead node includes shards that other nodes have taken over since.
+            let is_stale = table.is_replicated() && state.is_dead(primary.node);
             let more = match (
-                self.of(table, primary.node),
+                self.of(table, primary.node).filter(|_| !is_stale),
                 primary.region(table.generation),
             ) {
                 (Some(count), _) if count.shard.0 == index => (count.rows, count.bytes),

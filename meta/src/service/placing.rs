@@ -8,6 +8,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableSpec, TierChoice};
 use mneme_proto::table_options::{RowSeed, TableOptions};
 
+use crate::limits::UNSIZED_NODES_MAX;
 use crate::placement::{check_tier, place, place_again, refill, too_few_nodes};
 use crate::service::access;
 use crate::service::answer::{Answer, unexpected};
@@ -134,12 +135,10 @@ impl Member {
             };
             let before: Vec<_> = table.shards.iter().map(staying).collect();
             let (mut sets, targets) = (before.clone(), leases.targets(state, table.spec.tier, now));
-            refill(
-                &mut sets,
-                table.options.copies(),
-                table.nodes().len(),
-                &targets,
-            );
+            // The table may have had more nodes before copies were removed.
+            let all_copies = table.shards.len() * table.options.copies() as usize;
+            let nodes = table.nodes().len().max(all_copies.min(UNSIZED_NODES_MAX));
+            refill(&mut sets, table.options.copies(), nodes, &targets);
             let mut moves = Vec::new();
             for index in choose(state, table) {
                 let at = index.0 as usize;

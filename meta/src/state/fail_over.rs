@@ -58,7 +58,11 @@ impl State {
     /// The state of a table's replica sets.
     #[must_use]
     pub fn copies(&self, table: &TableRecord) -> TableCopies {
-        let live = |shard: &ShardRecord| shard.members().filter(|r| self.is_live(r)).count() as u32;
+        // A node reports a sealed copy only when it has loaded it.
+        let is_loaded =
+            |r: &ReplicaRecord| table.generation == MUTABLE || r.region(table.generation).is_some();
+        let is_live = |r: &&ReplicaRecord| self.is_live(r) && is_loaded(r);
+        let live = |shard: &ShardRecord| shard.members().filter(is_live).count() as u32;
         let live = table.shards.iter().map(live);
         TableCopies::count(table.id, &table.options, table.takes_pushes(), live)
     }

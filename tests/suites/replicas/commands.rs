@@ -120,3 +120,24 @@ fn a_shard_is_recovered_only_when_no_copy_is_left() {
     rows.gradient(&keys, &[-1.0; 100]);
     assert_eq!(equal_copies(&fleet, "t"), (1, 1));
 }
+
+#[test]
+fn an_import_does_not_empty_a_table_that_it_cannot_fill() {
+    let mut fleet = Fleet::start(&[256; 2]);
+    let table = "--kind hashed --dtype f32 --dim 256 --shards 1 --replicas 2";
+    fleet.ok(&format!("table create t {table} --min-replicas 2"));
+    let (rows, keys) = (Rows::open(&fleet.client(), "t"), Vec::from_iter(0..8192));
+    rows.assign(&keys, &vec![1.0; keys.len() * 256]);
+    fleet.ok("export t t.npz");
+    fleet.lose(1);
+    fleet.refused("import t t.npz --replace", &["--min-replicas"]);
+    fleet.ok("table set t --min-replicas 1");
+    rows.assign(&[0], &[1.0; 256]);
+    let small = NodeSetup {
+        mib: 8,
+        ..NodeSetup::default()
+    };
+    fleet.add(small).line("ready");
+    fleet.refused("import t t.npz --replace", &["memory", "n2"]);
+    assert_eq!(rows.count(), 8192);
+}

@@ -73,6 +73,22 @@ fn no_read_fails_while_a_node_is_killed_or_stopped() {
     assert_eq!(equal_copies(&fleet, "t"), (2, 2));
 }
 
+#[test]
+fn a_copy_that_its_node_cannot_load_is_not_live() {
+    let mut fleet = Fleet::start(&[256; 2]);
+    let values = f32_bytes(&vec![1.0; ROWS * 512]);
+    write_npy(&fleet.path("rows.npy"), "<f4", &[ROWS as _, 512], &values);
+    fleet.ok("import t rows.npy --create --seal --shards 1 --replicas 2");
+    fleet.setup(0).mib = 4;
+    fleet.restart(0).line("ready");
+    assert_eq!(fleet.ok("table describe t")["under_replicated_shards"], 1);
+    assert_eq!(
+        fleet.ok("status")["tables"][0]["under_replicated_shards"],
+        1
+    );
+    assert_eq!(equal_copies(&fleet, "t"), (1, 1));
+}
+
 /// I-8: all copies get the same frames, whatever the order in which these arrive.
 #[test]
 fn a_load_goes_on_without_a_node_that_dies() {

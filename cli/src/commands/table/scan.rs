@@ -87,7 +87,10 @@ pub fn run(args: &ScanArgs, session: &Session) -> anyhow::Result<()> {
         );
         match &scanned.missing_shards[..] {
             [] => text,
-            missing => format!("{text}\n\nmissing shards: {}", shards_text(missing)),
+            missing => format!(
+                "{text}\n\nmissing shards: {} (by number)",
+                shards_text(missing)
+            ),
         }
     })?;
     Ok(())
