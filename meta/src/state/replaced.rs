@@ -12,7 +12,8 @@ use crate::state::record::{Contents, MUTABLE, ReplicaRecord, TableRecord, Vacanc
 
 impl State {
     /// Makes the table mutable again under new epochs. The published version becomes a staged one,
-    /// so that it can be published again.
+    /// so that it can be published again. Like a publish, this removes the copies that are gone or
+    /// on dead nodes from sets that have others.
     pub(super) fn restore_mutable(&mut self, table: &TableRef) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
         let Some(replaced) = record.options.replaced else {
@@ -33,16 +34,13 @@ impl State {
             record.spec = spec;
             record.unseal();
             for shard in record.shards.iter_mut().filter(|s| s.has_several_copies()) {
-                // A primary that has read its rows from disk would wait long for a dead node.
-                if shard.members().any(|r| !r.gone && !dead.contains(&r.node)) {
-                    let absent = shard.replicas.iter_mut().filter(|r| dead.contains(&r.node));
-                    absent.for_each(|copy| copy.gone = true);
-                }
-                if shard
-                    .primary()
-                    .is_some_and(|r| r.gone || dead.contains(&r.node))
-                {
+                let is_live = |copy: &ReplicaRecord| !copy.gone && !dead.contains(&copy.node);
+                if shard.primary().is_some_and(|primary| !is_live(primary)) {
                     shard.vacancy = Some(Vacancy::default());
+                }
+                // A primary that has read its rows from disk would wait long for the others.
+                if shard.members().any(is_live) {
+                    shard.replicas.retain(is_live);
                 }
             }
         });

@@ -418,5 +418,5 @@ fn a_rollback_does_not_bring_a_lost_copy_back() {
     assert!(set.gone().is_empty());
     let table = TableRef::Id(table);
     set.apply(Command::RestoreMutable { table });
-    assert_eq!((set.gone(), set.primary()), (vec![0], None));
+    assert_eq!((set.members(), set.primary()), (vec![1, 2], None));
 }
