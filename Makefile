@@ -135,6 +135,8 @@ soak: vm ## Long runs, not in CI: property tests with many cases, deeper loom, p
 	MNEME_RDMA_CLIENTS=10000 $(CARGO) test --locked -p mneme-tests --test suites rdma::
 	MNEME_FILE_FAULTS=all MNEME_KILLS=100 $(CARGO) test --locked -p mneme-tests --test suites durability::
 	MNEME_KILLS=20 $(CARGO) test --locked -p mneme-tests --test suites -- members:: retries:: storm::
+	released=$$(scripts/released_binaries $(TARGET)/released); \
+	MNEME_RELEASED=$$released MNEME_KILLS=30 $(CARGO) test --locked -p mneme-tests --test suites replicas:: -- --test-threads 1 --nocapture
 
 # One target at a time: two cargo processes would only wait for each other.
 .NOTPARALLEL:

@@ -9,8 +9,8 @@
 //! The protocol follows PacificA. The catalogue lists a shard's copies under an epoch and names the
 //! primary. The primary sends its uncommitted entries to each backup, one [`Append`] at a time, and
 //! counts only a [`Reply`] of its current epoch. A backup that does not answer is removed from the
-//! list by the catalogue, at the primary's request. A new primary serves once its opening entry,
-//! and with it the whole log before, is committed.
+//! list by the catalogue, at the primary's request. A new primary with uncommitted entries serves
+//! once its opening entry, and with it the whole log before, is committed.
 //!
 //! `primary` has the primary's side, `backup` the backup's, and `progress` what a primary knows of
 //! one backup.
