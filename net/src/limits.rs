@@ -233,6 +233,13 @@ pub const TLS_RECORDS_MAX: u64 = 1 << 24;
 /// one after four minutes.
 pub const TCP_IDLE_KEPT: Duration = Duration::from_secs(120);
 
+/// How long a link opens no TCP connection after it has reached a limit of the node or of its own
+/// process. Each refused attempt costs the node a handshake.
+pub const TCP_LIMIT_PAUSE: Duration = Duration::from_secs(5);
+
+/// The most parts of a frame that one system call sends: Linux's `IOV_MAX`.
+pub(crate) const TCP_PARTS_PER_SEND: usize = 1024;
+
 /// A node closes a TCP connection that is idle for this long, which also frees those of dead hosts.
 pub const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 

@@ -17,12 +17,13 @@ use crate::error::HandshakeFault;
 use crate::limits::TCP_HANDSHAKE_READ_BYTES;
 use crate::tls::{self, Expected, Verdict};
 
-/// Runs the dialer's side. The server may still reject this end's certificate afterwards.
+/// Runs the dialer's side, and returns the keys with the server's certificate. The server may still
+/// reject this end's certificate afterwards.
 pub(super) async fn dial(
     socket: &mut TcpStream,
     endpoint: &Endpoint,
     expect: Expected,
-) -> Result<Box<Records>, HandshakeFault> {
+) -> Result<(Box<Records>, Certificate), HandshakeFault> {
     let verdict = Verdict::default();
     let handshake = async {
         let (identity, guard) = (endpoint.identity(), endpoint.guard());
@@ -35,11 +36,10 @@ pub(super) async fn dial(
         let connection = ClientConnection::new(Arc::new(config), name);
         complete(socket, connection.map_err(io::Error::other)?.into()).await
     };
-    let (records, _) = handshake.await.map_err(|error| {
+    handshake.await.map_err(|error| {
         let other = || HandshakeFault::Other(format!("TCP: {error}"));
         verdict.get().cloned().unwrap_or_else(other)
-    })?;
-    Ok(records)
+    })
 }
 
 /// Runs the server's side, and returns the keys with the dialer's certificate.

@@ -1,6 +1,5 @@
 //! The dialer's side of TCP links: a pool of connections to one node, one for each concurrent call.
 
-use std::os::fd::AsRawFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
@@ -9,20 +8,21 @@ use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::{FrameError, FrameKind};
 use mneme_proto::refusal::Refusal;
-use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout_at;
 
-use super::handshake;
 use super::records::RecordError;
 use super::stream::{Fault, FrameStream};
+use super::{files_limit_reached, handshake};
 use crate::cert::Certificate;
 use crate::endpoint::Endpoint;
 use crate::error::{HandshakeFault, NetError};
 use crate::frames::frame_parts;
 use crate::handshake::of_alert;
-use crate::limits::{TCP_CONNECTIONS_PER_LINK, TCP_IDLE_CHECKED_AFTER, TCP_IDLE_KEPT};
+use crate::limits::{
+    TCP_CONNECTIONS_PER_LINK, TCP_IDLE_CHECKED_AFTER, TCP_IDLE_KEPT, TCP_LIMIT_PAUSE,
+};
 use crate::link::{Answer, Link};
 
 /// TCP connections to the node at the other end of a QUIC link. Clones share them.
@@ -41,6 +41,10 @@ struct Inner {
     idle: Mutex<Vec<Open>>,
     /// One permit for each connection: idle, in use or being opened.
     permits: Arc<Semaphore>,
+    /// Each open connection holds a clone, so the reference count tells whether there are any.
+    opened: Arc<()>,
+    /// When a limit last kept a connection from being opened, and which.
+    limited: Mutex<Option<(Instant, String)>>,
 }
 
 #[derive(Debug)]
@@ -49,8 +53,25 @@ struct Open {
     /// The QUIC link's peer certificate when this connection was opened. The link gets a new
     /// allocation each time it is renewed.
     beside: Arc<Certificate>,
+    /// The certificate of the TLS handshake. It may be newer than that of the QUIC link.
+    shown: Option<Certificate>,
     used: Instant,
+    is_in_call: bool,
     _permit: OwnedSemaphorePermit,
+    _opened: Arc<()>,
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.stream.shut_down(self.is_in_call);
+    }
+}
+
+/// Why a connection was not opened.
+enum NotOpened {
+    /// The node or this process has as many as it may.
+    Limit(String),
+    Failed(HandshakeFault),
 }
 
 /// A connection that is reserved for one call. Dropping it unused returns it to its link.
@@ -82,6 +103,8 @@ impl TcpLink {
             clear,
             idle: Mutex::default(),
             permits: Arc::new(Semaphore::new(TCP_CONNECTIONS_PER_LINK)),
+            opened: Arc::default(),
+            limited: Mutex::default(),
         }))
     }
 
@@ -111,11 +134,9 @@ impl TcpLink {
         let Some(connection) = connection else {
             return self.0.quic.call(kind, request, body, deadline).await;
         };
-        tokio::select! {
-            biased;
-            answer = connection.call(kind, request, body, deadline) => answer,
-            why = self.0.quic.closed_for() => Err(self.closed(why)),
-        }
+        connection
+            .call_while_linked(kind, request, body, deadline)
+            .await
     }
 
     /// Reserves an idle connection, if there is one. It never waits.
@@ -127,6 +148,7 @@ impl TcpLink {
         }
         let (now, certificate) = (Instant::now(), self.0.quic.certificate());
         let is_old = |open: &Open| now - open.used > TCP_IDLE_KEPT;
+        let is_accepted = |shown: &Certificate| self.0.endpoint.guard().still_accepts(shown);
         loop {
             let open = {
                 let mut idle = self.0.idle();
@@ -135,6 +157,7 @@ impl TcpLink {
                 idle.pop()?
             };
             if Arc::ptr_eq(&open.beside, &certificate)
+                && open.shown.as_ref().is_none_or(is_accepted)
                 && !open.stream.is_worn()
                 && (now - open.used < TCP_IDLE_CHECKED_AFTER || open.stream.is_quiet())
             {
@@ -144,14 +167,17 @@ impl TcpLink {
     }
 
     /// Opens a connection, which the current runtime then drives. Returns `None` if the link has
-    /// [`TCP_CONNECTIONS_PER_LINK`] already.
+    /// [`TCP_CONNECTIONS_PER_LINK`] already, or has [reached another limit](Self::limit_reached).
     ///
     /// # Errors
-    /// [`NetError::Handshake`] if the port is closed, the node refuses, or this process is short of
-    /// file descriptors; [`NetError::Deadline`]; [`NetError::Closed`] if the QUIC link is.
+    /// [`NetError::Handshake`] if the port is closed or the node rejects this end;
+    /// [`NetError::Deadline`]; [`NetError::Closed`] if the QUIC link is.
     pub async fn connect(&self, deadline: Instant) -> Result<Option<TcpConnection>, NetError> {
         if let Some(why) = self.0.quic.close_reason() {
             return Err(self.closed(why));
+        }
+        if self.limit_reached().is_some() {
+            return Ok(None);
         }
         let Ok(permit) = Arc::clone(&self.0.permits).try_acquire_owned() else {
             return Ok(None);
@@ -159,13 +185,41 @@ impl TcpLink {
         let (beside, addr) = (self.0.quic.certificate(), self.0.quic.peer_addr());
         let waiting_for = "a TCP connection";
         let opened = timeout_at(deadline.into(), self.0.open(deadline)).await;
-        let opened = opened.map_err(|_| NetError::Deadline { waiting_for })?;
+        let has_others = Arc::strong_count(&self.0.opened) > 1;
+        let (stream, shown) = match opened.map_err(|_| NetError::Deadline { waiting_for })? {
+            Ok(opened) => opened,
+            Err(NotOpened::Limit(why)) => return Ok(self.pause(why)),
+            // A node that is short of files closes new connections without a reason. If the path
+            // is broken instead, the next call on an open connection finds that out.
+            Err(NotOpened::Failed(HandshakeFault::Other(why))) if has_others => {
+                return Ok(self.pause(why));
+            }
+            Err(NotOpened::Failed(why)) => return Err(NetError::Handshake { addr, why }),
+        };
         Ok(Some(self.reserved(Open {
-            stream: opened.map_err(|why| NetError::Handshake { addr, why })?,
+            stream,
             beside,
+            shown,
             used: Instant::now(),
+            is_in_call: false,
             _permit: permit,
+            _opened: Arc::clone(&self.0.opened),
         })))
+    }
+
+    /// Describes the limit, of the node or of this process's files, that kept a connection from
+    /// being opened within the last [`TCP_LIMIT_PAUSE`]. None is opened during that time.
+    #[must_use]
+    pub fn limit_reached(&self) -> Option<String> {
+        let limited = self.0.limited();
+        let (at, why) = limited.as_ref()?;
+        (at.elapsed() < TCP_LIMIT_PAUSE).then(|| why.clone())
+    }
+
+    fn pause(&self, why: String) -> Option<TcpConnection> {
+        tracing::debug!(peer = %self.0.quic.peer(), why, "no further TCP connection");
+        *self.0.limited() = Some((Instant::now(), why));
+        None
     }
 
     fn reserved(&self, open: Open) -> TcpConnection {
@@ -186,17 +240,25 @@ impl Inner {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn limited(&self) -> MutexGuard<'_, Option<(Instant, String)>> {
+        self.limited.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Connects, authenticates, and waits for the node's greeting.
-    async fn open(&self, deadline: Instant) -> Result<FrameStream, HandshakeFault> {
+    async fn open(
+        &self,
+        deadline: Instant,
+    ) -> Result<(FrameStream, Option<Certificate>), NotOpened> {
         let socket = TcpStream::connect(self.quic.peer_addr()).await;
         let mut socket = socket.map_err(|error| other(Fault::Io(error)))?;
         check_spare_files(&socket)?;
         socket.set_nodelay(true).map_err(other)?;
-        let records = match self.clear {
-            true => None,
+        let (records, shown) = match self.clear {
+            true => (None, None),
             false => {
                 let expect = self.quic.peer().into();
-                Some(handshake::dial(&mut socket, &self.endpoint, expect).await?)
+                let dialled = handshake::dial(&mut socket, &self.endpoint, expect).await;
+                Some(dialled.map_err(NotOpened::Failed)?).unzip()
             }
         };
         let mut stream = FrameStream::new(socket, records, self.endpoint.buffers());
@@ -206,17 +268,18 @@ impl Inner {
             stream.send(&hello.map_err(other)?).await.map_err(other)?;
         }
         match stream.receive(u32::MAX).await {
-            Ok((_, FrameKind::Control, _)) => Ok(stream),
+            Ok((_, FrameKind::Control, _)) => Ok((stream, shown)),
             Ok((_, _, refusal)) => Err(refused(&refusal)),
             Err(fault @ Fault::Record(RecordError::Alert(alert))) => {
                 let not_after = self.endpoint.identity().not_after();
-                Err(of_alert(alert.into(), not_after).unwrap_or_else(|| other(fault)))
+                Err(of_alert(alert.into(), not_after)
+                    .map_or_else(|| other(fault), NotOpened::Failed))
             }
             Err(fault) => Err(other(fault)),
         }
     }
 
-    async fn ticket(&self, deadline: Instant) -> Result<Bytes, HandshakeFault> {
+    async fn ticket(&self, deadline: Instant) -> Result<Bytes, NotOpened> {
         let ask = vec![codec::encode_bytes(&NodeRequest::TcpTicket)];
         let answer = self.quic.call(FrameKind::Control, 0, ask, deadline).await;
         let Answer { kind, body, .. } = answer.map_err(other)?;
@@ -232,6 +295,34 @@ impl Inner {
 }
 
 impl TcpConnection {
+    /// Like [`TcpConnection::call`], but it ends with the QUIC link.
+    ///
+    /// # Errors
+    /// Those of [`TcpConnection::call`], and [`NetError::Closed`] as soon as the QUIC link closes.
+    pub async fn call_while_linked(
+        self,
+        kind: FrameKind,
+        request: u64,
+        body: Vec<Bytes>,
+        deadline: Instant,
+    ) -> Result<Answer, NetError> {
+        let link = self.link.clone();
+        let closed = async {
+            // A link that was renewed outlives its earlier QUIC connection.
+            loop {
+                link.0.quic.closed_for().await;
+                if let Some(why) = link.0.quic.close_reason() {
+                    return why;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            answer = self.call(kind, request, body, deadline) => answer,
+            why = closed => Err(link.closed(why)),
+        }
+    }
+
     /// Sends a request and waits for its answer. Dropping the future closes the connection, and
     /// disturbs no other call.
     ///
@@ -253,6 +344,7 @@ impl TcpConnection {
         };
         let parts = frame_parts(wire.version, kind, request, body)?;
         let mut open = self.open.take().expect("a connection makes one call");
+        open.is_in_call = true;
         let exchange = async {
             open.stream.send(&parts).await?;
             open.stream.receive(u32::MAX).await
@@ -269,7 +361,7 @@ impl TcpConnection {
             let what = "answer";
             return Err(FrameError::Malformed { what, why }.into());
         }
-        open.used = Instant::now();
+        (open.used, open.is_in_call) = (Instant::now(), false);
         self.open = Some(open);
         let body = wire.answer_today(kind, body)?.into();
         Ok(Answer { header, kind, body })
@@ -285,21 +377,23 @@ impl Drop for TcpConnection {
 }
 
 /// Fails once half of the process's file descriptors are in use. QUIC needs none per node, so TCP
-/// must not take those that the program needs. The kernel gives out the lowest free number, which
-/// therefore counts the open files.
-fn check_spare_files(socket: &TcpStream) -> Result<(), HandshakeFault> {
-    match getrlimit(Resource::Nofile).current {
-        Some(limit) if socket.as_raw_fd() as u64 >= limit / 2 => Err(other(format!(
+/// must not take those that the program needs.
+fn check_spare_files(socket: &TcpStream) -> Result<(), NotOpened> {
+    match files_limit_reached(socket, |limit| limit / 2) {
+        Some(limit) => Err(NotOpened::Limit(format!(
             "this process uses half of the {limit} files that it may open: raise `ulimit -n`"
         ))),
-        _ => Ok(()),
+        None => Ok(()),
     }
 }
 
-fn refused(body: &[u8]) -> HandshakeFault {
-    codec::decode::<Refusal>(body).map_or_else(other, other)
+fn refused(body: &[u8]) -> NotOpened {
+    match codec::decode::<Refusal>(body) {
+        Ok(refusal @ Refusal::Unavailable { .. }) => NotOpened::Limit(refusal.to_string()),
+        decoded => decoded.map_or_else(other, other),
+    }
 }
 
-fn other(why: impl std::fmt::Display) -> HandshakeFault {
-    HandshakeFault::Other(why.to_string())
+fn other(why: impl std::fmt::Display) -> NotOpened {
+    NotOpened::Failed(HandshakeFault::Other(why.to_string()))
 }

@@ -13,10 +13,10 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::handshake;
 use super::requests::{TcpArrival, refuse_stranger};
 use super::stream::FrameStream;
 use super::tickets::TcpTickets;
+use super::{files_limit_reached, handshake};
 use crate::background::boxed;
 use crate::cert::Certificate;
 use crate::endpoint::Endpoint;
@@ -85,6 +85,12 @@ impl TcpListener {
         loop {
             match self.socket.accept().await {
                 Ok((socket, addr)) => {
+                    // The last quarter of the descriptors stays free for logs and regions (I-12).
+                    if let Some(limit) = files_limit_reached(&socket, |limit| limit - limit / 4) {
+                        tracing::debug!(%addr, limit, "too many open files for a TCP connection");
+                        handshakes.endpoint.count_handshake(false);
+                        continue;
+                    }
                     tokio::spawn(boxed(handshakes.clone().admit(socket, addr)));
                 }
                 Err(error) => {

@@ -10,7 +10,7 @@
 //!
 //! * With a TLS 1.3 handshake, under the same certificate checks as on QUIC.
 //! * In the clear, with a frame that holds a ticket. The dialer has fetched that ticket over QUIC.
-//!   Every frame then carries a CRC32C.
+//!   Every frame then carries a CRC32C of its header and body.
 //!
 //! The node then sends a greeting, or a refusal if it has too many connections.
 
@@ -23,10 +23,12 @@ mod stream;
 mod tickets;
 
 use std::fmt;
+use std::os::fd::AsRawFd;
 use std::str::FromStr;
 
 use mneme_proto::map::{Medium, PathCost};
 use mneme_proto::schema::SchemaError;
+use rustix::process::{Resource, getrlimit};
 
 pub use link::{TcpConnection, TcpLink};
 pub use listener::TcpListener;
@@ -81,4 +83,11 @@ impl FromStr for TcpMode {
     fn from_str(word: &str) -> Result<Self, SchemaError> {
         mneme_proto::words::parse("tcp", word, &[Self::Tls, Self::Clear, Self::Off])
     }
+}
+
+/// Returns the process's limit on open files if the new `socket` is beyond the `share` of it that
+/// TCP may use. The kernel gives out the lowest free number, which therefore counts the open files.
+fn files_limit_reached(socket: &impl AsRawFd, share: impl Fn(u64) -> u64) -> Option<u64> {
+    let limit = getrlimit(Resource::Nofile).current?;
+    (socket.as_raw_fd() as u64 >= share(limit)).then_some(limit)
 }

@@ -135,10 +135,11 @@ impl TcpRequests {
     /// Reads the next request, and converts its body to the current wire version. Returns `None`
     /// when the connection is to be closed: the peer has closed it, it was idle for
     /// [`TCP_IDLE_TIMEOUT`], or the peer's certificate has expired or was revoked. A frame that is
-    /// malformed, damaged, of an unsupported version or too large is answered with a refusal here.
+    /// malformed, of an unsupported version or too large is answered with a refusal here, unless
+    /// the network may have damaged it.
     ///
     /// # Errors
-    /// [`NetError::Frame`] after such a refusal, [`NetError::Deadline`] if a request's bytes do
+    /// [`NetError::Frame`] after such a frame, [`NetError::Deadline`] if a request's bytes do
     /// not arrive, [`NetError::Closed`]. The connection is then of no further use.
     pub async fn next(&mut self) -> Result<Option<(FrameKind, Bytes)>, NetError> {
         let arriving = match timeout(TCP_IDLE_TIMEOUT, self.stream.begin()).await {
@@ -158,9 +159,11 @@ impl TcpRequests {
                     Err(refusal) => (refusal.clone(), refused_request(&refusal)),
                 }
             }
-            // The network has damaged the request. A refusal would be final, so none is sent, and
-            // the dialer repeats the request on another connection.
-            Ok(Err(Fault::Frame(bad))) if bad.is_damage() => return Err(bad.error.into()),
+            // The network may have damaged the request: in the clear, any field of its header too.
+            // A refusal would be final, so none is sent, and the dialer repeats the request.
+            Ok(Err(Fault::Frame(bad))) if bad.is_damage() || !self.is_encrypted() => {
+                return Err(bad.error.into());
+            }
             Ok(Err(Fault::Frame(BadFrame { request, error }))) => {
                 self.id = request;
                 (refusal_of(&error), error)

@@ -4,14 +4,19 @@
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
+use std::mem::offset_of;
+use std::net::Shutdown;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
-use crc32c::crc32c_append;
+use crc32c::{crc32c, crc32c_append};
 use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader, FrameKind};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
+use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -20,7 +25,10 @@ use super::records::{
 };
 use crate::buffers::{Buffer, Buffers};
 use crate::frames::{BadFrame, check_body, check_claim, malformed, parse_header};
-use crate::limits::{LOCAL_BUFFER_BYTES_MIN, TCP_RECORDS_PER_SEND};
+use crate::limits::{LOCAL_BUFFER_BYTES_MIN, TCP_PARTS_PER_SEND, TCP_RECORDS_PER_SEND};
+
+/// The bytes of a header that the checksum covers in the clear: all but the checksum itself.
+const CHECKED_HEADER_BYTES: usize = offset_of!(FrameHeader, body_crc);
 
 /// One end of a connection. After any error it must be dropped.
 #[derive(Debug)]
@@ -44,7 +52,7 @@ pub(super) struct Arriving {
     plain: usize,
     opened: usize,
     received: usize,
-    /// In the clear: the CRC32C of the body so far.
+    /// In the clear: the CRC32C of the frame so far.
     crc: u32,
 }
 
@@ -100,10 +108,21 @@ impl FrameStream {
         matches!(peeked, Err(rustix::io::Errno::AGAIN))
     }
 
+    /// Ends the connection, which closing alone does not while a forked child has its descriptor.
+    /// With `discard`, closing also drops the bytes that the kernel has not sent yet.
+    pub(super) fn shut_down(&self, discard: bool) {
+        // These calls fail only if the connection has ended already.
+        let socket = SockRef::from(&self.socket);
+        if discard {
+            let _ = socket.set_linger(Some(Duration::ZERO));
+        }
+        let _ = socket.shutdown(Shutdown::Both);
+    }
+
     /// Sends a frame as `frame_parts` made it.
     pub(super) async fn send(&mut self, parts: &[Bytes]) -> Result<(), Fault> {
         let Some(records) = &mut self.records else {
-            return Ok(send_clear(&mut self.socket, parts).await?);
+            return Ok(send_clear(&self.socket, parts).await?);
         };
         let mut left: usize = parts.iter().map(Bytes::len).sum();
         let mut source = Parts(&[], parts.iter());
@@ -198,8 +217,12 @@ impl Arriving {
     fn take_in(&mut self, records: Option<&mut Records>) -> Result<(), RecordError> {
         let bytes = &mut self.buffer.bytes_mut()[..self.received];
         let Some(records) = records else {
+            let header = bytes.get(self.plain..self.received.min(CHECKED_HEADER_BYTES));
             let body = bytes.get(self.plain.max(FRAME_HEADER_BYTES)..);
-            self.crc = crc32c_append(self.crc, body.unwrap_or_default());
+            self.crc = [header, body]
+                .into_iter()
+                .flatten()
+                .fold(self.crc, crc32c_append);
             (self.plain, self.opened) = (self.received, self.received);
             return Ok(());
         };
@@ -226,18 +249,25 @@ impl Arriving {
     }
 }
 
-/// Sends a frame without copying it, with the CRC32C of its body in the header.
-async fn send_clear(socket: &mut TcpStream, parts: &[Bytes]) -> io::Result<()> {
+/// Sends a frame without copying it, with the CRC32C of its header and body in the header.
+async fn send_clear(socket: &TcpStream, parts: &[Bytes]) -> io::Result<()> {
     let (header, body) = parts.split_first().expect("a frame has a header");
     let mut header = FrameHeader::read_from_bytes(header).expect("the header is a part of its own");
-    let crc = body.iter().fold(0, |crc, part| crc32c_append(crc, part));
+    let seed = crc32c(&header.as_bytes()[..CHECKED_HEADER_BYTES]);
+    let crc = body.iter().fold(seed, |crc, part| crc32c_append(crc, part));
     header.body_crc = crc.into();
     let mut slices = Vec::with_capacity(parts.len());
     slices.push(IoSlice::new(header.as_bytes()));
     slices.extend(body.iter().map(|part| IoSlice::new(part)));
     let mut slices = &mut slices[..];
     while !slices.is_empty() {
-        let sent = socket.write_vectored(slices).await?;
+        // `writev` could raise SIGPIPE, which ends a program that does not ignore it.
+        let send = || {
+            let next = &slices[..slices.len().min(TCP_PARTS_PER_SEND)];
+            let mut ancillary = SendAncillaryBuffer::default();
+            sendmsg(socket, next, &mut ancillary, SendFlags::NOSIGNAL).map_err(io::Error::from)
+        };
+        let sent = socket.async_io(Interest::WRITABLE, send).await?;
         IoSlice::advance_slices(&mut slices, sent);
     }
     Ok(())

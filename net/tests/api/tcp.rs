@@ -3,6 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
@@ -28,6 +29,8 @@ struct Node {
     authority: Authority,
     endpoint: Endpoint,
     tickets: Arc<TcpTickets>,
+    /// Whether it refuses new connections, as at its limit.
+    is_full: Arc<AtomicBool>,
 }
 
 impl Node {
@@ -42,9 +45,17 @@ impl Node {
         let tickets = listener.tickets().unwrap();
         let (queue, mut arrivals) = tokio::sync::mpsc::channel(1);
         tokio::spawn(listener.run(endpoint.clone(), vec![queue]));
+        let is_full = Arc::new(AtomicBool::new(false));
+        let refuses = is_full.clone();
         tokio::spawn(async move {
             while let Some(arrival) = arrivals.recv().await {
-                tokio::spawn(echo(arrival.requests(&TcpBuffers::default()).unwrap()));
+                let mut requests = arrival.requests(&TcpBuffers::default()).unwrap();
+                if refuses.load(Ordering::SeqCst) {
+                    let why = "it is full".into();
+                    let _ = requests.refuse(&Refusal::Unavailable { why }).await;
+                } else {
+                    tokio::spawn(echo(requests));
+                }
             }
         });
         tokio::spawn(issue_tickets(endpoint.clone(), tickets.clone()));
@@ -52,6 +63,7 @@ impl Node {
             authority,
             endpoint,
             tickets,
+            is_full,
         }
     }
 
@@ -124,9 +136,11 @@ async fn check(link: &TcpLink, body: Bytes) {
     assert!(answer.body.into_contiguous() == body, "{} B", body.len());
 }
 
-/// A frame with the checksum of its body.
+/// A frame with the checksum that it needs in the clear.
 fn frame(kind: FrameKind, body: &[u8]) -> Vec<u8> {
-    [FrameHeader::checked(kind, 9, body).as_bytes(), body].concat()
+    let mut header = FrameHeader::new(kind, 9, body.len() as u32);
+    header.body_crc = crc32c::crc32c(&[&header.as_bytes()[..20], body].concat()).into();
+    [header.as_bytes(), body].concat()
 }
 
 /// Reads a frame. Returns `None` if the node closes the connection instead.
@@ -233,6 +247,36 @@ async fn calls_that_wait_or_are_cancelled_hold_no_other_up() {
     }
 }
 
+#[tokio::test]
+async fn a_limit_keeps_the_open_connections_and_pauses_opening() {
+    let node = Node::start();
+    let working = node.links(&node.authority.dialer()).await;
+    for link in &working {
+        check(link, pattern(10)).await;
+    }
+    node.is_full.store(true, Ordering::SeqCst);
+    let unused = node.links(&node.authority.dialer()).await;
+    for link in working.iter().chain(&unused) {
+        assert!(link.connect(soon()).await.unwrap().is_none());
+        assert!(link.limit_reached().unwrap().contains("it is full"));
+    }
+    node.is_full.store(false, Ordering::SeqCst);
+    for link in &working {
+        assert!(link.connect(soon()).await.unwrap().is_none());
+        check(link, pattern(10)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_call_ends_with_its_quic_link() {
+    let node = Node::start();
+    let [link, _] = node.links(&node.authority.dialer()).await;
+    let connection = link.connect(soon()).await.unwrap().unwrap();
+    let unanswered = connection.call_while_linked(FrameKind::Push, 1, vec![], soon());
+    let (called, ()) = tokio::join!(unanswered, async { link.quic().close("done") });
+    assert!(matches!(called, Err(NetError::Closed { .. })), "{called:?}");
+}
+
 /// I-12, I-13: nobody gets a greeting without a certificate of the cluster or an unused ticket.
 #[tokio::test]
 async fn strangers_are_turned_away() {
@@ -261,9 +305,11 @@ async fn strangers_are_turned_away() {
 }
 
 /// I-12: a bad frame ends its own connection, with a refusal unless the network may be at fault.
+/// In the clear it always may.
 #[tokio::test]
 async fn bad_frames_end_their_connection() {
     let node = Node::start();
+    let dir = node.authority.identity(Role::Client, "c1").dir().to_owned();
     let good = frame(FrameKind::Pull, b"some keys");
     let changed = |at: usize, byte: u8| {
         let mut frame = good.clone();
@@ -276,17 +322,25 @@ async fn bad_frames_end_their_connection() {
         (changed(6, 99), Some("unknown frame kind")),
         (changed(19, 0xff), Some("over the limit")),
         (good.repeat(2), Some("more bytes follow")),
+        (changed(6, FrameKind::Push as u8), None),
+        (changed(8, 1), None),
+        (changed(16, 1), None),
         (changed(30, 0), None),
     ] {
         let ticket = node.ticket();
+        let config = raw::tls_client(Some(&dir), ALPN, rustls::crypto::ring::default_provider());
         node.raw(move |addr| {
             let mut socket = enter(addr, ticket).unwrap();
             socket.write_all(&bytes).unwrap();
-            if let Some(said) = said {
-                let refusal: Refusal = codec::decode(&read_frame(&mut socket).unwrap().1).unwrap();
-                assert!(refusal.to_string().contains(said), "{refusal}");
-            }
             assert_eq!(read_frame(&mut socket), None);
+            if let Some(said) = said {
+                let mut tls = with_rustls(addr, config);
+                assert_eq!(read_frame(&mut tls), Some((FrameKind::Control, vec![])));
+                tls.write_all(&bytes).unwrap();
+                let refusal: Refusal = codec::decode(&read_frame(&mut tls).unwrap().1).unwrap();
+                assert!(refusal.to_string().contains(said), "{refusal}");
+                assert_eq!(read_frame(&mut tls), None);
+            }
         })
         .await;
     }

@@ -96,6 +96,12 @@ impl TcpNode {
         self.links[port].load().as_ref()?.idle()
     }
 
+    /// The limit, of the node or of this process, that keeps connections from being opened.
+    fn limit_reached(&self) -> Option<String> {
+        let of_link = |link: &ArcSwapOption<TcpLink>| link.load().as_ref()?.limit_reached();
+        self.links.iter().find_map(of_link)
+    }
+
     fn failed(&self) {
         self.choice().failed(now_ns());
         self.close();
@@ -159,6 +165,9 @@ impl NodeLink {
             _ if self.tcp.mode == TcpMode::Off => Err("the configuration forbids it"),
             PathChoice::Auto if self.is_local() => Err("dearer"),
             PathChoice::Auto | PathChoice::Tcp => {
+                if !self.tcp.is_open() && self.tcp.limit_reached().is_some() {
+                    return Err("a limit on connections or open files was reached");
+                }
                 let ways = self.estimate_tcp(1, bytes);
                 let insists = path == PathChoice::Tcp;
                 self.tcp.choice().verdict(ways, insists, now_ns())?;
@@ -230,7 +239,7 @@ async fn call(
     send: &Outgoing,
     by: Instant,
 ) -> Result<Answer, NetError> {
-    let called = connection.call(send.kind, to.next_request(), send.body.clone(), by);
+    let called = connection.call_while_linked(send.kind, to.next_request(), send.body.clone(), by);
     match &to.port(port).thread {
         None => called.await,
         Some(thread) => {
@@ -259,6 +268,10 @@ async fn connect(
         return Ok(None);
     }
     if to.tcp.mode == TcpMode::Off {
+        // The node has restarted without TCP.
+        if to.tcp.has_worked() {
+            return Ok(None);
+        }
         return Err(no_path(match to.route.tcp {
             Some(_) => "this client's configuration says `tcp = \"off\"`".into(),
             None => "the node does not offer it: see `mneme status` and the node's log".into(),
@@ -297,7 +310,11 @@ async fn open(to: Arc<NodeLink>, port: usize) -> Result<Option<TcpConnection>, N
         link
     });
     let why = match link.connect(to.connect_deadline()).await {
-        Ok(None) => return Ok(None),
+        // A limit is no failure of the path, so the open connections stay in use.
+        Ok(None) => {
+            let limit = link.limit_reached().filter(|_| !tcp.has_worked());
+            return limit.map_or(Ok(None), |why| Err(no_path(why)));
+        }
         Ok(connection) => {
             tcp.choice().opened();
             tcp.has_worked.store(true, Ordering::Relaxed);
