@@ -223,18 +223,29 @@ impl Lookup {
     /// Stores the rows of a pull that is complete. `by_node` says whether a node answered it.
     pub(crate) fn complete(&self, keys: &[u64], out: &Out<'_>, by_node: bool) {
         if by_node {
-            let until_ns = self.read_ns + CACHE_LEASE.as_nanos() as u64;
-            let valid = &self.version.valid_until_ns;
-            valid.fetch_max(until_ns, Ordering::Relaxed);
+            self.confirm();
         }
         self.version.rows.insert(keys, &self.misses, out);
     }
 
-    /// For a pull that has failed in part: the positions of its hits, if they no longer count.
-    pub(crate) fn expired_hits(&self, now_ns: u64) -> impl Iterator<Item = u32> {
-        let is_over = now_ns >= self.version.valid_until_ns.load(Ordering::Relaxed);
+    /// Renews the lease, because a node has answered some of the pull's keys.
+    pub(crate) fn confirm(&self) {
+        let until_ns = self.read_ns + CACHE_LEASE.as_nanos() as u64;
+        let valid = &self.version.valid_until_ns;
+        valid.fetch_max(until_ns, Ordering::Relaxed);
+    }
+
+    /// For a pull that has failed in part: turns its hits into misses if they were read after the
+    /// end of the lease, and returns their positions.
+    pub(crate) fn take_expired_hits(&mut self) -> Vec<u32> {
+        if self.read_ns < self.version.valid_until_ns.load(Ordering::Relaxed) {
+            return Vec::new();
+        }
+        let misses = std::mem::replace(&mut self.misses, self.asked.clone());
         let asked = self.asked.iter().copied();
-        asked.filter(move |at| is_over && self.misses.binary_search(at).is_err())
+        asked
+            .filter(|at| misses.binary_search(at).is_err())
+            .collect()
     }
 }
 

@@ -47,15 +47,26 @@ fn hits_count_only_soon_after_a_node_has_answered() {
     let map = (&version(TableKind::Hashed, 1), true);
     assert_eq!(pull(&cache, map, 0).0, 4);
     assert_eq!(pull(&cache, map, LEASE_NS / 2 - 1).0, 0);
-    let (asked, lookup) = pull(&cache, map, LEASE_NS / 2);
-    assert_eq!(asked, 1);
+    assert_eq!(pull(&cache, map, LEASE_NS / 2).0, 1);
     assert_eq!(pull(&cache, map, LEASE_NS - 1).0, 0);
 
-    let (lookup, ends_ns) = (lookup.unwrap(), LEASE_NS / 2 + LEASE_NS);
-    assert_eq!(lookup.expired_hits(ends_ns - 1).count(), 0);
-    assert_eq!(Vec::from_iter(lookup.expired_hits(ends_ns)), [1, 2, 3]);
     let stats = cache.all.stats();
     assert_eq!((stats.hits, stats.misses), (11, 5));
+
+    let unanswered = |now_ns: u64| {
+        let mut out = Out {
+            rows: &mut [0; 16],
+            statuses: &mut [Status::Missing; 4],
+            row_bytes: 4,
+        };
+        let lookup = cache.read(map, (&KEYS, &mut None), &mut out, || now_ns);
+        lookup.unwrap()
+    };
+    let ends_ns = LEASE_NS / 2 + LEASE_NS;
+    assert!(unanswered(ends_ns - 1).take_expired_hits().is_empty());
+    let mut late = unanswered(ends_ns);
+    assert_eq!(late.take_expired_hits(), [1, 2, 3]);
+    assert!(late.take_expired_hits().is_empty());
 }
 
 /// I-8: a pull gets cached rows only of its own map's generation.

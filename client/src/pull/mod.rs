@@ -135,7 +135,6 @@ impl Puller {
         limit: RetryLimit,
     ) -> Result<Vec<UnavailableKeys>, ClientError> {
         self.cluster.budget.earn();
-        let coalesce = self.cluster.config.coalesce_us > 0 && keys.len() <= COALESCE_KEYS_MAX;
         let mut now = Instant::now();
         let (deadline, mut backoff) = (now + limit.within, Backoff::default());
         let (mut causes, mut cached, mut whole) = (Vec::new(), None, true);
@@ -163,7 +162,7 @@ impl Puller {
             let call = Attempt {
                 map: &self.map,
                 plans: &self.plans,
-                lanes: coalesce.then_some(&self.lanes),
+                lanes: self.lanes_for(keys),
                 router: &router,
                 ask,
                 hints: hints.as_ref(),
@@ -171,6 +170,10 @@ impl Puller {
                 by,
             };
             let mut failed = call.make(keys, pending.as_deref(), out).await?;
+            if let Some(cached) = cached.as_mut().filter(|_| !failed.is_empty()) {
+                let tried = (keys, pending.as_deref(), &mut failed);
+                Box::pin(confirm_hits(call, cached, tried, out, (limit, deadline))).await?;
+            }
             if failed.is_empty() {
                 return complete(cached, keys, out, true).await;
             }
@@ -178,12 +181,10 @@ impl Puller {
                 return Err(refusal.clone().of_table(&router.spec.name).into());
             }
             keep_causes(&mut causes, &mut failed);
-            let retries =
-                backoff.failed(limit.retry(&router, &failed)) && !self.cluster.is_closed();
-            let fresh = match retries {
-                true => Box::pin(self.back_off(&router, &failed, backoff, deadline)).await?,
-                false => None,
-            };
+            let mut fresh = None;
+            if backoff.failed(limit.retry(&router, &failed)) && !self.cluster.is_closed() {
+                fresh = Box::pin(self.back_off(&router, &failed, backoff, deadline)).await?;
+            }
             let Some(fresh) = fresh else {
                 return Ok(unavailable(&router, failed, cached));
             };
@@ -194,6 +195,12 @@ impl Puller {
             pending = (!whole).then(|| positions_of(failed));
             (router, now) = (fresh, Instant::now());
         }
+    }
+
+    /// The coalescer's lanes, if a pull of `keys` may share a frame.
+    fn lanes_for(&self, keys: &[u64]) -> Option<&Lanes> {
+        let coalesce = self.cluster.config.coalesce_us > 0 && keys.len() <= COALESCE_KEYS_MAX;
+        coalesce.then_some(&self.lanes)
     }
 
     /// Reads the rows that the cache has, and leaves the other positions in `pending`.
@@ -282,14 +289,47 @@ async fn complete(
     Ok(Vec::new())
 }
 
+/// Keeps the hits of a pull whose try of `pending` has `failed` in part. An answer for any key
+/// confirms them. Without one, a partial pull asks the nodes for the hits that have expired, and
+/// adds to `failed` only those that fail too.
+async fn confirm_hits(
+    call: Attempt<'_>,
+    cached: &mut Lookup,
+    (keys, pending, failed): (&[u64], Option<&[u32]>, &mut Vec<Failed>),
+    out: &mut Out<'_>,
+    (limit, deadline): (RetryLimit, Instant),
+) -> Result<(), Refusal> {
+    let count = |failed: &[Failed]| failed.iter().map(|f| f.positions.len()).sum::<usize>();
+    if count(failed) < pending.map_or(keys.len(), <[u32]>::len) {
+        cached.confirm();
+    }
+    // A whole pull has no use for its hits until a node has answered the other keys.
+    if limit.waits_for_dead {
+        return Ok(());
+    }
+    let hits = cached.take_expired_hits();
+    if hits.is_empty() {
+        return Ok(());
+    }
+    let now = Instant::now();
+    let by = Backoff::default().timeout(now, deadline);
+    let again = Attempt { now, by, ..call };
+    let also_failed = again.make(keys, Some(&hits), out).await?;
+    if count(&also_failed) < hits.len() {
+        cached.confirm();
+    }
+    failed.extend(also_failed);
+    Ok(())
+}
+
 /// The keys that a pull gives up. Cached rows are among them if no node has confirmed them in time.
 fn unavailable(
     router: &Router,
     mut failed: Vec<Failed>,
     cached: Option<Lookup>,
 ) -> Vec<UnavailableKeys> {
-    if let Some((cached, first)) = cached.zip(failed.first_mut()) {
-        first.positions.extend(cached.expired_hits(now_ns()));
+    if let Some((mut cached, first)) = cached.zip(failed.first_mut()) {
+        first.positions.extend(cached.take_expired_hits());
     }
     failed.into_iter().map(|f| named(router, f)).collect()
 }

@@ -7,6 +7,7 @@ mod faults;
 mod lanes;
 mod local;
 mod mapped;
+mod network;
 mod node;
 mod order;
 mod pulls;
