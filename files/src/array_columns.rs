@@ -84,13 +84,6 @@ pub(crate) fn open(
         return Ok(None);
     };
     let fields: Vec<Field> = arrays.iter().map(|array| field(array, rows)).collect();
-    let is_suspect = |field: &Field| {
-        names::is_vector(&field.name)
-            && matches!(
-                field.kind,
-                Kind::Text | Kind::Other | Kind::List | Kind::Nested
-            )
-    };
     let is_tensor_file = match asked {
         Some(array) => array.shape.len() > 1 && options.values.len() < 2,
         None => {
@@ -116,6 +109,15 @@ pub(crate) fn open(
         selection,
         body,
     }))
+}
+
+/// Whether an array is named like the vectors but cannot be read as rows.
+fn is_suspect(field: &Field) -> bool {
+    let is_unreadable = matches!(
+        field.kind,
+        Kind::Text | Kind::Other | Kind::List | Kind::Nested
+    );
+    is_unreadable && names::is_vector(&field.name)
 }
 
 /// The one plane that these arrays form.

@@ -69,13 +69,7 @@ impl RowFile {
         selection
             .left_out
             .retain(|name| columns.iter().all(|column| column.name != *name));
-        selection.files = chosen
-            .iter()
-            .chain(&key)
-            .map(|array| array.source.path.clone())
-            .collect();
-        selection.files.sort();
-        selection.files.dedup();
+        selection.files = files_of(chosen.iter().chain(&key).copied());
         let keys = array_columns::keys(key, wanted, &mut selection)?;
         Ok(Self {
             path: path.to_owned(),
@@ -86,6 +80,12 @@ impl RowFile {
             body: Body::Positioned(parts),
         })
     }
+}
+
+/// The files that hold these arrays, sorted and each once.
+fn files_of<'a>(arrays: impl Iterator<Item = &'a Array>) -> Vec<std::path::PathBuf> {
+    let paths = arrays.map(|array| array.source.path.clone());
+    Vec::from_iter(std::collections::BTreeSet::from_iter(paths))
 }
 
 /// Where the optimizer state of `rows` rows is.

@@ -144,16 +144,7 @@ pub(crate) fn for_replacement<'k>(
     let map = table.map();
     let (mut fit, copies) = (client.status()?.nodes, map.options.copies());
     fit.retain(|node| takes_shards(node, spec.tier));
-    let least = map.options.min_copies();
-    if least > 1 && fit.len() < least as usize {
-        let why = format!(
-            "the emptied table would refuse pushes: it needs {least} copies, and {} can take \
-             shards; start more, or run `mneme table set {} --min-replicas N`",
-            of(fit.len() as u64, "node"),
-            spec.name
-        );
-        return Err(Refusal::Unavailable { why }.into());
-    }
+    check_min_copies(&spec.name, map.options.min_copies(), fit.len())?;
     // With no more nodes than copies, the reset gives every node every shard.
     let is_everywhere = copies > 1 && fit.len() <= copies as usize;
     let short = map.copies().under_replicated_shards;
@@ -207,6 +198,19 @@ pub(crate) fn for_replacement<'k>(
         }
     }
     check(client, table, &wanted, REMEDY)
+}
+
+/// Checks that a table whose reset can use so many `nodes` has the copies that its pushes need.
+fn check_min_copies(table: &str, least: u32, nodes: usize) -> Result<(), Refusal> {
+    if least == 1 || nodes >= least as usize {
+        return Ok(());
+    }
+    let why = format!(
+        "the emptied table would refuse pushes: it needs {least} copies, and {} can take \
+         shards; start more, or run `mneme table set {table} --min-replicas N`",
+        of(nodes as u64, "node"),
+    );
+    Err(Refusal::Unavailable { why })
 }
 
 /// The nodes that have a copy of a shard.

@@ -297,16 +297,19 @@ fn numeric(
     }
     let empty = those(&|f| f.kind == Kind::Empty && !names::is_label(&f.name));
     warnings.extend(check_empty(fields, &empty, numbers.len(), dim)?);
-    let is_mixed = numbers
-        .iter()
-        .any(|at| fields[*at].kind != fields[numbers[0]].kind);
-    if is_mixed && fields[numbers[0]].origin == Origin::Named {
-        warnings.push(format!(
-            "the rows are all numeric columns, of several types ({}): --values chooses among them",
-            names_of(fields, &numbers)
-        ));
-    }
+    warnings.extend(warn_of_mixed_types(fields, &numbers));
     Ok(numbers)
+}
+
+fn warn_of_mixed_types(fields: &[Field], numbers: &[usize]) -> Option<String> {
+    let first = &fields[numbers[0]];
+    let is_mixed = numbers.iter().any(|at| fields[*at].kind != first.kind);
+    (is_mixed && first.origin == Origin::Named).then(|| {
+        format!(
+            "the rows are all numeric columns, of several types ({}): --values chooses among them",
+            names_of(fields, numbers)
+        )
+    })
 }
 
 /// Columns without any value may be elements that were lost. They are refused if the table has

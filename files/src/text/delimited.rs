@@ -354,14 +354,11 @@ fn read(
                 "line {line} was taken as a row: delete it if it is a line of totals"
             ));
         }
-        sums.iter_mut()
-            .zip(&row)
-            .for_each(|(sum, value)| *sum += f64::from(*value));
+        std::iter::zip(&mut sums, &row).for_each(|(sum, value)| *sum += f64::from(*value));
         spool.push(&row)?;
     }
-    selection
-        .warnings
-        .extend(sheet.warnings(&choice, options.keys)?);
+    let warnings = sheet.warnings(&choice, options.keys)?;
+    selection.warnings.extend(warnings);
     bad.report(&mut selection);
     selection.signed_keys = key.as_ref().is_some_and(|key| key.is_signed);
     let keys = key.map(|key| Keys {

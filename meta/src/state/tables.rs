@@ -83,16 +83,21 @@ impl State {
         };
         record.count();
         self.tables.insert(id, record.into());
+        self.remember_creation(creator, request, id);
+        self.note(Change::Table(id));
+        Ok(self.table_outcome(id))
+    }
+
+    /// Keeps a creation, so that a repeat of its request is answered with the same table.
+    fn remember_creation(&mut self, creator: Option<String>, request: u64, table: TableId) {
         if self.creates.len() == CREATES_KEPT {
             self.creates.pop_front();
         }
         self.creates.push_back(Creation {
             creator,
             request,
-            table: id,
+            table,
         });
-        self.note(Change::Table(id));
-        Ok(self.table_outcome(id))
     }
 
     /// Spreads shards over the candidates that are registered and not dead.
