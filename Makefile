@@ -100,6 +100,7 @@ else
 	$(TARGET)/dist/peers --only engine,pull,push,import
 	benches/scaling.py --mneme $(TARGET)/dist/mneme $$([ $$EUID = 0 ] || echo --share 0)
 	$(TARGET)/dist/durability
+	$(TARGET)/dist/replicas
 	@why=$$(tests/vm/guest/fetch --check) || { echo "SKIP rdma: $$why"; exit 0; }; set -x; \
 	tests/vm/guest/boot --rdma --folder . --folder $(TARGET)/dist -- benches/rdma.py --mneme $(TARGET)/dist/mneme
 endif

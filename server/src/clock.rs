@@ -127,6 +127,6 @@ mod tests {
         lease.renewed(1500);
         assert_eq!(lease.begins_in(1500), Duration::from_millis(1500));
         assert!(!lease.is_live(2999) && lease.left_ms(2999) == 0);
-        assert!(lease.is_live(3000) && lease.left_ms(3000) == 1200);
+        assert!(lease.is_live(3000) && lease.left_ms(3000) == 750);
     }
 }

@@ -234,7 +234,7 @@ impl Node {
                 world.rules.removal_asked.insert(node);
                 let (shard, epoch) = (ShardIndex(0), copy.epoch());
                 let command = Command::RemoveCopies {
-                    primary: (self.id, process.incarnation),
+                    by: (self.id, process.incarnation),
                     table: TABLE,
                     copies: vec![CopyRemoval { shard, epoch, node }],
                 };
