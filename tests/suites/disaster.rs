@@ -239,7 +239,7 @@ fn a_dead_node_is_named_and_returns_with_its_rows() {
         assert!(error.contains("'n2'"), "{error}");
         // Nobody knows yet whether its process ended.
         assert!(
-            !error.contains("dead") || error.contains("lost if"),
+            !error.contains("dead") || error.contains("with its process"),
             "{error}"
         );
         start.elapsed() < Duration::from_secs(2)

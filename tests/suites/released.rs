@@ -84,7 +84,10 @@ fn differences(at: &str, then: &Value, now: &Value, found: &mut Vec<String>) {
                 }
             }
         }
-        (Value::Array(then), Value::Array(now)) if then.len() == now.len() => {
+        // A new path is listed behind the others.
+        (Value::Array(then), Value::Array(now))
+            if then.len() == now.len() || key == "paths" && then.len() < now.len() =>
+        {
             for (value, now) in then.iter().zip(now) {
                 differences(at, value, now, found);
             }

@@ -10,7 +10,7 @@ use mneme_proto::refusal::Refusal;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{Config, ServerState};
 use tokio::sync::{Notify, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::elections::Elections;
 use crate::limits::{LEAD_DOUBT_MS, WRITE_WAIT};
@@ -367,15 +367,21 @@ fn follow_lead(raft: &Raft) -> watch::Receiver<bool> {
     let (sender, leads) = watch::channel(false);
     let mut metrics = raft.metrics();
     tokio::spawn(async move {
+        let mut elected = None;
         loop {
             let now = {
                 let metrics = metrics.borrow_and_update();
                 let alone = metrics.membership_config.voter_ids().count() < 2;
-                let unheard_ms = metrics.millis_since_quorum_ack.unwrap_or(0);
-                metrics.state == ServerState::Leader && (alone || unheard_ms < LEAD_DOUBT_MS)
+                let is_leader = metrics.state == ServerState::Leader;
+                elected = is_leader.then(|| elected.unwrap_or_else(Instant::now));
+                // A new leader may lose its followers before they have confirmed anything.
+                let since_election_ms = elected.map_or(0, |at| at.elapsed().as_millis() as u64);
+                let unheard_ms = metrics.millis_since_quorum_ack.unwrap_or(since_election_ms);
+                is_leader && (alone || unheard_ms < LEAD_DOUBT_MS)
             };
             sender.send_if_modified(|leads| std::mem::replace(leads, now) != now);
-            if metrics.changed().await.is_err() || sender.is_closed() {
+            let changed = timeout(Duration::from_millis(LEAD_DOUBT_MS), metrics.changed());
+            if matches!(changed.await, Ok(Err(_))) || sender.is_closed() {
                 return;
             }
         }
