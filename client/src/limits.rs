@@ -276,13 +276,17 @@ pub(crate) const TCP_FRAME_ROWS_BYTES: usize = 256 << 10;
 /// the lease on mapped rows, so a revoked grant ends both alike.
 pub(crate) const CACHE_LEASE: Duration = Duration::from_secs(2);
 
-/// Locks of one table's cache. More would cost a large pull more than they save its threads.
-pub(crate) const CACHE_STRIPES: usize = 32;
+/// Keys whose sets, and then whose rows, the cache prefetches together.
+pub(crate) const CACHE_KEYS_PREFETCHED: usize = 32;
+
+/// A full set of the cache admits one new row in this many. Most missed keys never come again, and
+/// a hot one soon gets another chance.
+pub(crate) const CACHE_ADMITTED_EVERY: u64 = 4;
 
 /// The highest use count of a cached row.
 pub(crate) const CACHE_USES_MAX: u8 = 8;
 
-/// One insertion in this many lowers a use count in its set. A hot row then outlasts a scan of
+/// One missed row in this many lowers a use count in its set. A hot row then outlasts a scan of
 /// dozens of times the cache's size.
 pub(crate) const CACHE_AGED_EVERY: u64 = 8;
 

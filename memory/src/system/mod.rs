@@ -5,3 +5,4 @@ pub(crate) mod cache;
 pub(crate) mod mapping;
 pub(crate) mod numa;
 pub mod sysfs;
+pub(crate) mod zeroed;
