@@ -38,9 +38,24 @@ const GOALS: [(&str, &str, &[&str], &[f64]); 6] = [
     ("mneme tcp, cache", "mneme tcp", &[SKEWED], &[2.0]),
 ];
 
+/// A part of the benchmark that can be run alone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Calls {
+    /// Pulls of 1, 48 and 1024 rows of 264 B.
+    Small,
+    /// Pulls of skewed keys, with and without a cache.
+    Cached,
+    /// Pulls of 256 rows of 8 KiB.
+    Large,
+    /// Pushes of 1024 rows.
+    Push,
+}
+
 /// The parameters of the benchmark.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Network {
+    /// The parts to run.
+    pub calls: Vec<Calls>,
     /// Rows of 264 B that every peer holds. The table of large rows has as many bytes.
     pub rows: u64,
     /// Seconds counted per figure.
@@ -50,7 +65,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// Runs all workloads, and passes each table to `print` as soon as it is measured.
+    /// Runs the workloads, and passes each table to `print` as soon as it is measured.
     ///
     /// # Errors
     /// A peer that is not installed, a failed call, or a wrong row.
@@ -58,12 +73,38 @@ impl Network {
         let mtu = std::fs::read_to_string("/sys/class/net/lo/mtu")?;
         print(&format!("Loopback at MTU {}", mtu.trim()));
         let mut table = Table::default();
-        self.pulls(ROW_BYTES[0], &[1, 48, 1024], &mut table, print)?;
-        self.pulls(ROW_BYTES[1], &[256], &mut table, print)?;
-        self.pushes(&mut table)?;
-        print(&table.only(PUSH).markdown(&AGAINST[..2]));
+        for calls in &self.calls {
+            match calls {
+                Calls::Small => self.pulls(ROW_BYTES[0], &[1, 48, 1024], &mut table, print)?,
+                Calls::Large => self.pulls(ROW_BYTES[1], &[256], &mut table, print)?,
+                Calls::Cached => {
+                    self.cached_pulls(&mut table)?;
+                    print(&table.only(SKEWED).markdown(&["mneme tcp"]));
+                }
+                Calls::Push => {
+                    self.pushes(&mut table)?;
+                    print(&table.only(PUSH).markdown(&AGAINST[..2]));
+                }
+            }
+        }
         print(&goals(&table));
         Ok(())
+    }
+
+    /// Starts a cluster with a sealed table. Returns it, and uniform pulls of 1024 of its rows.
+    fn start(&self, row_bytes: usize) -> Result<(Dev, Workload)> {
+        let bytes = self.rows * ROW_BYTES[0] as u64;
+        let rows = (bytes / row_bytes as u64).max(1);
+        let dev = mneme::start(&format!("dram:{}", 2 * bytes + (1 << 30)));
+        mneme::sealed_table(&dev.client(), rows, row_bytes)?;
+        let work = Workload {
+            rows,
+            row_bytes,
+            batch: 1024,
+            draw: Draw::Uniform,
+            threads: 1,
+        };
+        Ok((dev, work))
     }
 
     fn pulls(
@@ -73,31 +114,24 @@ impl Network {
         table: &mut Table,
         print: &mut dyn FnMut(&str),
     ) -> Result<()> {
-        let bytes = self.rows * ROW_BYTES[0] as u64;
-        let rows = (bytes / row_bytes as u64).max(1);
-        let dev = mneme::start(&format!("dram:{}", 2 * bytes + (1 << 30)));
-        mneme::sealed_table(&dev.client(), rows, row_bytes)?;
-        let peers = peers(&dev, rows, row_bytes)?;
-        let workload = |batch, draw| Workload {
-            rows,
-            row_bytes,
-            batch,
-            draw,
-            threads: 1,
-        };
+        let (dev, work) = self.start(row_bytes)?;
+        let peers = peers(&dev, work.rows, row_bytes)?;
         for &batch in batches {
-            let uniform = workload(batch, Draw::Uniform);
-            self.compare(uniform, &peers, table)?;
-            print(&table.only(&uniform.name()).markdown(&AGAINST));
-        }
-        if row_bytes == ROW_BYTES[0] {
-            let by_tcp = |name| Mneme::by(&dev, name, PathChoice::Tcp);
-            let cached = by_tcp("mneme tcp, cache").caching(bytes / CACHED_ONE_IN);
-            let peers: [Box<dyn Peer>; 2] = [Box::new(by_tcp("mneme tcp")), Box::new(cached)];
-            self.compare(workload(1024, Draw::Zipf(1.05)), &peers, table)?;
-            print(&table.only(SKEWED).markdown(&["mneme tcp"]));
+            let work = Workload { batch, ..work };
+            self.compare(work, &peers, table)?;
+            print(&table.only(&work.name()).markdown(&AGAINST));
         }
         Ok(())
+    }
+
+    fn cached_pulls(&self, table: &mut Table) -> Result<()> {
+        let (dev, work) = self.start(ROW_BYTES[0])?;
+        let cache_bytes = work.rows * work.row_bytes as u64 / CACHED_ONE_IN;
+        let by_tcp = |name| Mneme::by(&dev, name, PathChoice::Tcp);
+        let cached = by_tcp("mneme tcp, cache").caching(cache_bytes);
+        let peers: [Box<dyn Peer>; 2] = [Box::new(by_tcp("mneme tcp")), Box::new(cached)];
+        let draw = Draw::Zipf(1.05);
+        self.compare(Workload { draw, ..work }, &peers, table)
     }
 
     fn compare(
@@ -153,14 +187,16 @@ fn peers(dev: &Dev, rows: u64, row_bytes: usize) -> Result<Vec<Box<dyn Peer + '_
     Ok(peers)
 }
 
-/// The goals as a Markdown table, each with the ratio of the median rounds.
+/// The goals that were measured, as a Markdown table, each with the ratio of the median rounds.
 fn goals(table: &Table) -> String {
     let mut text = "| path | against | workload | ratio | goal at MTU 1500 | met |\n".to_owned();
     text += "|---|---|---|---:|---:|---|\n";
     for (path, peer, workloads, least) in GOALS {
         for (workload, goal) in workloads.iter().zip(least) {
-            let rate = |of| table.rows_per_s(workload, of).unwrap_or(f64::NAN);
-            let ratio = rate(path) / rate(peer);
+            let rate = |of| table.rows_per_s(workload, of);
+            let Some(ratio) = rate(path).zip(rate(peer)).map(|(own, other)| own / other) else {
+                continue;
+            };
             let met = if ratio >= *goal { "yes" } else { "no" };
             text += &format!("| {path} | {peer} | {workload} | {ratio:.2} | {goal} | {met} |\n");
         }

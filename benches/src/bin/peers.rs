@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
 use mneme_benches::growth::Readers;
-use mneme_benches::network::Network;
+use mneme_benches::network::{Calls, Network};
 use mneme_benches::peers::mneme::PUSH_ROWS;
 use mneme_benches::peers::{mneme, redis};
 use mneme_benches::pulls::Pulls;
@@ -44,6 +44,9 @@ struct Options {
     /// What is measured.
     #[arg(long, value_delimiter = ',', default_values = ["engine", "pull", "push"])]
     only: Vec<Part>,
+    /// Which calls `--only network` measures.
+    #[arg(long, value_delimiter = ',', default_values = ["small", "cached", "large", "push"])]
+    calls: Vec<Calls>,
     /// Where peers.md and peers.svg go.
     #[arg(long, default_value = "target/peers")]
     out: PathBuf,
@@ -130,6 +133,7 @@ fn main() -> Result<()> {
     }
     if options.only.contains(&Part::Network) {
         let network = Network {
+            calls: options.calls.clone(),
             rows: options.rows,
             seconds: options.seconds,
             rounds: options.rounds,
