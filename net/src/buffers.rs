@@ -23,9 +23,14 @@ pub(crate) struct Buffer {
 impl Buffers {
     /// Takes a buffer of at least `LOCAL_BUFFER_BYTES_MIN` bytes, with arbitrary contents.
     pub(crate) fn take(self: &Arc<Self>) -> Buffer {
-        let bytes = self.idle_of(LOCAL_BUFFER_BYTES_MIN);
+        self.take_at_least(LOCAL_BUFFER_BYTES_MIN)
+    }
+
+    /// Like [`Buffers::take`], for a size that this end has chosen.
+    pub(crate) fn take_at_least(self: &Arc<Self>, bytes: usize) -> Buffer {
+        let bytes = bytes.next_multiple_of(LOCAL_BUFFER_BYTES_MIN);
         Buffer {
-            bytes: bytes.unwrap_or_else(|| vec![0; LOCAL_BUFFER_BYTES_MIN]),
+            bytes: self.idle_of(bytes).unwrap_or_else(|| vec![0; bytes]),
             home: Arc::clone(self),
         }
     }

@@ -60,6 +60,7 @@ pub mod request;
 mod resumption;
 mod revoked;
 pub mod semaphore;
+mod send_batch;
 mod silence;
 mod socket;
 mod steering;

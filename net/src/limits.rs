@@ -26,6 +26,12 @@ pub const LOOPBACK_MTU_BYTES: u32 = MTU_BYTES_MAX as u32 + 40 + 8;
 /// KiB. This sets the size of an endpoint's 32 receive buffers.
 pub const RECEIVE_SEGMENTS_MAX: usize = 65_535 / MTU_BYTES_MAX as usize + 1;
 
+/// The most packets that quinn hands to its socket at once. It stops there even if it has more.
+pub(crate) const QUINN_SEND_SEGMENTS: usize = 10;
+
+/// The most bytes of packets that one system call sends: the largest UDP payload over IPv4.
+pub(crate) const SEND_BATCH_BYTES_MAX: usize = 65_507;
+
 /// Requested size of the socket buffers. A burst of several 270 KiB answers must fit while the
 /// receiver decrypts the previous one.
 pub const SOCKET_BUFFER_BYTES: usize = 4 << 20;
@@ -225,6 +231,15 @@ pub const TCP_HANDSHAKE_READ_BYTES: usize = 4096;
 /// TLS records that are encrypted and then sent with one system call. They stay in the processor's
 /// cache, and fit the 64 KiB that the kernel hands to a network card at once.
 pub const TCP_RECORDS_PER_SEND: usize = 3;
+
+/// The same for a frame that needs more than two such sends, where the number of system calls
+/// matters more than how soon the receiver can begin. They fit 128 KiB.
+pub(crate) const TCP_RECORDS_PER_LARGE_SEND: usize = 7;
+
+/// Bytes that are copied into a TLS record at a time. glibc uses `rep movsb` for longer copies,
+/// which takes 15 times as long on AMD Zen 3 if the target lies 1 to 31 bytes further into its page
+/// than the source. The headers of record and frame put a page-aligned body exactly there.
+pub(crate) const TCP_COPY_BYTES_MAX: usize = 2048;
 
 /// Records that one TLS key may protect: the limit of AES-GCM (RFC 8446, section 5.5).
 pub const TLS_RECORDS_MAX: u64 = 1 << 24;

@@ -1,5 +1,5 @@
 //! Adapters between quinn and tokio: a UDP socket whose receive buffers are no larger than the
-//! kernel can fill, and the runtime that drives it.
+//! kernel can fill and whose sends are batched, and the runtime that drives it.
 
 use std::cell::Cell;
 use std::io::{self, IoSliceMut};
@@ -14,19 +14,23 @@ use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 use tokio::runtime::Handle;
 
 use crate::limits::RECEIVE_SEGMENTS_MAX;
+use crate::send_batch::BatchSender;
 
 /// Delegates to tokio's socket, but sizes receive buffers for [`RECEIVE_SEGMENTS_MAX`] of the
 /// largest packets. quinn would size them for 64, six times what one receive can return.
 #[derive(Debug)]
-struct Socket(Arc<dyn AsyncUdpSocket>);
+struct Socket {
+    inner: Arc<dyn AsyncUdpSocket>,
+    sender: Arc<BatchSender>,
+}
 
 impl AsyncUdpSocket for Socket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        self.0.clone().create_io_poller()
+        self.inner.clone().create_io_poller()
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        self.0.try_send(transmit)
+        self.sender.try_send(transmit)
     }
 
     fn poll_recv(
@@ -35,23 +39,23 @@ impl AsyncUdpSocket for Socket {
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        self.0.poll_recv(cx, bufs, meta)
+        self.inner.poll_recv(cx, bufs, meta)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.0.local_addr()
+        self.inner.local_addr()
     }
 
     fn max_transmit_segments(&self) -> usize {
-        self.0.max_transmit_segments()
+        self.inner.max_transmit_segments()
     }
 
     fn max_receive_segments(&self) -> usize {
-        self.0.max_receive_segments().min(RECEIVE_SEGMENTS_MAX)
+        self.inner.max_receive_segments().min(RECEIVE_SEGMENTS_MAX)
     }
 
     fn may_fragment(&self) -> bool {
-        self.0.may_fragment()
+        self.inner.may_fragment()
     }
 }
 
@@ -90,7 +94,9 @@ impl Runtime for SocketRuntime {
 
     fn wrap_udp_socket(&self, socket: std::net::UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
         let _within = self.0.enter();
-        Ok(Arc::new(Socket(TokioRuntime.wrap_udp_socket(socket)?)))
+        let inner = TokioRuntime.wrap_udp_socket(socket)?;
+        let sender = BatchSender::new(Arc::clone(&inner), self.0.clone());
+        Ok(Arc::new(Socket { inner, sender }))
     }
 
     fn now(&self) -> Instant {

@@ -89,6 +89,11 @@ pub const REPLY_BYTES_MAX: usize = 512 << 20;
 /// Answers are accounted in pieces of this size.
 pub const REPLY_UNIT_BYTES: usize = 4096;
 
+/// Where a reply starts in its buffer, which is often page-aligned. The kernel copies it to just
+/// behind a frame's header at the start of a page. On AMD Zen 3 that copy takes 15 times as long if
+/// the target lies 1 to 31 bytes further into its page than the source.
+pub(crate) const REPLY_OFFSET_BYTES: usize = 128;
+
 /// Bytes of idle answer buffers that a serving thread keeps for its next pulls.
 pub const REPLY_IDLE_BYTES_MAX: usize = 32 << 20;
 

@@ -25,7 +25,10 @@ use super::records::{
 };
 use crate::buffers::{Buffer, Buffers};
 use crate::frames::{BadFrame, check_body, check_claim, malformed, parse_header};
-use crate::limits::{LOCAL_BUFFER_BYTES_MIN, TCP_PARTS_PER_SEND, TCP_RECORDS_PER_SEND};
+use crate::limits::{
+    LOCAL_BUFFER_BYTES_MIN, TCP_COPY_BYTES_MAX, TCP_PARTS_PER_SEND, TCP_RECORDS_PER_LARGE_SEND,
+    TCP_RECORDS_PER_SEND,
+};
 
 /// The bytes of a header that the checksum covers in the clear: all but the checksum itself.
 const CHECKED_HEADER_BYTES: usize = offset_of!(FrameHeader, body_crc);
@@ -126,10 +129,14 @@ impl FrameStream {
         };
         let mut left: usize = parts.iter().map(Bytes::len).sum();
         let mut source = Parts(&[], parts.iter());
-        let mut buffer = self.buffers.take();
+        let per_send = match left > 2 * TCP_RECORDS_PER_LARGE_SEND * CONTENT_BYTES_MAX {
+            true => TCP_RECORDS_PER_LARGE_SEND,
+            false => TCP_RECORDS_PER_SEND,
+        };
+        let mut buffer = self.buffers.take_at_least(per_send * RECORD_BYTES_MAX);
         while left > 0 {
             let mut filled = 0;
-            for _ in 0..left.div_ceil(CONTENT_BYTES_MAX).min(TCP_RECORDS_PER_SEND) {
+            for _ in 0..left.div_ceil(CONTENT_BYTES_MAX).min(per_send) {
                 let content = left.min(CONTENT_BYTES_MAX);
                 let record = &mut buffer.bytes_mut()[filled..][..content + OVERHEAD_BYTES];
                 source.copy_to(&mut record[HEADER_BYTES..][..content]);
@@ -282,7 +289,8 @@ impl Parts<'_> {
             if self.0.is_empty() {
                 self.0 = self.1.next().expect("the caller has counted the bytes");
             }
-            let (now, later) = self.0.split_at(self.0.len().min(out.len()));
+            let bytes = self.0.len().min(out.len()).min(TCP_COPY_BYTES_MAX);
+            let (now, later) = self.0.split_at(bytes);
             let (filled, rest) = out.split_at_mut(now.len());
             filled.copy_from_slice(now);
             (self.0, out) = (later, rest);

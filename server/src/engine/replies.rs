@@ -14,7 +14,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use mneme_proto::refusal::Refusal;
 use tokio::sync::Notify;
 
-use crate::limits::{REPLY_BYTES_MAX, REPLY_IDLE_BYTES_MAX, REPLY_UNIT_BYTES, REPLY_WAIT};
+use crate::limits::{
+    REPLY_BYTES_MAX, REPLY_IDLE_BYTES_MAX, REPLY_OFFSET_BYTES, REPLY_UNIT_BYTES, REPLY_WAIT,
+};
 
 /// The node's memory budget for replies in flight.
 #[derive(Debug)]
@@ -40,7 +42,7 @@ pub struct ReplyBuffers {
 
 #[derive(Debug, Default)]
 struct Idle {
-    /// Buffers by the power of two that is their size.
+    /// Buffers by the power of two that is their size without [`REPLY_OFFSET_BYTES`].
     by_size: BTreeMap<usize, Vec<Vec<u8>>>,
     bytes: usize,
 }
@@ -173,7 +175,7 @@ impl ReplyBuffers {
             idle.bytes -= class;
         }
         drop(idle);
-        let buffer = reused.unwrap_or_else(|| vec![0; class]);
+        let buffer = reused.unwrap_or_else(|| vec![0; REPLY_OFFSET_BYTES + class]);
         Reply {
             buffer,
             len,
@@ -186,20 +188,20 @@ impl ReplyBuffers {
 impl Reply {
     /// The whole answer, to be written.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
-        &mut self.buffer[..self.len]
+        &mut self.buffer[REPLY_OFFSET_BYTES..][..self.len]
     }
 }
 
 impl AsRef<[u8]> for Reply {
     fn as_ref(&self) -> &[u8] {
-        &self.buffer[..self.len]
+        &self.buffer[REPLY_OFFSET_BYTES..][..self.len]
     }
 }
 
 impl Drop for Reply {
     fn drop(&mut self) {
         let buffer = std::mem::take(&mut self.buffer);
-        let class = buffer.len();
+        let class = buffer.len() - REPLY_OFFSET_BYTES;
         let mut idle = self
             .home
             .idle

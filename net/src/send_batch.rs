@@ -1,0 +1,145 @@
+//! Joins consecutive sends on a UDP socket into one system call.
+//!
+//! quinn hands at most ten packets to one call, which is 14 kB at an MTU of 1500. The kernel takes
+//! 64 KiB, and its cost is mostly per call. A send that quinn may continue is therefore held until
+//! the batch is full, another send arrives, or the runtime has run its other tasks. Smaller sends
+//! are never held, and all packets leave in their order.
+
+use std::future::poll_fn;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use quinn::AsyncUdpSocket;
+use quinn::udp::{EcnCodepoint, Transmit};
+use tokio::runtime::Handle;
+
+use crate::limits::{QUINN_SEND_SEGMENTS, SEND_BATCH_BYTES_MAX};
+
+/// The sending half of a socket.
+#[derive(Debug)]
+pub(crate) struct BatchSender {
+    socket: Arc<dyn AsyncUdpSocket>,
+    runtime: Handle,
+    held: Mutex<Batch>,
+}
+
+/// Packets that wait to be sent. All but the last have `segment_bytes`.
+#[derive(Debug, Default)]
+struct Batch {
+    /// `None` if there are no packets.
+    route: Option<Route>,
+    segment_bytes: usize,
+    bytes: Vec<u8>,
+}
+
+/// What all packets of one system call have in common.
+type Route = (SocketAddr, Option<IpAddr>, Option<EcnCodepoint>);
+
+const fn route_of(transmit: &Transmit<'_>) -> Route {
+    (transmit.destination, transmit.src_ip, transmit.ecn)
+}
+
+impl BatchSender {
+    pub(crate) fn new(socket: Arc<dyn AsyncUdpSocket>, runtime: Handle) -> Arc<Self> {
+        Arc::new(Self {
+            socket,
+            runtime,
+            held: Mutex::default(),
+        })
+    }
+
+    /// Sends or holds the packets. After [`ErrorKind::WouldBlock`] it has done neither.
+    pub(crate) fn try_send(self: &Arc<Self>, transmit: &Transmit<'_>) -> io::Result<()> {
+        let mut batch = self.held();
+        if self.can_append(&batch, transmit) {
+            batch.bytes.extend_from_slice(transmit.contents);
+            if self.may_continue(transmit, batch.bytes.len()) {
+                return Ok(());
+            }
+            return match self.flush(&mut batch) {
+                // The batch's task sends it when the socket has room.
+                Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(()),
+                sent => sent,
+            };
+        }
+        self.flush(&mut batch)?;
+        if !self.may_continue(transmit, transmit.contents.len()) {
+            drop(batch);
+            return self.socket.try_send(transmit);
+        }
+        batch.route = Some(route_of(transmit));
+        batch.segment_bytes = transmit.contents.len() / QUINN_SEND_SEGMENTS;
+        batch.bytes.extend_from_slice(transmit.contents);
+        drop(batch);
+        self.runtime.spawn(Arc::clone(self).flush_soon());
+        Ok(())
+    }
+
+    fn held(&self) -> MutexGuard<'_, Batch> {
+        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn can_append(&self, batch: &Batch, transmit: &Transmit<'_>) -> bool {
+        let (segment_bytes, bytes) = (batch.segment_bytes, transmit.contents.len());
+        let has_same_segments = match transmit.segment_size {
+            Some(size) => size == segment_bytes,
+            None => bytes <= segment_bytes,
+        };
+        batch.route == Some(route_of(transmit))
+            && has_same_segments
+            && batch.bytes.len().is_multiple_of(segment_bytes)
+            && self.fits(batch.bytes.len() + bytes, segment_bytes)
+    }
+
+    /// Whether `transmit` is as long as quinn makes one, and another such would fit a batch that
+    /// has `batch_bytes` with it.
+    fn may_continue(&self, transmit: &Transmit<'_>, batch_bytes: usize) -> bool {
+        let bytes = transmit.contents.len();
+        transmit.segment_size.is_some_and(|size| {
+            bytes == size * QUINN_SEND_SEGMENTS && self.fits(batch_bytes + bytes, size)
+        })
+    }
+
+    fn fits(&self, bytes: usize, segment_bytes: usize) -> bool {
+        bytes <= SEND_BATCH_BYTES_MAX.min(segment_bytes * self.socket.max_transmit_segments())
+    }
+
+    /// Sends the batch. It stays held only after [`ErrorKind::WouldBlock`].
+    fn flush(&self, batch: &mut Batch) -> io::Result<()> {
+        let Some((destination, src_ip, ecn)) = batch.route else {
+            return Ok(());
+        };
+        let sent = self.socket.try_send(&Transmit {
+            destination,
+            ecn,
+            contents: &batch.bytes,
+            segment_size: Some(batch.segment_bytes),
+            src_ip,
+        });
+        if !matches!(&sent, Err(error) if error.kind() == ErrorKind::WouldBlock) {
+            batch.route = None;
+            batch.bytes.clear();
+        }
+        sent
+    }
+
+    /// Sends what is still held when the connections' tasks have had their turn. After an error
+    /// the packets are lost, and QUIC sends their contents again.
+    async fn flush_soon(self: Arc<Self>) {
+        tokio::task::yield_now().await;
+        let flush = || self.flush(&mut self.held());
+        while flush().is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
+            let mut poller = Arc::clone(&self.socket).create_io_poller();
+            if poll_fn(|cx| poller.as_mut().poll_writable(cx))
+                .await
+                .is_err()
+            {
+                return;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
