@@ -91,7 +91,7 @@ impl RowCache {
         rows.div_ceil(WAYS as u64).saturating_mul(set_bytes)
     }
 
-    /// Creates an empty cache within `bytes`. The rows' memory is not touched until they arrive.
+    /// Creates an empty cache within `bytes`. Its memory is not touched until rows arrive.
     /// If the system refuses that much memory, the cache holds no rows.
     pub(super) fn new(bytes: u64, row_bytes: usize) -> Self {
         let count = (bytes / Self::bytes_for(1, row_bytes)) as usize;
