@@ -1,7 +1,7 @@
 //! Pulls and pushes for keys of either type, as files hold them.
 
 use mneme_client::blocking::Table;
-use mneme_client::{ClientError, PullOptions, PushMode, PushOptions, PushReport, Status, Values};
+use mneme_client::{ClientError, PullOptions, PushMode, PushReport, PushSettings, Status, Values};
 use mneme_files::RowKeys;
 
 /// Pulls the rows of integer keys or string ids into `out`.
@@ -29,10 +29,11 @@ pub fn push(
     mode: PushMode,
     keys: &RowKeys,
     values: Values<'_>,
-    options: &PushOptions,
+    settings: impl Into<PushSettings>,
 ) -> Result<PushReport, ClientError> {
+    let settings = &settings.into();
     match &keys.strings {
-        Some(ids) => table.push_strings(mode, ids, values, options),
-        None => table.push(mode, &keys.numbers, values, options),
+        Some(ids) => table.push_strings_with_settings(mode, ids, values, settings),
+        None => table.push_with_settings(mode, &keys.numbers, values, settings),
     }
 }

@@ -15,6 +15,7 @@
 //!
 //! * [`import`] and [`export`] move rows between files and tables. [`capacity`] checks that they
 //!   fit.
+//! * [`Publish`] makes a sealed version from the rows of another table.
 //! * [`reports`] describes the cluster, its tables and the place of a row. [`text`] formats them.
 //!
 //! The command line and the Python package call this crate. The crate uses `mneme_client` and
@@ -31,6 +32,7 @@ pub mod keyed;
 pub mod limits;
 pub mod missing;
 mod progress;
+mod publish;
 pub mod reports;
 pub mod text;
 
@@ -39,3 +41,4 @@ pub use export::{Export, Exported};
 pub use import::{Import, Imported};
 pub use mneme_files::{FileError, OnDuplicate};
 pub use progress::Progress;
+pub use publish::{Publish, Published};

@@ -21,6 +21,7 @@ use crate::options::ChangeReport;
 use crate::push::PushOrder;
 use crate::settings::ClientSettings;
 use crate::table::Table;
+use crate::table::existing::check_same;
 use crate::table::open::Tables;
 
 /// Options for creating a table that are not part of its spec.
@@ -29,6 +30,7 @@ pub struct CreateOptions {
     expected_rows: Option<u64>,
     to_load: bool,
     protected: bool,
+    exist_ok: bool,
     row_seed: Option<RowSeed>,
     replicas: Option<u32>,
     min_replicas: Option<u32>,
@@ -55,6 +57,15 @@ impl CreateOptions {
     #[must_use]
     pub const fn protected(mut self, protected: bool) -> Self {
         self.protected = protected;
+        self
+    }
+
+    /// Whether a table of this name is opened if it exists, so that all workers of a job can make
+    /// the same call. It must have the wanted spec and number of copies, except for what
+    /// [`Client::set_table`] can change; that stays as it is.
+    #[must_use]
+    pub const fn exist_ok(mut self, exist_ok: bool) -> Self {
+        self.exist_ok = exist_ok;
         self
     }
 
@@ -237,12 +248,23 @@ impl Client {
         // Every retry carries the same request id, so only one table is created.
         let request = CatalogueRequest::CreateTable {
             request: rand::random(),
-            spec,
+            spec: spec.clone(),
             loading: options.to_load,
             expected_rows: options.expected_rows,
             options: options.table_options().map_err(Refusal::from)?,
         };
-        let map = self.0.cluster.ask_map(request, deadline).await?;
+        let map = match self.0.cluster.ask_map(request, deadline).await {
+            Err(ClientError::Refused(Refusal::TableExists { .. })) if options.exist_ok => {
+                let (tenant, name) = (spec.tenant.clone(), spec.name.clone());
+                let table = TableRef::Name { tenant, name };
+                let request = CatalogueRequest::GetMap { table };
+                let map = self.0.cluster.ask_map(request, deadline).await?;
+                let copies = options.replicas.unwrap_or(1);
+                check_same(&self.0.open(&map)?.map(), &spec, copies)?;
+                map
+            }
+            map => map?,
+        };
         match options.to_load {
             true => self.0.open(&map),
             false => self.0.open_served(&map, deadline).await,

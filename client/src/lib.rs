@@ -36,8 +36,8 @@
 //!
 //! # Where what is
 //!
-//! * `client`, `table`, `blocking`, `engram`: the public API. `config`, `options`, `error`: its
-//!   settings, arguments, results and errors.
+//! * `client`, `table`, `many`, `blocking`, `engram`: the public API. `config`, `options`, `error`:
+//!   its settings, arguments, results and errors.
 //! * `pull`: plans keys by shard and node, lets small pulls share frames, copies answers once.
 //! * `push`: merges, orders, numbers and sends, so that each part takes effect once.
 //! * `versions`: versions of sealed tables: loaded, sealed, published, rolled back.
@@ -70,6 +70,7 @@ mod error;
 mod in_flight;
 mod interrupt;
 pub mod limits;
+mod many;
 mod maps;
 mod options;
 mod paths;
@@ -94,6 +95,7 @@ pub use error::{
     ClientError, Fate, NodeFault, PartFate, PushFailure, Unavailable, UnavailableKeys,
 };
 pub use interrupt::{Interrupt, SharedInterrupt};
+pub use many::{Keys, TablePull, TablePush};
 pub use mneme_net::rdma::{DeviceChoice, Rdma, RdmaError};
 pub use mneme_net::tcp::TcpMode;
 pub use mneme_net::{CatalogueError, CertError, HostPort, NetError};
@@ -119,6 +121,8 @@ pub use options::{
     Transport, Values, WhereReport,
 };
 pub use paths::adapter::RdmaStats;
+#[doc(hidden)]
+pub use paths::frames::batch::together;
 #[doc(hidden)] // the simulation counts leases with it
 pub use paths::lease;
 pub use push::PushOrder;

@@ -212,6 +212,10 @@ pub const PART_BYTES_MAX: usize = FRAME_BODY_BYTES_MAX as usize - (64 << 10);
 /// depend on earlier ones do not wait long.
 pub const PUSH_FRAME_BYTES: usize = 1 << 20;
 
+/// Rows in a batch frame of several tables. A larger call sends several batches at once, so that
+/// the node works on one while the next is on its way.
+pub(crate) const BATCH_BYTES: u64 = 1 << 20;
+
 /// How long a pull of a row beyond a sealed table waits to hear of a version that has it. A healthy
 /// catalogue answers in milliseconds; without one the error must not take the whole deadline.
 pub const NEWER_VERSION_WAIT: Duration = Duration::from_millis(500);

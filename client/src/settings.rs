@@ -150,11 +150,29 @@ fn host_memory_bytes() -> Option<u64> {
 pub struct PushSettings {
     /// The step's number, the deadline and the path.
     pub options: PushOptions,
+    /// The learning rate of this gradient, in place of the table's. A node of release 0.2.0 or
+    /// earlier gets no such push, which fails with [`crate::Refusal::Version`].
+    pub lr: Option<f64>,
+}
+
+impl PushSettings {
+    /// Sets the learning rate of this push.
+    #[must_use]
+    pub const fn with_lr(mut self, lr: Option<f64>) -> Self {
+        self.lr = lr;
+        self
+    }
 }
 
 impl From<PushOptions> for PushSettings {
     fn from(options: PushOptions) -> Self {
-        Self { options }
+        Self { options, lr: None }
+    }
+}
+
+impl From<&PushOptions> for PushSettings {
+    fn from(options: &PushOptions) -> Self {
+        (*options).into()
     }
 }
 

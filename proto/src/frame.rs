@@ -8,9 +8,10 @@
 //! pull     = PullHeader, PullGroup x groups, key u64 x keys
 //! pulled   = PulledHeader, GroupOutcome x groups, status u8 x keys, pad to 8,
 //!            row x keys (row_bytes each), refusals (rkyv, refusals_bytes), slot hints
-//! push     = PushHeader, PushPart x parts, key u64 x keys, payload, string ids
+//! push     = PushHeader, [lr f64], PushPart x parts, key u64 x keys, payload, string ids
 //! pushed   = PushedHeader, PartOutcome x parts, refusals (rkyv, refusals_bytes)
 //! load     = LoadHeader, key u64 x keys, row x keys, string ids
+//! batch    = several pulls and pushes, or their answers (see `batch`)
 //! control  = one rkyv archive (see `control`), CRC32C in the frame header
 //! ```
 
@@ -47,10 +48,12 @@ pub enum FrameKind {
     Refused = 7,
     /// Between members of the catalogue: a Raft message, or the reply to one.
     Member = 8,
+    /// Several pulls and pushes for one node, or their answers.
+    Batch = 9,
 }
 
 impl FrameKind {
-    fn from_byte(byte: u8) -> Option<Self> {
+    pub(crate) fn from_byte(byte: u8) -> Option<Self> {
         Some(match byte {
             1 => Self::Pull,
             2 => Self::Pulled,
@@ -60,6 +63,7 @@ impl FrameKind {
             6 => Self::Control,
             7 => Self::Refused,
             8 => Self::Member,
+            9 => Self::Batch,
             _ => return None,
         })
     }
@@ -395,6 +399,10 @@ pub struct GroupOutcome {
     pub refusal: U32,
 }
 
+/// Set in [`PushHeader::flags`] of a gradient: an f64 follows the header, which is the learning
+/// rate of this push.
+pub const PUSH_WITH_LR: u8 = 1;
+
 /// Start of a `Push` body.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
@@ -413,8 +421,10 @@ pub struct PushHeader {
     pub mode: u8,
     /// An [`Assigned`]; 0 in other modes than `assign`.
     pub assigned: u8,
+    /// [`PUSH_WITH_LR`], or 0.
+    pub flags: u8,
     /// Reserved, 0.
-    pub reserved: [u8; 2],
+    pub reserved: u8,
 }
 
 /// One shard's part of a push: the next `keys` of the keys and of the payload, keys strictly
@@ -501,6 +511,8 @@ pub struct PushView<'a> {
     pub header: &'a PushHeader,
     /// How the payload is applied.
     pub mode: PushMode,
+    /// The learning rate, if the push has its own.
+    pub lr: Option<f64>,
     /// One per shard.
     pub parts: &'a [PushPart],
     /// Keys of all parts, in order.

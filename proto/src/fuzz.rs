@@ -45,6 +45,9 @@ fn views(body: &[u8]) {
     if let Ok(view) = PushedView::parse(body) {
         std::hint::black_box(format!("{view:?}").len());
     }
+    if let Ok(items) = crate::batch::parse(body) {
+        std::hint::black_box(format!("{items:?}").len());
+    }
     for row_bytes in [1, 4, 264, ROW_BYTES_MAX] {
         if let Ok(view) = LoadView::parse(body, row_bytes) {
             std::hint::black_box(format!("{view:?}").len());

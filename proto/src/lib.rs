@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 
 mod attached;
+pub mod batch;
 pub mod capacity;
 pub mod codec;
 pub mod control;

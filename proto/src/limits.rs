@@ -11,6 +11,13 @@ pub const FRAME_KEYS_MAX: u32 = 65_536;
 /// Shard groups in one frame: a frame may touch every shard of a table once.
 pub const FRAME_GROUPS_MAX: u32 = SHARDS_MAX;
 
+/// Requests in one batch frame. A node works on all of them at once.
+pub const BATCH_ITEMS_MAX: u32 = 256;
+
+/// The rows that the pulls of one batch frame may ask for. The rest of the answering frame is left
+/// for slot hints and refusals.
+pub const BATCH_PULLED_BYTES_MAX: usize = FRAME_BODY_BYTES_MAX as usize / 2;
+
 /// The largest control message; a map of 4096 shards is well below it.
 pub const CONTROL_BODY_BYTES_MAX: u32 = 8 << 20;
 

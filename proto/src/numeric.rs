@@ -3,8 +3,8 @@
 //! Conversion to f32 is exact. Conversion from f32 rounds to nearest even and keeps subnormals. A
 //! NaN becomes quiet, and keeps its sign and the upper bits of its payload. Overflow gives an
 //! infinity, or NaN in f8e4m3, which has no infinity. A table can choose stochastic rounding
-//! instead. Only integer arithmetic is used, so a thread's rounding mode and flush-to-zero setting
-//! do not matter.
+//! instead. No operation rounds a float, so a thread's rounding mode and flush-to-zero setting do
+//! not matter. Slices are converted by vector code that is chosen at run time.
 //!
 //! ```text
 //!          sign exponent mantissa  bias  overflow
@@ -13,6 +13,10 @@
 //! f8e4m3     1      4        3       7   NaN (0x7F, 0xFF)
 //! f8e5m2     1      5        2      15   infinity
 //! ```
+
+mod vector;
+
+use fearless_simd::{Level, dispatch};
 
 use crate::dtype::Dtype;
 use crate::mix64::mix64;
@@ -137,7 +141,7 @@ impl FloatFormat {
 
     /// Rounds stochastically: up if adding `noise` to the dropped bits carries, so the nearer
     /// neighbour is the likelier. A value that nearest-even rounding keeps finite stays finite.
-    #[inline(always)]
+    #[cfg(test)]
     const fn stochastic(self, bits: u32, noise: u64) -> u32 {
         let nearest = self.nearest(bits);
         let magnitude = bits & 0x7FFF_FFFF;
@@ -206,7 +210,7 @@ pub const fn f16_of(value: f32) -> u16 {
 
 /// The nearest bf16, as its bits.
 #[must_use]
-#[inline]
+#[inline(always)]
 pub const fn bf16_of(value: f32) -> u16 {
     let bits = value.to_bits();
     // bf16 is the upper half of an f32, so exponents and subnormals need no special handling.
@@ -239,6 +243,7 @@ pub const fn of_f16(bits: u16) -> f32 {
 
 /// The value of a bf16.
 #[must_use]
+#[inline(always)]
 pub const fn of_bf16(bits: u16) -> f32 {
     f32::from_bits((bits as u32) << 16)
 }
@@ -261,21 +266,7 @@ pub fn of_f8e5m2(bits: u8) -> f32 {
 /// If `from` does not have `to.len()` elements.
 pub fn widen(dtype: Dtype, from: &[u8], to: &mut [f32]) {
     assert_eq!(from.len(), to.len() * dtype.bytes() as usize, "elements");
-    match dtype {
-        Dtype::F32 => each(from, to, f32::from_le_bytes),
-        Dtype::F16 => each(from, to, |b| of_f16(u16::from_le_bytes(b))),
-        Dtype::Bf16 => each(from, to, |b| of_bf16(u16::from_le_bytes(b))),
-        Dtype::F8e4m3 => each(from, to, |[b]| of_f8e4m3(b)),
-        Dtype::F8e5m2 => each(from, to, |[b]| of_f8e5m2(b)),
-        Dtype::I8 => each(from, to, |[b]| f32::from(b as i8)),
-        Dtype::U8 => each(from, to, |[b]| f32::from(b)),
-    }
-}
-
-fn each<const N: usize>(from: &[u8], to: &mut [f32], value: impl Fn([u8; N]) -> f32) {
-    for (to, from) in to.iter_mut().zip(from.as_chunks::<N>().0) {
-        *to = value(*from);
-    }
+    dispatch!(Level::new(), _ => vector::widen(dtype, from, to));
 }
 
 /// Converts f32 to little-endian values of `dtype`, rounding to nearest even. For i8 and u8 the
@@ -286,22 +277,7 @@ fn each<const N: usize>(from: &[u8], to: &mut [f32], value: impl Fn([u8; N]) -> 
 /// If `to` does not have `from.len()` elements.
 pub fn narrow(dtype: Dtype, from: &[f32], to: &mut [u8]) {
     assert_eq!(to.len(), from.len() * dtype.bytes() as usize, "elements");
-    match dtype {
-        Dtype::F32 => fill(from, to, |_, v| v.to_le_bytes()),
-        Dtype::F16 => fill(from, to, |_, v| f16_of(v).to_le_bytes()),
-        Dtype::Bf16 => fill(from, to, |_, v| bf16_of(v).to_le_bytes()),
-        Dtype::F8e4m3 => fill(from, to, |_, v| [f8e4m3_of(v)]),
-        Dtype::F8e5m2 => fill(from, to, |_, v| [f8e5m2_of(v)]),
-        Dtype::I8 => fill(from, to, |_, v| [(v.round_ties_even() as i8) as u8]),
-        Dtype::U8 => fill(from, to, |_, v| [v.round_ties_even() as u8]),
-    }
-}
-
-fn fill<const N: usize>(from: &[f32], to: &mut [u8], bytes: impl Fn(usize, f32) -> [u8; N]) {
-    let to = to.as_chunks_mut::<N>().0.iter_mut();
-    for (lane, (to, from)) in to.zip(from).enumerate() {
-        *to = bytes(lane, *from);
-    }
+    dispatch!(Level::new(), _ => vector::narrow(dtype, from, to));
 }
 
 /// Random bits for stochastic rounding. They are a pure function of the seed words and of the lane
@@ -326,7 +302,7 @@ impl Noise {
 
     /// 64 bits for one lane.
     #[must_use]
-    #[inline]
+    #[inline(always)]
     pub fn lane(self, lane: usize) -> u64 {
         mix64(self.0.wrapping_add((lane as u64 + 1).wrapping_mul(WEYL)))
     }
@@ -340,46 +316,13 @@ impl Noise {
 /// As [`narrow`].
 pub fn narrow_stochastic(dtype: Dtype, from: &[f32], to: &mut [u8], noise: Noise, first: usize) {
     assert_eq!(to.len(), from.len() * dtype.bytes() as usize, "elements");
-    let rounded = |layout: FloatFormat, lane: usize, value: f32| {
-        layout.stochastic(value.to_bits(), noise.lane(first + lane))
-    };
-    match dtype {
-        Dtype::F16 => fill(from, to, |l, v| (rounded(F16, l, v) as u16).to_le_bytes()),
-        Dtype::Bf16 => fill(from, to, |l, v| (rounded(BF16, l, v) as u16).to_le_bytes()),
-        Dtype::F8e4m3 => fill(from, to, |l, v| [rounded(F8E4M3, l, v) as u8]),
-        Dtype::F8e5m2 => fill(from, to, |l, v| [rounded(F8E5M2, l, v) as u8]),
-        Dtype::F32 | Dtype::I8 | Dtype::U8 => narrow(dtype, from, to),
-    }
+    dispatch!(Level::new(), _ => vector::narrow_stochastic(dtype, from, to, noise, first));
 }
 
 /// Whether every value is finite.
 #[must_use]
 pub fn all_finite(dtype: Dtype, bytes: &[u8]) -> bool {
-    let finite = |layout: FloatFormat, bits: u32| {
-        bits & ((1 << (layout.exponent + layout.mantissa)) - 1) < layout.overflow()
-    };
-    let pairs = |layout| {
-        let pairs = bytes.as_chunks::<2>().0.iter();
-        pairs.fold(true, |all, b| {
-            all & finite(layout, u16::from_le_bytes(*b).into())
-        })
-    };
-    let single = |layout| {
-        bytes
-            .iter()
-            .fold(true, |all, b| all & finite(layout, (*b).into()))
-    };
-    match dtype {
-        Dtype::F32 => {
-            let words = bytes.as_chunks::<4>().0.iter();
-            words.fold(true, |all, b| all & f32::from_le_bytes(*b).is_finite())
-        }
-        Dtype::F16 => pairs(F16),
-        Dtype::Bf16 => pairs(BF16),
-        Dtype::F8e4m3 => single(F8E4M3),
-        Dtype::F8e5m2 => single(F8E5M2),
-        Dtype::I8 | Dtype::U8 => true,
-    }
+    dispatch!(Level::new(), _ => vector::all_finite(dtype, bytes))
 }
 
 #[cfg(test)]

@@ -364,6 +364,18 @@ impl Optimizer {
         }
     }
 
+    /// This optimizer with another learning rate.
+    ///
+    /// # Errors
+    /// [`SchemaError`] if it has no learning rate, or cannot have this one.
+    pub fn with_lr(mut self, lr: f64) -> Result<Self, SchemaError> {
+        match self.field("lr") {
+            Some(Field::Number(own)) => *own = lr,
+            _ => return Err(SchemaError::new("lr", "the table has no optimizer")),
+        }
+        self.validate().map(|()| self)
+    }
+
     fn field(&mut self, name: &str) -> Option<Field<'_>> {
         let number = match (self, name) {
             (Self::Adam(adam) | Self::AdamW(adam), _) => return adam.field(name),

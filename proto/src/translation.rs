@@ -7,7 +7,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use crate::codec::{self, CodecError, Message};
-use crate::frame::{FrameKind, PulledHeader, PushedHeader};
+use crate::frame::{FrameKind, PulledHeader, PushHeader, PushedHeader};
 use crate::frozen::Frozen;
 use crate::records::TableRecord;
 use crate::refusal::Refusal;
@@ -94,13 +94,18 @@ impl Translation {
     /// Converts a request of this version to the current one.
     ///
     /// # Errors
-    /// [`Refusal::Malformed`]; [`Refusal::Version`] for a request that only nodes and members send.
+    /// [`Refusal::Malformed`]; [`Refusal::Version`] for a request that no client of this version
+    /// sends.
     pub fn request_today(
         &self,
         server: Server,
         kind: FrameKind,
         body: Bytes,
     ) -> Result<Bytes, Refusal> {
+        if is_unreleased(kind, &body) {
+            let (theirs, ours) = (self.version, WIRE_VERSION);
+            return Err(Refusal::Version { theirs, ours });
+        }
         let Some(conversion) = self.of_request(server, kind) else {
             return Ok(body);
         };
@@ -122,14 +127,18 @@ impl Translation {
         kind: FrameKind,
         body: Vec<Bytes>,
     ) -> Result<Vec<Bytes>, Refusal> {
+        let too_old = Refusal::Version {
+            theirs: WIRE_VERSION,
+            ours: self.version,
+        };
+        if is_unreleased(kind, body.first().map_or(&[], |part| part)) {
+            return Err(too_old);
+        }
         let Some(conversion) = self.of_request(server, kind) else {
             return Ok(body);
         };
         let frozen = (conversion.to_released)(&body.concat()).map_err(malformed)?;
-        frozen.map(|frozen| vec![frozen]).ok_or(Refusal::Version {
-            theirs: WIRE_VERSION,
-            ours: self.version,
-        })
+        frozen.map(|frozen| vec![frozen]).ok_or(too_old)
     }
 
     /// Converts a current answer for a client of this version. An answer that this version cannot
@@ -195,6 +204,13 @@ pub(crate) fn table_record<F: Frozen<Today = TableRecord> + Message>(
     Ok(record
         .today()
         .expect("a record holds no message that only nodes send"))
+}
+
+/// Whether the data frame that begins with `start` is one that versions 1 and 2 do not have: a
+/// batch, or a push with its own learning rate.
+fn is_unreleased(kind: FrameKind, start: &[u8]) -> bool {
+    let flags = start.get(offset_of!(PushHeader, flags));
+    kind == FrameKind::Batch || kind == FrameKind::Push && flags.is_some_and(|flags| *flags != 0)
 }
 
 fn malformed(error: CodecError) -> Refusal {

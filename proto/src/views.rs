@@ -1,19 +1,20 @@
 //! Parsing of frame bodies: checks counts against limits and section sizes against the body,
 //! then lends views. Nothing here allocates (I-12).
 
-use zerocopy::little_endian::U64;
+use zerocopy::little_endian::{F64, U64};
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
 use crate::frame::{
-    Assigned, FrameError, LoadHeader, LoadView, Missing, PullGroup, PullHeader, PullView,
-    PulledHeader, PulledView, PushHeader, PushMode, PushPart, PushView, PushedHeader, PushedView,
+    Assigned, FrameError, LoadHeader, LoadView, Missing, PUSH_WITH_LR, PullGroup, PullHeader,
+    PullView, PulledHeader, PulledView, PushHeader, PushMode, PushPart, PushView, PushedHeader,
+    PushedView,
 };
 use crate::limits::{
     CONTROL_BODY_BYTES_MAX, FRAME_GROUPS_MAX, FRAME_KEYS_MAX, PUSH_VALUE_BYTES_MAX,
 };
 use crate::string_ids::IdList;
 
-fn malformed(what: &'static str, why: impl Into<String>) -> FrameError {
+pub(crate) fn malformed(what: &'static str, why: impl Into<String>) -> FrameError {
     FrameError::Malformed {
         what,
         why: why.into(),
@@ -21,7 +22,10 @@ fn malformed(what: &'static str, why: impl Into<String>) -> FrameError {
 }
 
 /// Takes one fixed header from the front of `body`.
-fn take<'a, T>(what: &'static str, body: &'a [u8]) -> Result<(&'a T, &'a [u8]), FrameError>
+pub(crate) fn take<'a, T>(
+    what: &'static str,
+    body: &'a [u8],
+) -> Result<(&'a T, &'a [u8]), FrameError>
 where
     T: FromBytes + KnownLayout + Immutable + Unaligned,
 {
@@ -30,7 +34,7 @@ where
 }
 
 /// Takes `count` elements from the front of `body`.
-fn take_many<'a, T>(
+pub(crate) fn take_many<'a, T>(
     what: &'static str,
     body: &'a [u8],
     count: u32,
@@ -46,7 +50,7 @@ where
     })
 }
 
-fn take_bytes<'a>(
+pub(crate) fn take_bytes<'a>(
     what: &'static str,
     body: &'a [u8],
     bytes: u64,
@@ -62,7 +66,7 @@ fn take_bytes<'a>(
         })
 }
 
-fn bounded(what: &'static str, count: u32, limit: u32) -> Result<(), FrameError> {
+pub(crate) fn bounded(what: &'static str, count: u32, limit: u32) -> Result<(), FrameError> {
     if count <= limit {
         return Ok(());
     }
@@ -72,7 +76,7 @@ fn bounded(what: &'static str, count: u32, limit: u32) -> Result<(), FrameError>
     ))
 }
 
-fn nothing_left(what: &'static str, rest: &[u8]) -> Result<(), FrameError> {
+pub(crate) fn nothing_left(what: &'static str, rest: &[u8]) -> Result<(), FrameError> {
     if rest.is_empty() {
         return Ok(());
     }
@@ -157,6 +161,14 @@ impl<'a> PushView<'a> {
         )?;
         let mode = PushMode::from_byte(header.mode)
             .ok_or_else(|| malformed("push", format!("mode {}", header.mode)))?;
+        let (lr, rest) = match (header.flags, mode) {
+            (0, _) => (None, rest),
+            (PUSH_WITH_LR, PushMode::Gradient) => {
+                let (lr, rest) = take::<F64>("push learning rate", rest)?;
+                (Some(lr.get()), rest)
+            }
+            (flags, _) => return Err(malformed("push", format!("flags {flags} of {mode}"))),
+        };
         let (parts, rest) = take_many::<PushPart>("push parts", rest, header.parts.get())?;
         let (keys, rest) = take_many::<U64>("push keys", rest, header.keys.get())?;
         let bytes = u64::from(header.keys.get()) * u64::from(header.value_bytes.get());
@@ -176,6 +188,7 @@ impl<'a> PushView<'a> {
         Ok(Self {
             header,
             mode,
+            lr,
             parts,
             keys,
             payload,

@@ -1,8 +1,8 @@
-//! Imports and exports files as `mneme import` and `mneme export` do.
+//! Imports, exports and publishes rows as the command line does.
 
 use std::path::PathBuf;
 
-use mneme_admin::{Export, ExportError, Import, ImportError};
+use mneme_admin::{Export, ExportError, Import, ImportError, Publish};
 use mneme_client::{ClientError, Dtype, KeyType};
 use mneme_files::FileError;
 use pyo3::prelude::*;
@@ -101,6 +101,35 @@ pub fn export_file(
     json(
         py,
         &exported.map_err(|error| export_error(py, name, &error))?,
+    )
+}
+
+/// Publishes the rows of `source` as a version of `name`, and returns the report as JSON.
+#[pyfunction]
+#[pyo3(signature = (link, name, source, cast, replace_previous, deadline))]
+pub fn publish_from(
+    py: Python<'_>,
+    link: &Link,
+    name: &str,
+    source: &str,
+    cast: Option<&str>,
+    replace_previous: bool,
+    deadline: Option<f64>,
+) -> PyResult<String> {
+    let cast = cast.map(str::parse::<Dtype>).transpose();
+    let cast = cast.map_err(|error| errors::plain(py, "InvalidError", format!("cast: {error}")))?;
+    let publish = Publish::new(name, source)
+        .cast(cast)
+        .replace_previous(replace_previous);
+    let publish = publish.deadline(deadline_of(py, deadline)?);
+    let live = link.live(py)?;
+    let Some(links) = live.links() else {
+        return Err(errors::plain(py, "MnemeError", "the process was forked"));
+    };
+    let published = py.detach(|| publish.run(&links.client));
+    json(
+        py,
+        &published.map_err(|error| import_error(py, name, error))?,
     )
 }
 

@@ -12,8 +12,8 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use mneme_client::{
-    Client, ClientError, ClientSettings, PullOptions, PushMode, PushOptions, PushOrder, PushReport,
-    Status, Table, Values, blocking,
+    Client, ClientError, ClientSettings, PullOptions, PushMode, PushOrder, PushReport,
+    PushSettings, Status, Table, Values, blocking, together,
 };
 use mneme_proto::ids::{Revision, TableGeneration, TableId};
 use mneme_proto::schema::Dtype;
@@ -35,10 +35,7 @@ use crate::table::Pushed;
 #[derive(Debug)]
 pub struct Background {
     runtime: Arc<Thread>,
-    client: Arc<OnceCell<Client>>,
-    settings: ClientSettings,
-    /// The foreground client's push order. Neither client overtakes a push that the other gave up.
-    order: PushOrder,
+    client: Arc<LazyClient>,
 }
 
 /// A runtime that is shared by the client and its pushes in flight, and ends with the last of them.
@@ -150,7 +147,7 @@ pub enum Call {
         mode: PushMode,
         keys: Keys,
         values: OwnedValues,
-        options: PushOptions,
+        settings: PushSettings,
     },
 }
 
@@ -192,12 +189,8 @@ enum Brought {
 }
 
 impl Call {
-    /// Runs the call. `begun` is released as soon as the next push may begin.
-    async fn make(
-        self,
-        table: &Table,
-        begun: Option<OwnedMutexGuard<()>>,
-    ) -> Result<Brought, ClientError> {
+    async fn make(self, table: Result<&Table, ClientError>) -> Result<Brought, ClientError> {
+        let table = table?;
         match self {
             Self::Pull { keys, options } => {
                 let mut rows = vec![0; keys.len() * table.pulled_row_bytes(&options)];
@@ -211,26 +204,105 @@ impl Call {
                 mode,
                 keys,
                 values,
-                options,
+                settings,
             } => {
-                let mut push = pin!(async {
-                    match &keys.strings {
-                        Some(ids) => table.push_strings(mode, ids, values.lend(), &options).await,
-                        None => {
-                            table
-                                .push(mode, &keys.numbers, values.lend(), &options)
-                                .await
-                        }
+                let (values, settings) = (values.lend(), &settings);
+                let pushed = match &keys.strings {
+                    Some(ids) => {
+                        table
+                            .push_strings_with_settings(mode, ids, values, settings)
+                            .await
                     }
-                });
-                // The first poll submits the push.
-                if let Poll::Ready(pushed) = first_poll(push.as_mut()) {
-                    return pushed.map(Brought::Report);
-                }
-                drop(begun);
-                push.await.map(Brought::Report)
+                    None => {
+                        table
+                            .push_with_settings(mode, &keys.numbers, values, settings)
+                            .await
+                    }
+                };
+                pushed.map(Brought::Report)
             }
         }
+    }
+}
+
+/// A call, and its table as the foreground client knows it.
+pub struct Request {
+    origin: Origin,
+    seen: Seen,
+    table: Arc<BackgroundTable>,
+    call: Call,
+}
+
+impl Request {
+    pub fn new(
+        origin: Origin,
+        own: &blocking::Table,
+        table: &Arc<BackgroundTable>,
+        call: Call,
+    ) -> Self {
+        let seen = Seen {
+            id: own.id(),
+            name: origin.table.clone(),
+            version: own.cached_version(),
+        };
+        let table = Arc::clone(table);
+        Self {
+            origin,
+            seen,
+            table,
+            call,
+        }
+    }
+}
+
+/// The background's client, which connects with its first call.
+#[derive(Debug)]
+struct LazyClient {
+    connected: OnceCell<Client>,
+    settings: ClientSettings,
+    /// The foreground client's push order. Neither client overtakes a push that the other gave up.
+    order: PushOrder,
+}
+
+impl LazyClient {
+    async fn open<'t>(
+        &self,
+        table: &'t BackgroundTable,
+        seen: &Seen,
+    ) -> Result<&'t Table, ClientError> {
+        let connect = || async {
+            let client = Client::connect_with_settings(self.settings.clone()).await?;
+            client.share_push_order(&self.order);
+            Ok::<_, ClientError>(client)
+        };
+        table
+            .open(self.connected.get_or_try_init(connect).await?, seen)
+            .await
+    }
+
+    /// Runs calls that may share frames, once the pushes before them have begun.
+    async fn run(
+        &self,
+        requests: Vec<Request>,
+        mut queued: Vec<QueuedPush>,
+    ) -> Vec<Result<Brought, ClientError>> {
+        let mut admitted = Vec::new();
+        for push in &mut queued {
+            admitted.push(push.admission.as_mut().await);
+        }
+        let split = requests.into_iter().map(|r| ((r.table, r.seen), r.call));
+        let (tables, calls): (Vec<_>, Vec<_>) = split.unzip();
+        let mut making = Vec::new();
+        for ((table, seen), call) in tables.iter().zip(calls) {
+            making.push(call.make(self.open(table, seen).await));
+        }
+        let mut all = pin!(together(making));
+        // The first poll submits the pushes, so that later ones may begin.
+        if let Poll::Ready(outcomes) = first_poll(all.as_mut()) {
+            return outcomes;
+        }
+        drop(admitted);
+        all.await
     }
 }
 
@@ -245,9 +317,11 @@ impl Background {
             .build()?;
         Ok(Self {
             runtime: Arc::new(Thread(Some(runtime))),
-            client: Arc::default(),
-            settings,
-            order,
+            client: Arc::new(LazyClient {
+                connected: OnceCell::new(),
+                settings,
+                order,
+            }),
         })
     }
 
@@ -256,58 +330,38 @@ impl Background {
         runtime.expect("it is taken when this is dropped")
     }
 
-    /// Begins a call on the table that the foreground client has as `own`.
-    pub fn begin(
-        &self,
-        origin: Origin,
-        own: &blocking::Table,
-        table: &Arc<BackgroundTable>,
-        call: Call,
-    ) -> Job {
-        let ending = Ending(Arc::default());
-        let state = ending.0.clone();
-        let (client, settings) = (self.client.clone(), self.settings.clone());
-        let order = self.order.clone();
-        let queued = match &call {
-            Call::Push { .. } => Some(QueuedPush::new(table, &self.runtime)),
-            Call::Pull { .. } => None,
-        };
-        let table = Arc::clone(table);
-        let seen = Seen {
-            id: own.id(),
-            name: origin.table.clone(),
-            version: own.cached_version(),
-        };
+    /// Begins calls that may share frames. Their jobs end together and in order, and cancelling one
+    /// cancels all.
+    pub fn begin(&self, requests: Vec<Request>) -> Vec<Job> {
+        let mut queued: Vec<QueuedPush> = Vec::new();
+        for Request { table, call, .. } in &requests {
+            let is_queued = queued.iter().any(|push| Arc::ptr_eq(&push.table, table));
+            if matches!(call, Call::Push { .. }) && !is_queued {
+                queued.push(QueuedPush::new(table, &self.runtime));
+            }
+        }
+        let new = |request: &Request| (Arc::<State>::default(), request.origin.clone());
+        let jobs: Vec<_> = requests.iter().map(new).collect();
+        let endings: Vec<_> = jobs.iter().map(|job| Ending(Arc::clone(&job.0))).collect();
+        let client = Arc::clone(&self.client);
         let task = async move {
-            let mut queued = queued;
-            let made = async {
-                let begun = match &mut queued {
-                    Some(queued) => Some(queued.admission.as_mut().await),
-                    None => None,
-                };
-                let connect = || async {
-                    let client = Client::connect_with_settings(settings).await?;
-                    client.share_push_order(&order);
-                    Ok::<_, ClientError>(client)
-                };
-                let client = client.get_or_try_init(connect).await?;
-                call.make(table.open(client, &seen).await?, begun).await
-            };
-            let outcome = made.await;
-            drop(queued);
-            ending.0.end(Some(outcome));
+            let outcomes = client.run(requests, queued).await;
+            for (ending, outcome) in endings.iter().zip(outcomes) {
+                ending.0.end(Some(outcome));
+            }
         };
         let abort = self.runtime().spawn(task).abort_handle();
-        Job {
-            own: ProcessLocal::new((state, abort)),
+        let job = |(state, origin)| Job {
+            own: ProcessLocal::new((state, abort.clone())),
             origin,
-        }
+        };
+        jobs.into_iter().map(job).collect()
     }
 
     /// Starts to close the links and notify the peers; calls in flight fail. The returned closure
     /// waits until that is done.
     pub fn close(&self) -> impl FnOnce() + '_ {
-        let client = self.client.get().cloned();
+        let client = self.client.connected.get().cloned();
         let closing = client.map(|client| self.runtime().spawn(client.close()));
         move || {
             if let Some(closed) = closing {
@@ -384,21 +438,30 @@ impl Job {
     /// # Errors
     /// The push's error, or the exception of a signal handler.
     pub fn pushed(&self, py: Python<'_>) -> PyResult<Pushed> {
+        let report = self.report(py)?.map(Pushed::from);
+        report.map_err(|error| self.origin.exception(py, &error))
+    }
+
+    /// Like [`Job::pushed`], but returns the push's own error as a value.
+    ///
+    /// # Errors
+    /// The exception of a signal handler, or the call was given up.
+    pub fn report(&self, py: Python<'_>) -> PyResult<Result<PushReport, ClientError>> {
         if let Err(raised) = self.wait(py, None) {
             self.cancel();
             return Err(raised);
         }
         match self.brought(py)? {
-            Brought::Report(report) => Ok(report.into()),
-            Brought::Rows(..) => Err(errors::plain(py, "MnemeError", "the call was a pull")),
+            Ok(Brought::Report(report)) => Ok(Ok(report)),
+            Ok(Brought::Rows(..)) => Err(errors::plain(py, "MnemeError", "the call was a pull")),
+            Err(error) => Ok(Err(error)),
         }
     }
 
-    fn brought(&self, py: Python<'_>) -> PyResult<Brought> {
+    fn brought(&self, py: Python<'_>) -> PyResult<Result<Brought, ClientError>> {
         let outcome = self.state(py)?.lock().outcome.take();
         match outcome {
-            Some(Ok(brought)) => Ok(brought),
-            Some(Err(error)) => Err(self.origin.exception(py, &error)),
+            Some(outcome) => Ok(outcome),
             None => {
                 let line = format!(
                     "the call on table '{}' was given up: it was cancelled, or its client closed",
@@ -471,7 +534,8 @@ impl Job {
 
     /// Takes the result, which is possible once: a pull's bytes and statuses, or a push's report.
     fn take<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        match self.brought(py)? {
+        let brought = self.brought(py)?;
+        match brought.map_err(|error| self.origin.exception(py, &error))? {
             Brought::Rows(rows, statuses) => {
                 let shape = Shape::of_keys(py, &[statuses.len()])?;
                 let statuses = status_array(py, &statuses, &shape)?;

@@ -1,7 +1,7 @@
 //! The keys of a call, copied out of Python: integers, or the strings of a table of string ids.
 
 use mneme_client::{
-    ClientError, KeyType, PullOptions, PushMode, PushOptions, PushReport, Status, Values, blocking,
+    ClientError, KeyType, PullOptions, PushMode, PushReport, PushSettings, Status, Values, blocking,
 };
 use pyo3::prelude::*;
 
@@ -42,6 +42,13 @@ impl Keys {
         self.strings.as_ref().map_or(self.numbers.len(), Vec::len)
     }
 
+    pub fn lend(&self) -> mneme_client::Keys<'_> {
+        match &self.strings {
+            Some(ids) => ids.as_slice().into(),
+            None => self.numbers.as_slice().into(),
+        }
+    }
+
     pub fn pull(
         &self,
         table: &blocking::Table,
@@ -74,11 +81,11 @@ impl Keys {
         table: &blocking::Table,
         mode: PushMode,
         values: Values<'_>,
-        options: &PushOptions,
+        settings: &PushSettings,
     ) -> Result<PushReport, ClientError> {
         match &self.strings {
-            Some(ids) => table.push_strings(mode, ids, values, options),
-            None => table.push(mode, &self.numbers, values, options),
+            Some(ids) => table.push_strings_with_settings(mode, ids, values, settings),
+            None => table.push_with_settings(mode, &self.numbers, values, settings),
         }
     }
 }

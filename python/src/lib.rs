@@ -1,7 +1,8 @@
 //! The Rust half of the Python package `mneme`: arrays in and out of the client, the GIL released.
 //!
 //! * `link`: one client of a cluster, recreated after a fork. `fork`: values bound to one process.
-//! * `table`: pulls and pushes of numpy arrays. `arrays`: their memory, the only unsafe code.
+//! * `table`, `many`: pulls and pushes of one table, and of several. `rows`: the arrays that they
+//!   take. `arrays`, `dlpack`: the memory of arrays and of tensors, the only unsafe code.
 //! * `jobs`, `notifier`: background calls, and notifying an event loop of their end.
 //! * `engram`: row lookup by tokens. `files`: import and export.
 //! * `errors`: the client's errors as the package's exceptions. `resume`: failed pushes.
@@ -16,6 +17,7 @@
 #![deny(unsafe_code)]
 
 mod arrays;
+mod dlpack;
 mod engram;
 mod errors;
 mod files;
@@ -25,10 +27,12 @@ mod jobs;
 mod keys;
 mod limits;
 mod link;
+mod many;
 mod normalize;
 mod notifier;
 mod registered;
 mod resume;
+mod rows;
 mod scan;
 mod spec;
 mod table;
@@ -41,9 +45,11 @@ use pyo3::prelude::*;
 #[pymodule]
 mod _mneme {
     #[pymodule_export]
+    use crate::dlpack::read_dlpack;
+    #[pymodule_export]
     use crate::engram::{Lookup, Ticket, engram_numbers};
     #[pymodule_export]
-    use crate::files::{export_file, import_file};
+    use crate::files::{export_file, import_file, publish_from};
     #[pymodule_export]
     use crate::fork::reseed;
     #[pymodule_export]
@@ -54,6 +60,8 @@ mod _mneme {
     use crate::keys::string_key;
     #[pymodule_export]
     use crate::link::{Link, configuration};
+    #[pymodule_export]
+    use crate::many::{begin_pulls, begin_pushes, pull_many, push_many};
     #[pymodule_export]
     use crate::normalize::normalize;
     #[pymodule_export]

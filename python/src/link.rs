@@ -234,12 +234,15 @@ impl Link {
         }
     }
 
+    #[pyo3(signature = (wanted, protect, copies, expected_rows, exist_ok))]
     fn create_table(
         &self,
         py: Python<'_>,
         wanted: &str,
         protect: bool,
         copies: (u32, u32),
+        expected_rows: Option<u64>,
+        exist_ok: bool,
     ) -> PyResult<()> {
         let wanted = Wanted::from_json(wanted).and_then(Wanted::into_spec);
         let spec = wanted.map_err(|error| errors::of_client(py, None, &error.into()))?;
@@ -247,6 +250,7 @@ impl Link {
         self.call(py, Some(&name), |client| {
             let options = mneme_client::CreateOptions::default().protected(protect);
             let options = options.replicas(copies.0).min_replicas(copies.1);
+            let options = options.expected_rows(expected_rows).exist_ok(exist_ok);
             client.create_table_with(spec, options).map(drop)
         })
     }

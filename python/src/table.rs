@@ -6,21 +6,22 @@ use std::time::Duration;
 
 use mneme_admin::import::elements;
 use mneme_client::{
-    ClientError, PullOptions, PushMode, PushOptions, PushReport, Status, Values, blocking,
+    ClientError, PullOptions, PushMode, PushOptions, PushReport, PushSettings, Status, blocking,
 };
-use mneme_proto::schema::{Dtype, KeyType, TableKind, TableSpec};
-use numpy::{PyArrayDescr, PyArrayDescrMethods, PyUntypedArray, PyUntypedArrayMethods};
+use mneme_proto::schema::{KeyType, TableKind};
+use numpy::PyArrayDescr;
 use pyo3::prelude::*;
-use pyo3::types::{PyList, PyTuple};
+use pyo3::types::PyList;
 
-use crate::arrays::{Plain, Shape, is_f32, is_writeable, read_keys, status_array};
+use crate::arrays::{Plain, Shape, read_keys, status_array};
 use crate::errors;
 use crate::fork::ProcessLocal;
-use crate::jobs::{BackgroundTable, Call, Job};
+use crate::jobs::{Background, BackgroundTable, Call, Job, Request};
 use crate::keys::Keys;
 use crate::limits::{DEADLINE_MAX_S, KEYS_KEPT};
 use crate::link::{Link, Links, Live};
 use crate::resume::Origin;
+use crate::rows::RowType;
 use crate::scan::Scan;
 
 thread_local! {
@@ -59,38 +60,10 @@ pub struct Table {
 /// The table as this process has opened it.
 #[derive(Debug)]
 pub struct Opened {
-    live: Arc<Live>,
+    pub live: Arc<Live>,
     own: ProcessLocal<(blocking::Table, Arc<BackgroundTable>)>,
-    rows: RowType,
-    key_type: KeyType,
-}
-
-/// The numpy representation of a row.
-#[derive(Debug)]
-pub struct RowType {
-    dtype: Py<PyArrayDescr>,
-    /// Elements of a row; None where a row is one element of a dtype with a field for each plane.
-    dim: Option<usize>,
-    /// The planes' one dtype, if they have one.
-    element: Option<Dtype>,
-    row_bytes: usize,
-}
-
-impl RowType {
-    fn new(py: Python<'_>, spec: &TableSpec) -> PyResult<Self> {
-        let planes = spec.schema.planes.iter();
-        let planes: Vec<_> = planes.map(|p| (&p.name, p.dtype.word(), p.width)).collect();
-        let dtype = py
-            .import("mneme.arrays")?
-            .call_method1("row_dtype", (planes,))?;
-        let element = spec.schema.dtype();
-        Ok(Self {
-            dtype: dtype.cast_into::<PyArrayDescr>()?.unbind(),
-            dim: element.is_some().then_some(spec.schema.dim() as usize),
-            element,
-            row_bytes: spec.row_bytes() as usize,
-        })
-    }
+    pub rows: RowType,
+    pub key_type: KeyType,
 }
 
 impl Opened {
@@ -119,8 +92,33 @@ impl Opened {
     }
 
     /// Whether background pushes are in flight. A new push must then queue behind them.
-    fn has_background_pushes(&self) -> bool {
+    pub fn has_background_pushes(&self) -> bool {
         self.own.get().is_some_and(|(_, table)| table.has_pushes())
+    }
+
+    pub fn links(&self, py: Python<'_>) -> PyResult<&Links> {
+        of_this_process(py, self.live.links())
+    }
+
+    pub fn background(&self, py: Python<'_>) -> PyResult<&Background> {
+        self.links(py)?.background().map_err(|error| {
+            let line = format!("no thread for background calls: {error}");
+            errors::plain(py, "UnavailableError", line)
+        })
+    }
+
+    /// A background call on this table.
+    pub fn request(&self, py: Python<'_>, call: Call) -> PyResult<Request> {
+        let (own, table) = of_this_process(py, self.own.get())?;
+        Ok(Request::new(self.origin(), own, table, call))
+    }
+
+    pub fn origin(&self) -> Origin {
+        Origin {
+            live: Arc::downgrade(&self.live),
+            table: self.rows.table.clone(),
+            key_type: self.key_type,
+        }
     }
 }
 
@@ -199,9 +197,8 @@ impl Table {
         rows: &RowType,
         keys: &Shape,
     ) -> PyResult<Plain<'py>> {
-        let plain = self.rows_for(py, out, rows, keys)?;
-        let keys: usize = keys.sizes().iter().product();
-        if plain.bytes().len() == keys * rows.row_bytes {
+        let plain = rows.out_for(py, out, keys)?;
+        if rows.is_stored(&plain, keys.sizes().iter().product()) {
             return Ok(plain);
         }
         let line = format!(
@@ -211,99 +208,12 @@ impl Table {
         Err(errors::plain(py, "InvalidError", line))
     }
 
-    /// The array that a pull writes to: the caller's, or a new one.
-    fn rows_for<'py>(
-        &self,
-        py: Python<'py>,
-        out: Option<&Bound<'py, PyAny>>,
-        rows: &RowType,
-        keys: &Shape,
-    ) -> PyResult<Plain<'py>> {
-        let (dtype, shape) = (rows.dtype.bind(py), keys.of_rows(rows.dim));
-        let Some(out) = out else {
-            return Plain::new(dtype, &shape);
-        };
-        if let Ok(array) = out.cast::<PyUntypedArray>() {
-            let fits = array.dtype().is_equiv_to(dtype)
-                || (is_f32(array) && array.is_aligned() && rows.element.is_some());
-            if fits
-                && array.shape() == shape.sizes()
-                && is_writeable(array)
-                && let Some(plain) = Plain::of(array)
-            {
-                return Ok(plain);
-            }
-        }
-        let shape = PyTuple::new(py, shape.sizes())?;
-        let why = py.import("mneme.arrays")?;
-        let why = why.call_method1("refuse_out", (out, dtype, shape, &self.name))?;
-        Err(PyErr::from_value(why))
-    }
-
-    /// The values of a push as a plain array: the caller's own, if it is one.
-    fn values_for<'py>(
-        &self,
-        py: Python<'py>,
-        values: &Bound<'py, PyAny>,
-        rows: &RowType,
-        keys: &Shape,
-    ) -> PyResult<Plain<'py>> {
-        let (dtype, shape) = (rows.dtype.bind(py), keys.of_rows(rows.dim));
-        if let Ok(array) = values.cast::<PyUntypedArray>() {
-            let fits = (is_f32(array) && array.is_aligned()) || array.dtype().is_equiv_to(dtype);
-            if fits
-                && array.shape() == shape.sizes()
-                && let Some(plain) = Plain::of(array)
-            {
-                return Ok(plain);
-            }
-        }
-        let shape = PyTuple::new(py, shape.sizes())?;
-        let made = py.import("mneme.arrays")?;
-        let made = made.call_method1("values", (values, dtype, shape, &self.name))?;
-        let made = made.cast_into::<PyUntypedArray>()?;
-        let line = "mneme.arrays.values made no plain array";
-        Plain::of(&made).ok_or_else(|| errors::plain(py, "MnemeError", line))
-    }
-
-    fn background<'a>(
-        &self,
-        py: Python<'_>,
-        links: &'a Links,
-    ) -> PyResult<&'a crate::jobs::Background> {
-        links.background().map_err(|error| {
-            let line = format!("no thread for background calls: {error}");
-            errors::plain(py, "UnavailableError", line)
-        })
-    }
-
     /// Begins a background call.
-    fn begin(&self, py: Python<'_>, opened: &Opened, call: Call) -> PyResult<Job> {
-        let links = of_this_process(py, opened.live.links())?;
-        let (own, table) = of_this_process(py, opened.own.get())?;
-        Ok(self
-            .background(py, links)?
-            .begin(self.origin(opened), own, table, call))
-    }
-
-    fn origin(&self, opened: &Opened) -> Origin {
-        Origin {
-            live: Arc::downgrade(&opened.live),
-            table: self.name.clone(),
-            key_type: opened.key_type,
-        }
-    }
-}
-
-/// Borrows an array as the client's `Values`.
-fn lend<'a>(values: Option<&'a Plain<'_>>, rows: &RowType) -> Values<'a> {
-    match (values, rows.element) {
-        (None, _) => Values::None,
-        (Some(plain), element) => match (plain.floats(), element) {
-            (Some(numbers), _) => Values::F32(numbers),
-            (None, Some(dtype)) => Values::Of(dtype, plain.bytes()),
-            (None, None) => Values::Rows(plain.bytes()),
-        },
+    fn begin(py: Python<'_>, opened: &Opened, call: Call) -> PyResult<Job> {
+        let mut jobs = opened
+            .background(py)?
+            .begin(vec![opened.request(py, call)?]);
+        Ok(jobs.remove(0))
     }
 }
 
@@ -322,7 +232,7 @@ pub fn deadline_of(py: Python<'_>, seconds: Option<f64>) -> PyResult<Option<Dura
     Err(errors::plain(py, "InvalidError", line))
 }
 
-fn pull_options(
+pub fn pull_options(
     py: Python<'_>,
     missing: Option<&str>,
     deadline: Option<f64>,
@@ -338,16 +248,21 @@ fn pull_options(
     })
 }
 
-fn push_options(py: Python<'_>, step: Option<u64>, deadline: Option<f64>) -> PyResult<PushOptions> {
-    let mut options = PushOptions::default();
-    if let Some(step) = step {
-        options.step = step;
-    }
-    options.deadline = deadline_of(py, deadline)?;
-    Ok(options)
+pub fn push_settings(
+    py: Python<'_>,
+    step: Option<u64>,
+    lr: Option<f64>,
+    deadline: Option<f64>,
+) -> PyResult<PushSettings> {
+    let options = PushOptions {
+        step: step.unwrap_or(0),
+        deadline: deadline_of(py, deadline)?,
+        ..PushOptions::default()
+    };
+    Ok(PushSettings::from(options).with_lr(lr))
 }
 
-fn push_mode(py: Python<'_>, mode: Option<&str>) -> PyResult<PushMode> {
+pub fn push_mode(py: Python<'_>, mode: Option<&str>) -> PyResult<PushMode> {
     let mode = mode.map_or(Ok(PushMode::Gradient), str::parse);
     mode.map_err(|why| errors::plain(py, "InvalidError", why))
 }
@@ -407,8 +322,10 @@ impl Table {
     /// Pulls the rows of `keys`: an array of the keys' shape and one axis more, `dim` long, in the
     /// table's dtype. A key that is asked for several times fills every position.
     ///
-    /// `out`, a C-contiguous array of that shape and dtype (or float32), is filled in place and
-    /// returned. `missing` says what is done for keys without a row: "default" answers the table's
+    /// `out`, a C-contiguous array or CPU tensor of that shape and dtype (or float32), is filled in
+    /// place and returned.
+    ///
+    /// `missing` says what is done for keys without a row: "default" answers the table's
     /// default row, or the call's own: `default`, a number or one row, or `default_rows`, one row
     /// for each position; "error" raises `MissingKeysError`; "init" makes the row, which needs the
     /// write grant. `deadline` is in seconds. With `return_status` the answer is `(rows, status)`,
@@ -440,15 +357,13 @@ impl Table {
         let options = pull_options(py, missing, deadline)?;
         let mut buffers = BUFFERS.take();
         let shape = buffers.keys.read(keys, opened.key_type)?;
-        let mut rows = self.rows_for(py, out, &opened.rows, &shape)?;
+        let mut rows = opened.rows.out_for(py, out, &shape)?;
         buffers.statuses.resize(buffers.keys.len(), Status::Missing);
         let (keys, statuses) = (&buffers.keys, &mut buffers.statuses);
-        let done = if rows.bytes().len() == keys.len() * opened.rows.row_bytes {
+        let done = if opened.rows.is_stored(&rows, keys.len()) {
             let bytes = rows.bytes_mut();
             py.detach(|| keys.pull(table, bytes, statuses, &options))
         } else {
-            // `rows_for` accepts only f32 arrays when the size differs from that of the stored
-            // rows.
             let numbers = rows.floats_mut().unwrap_or_default();
             let pulled = py.detach(|| keys.pull_f32(table, numbers, &options));
             pulled.map(|found| *statuses = found)
@@ -465,9 +380,10 @@ impl Table {
             let arrays = py.import("mneme.arrays")?;
             arrays.call_method1("fill_defaults", (&rows, &status, default, default_rows))?;
         }
+        let rows = out.cloned().unwrap_or_else(|| rows.into_any());
         match status.filter(|_| return_status) {
             Some(status) => (rows, status).into_pyobject(py).map(Bound::into_any),
-            None => Ok(rows.into_any()),
+            None => Ok(rows),
         }
     }
 
@@ -477,8 +393,8 @@ impl Table {
     /// `mode` is what is done with them: "gradient" makes a step of the table's optimizer, "add"
     /// and "assign" change rows directly, "delete" takes no values. The values of a key that
     /// occurs several times are summed first, so that it makes one step; of "assign" the last one
-    /// counts. `step` numbers the push for optimizers made with `step=caller`. `deadline` is in
-    /// seconds.
+    /// counts. `step` numbers the push for optimizers made with `step=caller`. `lr` is the
+    /// learning rate of this gradient, in place of the table's. `deadline` is in seconds.
     ///
     /// Returns how many rows were changed and how many keys ignored. It takes effect exactly once,
     /// or an error says otherwise. Raises `TypeError` and `InvalidError` (a `ValueError`) for
@@ -486,8 +402,9 @@ impl Table {
     /// `PushError` where only some parts were applied. A node that does not answer is retried until
     /// the deadline; after that, the error's `resume()` finishes the push.
     #[pyo3(
-        signature = (keys, values=None, mode=None, step=None, deadline=None),
-        text_signature = "($self, keys, values=None, mode='gradient', step=None, deadline=None)"
+        signature = (keys, values=None, mode=None, step=None, deadline=None, *, lr=None),
+        text_signature = "($self, keys, values=None, mode='gradient', step=None, deadline=None, *, \
+                          lr=None)"
     )]
     #[allow(clippy::too_many_arguments)] // named ones, in Python
     fn push<'py>(
@@ -498,29 +415,30 @@ impl Table {
         mode: Option<&str>,
         step: Option<u64>,
         deadline: Option<f64>,
+        lr: Option<f64>,
     ) -> PyResult<Pushed> {
         let opened = self.opened(py)?;
         let table = opened.table(py)?;
         let mode = push_mode(py, mode)?;
-        let options = push_options(py, step, deadline)?;
+        let settings = push_settings(py, step, lr, deadline)?;
         let mut buffers = BUFFERS.take();
         let shape = buffers.keys.read(keys, opened.key_type)?;
-        let plain = values.map(|values| self.values_for(py, values, &opened.rows, &shape));
+        let plain = values.map(|values| opened.rows.values_for(values, &shape));
         let plain = plain.transpose()?;
-        let (keys, lent) = (&buffers.keys, lend(plain.as_ref(), &opened.rows));
+        let (keys, lent) = (&buffers.keys, opened.rows.lend(plain.as_ref()));
         if opened.has_background_pushes() {
             let call = Call::Push {
                 mode,
                 keys: keys.clone(),
                 values: lent.into(),
-                options,
+                settings,
             };
-            return self.begin(py, &opened, call)?.pushed(py);
+            return Self::begin(py, &opened, call)?.pushed(py);
         }
-        let done = py.detach(|| keys.push(table, mode, lent, &options));
+        let done = py.detach(|| keys.push(table, mode, lent, &settings));
         buffers.give_back();
         done.map(Pushed::from)
-            .map_err(|error| self.origin(&opened).exception(py, &error))
+            .map_err(|error| opened.origin().exception(py, &error))
     }
 
     /// Begins a pull in the background.
@@ -539,10 +457,11 @@ impl Table {
             keys: copied,
             options,
         };
-        Ok((self.begin(py, &opened, call)?, shape.sizes().to_vec()))
+        Ok((Self::begin(py, &opened, call)?, shape.sizes().to_vec()))
     }
 
     /// Begins a push in the background.
+    #[pyo3(signature = (keys, values, mode, step, deadline, lr=None))]
     #[allow(clippy::too_many_arguments)] // named ones, in Python
     fn begin_push<'py>(
         &self,
@@ -552,19 +471,20 @@ impl Table {
         mode: Option<&str>,
         step: Option<u64>,
         deadline: Option<f64>,
+        lr: Option<f64>,
     ) -> PyResult<Job> {
         let opened = self.opened(py)?;
         let mut copied = Keys::NONE;
         let shape = copied.read(keys, opened.key_type)?;
-        let plain = values.map(|values| self.values_for(py, values, &opened.rows, &shape));
+        let plain = values.map(|values| opened.rows.values_for(values, &shape));
         let plain = plain.transpose()?;
         let call = Call::Push {
             mode: push_mode(py, mode)?,
             keys: copied,
-            values: lend(plain.as_ref(), &opened.rows).into(),
-            options: push_options(py, step, deadline)?,
+            values: opened.rows.lend(plain.as_ref()).into(),
+            settings: push_settings(py, step, lr, deadline)?,
         };
-        self.begin(py, &opened, call)
+        Self::begin(py, &opened, call)
     }
 
     /// Begins a scan.

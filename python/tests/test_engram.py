@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import pathlib
+import pickle
 from typing import Any
 
 import mneme
@@ -195,3 +196,8 @@ def test_a_vocabulary_may_have_ids_that_are_no_tokens(cluster: mneme.Embedded) -
     table = engram.create_table(cluster, "engram-images", made, dim=1, optimizer=None)
     found = engram.Engram(table, vocabulary=known).row_ids([0, 3, 1], layer=1)
     assert found[:, 0].tolist() == [58, 94, 50]
+
+
+def test_a_pickled_engram_looks_up_the_same_rows(rows: engram.Engram) -> None:
+    again = pickle.loads(pickle.dumps(rows))
+    assert (again.lookup([1, 2, 3]) == rows.lookup([1, 2, 3])).all()

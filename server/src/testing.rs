@@ -223,7 +223,8 @@ pub fn push_body(
         value_bytes: ((payload.len() / keys.len().max(1)) as u32).into(),
         mode: mode as u8,
         assigned: 0,
-        reserved: [0; 2],
+        flags: 0,
+        reserved: 0,
     };
     let part = PushPart {
         shard: shard.into(),

@@ -225,7 +225,8 @@ fn nonsense() -> Vec<Vec<u8>> {
         value_bytes: u32::MAX.into(),
         mode: 1,
         assigned: 0,
-        reserved: [255; 2],
+        flags: 255,
+        reserved: 255,
     };
     for (kind, body) in [
         (FrameKind::Pull, pull.as_bytes()),

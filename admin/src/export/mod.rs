@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mneme_client::blocking::Table;
-use mneme_client::{KeyType, Plane, PullOptions, Status};
+use mneme_client::{ClientError, KeyType, Plane, PullOptions, Status};
 use mneme_files::limits::FILE_CHUNK_BYTES;
 use mneme_files::{Column, Form, Format, KeyColumn, RowKeys, RowWriter};
 use mneme_proto::frame::Missing;
@@ -187,7 +187,10 @@ fn columns_of(spec: &TableSpec) -> Vec<Column> {
 }
 
 /// All keys, ascending.
-fn sorted_keys(table: &Table, deadline: Option<Duration>) -> Result<RowKeys, ExportError> {
+pub(crate) fn sorted_keys(
+    table: &Table,
+    deadline: Option<Duration>,
+) -> Result<RowKeys, ClientError> {
     let (mut keys, mut ids) = (Vec::new(), Vec::new());
     for piece in table.scan(deadline)? {
         let piece = piece?;

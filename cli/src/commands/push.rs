@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use clap::{Args, ValueEnum};
-use mneme_client::{ClientError, Fate, PartFate, PushFailure, PushOptions, Values};
+use mneme_client::{ClientError, Fate, PartFate, PushFailure, PushOptions, PushSettings, Values};
 use mneme_proto::frame::PushMode;
 use mneme_proto::limits::ERROR_KEYS_NAMED_MAX;
 use mneme_proto::schema::{Dtype, RowSchema, TableSpec};
@@ -41,6 +41,9 @@ pub struct PushArgs {
     /// The step number, from 1, for gradients of a table whose optimizer has step=caller.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     step: Option<u64>,
+    /// The learning rate of this gradient, in place of the table's.
+    #[arg(long, value_name = "V", allow_negative_numbers = true)]
+    lr: Option<f64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -149,7 +152,8 @@ pub fn run(args: &PushArgs, session: &Session) -> anyhow::Result<()> {
         // A file may be of any size but is sent as one push, so it gets the longer deadline.
         options.deadline = session.step_deadline();
     }
-    let pushed = mneme_admin::keyed::push(&table, mode, &batch.keys, values, &options);
+    let settings = PushSettings::from(options).with_lr(args.lr);
+    let pushed = mneme_admin::keyed::push(&table, mode, &batch.keys, values, settings);
     client.close();
     let report = match pushed {
         Ok(report) => report,

@@ -11,6 +11,7 @@
 mod changes;
 mod drive;
 mod engram;
+mod many;
 mod recover;
 mod resume;
 mod scan;

@@ -5,6 +5,7 @@ use mneme_proto::frame::{Missing, PushMode, Status};
 use super::{Loader, Table};
 use crate::error::ClientError;
 use crate::options::{PullOptions, PushOptions, PushReport, Values};
+use crate::settings::PushSettings;
 use crate::table::strings::by_ids;
 
 impl Table {
@@ -54,6 +55,23 @@ impl Table {
         options: &PushOptions,
     ) -> Result<PushReport, ClientError> {
         self.wait(self.inner.push_strings(mode, ids, values, options))
+    }
+
+    /// See [`crate::Table::push_strings_with_settings`].
+    ///
+    /// # Errors
+    /// The same as the async method.
+    pub fn push_strings_with_settings<'v>(
+        &self,
+        mode: PushMode,
+        ids: &[impl AsRef<str>],
+        values: impl Into<Values<'v>>,
+        settings: &PushSettings,
+    ) -> Result<PushReport, ClientError> {
+        self.wait(
+            self.inner
+                .push_strings_with_settings(mode, ids, values, settings),
+        )
     }
 }
 

@@ -19,7 +19,8 @@ use crate::in_flight::Backlog;
 use crate::limits::TCP_FRAME_ROWS_BYTES;
 use crate::maps::CachedMap;
 use crate::options::Out;
-use crate::paths::frames::{Exchanged, Outgoing, exchange};
+use crate::paths::frames::batch::Sending;
+use crate::paths::frames::{Exchanged, Outgoing};
 use crate::paths::remote::hints::SlotHints;
 use crate::router::Router;
 
@@ -173,12 +174,13 @@ impl Attempt<'_> {
             bytes: rows * self.ask.row_bytes(self.router) as u64,
         };
         let to = self.map.cluster.nodes.to(route);
+        let sending = Sending::new(to, self.ask.path, send, self.by);
         if !self.router.is_replicated {
-            return Reply::Frame(exchange(&to, self.ask.path, send, self.by).await);
+            return Reply::Frame(sending.outcome().await);
         }
         let groups = &plan.groups[cut.groups.clone()];
         let shards: Vec<u32> = groups.iter().map(|group| group.shard).collect();
-        let exchanging = exchange(&to, self.ask.path, send, self.by);
+        let exchanging = sending.outcome();
         let exchanged = Box::pin(self.map.while_routed(self.router, &shards, exchanging)).await;
         Reply::Frame(exchanged.unwrap_or_else(Exchanged::InDoubt))
     }

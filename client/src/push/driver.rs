@@ -149,8 +149,9 @@ impl Pusher {
 
     fn spawn_request(self: &Arc<Self>, id: RequestId, request: Request, abort: AbortRegistration) {
         let (pusher, guard) = (self.clone(), StopGuard::new(self));
+        let performing = Abortable::new(perform(&self.map, request), abort);
         let task = async move {
-            if let Ok(reply) = Abortable::new(perform(&pusher.map, request), abort).await {
+            if let Ok(reply) = performing.await {
                 let is_watched = pusher.step(|state, cx| {
                     state.requests.remove(&id);
                     state.dispatcher.handle_reply(id, reply, cx);

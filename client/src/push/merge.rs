@@ -10,7 +10,7 @@ use bytes::Bytes;
 use mneme_proto::frame::{Assigned, PushMode};
 use mneme_proto::limits::FRAME_KEYS_MAX;
 use mneme_proto::map::TableState;
-use mneme_proto::numeric::widen;
+use mneme_proto::numeric::{all_finite, widen};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Dtype, KeyType, Optimizer, RowSchema, TableSpec};
 use mneme_proto::string_ids::{self, listed_bytes};
@@ -64,6 +64,7 @@ pub(crate) struct PartKeys {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Extras<'a> {
     pub(crate) step: u64,
+    pub(crate) lr: Option<f64>,
     pub(crate) assigned: Assigned,
     /// The string ids that the keys were made of, their lengths checked.
     pub(crate) ids: Option<&'a [&'a str]>,
@@ -81,12 +82,14 @@ pub(crate) fn merge(
     values: Values<'_>,
     Extras {
         step,
+        lr,
         assigned,
         ids,
     }: Extras<'_>,
 ) -> Result<Merged, ClientError> {
     let spec = &*router.spec;
     check_mode(spec, mode, step).map_err(|refusal| unless_sealed(router, refusal))?;
+    check_lr(spec, mode, lr)?;
     spec.key_type
         .check(ids.map_or(KeyType::U64, |_| KeyType::String))?;
     let (value_bytes, bytes) = payload(spec, mode, assigned, keys.len(), values)?;
@@ -120,10 +123,10 @@ pub(crate) fn merge(
         let at = merged.values.len();
         merged.values.extend_from_slice(row(first.index));
         let sum = &mut merged.values[at..];
-        let finite = run[1..]
-            .iter()
-            .fold(true, |_, next| add(sum, row(next.index)));
-        if !finite {
+        for next in &run[1..] {
+            add(sum, row(next.index));
+        }
+        if !all_finite(Dtype::F32, sum) {
             let index = first.index as usize;
             return Err(ClientError::NonFinite {
                 what: "the sum",
@@ -142,14 +145,15 @@ pub(crate) fn merge(
     })
 }
 
-/// A key with its shard and its index in the push. Ordered by shard, key, then request order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// A key with its shard and its index in the push.
+#[derive(Debug, Clone, Copy)]
 struct KeyInOrder {
     shard: u32,
     key: u64,
     index: u32,
 }
 
+/// Sorts keys by shard, then by key, then by their index.
 fn order(router: &Router, keys: &[u64]) -> Result<Vec<KeyInOrder>, ClientError> {
     let entry = |(index, &key): (usize, &u64)| {
         Ok(KeyInOrder {
@@ -159,9 +163,35 @@ fn order(router: &Router, keys: &[u64]) -> Result<Vec<KeyInOrder>, ClientError> 
         })
     };
     let entries: Result<Vec<KeyInOrder>, OutOfRange> = keys.iter().enumerate().map(entry).collect();
-    let mut entries = entries.map_err(Refusal::from)?;
-    entries.sort_unstable();
+    let mut entries = by_shard(entries.map_err(Refusal::from)?, router.shards() as usize);
+    for own in entries.chunk_by_mut(|a, b| a.shard == b.shard) {
+        // This takes linear time if the caller's keys ascend.
+        own.sort_unstable_by_key(|entry| u128::from(entry.key) << 32 | u128::from(entry.index));
+    }
     Ok(entries)
+}
+
+/// A stable sort by shard. It counts, unless there are fewer keys than shards.
+fn by_shard(mut entries: Vec<KeyInOrder>, shards: usize) -> Vec<KeyInOrder> {
+    if entries.len() < shards {
+        entries.sort_by_key(|entry| entry.shard);
+        return entries;
+    }
+    let mut next = vec![0; shards];
+    for entry in &entries {
+        next[entry.shard as usize] += 1;
+    }
+    let mut start = 0;
+    for next in &mut next {
+        start += std::mem::replace(next, start);
+    }
+    let mut sorted = entries.clone();
+    for entry in entries {
+        let at = &mut next[entry.shard as usize];
+        sorted[*at] = entry;
+        *at += 1;
+    }
+    sorted
 }
 
 struct Gather {
@@ -212,20 +242,12 @@ impl AsRef<[u8]> for KeyBytes {
     }
 }
 
-/// Adds `row` to `sum`, both f32. Returns whether all sums are finite.
-fn add(sum: &mut [u8], row: &[u8]) -> bool {
-    let mut finite = true;
-    for (to, from) in sum
-        .as_chunks_mut::<4>()
-        .0
-        .iter_mut()
-        .zip(row.as_chunks::<4>().0)
-    {
-        let added = f32::from_le_bytes(*to) + f32::from_le_bytes(*from);
-        finite &= added.is_finite();
-        *to = added.to_le_bytes();
+/// Adds `row` to `sum`, both f32.
+fn add(sum: &mut [u8], row: &[u8]) {
+    let sum = sum.as_chunks_mut::<4>().0;
+    for (to, from) in sum.iter_mut().zip(row.as_chunks::<4>().0) {
+        *to = (f32::from_le_bytes(*to) + f32::from_le_bytes(*from)).to_le_bytes();
     }
-    finite
 }
 
 /// A sealed table takes no push in any mode, so advice on the mode would lead nowhere.
@@ -266,6 +288,17 @@ fn check_mode(spec: &TableSpec, mode: PushMode, step: u64) -> Result<(), Refusal
             ))
         }
         _ => Ok(()),
+    }
+}
+
+fn check_lr(spec: &TableSpec, mode: PushMode, lr: Option<f64>) -> Result<(), Refusal> {
+    match lr {
+        None => Ok(()),
+        Some(lr) if mode == PushMode::Gradient => Ok(spec.optimizer.with_lr(lr).map(drop)?),
+        Some(_) => Err(Refusal::Mode {
+            mode: mode.word().into(),
+            why: "a learning rate is for gradients".into(),
+        }),
     }
 }
 
@@ -383,13 +416,7 @@ fn check_finite(
     bytes: &[u8],
     value_bytes: usize,
 ) -> Result<(), ClientError> {
-    const EXPONENT: u32 = 0x7F80_0000;
-    let infinite = |row: &[u8]| {
-        let numbers = row.as_chunks::<4>().0;
-        numbers.iter().fold(false, |found, number| {
-            found | (u32::from_le_bytes(*number) & EXPONENT == EXPONENT)
-        })
-    };
+    let infinite = |row: &[u8]| !all_finite(Dtype::F32, row);
     if !infinite(bytes) {
         return Ok(());
     }

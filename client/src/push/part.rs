@@ -16,6 +16,7 @@ pub(crate) struct Push {
     pub(crate) merged: Merged,
     pub(crate) mode: PushMode,
     pub(crate) step: u64,
+    pub(crate) lr: Option<f64>,
     pub(crate) path: PathChoice,
 }
 
@@ -23,7 +24,9 @@ impl Push {
     /// Whether parts of both pushes may be sent in one frame, which has one header.
     pub(super) fn shares_frames_with(&self, other: &Self) -> bool {
         let header = |push: &Self| (push.mode, push.step, push.merged.value_bytes, push.path);
-        header(self) == header(other) && self.merged.assigned == other.merged.assigned
+        header(self) == header(other)
+            && self.lr == other.lr
+            && self.merged.assigned == other.merged.assigned
     }
 }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use mneme_net::Body;
 use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
-use mneme_proto::frame::{FrameKind, PartOutcome, PushHeader, PushPart, PushedView};
+use mneme_proto::frame::{FrameKind, PUSH_WITH_LR, PartOutcome, PushHeader, PushPart, PushedView};
 use mneme_proto::ids::{Epoch, ShardIndex};
 use mneme_proto::refusal::Refusal;
 use zerocopy::IntoBytes;
@@ -17,22 +17,30 @@ use super::request::{Operation, Reply, Request};
 use crate::error::{ClientError, NodeFault};
 use crate::maps::CachedMap;
 use crate::options::PathChoice;
+use crate::paths::frames::batch::Sending;
 use crate::paths::frames::control::{ControlFault, control};
 use crate::paths::frames::links::NodeLink;
-use crate::paths::frames::{Exchanged, Outgoing, exchange};
+use crate::paths::frames::{Exchanged, Outgoing};
 use crate::router::Router;
 
-/// Makes one request.
-pub(super) async fn perform(map: &CachedMap, request: Request) -> Reply {
-    let call = Call {
-        map,
-        router: &request.router,
-        timeout: request.timeout,
+/// Encodes the frame of a push at once, so that it can enter a batch of the caller. The returned
+/// future makes the request.
+pub(super) fn perform(
+    map: &Arc<CachedMap>,
+    request: Request,
+) -> impl Future<Output = Reply> + use<> {
+    let frame = match &request.operation {
+        Operation::Push(parts) => Call::of(map, &request).begin_push(parts).ok(),
+        _ => None,
     };
-    let operation = &request.operation;
+    let map = Arc::clone(map);
+    async move { finish(Call::of(&map, &request), &request.operation, frame).await }
+}
+
+async fn finish(call: Call<'_>, operation: &Operation, frame: Option<Sending>) -> Reply {
     let reply = match call.router.is_replicated {
-        true => Box::pin(call.make_at_primary(operation)).await,
-        false => call.make(operation).await,
+        true => Box::pin(call.make_at_primary(operation, frame)).await,
+        false => call.make(operation, frame).await,
     };
     reply.unwrap_or_else(|fault| match fault {
         ControlFault::Refused(refusal) => Reply::Failed(NodeFault::Refused(refusal)),
@@ -48,10 +56,22 @@ struct Call<'a> {
     timeout: Instant,
 }
 
-impl Call<'_> {
-    async fn make(self, operation: &Operation) -> Result<Reply, ControlFault> {
+impl<'a> Call<'a> {
+    const fn of(map: &'a CachedMap, request: &'a Request) -> Self {
+        Self {
+            map,
+            router: &request.router,
+            timeout: request.timeout,
+        }
+    }
+
+    async fn make(
+        self,
+        operation: &Operation,
+        frame: Option<Sending>,
+    ) -> Result<Reply, ControlFault> {
         match operation {
-            Operation::Push(parts) => self.push(parts).await,
+            Operation::Push(parts) => self.push(parts, frame).await,
             // These are rare. Boxes keep their state out of the task of every frame.
             Operation::OpenSessions(shards, path) => Box::pin(self.open(shards, *path)).await,
             Operation::Void(part, sequence) => Box::pin(self.void(part, *sequence)).await,
@@ -61,7 +81,11 @@ impl Call<'_> {
 
     /// Like `make`, but stops waiting for a node that is no longer the primary of the request's
     /// shards. Its parts are then in doubt, and are repeated under their sequences (I-2).
-    async fn make_at_primary(self, operation: &Operation) -> Result<Reply, ControlFault> {
+    async fn make_at_primary(
+        self,
+        operation: &Operation,
+        frame: Option<Sending>,
+    ) -> Result<Reply, ControlFault> {
         let shards: Vec<u32> = match operation {
             Operation::Push(parts) => parts.iter().map(|(part, _)| part.shard()).collect(),
             Operation::OpenSessions(shards, _) => shards.clone(),
@@ -70,7 +94,7 @@ impl Call<'_> {
         };
         let made = self
             .map
-            .while_routed(self.router, &shards, self.make(operation));
+            .while_routed(self.router, &shards, self.make(operation, frame));
         (made.await).unwrap_or_else(|fault| Ok(Reply::Unanswered(fault)))
     }
 
@@ -79,20 +103,27 @@ impl Call<'_> {
         Ok(self.map.cluster.nodes.to(route))
     }
 
-    async fn push(self, parts: &[(Part, Sequence)]) -> Result<Reply, ControlFault> {
+    fn begin_push(self, parts: &[(Part, Sequence)]) -> Result<Sending, ControlFault> {
         let first = &parts[0].0;
         let (node, frame) = (self.node(first.shard())?, encode(self.router, parts));
-        Ok(
-            match exchange(&node, first.push.path, frame, self.timeout).await {
-                Exchanged::Answered(body) => match decode(body, parts) {
-                    Ok(results) => Reply::Pushed(results),
-                    Err(why) => Reply::Unanswered(NodeFault::Malformed(why)),
-                },
-                Exchanged::Refused(refusal) => Reply::Failed(NodeFault::Refused(refusal)),
-                Exchanged::NotSent(fault) => Reply::Failed(fault),
-                Exchanged::InDoubt(fault) => Reply::Unanswered(fault),
+        Ok(Sending::new(node, first.push.path, frame, self.timeout))
+    }
+
+    async fn push(
+        self,
+        parts: &[(Part, Sequence)],
+        frame: Option<Sending>,
+    ) -> Result<Reply, ControlFault> {
+        let frame = frame.map_or_else(|| self.begin_push(parts), Ok)?;
+        Ok(match frame.outcome().await {
+            Exchanged::Answered(body) => match decode(body, parts) {
+                Ok(results) => Reply::Pushed(results),
+                Err(why) => Reply::Unanswered(NodeFault::Malformed(why)),
             },
-        )
+            Exchanged::Refused(refusal) => Reply::Failed(NodeFault::Refused(refusal)),
+            Exchanged::NotSent(fault) => Reply::Failed(fault),
+            Exchanged::InDoubt(fault) => Reply::Unanswered(fault),
+        })
     }
 
     async fn open(self, shards: &[u32], path: PathChoice) -> Result<Reply, ControlFault> {
@@ -178,10 +209,13 @@ fn encode(router: &Router, parts: &[(Part, Sequence)]) -> Outgoing {
         value_bytes: (push.merged.value_bytes as u32).into(),
         mode: push.mode as u8,
         assigned: push.merged.assigned as u8,
-        reserved: [0; 2],
+        flags: push.lr.map_or(0, |_| PUSH_WITH_LR),
+        reserved: 0,
     };
-    let mut head = Vec::with_capacity(size_of_val(&header) + parts.len() * size_of::<PushPart>());
+    let fixed_bytes = size_of_val(&header) + size_of::<f64>();
+    let mut head = Vec::with_capacity(fixed_bytes + parts.len() * size_of::<PushPart>());
     head.extend_from_slice(header.as_bytes());
+    head.extend(push.lr.into_iter().flat_map(f64::to_le_bytes));
     for (part, sequence) in parts {
         let part = PushPart {
             shard: part.shard().into(),

@@ -4,6 +4,7 @@
 //! * [`describe`], [`whereabouts`], [`scan`]: row counts, the location of a row, and all rows.
 
 pub(crate) mod describe;
+pub(crate) mod existing;
 pub(crate) mod missing;
 pub(crate) mod open;
 mod persist;
@@ -367,7 +368,7 @@ impl Table {
         settings: &PushSettings,
     ) -> Result<PushReport, ClientError> {
         let options = &settings.options;
-        self.push_with(mode, keys, values.into(), extras(options, None), options)
+        self.push_with(mode, keys, values.into(), extras(settings, None), options)
             .await
     }
 
@@ -421,6 +422,7 @@ impl Table {
             merged,
             mode,
             step: options.step,
+            lr: extras.lr,
             path: options.path.unwrap_or(self.cluster().config.path),
         };
         let span = tracing::debug_span!("push", table = self.spec().name, %mode, keys = keys.len());
@@ -437,13 +439,14 @@ impl Table {
     }
 }
 
-fn extras<'a>(options: &PushOptions, ids: Option<&'a [&'a str]>) -> Extras<'a> {
-    let assigned = match options.with_state {
+fn extras<'a>(settings: &PushSettings, ids: Option<&'a [&'a str]>) -> Extras<'a> {
+    let assigned = match settings.options.with_state {
         true => Assigned::RowsAndState,
         false => Assigned::Rows,
     };
     Extras {
-        step: options.step,
+        step: settings.options.step,
+        lr: settings.lr,
         assigned,
         ids,
     }

@@ -13,6 +13,7 @@ use super::{Table, extras};
 use crate::error::ClientError;
 use crate::options::{PullOptions, PushOptions, PushReport, Values};
 use crate::push::merge::Extras;
+use crate::settings::PushSettings;
 
 /// Checks the lengths of ids that will be stored, and returns the ids with their keys.
 ///
@@ -88,9 +89,9 @@ impl Table {
             ..PushOptions::default()
         };
         let initial = Extras {
-            step: 0,
             assigned: Assigned::Initial,
             ids: Some(&absent),
+            ..Extras::default()
         };
         self.push_with(PushMode::Assign, &new_keys, Values::None, initial, &push)
             .await?;
@@ -127,13 +128,28 @@ impl Table {
         values: impl Into<Values<'_>>,
         options: &PushOptions,
     ) -> Result<PushReport, ClientError> {
+        self.push_strings_with_settings(mode, ids, values, &(*options).into())
+            .await
+    }
+
+    /// Like [`Table::push_strings`], with settings of a type that later releases extend.
+    ///
+    /// # Errors
+    /// As [`Table::push_strings`].
+    pub async fn push_strings_with_settings(
+        &self,
+        mode: PushMode,
+        ids: &[impl AsRef<str>],
+        values: impl Into<Values<'_>>,
+        settings: &PushSettings,
+    ) -> Result<PushReport, ClientError> {
         let (ids, keys) = to_store(ids)?;
         self.push_with(
             mode,
             &keys,
             values.into(),
-            extras(options, Some(&ids)),
-            options,
+            extras(settings, Some(&ids)),
+            &settings.options,
         )
         .await
     }

@@ -129,6 +129,11 @@ const fn flags_of(check: u64) -> u32 {
 #[cfg(not(loom))]
 #[inline]
 pub(crate) fn slot_crc(key: u64, seq: u64, flags: u32, row: &[u8]) -> u32 {
+    #[cfg(all(target_arch = "x86_64", not(miri)))]
+    if row.len() < SHORT_ROW_BYTES && std::arch::is_x86_feature_detected!("sse4.2") {
+        // SAFETY: SSE 4.2 was detected.
+        return unsafe { short_slot_crc(key, seq, flags, row) };
+    }
     let mut head = [0; 20];
     head[..8].copy_from_slice(&key.to_le_bytes());
     head[8..16].copy_from_slice(&seq.to_le_bytes());
@@ -136,11 +141,42 @@ pub(crate) fn slot_crc(key: u64, seq: u64, flags: u32, row: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&head), row)
 }
 
+/// From this length on the `crc32c` crate is faster, because it sums three parts side by side.
+#[cfg(all(target_arch = "x86_64", not(miri), not(loom)))]
+const SHORT_ROW_BYTES: usize = 768;
+
+/// [`slot_crc`] in one pass. For a short row, the two calls of the `crc32c` crate and their
+/// alignment steps take as long as the sum itself.
+#[cfg(all(target_arch = "x86_64", not(miri), not(loom)))]
+#[target_feature(enable = "sse4.2")]
+fn short_slot_crc(key: u64, seq: u64, flags: u32, row: &[u8]) -> u32 {
+    use std::arch::x86_64::{_mm_crc32_u8, _mm_crc32_u32, _mm_crc32_u64};
+    let head = _mm_crc32_u64(_mm_crc32_u64(u32::MAX.into(), key), seq);
+    let mut crc = u64::from(_mm_crc32_u32(head as u32, flags));
+    let (words, rest) = row.as_chunks::<8>();
+    for word in words {
+        crc = _mm_crc32_u64(crc, u64::from_le_bytes(*word));
+    }
+    !rest
+        .iter()
+        .fold(crc as u32, |crc, byte| _mm_crc32_u8(crc, *byte))
+}
+
 #[cfg(all(test, not(loom)))]
 mod tests {
     use super::*;
 
     const _: () = assert!(size_of::<SlotHeader>() == SLOT_HEADER_BYTES);
+
+    #[test]
+    fn rows_of_every_length_have_the_crc_of_their_bytes() {
+        let bytes = Vec::from_iter((0..1000_u32).map(|at| (at * 37) as u8));
+        let word = |at: usize| u64::from_le_bytes(bytes[at..][..8].try_into().expect("8 bytes"));
+        for end in 20..bytes.len() {
+            let crc = slot_crc(word(0), word(8), word(16) as u32, &bytes[20..end]);
+            assert_eq!(crc, crc32c::crc32c(&bytes[..end]), "{end}");
+        }
+    }
 
     #[test]
     fn zeros_are_no_row() {

@@ -3,7 +3,9 @@
 
 use bytes::Bytes;
 use mneme_proto::codec::{self, Message};
-use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
+use mneme_proto::frame::{
+    FRAME_HEADER_BYTES, FrameHeader, FrameKind, PUSH_WITH_LR, PushHeader, PushView,
+};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::released::RELEASED;
 use mneme_proto::translation::{Server, Translation};
@@ -199,5 +201,25 @@ fn what_is_no_archive_is_named() {
         let noise = Bytes::from_static(&[7; 40]);
         let refused = wire.request_today(Server::Node, FrameKind::Control, noise);
         assert!(matches!(refused, Err(Refusal::Malformed { why }) if why.contains("NodeRequest")));
+    }
+}
+
+/// A node of a release would apply the push at its table's rate, or not know the frame.
+#[test]
+fn released_nodes_get_no_learning_rate_and_no_batch() {
+    let plain = frames::push().split_off(FRAME_HEADER_BYTES);
+    let (header, rest) = plain.split_at(size_of::<PushHeader>());
+    let mut with_lr = [header, &0.25_f64.to_le_bytes(), rest].concat();
+    with_lr[std::mem::offset_of!(PushHeader, flags)] = PUSH_WITH_LR;
+    assert_eq!(
+        PushView::parse(&with_lr).map(|view| view.lr),
+        Ok(Some(0.25))
+    );
+    for wire in RELEASED {
+        let send = |kind, body: &[u8]| wire.request(Server::Node, kind, vec![body.to_vec().into()]);
+        assert!(send(FrameKind::Push, &plain).is_ok());
+        for (kind, body) in [(FrameKind::Push, &with_lr[..]), (FrameKind::Batch, &[0; 4])] {
+            assert!(matches!(send(kind, body), Err(Refusal::Version { .. })));
+        }
     }
 }

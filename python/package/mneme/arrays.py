@@ -7,12 +7,13 @@ names both sides.
 from __future__ import annotations
 
 import operator
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, Optional
 
 import numpy as np
 import numpy.typing as npt
 
+from mneme import dlpack
 from mneme.errors import InvalidError, NotFiniteError
 from mneme.status import Status
 
@@ -43,16 +44,52 @@ def row_dtype(planes: list[tuple[str, str, int]]) -> np.dtype[Any]:
     return np.dtype([(name, element_dtype(word), (width,)) for name, word, width in planes])
 
 
+def _is_array(given: object) -> bool:
+    return hasattr(given, "__array__") or dlpack.is_tensor(given)
+
+
+def _as_planes(array: Array, dtype: np.dtype[Any]) -> Array:
+    """Views the bytes of rows as their planes. Tensors have no dtype with fields."""
+    is_bytes = array.dtype == np.uint8 and array.shape[-1:] == (dtype.itemsize,)
+    if dtype.fields is not None and is_bytes and array.flags.c_contiguous:
+        return array.view(dtype)[..., 0]
+    return array
+
+
+def _shape_of(own: np.dtype[Any], dtype: np.dtype[Any], shape: tuple[int, ...]) -> tuple[int, ...]:
+    """The shape of rows in an array of dtype `own`. As float32, planes follow one another."""
+    if dtype.names is None or own != np.float32:
+        return shape
+    return (*shape, sum(dtype[name].shape[0] for name in dtype.names))
+
+
+def _joined_planes(
+    given: Mapping[str, object], dtype: np.dtype[Any], shape: tuple[int, ...], table: str
+) -> Array:
+    """Rows from one array for each plane."""
+    names = list(dtype.names or ())
+    if set(given) != set(names):
+        raise invalid(f"values have the planes {list(given)}, table '{table}' has {names}", table)
+    rows = np.empty(shape, dtype)
+    for name in names:
+        plane, own = dlpack.as_array(given[name]), rows[name]
+        if (plane.dtype, plane.shape) != (own.dtype, own.shape):
+            found, wanted = f"{plane.shape} of {plane.dtype}", f"{own.shape} of {own.dtype}"
+            raise invalid(f"plane '{name}' has {found}, table '{table}' wants {wanted}", table)
+        own[...] = plane
+    return rows
+
+
 def keys(given: object) -> npt.NDArray[np.uint64]:
     """Keys as a plain array of uint64; negative ones as their two's complement."""
-    if isinstance(given, np.ndarray) or hasattr(given, "__array__"):
-        array: Array = np.asarray(given)
+    if _is_array(given):
+        array = dlpack.as_array(given)
         if array.ndim == 0:
             raise TypeError("keys: a single number is no array of keys; write [key]")
         if array.dtype.kind == "i":
-            return array.astype(np.int64, order="C").view(np.uint64)
+            return np.require(array, np.int64, ["C", "A"]).view(np.uint64)
         if array.dtype.kind == "u":
-            return array.astype(np.uint64, order="C")
+            return np.require(array, np.uint64, ["C", "A"])
         if array.dtype.kind == "O":  # what numpy makes of ints that fit no dtype of its own
             flat = [key(item) for item in array.ravel().tolist()]
             return np.array(flat, dtype=np.uint64).reshape(array.shape)
@@ -92,8 +129,10 @@ def strings(given: object) -> tuple[list[str], tuple[int, ...]]:
 
 def values(given: object, dtype: np.dtype[Any], shape: tuple[int, ...], table: str) -> Array:
     """Values of a push as a plain array of the table's dtype or f32, in `shape`."""
-    if isinstance(given, np.ndarray) or hasattr(given, "__array__"):
-        array: Array = np.asarray(given)
+    if dtype.fields is not None and isinstance(given, Mapping):
+        return _joined_planes(given, dtype, shape, table)
+    if _is_array(given):
+        array = _as_planes(dlpack.as_array(given), dtype)
         native = array.dtype.newbyteorder("=")
         if native == np.float64:  # what numpy makes when nobody names a dtype
             array = numbers(array, dtype, table)
@@ -107,6 +146,7 @@ def values(given: object, dtype: np.dtype[Any], shape: tuple[int, ...], table: s
         native = array.dtype
         if array.size == 0 and 0 in shape:
             return array.reshape(shape)  # a list of no rows does not tell their width
+    shape = _shape_of(native, dtype, shape)
     # Rows of one element may come without an axis of their own.
     narrow = dtype.fields is None and shape[-1] == 1 and array.shape == shape[:-1]
     if array.shape != shape and not narrow:
@@ -141,12 +181,31 @@ def _floats(array: Array, table: str) -> Array:
     return made
 
 
+def out_array(out: object, dtype: np.dtype[Any], shape: tuple[int, ...], table: str) -> Array:
+    """The array of the memory of `out`, if it has a dtype and shape that the table's rows take."""
+    array = dlpack.view(out) if dlpack.is_tensor(out) else out
+    if isinstance(array, np.ndarray):
+        rows = _as_planes(array, dtype)
+        if rows.dtype in (dtype, np.float32) and rows.shape == _shape_of(rows.dtype, dtype, shape):
+            return rows
+    raise refuse_out(array, dtype, shape, table)
+
+
+def copy_rows(rows: Array, out: Array) -> None:
+    """Copies pulled rows into the result of `out_array`."""
+    if rows.dtype.names is None or out.dtype == rows.dtype:
+        out[...] = rows
+    else:
+        out[...] = np.concatenate([rows[n].astype(np.float32) for n in rows.dtype.names], -1)
+
+
 def refuse_out(out: object, dtype: np.dtype[Any], shape: tuple[int, ...], table: str) -> Exception:
     """Why a pull cannot write to `out`."""
     if not isinstance(out, np.ndarray):
-        return TypeError(f"out is {type(out).__name__}: a numpy array is wanted")
+        return TypeError(f"out is {type(out).__name__}: a numpy array or a tensor is wanted")
     if out.dtype not in (dtype, np.dtype(np.float32)) or out.dtype.byteorder == ">":
         return TypeError(f"out has dtype {out.dtype}, table '{table}' gives {_words(dtype)}")
+    shape = _shape_of(out.dtype, dtype, shape)
     if out.shape != shape:
         return invalid(f"out has shape {out.shape}, table '{table}' gives {shape}", table)
     if not out.flags.writeable:
@@ -165,12 +224,12 @@ def fill_defaults(
     if default is not None and default_rows is not None:
         raise invalid("default and default_rows: only one can be given")
     if default is not None:
-        row = np.asarray(default)
+        row = dlpack.as_array(default)
         if row.shape not in ((), rows.shape[-1:]):
             raise invalid(f"default has shape {row.shape}: () or {rows.shape[-1:]} is wanted")
         rows[absent] = row.astype(rows.dtype)
     if default_rows is not None:
-        each = np.asarray(default_rows)
+        each = dlpack.as_array(default_rows)
         if each.shape != rows.shape:
             raise invalid(f"default_rows has shape {each.shape}: {rows.shape} is wanted")
         rows[absent] = each[absent].astype(rows.dtype)

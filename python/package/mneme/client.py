@@ -6,6 +6,7 @@ import atexit
 import json
 import os
 import sys
+import warnings
 import weakref
 from collections.abc import Mapping, Sequence
 from types import TracebackType
@@ -14,10 +15,11 @@ from weakref import WeakSet
 
 import numpy.typing as npt
 
-from mneme import _mneme, words
+from mneme import _mneme, many, words
 from mneme.calls import Call, Pushes, drain
 from mneme.errors import InvalidError
 from mneme.files import Imported, import_file
+from mneme.many import PerTable, Target
 from mneme.table import Table
 
 C = TypeVar("C", bound="Client")
@@ -161,6 +163,76 @@ class Client:
         """Opens a table. Raises `NoTableError`."""
         return Table(self, name)
 
+    def pull_many(
+        self,
+        keys: Mapping[Target, Any],
+        *,
+        out: Optional[Mapping[Target, Any]] = None,
+        missing: PerTable[str] = "default",
+        deadline: Optional[float] = None,
+    ) -> dict[Target, Any]:
+        """Pulls from several tables at once: `pull_many({users: [7], items: [1, 2]})`.
+
+        The tables' requests to a node share frames. Returns the rows by table. A table is one that
+        this client has opened, or a name, which costs a request to the catalogue. `out` and
+        `missing` are those of `Table.pull`, as dicts by table; one `missing` counts for all.
+
+        Raises the error of the first table that failed; its `others` has the rest.
+        """
+        pulls = many.pulls(self, keys, out, missing)
+        return many.collect(keys, _mneme.pull_many(self._link, pulls, deadline))
+
+    def pull_many_async(
+        self,
+        keys: Mapping[Target, Any],
+        *,
+        out: Optional[Mapping[Target, Any]] = None,
+        missing: PerTable[str] = "default",
+        deadline: Optional[float] = None,
+    ) -> Call[dict[Target, Any]]:
+        """`pull_many` in the background: await it, or take its `result()`."""
+        pulls = many.pulls(self, keys, out, missing)
+        begun = zip(pulls, _mneme.begin_pulls(self._link, pulls, deadline))
+        calls = [table._pulling(job, tuple(shape), to) for (table, _, to, _), (job, shape) in begun]
+        return many.Calls(keys, calls)
+
+    def push_many(
+        self,
+        pushes: Mapping[Target, tuple[Any, Any]],
+        *,
+        mode: PerTable[str] = "gradient",
+        step: PerTable[Optional[int]] = None,
+        lr: PerTable[Optional[float]] = None,
+        deadline: Optional[float] = None,
+    ) -> dict[Target, _mneme.Pushed]:
+        """Pushes to several tables at once: `push_many({users: (keys, values), ...})`.
+
+        The tables' requests to a node share frames and waits for its disk. Returns what each push
+        did. `mode`, `step` and `lr` are those of `Table.push`: one for all, or a dict by table.
+
+        The call is not atomic. It raises the error of the first table that failed, whose `others`
+        has the rest; each has its `table` and its own `resume()`. All other tables are applied.
+        """
+        wanted = many.pushes(self, pushes, mode, step, lr)
+        return many.collect(pushes, _mneme.push_many(self._link, wanted, deadline))
+
+    def push_many_async(
+        self,
+        pushes: Mapping[Target, tuple[Any, Any]],
+        *,
+        mode: PerTable[str] = "gradient",
+        step: PerTable[Optional[int]] = None,
+        lr: PerTable[Optional[float]] = None,
+        deadline: Optional[float] = None,
+    ) -> Call[dict[Target, _mneme.Pushed]]:
+        """`push_many` in the background: await it, take its `result()`, or `flush` later.
+
+        The arrays are copied first: they may be changed at once.
+        """
+        wanted = many.pushes(self, pushes, mode, step, lr)
+        begun = zip(wanted, _mneme.begin_pushes(self._link, wanted, deadline))
+        return many.Calls(pushes, [push[0]._pushing(job) for push, job in begun])
+
     def create_table(
         self,
         name: str,
@@ -189,6 +261,8 @@ class Client:
         protect: bool = False,
         replicas: int = 1,
         min_replicas: int = 1,
+        expected_rows: Optional[int] = None,
+        exist_ok: bool = False,
     ) -> Table:
         """Makes a table and opens it.
 
@@ -215,7 +289,12 @@ class Client:
         the table loses no acknowledged push and is served while any one node fails. A shard refuses
         pushes while it has fewer than `min_replicas` copies.
 
-        Raises `InvalidError` naming what is wrong, `TableExistsError`, `LimitError`.
+        `expected_rows` is the size that a hashed table will reach. It decides the table's nodes and
+        shards, and is no limit. With `exist_ok=True` a table of this name is opened if it has these
+        settings, so that every worker can make the same call. What `Table.set` can change is not
+        compared, and stays as it is.
+
+        Raises `InvalidError` naming what is wrong or differs, `TableExistsError`, `LimitError`.
         """
         given = [("values", dtype, dim)] if planes is None else planes
         columns = [(plane, words.dtype(of), width) for plane, of, width in given]
@@ -246,8 +325,41 @@ class Client:
         }
         plain = {key: words.number(value) for key, value in wanted.items()}
         copies = (_copies("replicas", replicas), _copies("min_replicas", min_replicas))
-        self._link.create_table(json.dumps(plain, default=words.in_json), bool(protect), copies)
+        text, expected = json.dumps(plain, default=words.in_json), words.number(expected_rows)
+        self._link.create_table(text, bool(protect), copies, expected, bool(exist_ok))
         return self.table(name)
+
+    def publish(
+        self,
+        name: str,
+        *,
+        source: Union[Table, str],
+        cast: Optional[object] = None,
+        replace_previous: bool = False,
+        deadline: Optional[float] = None,
+    ) -> int:
+        """Publishes the rows of `source` as a new sealed version of the table `name`.
+
+        It does what `mneme table publish NAME --from SOURCE` does, and returns the version's
+        number. The table is created if it does not exist. `source` takes pushes meanwhile, and each
+        row has the value that it had when it was read. `cast` rounds the rows to a float dtype.
+        `replace_previous` first releases the version that is kept for a rollback. `deadline` is
+        that of each step, in seconds.
+
+        Raises `InvalidError` if the tables or values do not fit, `NoTableError`, `LimitError`, and
+        `TableStateError` if `name` is being trained. The table then serves what it served before.
+        """
+        origin = source if isinstance(source, str) else source.name
+        dtype = None if cast is None else words.dtype(cast)
+        self._pushes.flush(origin, None)
+        text = _mneme.publish_from(self._link, name, origin, dtype, replace_previous, deadline)
+        report = json.loads(text)
+        if deleted := report["deleted_rows"]:
+            line = (
+                f"{deleted} keys were deleted from '{origin}' meanwhile, and have its default row"
+            )
+            warnings.warn(line, stacklevel=2)
+        return int(report["generation"])
 
     def import_file(
         self,

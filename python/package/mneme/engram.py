@@ -103,6 +103,7 @@ class Engram:
 
     `vocabulary` is the map that the table was made with, if it was made with one; `compressed=True`
     says that ids are mapped already. Raises `InvalidError` if that is not what the table wants.
+    It can be pickled, for the workers of a data loader.
     """
 
     def __init__(
@@ -110,11 +111,15 @@ class Engram:
     ) -> None:
         known = None if vocabulary is None else arrays.keys(vocabulary).tolist()
         self.table = table
+        self._arguments = (table, vocabulary, compressed)
         self._lookup = _mneme.Lookup(table, known, compressed)
         #: Multipliers, primes and offsets: as `Geometry.numbers`.
         self.numbers: dict[str, Any] = json.loads(self._lookup.numbers())
         self._heads = len(self.numbers["orders"]) * self.numbers["heads"]
         self._layers = len(self.numbers["layers"])
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), self._arguments
 
     def __repr__(self) -> str:
         return f"<mneme.engram.Engram in {self.table!r}>"
@@ -140,7 +145,8 @@ class Engram:
         filled in place. Errors are those of `Table.pull`.
         """
         wanted = self._wanted(tokens, layer, last)
-        return self._lookup.pull(wanted.ids, wanted.which, wanted.shape, out, deadline)
+        rows = self._lookup.pull(wanted.ids, wanted.which, wanted.shape, out, deadline)
+        return rows if out is None else out
 
     def prefetch(
         self, tokens: npt.ArrayLike, layer: Optional[int] = None, last: Optional[int] = None
@@ -179,7 +185,8 @@ class Ticket:
 
         Raises `DeadlineError` if they are not there within `timeout` seconds, and gives them up.
         """
-        return self._ticket.wait(self._shape, out, timeout)
+        rows = self._ticket.wait(self._shape, out, timeout)
+        return rows if out is None else out
 
 
 def normalize(texts: Iterable[str]) -> Iterator[str]:

@@ -30,7 +30,8 @@ class MnemeError(Exception):
     not_applied: Optional[npt.NDArray[Any]] = None
     #: The keys of such a push that may or may not be applied.
     in_doubt: Optional[npt.NDArray[Any]] = None
-    #: The errors of the other background pushes that the same `flush` found.
+    #: The errors of the other tables of the same call, or of the other background pushes that the
+    #: same `flush` found.
     others: Sequence[MnemeError] = ()
 
     _push: Optional[FailedPush] = None

@@ -40,6 +40,10 @@ class Table(_mneme.Table):
     float16, int8, uint8, or bfloat16, float8_e4m3fn, float8_e5m2 of `ml_dtypes`. A table whose
     planes differ gives structured arrays with a field for each plane.
 
+    **Tensors** in host memory, of torch or any library with DLPack, are taken as keys, values and
+    `out`, and their memory is used in place. For planes that differ, a tensor is uint8 with the
+    bytes of each row, or float32 with all planes' elements; values may be a dict of planes.
+
     `len(table)` is the number of its rows and `key in table` whether it has that one: both ask the
     nodes.
 
@@ -137,22 +141,42 @@ class Table(_mneme.Table):
         cancelled never writes.
         """
         job, shape = self.begin_pull(keys, missing, deadline)
+        return self._pulling(job, tuple(shape), out, return_status, (default, default_rows))
+
+    def _pulling(
+        self,
+        job: _mneme.Job,
+        shape: tuple[int, ...],
+        out: Any,
+        return_status: bool = False,
+        defaults: tuple[Any, Any] = (None, None),
+    ) -> Call[Any]:
+        """The call of a background pull whose rows have this shape."""
         dtype = self.dtype
+        try:
+            target = None if out is None else arrays.out_array(out, dtype, shape, self.name)
+        except Exception:
+            job.cancel()
+            raise
 
         def finish(brought: tuple[Array, Array]) -> Any:
             rows = brought[0].view(dtype).reshape(shape)
-            if out is not None:
-                out[...] = rows
-                rows = out
+            if target is not None:
+                arrays.copy_rows(rows, target)
+                rows = target
             status = brought[1].reshape(shape[:-1] if dtype.fields is None else shape)
-            if default is not None or default_rows is not None:
-                arrays.fill_defaults(rows, status, default, default_rows)
-            return (rows, status) if return_status else rows
+            if any(default is not None for default in defaults):
+                arrays.fill_defaults(rows, status, *defaults)
+            result = rows if out is None else out
+            return (result, status) if return_status else result
 
-        if out is not None and (out.shape != tuple(shape) or out.dtype not in (dtype, np.float32)):
-            job.cancel()
-            raise arrays.refuse_out(out, dtype, tuple(shape), self.name)
         return Call(job, finish)
+
+    def _pushing(self, job: _mneme.Job) -> Call[_mneme.Pushed]:
+        """The call of a background push, which `flush` waits for."""
+        call: Call[_mneme.Pushed] = Call(job, lambda pushed: pushed)
+        self._client._pushes_on(self.name, call)
+        return call
 
     def push_async(
         self,
@@ -161,16 +185,14 @@ class Table(_mneme.Table):
         mode: Mode = "gradient",
         step: Optional[int] = None,
         deadline: Optional[float] = None,
+        *,
+        lr: Optional[float] = None,
     ) -> Call[_mneme.Pushed]:
         """`push` in the background: await it, take its `result()`, or `flush` later.
 
         The arrays are copied first: they may be changed at once.
         """
-        call: Call[_mneme.Pushed] = Call(
-            self.begin_push(keys, values, mode, step, deadline), lambda pushed: pushed
-        )
-        self._client._pushes_on(self.name, call)
-        return call
+        return self._pushing(self.begin_push(keys, values, mode, step, deadline, lr))
 
     def flush(self, timeout: Optional[float] = None) -> None:
         """Waits until all background pushes to this table have ended.

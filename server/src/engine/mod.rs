@@ -49,6 +49,13 @@ impl AsMut<Work> for Scratch {
     }
 }
 
+/// How a push came to the node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sent {
+    Alone,
+    InBatch,
+}
+
 /// The state that requests operate on.
 #[derive(Debug, Default)]
 pub struct Engine {
@@ -289,8 +296,22 @@ impl Engine {
         view: &PushView<'_>,
         scratch: &RefCell<Scratch>,
     ) -> Option<Vec<Bytes>> {
+        self.push_sent(Sent::Alone, table, view, scratch).await
+    }
+
+    /// Like [`Engine::push`], for a push that may be one of several that its task works on.
+    pub(crate) async fn push_sent(
+        &self,
+        sent: Sent,
+        table: &Table,
+        view: &PushView<'_>,
+        scratch: &RefCell<Scratch>,
+    ) -> Option<Vec<Bytes>> {
         let settled = match self.room_in_log(table).await {
-            Ok(()) => self.order_and_commit(table, view, scratch).await.ok()?,
+            Ok(()) => self
+                .order_and_commit(sent, table, view, scratch)
+                .await
+                .ok()?,
             Err(refusal) => vec![Err(refusal); view.parts.len()],
         };
         let pushed = Pushed::of(view, settled);
@@ -306,6 +327,7 @@ impl Engine {
     /// Orders and commits the parts of a push.
     async fn order_and_commit(
         &self,
+        sent: Sent,
         table: &Table,
         view: &PushView<'_>,
         scratch: &RefCell<Scratch>,
@@ -333,6 +355,11 @@ impl Engine {
             }
             settled = latest;
             let awaits_room = commit.awaits_room();
+            if sent == Sent::InBatch && self.log_of(table).is_some() {
+                // The other pushes of the batch are ordered before the log's writer is woken, so
+                // that all share one fsync.
+                tokio::task::yield_now().await;
+            }
             commit.finish_into(scratch).await?;
             if !awaits_room {
                 break;

@@ -81,6 +81,7 @@ pub fn order_parts<'t>(
             extras: Extras {
                 assigned: view.assigned,
                 ids: ids.split_off_first(to - at),
+                lr: view.lr,
             },
         };
         at = to;

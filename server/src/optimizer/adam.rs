@@ -76,6 +76,7 @@ impl Adam {
         }
     }
 
+    #[inline(always)]
     pub(super) fn step(
         &self,
         correction: &mut Correction,

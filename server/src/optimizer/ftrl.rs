@@ -26,6 +26,7 @@ pub struct Ftrl {
 }
 
 impl Ftrl {
+    #[inline(always)]
     pub(super) fn step(&self, row: &mut [f32], state: &mut [f32], gradient: Gradient<'_>) {
         let (n, z) = state.split_at_mut(row.len());
         for (((w, n), z), g) in row.iter_mut().zip(n).zip(z).zip(gradient) {

@@ -4,6 +4,9 @@
 //! own: there is no fused multiply-add, and sums across lanes have a fixed order. Results therefore
 //! do not depend on the vector width that the compiler chooses (I-10). A rule reads a lane's row,
 //! state and gradient before it writes row or state.
+//!
+//! The rules are compiled for AVX-512, AVX2 and SSE, or for NEON, and one version is chosen at run
+//! time.
 
 mod adam;
 mod ftrl;
@@ -15,6 +18,9 @@ pub use adam::Adam;
 pub use ftrl::Ftrl;
 pub use rule::{Gradient, Rule, Steps, add};
 
+use mneme_proto::numeric;
+use mneme_proto::schema::Dtype;
+use zerocopy::IntoBytes;
 use zerocopy::little_endian::F32;
 
 /// `step / scale`, or 0 if `scale` is 0. That happens for a zero gradient on an untrained row when
@@ -26,17 +32,19 @@ fn over(step: f32, scale: f32) -> f32 {
     if scale == 0.0 { 0.0 } else { quotient }
 }
 
-/// Whether every value is finite: no exponent is all ones. Written as a maximum over the bits,
-/// which compiles to vector code.
+/// Whether every value is finite. The loop has no early exit, so that it compiles to vector code.
 #[must_use]
+#[inline(always)]
 pub fn all_finite(values: &[f32]) -> bool {
-    let most = values.iter().map(|v| v.to_bits() & 0x7FFF_FFFF).max();
-    most.unwrap_or(0) < 0x7F80_0000
+    let mut largest = 0;
+    for value in values {
+        largest = (value.to_bits() & 0x7FFF_FFFF).max(largest);
+    }
+    largest < f32::INFINITY.to_bits()
 }
 
 /// [`all_finite`] for the little-endian values of a frame.
 #[must_use]
 pub fn all_finite_le(values: &[F32]) -> bool {
-    let most = values.iter().map(|v| v.get().to_bits() & 0x7FFF_FFFF).max();
-    most.unwrap_or(0) < 0x7F80_0000
+    numeric::all_finite(Dtype::F32, values.as_bytes())
 }

@@ -1,5 +1,6 @@
 //! The update rules, one row at a time.
 
+use fearless_simd::{Level, dispatch};
 use mneme_proto::schema::{Decay, Optimizer};
 use zerocopy::little_endian::F32;
 
@@ -175,7 +176,17 @@ impl Rule {
 
 impl Steps<'_> {
     /// One step: changes `row` (`dim` long) and `state` (the optimizer's parts, in order).
-    pub fn step(&mut self, row: &mut [f32], state: &mut [f32], gradient: Gradient<'_>) {
+    /// Returns whether both are finite afterwards.
+    pub fn step(&mut self, row: &mut [f32], state: &mut [f32], gradient: Gradient<'_>) -> bool {
+        dispatch!(Level::new(), _ => {
+            self.apply(row, state, gradient);
+            all_finite(row) & all_finite(state)
+        })
+    }
+
+    /// The formulas. They are inlined once for each instruction set.
+    #[inline(always)]
+    fn apply(&mut self, row: &mut [f32], state: &mut [f32], gradient: Gradient<'_>) {
         debug_assert_eq!(row.len(), gradient.len());
         match self.rule {
             Rule::None => {}
@@ -206,13 +217,8 @@ impl Steps<'_> {
             &Rule::RowwiseAdagrad {
                 lr, eps, l2, keep, ..
             } => {
-                let square = |(w, g): (&f32, &F32)| {
-                    let g = g.get() + l2 * *w;
-                    g * g
-                };
-                let squares = row.iter().zip(gradient).map(square);
                 let acc = &mut state[0];
-                *acc += sum(squares) / gradient.len() as f32;
+                *acc += sum_of_squares(row, gradient, l2) / gradient.len() as f32;
                 let rate = over(lr, acc.sqrt() + eps);
                 for (w, g) in row.iter_mut().zip(gradient) {
                     let g = g.get() + l2 * *w;
@@ -225,23 +231,37 @@ impl Steps<'_> {
     }
 }
 
-/// A sum of f32 in a fixed order, whatever the width of vectors (I-10): eight partial sums, by
-/// the lane's number modulo eight, then these in pairs.
-fn sum(values: impl Iterator<Item = f32>) -> f32 {
+/// The sum of `(g + l2 * w)^2` in a fixed order, whatever the width of vectors (I-10): eight
+/// partial sums, by the lane's number modulo eight, then these in pairs.
+#[inline(always)]
+fn sum_of_squares(row: &[f32], gradient: Gradient<'_>, l2: f32) -> f32 {
     let mut sums = [0.0f32; 8];
-    for (lane, value) in values.enumerate() {
-        sums[lane % 8] += value;
+    let mut add = |row: &[f32], gradient: Gradient<'_>| {
+        for ((sum, w), g) in sums.iter_mut().zip(row).zip(gradient) {
+            let g = g.get() + l2 * *w;
+            *sum += g * g;
+        }
+    };
+    let ((rows, row_rest), (gradients, rest)) = (row.as_chunks::<8>(), gradient.as_chunks::<8>());
+    for (row, gradient) in rows.iter().zip(gradients) {
+        add(row, gradient);
     }
+    add(row_rest, rest);
     let [a, b, c, d, e, f, g, h] = sums;
     ((a + b) + (c + d)) + ((e + f) + (g + h))
 }
 
-/// `row += value`, lane by lane.
-pub fn add(row: &mut [f32], value: Gradient<'_>) {
-    for (w, v) in row.iter_mut().zip(value) {
-        *w += v.get();
-    }
+/// `row += value`, lane by lane. Returns whether the row is finite afterwards.
+pub fn add(row: &mut [f32], value: Gradient<'_>) -> bool {
+    dispatch!(Level::new(), _ => {
+        for (w, v) in row.iter_mut().zip(value) {
+            *w += v.get();
+        }
+        all_finite(row)
+    })
 }
 
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod vector_tests;

@@ -5,13 +5,14 @@
 
 mod background;
 mod backups;
+mod batch;
 mod local;
 mod quic;
 mod rdma;
 mod tcp;
 mod threads;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -33,7 +34,7 @@ use tokio::sync::mpsc;
 
 use crate::engine::pull;
 use crate::engine::push;
-use crate::engine::{Engine, Scratch, load_of};
+use crate::engine::{Engine, Scratch, Sent, load_of};
 use crate::limits::{
     LOCAL_CONNECTIONS_MAX, LOCAL_STRANGERS_MAX, LOCAL_STRANGERS_WAITING_MAX, links_max,
 };
@@ -164,11 +165,12 @@ impl<B: Background> Service<B> {
         let answered = self.work(caller, kind, body).await;
         self.engine.metrics.requests.leave();
         self.metrics.answered();
-        answered.unwrap_or_else(|refusal| {
-            self.engine.metrics.refused(&refusal);
-            let body = vec![codec::encode_bytes(&refusal)];
-            Some(Answer::new(FrameKind::Refused, body))
-        })
+        answered.unwrap_or_else(|refusal| Some(self.refuse(&refusal)))
+    }
+
+    fn refuse(&self, refusal: &Refusal) -> Answer {
+        self.engine.metrics.refused(refusal);
+        Answer::new(FrameKind::Refused, vec![codec::encode_bytes(refusal)])
     }
 
     /// Every request of a client asks [`Service::permitted`] for its table before it does anything.
@@ -184,8 +186,9 @@ impl<B: Background> Service<B> {
         }
         access::check_role(peer, kind_word(kind))?;
         let answered = match kind {
-            FrameKind::Pull => self.pull(peer, &body).await,
-            FrameKind::Push => return self.push(peer, &body).await,
+            FrameKind::Pull => self.pull(peer, &body, None).await,
+            FrameKind::Push => return self.push(peer, &body, Sent::Alone).await,
+            FrameKind::Batch => self.batch(peer, &body).await,
             FrameKind::Load => self.load(peer, body).await,
             FrameKind::Control => self.control(caller, &body).await,
             FrameKind::Pulled | FrameKind::Pushed | FrameKind::Refused => Err(Refusal::Malformed {
@@ -198,7 +201,13 @@ impl<B: Background> Service<B> {
         answered.map(Some)
     }
 
-    async fn pull(&self, peer: &Principal, body: &[u8]) -> Answered {
+    /// `bytes_left` is the room in the answer of the pull's batch, if it came in one.
+    async fn pull(
+        &self,
+        peer: &Principal,
+        body: &[u8],
+        bytes_left: Option<&Cell<usize>>,
+    ) -> Answered {
         let view = PullView::parse(body).map_err(malformed)?;
         let id = TableId(view.header.table.get());
         let (known, needs) = (
@@ -207,6 +216,9 @@ impl<B: Background> Service<B> {
         );
         let table = self.permitted(peer, id, known, needs).await?;
         let layout = pull::layout(&table, &view)?;
+        if let Some(bytes_left) = bytes_left {
+            batch::reserve(bytes_left, layout.bytes)?;
+        }
         let shards = view.groups.iter().map(|group| group.shard.get());
         self.engine.until_open(&table, shards).await;
         let place = match self.engine.replies.try_place(layout.bytes) {
@@ -220,7 +232,12 @@ impl<B: Background> Service<B> {
         Ok(Answer::new(FrameKind::Pulled, body))
     }
 
-    async fn push(&self, peer: &Principal, body: &[u8]) -> Result<Option<Answer>, Refusal> {
+    async fn push(
+        &self,
+        peer: &Principal,
+        body: &[u8],
+        sent: Sent,
+    ) -> Result<Option<Answer>, Refusal> {
         let view = PushView::parse(body).map_err(malformed)?;
         let id = TableId(view.header.table.get());
         let known = self.engine.table_of_push(&view);
@@ -233,7 +250,10 @@ impl<B: Background> Service<B> {
         }
         let shards = view.parts.iter().map(|part| part.shard.get());
         self.engine.until_open(&table, shards).await;
-        let body = self.engine.push(&table, &view, &self.scratch).await;
+        let body = self
+            .engine
+            .push_sent(sent, &table, &view, &self.scratch)
+            .await;
         Ok(body.map(|body| Answer::new(FrameKind::Pushed, body)))
     }
 
@@ -476,6 +496,7 @@ fn kind_word(kind: FrameKind) -> &'static str {
         FrameKind::Control => "control",
         FrameKind::Refused => "refused",
         FrameKind::Member => "member",
+        FrameKind::Batch => "batch",
     }
 }
 

@@ -45,7 +45,7 @@ pub struct TableRules {
     pub shards: u32,
     /// Placement of a dense table's rows; `None` for a hashed one.
     pub dense: Option<DenseLayout>,
-    wants_step: bool,
+    optimizer: Optimizer,
     key_type: KeyType,
 }
 
@@ -76,7 +76,7 @@ impl TableRules {
             default_row: spec.default_row(),
             shards: spec.shards,
             dense: spec.dense_layout(),
-            wants_step: spec.optimizer.wants_step(),
+            optimizer: spec.optimizer,
             key_type: spec.key_type,
         }
     }
@@ -87,6 +87,17 @@ impl TableRules {
         ShardId {
             table: self.table,
             shard: ShardIndex(shard),
+        }
+    }
+
+    /// The rule of a push that may bring its own learning rate.
+    ///
+    /// # Errors
+    /// [`Refusal::Schema`] if the optimizer cannot have this rate.
+    pub fn rule_with(&self, lr: Option<f64>) -> Result<Rule, Refusal> {
+        match lr {
+            Some(lr) => Ok(Rule::from(&self.optimizer.with_lr(lr)?)),
+            None => Ok(self.rule),
         }
     }
 
@@ -171,10 +182,10 @@ impl TableRules {
                     self.schema.words()
                 ));
             }
-            PushMode::Gradient if self.wants_step && step == 0 => {
+            PushMode::Gradient if self.optimizer.wants_step() && step == 0 => {
                 return refused("the table has step=caller: give the step's number, from 1");
             }
-            _ if step != 0 && !(self.wants_step && mode == PushMode::Gradient) => {
+            _ if step != 0 && !(self.optimizer.wants_step() && mode == PushMode::Gradient) => {
                 return refused("a step's number is for gradients of a table with step=caller");
             }
             PushMode::Gradient | PushMode::Add => self.dim * 4,

@@ -38,6 +38,8 @@ pub struct Extras<'a> {
     pub assigned: Assigned,
     /// The string id of each key.
     pub ids: IdList<'a>,
+    /// The learning rate of a gradient, in place of the table's.
+    pub lr: Option<f64>,
 }
 
 /// The state that a part is computed on: the applied rows, overlaid by the uncommitted entries.
@@ -327,12 +329,13 @@ impl Work {
             return Err(not_finite("the gradient", part.keys[at as usize].get()));
         }
         self.entry.effects.make_words();
-        let mut steps = rules.rule.steps(part.step);
+        let rule = rules.rule_with(part.extras.lr)?;
+        let mut steps = rule.steps(part.step);
         for at in 0..self.entry.effects.len() {
             self.current(view, at);
             let source = self.sources[at];
             let finite = self.change(rules, at, salt, |row, state| {
-                steps.step(row, state, gradient(source));
+                steps.step(row, state, gradient(source))
             });
             if !finite {
                 return Err(not_finite("the resulting row or state", self.key(at)));
@@ -356,7 +359,9 @@ impl Work {
                 return Err(not_finite("the value to add", self.key(at)));
             }
             self.current(view, at);
-            let finite = self.change(rules, at, salt, |row, _| add(row, value));
+            let finite = self.change(rules, at, salt, |row, state| {
+                add(row, value) && all_finite(state)
+            });
             if !(finite && self.agree(rules, at)) {
                 return Err(not_finite("the resulting row or state", self.key(at)));
             }
@@ -364,20 +369,19 @@ impl Work {
         Ok(())
     }
 
-    /// Calls `act` on the row and optimizer state of effect `at`, as f32. Returns false if any
-    /// resulting value is not finite.
+    /// Calls `act` on the row and optimizer state of effect `at`, as f32. Both return false if
+    /// any resulting value is not finite.
     #[inline(always)]
     fn change(
         &mut self,
         rules: &TableRules,
         at: usize,
         salt: Salt,
-        act: impl FnOnce(&mut [f32], &mut [f32]),
+        act: impl FnOnce(&mut [f32], &mut [f32]) -> bool,
     ) -> bool {
         let Some(narrow) = &rules.narrow else {
             let (row, state) = self.entry.effects.words_mut(at);
-            act(row, state);
-            return all_finite(row) && all_finite(state);
+            return act(row, state);
         };
         let key = self.key(at);
         self.values.resize(rules.dim, 0.0);
@@ -385,10 +389,7 @@ impl Work {
         let row = &mut row.as_mut_bytes()[..rules.row_bytes];
         let (state, master) = state.split_at_mut(rules.optimizer_words());
         narrow.load(row, master, &mut self.values);
-        act(&mut self.values, state);
-        all_finite(&self.values)
-            && all_finite(state)
-            && narrow.store(key, salt, &self.values, row, master)
+        act(&mut self.values, state) && narrow.store(key, salt, &self.values, row, master)
     }
 
     /// Makes the state of effect `at` agree with its row, which was set or added to. False if the

@@ -8,6 +8,7 @@ mod formats;
 mod lifecycle;
 mod limits;
 mod private;
+mod publish;
 mod readme;
 mod rows;
 mod tables;

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use mneme_net::{
     Answer, CatalogueError, CatalogueLink, Endpoint, Identity, Link, LinkOptions, LocalLink, Role,
 };
+use mneme_proto::batch;
 use mneme_proto::codec::{decode, encode_bytes};
 use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, Change, NodeRegistration, NodeRequest, NodeResponse,
@@ -283,6 +284,7 @@ fn frames(of: &Target) -> Vec<(FrameKind, Vec<u8>)> {
         FrameKind::Control,
         FrameKind::Refused,
         FrameKind::Member,
+        FrameKind::Batch,
     ];
     let bodies = |kind: FrameKind| match kind {
         FrameKind::Pull => [Missing::Default, Missing::Error, Missing::Init]
@@ -292,6 +294,12 @@ fn frames(of: &Target) -> Vec<(FrameKind, Vec<u8>)> {
             .map(|mode| push_body(of, mode))
             .to_vec(),
         FrameKind::Load => vec![load_body(of)],
+        FrameKind::Batch => [
+            (FrameKind::Pull, pull_body(of, Missing::Default)),
+            (FrameKind::Push, push_body(of, PushMode::Assign)),
+        ]
+        .map(|(kind, body)| batch::encode(vec![Some((kind, vec![body.into()]))]).concat())
+        .to_vec(),
         // Skip requests that concern no table, because every client may make them.
         FrameKind::Control => {
             let requests = node_requests(of).into_iter();
@@ -336,7 +344,8 @@ fn push_body(of: &Target, mode: PushMode) -> Vec<u8> {
         value_bytes: value_bytes.into(),
         mode: mode as u8,
         assigned: 0,
-        reserved: [0; 2],
+        flags: 0,
+        reserved: 0,
     };
     let part = PushPart {
         shard: 0.into(),
@@ -463,8 +472,12 @@ impl Ann {
 }
 
 fn refusal_in(answer: Answer) -> Option<Refusal> {
-    (answer.kind == FrameKind::Refused)
-        .then(|| decode(&answer.body.into_contiguous()).expect("a refusal"))
+    let body = answer.body.into_contiguous();
+    let (kind, body) = match answer.kind {
+        FrameKind::Batch => batch::parse(&body).expect("a batch")[0].expect("an answer"),
+        kind => (kind, &body[..]),
+    };
+    (kind == FrameKind::Refused).then(|| decode(body).expect("a refusal"))
 }
 
 fn targets(spec: &TableSpec, id: TableId) -> [Target; 2] {

@@ -7,6 +7,7 @@ mod formats;
 mod golden;
 mod growth;
 mod keys;
+mod many;
 mod missing;
 mod optimizers;
 mod planes;

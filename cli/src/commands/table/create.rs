@@ -60,6 +60,10 @@ pub struct CreateArgs {
     /// Refuse to drop, reset or seal the table until `table set --no-protect`.
     #[arg(long)]
     protect: bool,
+    /// Succeed if the table exists with these settings. Those that `table set` can change are not
+    /// compared, and stay as they are.
+    #[arg(long)]
+    exist_ok: bool,
     /// The optimizer that applies gradients: sgd, adagrad, rowwise_adagrad, adam, adamw or ftrl.
     /// Without one, gradients are refused.
     #[arg(long, value_name = "NAME")]
@@ -238,6 +242,7 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
         .copies
         .options()
         .expected_rows(args.expected_rows)
+        .exist_ok(args.exist_ok)
         .protected(args.protect);
     let table = client.create_table_with(spec, options)?;
     let made = Description::of(&client, &table)?;

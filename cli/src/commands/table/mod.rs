@@ -3,6 +3,7 @@
 pub mod create;
 pub mod describe;
 pub mod plan;
+mod publish;
 mod recover;
 mod scan;
 mod versions;
@@ -41,8 +42,7 @@ enum TableCommand {
     /// Turn a mutable table into a sealed one: its rows are final and pushes are refused.
     Seal(Named),
     Set(SetArgs),
-    /// Publish the staged version of `import --no-publish`, at once for all readers.
-    Publish(Named),
+    Publish(publish::PublishArgs),
     Rollback(versions::RollbackArgs),
     Release(versions::ReleaseArgs),
     Scan(scan::ScanArgs),
@@ -198,12 +198,7 @@ pub fn run(args: &TableArgs, session: &Session) -> anyhow::Result<()> {
             client.close();
             changed(session, &args.name, &report)
         }
-        TableCommand::Publish(args) => {
-            let (client, table) = session.table(&args.name)?;
-            let generation = table.publish(session.step_deadline())?;
-            client.close();
-            did(session, &args.name, "published", Some(generation.0))
-        }
+        TableCommand::Publish(args) => publish::run(args, session),
         TableCommand::Rollback(args) => versions::rollback(args, session),
         TableCommand::Release(args) => versions::release(args, session),
         TableCommand::Scan(args) => scan::run(args, session),

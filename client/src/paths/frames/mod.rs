@@ -10,8 +10,10 @@
 //! * [`rdma`]: frames over queue pairs. [`rdma_session`] owns the pairs, including those for READs,
 //!   and [`rdma_path`] decides when they are created and used.
 //! * [`repeat`]: the fallback from RDMA and TCP to QUIC.
+//! * [`batch`]: frames of several tables in one.
 //! * [`control`]: control requests, which carry no rows.
 
+pub(crate) mod batch;
 pub(crate) mod control;
 pub(crate) mod io_threads;
 pub(crate) mod links;
@@ -233,9 +235,13 @@ impl CostTimer {
 
 /// Classifies a peer's answer as the wanted frame, a refusal, or malformed.
 pub(super) fn sort(answer: Answer, want: FrameKind) -> Exchanged {
-    match answer.kind {
-        kind if kind == want => Exchanged::Answered(answer.body),
-        FrameKind::Refused => match codec::decode::<Refusal>(&answer.body.into_contiguous()) {
+    sort_body(answer.kind, answer.body, want)
+}
+
+fn sort_body(kind: FrameKind, body: Body, want: FrameKind) -> Exchanged {
+    match kind {
+        kind if kind == want => Exchanged::Answered(body),
+        FrameKind::Refused => match codec::decode::<Refusal>(&body.into_contiguous()) {
             Ok(refusal) => Exchanged::Refused(refusal),
             Err(error) => Exchanged::InDoubt(NodeFault::Malformed(error.to_string())),
         },

@@ -84,6 +84,7 @@ impl World {
             merged: merged.expect("a good push"),
             mode,
             step: 0,
+            lr: None,
             path: PathChoice::Auto,
         };
         let deadline = self.now + within;

@@ -91,7 +91,8 @@ pub fn push() -> Vec<u8> {
         value_bytes: ROW_BYTES.into(),
         mode: PushMode::Gradient as u8,
         assigned: 0,
-        reserved: [0; 2],
+        flags: 0,
+        reserved: 0,
     };
     let part = |shard: u32, keys: u32, sequence: u64| PushPart {
         shard: shard.into(),

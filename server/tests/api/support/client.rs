@@ -143,7 +143,8 @@ impl Client {
             value_bytes: ((payload.len() / keys.len().max(1)) as u32).into(),
             mode: mode as u8,
             assigned: 0,
-            reserved: [0; 2],
+            flags: 0,
+            reserved: 0,
         };
         let part = PushPart {
             shard: 0.into(),

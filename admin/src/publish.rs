@@ -1,0 +1,389 @@
+//! Publishes the rows of one table as a new sealed version of another, without a file.
+//!
+//! The source takes pushes meanwhile. Each row is whole, and has the value that it had when it was
+//! read. Readers of the target switch to the new version at once (I-8).
+
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use mneme_client::blocking::{Client, Loader, Table};
+use mneme_client::{CreateOptions, LoadAt, LoadRows, PullOptions, Status};
+use mneme_files::RowKeys;
+use mneme_files::limits::FILE_CHUNK_BYTES;
+use mneme_proto::map::{TableMap, TableState};
+use mneme_proto::numeric::{all_finite, narrow};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableKind, TableSpec};
+use serde::Serialize;
+
+use crate::export::sorted_keys;
+use crate::import::{elements, find};
+use crate::limits::LONG_STEP_DEADLINE;
+use crate::text::{bytes, of};
+use crate::{ImportError, Progress, capacity, keyed};
+
+/// A new version of a table, made from another table. Its options are those of
+/// `mneme table publish --from`.
+#[derive(Debug, Clone)]
+#[must_use]
+pub struct Publish {
+    name: String,
+    source: String,
+    cast: Option<Dtype>,
+    replace_previous: bool,
+    deadline: Option<Duration>,
+}
+
+/// What was published.
+#[derive(Debug, Default, Serialize)]
+#[non_exhaustive]
+pub struct Published {
+    /// The table that has the new version.
+    pub table: String,
+    /// The table whose rows it has.
+    pub from: String,
+    /// The version's number.
+    pub generation: u64,
+    /// The version's rows.
+    pub rows: u64,
+    /// The bytes of these rows, without their keys.
+    pub bytes: u64,
+    /// Whether the table was created for this version.
+    pub created: bool,
+    /// Keys that were deleted from the source while it was read. They have its default row.
+    pub deleted_rows: u64,
+}
+
+impl Published {
+    /// The report as human-readable text.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let did = if self.created {
+            "created and published"
+        } else {
+            "published"
+        };
+        let (rows, size) = (of(self.rows, "row"), bytes(self.bytes));
+        let note = match self.deleted_rows {
+            0 => String::new(),
+            keys => format!(
+                "; the default row for {} deleted meanwhile",
+                of(keys, "key")
+            ),
+        };
+        let Self {
+            table,
+            from,
+            generation,
+            ..
+        } = self;
+        format!(
+            "table '{table}' {did}, generation {generation}: {rows}, {size} from '{from}'{note}"
+        )
+    }
+}
+
+/// The table that is read, as it was when the publication began.
+struct Source {
+    table: Table,
+    begun: TableMap,
+    /// `None` for a dense table.
+    keys: Option<RowKeys>,
+    rows: u64,
+}
+
+type OnProgress<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
+
+impl Publish {
+    /// A new version of the table `name` with the rows of the table `source`. If `name` does not
+    /// exist, it is created with the keys, planes and number of copies of `source`.
+    pub fn new(name: impl Into<String>, source: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            source: source.into(),
+            cast: None,
+            replace_previous: false,
+            deadline: Some(LONG_STEP_DEADLINE),
+        }
+    }
+
+    /// Rounds the rows to this float dtype, to nearest even. A value that overflows it is refused.
+    pub fn cast(self, cast: impl Into<Option<Dtype>>) -> Self {
+        Self {
+            cast: cast.into(),
+            ..self
+        }
+    }
+
+    /// First releases the version that is kept for a rollback.
+    pub fn replace_previous(self, replace_previous: bool) -> Self {
+        Self {
+            replace_previous,
+            ..self
+        }
+    }
+
+    /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].
+    pub fn deadline(self, deadline: Option<Duration>) -> Self {
+        Self {
+            deadline: deadline.or(Some(LONG_STEP_DEADLINE)),
+            ..self
+        }
+    }
+
+    /// Copies the rows and publishes them.
+    ///
+    /// # Errors
+    /// [`ImportError`] if the tables do not fit each other, a value does not fit the dtype, or a
+    /// call fails. The table then serves what it served before; one that was created is dropped.
+    pub fn run(&self, client: &Client) -> Result<Published, ImportError> {
+        self.run_with(client, &mut |_| ControlFlow::Continue(()))
+    }
+
+    /// As [`Publish::run`]. `progress` is called before each chunk of rows and may stop it.
+    ///
+    /// # Errors
+    /// As [`Publish::run`].
+    pub fn run_with(
+        &self,
+        client: &Client,
+        progress: OnProgress<'_>,
+    ) -> Result<Published, ImportError> {
+        let table = client.table(&self.source)?;
+        let begun = table.map();
+        let spec = self.wanted_spec(&begun.spec)?;
+        let existing = find(client, &self.name)?.map(|found| client.table_by_id(found.table));
+        let existing = existing.transpose()?;
+        if let Some(target) = &existing {
+            self.check_target(target, &spec, &begun)?;
+        }
+        let source = self.list(table, begun)?;
+        if let Some(target) = existing {
+            return self.load(client, &source, &target, progress);
+        }
+        let options = CreateOptions::default()
+            .to_load(true)
+            .expected_rows(Some(source.rows));
+        let target =
+            client.create_table_with(spec, options.replicas(source.begun.options.copies()))?;
+        let published = self.load(client, &source, &target, progress);
+        if published.is_err() {
+            // The publication's own error matters more than a failure of this cleanup.
+            let _ = client.drop_table(&self.name);
+        }
+        Ok(Published {
+            created: true,
+            ..published?
+        })
+    }
+
+    /// The spec of a table that serves the rows of `from`.
+    fn wanted_spec(&self, from: &TableSpec) -> Result<TableSpec, ImportError> {
+        if self.name == self.source {
+            return Err(ImportError::Options(format!(
+                "--from names the table itself: publish into another, or end its training with \
+                 `mneme table seal {}`",
+                self.name
+            )));
+        }
+        let mut schema = from.schema.clone();
+        if let Some(to) = self.cast.filter(|to| schema.dtype() != Some(*to)) {
+            if !(to.is_float() && schema.is_float()) {
+                return Err(ImportError::Options(format!(
+                    "--cast rounds floats to floats, not the {} of table '{}' to {to}",
+                    elements(&schema),
+                    self.source
+                )));
+            }
+            schema.planes.iter_mut().for_each(|plane| plane.dtype = to);
+        }
+        Ok(TableSpec {
+            key_type: from.key_type,
+            default_value: from.default_value,
+            padding_key: from.padding_key,
+            engram: from.engram.clone(),
+            tier: from.tier,
+            rdma_reads: from.rdma_reads,
+            ..TableSpec::new(self.name.clone(), from.kind, schema)
+        })
+    }
+
+    /// Refuses a table that is being trained, or whose keys or rows differ from `wanted`.
+    fn check_target(
+        &self,
+        target: &Table,
+        wanted: &TableSpec,
+        from: &TableMap,
+    ) -> Result<(), ImportError> {
+        let (name, source, spec) = (&self.name, &self.source, target.spec());
+        let has_other_use = spec.optimizer != Optimizer::None || from.state == TableState::Sealed;
+        if target.state() == TableState::Mutable && has_other_use && target.describe()?.rows > 0 {
+            let remedy = format!(
+                "a version from '{source}' would replace its rows and end its pushes; publish \
+                 into another table, or seal this one first"
+            );
+            let (table, state) = (name.clone(), "mutable".into());
+            return Err(Refusal::TableState {
+                table,
+                state,
+                remedy,
+            }
+            .into());
+        }
+        let layout =
+            |schema: &RowSchema| Vec::from_iter(schema.planes.iter().map(|p| (p.dtype, p.width)));
+        let keys = |spec: &TableSpec| match spec.kind {
+            TableKind::Hashed => format!("hashed {} keys", spec.key_type.word()),
+            TableKind::Dense { .. } => "dense row ids".into(),
+        };
+        let (has, gives) = if keys(&spec) != keys(wanted) {
+            (keys(&spec), keys(wanted))
+        } else if layout(&spec.schema) != layout(&wanted.schema) {
+            (elements(&spec.schema), elements(&wanted.schema))
+        } else if spec.engram != wanted.engram {
+            ("Engram numbers of its own".into(), "others".into())
+        } else {
+            return Ok(());
+        };
+        let remedy = match spec.schema.dtype() {
+            Some(dtype) if wanted.schema.dtype() != Some(dtype) => format!("give --cast {dtype}"),
+            _ => "publish into another table".into(),
+        };
+        Err(ImportError::Mismatch(format!(
+            "table '{name}' has {has}, and '{source}' would give it {gives}: {remedy}"
+        )))
+    }
+
+    fn list(&self, table: Table, begun: TableMap) -> Result<Source, ImportError> {
+        let (keys, rows) = match begun.spec.kind {
+            TableKind::Dense { rows } => (None, rows),
+            TableKind::Hashed => {
+                let keys = sorted_keys(&table, self.deadline)?;
+                let rows = keys.numbers.len() as u64;
+                (Some(keys), rows)
+            }
+        };
+        if rows == 0 {
+            let line = format!("table '{}' has no rows to publish", self.source);
+            return Err(ImportError::Mismatch(line));
+        }
+        Ok(Source {
+            table,
+            begun,
+            keys,
+            rows,
+        })
+    }
+
+    fn load(
+        &self,
+        client: &Client,
+        source: &Source,
+        target: &Table,
+        progress: OnProgress<'_>,
+    ) -> Result<Published, ImportError> {
+        let keys = source.keys.iter().flat_map(|keys| &keys.numbers);
+        capacity::for_version(client, target, source.rows, keys, self.replace_previous)?;
+        let mut loader = match &source.keys {
+            Some(keys) => target.load(LoadRows::Keys(&keys.numbers), self.deadline),
+            None => target.load_dense(source.rows, self.deadline),
+        }?;
+        match self.copy(source, &mut loader, progress) {
+            Ok(deleted_rows) => Ok(Published {
+                table: self.name.clone(),
+                from: self.source.clone(),
+                generation: loader.publish()?.0,
+                rows: source.rows,
+                bytes: source.rows * u64::from(target.spec().row_bytes()),
+                created: false,
+                deleted_rows,
+            }),
+            Err(error) => {
+                loader.abandon();
+                Err(error)
+            }
+        }
+    }
+
+    /// Sends all rows to the loader. Returns how many keys had no row any more.
+    fn copy(
+        &self,
+        source: &Source,
+        loader: &mut Loader,
+        progress: OnProgress<'_>,
+    ) -> Result<u64, ImportError> {
+        let from = &source.begun.spec.schema;
+        let options = PullOptions {
+            deadline: self.deadline,
+            ..PullOptions::default()
+        };
+        let (row_bytes, total_rows) = (from.row_bytes() as usize, source.rows);
+        let (chunk_rows, mut deleted) = ((FILE_CHUNK_BYTES / row_bytes).max(1), 0);
+        for first in (0..total_rows).step_by(chunk_rows) {
+            if progress(Progress {
+                done_rows: first,
+                total_rows,
+            })
+            .is_break()
+            {
+                return Err(ImportError::Interrupted);
+            }
+            let end = total_rows.min(first + chunk_rows as u64);
+            let keys = match &source.keys {
+                Some(keys) => keys.select(first as usize..end as usize),
+                None => Vec::from_iter(first..end).into(),
+            };
+            let mut rows = vec![0; keys.numbers.len() * row_bytes];
+            let statuses = keyed::pull(&source.table, &keys, &mut rows, &options)?;
+            deleted += statuses.iter().filter(|s| **s != Status::Found).count() as u64;
+            if let Some(dtype) = self.cast.filter(|dtype| from.dtype() != Some(*dtype)) {
+                rows = cast(from, &rows, dtype).map_err(|at| self.overflow(&keys, at, dtype))?;
+            }
+            match (&source.keys, &keys.strings) {
+                (None, _) => loader.put_bytes(LoadAt::Row(first), rows.into()),
+                (_, Some(ids)) => loader.put_strings(ids, &rows),
+                (_, None) => loader.put_bytes(LoadAt::Keys(&keys.numbers), rows.into()),
+            }?;
+        }
+        if source.table.map().generation != source.begun.generation {
+            return Err(ImportError::Mismatch(format!(
+                "table '{}' got another version while it was read: try again",
+                self.source
+            )));
+        }
+        Ok(deleted)
+    }
+
+    fn overflow(&self, keys: &RowKeys, at: usize, dtype: Dtype) -> ImportError {
+        let ids = keys.strings.as_ref();
+        let key = ids.map_or_else(
+            || keys.numbers[at].to_string(),
+            |ids| format!("'{}'", ids[at]),
+        );
+        ImportError::Mismatch(format!(
+            "key {key} of table '{}' has a value that {dtype} does not hold: cast to a wider dtype",
+            self.source
+        ))
+    }
+}
+
+/// Rounds rows to `dtype`. The error is the position of a row that is finite only before.
+fn cast(from: &RowSchema, rows: &[u8], dtype: Dtype) -> Result<Vec<u8>, usize> {
+    let mut values = vec![0.0; from.dim() as usize];
+    let (row_bytes, cast_bytes) = (
+        from.row_bytes() as usize,
+        values.len() * dtype.bytes() as usize,
+    );
+    let mut cast = vec![0; rows.len() / row_bytes * cast_bytes];
+    let pairs = rows
+        .chunks_exact(row_bytes)
+        .zip(cast.chunks_exact_mut(cast_bytes));
+    for (at, (row, to)) in pairs.enumerate() {
+        from.widen_row(row, &mut values);
+        narrow(dtype, &values, to);
+        if !all_finite(dtype, to) && values.iter().all(|value| value.is_finite()) {
+            return Err(at);
+        }
+    }
+    Ok(cast)
+}

@@ -1,0 +1,69 @@
+//! `mneme table publish`: publishes a staged version, or the rows of another table.
+
+use std::ops::ControlFlow;
+
+use clap::Args;
+use mneme_admin::{Publish, Published};
+use mneme_proto::schema::Dtype;
+use serde::Serialize;
+
+use super::did;
+use crate::commands::Session;
+use crate::commands::import::with_progress;
+use crate::interrupt::Interrupt;
+
+/// Publish a version, at once for all readers: the staged one of `import --no-publish`, or a new
+/// one with the rows of another table.
+#[derive(Debug, Args)]
+pub struct PublishArgs {
+    /// The table. With --from it is created if it does not exist.
+    name: String,
+    /// The table whose rows the version gets. It takes pushes meanwhile, and each row has the value
+    /// that it had when it was read.
+    #[arg(long, value_name = "TABLE")]
+    from: Option<String>,
+    /// Round the rows to this dtype: f32, f16, bf16, f8e4m3 or f8e5m2.
+    #[arg(long, value_name = "DTYPE", requires = "from")]
+    cast: Option<Dtype>,
+    /// First release the version that is kept for a rollback, to make room.
+    #[arg(long, requires = "from")]
+    replace_previous: bool,
+}
+
+#[derive(Serialize)]
+struct Report<'a> {
+    did: &'static str,
+    #[serde(flatten)]
+    published: &'a Published,
+}
+
+/// Runs the command.
+pub(super) fn run(args: &PublishArgs, session: &Session) -> anyhow::Result<()> {
+    let Some(source) = &args.from else {
+        let (client, table) = session.table(&args.name)?;
+        let generation = table.publish(session.step_deadline())?;
+        client.close();
+        return did(session, &args.name, "published", Some(generation.0));
+    };
+    let publish = Publish::new(&args.name, source)
+        .cast(args.cast)
+        .replace_previous(args.replace_previous)
+        .deadline(session.deadline);
+    let client = session.client()?;
+    let interrupt = Interrupt::watch()?;
+    let published = &with_progress(session, |show| {
+        publish.run_with(&client, &mut |progress| {
+            show(progress);
+            match interrupt.is_set() {
+                true => ControlFlow::Break(()),
+                false => ControlFlow::Continue(()),
+            }
+        })
+    })?;
+    client.close();
+    let report = Report {
+        did: "published",
+        published,
+    };
+    Ok(session.output.print(&report, || published.text())?)
+}

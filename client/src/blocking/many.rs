@@ -1,0 +1,63 @@
+//! Blocking pulls and pushes of several tables in one call.
+
+use std::sync::Arc;
+
+use mneme_proto::frame::Status;
+use mneme_proto::refusal::Refusal;
+
+use super::{Client, Table};
+use crate::error::ClientError;
+use crate::many::{TablePull, TablePush};
+use crate::options::PushReport;
+use crate::paths::frames::batch::together;
+
+impl Client {
+    /// See [`crate::Client::pull_many`]. A table of another client gets [`Refusal::Mode`].
+    #[must_use]
+    pub fn pull_many(
+        &self,
+        pulls: Vec<TablePull<'_, Table>>,
+    ) -> Vec<Result<Vec<Status>, ClientError>> {
+        let calls = pulls.into_iter().map(|pull| async move {
+            let table = self.own(pull.table)?;
+            pull.run(table).await
+        });
+        self.wait_for_all(calls)
+    }
+
+    /// See [`crate::Client::push_many`]. A table of another client gets [`Refusal::Mode`].
+    #[must_use]
+    pub fn push_many(
+        &self,
+        pushes: Vec<TablePush<'_, Table>>,
+    ) -> Vec<Result<PushReport, ClientError>> {
+        let calls = pushes.into_iter().map(|push| async move {
+            let table = self.own(push.table)?;
+            push.run(table).await
+        });
+        self.wait_for_all(calls)
+    }
+
+    /// Refuses a table whose runtime this client's calls do not drive.
+    fn own<'t>(&self, table: &'t Table) -> Result<&'t crate::Table, Refusal> {
+        match Arc::ptr_eq(&self.drive, &table.drive) {
+            true => Ok(&table.inner),
+            false => Err(Refusal::Mode {
+                mode: "a call of several tables".into(),
+                why: format!("table '{}' was opened by another client", table.spec().name),
+            }),
+        }
+    }
+
+    fn wait_for_all<T>(
+        &self,
+        calls: impl ExactSizeIterator<Item = impl Future<Output = Result<T, ClientError>>>,
+    ) -> Vec<Result<T, ClientError>> {
+        let count = calls.len();
+        let all = async { Ok(together(calls).await) };
+        let interrupted = |_| (0..count).map(|_| Err(ClientError::Interrupted)).collect();
+        self.drive
+            .wait(self.inner.cluster(), all)
+            .unwrap_or_else(interrupted)
+    }
+}

@@ -1,0 +1,196 @@
+//! Pulls and pushes of several tables in one call.
+
+use mneme_proto::frame::{PushMode, Status};
+
+use crate::client::Client;
+use crate::error::ClientError;
+use crate::options::{PullOptions, PushReport, Values};
+use crate::paths::frames::batch::together;
+use crate::settings::PushSettings;
+use crate::table::Table;
+
+/// The keys of one table in a call.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub enum Keys<'a> {
+    /// Integer keys, or the row ids of a dense table.
+    Numbers(&'a [u64]),
+    /// The ids of a table of [`crate::KeyType::String`].
+    Strings(&'a [String]),
+}
+
+impl<'a> From<&'a [u64]> for Keys<'a> {
+    fn from(keys: &'a [u64]) -> Self {
+        Self::Numbers(keys)
+    }
+}
+
+impl<'a> From<&'a Vec<u64>> for Keys<'a> {
+    fn from(keys: &'a Vec<u64>) -> Self {
+        Self::Numbers(keys)
+    }
+}
+
+impl<'a, const N: usize> From<&'a [u64; N]> for Keys<'a> {
+    fn from(keys: &'a [u64; N]) -> Self {
+        Self::Numbers(keys)
+    }
+}
+
+impl<'a> From<&'a [String]> for Keys<'a> {
+    fn from(ids: &'a [String]) -> Self {
+        Self::Strings(ids)
+    }
+}
+
+#[derive(Debug)]
+enum Buffer<'a> {
+    Rows(&'a mut [u8]),
+    F32(&'a mut [f32]),
+}
+
+/// One table's pull in [`Client::pull_many`]. `T` is [`Table`] or [`crate::blocking::Table`].
+#[derive(Debug)]
+#[must_use]
+pub struct TablePull<'a, T = Table> {
+    pub(crate) table: &'a T,
+    keys: Keys<'a>,
+    out: Buffer<'a>,
+    options: PullOptions,
+}
+
+impl<'a, T> TablePull<'a, T> {
+    /// A pull of rows in the table's own dtypes, as by [`Table::pull`].
+    pub fn new(table: &'a T, keys: impl Into<Keys<'a>>, out: &'a mut [u8]) -> Self {
+        Self::into_buffer(table, keys.into(), Buffer::Rows(out))
+    }
+
+    /// A pull of rows as f32, as by [`Table::pull_f32`].
+    pub fn f32(table: &'a T, keys: impl Into<Keys<'a>>, out: &'a mut [f32]) -> Self {
+        Self::into_buffer(table, keys.into(), Buffer::F32(out))
+    }
+
+    fn into_buffer(table: &'a T, keys: Keys<'a>, out: Buffer<'a>) -> Self {
+        let options = PullOptions::default();
+        Self {
+            table,
+            keys,
+            out,
+            options,
+        }
+    }
+
+    /// Sets the policy for missing keys, the deadline and the path.
+    pub const fn options(mut self, options: PullOptions) -> Self {
+        self.options = options;
+        self
+    }
+
+    pub(crate) async fn run(self, table: &Table) -> Result<Vec<Status>, ClientError> {
+        let options = &self.options;
+        match (self.keys, self.out) {
+            (Keys::Numbers(keys), Buffer::Rows(out)) => table.pull(keys, out, options).await,
+            (Keys::Numbers(keys), Buffer::F32(out)) => table.pull_f32(keys, out, options).await,
+            (Keys::Strings(ids), Buffer::Rows(out)) => table.pull_strings(ids, out, options).await,
+            (Keys::Strings(ids), Buffer::F32(out)) => {
+                table.pull_strings_f32(ids, out, options).await
+            }
+        }
+    }
+}
+
+/// One table's push in [`Client::push_many`]. `T` is [`Table`] or [`crate::blocking::Table`].
+#[derive(Debug)]
+#[must_use]
+pub struct TablePush<'a, T = Table> {
+    pub(crate) table: &'a T,
+    mode: PushMode,
+    keys: Keys<'a>,
+    values: Values<'a>,
+    settings: PushSettings,
+}
+
+impl<'a, T> TablePush<'a, T> {
+    /// A push as by [`Table::push`].
+    pub fn new(
+        table: &'a T,
+        mode: PushMode,
+        keys: impl Into<Keys<'a>>,
+        values: impl Into<Values<'a>>,
+    ) -> Self {
+        Self {
+            table,
+            mode,
+            keys: keys.into(),
+            values: values.into(),
+            settings: PushSettings::default(),
+        }
+    }
+
+    /// Sets the learning rate, the step's number, the deadline and the path.
+    pub fn settings(mut self, settings: impl Into<PushSettings>) -> Self {
+        self.settings = settings.into();
+        self
+    }
+
+    pub(crate) async fn run(self, table: &Table) -> Result<PushReport, ClientError> {
+        let (mode, values, settings) = (self.mode, self.values, &self.settings);
+        match self.keys {
+            Keys::Numbers(keys) => table.push_with_settings(mode, keys, values, settings).await,
+            Keys::Strings(ids) => {
+                table
+                    .push_strings_with_settings(mode, ids, values, settings)
+                    .await
+            }
+        }
+    }
+}
+
+impl Client {
+    /// Pulls from several tables at once. Their requests to one node share frames. Returns what
+    /// [`Table::pull`] returns for each pull, in order; one that fails does not disturb the others.
+    pub async fn pull_many(
+        &self,
+        pulls: Vec<TablePull<'_>>,
+    ) -> Vec<Result<Vec<Status>, ClientError>> {
+        let mut calls = Vec::with_capacity(pulls.len());
+        for pull in pulls {
+            let table = pull.table;
+            calls.push(pull.run(table));
+        }
+        together(calls).await
+    }
+
+    /// Pushes to several tables at once. Their requests to one node share frames, and the tables of
+    /// a frame share one wait for the node's disk. Returns what [`Table::push`] returns for each
+    /// push, in order.
+    ///
+    /// The call is not atomic: a push that fails leaves the others applied, and
+    /// [`Table::resume`] finishes it. Pushes to the same table take effect in their order.
+    ///
+    /// ```no_run
+    /// # use mneme_client::{Client, ClientError, PushMode, PushSettings, Table, TablePush};
+    /// # async fn step(client: &Client, users: &Table, items: &Table) -> Result<(), ClientError> {
+    /// let settings = PushSettings::default().with_lr(Some(0.05));
+    /// let pushes = vec![
+    ///     TablePush::new(users, PushMode::Gradient, &[7], &[0.5_f32; 4]).settings(settings),
+    ///     TablePush::new(items, PushMode::Gradient, &[1, 2], &[0.5_f32; 8]),
+    /// ];
+    /// for pushed in client.push_many(pushes).await {
+    ///     println!("{} rows", pushed?.rows);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn push_many(
+        &self,
+        pushes: Vec<TablePush<'_>>,
+    ) -> Vec<Result<PushReport, ClientError>> {
+        let mut calls = Vec::with_capacity(pushes.len());
+        for push in pushes {
+            let table = push.table;
+            calls.push(push.run(table));
+        }
+        together(calls).await
+    }
+}

@@ -1,0 +1,69 @@
+//! Compares a table that exists with the one that a caller wanted to create.
+
+use mneme_proto::map::TableMap;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::{Optimizer, TableKind, TableSpec};
+
+/// Refuses the first setting in which the tables differ, of those that are fixed at creation.
+pub(crate) fn check_same(found: &TableMap, wanted: &TableSpec, copies: u32) -> Result<(), Refusal> {
+    let shards = match wanted.shards {
+        0 => found.spec.shards,
+        shards => shards,
+    };
+    let has = settings(&found.spec, found.spec.shards, found.options.copies());
+    let mut pairs = has.into_iter().zip(settings(wanted, shards, copies));
+    let Some(((field, has), (_, wants))) = pairs.find(|(has, wants)| has != wants) else {
+        return Ok(());
+    };
+    Err(Refusal::Schema {
+        field: field.into(),
+        why: format!(
+            "table '{}' exists with {has}, not {wants}: drop it or choose another name",
+            wanted.name
+        ),
+    })
+}
+
+fn settings(spec: &TableSpec, shards: u32, copies: u32) -> [(&'static str, String); 14] {
+    let kind = match spec.kind {
+        TableKind::Hashed => "hashed keys".into(),
+        TableKind::Dense { rows } => format!("{rows} dense rows"),
+    };
+    let planes = spec.schema.planes.iter();
+    let planes = planes.map(|p| format!("{}:{}:{}", p.name, p.dtype, p.width));
+    let none = || "none".to_owned();
+    [
+        ("kind", kind),
+        ("key_type", spec.key_type.word().into()),
+        ("planes", Vec::from_iter(planes).join(" ")),
+        ("optimizer", without_lr(&spec.optimizer)),
+        ("init", spec.init.to_string()),
+        ("seed", spec.seed.to_string()),
+        ("default", spec.default_value.to_string()),
+        (
+            "padding_key",
+            spec.padding_key.map_or_else(none, |key| key.to_string()),
+        ),
+        ("rounding", format!("{:?}", spec.rounding).to_lowercase()),
+        ("master", spec.master.to_string()),
+        (
+            "engram",
+            spec.engram
+                .as_ref()
+                .map_or_else(none, |numbers| format!("{numbers:?}")),
+        ),
+        ("tier", spec.tier.to_string()),
+        ("shards", shards.to_string()),
+        ("replicas", copies.to_string()),
+    ]
+}
+
+fn without_lr(optimizer: &Optimizer) -> String {
+    let options = optimizer
+        .options()
+        .into_iter()
+        .filter(|(name, _)| *name != "lr");
+    options.fold(optimizer.word().into(), |line, (name, value)| {
+        format!("{line} {name}={value}")
+    })
+}

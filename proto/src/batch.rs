@@ -1,0 +1,83 @@
+//! Batch frames: several pulls and pushes for one node in one round trip. The answer is a batch
+//! with one item for each request, in the same order.
+//!
+//! ```text
+//! batch = items u32, ItemHeader x items, body x items
+//! ```
+
+use bytes::Bytes;
+use zerocopy::little_endian::U32;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+
+use crate::frame::{FrameError, FrameKind};
+use crate::limits::BATCH_ITEMS_MAX;
+use crate::views::{bounded, malformed, nothing_left, take, take_bytes, take_many};
+
+#[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[repr(C)]
+struct ItemHeader {
+    /// A [`FrameKind`], or 0 for a request that has no answer.
+    kind: U32,
+    body_bytes: U32,
+}
+
+/// The kind and body of a frame in a batch. In an answer, `None` stands for a push whose outcome
+/// the node does not know.
+pub type Item<B> = Option<(FrameKind, B)>;
+
+/// The body of a batch frame. The items' bodies are not copied.
+#[must_use]
+pub fn encode(items: Vec<Item<Vec<Bytes>>>) -> Vec<Bytes> {
+    let mut head = (items.len() as u32).to_le_bytes().to_vec();
+    let mut body = vec![Bytes::new()];
+    for item in items {
+        let (kind, parts) = item.map_or((0, Vec::new()), |(kind, parts)| (kind as u32, parts));
+        let header = ItemHeader {
+            kind: kind.into(),
+            body_bytes: (parts.iter().map(Bytes::len).sum::<usize>() as u32).into(),
+        };
+        head.extend_from_slice(header.as_bytes());
+        body.extend(parts);
+    }
+    body[0] = head.into();
+    body
+}
+
+/// Splits the body of a batch frame into its items.
+///
+/// # Errors
+/// [`FrameError::Malformed`] naming the section.
+pub fn parse(body: &[u8]) -> Result<Vec<Item<&[u8]>>, FrameError> {
+    let (count, rest) = take::<U32>("batch", body)?;
+    bounded("batch items", count.get(), BATCH_ITEMS_MAX)?;
+    let (headers, mut rest) = take_many::<ItemHeader>("batch items", rest, count.get())?;
+    let mut items = Vec::with_capacity(headers.len());
+    for header in headers {
+        let body;
+        (body, rest) = take_bytes("batch item", rest, header.body_bytes.get().into())?;
+        let number = header.kind.get();
+        match u8::try_from(number).ok().and_then(FrameKind::from_byte) {
+            None if number != 0 => return Err(malformed("batch item", format!("kind {number}"))),
+            kind => items.push(kind.map(|kind| (kind, body))),
+        }
+    }
+    nothing_left("batch", rest)?;
+    Ok(items)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn items_come_back_and_no_other_length_is_accepted() {
+        let parts = vec![Bytes::from_static(b"ab"), Bytes::from_static(b"c")];
+        let body = encode(vec![Some((FrameKind::Pushed, parts)), None]).concat();
+        assert_eq!(body, b"\x02\0\0\0\x04\0\0\0\x03\0\0\0\0\0\0\0\0\0\0\0abc");
+        let wanted = vec![Some((FrameKind::Pushed, &b"abc"[..])), None];
+        assert_eq!(parse(&body), Ok(wanted));
+        assert!((0..body.len()).all(|bytes| parse(&body[..bytes]).is_err()));
+        assert!(parse(&[&body[..], &[0]].concat()).is_err());
+        assert!(parse(&encode(vec![None; BATCH_ITEMS_MAX as usize + 1]).concat()).is_err());
+    }
+}

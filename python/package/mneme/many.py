@@ -1,0 +1,109 @@
+"""Pulls and pushes of several tables in one call: see `Client.pull_many` and `push_many`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Optional, TypeVar, Union
+
+from mneme.calls import Call
+from mneme.errors import InvalidError, MnemeError
+from mneme.table import Table
+
+if TYPE_CHECKING:
+    from mneme.client import Client
+
+T = TypeVar("T")
+
+#: A table or its name.
+Target = TypeVar("Target", bound=Union[Table, str])
+
+#: An option for all tables of a call, or for each of them.
+PerTable = Union[T, Mapping[Any, T]]
+
+
+def pulls(
+    client: Client, keys: Mapping[Target, Any], out: Optional[Mapping[Target, Any]], missing: Any
+) -> list[tuple[Any, ...]]:
+    """The arguments of each table's pull."""
+    if not isinstance(out, (Mapping, type(None))):
+        raise TypeError(
+            f"out is {type(out).__name__}: a dict with an array for each table is wanted"
+        )
+    outs, policies = _each("out", out, keys, None), _each("missing", missing, keys, "default")
+    return list(zip(_tables(client, keys), keys.values(), outs, policies))
+
+
+def pushes(
+    client: Client, given: Mapping[Target, tuple[Any, Any]], mode: Any, step: Any, lr: Any
+) -> list[tuple[Any, ...]]:
+    """The arguments of each table's push."""
+    tables = _tables(client, given)
+    for table, pair in zip(tables, given.values()):
+        if not isinstance(pair, tuple) or len(pair) != 2:
+            raise TypeError(f"the push to table '{table.name}' is no tuple of keys and values")
+    modes = _each("mode", mode, given, "gradient")
+    options = zip(modes, _each("step", step, given, None), _each("lr", lr, given, None))
+    return [(table, *pair, *own) for table, pair, own in zip(tables, given.values(), options)]
+
+
+def _tables(client: Client, given: Mapping[Any, Any]) -> list[Table]:
+    if not isinstance(given, Mapping):
+        raise TypeError(f"{type(given).__name__} is no dict with an entry for each table")
+    return [client.table(table) if isinstance(table, str) else table for table in given]
+
+
+def _each(name: str, option: Any, tables: Mapping[Any, Any], default: Any) -> list[Any]:
+    if not isinstance(option, Mapping):
+        return [option] * len(tables)
+    for table in option:
+        if table not in tables:
+            raise InvalidError(f"{name}: {table!r} is not among the tables of the call")
+    return [option.get(table, default) for table in tables]
+
+
+def collect(tables: Iterable[Target], outcomes: Sequence[Any]) -> dict[Target, Any]:
+    """The results by table. Raises the first error, with the rest in its `others`."""
+    errors = [outcome for outcome in outcomes if isinstance(outcome, MnemeError)]
+    if errors:
+        errors[0].others = errors[1:]
+        raise errors[0]
+    return dict(zip(tables, outcomes))
+
+
+class _NoJob:
+    """The job of a call without tables, which has ended."""
+
+    def done(self) -> bool:
+        return True
+
+    def wait(self, timeout: Optional[float] = None) -> bool:
+        return True
+
+    def cancel(self) -> None:
+        pass
+
+
+class Calls(Call[dict[Target, Any]]):
+    """The calls of several tables as one. Their jobs end in order, and are cancelled together."""
+
+    def __init__(self, tables: Iterable[Target], calls: Sequence[Call[Any]]) -> None:
+        ended: Any = _NoJob()
+        super().__init__(calls[-1]._job if calls else ended, lambda outcome: outcome)
+        self._tables, self._calls = list(tables), calls
+
+    def _end(self) -> dict[Target, Any]:
+        return collect(self._tables, [_outcome(call) for call in self._calls])
+
+    async def _wait(self) -> dict[Target, Any]:
+        try:
+            return await super()._wait() if self._calls else {}
+        finally:
+            for call in self._calls:
+                call._asked = True
+
+
+def _outcome(call: Call[Any]) -> Any:
+    try:
+        return call.result()
+    except MnemeError as error:
+        return error

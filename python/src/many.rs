@@ -1,0 +1,274 @@
+//! Pulls and pushes of several tables in one call. `mneme.many` prepares the arguments.
+
+use std::sync::Arc;
+
+use mneme_client::{ClientError, PullOptions, PushMode, PushSettings, TablePull, TablePush};
+use pyo3::prelude::*;
+
+use crate::arrays::{Plain, Shape};
+use crate::errors;
+use crate::jobs::{Call, Job};
+use crate::keys::Keys;
+use crate::link::Link;
+use crate::table::{Opened, Pushed, Table, pull_options, push_mode, push_settings};
+
+type Any<'py> = Bound<'py, PyAny>;
+
+/// One table's arguments of a pull: its keys, `out` and `missing`.
+#[derive(FromPyObject)]
+pub struct PullArguments<'py>(Bound<'py, Table>, Any<'py>, Option<Any<'py>>, String);
+
+/// One table's arguments of a push: its keys, values, mode, step and learning rate.
+#[derive(FromPyObject)]
+pub struct PushArguments<'py>(
+    Bound<'py, Table>,
+    Any<'py>,
+    Option<Any<'py>>,
+    String,
+    Option<u64>,
+    Option<f64>,
+);
+
+/// An open table with the keys of a call.
+struct Target {
+    opened: Arc<Opened>,
+    keys: Keys,
+    shape: Shape,
+}
+
+impl Target {
+    fn new(link: &Link, table: &Bound<'_, Table>, given: &Any<'_>) -> PyResult<Self> {
+        let opened = table.get().opened(table.py())?;
+        if !link.is_live(&opened.live) {
+            let line = format!("table '{}' was opened by another client", opened.rows.table);
+            return Err(errors::plain(table.py(), "InvalidError", line));
+        }
+        let mut keys = Keys::NONE;
+        let shape = keys.read(given, opened.key_type)?;
+        Ok(Self {
+            opened,
+            keys,
+            shape,
+        })
+    }
+
+    /// The exception of a call that failed, as a value. An interrupt is raised instead.
+    fn failure<'py>(&self, py: Python<'py>, error: &ClientError) -> PyResult<Any<'py>> {
+        let exception = self.opened.origin().exception(py, error);
+        match error {
+            ClientError::Interrupted => Err(exception),
+            _ => Ok(exception.into_value(py).into_bound(py).into_any()),
+        }
+    }
+}
+
+struct Pull(Target, PullOptions);
+
+impl Pull {
+    fn new(link: &Link, arguments: &PullArguments<'_>, deadline: Option<f64>) -> PyResult<Self> {
+        let PullArguments(table, keys, _, missing) = arguments;
+        let options = pull_options(table.py(), Some(missing), deadline)?;
+        Ok(Self(Target::new(link, table, keys)?, options))
+    }
+}
+
+struct Push<'py> {
+    target: Target,
+    mode: PushMode,
+    values: Option<Plain<'py>>,
+    settings: PushSettings,
+}
+
+impl<'py> Push<'py> {
+    fn all(
+        link: &Link,
+        all: Vec<PushArguments<'py>>,
+        deadline: Option<f64>,
+    ) -> PyResult<Vec<Self>> {
+        let one = |PushArguments(table, keys, values, mode, step, lr): PushArguments<'py>| {
+            let (py, target) = (table.py(), Target::new(link, &table, &keys)?);
+            let values = values.map(|values| target.opened.rows.values_for(&values, &target.shape));
+            Ok(Self {
+                mode: push_mode(py, Some(&mode))?,
+                values: values.transpose()?,
+                settings: push_settings(py, step, lr, deadline)?,
+                target,
+            })
+        };
+        all.into_iter().map(one).collect()
+    }
+}
+
+/// Pulls from all tables. Returns the rows of each, or its exception.
+#[pyfunction]
+#[pyo3(signature = (link, pulls, deadline))]
+pub fn pull_many<'py>(
+    py: Python<'py>,
+    link: &Link,
+    pulls: Vec<PullArguments<'py>>,
+    deadline: Option<f64>,
+) -> PyResult<Vec<Any<'py>>> {
+    let mut all = Vec::with_capacity(pulls.len());
+    for arguments in &pulls {
+        let Pull(target, options) = Pull::new(link, arguments, deadline)?;
+        let out = target
+            .opened
+            .rows
+            .out_for(py, arguments.2.as_ref(), &target.shape)?;
+        all.push((target, options, out));
+    }
+    check_disjoint(py, all.iter().map(|(_, _, out)| out))?;
+    let Some(first) = all.first().map(|(target, ..)| Arc::clone(&target.opened)) else {
+        return Ok(Vec::new());
+    };
+    let mut lent = Vec::with_capacity(all.len());
+    for (Target { opened, keys, .. }, options, out) in &mut all {
+        let table = opened.table(py)?;
+        let pull = match opened.rows.is_stored(out, keys.len()) {
+            true => TablePull::new(table, keys.lend(), out.bytes_mut()),
+            false => TablePull::f32(table, keys.lend(), out.floats_mut().unwrap_or_default()),
+        };
+        lent.push(pull.options(*options));
+    }
+    let client = &first.links(py)?.client;
+    let pulled = py.detach(|| client.pull_many(lent));
+    let results = all.into_iter().zip(pulls).zip(pulled);
+    let results = results.map(|(((target, _, out), arguments), pulled)| match pulled {
+        Ok(_) => Ok(arguments.2.unwrap_or_else(|| out.into_array().into_any())),
+        Err(error) => target.failure(py, &error),
+    });
+    results.collect()
+}
+
+/// Refuses arrays that share memory, because all are borrowed for writing at the same time.
+fn check_disjoint<'a, 'py: 'a>(
+    py: Python<'py>,
+    outs: impl Iterator<Item = &'a Plain<'py>>,
+) -> PyResult<()> {
+    let mut ranges: Vec<_> = outs.map(|out| out.bytes().as_ptr_range()).collect();
+    ranges.retain(|range| !range.is_empty());
+    ranges.sort_by_key(|range| range.start);
+    match ranges.windows(2).any(|pair| pair[0].end > pair[1].start) {
+        true => Err(errors::plain(
+            py,
+            "InvalidError",
+            "out: the arrays of two tables overlap",
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Pushes to all tables. Returns the report of each, or its exception.
+#[pyfunction]
+#[pyo3(signature = (link, pushes, deadline))]
+pub fn push_many<'py>(
+    py: Python<'py>,
+    link: &Link,
+    pushes: Vec<PushArguments<'py>>,
+    deadline: Option<f64>,
+) -> PyResult<Vec<Any<'py>>> {
+    let pushes = Push::all(link, pushes, deadline)?;
+    let Some(first) = pushes.first() else {
+        return Ok(Vec::new());
+    };
+    let pushed = if pushes
+        .iter()
+        .any(|push| push.target.opened.has_background_pushes())
+    {
+        let jobs = begin(py, &pushes)?;
+        jobs.iter()
+            .map(|job| job.report(py))
+            .collect::<PyResult<_>>()?
+    } else {
+        let mut lent = Vec::with_capacity(pushes.len());
+        for Push {
+            target,
+            mode,
+            values,
+            settings,
+        } in &pushes
+        {
+            let (table, values) = (
+                target.opened.table(py)?,
+                target.opened.rows.lend(values.as_ref()),
+            );
+            lent.push(
+                TablePush::new(table, *mode, target.keys.lend(), values).settings(settings.clone()),
+            );
+        }
+        let client = &first.target.opened.links(py)?.client;
+        py.detach(|| client.push_many(lent))
+    };
+    let results = pushes
+        .iter()
+        .zip(pushed)
+        .map(|(push, pushed)| match pushed {
+            Ok(report) => Ok(Pushed::from(report).into_pyobject(py)?.into_any()),
+            Err(error) => push.target.failure(py, &error),
+        });
+    results.collect()
+}
+
+/// Begins pulls in the background. Returns the job of each, and the shape of its rows.
+#[pyfunction]
+#[pyo3(signature = (link, pulls, deadline))]
+pub fn begin_pulls(
+    py: Python<'_>,
+    link: &Link,
+    pulls: Vec<PullArguments<'_>>,
+    deadline: Option<f64>,
+) -> PyResult<Vec<(Job, Vec<usize>)>> {
+    let (mut requests, mut shapes, mut last) = (Vec::new(), Vec::new(), None);
+    for arguments in pulls {
+        let Pull(
+            Target {
+                opened,
+                keys,
+                shape,
+            },
+            options,
+        ) = Pull::new(link, &arguments, deadline)?;
+        shapes.push(shape.of_rows(opened.rows.dim).sizes().to_vec());
+        requests.push(opened.request(py, Call::Pull { keys, options })?);
+        last = Some(opened);
+    }
+    let Some(opened) = last else {
+        return Ok(Vec::new());
+    };
+    Ok(opened
+        .background(py)?
+        .begin(requests)
+        .into_iter()
+        .zip(shapes)
+        .collect())
+}
+
+/// Begins pushes in the background. Returns the job of each.
+#[pyfunction]
+#[pyo3(signature = (link, pushes, deadline))]
+pub fn begin_pushes(
+    py: Python<'_>,
+    link: &Link,
+    pushes: Vec<PushArguments<'_>>,
+    deadline: Option<f64>,
+) -> PyResult<Vec<Job>> {
+    begin(py, &Push::all(link, pushes, deadline)?)
+}
+
+fn begin(py: Python<'_>, pushes: &[Push<'_>]) -> PyResult<Vec<Job>> {
+    let Some(first) = pushes.first() else {
+        return Ok(Vec::new());
+    };
+    let request = |push: &Push<'_>| {
+        let Target { opened, keys, .. } = &push.target;
+        let call = Call::Push {
+            mode: push.mode,
+            keys: keys.clone(),
+            values: opened.rows.lend(push.values.as_ref()).into(),
+            settings: push.settings.clone(),
+        };
+        opened.request(py, call)
+    };
+    let requests = pushes.iter().map(request).collect::<PyResult<_>>()?;
+    Ok(first.target.opened.background(py)?.begin(requests))
+}

@@ -1,0 +1,130 @@
+//! The numpy representation of a table's rows, and the arrays that pulls and pushes take.
+
+use mneme_client::Values;
+use mneme_proto::schema::{Dtype, TableSpec};
+use numpy::{PyArrayDescr, PyArrayDescrMethods, PyUntypedArray, PyUntypedArrayMethods};
+use pyo3::prelude::*;
+use pyo3::types::PyTuple;
+
+use crate::arrays::{Plain, Shape, is_f32, is_writeable};
+use crate::errors;
+
+/// The numpy representation of a row.
+#[derive(Debug)]
+pub struct RowType {
+    /// The table's name.
+    pub table: String,
+    pub dtype: Py<PyArrayDescr>,
+    /// Elements of a row; None where a row is one element of a dtype with a field for each plane.
+    pub dim: Option<usize>,
+    /// The elements of all planes together.
+    width: usize,
+    /// The planes' one dtype, if they have one.
+    element: Option<Dtype>,
+    pub row_bytes: usize,
+}
+
+impl RowType {
+    pub fn new(py: Python<'_>, spec: &TableSpec) -> PyResult<Self> {
+        let planes = spec.schema.planes.iter();
+        let planes: Vec<_> = planes.map(|p| (&p.name, p.dtype.word(), p.width)).collect();
+        let dtype = py
+            .import("mneme.arrays")?
+            .call_method1("row_dtype", (planes,))?;
+        let (element, width) = (spec.schema.dtype(), spec.schema.dim() as usize);
+        Ok(Self {
+            table: spec.name.clone(),
+            dtype: dtype.cast_into::<PyArrayDescr>()?.unbind(),
+            dim: element.map(|_| width),
+            width,
+            element,
+            row_bytes: spec.row_bytes() as usize,
+        })
+    }
+
+    /// The array, if it holds one row for each key in C order: as stored, or as f32.
+    fn fitting<'py>(&self, given: &Bound<'py, PyAny>, keys: &Shape) -> Option<Plain<'py>> {
+        let array = given.cast::<PyUntypedArray>().ok()?;
+        let dim = match is_f32(array) {
+            true => array.is_aligned().then_some(Some(self.width))?,
+            false => array
+                .dtype()
+                .is_equiv_to(self.dtype.bind(given.py()))
+                .then_some(self.dim)?,
+        };
+        Plain::of(array).filter(|_| array.shape() == keys.of_rows(dim).sizes())
+    }
+
+    /// Calls a function of `mneme.arrays` about an argument that does not fit as it is.
+    fn convert<'py>(
+        &self,
+        function: &str,
+        given: &Bound<'py, PyAny>,
+        keys: &Shape,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let py = given.py();
+        let shape = PyTuple::new(py, keys.of_rows(self.dim).sizes())?;
+        let arguments = (given, self.dtype.bind(py), shape, &self.table);
+        py.import("mneme.arrays")?.call_method1(function, arguments)
+    }
+
+    /// Whether an array of [`RowType::out_for`] takes rows as they are stored, and not as f32.
+    pub fn is_stored(&self, out: &Plain<'_>, keys: usize) -> bool {
+        out.bytes().len() == keys * self.row_bytes
+    }
+
+    /// The array that a pull writes to: the caller's, a view of the caller's tensor, or a new one.
+    pub fn out_for<'py>(
+        &self,
+        py: Python<'py>,
+        out: Option<&Bound<'py, PyAny>>,
+        keys: &Shape,
+    ) -> PyResult<Plain<'py>> {
+        let Some(out) = out else {
+            return Plain::new(self.dtype.bind(py), &keys.of_rows(self.dim));
+        };
+        let writeable = |out: &Bound<'py, PyAny>| {
+            let is_writeable = out.cast::<PyUntypedArray>().is_ok_and(is_writeable);
+            self.fitting(out, keys).filter(|_| is_writeable)
+        };
+        if let Some(plain) = writeable(out) {
+            return Ok(plain);
+        }
+        let view = self.convert("out_array", out, keys)?;
+        match writeable(&view) {
+            Some(plain) => Ok(plain),
+            None => Err(PyErr::from_value(self.convert(
+                "refuse_out",
+                &view,
+                keys,
+            )?)),
+        }
+    }
+
+    /// The values of a push as a plain array: the caller's own, if it is one.
+    pub fn values_for<'py>(
+        &self,
+        values: &Bound<'py, PyAny>,
+        keys: &Shape,
+    ) -> PyResult<Plain<'py>> {
+        if let Some(plain) = self.fitting(values, keys) {
+            return Ok(plain);
+        }
+        let made = self.convert("values", values, keys)?;
+        let line = "mneme.arrays.values made no plain array";
+        self.fitting(&made, keys)
+            .ok_or_else(|| errors::plain(values.py(), "MnemeError", line))
+    }
+
+    /// Borrows an array as the client's `Values`.
+    pub fn lend<'a>(&self, values: Option<&'a Plain<'_>>) -> Values<'a> {
+        let Some(plain) = values else {
+            return Values::None;
+        };
+        match (plain.floats(), self.element) {
+            (Some(numbers), _) => Values::F32(numbers),
+            (None, Some(dtype)) => Values::Of(dtype, plain.bytes()),
+            (None, None) => Values::Rows(plain.bytes()),
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! `mneme table publish --from`, and `table create --exist-ok`.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use mneme_tests::Dev;
+use mneme_tests::rows::{Rows, dense, hashed, sgd};
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+#[test]
+fn versions_are_published_while_training_goes_on() {
+    let dev = Dev::start_with(&["--nodes", "2"]);
+    let (client, mneme) = (dev.client(), dev.mneme());
+    let keys = Vec::from_iter(0..500);
+    for spec in [hashed("h", 4, sgd(1.0)), dense("d", 500, 4, sgd(1.0))] {
+        let name = spec.name.clone();
+        let train = Rows::create(&client, spec);
+        train.gradient(&keys, &[-1.0; 2000]);
+        let line = format!("table publish {name}-serve --from {name} --cast f16");
+        let is_over = AtomicBool::new(false);
+        let first = std::thread::scope(|scope| {
+            scope.spawn(|| {
+                for _ in (0..1000).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+                    train.gradient(&keys, &[-1.0; 2000]);
+                }
+            });
+            let published = mneme.json(&words(&line));
+            is_over.store(true, Ordering::Relaxed);
+            published
+        });
+        assert!(first["created"] == true && first["rows"] == 500 && first["bytes"] == 4000);
+        let served = || Rows::open(&dev.client(), &format!("{name}-serve")).pull(&keys);
+        assert!(
+            served()
+                .chunks(4)
+                .all(|row| row[0] >= 1.0 && row == [row[0]; 4])
+        );
+
+        let second = mneme.json(&words(&line));
+        assert!(second["generation"].as_u64() > first["generation"].as_u64());
+        assert_eq!(served(), train.pull(&keys));
+    }
+}
+
+#[test]
+fn a_publication_that_does_not_fit_changes_nothing() {
+    let dev = Dev::start();
+    let (client, mneme) = (dev.client(), dev.mneme());
+    let train = Rows::create(&client, hashed("train", 1, sgd(1.0)));
+    let refused = |line: &str, said: &str| {
+        mneme.refused(1, &words(&format!("table publish {line}")), &[said]);
+    };
+    refused("serve --from train", "has no rows");
+    train.assign(&[7], &[1.0]);
+    mneme.ok(&words("table publish serve --from train --cast f16"));
+    train.assign(&[8], &[1e6]);
+    refused("serve --from train --cast f16", "key 8");
+    refused("other --from train --cast f16", "key 8");
+    refused("serve --from train", "give --cast f16");
+    refused("other --from train --cast i8", "floats to floats");
+    refused("train --from serve --cast f32", "end its pushes");
+    refused("train --from train", "the table itself");
+    refused("serve --from trian", "no table 'trian'");
+    assert_eq!(client.list_tables().unwrap().len(), 2);
+    assert_eq!(Rows::open(&client, "serve").pull(&[7, 8]), [1.0, 0.0]);
+    train.gradient(&[7], &[1.0]);
+}
+
+#[test]
+fn a_table_that_exists_is_accepted_if_it_is_the_same() {
+    let dev = Dev::start();
+    let create = "table create t --kind hashed --dtype f32 --optimizer adagrad --exist-ok";
+    let made = dev.mneme().json(&words(&format!("{create} --dim 4")));
+    let again = dev
+        .mneme()
+        .json(&words(&format!("{create} --dim 4 --opt lr=0.5")));
+    assert_eq!(
+        (&made["id"], &made["optimizer"]),
+        (&again["id"], &again["optimizer"])
+    );
+    for (other, said) in [("--dim 8", "f32:4"), ("--dim 4 --opt eps=0.1", "eps=0.1")] {
+        dev.mneme().refused(
+            1,
+            &words(&format!("{create} {other}")),
+            &["exists with", said],
+        );
+    }
+}
