@@ -1,4 +1,4 @@
-//! Imports, exports and reports: what the command line does to a cluster, as a library.
+//! Imports, exports, snapshots and reports: what the command line does to a cluster, as a library.
 //!
 //! ```no_run
 //! use mneme_admin::{Export, Import};
@@ -16,6 +16,7 @@
 //! * [`import`] and [`export`] move rows between files and tables. [`capacity`] checks that they
 //!   fit.
 //! * [`Publish`] makes a sealed version from the rows of another table.
+//! * [`snapshots`] takes, restores and deletes snapshots, and writes the delta between two.
 //! * [`reports`] describes the cluster, its tables and the place of a row. [`text`] formats them.
 //!
 //! The command line and the Python package call this crate. The crate uses `mneme_client` and
@@ -30,10 +31,13 @@ pub mod export;
 pub mod import;
 pub mod keyed;
 pub mod limits;
+mod loading;
 pub mod missing;
 mod progress;
 mod publish;
 pub mod reports;
+mod s3;
+pub mod snapshots;
 pub mod text;
 
 pub use error::{ExportError, ImportError, Refused};

@@ -33,3 +33,17 @@ pub const PREVIEW_VALUES: usize = 8;
 /// How long the copies of a table are compared if the caller names no deadline. Nodes read all
 /// their rows in that time, and a table that takes pushes without a pause is given up after it.
 pub const VERIFY_DEADLINE: Duration = Duration::from_secs(60);
+
+/// The requests that a snapshot, a restore or a verification has under way for each node, or for a
+/// directory. Several let reading, hashing and waiting for the disk overlap.
+pub const SNAPSHOT_REQUESTS_PER_NODE: usize = 4;
+
+/// The most threads of a restore or a verification. With a repository each only waits for a node.
+pub const SNAPSHOT_THREADS_MAX: usize = 512;
+
+/// How often a client that writes a snapshot tells the nodes that it is alive. A node whose pushes
+/// wait gives up after three seconds.
+pub const LANES_RENEWED_EVERY: Duration = Duration::from_millis(500);
+
+/// How often a snapshot or a restore reports its progress and looks for a signal.
+pub const PROGRESS_EVERY: Duration = Duration::from_millis(100);

@@ -8,7 +8,7 @@ use mneme_client::{ClientError, Span};
 
 use crate::commands::{
     Session, bench, catalogue, cert, demo, dev, doctor, engram, export, grant, import, node, pull,
-    push, serve, status, table, whereabouts,
+    push, repository, serve, snapshot, status, table, whereabouts,
 };
 use crate::failure::{FAILED, USAGE, Usage, line, usage_line};
 use crate::log;
@@ -67,6 +67,8 @@ enum Command {
     Where(whereabouts::WhereArgs),
     Import(import::ImportCommand),
     Export(export::ExportArgs),
+    Snapshot(snapshot::SnapshotArgs),
+    Repository(repository::RepositoryArgs),
     Engram(engram::EngramArgs),
     Bench(bench::BenchArgs),
     Demo(demo::DemoArgs),
@@ -177,6 +179,8 @@ fn dispatch(command: Command, session: &Session) -> anyhow::Result<()> {
         Command::Where(args) => whereabouts::run(&args, session),
         Command::Import(args) => import::run(&args, session),
         Command::Export(args) => export::run(&args, session),
+        Command::Snapshot(args) => snapshot::run(&args, session),
+        Command::Repository(args) => repository::run(args, session),
         Command::Engram(args) => engram::run(&args, session),
         Command::Bench(args) => bench::run(&args, session),
         Command::Demo(args) => demo::run(&args, session),

@@ -41,6 +41,7 @@
 //! * `pull`: plans keys by shard and node, lets small pulls share frames, copies answers once.
 //! * `push`: merges, orders, numbers and sends, so that each part takes effect once.
 //! * `versions`: versions of sealed tables: loaded, sealed, published, rolled back.
+//!   `snapshots`: repositories, and the requests by which `mneme_admin` takes snapshots.
 //! * `maps`: the cached map of each table, and how it follows the catalogue. `router`: routes a key
 //!   to its shard and node.
 //! * `retry`: whether a failed call is tried again.
@@ -80,6 +81,7 @@ mod registered;
 mod retry;
 mod router;
 mod settings;
+mod snapshots;
 mod table;
 mod task;
 #[cfg(test)]
@@ -109,6 +111,7 @@ pub use mneme_proto::grant::{Grant, Level};
 pub use mneme_proto::ids::{NodeId, ShardIndex, TableGeneration, TableId};
 pub use mneme_proto::map::{PathKind, TableMap, TableState, Tier, TierChoice};
 pub use mneme_proto::refusal::Refusal;
+pub use mneme_proto::repository::{Repository, RepositoryChange};
 pub use mneme_proto::schema::{
     Adam, Decay, Dtype, EpsForm, Initializer, Optimizer, Plane, Rounding, RowSchema, SchemaError,
     StatePart, StepBy, TableKind, TableSpec,

@@ -58,6 +58,28 @@ pub(crate) struct NodeRoute {
     pub(crate) shared: Vec<PoolOffer>,
 }
 
+impl NodeRoute {
+    /// The route to a node, with the paths that one of its pools offers.
+    pub(crate) fn of(node: &NodeEntry, pool: Option<&Medium>, shared: Vec<PoolOffer>) -> Self {
+        let path = |kind| pool.and_then(|pool| pool.path(kind));
+        Self {
+            id: node.node,
+            incarnation: node.incarnation,
+            name: node.name.as_str().into(),
+            address: node.address.as_str().into(),
+            dead: node.dead,
+            shared,
+            cost: path(PathKind::Quic).map_or(COST_UNKNOWN, |path| path.cost),
+            rdma: path(PathKind::Rdma).map(|path| path.cost),
+            tcp: pool.and_then(TcpMode::offered),
+            local: path(PathKind::Local).map(|path| LocalOffer {
+                host: path.locator.as_str().into(),
+                cost: path.cost,
+            }),
+        }
+    }
+}
+
 /// A node's pool that can be mapped by hosts that have its device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PoolOffer {
@@ -474,24 +496,7 @@ fn shared_pools_of(map: &TableMap) -> Vec<Vec<PoolOffer>> {
 }
 
 fn nodes_of(map: &TableMap) -> Vec<Arc<NodeRoute>> {
-    let node_of = |((node, pool), shared): ((&NodeEntry, Option<&Medium>), _)| {
-        let path = |kind| pool.and_then(|pool| pool.path(kind));
-        Arc::new(NodeRoute {
-            id: node.node,
-            incarnation: node.incarnation,
-            name: node.name.as_str().into(),
-            address: node.address.as_str().into(),
-            dead: node.dead,
-            shared,
-            cost: path(PathKind::Quic).map_or(COST_UNKNOWN, |path| path.cost),
-            rdma: path(PathKind::Rdma).map(|path| path.cost),
-            tcp: pool.and_then(TcpMode::offered),
-            local: path(PathKind::Local).map(|path| LocalOffer {
-                host: path.locator.as_str().into(),
-                cost: path.cost,
-            }),
-        })
-    };
+    let node_of = |((node, pool), shared)| Arc::new(NodeRoute::of(node, pool, shared));
     let nodes = map.nodes.iter().zip(pools_of(map));
     nodes.zip(shared_pools_of(map)).map(node_of).collect()
 }

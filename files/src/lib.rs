@@ -12,6 +12,7 @@
 //! Most formats are arrays (`array`) of elements (`element`) at known places; `tensors` chooses
 //! those that make up the rows. Formats with columns share one rule for keys and values,
 //! [`columns`], and one reader of vectors in text, [`cells`]. `folder` lists the parts of a folder.
+//! A [`delta`] holds the rows that differ between two snapshots.
 //!
 //! A file is checked as a whole (header,
 //! shapes, dtypes, sizes, overlaps, holes, checksums) when it is opened, before anybody has stored
@@ -30,6 +31,7 @@ mod bad_rows;
 mod cast;
 pub mod cells;
 pub mod columns;
+pub mod delta;
 mod duplicates;
 mod element;
 #[cfg_attr(not(feature = "parquet"), allow(dead_code))]
@@ -288,7 +290,8 @@ fn open_as(
         Format::Safetensors => {
             let mut rows = tensors(safetensors::arrays(file)?)?;
             if !options.state.is_empty() {
-                rows.selection.row_seed = safetensors::row_seed(file)?;
+                let seed = safetensors::note(file, rows::ROW_SEED)?;
+                rows.selection.row_seed = seed.and_then(|text| text.parse().ok());
             }
             Ok(rows)
         }

@@ -8,7 +8,6 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
-use mneme_proto::table_options::RowSeed;
 use safetensors::Dtype as FileDtype;
 use serde::Deserialize;
 use serde::de::value::{Error as WordError, StrDeserializer};
@@ -17,7 +16,6 @@ use serde::de::{Deserializer, IntoDeserializer, MapAccess, Visitor};
 use super::FileError;
 use super::array::{Array, Source};
 use super::element::Element;
-use super::rows::ROW_SEED;
 use crate::limits::SAFETENSORS_HEADER_BYTES_MAX;
 
 /// A tensor as the header describes it.
@@ -45,15 +43,15 @@ fn header(source: &Source) -> Result<Vec<u8>, FileError> {
     Ok(json)
 }
 
-/// The seed that an export has noted in the file's metadata.
-pub(crate) fn row_seed(path: &Path) -> Result<Option<RowSeed>, FileError> {
+/// What an export has noted under this name in the file's metadata.
+pub(crate) fn note(path: &Path, name: &str) -> Result<Option<String>, FileError> {
     #[derive(Deserialize)]
     struct Header {
         #[serde(rename = "__metadata__")]
         notes: std::collections::BTreeMap<String, String>,
     }
     let header = serde_json::from_slice::<Header>(&header(&*Source::open(path)?)?).ok();
-    Ok(header.and_then(|header| header.notes.get(ROW_SEED)?.parse().ok()))
+    Ok(header.and_then(|mut header| header.notes.remove(name)))
 }
 
 /// Checks the layout of a whole file, and returns its tensors in the order of their bytes.
@@ -200,15 +198,12 @@ pub(crate) struct Written<'a> {
 
 /// The start of a file that holds `tensors` in this order, and where each one's bytes go.
 /// The data starts at a multiple of 8 B.
-pub(crate) fn write(tensors: &[Written<'_>], seed: Option<RowSeed>) -> (Vec<u8>, Vec<u64>) {
+pub(crate) fn write(tensors: &[Written<'_>], notes: &[(&str, String)]) -> (Vec<u8>, Vec<u64>) {
     let mut end = 0u64;
     let mut starts = Vec::with_capacity(tensors.len());
     let mut map = serde_json::Map::new();
-    if let Some(seed) = seed {
-        map.insert(
-            "__metadata__".into(),
-            serde_json::json!({ ROW_SEED: seed.to_string() }),
-        );
+    if !notes.is_empty() {
+        map.insert("__metadata__".into(), notes.iter().cloned().collect());
     }
     for tensor in tensors {
         let info = serde_json::json!({

@@ -117,7 +117,22 @@ impl RowWriter {
         keyed: KeyColumn,
         seed: Option<RowSeed>,
     ) -> Result<Self, FileError> {
+        Self::create_noted(path, columns, rows, keyed, seed, None)
+    }
+
+    /// As [`RowWriter::create_seeded`], with one more note for the metadata of a safetensors or
+    /// parquet file.
+    pub(crate) fn create_noted(
+        path: &Path,
+        columns: &[Column],
+        rows: u64,
+        keyed: KeyColumn,
+        seed: Option<RowSeed>,
+        note: Option<(&str, String)>,
+    ) -> Result<Self, FileError> {
         let format = Format::of(path)?;
+        let notes = seed.map(|seed| (ROW_SEED, seed.to_string()));
+        let notes = &Vec::from_iter(notes.into_iter().chain(note));
         if format == Format::Npy && columns.iter().any(Column::is_state) {
             let why = "optimizer state needs FILE.safetensors, .npz or .parquet";
             return Err(FileError::unsuitable(path, why));
@@ -138,10 +153,10 @@ impl RowWriter {
             return Err(FileError::unsuitable(path, why));
         }
         let positioned = match format {
-            Format::Safetensors => PositionedWriter::safetensors(path, columns, rows, keyed, seed),
+            Format::Safetensors => PositionedWriter::safetensors(path, columns, rows, keyed, notes),
             Format::Npy => PositionedWriter::npy(path, columns, rows, keyed),
             Format::Npz => PositionedWriter::npz(path, columns, rows, keyed, seed),
-            Format::Parquet => return Self::create_parquet(path, columns, keyed, seed),
+            Format::Parquet => return Self::create_parquet(path, columns, keyed, notes),
             _ => {
                 let why = "rows are exported to FILE.safetensors, .npy, .npz or .parquet";
                 Err(FileError::unsuitable(path, why))
@@ -155,9 +170,9 @@ impl RowWriter {
         path: &Path,
         columns: &[Column],
         keyed: KeyColumn,
-        seed: Option<RowSeed>,
+        notes: &[(&str, String)],
     ) -> Result<Self, FileError> {
-        let writer = super::parquet::Writer::create(path, columns, keyed, seed)?;
+        let writer = super::parquet::Writer::create(path, columns, keyed, notes)?;
         Ok(Self(Writer::Parquet(Box::new(writer))))
     }
 
@@ -166,7 +181,7 @@ impl RowWriter {
         path: &Path,
         _: &[Column],
         _: KeyColumn,
-        _: Option<RowSeed>,
+        _: &[(&str, String)],
     ) -> Result<Self, FileError> {
         Err(super::no_parquet(path))
     }
@@ -231,7 +246,7 @@ impl PositionedWriter {
         columns: &[Column],
         rows: u64,
         keyed: KeyColumn,
-        seed: Option<RowSeed>,
+        notes: &[(&str, String)],
     ) -> Result<Self, FileError> {
         // The keys come first, so that their 8 B elements start at a multiple of 8.
         let (name, dtype, shape, width) = match keyed {
@@ -263,7 +278,7 @@ impl PositionedWriter {
             bytes: rows * column.bytes() as u64,
         });
         let tensors: Vec<_> = keys.into_iter().chain(planes).collect();
-        let (header, starts) = safetensors::write(&tensors, seed);
+        let (header, starts) = safetensors::write(&tensors, notes);
         let of_columns = &starts[usize::from(keyed)..];
         let slots = of_columns
             .iter()

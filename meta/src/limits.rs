@@ -164,6 +164,9 @@ pub const TABLES_MAX: usize = 16_384;
 /// Grants of one table. They travel to its nodes in its map, where this many take 150 KB.
 pub const GRANTS_MAX: usize = 1024;
 
+/// Repositories of a cluster. Their list, with all grants, must fit one answer.
+pub const REPOSITORIES_MAX: usize = 32;
+
 /// Names whose certificates are revoked. Every node keeps the list, which is about 400 KB at this
 /// size.
 pub const REVOCATIONS_MAX: usize = 4096;

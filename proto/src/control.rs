@@ -18,6 +18,7 @@ use crate::map::{Descriptor, Medium};
 use crate::records::{NodeRecords, RebuildPlan};
 use crate::recovery::{CopyPosition, NodeState};
 use crate::refusal::Refusal;
+use crate::repository::{Repository, RepositoryChange};
 use crate::revocation::{Revocation, Revocations};
 use crate::schema::TableSpec;
 use crate::table_options::TableOptions;
@@ -354,6 +355,10 @@ pub enum CatalogueRequest {
     },
     /// The state of the replica sets of all replicated tables that the principal may read.
     ListCopies,
+    /// Add or remove a repository, or change a grant on it. The answer is `Done`.
+    ChangeRepository(RepositoryChange),
+    /// The repositories that the principal may read.
+    ListRepositories,
 }
 
 /// A table's sealed generations.
@@ -490,4 +495,6 @@ pub enum CatalogueResponse {
     NodeState(NodeState),
     /// The answer to `ListCopies`, ordered by table id.
     Copies(Vec<TableCopies>),
+    /// The answer to `ListRepositories`, ordered by name.
+    Repositories(Vec<Repository>),
 }

@@ -124,6 +124,9 @@ impl NodeRequest {
                 | RdmaRequest::Renew { .. }
                 | RdmaRequest::Close { .. },
             ) => return None,
+            Self::Snapshot { table, request } => (table, request.needs()),
+            // The node checks the grant on the repository.
+            Self::Repository { .. } => return None,
             Self::LocalAccess | Self::LocalHello { .. } | Self::Renew { .. } => return None,
             Self::PoolAccess | Self::PoolRenew { .. } | Self::TcpTicket => return None,
         };

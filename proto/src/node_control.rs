@@ -12,6 +12,7 @@ use crate::map::Descriptor;
 use crate::rdma::{RdmaRequest, RdmaResponse};
 use crate::recovery::{CopyDigest, Inspection, Salvaged};
 use crate::refusal::Refusal;
+use crate::snapshot::{PlaceRequest, PlaceResponse, SnapshotRequest, SnapshotResponse};
 use crate::table_options::ReplacedShard;
 
 /// A request to a node. Pulls, pushes and loads travel in data frames instead.
@@ -122,6 +123,13 @@ pub enum NodeRequest {
     Digests { table: TableId },
     /// Get a ticket for one TCP connection without encryption.
     TcpTicket,
+    /// Take or restore a snapshot of a table's shards on this node.
+    Snapshot {
+        table: TableId,
+        request: SnapshotRequest,
+    },
+    /// About the snapshots in a repository.
+    Repository { name: String, request: PlaceRequest },
 }
 
 /// A response from a node.
@@ -183,4 +191,8 @@ pub enum NodeResponse {
     Digests(Vec<CopyDigest>),
     /// The answer to `TcpTicket`. The ticket is good once and for a few seconds.
     TcpTicket { ticket: [u8; 32] },
+    /// The answer to `Snapshot`.
+    Snapshot(SnapshotResponse),
+    /// The answer to `Repository`.
+    Repository(PlaceResponse),
 }

@@ -183,6 +183,10 @@ pub enum Refusal {
     /// Two string ids have the same key.
     #[error("id {pushed:?} has the same 64-bit hash as {stored:?}: rename one of them")]
     IdCollision { stored: String, pushed: String },
+    /// A snapshot was aborted, or its files cannot be written or read. A restore may have stored
+    /// some rows.
+    #[error("{why}")]
+    Snapshot { why: String },
 }
 
 impl Refusal {

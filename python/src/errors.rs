@@ -18,6 +18,10 @@ thread_local! {
 
 /// Runs Python's signal handlers while the main thread waits. A handler that raises ends the call.
 pub const SIGNALS: Interrupt = Interrupt(|| {
+    // The threads that write a snapshot share the client, and must never take the GIL.
+    if std::thread::current().name() == Some(mneme_admin::snapshots::THREAD_NAME) {
+        return false;
+    }
     // An interpreter that is shutting down runs no handlers.
     let handled = Python::try_attach(|py| py.check_signals());
     match handled {

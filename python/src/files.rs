@@ -49,6 +49,8 @@ pub struct Options {
     #[pyo3(item)]
     dry_run: bool,
     #[pyo3(item)]
+    delta: bool,
+    #[pyo3(item)]
     deadline: Option<f64>,
 }
 
@@ -152,6 +154,7 @@ impl Options {
             .skip_bad_rows(self.skip_bad_rows)
             .replace(self.replace)
             .dry_run(self.dry_run)
+            .delta(self.delta)
             .state(self.state)
             .create(self.create)
             .replicas(self.replicas)
@@ -162,12 +165,12 @@ impl Options {
     }
 }
 
-fn json(py: Python<'_>, report: &impl serde::Serialize) -> PyResult<String> {
+pub fn json(py: Python<'_>, report: &impl serde::Serialize) -> PyResult<String> {
     serde_json::to_string(report).map_err(|error| errors::plain(py, "InvalidError", error))
 }
 
 /// The message of an error, with terminal control characters escaped.
-fn line(error: &impl ToString) -> String {
+pub fn line(error: &impl ToString) -> String {
     mneme_admin::text::plain(&error.to_string()).into_owned()
 }
 

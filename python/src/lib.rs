@@ -4,7 +4,7 @@
 //! * `table`, `many`: pulls and pushes of one table, and of several. `rows`: the arrays that they
 //!   take. `arrays`, `dlpack`: the memory of arrays and of tensors, the only unsafe code.
 //! * `jobs`, `notifier`: background calls, and notifying an event loop of their end.
-//! * `engram`: row lookup by tokens. `files`: import and export.
+//! * `engram`: row lookup by tokens. `files`: import and export. `snapshots`: also repositories.
 //! * `errors`: the client's errors as the package's exceptions. `resume`: failed pushes.
 //! * `spec`: the specs of new tables.
 //!
@@ -34,6 +34,7 @@ mod registered;
 mod resume;
 mod rows;
 mod scan;
+mod snapshots;
 mod spec;
 mod table;
 
@@ -72,6 +73,10 @@ mod _mneme {
     use crate::resume::FailedPush;
     #[pymodule_export]
     use crate::scan::Scan;
+    #[pymodule_export]
+    use crate::snapshots::{
+        PendingSnapshot, Snapshots, grant_repository, list_repositories, set_repository,
+    };
     #[pymodule_export]
     use crate::table::{Pushed, Table};
 

@@ -7,6 +7,7 @@
 //! * [`replica`] drives a shard's log, also sans-io: it replicates entries and commits them.
 //! * [`log`] keeps entries and checkpoints on disk, and recovers shards from them.
 //! * [`tables`] is what a request finds: immutable views of tables, with their grants and limits.
+//! * `snapshots` has the points of the snapshots that are being taken, and gives their rows.
 //! * [`engine`] turns a frame into its answer.
 //! * [`sharing`] hands regions to clients on the node's host, under leases, and keeps dropped ones
 //!   until nobody can be reading them. For other hosts it keeps queue pairs and registered memory.
@@ -17,7 +18,7 @@
 //! * `start` puts them together.
 //!
 //! *Who calls it.* `cli` starts nodes ([`Node::start`]); `benches` drives [`shard`] in process. It
-//! imports `proto`, `memory` and `net`, never `meta`: the catalogue is a peer on a link.
+//! imports `proto`, `memory`, `net` and `snapshot`, never `meta`: the catalogue is a peer on a link.
 //!
 //! *What it promises.*
 //!
@@ -51,6 +52,7 @@ mod resources;
 mod service;
 pub mod shard;
 pub mod sharing;
+mod snapshots;
 mod start;
 pub mod tables;
 #[cfg(test)]

@@ -297,6 +297,41 @@ pub const PROBE_BYTES: u64 = 1 << 20;
 /// Rows read in each step of a probe.
 pub const PROBE_ROWS: usize = 2048;
 
+/// The bytes that a snapshot copies while it holds a shard's lock, which takes some tens of µs.
+pub const CAPTURED_BYTES_AT_ONCE: usize = 256 << 10;
+
+/// The rows that one lane of a snapshot may have saved before pushes to its table wait. A quarter
+/// of it is written before the lane's walk goes on.
+pub const LANE_SAVED_BYTES_MAX: usize = 32 << 20;
+
+/// How long pushes wait for a lane whose client is alive. The snapshot then fails.
+pub const LANE_FULL_MAX_MS: u64 = 10_000;
+
+/// How long pushes wait for a lane after its client's last request. It is below the default deadline
+/// of a push, so that a backup job which was killed or paused fails no push.
+pub const LANE_SILENT_MAX_MS: u64 = 3_000;
+
+/// How long a lane is kept after its client's last request, while no push waits for it.
+pub const LANE_IDLE_MS: u64 = 60_000;
+
+/// How long a `Poll` waits for a lane that the node writes.
+pub const LANE_POLL_WAIT: Duration = Duration::from_millis(250);
+
+/// The lanes of all snapshots on a node. Each has a thread and its saved rows.
+pub const LANES_MAX: usize = 256;
+
+/// The lanes of one table on a node, enough for four snapshots at a time.
+pub const LANES_PER_TABLE_MAX: usize = 16;
+
+/// How much lower the priority of a thread that writes a lane is, so that pulls come first.
+pub const LANE_NICENESS: i32 = 10;
+
+/// Requests that read rows from repositories at the same time. Each has a thread.
+pub const REPOSITORY_READERS_MAX: usize = 8;
+
+/// The chunks in one step of a restore, which then takes about a second from a fast disk.
+pub const RESTORED_CHUNKS_AT_ONCE: u64 = 256;
+
 /// Threads of the background runtime: one may be busy making a shard while another renews the
 /// lease.
 pub const BACKGROUND_THREADS: usize = 2;

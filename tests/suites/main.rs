@@ -32,6 +32,7 @@ mod released;
 mod replaced;
 mod replicas;
 mod retries;
+mod snapshots;
 mod storm;
 mod threads;
 mod versions;

@@ -8,6 +8,6 @@ mod sizes;
 
 pub use cluster::check_cluster;
 pub use nodes::{for_keys, for_version};
-pub(crate) use nodes::{for_replacement, plan_version};
+pub(crate) use nodes::{for_replacement, for_replacement_of, plan_version, plan_version_of};
 pub(crate) use quota::within_limits;
 pub use sizes::{check_copies, check_tier, free_bytes, page_bytes, table_bytes};

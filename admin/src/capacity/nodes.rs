@@ -101,13 +101,28 @@ pub(crate) fn plan_version<'k>(
     keys: impl Iterator<Item = &'k u64>,
     replace_previous: bool,
 ) -> Result<Option<Bytes>, ImportError> {
+    let counts = match table.spec().dense_layout() {
+        Some(_) => Vec::new(),
+        None => table.rows_per_shard(keys)?,
+    };
+    plan_version_of(client, table, rows, counts, replace_previous)
+}
+
+/// [`plan_version`], given the rows of each shard of a hashed table.
+pub(crate) fn plan_version_of(
+    client: &Client,
+    table: &Table,
+    rows: u64,
+    counts: Vec<u64>,
+    replace_previous: bool,
+) -> Result<Option<Bytes>, ImportError> {
     let map = table.map();
     let dense = map.spec.dense_layout().map(|layout| layout.with_rows(rows));
     let rows = match dense {
         Some(layout) => (0..map.spec.shards)
             .map(|s| layout.rows_of_shard(s))
             .collect(),
-        None => table.rows_per_shard(keys)?,
+        None => counts,
     };
     let mut wanted = Bytes::new();
     for (shard, rows) in (0..).zip(rows) {
@@ -140,6 +155,16 @@ pub(crate) fn for_replacement<'k>(
     rows: u64,
     keys: impl Iterator<Item = &'k u64>,
 ) -> Result<(), ImportError> {
+    for_replacement_of(client, table, rows, table.rows_per_shard(keys)?)
+}
+
+/// [`for_replacement`], given a count for each shard. Those of a dense table are not used.
+pub(crate) fn for_replacement_of(
+    client: &Client,
+    table: &Table,
+    rows: u64,
+    counts: Vec<u64>,
+) -> Result<(), ImportError> {
     let (spec, report) = (table.spec(), table.describe()?);
     let map = table.map();
     let (mut fit, copies) = (client.status()?.nodes, map.options.copies());
@@ -163,7 +188,7 @@ pub(crate) fn for_replacement<'k>(
     let dense = spec.dense_layout();
     let is_hashed = dense.is_none();
     let mut wanted = Bytes::new();
-    for (index, rows) in (0..).zip(table.rows_per_shard(keys)?) {
+    for (index, rows) in (0..).zip(counts) {
         let is_served = report.shards.iter().any(|served| served.shard.0 == index);
         let rows = dense.map_or(rows, |layout| layout.rows_of_shard(index));
         let mut nodes = Vec::from_iter(nodes_of(&map, index));

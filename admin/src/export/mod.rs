@@ -20,6 +20,7 @@ use serde::Serialize;
 
 use crate::limits::LONG_STEP_DEADLINE;
 use crate::missing::{missing_line, missing_shards};
+use crate::s3::LocalCopy;
 use crate::text::{bytes, of, shards_text};
 use crate::{ExportError, Progress, keyed};
 
@@ -83,7 +84,8 @@ impl Exported {
 
 impl Export {
     /// An export to `file`, whose extension gives the format. An existing file is replaced once the
-    /// new one is complete.
+    /// new one is complete. `file` may be an `s3://` URL, which is written with the credentials in
+    /// this process's environment.
     pub fn new(file: impl Into<PathBuf>) -> Self {
         Self {
             file: file.into(),
@@ -124,6 +126,31 @@ impl Export {
     /// # Errors
     /// [`ExportError`]; the file is then unchanged.
     pub fn run_with(
+        &self,
+        table: &Table,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<Exported, ExportError> {
+        self.through_copy(|export| export.write_all(table, progress))
+    }
+
+    /// Calls `write` with this export, or for an S3 URL with one to a local copy that is uploaded.
+    fn through_copy(
+        &self,
+        write: impl FnOnce(&Self) -> Result<Exported, ExportError>,
+    ) -> Result<Exported, ExportError> {
+        let Some(copy) = LocalCopy::to_write(&self.file)? else {
+            return write(self);
+        };
+        Format::of(&self.file)?;
+        let mut exported = write(&Self {
+            file: copy.path.clone(),
+            ..self.clone()
+        })?;
+        copy.upload(&mut exported.files)?;
+        Ok(exported)
+    }
+
+    fn write_all(
         &self,
         table: &Table,
         progress: &mut dyn FnMut(Progress),
@@ -172,7 +199,9 @@ impl Export {
         options: PullOptions,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Exported, ExportError> {
-        write(self, table, &table.map(), Some(keys), options, progress)
+        self.through_copy(|export| {
+            write(export, table, &table.map(), Some(keys), options, progress)
+        })
     }
 }
 

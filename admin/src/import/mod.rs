@@ -3,6 +3,7 @@
 //! [`Import::check`] finds every fault of the file before a row is sent. If storing then fails, a
 //! sealed version stays unpublished, and a table that was created for the import is dropped.
 
+mod delta;
 mod finite;
 mod options;
 mod report;
@@ -21,16 +22,45 @@ pub use report::{Imported, PreviewRow};
 pub use source::elements;
 pub use target::find;
 
+use crate::s3::LocalCopy;
 use crate::{ImportError, Progress};
-use source::Source;
+use delta::Delta;
+use source::{OnProgress, Source};
 
 /// An import whose file has been checked. Nothing is stored yet.
 #[must_use]
 pub struct CheckedImport<'a> {
-    import: &'a Import,
+    /// The options, with the paths of local copies in place of S3 URLs.
+    import: Import,
+    copies: Vec<LocalCopy>,
     client: &'a Client,
     existing: Option<TableSummary>,
-    source: Source,
+    contents: Contents,
+}
+
+/// What the file holds.
+enum Contents {
+    Rows(Box<Source>),
+    Delta(Box<Delta>),
+}
+
+impl Contents {
+    fn open(import: &Import, existing: Option<&TableSummary>) -> Result<Self, ImportError> {
+        if let Some(table) = existing.filter(|_| import.delta) {
+            return Ok(Self::Delta(Delta::open(import, table)?.into()));
+        }
+        delta::refuse_as_rows(&import.file)?;
+        let source = Source::open(import, existing.map(|table| &table.spec))?;
+        // The parts of a folder may be deltas too.
+        let mut parts = source.file.selection().files.iter();
+        parts.try_for_each(|part| delta::refuse_as_rows(part))?;
+        Ok(Self::Rows(source.into()))
+    }
+}
+
+/// Makes an error name S3 URLs instead of their local copies.
+fn explain(copies: &[LocalCopy], error: ImportError) -> ImportError {
+    copies.iter().fold(error, |error, copy| copy.explain(error))
 }
 
 impl Import {
@@ -50,12 +80,20 @@ impl Import {
     pub fn check<'a>(&'a self, client: &'a Client) -> Result<CheckedImport<'a>, ImportError> {
         self.validate()?;
         let existing = target::existing(self, client)?;
-        let source = Source::open(self, existing.as_ref().map(|table| &table.spec))?;
+        let (mut import, mut copies) = (self.clone(), Vec::new());
+        for path in [&mut import.file].into_iter().chain(&mut import.keys) {
+            if let Some(copy) = LocalCopy::of(path)? {
+                path.clone_from(&copy.path);
+                copies.push(copy);
+            }
+        }
+        let contents = Contents::open(&import, existing.as_ref());
         Ok(CheckedImport {
-            import: self,
+            contents: contents.map_err(|error| explain(&copies, error))?,
+            import,
+            copies,
             client,
             existing,
-            source,
         })
     }
 }
@@ -72,12 +110,30 @@ impl CheckedImport<'_> {
         self,
         progress: &mut dyn FnMut(Progress) -> ControlFlow<()>,
     ) -> Result<Imported, ImportError> {
-        let Self {
-            import,
-            client,
-            existing,
-            mut source,
-        } = self;
+        let (import, client) = (&self.import, self.client);
+        let stored = match self.contents {
+            Contents::Rows(source) => import.store_rows(client, self.existing, *source, progress),
+            Contents::Delta(delta) => delta.apply(import, client, progress),
+        };
+        let mut report = stored.map_err(|error| explain(&self.copies, error))?;
+        for copy in &self.copies {
+            for file in report.files.iter_mut().chain(&mut report.left_out_files) {
+                *file = copy.in_words(&file.to_string_lossy()).into();
+            }
+        }
+        Ok(report)
+    }
+}
+
+impl Import {
+    fn store_rows(
+        &self,
+        client: &Client,
+        existing: Option<TableSummary>,
+        mut source: Source,
+        progress: OnProgress<'_>,
+    ) -> Result<Imported, ImportError> {
+        let import = self;
         target::fits(import, client, existing.as_ref(), &source)?;
         let mut report = Imported::of(import, &source);
         report.replicas = import.replicas.unwrap_or(0);

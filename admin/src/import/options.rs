@@ -37,11 +37,13 @@ pub struct Import {
     pub(super) skip_bad_rows: bool,
     pub(super) replace: bool,
     pub(super) dry_run: bool,
+    pub(super) delta: bool,
     pub(super) deadline: Option<Duration>,
 }
 
 impl Import {
-    /// An import of `file` into the table `name` of the client's tenant.
+    /// An import of `file` into the table `name` of the client's tenant. `file` may be an `s3://`
+    /// URL, which is read with the credentials in this process's environment.
     pub fn new(name: impl Into<String>, file: impl Into<PathBuf>) -> Self {
         Self {
             name: name.into(),
@@ -66,6 +68,7 @@ impl Import {
             skip_bad_rows: false,
             replace: false,
             dry_run: false,
+            delta: false,
             deadline: Some(LONG_STEP_DEADLINE),
         }
     }
@@ -210,6 +213,13 @@ impl Import {
         Self { dry_run, ..self }
     }
 
+    /// Applies a delta from [`DeltaExport`](crate::snapshots::DeltaExport): in place to a mutable
+    /// table, and as a new version to a sealed one. The table must hold the rows of the delta's
+    /// earlier snapshot.
+    pub fn delta(self, delta: bool) -> Self {
+        Self { delta, ..self }
+    }
+
     /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].
     pub fn deadline(self, deadline: Option<Duration>) -> Self {
         Self {
@@ -224,9 +234,22 @@ impl Import {
             .min_replicas(self.min_replicas.unwrap_or(1))
     }
 
+    /// Whether an option chooses or converts rows, or makes or empties the table.
+    fn shapes_rows(&self) -> bool {
+        let chooses = self.tensor.is_some() || self.keys.is_some() || !self.values.is_empty();
+        let converts = self.dtype.or(self.cast).is_some() || self.key_type.is_some();
+        let skips = self.no_keys || self.skip_bad_rows || self.on_duplicate != OnDuplicate::Refuse;
+        chooses || converts || skips || self.create || self.replace
+    }
+
     /// Refuses options that exclude each other, and options that lack the one they need.
     pub(super) fn validate(&self) -> Result<(), ImportError> {
         let conflicts = [
+            (
+                self.delta && self.shapes_rows(),
+                "a delta is applied as it is, to a table that exists: leave out --create, \
+                 --replace, and the options that choose or convert rows",
+            ),
             (
                 self.tensor.is_some() && !self.values.is_empty(),
                 "--tensor and --values: only one can be given",

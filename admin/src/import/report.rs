@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use mneme_files::delta::DeltaNote;
 use mneme_files::listed;
 use mneme_proto::numeric::widen;
 use serde::{Serialize, Serializer};
@@ -72,6 +73,15 @@ pub struct Imported {
     /// The seed of the initializer that the table took from the file, as `SEED:SALT`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub row_seed: Option<String>,
+    /// The snapshot that a delta leads to.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<String>,
+    /// The keys that a delta deleted.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub deleted_rows: u64,
+    /// Whether the table held the result of a delta before, so that nothing was stored.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub already_applied: bool,
     /// What the user should check.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -221,9 +231,45 @@ impl Imported {
         }
     }
 
+    /// Creates the report on a delta, still without its counts.
+    pub(super) fn of_delta(import: &Import, note: &DeltaNote, is_sealed: bool) -> Self {
+        let state = match import {
+            Import { dry_run: true, .. } => DRY_RUN,
+            Import {
+                no_publish: true, ..
+            } => "waiting",
+            _ if is_sealed => "sealed",
+            _ => "mutable",
+        };
+        Self {
+            snapshot: Some(note.until.snapshot.clone()),
+            dim: note.schema.dim().into(),
+            files: vec![import.file.clone()],
+            ..Self::new(&import.name, 0, 0, state, 0)
+        }
+    }
+
+    fn delta_text(&self, snapshot: &str) -> String {
+        let (table, version) = (&self.table, self.generation);
+        let (set, deleted) = (of(self.rows, "row"), of(self.deleted_rows, "row"));
+        let outcome = match self.state {
+            _ if self.already_applied => {
+                return format!("table '{table}' is at snapshot '{snapshot}' already");
+            }
+            DRY_RUN => "dry run, nothing was stored".into(),
+            "waiting" => format!("version {version} waits for `mneme table publish {table}`"),
+            "sealed" => format!("version {version} is published"),
+            _ => "applied in place".into(),
+        };
+        format!("table '{table}' to snapshot '{snapshot}': {set} set, {deleted} deleted; {outcome}")
+    }
+
     /// The report as human-readable text.
     #[must_use]
     pub fn text(&self) -> String {
+        if let Some(snapshot) = &self.snapshot {
+            return self.delta_text(snapshot);
+        }
         let head = match self.state {
             DRY_RUN => self.plan_text(),
             _ => format!("{}{}", self.summary(), self.values_text()),

@@ -191,7 +191,7 @@ pub(super) fn existing(
             let table = name.clone();
             Err(Refused::new(line, Refusal::TableExists { table }).into())
         }
-        Some(table) if table.state == TableState::Sealed && !import.seal => {
+        Some(table) if table.state == TableState::Sealed && !import.seal && !import.delta => {
             let refusal = Refusal::TableState {
                 table: name.clone(),
                 state: "sealed".into(),
@@ -210,6 +210,9 @@ pub(super) fn existing(
         }
         None if !import.create || import.state => {
             let remedy = match (import.state, import.replace) {
+                _ if import.delta => {
+                    "`mneme snapshot restore` makes the table that a delta changes"
+                }
                 (true, _) => {
                     "--state needs a table that has the optimizer, so make it with `mneme table \
                      create`, then import without --create"

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use mneme_admin::Export;
+use mneme_admin::snapshots::{DeltaExport, SnapshotRef};
 
 use super::Session;
 use super::import::with_progress;
@@ -17,7 +18,7 @@ use super::import::with_progress;
 pub struct ExportArgs {
     /// The table.
     name: String,
-    /// The file; what is there is replaced once the new one is complete.
+    /// The file, or its s3:// URL; what is there is replaced once the new one is complete.
     file: PathBuf,
     /// Write the optimizer state too, as `state_acc`, `state_m` and so on; not to .npy.
     #[arg(long)]
@@ -26,6 +27,18 @@ pub struct ExportArgs {
     /// their keys.
     #[arg(long)]
     partial: bool,
+    /// Write a delta for `import --delta`: the rows that differ between this snapshot (PLACE@NAME)
+    /// and that of --until. The table itself is not read.
+    #[arg(
+        long,
+        value_name = "SNAPSHOT",
+        requires = "until",
+        conflicts_with = "partial"
+    )]
+    since: Option<SnapshotRef>,
+    /// The later snapshot of a delta: PLACE@NAME, or PLACE for the newest.
+    #[arg(long, value_name = "SNAPSHOT", requires = "since")]
+    until: Option<SnapshotRef>,
 }
 
 /// Runs the command.
@@ -33,6 +46,12 @@ pub struct ExportArgs {
 /// # Errors
 /// [`mneme_admin::ExportError`], or the table cannot be opened.
 pub fn run(args: &ExportArgs, session: &Session) -> anyhow::Result<()> {
+    if let (Some(since), Some(until)) = (args.since.clone(), args.until.clone()) {
+        let export = DeltaExport::new(&args.name, &args.file, since, until).state(args.state);
+        let client = export.needs_client().then(|| session.client());
+        let exported = export.run(client.transpose()?.as_ref())?;
+        return Ok(session.output.print(&exported, || exported.text())?);
+    }
     let (client, table) = session.table(&args.name)?;
     let export = Export::new(&args.file)
         .state(args.state)

@@ -23,8 +23,8 @@ pub struct GrantArgs {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum LevelWord {
-    /// Pull, scan, export, describe.
+pub(super) enum LevelWord {
+    /// Pull, scan, export, describe, take snapshots.
     Read,
     /// Also push, create rows, import, publish, roll back.
     Write,
@@ -35,7 +35,7 @@ enum LevelWord {
 }
 
 impl LevelWord {
-    const fn level(self) -> Option<Level> {
+    pub(super) const fn level(self) -> Option<Level> {
         match self {
             Self::Read => Some(Level::Read),
             Self::Write => Some(Level::Write),

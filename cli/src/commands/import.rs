@@ -47,6 +47,10 @@ pub struct ImportCommand {
     /// Store nothing; print what would be taken, and the first rows.
     #[arg(long)]
     dry_run: bool,
+    /// Apply a delta of `export --since`: in place to a mutable table, as a new version to a sealed
+    /// one. The table must hold the rows of the delta's earlier snapshot.
+    #[arg(long)]
+    delta: bool,
     #[command(flatten)]
     copies: CopyArgs,
 }
@@ -56,7 +60,7 @@ pub struct ImportCommand {
 pub struct ImportArgs {
     /// The table.
     pub name: String,
-    /// The file or folder: a 2-D array, a row of it a row of the table.
+    /// The file or folder, or its s3:// URL: a 2-D array, a row of it a row of the table.
     pub file: PathBuf,
     /// The tensor or column that holds the rows, where there are several, or a prefix of its name.
     #[arg(long, value_name = "T")]
@@ -170,6 +174,7 @@ pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
         .replicas(command.copies.replicas)
         .min_replicas(command.copies.min_replicas)
         .dry_run(command.dry_run)
+        .delta(command.delta)
         .deadline(session.deadline);
     let checked = import.check(&client)?;
     // Until here a signal ends the process at once, because there is nothing to undo.

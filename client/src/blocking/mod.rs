@@ -15,6 +15,7 @@ mod many;
 mod recover;
 mod resume;
 mod scan;
+mod snapshots;
 mod strings;
 
 use std::sync::Arc;
@@ -46,6 +47,8 @@ use crate::versions::load::{LoadAt, LoadRows};
 use drive::Driver;
 pub use engram::{Engram, Ticket};
 pub use scan::Scan;
+#[doc(hidden)] // for `mneme_admin`
+pub use snapshots::Node;
 
 /// [`crate::Client`] for blocking callers.
 #[derive(Debug, Clone)]

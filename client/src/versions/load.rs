@@ -21,6 +21,7 @@ use super::seal::sealed_of;
 use crate::error::ClientError;
 use crate::limits::{FRAMES_IN_FLIGHT, PUSH_FRAME_BYTES, made_within};
 use crate::router::Router;
+use crate::snapshots::NodeShards;
 use crate::table::Table;
 use crate::table::strings::to_store;
 
@@ -197,6 +198,16 @@ impl Loader {
     #[must_use]
     pub fn generation(&self) -> TableGeneration {
         self.generation
+    }
+
+    /// The nodes that make copies of the version.
+    pub(crate) fn nodes(&self) -> Vec<NodeShards> {
+        let node = |node: &Participant| NodeShards {
+            route: node.route.clone(),
+            table: Some(self.table.clone()),
+            shards: node.shards.clone(),
+        };
+        self.nodes.all().map(node).collect()
     }
 
     /// Sends rows, `row_bytes` each; they are copied. See [`Loader::put_bytes`].

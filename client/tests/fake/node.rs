@@ -555,6 +555,8 @@ impl State {
             NodeRequest::Inspect { .. }
             | NodeRequest::Salvage { .. }
             | NodeRequest::TcpTicket
+            | NodeRequest::Snapshot { .. }
+            | NodeRequest::Repository { .. }
             | NodeRequest::Digests { .. } => NodeResponse::Refused(too_new),
             NodeRequest::LocalAccess if self.local.get().is_some() => NodeResponse::LocalAccess {
                 socket: self.local.get().expect("it has one").name.clone(),

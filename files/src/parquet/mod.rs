@@ -39,6 +39,13 @@ struct PlaneNote {
     dim: u32,
 }
 
+/// What an export has noted under this name in the file's metadata.
+pub(super) fn note(path: &Path, name: &str) -> Result<Option<String>, FileError> {
+    Ok(footer::ParquetFile::open(path)?
+        .note(name)
+        .map(str::to_owned))
+}
+
 /// An error of the decoder about a file.
 fn damaged(path: &Path) -> impl FnOnce(ParquetError) -> FileError + '_ {
     move |error| FileError::malformed(path, "parquet", error.to_string())

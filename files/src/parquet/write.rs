@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mneme_proto::schema::Dtype;
-use mneme_proto::table_options::RowSeed;
 use parquet::basic::{Compression, LogicalType, Repetition, Type as Physical};
 use parquet::data_type::{
     ByteArray, ByteArrayType, DataType, FixedLenByteArray, FixedLenByteArrayType, FloatType,
@@ -22,7 +21,7 @@ use parquet::schema::types::{Type, TypePtr};
 use super::{PLANES, PlaneNote};
 use crate::limits::PARQUET_GROUP_BYTES;
 use crate::pending::Pending;
-use crate::rows::{KEYS, ROW_SEED};
+use crate::rows::KEYS;
 use crate::{Column, FileError, Form, KeyColumn, RowKeys};
 
 /// A file being written. Rows gather until a row group of them is full.
@@ -121,7 +120,7 @@ impl Writer {
         path: &Path,
         columns: &[Column],
         keyed: KeyColumn,
-        seed: Option<RowSeed>,
+        more_notes: &[(&str, String)],
     ) -> Result<Self, FileError> {
         let note = |column: &Column| PlaneNote {
             name: column.name.clone(),
@@ -130,8 +129,8 @@ impl Writer {
         };
         let notes: Vec<PlaneNote> = columns.iter().map(note).collect();
         let notes = serde_json::to_string(&notes).expect("plain values are JSON");
-        let seed = seed.map(|seed| KeyValue::new(ROW_SEED.into(), seed.to_string()));
-        let notes = [Some(KeyValue::new(PLANES.into(), notes)), seed];
+        let notes = std::iter::once((PLANES, notes)).chain(more_notes.iter().cloned());
+        let notes = notes.map(|(name, text)| KeyValue::new(name.into(), text));
         // Rows do not compress and do not repeat, so compression and dictionaries are off.
         let properties = WriterProperties::builder()
             .set_created_by(
@@ -140,7 +139,7 @@ impl Writer {
             .set_compression(Compression::UNCOMPRESSED)
             .set_dictionary_enabled(false)
             .set_statistics_enabled(EnabledStatistics::None)
-            .set_key_value_metadata(Some(notes.into_iter().flatten().collect()))
+            .set_key_value_metadata(Some(notes.collect()))
             .build();
         let schema = schema(columns, keyed).map_err(failed(path))?;
         let pending = Pending::create(path, &[])?;

@@ -134,7 +134,7 @@ fn a_prefix_names_a_tensor() {
     };
     let (mut bytes, _) = safetensors::write(
         &["h.1.weight", "h.10.weight", "wte.weight"].map(tensor),
-        None,
+        &[],
     );
     bytes.extend([1, 2, 3]);
     let of = |name| {

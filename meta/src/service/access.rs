@@ -54,6 +54,8 @@ pub(super) fn word(request: &CatalogueRequest) -> &'static str {
         CatalogueRequest::ReplaceLostShards { .. } => "replace_lost_shards",
         CatalogueRequest::RemoveCopies { .. } => "remove_copies",
         CatalogueRequest::ListCopies => "list_copies",
+        CatalogueRequest::ChangeRepository(_) => "change_repositories",
+        CatalogueRequest::ListRepositories => "list_repositories",
     }
 }
 
@@ -75,6 +77,7 @@ pub(super) const fn takes_effect_once(request: &CatalogueRequest) -> bool {
             | CatalogueRequest::RemoveNode { .. }
             | CatalogueRequest::RenameNode { .. }
             | CatalogueRequest::ReplaceLostShards { .. }
+            | CatalogueRequest::ChangeRepository(_)
             | CatalogueRequest::Revoke(_)
             | CatalogueRequest::Unrevoke { .. }
     )
@@ -112,6 +115,8 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         Ask::Hello | Ask::ListTables | Ask::ListCopies | Ask::Watch { .. } | Ask::Status => {
             Rule::Anyone
         }
+        Ask::ListRepositories => Rule::Anyone,
+        Ask::ChangeRepository(_) => Rule::Admins,
         Ask::Register(registration) => Rule::NodeNamed(&registration.name),
         Ask::Remember(records) => Rule::NodeNamed(&records.entry.name),
         Ask::Heartbeat { node, .. }

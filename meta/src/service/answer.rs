@@ -233,6 +233,7 @@ impl Member {
             }
             Ask::ListTables => Ok(self.list_tables(peer)),
             Ask::ListCopies => Ok(self.list_copies(peer)),
+            Ask::ListRepositories => Ok(self.list_repositories(peer)),
             Ask::Versions { table } => self.versions(&table),
             Ask::GetMap { table } => Ok(CatalogueResponse::Map(self.encoded_map(peer, &table)?)),
             Ask::Watch { from, wait_ms } => self.watch(peer, from, wait_ms).await,
@@ -276,6 +277,7 @@ impl Member {
             Ask::RestoreMutable { table } => Command::RestoreMutable { table },
             Ask::ReleaseMutable { table } => Command::ReleaseMutable { table },
             Ask::RemoveNode { name } => Command::RemoveNode { name },
+            Ask::ChangeRepository(change) => Command::ChangeRepository(change),
             Ask::RenameNode { from, to } => Command::RenameNode { from, to },
             Ask::ReplaceLostShards { table } => self.replace_lost_command(table)?,
             Ask::Publish {

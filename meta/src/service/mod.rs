@@ -14,6 +14,7 @@ mod member;
 mod membership;
 mod placing;
 mod rebuild;
+mod repositories;
 mod revocations;
 mod rounds;
 mod shared_maps;

@@ -12,6 +12,7 @@ use mneme_proto::ids::{
 };
 use mneme_proto::recovery::CopyPosition;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::repository::RepositoryChange;
 use mneme_proto::revocation::Revocation;
 use mneme_proto::schema::TableSpec;
 use mneme_proto::table_options::TableOptions;
@@ -243,6 +244,8 @@ pub enum Command {
         /// The copies.
         copies: Vec<CopyRemoval>,
     },
+    /// Adds or removes a repository, or changes a grant on it.
+    ChangeRepository(RepositoryChange),
 }
 
 /// What applying a command answers.

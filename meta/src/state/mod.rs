@@ -23,6 +23,7 @@ pub mod record;
 mod replaced;
 pub mod replica_set;
 mod report;
+mod repositories;
 mod revocations;
 mod stored_spec;
 mod tables;
@@ -32,6 +33,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use mneme_proto::control::{Change, TableRef};
 use mneme_proto::ids::{ClusterId, Generation, Incarnation, NodeId, Revision, TableId};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::repository::Repository;
 use mneme_proto::revocation::Revocations;
 use serde::{Deserialize, Serialize};
 
@@ -87,6 +89,8 @@ pub struct State {
     term: u64,
     #[serde(deserialize_with = "mneme_proto::since::version::<2, _, _>")]
     revocations: Revocations,
+    #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
+    repositories: Vec<Repository>,
     #[serde(skip)]
     feeds: Feeds,
 }
@@ -154,6 +158,7 @@ impl State {
             Command::Rebuild(rebuilt) => self.rebuild(rebuilt),
             Command::Revoke { revocation, now_ms } => self.revoke(revocation, now_ms),
             Command::Unrevoke { name } => self.unrevoke(&name),
+            Command::ChangeRepository(change) => self.change_repository(change),
             Command::ChangeSet(change) => self.change_set(change),
             Command::Promote(promotions) => Ok(self.promote(&promotions)),
             Command::RemoveCopies { by, table, copies } => self.remove_copies(by, table, &copies),

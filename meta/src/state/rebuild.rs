@@ -98,6 +98,7 @@ impl State {
                 .collect(),
             creates: std::mem::take(&mut self.creates),
             answered: std::mem::take(&mut self.answered),
+            repositories: std::mem::take(&mut self.repositories),
             events: Events::from(revision),
             feeds: Feeds::default(),
             term: rebuilt.term,

@@ -56,6 +56,7 @@ frozen! {
         Today::NodeState { .. } | Today::ReportPositions { .. } => None,
         Today::RenameNode { .. } | Today::ReplaceLostShards { .. } => None,
         Today::RemoveCopies { .. } | Today::ListCopies => None,
+        Today::ChangeRepository(_) | Today::ListRepositories => None,
     }
 
     enum CatalogueResponse = control::CatalogueResponse {
@@ -88,6 +89,7 @@ frozen! {
     } else {
         Today::Revocations(_) => None,
         Today::NodeState(_) | Today::Copies(_) => None,
+        Today::Repositories(_) => None,
     }
 
     enum TableRef = control::TableRef {
@@ -214,6 +216,7 @@ frozen! {
         Today::PoolAccess | Today::PoolRenew { .. } | Today::PoolAttach { .. } => None,
         Today::Inspect { .. } | Today::Salvage { .. } | Today::Digests { .. } => None,
         Today::TcpTicket => None,
+        Today::Snapshot { .. } | Today::Repository { .. } => None,
     }
 
     enum NodeResponse = control::NodeResponse {
@@ -233,6 +236,7 @@ frozen! {
         Today::Resolved { .. } => None,
         Today::Inspected(_) | Today::Salvaged(_) | Today::Digests(_) => None,
         Today::TcpTicket { .. } => None,
+        Today::Snapshot(_) | Today::Repository(_) => None,
     }
     struct AttachedShard = control::AttachedShard {
         shard: ShardIndex,

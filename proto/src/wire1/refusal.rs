@@ -44,6 +44,6 @@ frozen! {
         AwaitsRebuild { who: String },
         NodeRuns { node: String, address: String },
     } else {
-        Today::IdCollision { .. } => None,
+        Today::IdCollision { .. } | Today::Snapshot { .. } => None,
     }
 }

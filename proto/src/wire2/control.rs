@@ -63,6 +63,7 @@ frozen! {
         Today::NodeState { .. } | Today::ReportPositions { .. } => None,
         Today::RenameNode { .. } | Today::ReplaceLostShards { .. } => None,
         Today::RemoveCopies { .. } | Today::ListCopies => None,
+        Today::ChangeRepository(_) | Today::ListRepositories => None,
     }
 
     enum CatalogueResponse = control::CatalogueResponse {
@@ -95,6 +96,7 @@ frozen! {
         Revocations(revocations: Revocations),
     } else {
         Today::NodeState(_) | Today::Copies(_) => None,
+        Today::Repositories(_) => None,
     }
 
     struct TableSummary = control::TableSummary {
@@ -183,6 +185,7 @@ frozen! {
         Today::ResolveSequence { .. } => None,
         Today::Inspect { .. } | Today::Salvage { .. } | Today::Digests { .. } => None,
         Today::TcpTicket => None,
+        Today::Snapshot { .. } | Today::Repository { .. } => None,
     }
 
     enum NodeResponse = control::NodeResponse {
@@ -203,6 +206,7 @@ frozen! {
         Today::Resolved { .. } => None,
         Today::Inspected(_) | Today::Salvaged(_) | Today::Digests(_) => None,
         Today::TcpTicket { .. } => None,
+        Today::Snapshot(_) | Today::Repository(_) => None,
     }
     struct AttachedShard = control::AttachedShard {
         shard: ShardIndex,

@@ -44,5 +44,7 @@ frozen! {
         AwaitsRebuild { who: String },
         NodeRuns { node: String, address: String },
         IdCollision { stored: String, pushed: String },
+    } else {
+        Today::Snapshot { .. } => None,
     }
 }

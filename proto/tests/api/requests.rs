@@ -25,6 +25,7 @@ fn who(request: &NodeRequest) -> String {
         NodeRequest::Rdma(_) => {
             "`client`, `admin`, about their own sessions; grant `read` on a table that it names"
         }
+        NodeRequest::Repository { .. } => "a grant on the repository, by the kind of request",
         other => panic!("say who may send {other:?}"),
     };
     who.to_owned()

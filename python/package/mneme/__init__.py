@@ -29,11 +29,13 @@ from mneme.errors import (
     NotPermittedError,
     OutOfRangeError,
     PushError,
+    SnapshotError,
     TableExistsError,
     TableStateError,
     UnavailableError,
 )
 from mneme.files import Exported, Imported
+from mneme.snapshots import Created, PendingSnapshot, Repositories, Snapshots
 from mneme.status import Status
 from mneme.table import Table
 
@@ -41,6 +43,7 @@ __all__ = [
     "Call",
     "Client",
     "ConfigError",
+    "Created",
     "DeadlineError",
     "Embedded",
     "Exported",
@@ -54,9 +57,13 @@ __all__ = [
     "NotFiniteError",
     "NotPermittedError",
     "OutOfRangeError",
+    "PendingSnapshot",
     "PushError",
     "Pushed",
     "Registration",
+    "Repositories",
+    "SnapshotError",
+    "Snapshots",
     "Status",
     "Table",
     "TableExistsError",

@@ -20,6 +20,7 @@ from mneme.calls import Call, Pushes, drain
 from mneme.errors import InvalidError
 from mneme.files import Imported, import_file
 from mneme.many import PerTable, Target
+from mneme.snapshots import Repositories, Snapshots, finish_snapshots
 from mneme.table import Table
 
 C = TypeVar("C", bound="Client")
@@ -114,10 +115,11 @@ class Client:
         """Ends all connections; calls under way fail. Calling it again has no effect.
 
         Background pushes are waited for first, while they keep ending; a `RuntimeWarning` tells of
-        those that did not succeed.
+        those that did not succeed. The same holds for snapshots that were begun.
         """
         try:
             drain([self._pushes])
+            finish_snapshots(self._link)
         finally:
             self._link.close()
             _clients.discard(self)
@@ -383,6 +385,7 @@ class Client:
         dry_run: bool = False,
         replicas: Optional[int] = None,
         min_replicas: Optional[int] = None,
+        delta: bool = False,
         deadline: Optional[float] = None,
     ) -> Imported:
         """Brings the rows of a file or folder into a table, as `mneme import` does.
@@ -409,6 +412,8 @@ class Client:
         make a table of string ids, unless `key_type` says otherwise. `state` sets the optimizer
         state too, from a file of `Table.export_file(state=True)`.
 
+        `delta` applies a file of `Snapshots.export_delta`. `path` may be an "s3://" URL.
+
         Raises `InvalidError` for a file that the table does not take, `FileError`, `NoTableError`,
         `TableExistsError`, `TableStateError`, `OutOfRangeError`, `LimitError`. A file that is
         refused has changed nothing.
@@ -431,9 +436,26 @@ class Client:
             "skip_bad_rows": skip_bad_rows,
             "replace": replace,
             "dry_run": dry_run,
+            "delta": delta,
             "deadline": deadline,
         }
         return import_file(self._link, name, path, options)
+
+    def snapshots(
+        self, place: Union[str, os.PathLike[str]], *, deadline: Optional[float] = None
+    ) -> Snapshots:
+        """The snapshots in a place: to take, restore, list, verify and delete them.
+
+        `place` is a directory on this host, as a `Path` or a string with a "/", or else the name of
+        a repository. `deadline` is that of each step, in seconds.
+        """
+        _watch_worker()
+        return Snapshots(self._link, place, deadline)
+
+    @property
+    def repositories(self) -> Repositories:
+        """The cluster's repositories, in which the nodes keep snapshots."""
+        return Repositories(self._link)
 
     def list(self) -> Sequence[dict[str, Any]]:
         """The tables that this client may read: as `mneme table list --json`."""
@@ -489,6 +511,7 @@ def _leave(pushes: Pushes) -> None:
 
 
 def _drain_all() -> bool:
+    finish_snapshots(None)
     return drain([client._pushes for client in list(_clients)] + _left)
 
 

@@ -70,6 +70,10 @@ class FileError(MnemeError, OSError):
     """A file cannot be read."""
 
 
+class SnapshotError(MnemeError):
+    """A snapshot was aborted, is damaged, or cannot be written; or its name is taken or unknown."""
+
+
 class NotFiniteError(InvalidError):
     """A value, or the sum of a key's values, is not finite. Nothing was applied."""
 

@@ -55,6 +55,12 @@ class Imported:
     warnings: Sequence[str] = field(default=(), compare=False)
     #: The first rows of a dry run, each with its "key" and its "values".
     first_rows: Sequence[dict[str, Any]] = field(default=(), compare=False)
+    #: The snapshot that a delta leads to.
+    snapshot: Optional[str] = field(default=None, compare=False)
+    #: The keys that a delta deleted.
+    deleted_rows: int = field(default=0, compare=False)
+    #: Whether the table held the result of a delta before, so that nothing was stored.
+    already_applied: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True)

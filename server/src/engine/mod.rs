@@ -7,6 +7,7 @@ pub(crate) mod backups;
 pub mod pull;
 pub mod push;
 pub mod replies;
+mod restore;
 mod slots;
 
 use std::cell::RefCell;
@@ -28,6 +29,7 @@ use crate::log::Log;
 use crate::metrics::Metrics;
 use crate::shard::session::{Outcome, Settled};
 use crate::shard::work::Work;
+use crate::snapshots::Lanes;
 use crate::tables::row_limit::keys_by_shard;
 use crate::tables::{Commit, InDoubt, Outage, Table, Tables};
 use pull::{Layout, PullContext, Pulled};
@@ -71,6 +73,8 @@ pub struct Engine {
     log: Option<Arc<Log>>,
     /// Messages from primaries that have arrived in part.
     pub(crate) pieces: backups::Pieces,
+    /// The snapshots that are being taken.
+    pub(crate) lanes: Lanes,
 }
 
 impl Engine {
@@ -307,6 +311,7 @@ impl Engine {
         view: &PushView<'_>,
         scratch: &RefCell<Scratch>,
     ) -> Option<Vec<Bytes>> {
+        self.lanes.until_room(table.id).await;
         let settled = match self.room_in_log(table).await {
             Ok(()) => self
                 .order_and_commit(sent, table, view, scratch)

@@ -56,6 +56,14 @@ impl Node {
             }
             NodeRequest::Digests { table } => self.digests(table).await,
             NodeRequest::Persist { table } => self.holdings.persist(table).await,
+            NodeRequest::Snapshot { table, request } => {
+                let answer = self.snapshots.answer(peer, table, request).await;
+                answer.map(NodeResponse::Snapshot)
+            }
+            NodeRequest::Repository { name, request } => {
+                let answer = self.snapshots.answer_about(peer, &name, request).await;
+                answer.map(NodeResponse::Repository)
+            }
             NodeRequest::OpenSessions { .. }
             | NodeRequest::VoidSequence { .. }
             | NodeRequest::ResolveSequence { .. }

@@ -56,6 +56,7 @@ impl Node {
             self.loads.forget_idle_loads().await;
             self.sharing().forget_idle();
             self.engine().pieces.forget_old(now_ms());
+            self.engine().lanes.forget_idle(now_ms());
             self.holdings.write_pending_records().await;
             self.holdings.release_unclaimed();
             let tables = self.engine().tables.all();

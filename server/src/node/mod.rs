@@ -26,6 +26,7 @@ mod recovery;
 mod replication;
 mod retry;
 mod scan;
+mod snapshots;
 mod storage;
 mod unregistered;
 mod verify_sealed;
@@ -53,6 +54,7 @@ use holdings::Holdings;
 use loads::Loads;
 use positions::PositionReporter;
 use recovery::Recovery;
+use snapshots::Snapshots;
 use storage::{HeldTable, Storage};
 use unregistered::Pending;
 use verify_sealed::verify_adopted;
@@ -69,6 +71,7 @@ pub struct Node {
     storage: Arc<Storage>,
     holdings: Arc<Holdings>,
     loads: Loads,
+    snapshots: Snapshots,
     recovery: Arc<Recovery>,
     positions: Arc<PositionReporter>,
     /// The outstanding registration of a process that started unregistered.
@@ -171,6 +174,7 @@ impl Node {
             catalogue: Arc::clone(&holdings.catalogue),
             storage: Arc::clone(&holdings.storage),
             loads: Loads::new(&holdings),
+            snapshots: Snapshots::new(&holdings),
             recovery: Arc::new(Recovery::new(&holdings)),
             positions: Arc::new(PositionReporter::new(&holdings)),
             holdings,

@@ -68,13 +68,8 @@ impl Node {
         let stride = rules.row_bytes + state_bytes;
         let bytes = stride + size_of::<u64>() + rules.id_bytes_max();
         let rows_max = (rows_max as usize).clamp(1, (SCAN_BYTES_MAX / bytes).max(1));
-        let epoch = table
-            .places
-            .get(shard.0 as usize)
-            .map(|p| p.epoch)
-            .unwrap_or_default();
         let moment = self.engine().moment();
-        let mut page = match table.source(generation, shard.0, epoch)? {
+        let mut page = match table.current_source(generation, shard)? {
             Source::Mutable(mutable) => {
                 moment.check_lease()?;
                 block_in_place(|| {
@@ -94,14 +89,6 @@ impl Node {
             next: page.next,
             ids: page.ids,
         })
-    }
-}
-
-/// The key of a row as clients name it.
-fn key_of(rules: &TableRules, shard: ShardIndex, place: u64) -> u64 {
-    match &rules.dense {
-        Some(layout) => layout.row_of(shard.0, place),
-        None => place,
     }
 }
 
@@ -131,7 +118,7 @@ fn scan_mutable(
     let next = std::iter::from_fn(|| {
         let (place, row, state) = found.next()?;
         let row = [row, &state[..state_bytes]];
-        Some((mark | found.next_slot(), key_of(rules, shard, place), row))
+        Some((mark | found.next_slot(), rules.key_of(shard.0, place), row))
     });
     let mut page = Page::fill(next, rows_max);
     core.rows().ids.list(&page.keys, &mut page.ids);
@@ -146,7 +133,7 @@ fn scan_sealed(
     rows_max: usize,
 ) -> Page {
     let found = sealed.iter_from(cursor).zip(cursor + 1..);
-    let found = found.map(|((place, row), next)| (next, key_of(rules, shard, place), [row, &[]]));
+    let found = found.map(|((place, row), next)| (next, rules.key_of(shard.0, place), [row, &[]]));
     let mut page = Page::fill(found, rows_max);
     sealed.ids().list(&page.keys, &mut page.ids);
     page

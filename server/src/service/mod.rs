@@ -326,16 +326,22 @@ impl<B: Background> Service<B> {
             NodeRequest::Rdma(request) => {
                 NodeResponse::Rdma(self.about_rdma(caller, request, Some(table)).await?)
             }
-            other => {
-                let (background, peer) = (Arc::clone(&self.background), caller.principal().clone());
-                self.in_background(async move { background.control(&peer, other).await })
-                    .await?
-            }
+            other => self.control_in_background(caller, other).await?,
         };
         Ok(control_answer(&answer))
     }
 
-    /// Handles control requests that name no table: those about sessions and leases.
+    async fn control_in_background(
+        &self,
+        caller: Caller<'_>,
+        request: NodeRequest,
+    ) -> Result<NodeResponse, Refusal> {
+        let (background, peer) = (Arc::clone(&self.background), caller.principal().clone());
+        self.in_background(async move { background.control(&peer, request).await })
+            .await
+    }
+
+    /// Handles control requests that name no table: those about sessions, leases and repositories.
     async fn about_no_table(&self, caller: Caller<'_>, request: NodeRequest) -> Answered {
         let sharing = &self.sharing;
         let renew = |session, applied| {
@@ -350,6 +356,7 @@ impl<B: Background> Service<B> {
                 NodeResponse::Rdma(self.about_rdma(caller, request, None).await?)
             }
             NodeRequest::TcpTicket => self.tcp_ticket(caller)?,
+            NodeRequest::Repository { .. } => self.control_in_background(caller, request).await?,
             NodeRequest::LocalAccess => sharing.access(caller.certificate)?,
             NodeRequest::Renew { applied } => renew(caller.local()?.session, applied),
             NodeRequest::PoolAccess => sharing.pool_access(caller.principal())?,
@@ -462,6 +469,7 @@ fn shards_of(request: &NodeRequest) -> Vec<u32> {
         | NodeRequest::Rdma(RdmaRequest::Attach { shards, .. }) => {
             shards.iter().map(|(shard, _)| shard.0).collect()
         }
+        NodeRequest::Snapshot { request, .. } => request.shards(),
         _ => Vec::new(),
     }
 }
@@ -471,6 +479,12 @@ fn knows_map(table: &Table, request: &NodeRequest) -> bool {
     let knows_roles = || shards_of(request).into_iter().all(|s| table.knows_role(s));
     match request {
         NodeRequest::VoidSequence { .. } | NodeRequest::Scan { .. } => knows_roles(),
+        NodeRequest::Snapshot { request, .. } => {
+            let (read, shards) = (request.generation_read(), request.shards());
+            read.is_none_or(|generation| table.knows_generation(generation))
+                && shards.iter().all(|shard| table.knows_epoch(*shard, 0))
+                && knows_roles()
+        }
         NodeRequest::OpenSessions { shards, .. } => shards
             .iter()
             .all(|(shard, epoch)| table.knows_epoch(shard.0, epoch.0)),

@@ -11,6 +11,7 @@
 //! Each new entry is computed on top of all uncommitted entries. Only a commit changes rows and
 //! sessions, so all replicas that commit the same log have bit-identical rows and sessions.
 
+pub(crate) mod capture;
 pub mod copy;
 pub mod effects;
 pub mod entry;
@@ -38,6 +39,7 @@ use mneme_proto::ids::{Epoch, LogIndex, SessionId, ShardIndex, TableGeneration};
 use mneme_proto::refusal::Refusal;
 use zerocopy::little_endian::U64;
 
+use capture::Capture;
 use entry::{Body, Entry};
 use narrow::Salt;
 use rows::Rows;
@@ -116,6 +118,8 @@ pub struct Shard<R> {
     time: ShardTime,
     applied: Applied,
     waiting: Waiting,
+    /// The snapshots that have yet to take some rows.
+    captures: Vec<Capture>,
     rows: R,
 }
 
@@ -130,6 +134,7 @@ impl<R: Rows> Shard<R> {
             time: ShardTime::default(),
             applied: Applied::default(),
             waiting: Waiting::default(),
+            captures: Vec::new(),
             rows,
         }
     }
@@ -182,6 +187,8 @@ impl<R: Rows> Shard<R> {
 
     /// Tells readers in other processes whether this copy serves the shard in its epoch (I-3).
     pub(crate) fn set_served(&mut self, is_served: bool) {
+        // A copy that stops serving ends its snapshots.
+        self.captures.retain(|_| is_served);
         self.rows.set_served(is_served.then_some(self.epoch));
     }
 
@@ -412,7 +419,10 @@ impl<R: Rows> Shard<R> {
             Body::Seal(load) => seals.push(*load),
             Body::Reopen(load) => seals.retain(|sealed| sealed != load),
         }
-        entry.effects.apply(&mut self.rows);
+        match self.captures.is_empty() {
+            true => entry.effects.apply(&mut self.rows),
+            false => self.apply_captured(&entry.effects),
+        }
     }
 
     /// Which of its table's shards this is.

@@ -101,6 +101,14 @@ impl TableRules {
         }
     }
 
+    /// The key by which clients name the row at `place` of a shard.
+    #[inline]
+    #[must_use]
+    pub fn key_of(&self, shard: u32, place: u64) -> u64 {
+        self.dense
+            .map_or(place, |layout| layout.row_of(shard, place))
+    }
+
     /// Words of the optimizer's state: the rest of the state is the master copy.
     #[must_use]
     pub fn optimizer_words(&self) -> usize {

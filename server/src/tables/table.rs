@@ -227,6 +227,21 @@ impl Table {
         }
     }
 
+    /// The epoch of a shard in the newest map that the node has seen.
+    pub(crate) fn epoch_of(&self, shard: ShardIndex) -> Epoch {
+        let place = self.places.get(shard.0 as usize);
+        place.map(|place| place.epoch).unwrap_or_default()
+    }
+
+    /// [`Table::source`] for a request that names no epoch.
+    pub(crate) fn current_source(
+        &self,
+        asked: TableGeneration,
+        shard: ShardIndex,
+    ) -> Result<Source<'_>, Refusal> {
+        self.source(asked, shard.0, self.epoch_of(shard))
+    }
+
     /// The mutable shard of a request, if this node serves it as primary (I-3).
     ///
     /// # Errors

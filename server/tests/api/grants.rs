@@ -131,6 +131,8 @@ const fn name_of(request: &NodeRequest) -> &'static str {
         NodeRequest::Digests { .. } => "ask for digests",
         NodeRequest::Salvage { .. } => "salvage",
         NodeRequest::TcpTicket => "ask for a TCP ticket",
+        NodeRequest::Snapshot { .. } => "take or restore a snapshot",
+        NodeRequest::Repository { .. } => "use a repository",
         NodeRequest::LocalAccess => "ask for the local socket",
         NodeRequest::LocalHello { .. } => "present a ticket",
         NodeRequest::Renew { .. } => "renew a lease",

@@ -24,8 +24,10 @@ use mneme_proto::map::NodeEntry;
 use mneme_proto::rdma::RdmaRequest;
 use mneme_proto::records::NodeRecords;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::repository::RepositoryChange;
 use mneme_proto::revocation::Revocation;
 use mneme_proto::schema::TableSpec;
+use mneme_proto::snapshot::{PlaceRequest, SnapshotRequest};
 use mneme_tests::Trio;
 use mneme_tests::rows::{Rows, hashed, sgd};
 use zerocopy::IntoBytes;
@@ -196,6 +198,10 @@ options: Default::default(),
         copies: vec![],
     },
     CatalogueRequest::ListCopies => CatalogueRequest::ListCopies,
+    CatalogueRequest::ChangeRepository(_) => CatalogueRequest::ChangeRepository(
+        RepositoryChange::Add { name: "all".into(), url: "/tmp".into() },
+    ),
+    CatalogueRequest::ListRepositories => CatalogueRequest::ListRepositories,
 });
 
 every!(node_requests(of: &Target) -> NodeRequest {
@@ -263,6 +269,14 @@ with_state: false,
     NodeRequest::Digests { .. } => NodeRequest::Digests { table: of.id },
     NodeRequest::Salvage { .. } => NodeRequest::Salvage { table: of.id, apply: true, only: None },
     NodeRequest::TcpTicket => NodeRequest::TcpTicket,
+    NodeRequest::Snapshot { .. } => NodeRequest::Snapshot {
+        table: of.id,
+        request: SnapshotRequest::Begin { lane: 1, generation: 0.into(), shards: vec![SHARD] },
+    },
+    NodeRequest::Repository { .. } => NodeRequest::Repository {
+        name: "all".into(),
+        request: PlaceRequest::List,
+    },
     NodeRequest::LocalAccess => NodeRequest::LocalAccess,
     NodeRequest::LocalHello { .. } => NodeRequest::LocalHello { ticket: [7; 32] },
     NodeRequest::Renew { .. } => NodeRequest::Renew { applied: 0 },
@@ -381,6 +395,7 @@ fn tells_nothing(request: &CatalogueRequest, answer: &CatalogueResponse, of: &Ta
         }
         CatalogueResponse::Refused(refusal) => denies(refusal),
         CatalogueResponse::Hello { .. } => true,
+        CatalogueResponse::Repositories(all) => all.is_empty(),
         CatalogueResponse::Tables(tables) => tables.iter().all(|t| t.table != of.id),
         CatalogueResponse::Copies(tables) => tables.iter().all(|t| t.table != of.id),
         CatalogueResponse::Status(status) => status.tables.iter().all(|t| t.table != of.id),

@@ -27,10 +27,11 @@ const FILE_BYTES_MAX: u64 = 256 << 10;
 const EMPTY_NAMES: [&str; 6] = ["util", "utils", "common", "manager", "helper", "helpers"];
 
 /// Crates by layer: a crate may depend on lower layers only (`server` never on `meta`).
-const LAYERS: [(&str, u8); 12] = [
+const LAYERS: [(&str, u8); 13] = [
     ("proto", 0),
     ("memory", 1),
     ("net", 1),
+    ("snapshot", 1),
     ("meta", 2),
     ("server", 2),
     ("client", 2),
@@ -229,7 +230,7 @@ fn imports_run_one_way() {
         }
     }
     report(
-        "proto <- memory, net <- meta, server, client, files <- admin <- cli <- all others",
+        "proto <- memory, net, snapshot <- meta, server, client, files <- admin <- cli <- others",
         &findings,
     );
 }
@@ -294,6 +295,8 @@ fn nothing_points_at_one_machine() {
             if let Some(path) = paths.iter().find(|p| line.contains(*p)) {
                 findings.push(format!("{at}: {path}"));
             }
+            // An S3 URL names a bucket, not a host.
+            let line = line.replace("s3://", "");
             for url in line.split("://").skip(1) {
                 let end = url
                     .find(['/', ' ', ')', '>', '"', '`', '{'])

@@ -34,6 +34,7 @@ use mneme_proto::records::{
     Fate, NodeRecords, PlannedNode, PlannedTable, RebuildPlan, RememberedTable, TableRecord,
 };
 use mneme_proto::refusal::Refusal;
+use mneme_proto::repository::RepositoryChange;
 use mneme_proto::revocation::{Revocation, Revocations};
 use mneme_proto::schema::{Dtype, Initializer, Optimizer, Plane, RowSchema, TableKind, TableSpec};
 use mneme_proto::table_limits::TableLimits;
@@ -395,6 +396,8 @@ pub fn catalogue_requests() -> Vec<CatalogueRequest> {
         CatalogueRequest::ReplaceLostShards { table: by_name() },
         recovery::remove_copies(),
         CatalogueRequest::ListCopies,
+        CatalogueRequest::ChangeRepository(RepositoryChange::Remove { name: text("b") }),
+        CatalogueRequest::ListRepositories,
     ]
 }
 
@@ -574,5 +577,6 @@ pub fn catalogue_responses() -> Vec<CatalogueResponse> {
         }),
         recovery::node_state(),
         CatalogueResponse::Copies(vec![map().copies()]),
+        CatalogueResponse::Repositories(Vec::new()),
     ]
 }

@@ -4,6 +4,7 @@ use mneme_proto::control::{AttachedShard, NodeRequest, NodeResponse};
 use mneme_proto::ids::{RegionId, SessionId};
 use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::snapshot::{PlaceRequest, PlaceResponse, SnapshotRequest, SnapshotResponse};
 use mneme_proto::table_options::ReplacedShard;
 
 use super::{EPOCH, GENERATION, SHARD, TABLE, descriptor, sealed, text};
@@ -88,6 +89,18 @@ pub fn node_requests() -> Vec<NodeRequest> {
         },
         NodeRequest::Digests { table: TABLE },
         NodeRequest::TcpTicket,
+        NodeRequest::Snapshot {
+            table: TABLE,
+            request: SnapshotRequest::Begin {
+                lane: 77,
+                generation: GENERATION,
+                shards: vec![SHARD],
+            },
+        },
+        NodeRequest::Repository {
+            name: text("backups"),
+            request: PlaceRequest::List,
+        },
     ]
 }
 
@@ -140,6 +153,8 @@ pub fn node_responses() -> Vec<NodeResponse> {
         super::recovery::salvaged(),
         super::recovery::digests(),
         NodeResponse::TcpTicket { ticket: [76; 32] },
+        NodeResponse::Snapshot(SnapshotResponse::Rows(78)),
+        NodeResponse::Repository(PlaceResponse::Bytes(Some(vec![79]))),
     ]
 }
 

@@ -1,0 +1,395 @@
+//! Applies a delta: in place to a mutable table, and as a new version to a sealed one.
+//!
+//! The table's own rows say whether it may take a delta. The nodes sum the hashes of all rows. That
+//! digest must be the one of the delta's earlier snapshot, except for keys of the delta that have
+//! their new rows already. So an interrupted import can be repeated, and any other write, a missing
+//! delta or one out of order is noticed before a row is changed.
+
+use std::collections::HashMap;
+use std::ops::{ControlFlow, Range};
+use std::time::Duration;
+
+use mneme_client::blocking::{Client, Loader, Table};
+use mneme_client::{LoadRows, PullOptions, PushMode, PushOptions, Status, Values};
+use mneme_files::Column;
+use mneme_files::delta::{Changes, DeltaNote, note_of};
+use mneme_files::limits::FILE_CHUNK_BYTES;
+use mneme_proto::control::{NodeRequest, NodeResponse, TableSummary};
+use mneme_proto::ids::TableGeneration;
+use mneme_proto::mix64::shard_of_key;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::{TableKind, TableSpec};
+use mneme_proto::snapshot::{SnapshotRequest, SnapshotResponse};
+use mneme_snapshot::{Row, RowHashes};
+
+use super::source::{OnProgress, elements};
+use super::{Import, Imported};
+use crate::limits::LONG_STEP_DEADLINE;
+use crate::{ImportError, Progress, capacity, keyed, loading};
+
+/// A delta that has been read and checked against the table's definition.
+pub(super) struct Delta {
+    note: DeltaNote,
+    changes: Changes,
+    /// The size of a row, with its optimizer state if the delta has any.
+    stride: usize,
+    /// The hash of each key's new row; 0 for a deleted key.
+    hashes: Vec<u64>,
+    deadline: Duration,
+}
+
+/// Refuses a plain import of a file that is a delta.
+pub(super) fn refuse_as_rows(file: &std::path::Path) -> Result<(), ImportError> {
+    match note_of(file) {
+        Ok(Some(note)) => Err(ImportError::Options(format!(
+            "{} is a delta from snapshot '{}' to '{}', not all rows of a table: import it with \
+             --delta",
+            file.display(),
+            note.since.snapshot,
+            note.until.snapshot
+        ))),
+        // The reader of the format has better words for a file that is damaged.
+        Ok(None) | Err(_) => Ok(()),
+    }
+}
+
+impl Delta {
+    /// Reads the whole file, and checks that it is intact and fits the table.
+    pub(super) fn open(import: &Import, table: &TableSummary) -> Result<Self, ImportError> {
+        let (file, spec) = (import.file.display(), &table.spec);
+        let Some(note) = note_of(&import.file)? else {
+            return Err(ImportError::Options(format!(
+                "{file} is not a delta: leave --delta out, or write one with `mneme export --since \
+                 A --until B`"
+            )));
+        };
+        if let Some(why) = misfit(import, &note, table) {
+            return Err(ImportError::Mismatch(format!(
+                "{file}: table '{}' {why}",
+                spec.name
+            )));
+        }
+        let parts = spec.state_parts().into_iter().filter(|_| note.with_state);
+        let state = Vec::from_iter(parts.map(|part| Column::from(&part)));
+        let mut delta = Self {
+            changes: note.read(&import.file, &state)?,
+            stride: spec.row_bytes() as usize + state.iter().map(Column::bytes).sum::<usize>(),
+            note,
+            hashes: Vec::new(),
+            deadline: import.deadline.unwrap_or(LONG_STEP_DEADLINE),
+        };
+        let hash = |at| {
+            delta
+                .row(at)
+                .map_or(0, |row| delta.hash(row.key, row.record))
+        };
+        delta.hashes = (0..delta.changes.deleted.len()).map(hash).collect();
+        let (since, until) = (delta.note.since.digest, delta.note.until.digest);
+        if since.wrapping_add(sum(&delta.hashes))
+            != until.wrapping_add(sum(&delta.changes.previous))
+        {
+            let why = format!("{file} is damaged: its rows do not add up to its digests");
+            return Err(ImportError::Mismatch(why));
+        }
+        Ok(delta)
+    }
+
+    /// The new row of a key; `None` if the key is deleted.
+    fn row(&self, at: usize) -> Option<Row<'_>> {
+        let keys = &self.changes.keys;
+        (!self.changes.deleted[at]).then(|| Row {
+            key: keys.numbers[at],
+            record: &self.changes.records[at * self.stride..][..self.stride],
+            id: keys.strings.as_ref().map(|ids| ids[at].as_str()),
+        })
+    }
+
+    fn hash(&self, key: u64, record: &[u8]) -> u64 {
+        RowHashes::of(key, record, self.note.schema.row_bytes()).term(true)
+    }
+
+    /// The positions of the keys, in ranges whose rows fill one request.
+    fn batches(&self) -> impl Iterator<Item = Range<usize>> + use<> {
+        let (count, each) = (self.hashes.len(), (FILE_CHUNK_BYTES / self.stride).max(1));
+        (0..count)
+            .step_by(each)
+            .map(move |first| first..count.min(first + each))
+    }
+
+    /// Checks the table's rows, and applies the delta unless it is a dry run.
+    pub(super) fn apply(
+        &self,
+        import: &Import,
+        client: &Client,
+        progress: OnProgress<'_>,
+    ) -> Result<Imported, ImportError> {
+        let table = client.table(&import.name)?;
+        let (mut generation, digest) = self.digest(client, &table)?;
+        let mut report = Imported::of_delta(import, &self.note, generation.0 != 0);
+        if digest == self.note.until.digest {
+            report.already_applied = true;
+        } else {
+            let current = self.current_hashes(&table)?;
+            self.check_start(import, digest, &current)?;
+            report.deleted_rows = self.changes.deleted.iter().filter(|d| **d).count() as u64;
+            report.rows = self.hashes.len() as u64 - report.deleted_rows;
+            report.bytes = report.rows * self.stride as u64;
+            match (import.dry_run, generation.0) {
+                (true, _) => {}
+                (false, 0) => self.apply_in_place(client, &table, progress)?,
+                (false, _) => {
+                    generation = self.load(import, client, (&table, generation), progress)?;
+                }
+            }
+        }
+        report.generation = generation.0;
+        Ok(report)
+    }
+
+    /// The table's generation, and the sum of the hashes of its rows.
+    fn digest(
+        &self,
+        client: &Client,
+        table: &Table,
+    ) -> Result<(TableGeneration, u64), ImportError> {
+        let (map, nodes) = table.serving_nodes()?;
+        let request = |shards: &[_]| NodeRequest::Snapshot {
+            table: map.table,
+            request: SnapshotRequest::Digest {
+                generation: map.generation,
+                shards: shards.to_vec(),
+                with_state: self.note.with_state,
+            },
+        };
+        let requests = Vec::from_iter(nodes.iter().map(|node| (node, request(node.shards()))));
+        let mut digest = 0_u64;
+        for (node, answer) in nodes
+            .iter()
+            .zip(client.ask_nodes(&requests, self.deadline)?)
+        {
+            let Ok(NodeResponse::Snapshot(SnapshotResponse::Digest(part))) = answer else {
+                let fault = answer.err().map(|fault| fault.to_string());
+                let why = format!("node '{}': {}", node.name(), fault.unwrap_or_default());
+                return Err(Refusal::Unavailable { why }.into());
+            };
+            digest = digest.wrapping_add(part);
+        }
+        Ok((map.generation, digest))
+    }
+
+    /// The hash of the row that the table has for each key of the delta; 0 where it has none.
+    fn current_hashes(&self, table: &Table) -> Result<Vec<u64>, ImportError> {
+        let options = PullOptions {
+            with_state: self.note.with_state,
+            deadline: Some(self.deadline),
+            ..PullOptions::default()
+        };
+        let (keys, dense) = (&self.changes.keys, table.spec().dense_layout());
+        let (mut hashes, mut records) = (vec![0; self.hashes.len()], Vec::new());
+        for batch in self.batches() {
+            let exists = |at: &usize| dense.is_none_or(|d| keys.numbers[*at] < d.rows());
+            let positions = batch.filter(exists);
+            let own = keys.select(positions.clone());
+            records.resize(own.numbers.len() * self.stride, 0);
+            let statuses = keyed::pull(table, &own, &mut records, &options)?;
+            for ((at, status), record) in positions.zip(statuses).zip(records.chunks(self.stride)) {
+                if status == Status::Found {
+                    hashes[at] = self.hash(keys.numbers[at], record);
+                }
+            }
+        }
+        Ok(hashes)
+    }
+
+    /// Checks that the table holds the earlier snapshot, perhaps with a part of this delta.
+    fn check_start(
+        &self,
+        import: &Import,
+        digest: u64,
+        current: &[u64],
+    ) -> Result<(), ImportError> {
+        let (previous, since) = (&self.changes.previous, &self.note.since);
+        let is_known = |at: usize| [previous[at], self.hashes[at]].contains(&current[at]);
+        let undone = digest
+            .wrapping_sub(sum(current))
+            .wrapping_add(sum(previous));
+        if undone == since.digest && (0..current.len()).all(is_known) {
+            return Ok(());
+        }
+        Err(Refusal::TableState {
+            table: import.name.clone(),
+            state: format!(
+                "not at snapshot '{}', where this delta starts",
+                since.snapshot
+            ),
+            remedy: format!(
+                "import the deltas in order; if something else has written to it, restore '{}' \
+                 with --replace",
+                self.note.until.snapshot
+            ),
+        }
+        .into())
+    }
+
+    fn apply_in_place(
+        &self,
+        client: &Client,
+        table: &Table,
+        progress: OnProgress<'_>,
+    ) -> Result<(), ImportError> {
+        let (keys, count) = (&self.changes.keys, self.hashes.len());
+        let set = Vec::from_iter((0..count).filter_map(|at| Some(self.row(at)?.key)));
+        // Deleted rows make room for as many new ones, so only the surplus needs memory.
+        let is_new = |at: &usize| self.changes.previous[*at] == 0;
+        let surplus = (0..count).filter(is_new).skip(count - set.len());
+        capacity::for_keys(client, table, &keys.select(surplus).numbers)?;
+        let options = PushOptions {
+            deadline: Some(self.deadline),
+            ..PushOptions::default()
+        };
+        let mut apply = || {
+            for batch in self.batches() {
+                let deleted = keys.select(batch.filter(|at| self.changes.deleted[*at]));
+                if !deleted.numbers.is_empty() {
+                    keyed::push(table, PushMode::Delete, &deleted, Values::None, &options)?;
+                }
+            }
+            for batch in self.batches() {
+                report(progress, batch.start as u64, count as u64)?;
+                let rows = Vec::from_iter(batch.filter_map(|at| self.row(at)));
+                loading::assign(table, &rows, self.deadline)?;
+            }
+            Ok::<_, ImportError>(())
+        };
+        apply().map_err(|error| error.about("the delta is applied in part, import it again"))
+    }
+
+    /// Loads the published rows with the delta's changes as a new version, and returns it.
+    fn load(
+        &self,
+        import: &Import,
+        client: &Client,
+        (table, from): (&Table, TableGeneration),
+        progress: OnProgress<'_>,
+    ) -> Result<TableGeneration, ImportError> {
+        let spec = TableSpec {
+            kind: self.note.kind,
+            ..TableSpec::clone(&table.spec())
+        };
+        let mut counts = vec![0_u64; spec.shards as usize];
+        for shard in table.describe()?.shards {
+            counts[shard.shard.0 as usize] = shard.region.rows;
+        }
+        for (at, key) in self.changes.keys.numbers.iter().enumerate() {
+            let change =
+                i64::from(!self.changes.deleted[at]) - i64::from(self.changes.previous[at] != 0);
+            let count = &mut counts[shard_of_key(*key, spec.shards) as usize];
+            *count = count.saturating_add_signed(change);
+        }
+        let rows = spec
+            .dense_layout()
+            .map_or(counts.iter().sum(), |layout| layout.rows());
+        let replaces = import.replace_previous;
+        if capacity::plan_version_of(client, table, rows, counts.clone(), replaces)?.is_some() {
+            table.release_previous()?;
+        }
+        let mut loader = match spec.kind {
+            TableKind::Dense { rows } => table.load_dense(rows, Some(self.deadline))?,
+            TableKind::Hashed => table.load(LoadRows::PerShard(&counts), Some(self.deadline))?,
+        };
+        let filled = self
+            .fill(&mut loader, (table, &spec, rows), progress)
+            .and_then(|()| {
+                loader.finish()?;
+                if table.versions()?.published == from {
+                    return Ok(());
+                }
+                let what = format!("table '{}'", spec.name);
+                let why = "another version was published".into();
+                Err(Refusal::Conflict { what, why }.into())
+            });
+        match filled {
+            Ok(()) if import.no_publish => Ok(loader.stage()?),
+            Ok(()) => Ok(loader.publish()?),
+            Err(error) => {
+                loader.abandon();
+                Err(error)
+            }
+        }
+    }
+
+    /// Scans the published version, and puts each row or its replacement. New rows come last.
+    fn fill(
+        &self,
+        loader: &mut Loader,
+        (table, spec, total_rows): (&Table, &TableSpec, u64),
+        progress: OnProgress<'_>,
+    ) -> Result<(), ImportError> {
+        let layout = (spec.dense_layout(), spec.row_bytes());
+        let positions: HashMap<u64, usize> =
+            self.changes.keys.numbers.iter().copied().zip(0..).collect();
+        let mut done_rows = 0;
+        for piece in table.scan(Some(self.deadline))? {
+            let piece = piece?;
+            let records = piece.keys.iter().zip(piece.rows.chunks(piece.stride_bytes));
+            let current = |(at, (&key, record))| match positions.get(&key) {
+                Some(position) => self.row(*position),
+                None => Some(Row {
+                    key,
+                    record,
+                    id: piece.ids.get::<usize>(at).map(String::as_str),
+                }),
+            };
+            let mut rows = Vec::from_iter(records.enumerate().filter_map(current));
+            report(progress, done_rows, total_rows)?;
+            loading::put(loader, layout, &mut rows)?;
+            done_rows += rows.len() as u64;
+        }
+        for batch in self.batches() {
+            let new = batch.filter(|at| self.changes.previous[*at] == 0);
+            loading::put(
+                loader,
+                layout,
+                &mut Vec::from_iter(new.filter_map(|at| self.row(at))),
+            )?;
+        }
+        Ok(())
+    }
+}
+
+fn sum(hashes: &[u64]) -> u64 {
+    hashes.iter().copied().fold(0, u64::wrapping_add)
+}
+
+fn report(progress: OnProgress<'_>, done_rows: u64, total_rows: u64) -> Result<(), ImportError> {
+    match progress(Progress {
+        done_rows,
+        total_rows,
+    }) {
+        ControlFlow::Continue(()) => Ok(()),
+        ControlFlow::Break(()) => Err(ImportError::Interrupted),
+    }
+}
+
+/// Why the table cannot take the delta, whatever its rows are.
+fn misfit(import: &Import, note: &DeltaNote, table: &TableSummary) -> Option<String> {
+    let (spec, is_sealed) = (&table.spec, table.generation.0 != 0);
+    let is_hashed = |kind| kind == TableKind::Hashed;
+    let why = if elements(&note.schema) != elements(&spec.schema) {
+        let (own, other) = (elements(&spec.schema), elements(&note.schema));
+        return Some(format!("has rows of {own}, the delta of {other}"));
+    } else if note.key_type != spec.key_type || is_hashed(note.kind) != is_hashed(spec.kind) {
+        "has another kind of keys than the delta"
+    } else if note.kind != spec.kind && !is_sealed {
+        "has another number of rows than the delta, which only a sealed table can change"
+    } else if note.with_state && (is_sealed || spec.state_bytes() == 0) {
+        "keeps no optimizer state: export the delta without --state"
+    } else if import.state && !note.with_state {
+        "would get no optimizer state: export the delta with --state, or leave that out here"
+    } else if import.seal && !is_sealed {
+        "is mutable, so the delta is applied in place: leave --seal out"
+    } else {
+        return None;
+    };
+    Some(why.into())
+}

@@ -1,0 +1,64 @@
+//! Stores rows that come in any order: by assignment, or in a sealed version that is being loaded.
+
+use std::time::Duration;
+
+use mneme_client::blocking::{Loader, Table};
+use mneme_client::{ClientError, LoadAt, PushMode, PushOptions, Values};
+use mneme_proto::dense::DenseLayout;
+use mneme_snapshot::{Row, runs};
+
+/// The first `bytes` of each record, one after the other.
+fn gather(rows: &[Row<'_>], bytes: usize) -> Vec<u8> {
+    let mut all = Vec::with_capacity(rows.len() * bytes);
+    for row in rows {
+        all.extend_from_slice(&row.record[..bytes]);
+    }
+    all
+}
+
+fn keys(rows: &[Row<'_>]) -> Vec<u64> {
+    rows.iter().map(|row| row.key).collect()
+}
+
+fn ids<'a>(rows: &[Row<'a>]) -> Option<Vec<&'a str>> {
+    rows.iter().map(|row| row.id).collect()
+}
+
+/// Assigns rows, and their optimizer state if the records have any.
+pub(crate) fn assign(
+    table: &Table,
+    rows: &[Row<'_>],
+    deadline: Duration,
+) -> Result<(), ClientError> {
+    let Some(bytes) = rows.first().map(|row| row.record.len()) else {
+        return Ok(());
+    };
+    let options = PushOptions {
+        with_state: bytes > table.spec().row_bytes() as usize,
+        deadline: Some(deadline),
+        ..PushOptions::default()
+    };
+    let records = gather(rows, bytes);
+    let (mode, values) = (PushMode::Assign, Values::Rows(&records));
+    match ids(rows) {
+        Some(ids) => table.push_strings(mode, &ids, values, &options),
+        None => table.push(mode, &keys(rows), values, &options),
+    }
+    .map(drop)
+}
+
+/// Puts rows into a version, without their optimizer state. `dense` is the version's layout.
+pub(crate) fn put(
+    loader: &mut Loader,
+    (dense, row_bytes): (Option<DenseLayout>, u32),
+    rows: &mut [Row<'_>],
+) -> Result<(), ClientError> {
+    let bytes = |rows: &[Row<'_>]| gather(rows, row_bytes as usize);
+    match (dense, ids(rows)) {
+        _ if rows.is_empty() => Ok(()),
+        (Some(layout), _) => runs(rows, &layout)
+            .try_for_each(|run| loader.put_bytes(LoadAt::Row(run[0].key), bytes(run).into())),
+        (None, Some(ids)) => loader.put_strings(&ids, &bytes(rows)),
+        (None, None) => loader.put_bytes(LoadAt::Keys(&keys(rows)), bytes(rows).into()),
+    }
+}

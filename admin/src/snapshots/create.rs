@@ -1,0 +1,339 @@
+//! Takes a snapshot: fixes the points of all shards, and writes the files in the background.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::thread;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use mneme_client::blocking::Client;
+use mneme_proto::snapshot::{PlaceRequest, SnapshotId, StoredShard, Written};
+use mneme_snapshot::{LATEST, Manifest, StoredTable};
+
+use super::lanes::Lanes;
+use super::parallel::{Tally, no_thread};
+use super::stored::newest_with;
+use super::{Created, Place, SnapshotError, SnapshotRef, Snapshots, THREAD_NAME};
+use crate::Progress;
+
+/// A snapshot to be taken, with the options of `mneme snapshot create`.
+#[derive(Debug, Clone)]
+#[must_use]
+pub struct Snapshot {
+    tables: Vec<String>,
+    place: Place,
+    name: Option<String>,
+    since: Option<String>,
+    deadline: Option<Duration>,
+}
+
+/// A snapshot whose points are fixed, and whose files are being written. The work goes on if this
+/// is dropped, for as long as the process runs and the client is not closed.
+#[derive(Debug)]
+#[must_use]
+pub struct PendingSnapshot {
+    name: String,
+    shared: Arc<Shared>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    tally: Tally,
+    outcome: Mutex<Option<Result<Created, SnapshotError>>>,
+    ended: Condvar,
+}
+
+/// What the background thread needs to finish a snapshot.
+struct Job {
+    snapshots: Snapshots,
+    /// The manifest, still without shards.
+    manifest: Manifest,
+    lanes: Lanes,
+    warnings: Vec<String>,
+}
+
+impl Snapshot {
+    /// A snapshot of these tables of the client's tenant. A directory is created if it is missing.
+    pub fn new(tables: impl IntoIterator<Item = impl Into<String>>, to: Place) -> Self {
+        Self {
+            tables: tables.into_iter().map(Into::into).collect(),
+            place: to,
+            name: None,
+            since: None,
+            deadline: None,
+        }
+    }
+
+    /// The snapshot's name, which must be new in its place. By default it is made from the time.
+    pub fn name<'a>(self, name: impl Into<Option<&'a str>>) -> Self {
+        let name = name.into().map(str::to_owned);
+        Self { name, ..self }
+    }
+
+    /// Writes only the rows that differ from this snapshot in the same place. `latest` stands for
+    /// the newest one that has all the tables; without any, the snapshot is a full one.
+    pub fn since<'a>(self, since: impl Into<Option<&'a str>>) -> Self {
+        let since = since.into().map(str::to_owned);
+        Self { since, ..self }
+    }
+
+    /// The deadline of each request to a node once the points are fixed. `None` stands for
+    /// [`LONG_STEP_DEADLINE`](crate::limits::LONG_STEP_DEADLINE).
+    pub fn deadline(self, deadline: Option<Duration>) -> Self {
+        Self { deadline, ..self }
+    }
+
+    /// Takes the snapshot, and waits until it is complete.
+    ///
+    /// # Errors
+    /// As [`Snapshot::begin`] and [`PendingSnapshot::wait`].
+    pub fn run(&self, client: &Client) -> Result<Created, SnapshotError> {
+        self.begin(client)?.wait()
+    }
+
+    /// Returns as soon as the point of every shard is fixed. The snapshot has all pushes that were
+    /// acknowledged before the call, and none that is made after it.
+    ///
+    /// # Errors
+    /// A table, the place or the base does not exist or is not granted; the name is taken; a shard
+    /// is not served.
+    pub fn begin(&self, client: &Client) -> Result<PendingSnapshot, SnapshotError> {
+        let mut job = self.plan(client)?;
+        let (id, name) = (job.manifest.id, job.manifest.name.clone());
+        let begun = job.snapshots.execute(PlaceRequest::Begin {
+            id,
+            name: name.clone(),
+            base: job.manifest.since.clone(),
+        });
+        let total_rows = match begun.and_then(|_| job.lanes.begin()) {
+            Ok(rows) => rows,
+            Err(error) => {
+                job.abandon();
+                return Err(error);
+            }
+        };
+        let shared = Arc::new(Shared {
+            tally: Tally::new(total_rows),
+            outcome: Mutex::default(),
+            ended: Condvar::new(),
+        });
+        let own = Arc::clone(&shared);
+        let finish = move || {
+            let outcome = job.finish(&own.tally);
+            *own.outcome.lock().unwrap_or_else(PoisonError::into_inner) = Some(outcome);
+            own.ended.notify_all();
+        };
+        let thread = thread::Builder::new().name(THREAD_NAME.into());
+        thread.spawn(finish).map_err(|error| no_thread(&error))?;
+        Ok(PendingSnapshot { name, shared })
+    }
+
+    /// Looks up the tables and the base. It changes nothing but to create the directory.
+    fn plan(&self, client: &Client) -> Result<Job, SnapshotError> {
+        let is_repeated = |at: &usize| self.tables[..*at].contains(&self.tables[*at]);
+        if let Some(at) = (0..self.tables.len()).find(is_repeated) {
+            let why = format!("table '{}' is named twice", self.tables[at]);
+            return Err(SnapshotError::Options(why));
+        }
+        if self.tables.is_empty() {
+            return Err(SnapshotError::Options("a snapshot needs a table".into()));
+        }
+        let snapshots = Snapshots::open(client, &self.place)?.deadline(self.deadline);
+        let serving = |name: &String| client.table(name)?.serving_nodes();
+        let served: Vec<_> = self.tables.iter().map(serving).collect::<Result<_, _>>()?;
+        let since = self.since.as_deref().map(|since| self.base_of(since));
+        let since = since.transpose()?;
+        if let Place::Directory(path) = &self.place {
+            make_directory(path)?;
+        }
+        let since = match since {
+            Some(SnapshotRef { name: None, .. }) => newest_with(snapshots.list()?, &self.tables),
+            named => named.and_then(|since| since.name),
+        };
+        let base = since
+            .as_deref()
+            .map(|name| snapshots.manifest(Some(name), &[]));
+        let base = base.transpose()?;
+        let (id, now) = (SnapshotId(rand::random()), SystemTime::now());
+        let mut lanes = Lanes::new(client, id, self.deadline);
+        let (mut tables, mut warnings) = (Vec::new(), Vec::new());
+        for (map, nodes) in served {
+            let table = StoredTable::of(&map);
+            let bases = match base.as_ref().map(|base| comparable(base, &table)) {
+                Some(Ok(shards)) => shards,
+                Some(Err(warning)) => {
+                    warnings.push(warning);
+                    &[]
+                }
+                None => &[],
+            };
+            let each = Lanes::per_node(&snapshots, self.tables.len(), nodes.len());
+            lanes.add((tables.len(), &map), nodes, each, bases);
+            tables.push(table);
+        }
+        let manifest = Manifest {
+            name: self.name.clone().unwrap_or_else(|| name_at(now, id)),
+            id,
+            created_ms: now
+                .duration_since(UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_millis() as u64,
+            since,
+            needs: Default::default(),
+            written_bytes: 0,
+            tables,
+        };
+        Ok(Job {
+            snapshots,
+            manifest,
+            lanes,
+            warnings,
+        })
+    }
+
+    /// Parses `since`, which is a name, or a snapshot with this snapshot's place.
+    fn base_of(&self, since: &str) -> Result<SnapshotRef, SnapshotError> {
+        if since == LATEST || !since.contains(['@', '/']) {
+            return Ok(self.place.at(since));
+        }
+        let base: SnapshotRef = since.parse()?;
+        if base.place.is_same(&self.place) {
+            return Ok(base);
+        }
+        Err(SnapshotError::Options(format!(
+            "an incremental snapshot shares files with its base, so it goes to {}, not to {}",
+            base.place, self.place
+        )))
+    }
+}
+
+/// Creates a directory with its parents, and makes their names durable.
+fn make_directory(path: &Path) -> Result<(), mneme_snapshot::Error> {
+    let make = || {
+        let path = std::path::absolute(path)?;
+        let missing = path.ancestors().take_while(|path| !path.exists()).count();
+        fs::create_dir_all(&path)?;
+        let mut parents = path.ancestors().skip(1).take(missing);
+        parents.try_for_each(|parent| File::open(parent)?.sync_all())
+    };
+    make().map_err(|cause| mneme_snapshot::Error::Io {
+        file: path.display().to_string(),
+        cause,
+    })
+}
+
+/// A name such as `20260301-120005-9f3a`: the time in UTC, and the start of the id.
+fn name_at(time: SystemTime, id: SnapshotId) -> String {
+    let text = mneme_net::date::utc(time).replace(['-', ':'], "");
+    format!("{:.16}{:.4}", text.replace(' ', "-"), id.to_string())
+}
+
+/// The table's shards in the base, or a warning if the rows cannot be compared shard by shard.
+fn comparable<'a>(base: &'a Manifest, table: &StoredTable) -> Result<&'a [StoredShard], String> {
+    let why = match base.table(&table.spec.name) {
+        None => "lacks it",
+        Some(old) if !old.has_rows_like(&table.spec) || old.shape() != table.shape() => {
+            "has other columns or optimizer state"
+        }
+        Some(old) if old.spec.shards != table.spec.shards => "has another number of shards",
+        Some(old) => return Ok(&old.shards),
+    };
+    let (table, base) = (&table.spec.name, &base.name);
+    Err(format!(
+        "table '{table}' was written in full, because snapshot '{base}' {why}"
+    ))
+}
+
+impl Job {
+    fn finish(mut self, tally: &Tally) -> Result<Created, SnapshotError> {
+        let snapshot = self.snapshots.reference(&self.manifest.name);
+        let written = self.lanes.write(&self.snapshots, tally);
+        self.lanes.end();
+        if let Err(error) = written.and_then(|written| self.commit(written)) {
+            self.abandon();
+            return Err(error.during(format!("snapshot {snapshot} was aborted")));
+        }
+        let info = self.manifest.info();
+        let shards = self.manifest.tables.iter().flat_map(|table| &table.shards);
+        Ok(Created {
+            snapshot,
+            name: info.name,
+            tables: info.tables,
+            rows: info.rows,
+            since: info.since,
+            written_rows: shards.map(|shard| shard.written_rows).sum(),
+            written_bytes: info.written_bytes,
+            warnings: self.warnings,
+        })
+    }
+
+    fn commit(&mut self, lanes: Vec<(usize, Written)>) -> Result<(), SnapshotError> {
+        let manifest = &mut self.manifest;
+        for (table, written) in lanes {
+            manifest.tables[table].shards.extend(written.shards);
+            manifest.needs.extend(written.needs);
+            manifest.written_bytes += written.bytes;
+        }
+        for table in &mut manifest.tables {
+            table.shards.sort_by_key(|shard| shard.shard);
+        }
+        let manifest = manifest.encode()?;
+        self.snapshots
+            .execute(PlaceRequest::Commit { manifest })
+            .map(drop)
+    }
+
+    /// Ends the lanes and removes the files. If that fails, `list` shows the snapshot as unfinished.
+    fn abandon(&mut self) {
+        self.lanes.end();
+        let id = self.manifest.id;
+        // The first node may be the one whose failure has ended the snapshot.
+        let mut turns = 0..self.snapshots.executors().min(2);
+        turns.any(|turn| {
+            self.snapshots
+                .execute_at(turn, PlaceRequest::Abandon { id })
+                .is_ok()
+        });
+    }
+}
+
+impl PendingSnapshot {
+    /// The snapshot's name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The rows that have been read so far.
+    #[must_use]
+    pub fn progress(&self) -> Progress {
+        self.shared.tally.progress()
+    }
+
+    /// Gives the snapshot up, unless it is nearly complete. Its files are removed.
+    pub fn cancel(&self) {
+        self.shared.tally.stop();
+    }
+
+    /// Waits up to `timeout`, and returns whether [`PendingSnapshot::wait`] would return at once.
+    #[must_use]
+    pub fn wait_for(&self, timeout: Duration) -> bool {
+        let Shared { outcome, ended, .. } = &*self.shared;
+        let outcome = outcome.lock().unwrap_or_else(PoisonError::into_inner);
+        let waited = ended.wait_timeout_while(outcome, timeout, |outcome| outcome.is_none());
+        waited.unwrap_or_else(PoisonError::into_inner).0.is_some()
+    }
+
+    /// Waits until all files are durable and the snapshot can be restored.
+    ///
+    /// # Errors
+    /// The place has failed or is too slow, or a shard has changed its primary. There is no snapshot
+    /// then, and earlier ones are untouched.
+    pub fn wait(self) -> Result<Created, SnapshotError> {
+        let Shared { outcome, ended, .. } = &*self.shared;
+        let outcome = outcome.lock().unwrap_or_else(PoisonError::into_inner);
+        let waited = ended.wait_while(outcome, |outcome| outcome.is_none());
+        let outcome = waited.unwrap_or_else(PoisonError::into_inner).take();
+        outcome.expect("the wait has ended")
+    }
+}

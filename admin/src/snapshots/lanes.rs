@@ -1,0 +1,222 @@
+//! The lanes of a snapshot. A lane is some shards of one table on one node, whose rows go into one
+//! file. All lanes are written at the same time, because each must save the rows that pushes change.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use mneme_client::blocking::{Client, Node};
+use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
+use mneme_proto::map::TableMap;
+use mneme_proto::snapshot::{
+    FileId, RowShape, SnapshotId, SnapshotRequest, SnapshotResponse, StoredShard, Written,
+};
+use mneme_snapshot::{Files, LaneWriter, Store};
+
+use super::parallel::Tally;
+use super::{SnapshotError, Snapshots};
+use crate::limits::{LANES_RENEWED_EVERY, LONG_STEP_DEADLINE, SNAPSHOT_REQUESTS_PER_NODE};
+
+/// All lanes of one snapshot.
+pub(super) struct Lanes {
+    client: Client,
+    id: SnapshotId,
+    deadline: Duration,
+    lanes: Vec<Lane>,
+    /// Whether nodes may have lanes of this snapshot.
+    are_open: bool,
+}
+
+struct Lane {
+    /// The table's position in the snapshot.
+    position: usize,
+    table: (TableId, String),
+    generation: TableGeneration,
+    shape: RowShape,
+    node: Node,
+    shards: Vec<ShardIndex>,
+    bases: Vec<StoredShard>,
+    /// The number by which the node knows the lane.
+    number: u64,
+    file: FileId,
+    /// Whether all its rows have arrived here, so that the node no longer matters.
+    is_read: AtomicBool,
+}
+
+impl Lanes {
+    pub(super) fn new(client: &Client, id: SnapshotId, deadline: Option<Duration>) -> Self {
+        Self {
+            client: client.clone(),
+            id,
+            deadline: deadline.unwrap_or(LONG_STEP_DEADLINE),
+            lanes: Vec::new(),
+            are_open: false,
+        }
+    }
+
+    /// The number of lanes for one table on one node, so that each writer has a few in all.
+    pub(super) fn per_node(to: &Snapshots, tables: usize, nodes: usize) -> usize {
+        let sharing = if to.directory().is_some() { nodes } else { 1 };
+        (SNAPSHOT_REQUESTS_PER_NODE / (tables * sharing).max(1)).max(1)
+    }
+
+    /// Splits the shards that each node has of a table into `each` lanes.
+    pub(super) fn add(
+        &mut self,
+        (position, map): (usize, &TableMap),
+        nodes: Vec<Node>,
+        each: usize,
+        bases: &[StoredShard],
+    ) {
+        for node in nodes {
+            for shards in node.shards().chunks(node.shards().len().div_ceil(each)) {
+                let base = |shard: &ShardIndex| bases.get(shard.0 as usize).cloned();
+                self.lanes.push(Lane {
+                    position,
+                    table: (map.table, map.spec.name.clone()),
+                    generation: map.generation,
+                    shape: RowShape::of(&map.spec, map.generation.0 != 0),
+                    node: node.clone(),
+                    shards: shards.to_vec(),
+                    bases: shards.iter().filter_map(base).collect(),
+                    number: rand::random(),
+                    file: FileId {
+                        snapshot: self.id,
+                        lane: self.lanes.len() as u32,
+                    },
+                    is_read: AtomicBool::new(false),
+                });
+            }
+        }
+    }
+
+    /// Sends a request for each of these lanes at once, and returns their answers in order.
+    fn ask<'a>(
+        &self,
+        lanes: impl IntoIterator<Item = &'a Lane>,
+        deadline: Duration,
+        request: impl Fn(&Lane) -> SnapshotRequest,
+    ) -> Result<Vec<SnapshotResponse>, SnapshotError> {
+        let lanes = Vec::from_iter(lanes);
+        let addressed = |lane: &&'a Lane| {
+            let (table, request) = (lane.table.0, request(lane));
+            (&lane.node, NodeRequest::Snapshot { table, request })
+        };
+        let requests = Vec::from_iter(lanes.iter().map(addressed));
+        let answers = self.client.ask_nodes(&requests, deadline)?;
+        let answer = |(lane, answer): (&&Lane, _)| match answer {
+            Ok(NodeResponse::Snapshot(answer)) => Ok(answer),
+            Ok(_) => Err(SnapshotError::unexpected(lane.node.name())),
+            Err(fault) => Err(SnapshotError::of_node(lane.node.name(), fault)
+                .during(format!("table '{}'", lane.table.1))),
+        };
+        lanes.iter().zip(answers).map(answer).collect()
+    }
+
+    /// Fixes all points, and returns the number of rows.
+    pub(super) fn begin(&mut self) -> Result<u64, SnapshotError> {
+        self.are_open = true;
+        let begin = |lane: &Lane| SnapshotRequest::Begin {
+            lane: lane.number,
+            generation: lane.generation,
+            shards: lane.shards.clone(),
+        };
+        let answers = self.ask(&self.lanes, self.client.config().deadline, begin)?;
+        let rows = answers.iter().map(|answer| match answer {
+            SnapshotResponse::Rows(rows) => *rows,
+            _ => 0,
+        });
+        Ok(rows.sum())
+    }
+
+    /// Tells the nodes to forget the lanes. A node that does not hear it does so after a minute.
+    pub(super) fn end(&mut self) {
+        if std::mem::take(&mut self.are_open) {
+            let end = |lane: &Lane| SnapshotRequest::End { lane: lane.number };
+            let _ = self.ask(&self.lanes, self.client.config().deadline, end);
+        }
+    }
+
+    /// Writes all lanes. Returns what each has written, with the position of its table.
+    pub(super) fn write(
+        &self,
+        to: &Snapshots,
+        tally: &Tally,
+    ) -> Result<Vec<(usize, Written)>, SnapshotError> {
+        let Some(store) = to.directory() else {
+            return self.write_at_nodes(to.place(), tally);
+        };
+        // The threads may all be waiting for the disk, so this one shows that the client is alive.
+        let mut renewed = Instant::now();
+        let renew = || {
+            if renewed.elapsed() >= LANES_RENEWED_EVERY {
+                renewed = Instant::now();
+                let open = self
+                    .lanes
+                    .iter()
+                    .filter(|l| !l.is_read.load(Ordering::Relaxed));
+                self.ask(open, self.deadline, poll)?;
+            }
+            Ok(())
+        };
+        let write = |lane: &Lane| Ok((lane.position, self.write_here(lane, store, tally)?));
+        tally.run((&self.lanes, self.lanes.len()), renew, write)
+    }
+
+    fn write_here(
+        &self,
+        lane: &Lane,
+        store: &Store,
+        tally: &Tally,
+    ) -> Result<Written, SnapshotError> {
+        let mut writer = LaneWriter::new(store, lane.file, lane.shape, lane.bases.clone())?;
+        let read = |lane: &Lane| SnapshotRequest::Read { lane: lane.number };
+        while let [SnapshotResponse::Piece(Some(piece))] =
+            &self.ask([lane], self.deadline, read)?[..]
+        {
+            writer.add(piece)?;
+            tally.add(piece.rows.keys.len() as u64)?;
+        }
+        lane.is_read.store(true, Ordering::Relaxed);
+        Ok(writer.finish()?)
+    }
+
+    fn write_at_nodes(
+        &self,
+        repository: &str,
+        tally: &Tally,
+    ) -> Result<Vec<(usize, Written)>, SnapshotError> {
+        self.ask(&self.lanes, self.deadline, |lane| SnapshotRequest::Write {
+            lane: lane.number,
+            repository: repository.to_owned(),
+            file: lane.file,
+            bases: lane.bases.clone(),
+        })?;
+        // Each lane that is being written, with the rows that have been counted for it.
+        let mut open = Vec::from_iter(self.lanes.iter().map(|lane| (lane, 0)));
+        let mut done = Vec::new();
+        while !open.is_empty() {
+            let answers = self.ask(open.iter().map(|(lane, _)| *lane), self.deadline, poll)?;
+            for ((lane, counted), answer) in std::mem::take(&mut open).into_iter().zip(answers) {
+                let rows = match answer {
+                    SnapshotResponse::Rows(rows) => {
+                        open.push((lane, rows));
+                        rows
+                    }
+                    SnapshotResponse::Written(written) => {
+                        let rows = written.shards.iter().map(|shard| shard.rows).sum();
+                        done.push((lane.position, written));
+                        rows
+                    }
+                    _ => return Err(SnapshotError::unexpected(lane.node.name())),
+                };
+                tally.add(rows.saturating_sub(counted))?;
+            }
+        }
+        Ok(done)
+    }
+}
+
+const fn poll(lane: &Lane) -> SnapshotRequest {
+    SnapshotRequest::Poll { lane: lane.number }
+}

@@ -1,0 +1,43 @@
+//! Snapshots as a caller sees them: taken, restored, listed, verified and deleted.
+//!
+//! ```no_run
+//! use mneme_admin::snapshots::{Place, Restore, Snapshot, Snapshots};
+//! use mneme_client::{ClientConfig, blocking::Client};
+//!
+//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let client = Client::connect(ClientConfig::from_env()?)?;
+//! let place = Place::Directory("checkpoints".into());
+//! let snapshot = Snapshot::new(["users", "items"], place.clone()).name("step-100");
+//! let pending = snapshot.since("latest").begin(&client)?;
+//! // Pushes from here on are not in the snapshot.
+//! println!("{} rows", pending.wait()?.rows);
+//! Snapshots::open(&client, &place)?.prune(3)?;
+//! Restore::new(place.at("step-100")).replace(true).run(&client)?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! The rows of a directory pass through the client. The nodes write and read a repository
+//! themselves, and execute the client's other requests about it.
+
+mod create;
+mod delta;
+mod error;
+mod lanes;
+mod parallel;
+mod place;
+mod reports;
+mod restore;
+mod stored;
+
+pub use create::{PendingSnapshot, Snapshot};
+pub use delta::{DeltaExport, DeltaExported};
+pub use error::SnapshotError;
+pub use mneme_proto::snapshot::{Removed, SnapshotInfo, SnapshotState};
+pub use place::{Place, SnapshotRef};
+pub use reports::{Created, Restored, RestoredTable, Verified, list_text, removed_text};
+pub use restore::Restore;
+pub use stored::{Snapshots, add_repository};
+
+/// The name of the threads that work for a snapshot or a restore.
+pub const THREAD_NAME: &str = "mneme-snapshot";

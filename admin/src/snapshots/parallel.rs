@@ -1,0 +1,113 @@
+//! Runs the tasks of a restore or a verification on several threads, while the caller's thread
+//! reports their progress.
+
+use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::thread;
+
+use super::{SnapshotError, THREAD_NAME};
+use crate::Progress;
+use crate::limits::PROGRESS_EVERY;
+
+/// A callback that receives the progress of an operation and may stop it.
+pub(super) type OnProgress<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
+
+/// The progress of an operation that several threads work on.
+#[derive(Debug, Default)]
+pub(super) struct Tally {
+    done_rows: AtomicU64,
+    total_rows: u64,
+    is_stopped: AtomicBool,
+}
+
+impl Tally {
+    pub(super) fn new(total_rows: u64) -> Self {
+        Self {
+            total_rows,
+            ..Self::default()
+        }
+    }
+
+    /// Counts rows as done.
+    ///
+    /// # Errors
+    /// [`SnapshotError::Interrupted`] once the operation was stopped.
+    pub(super) fn add(&self, rows: u64) -> Result<(), SnapshotError> {
+        self.done_rows.fetch_add(rows, Ordering::Relaxed);
+        match self.is_stopped.load(Ordering::Relaxed) {
+            true => Err(SnapshotError::Interrupted),
+            false => Ok(()),
+        }
+    }
+
+    pub(super) fn stop(&self) {
+        self.is_stopped.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        Progress {
+            done_rows: self.done_rows.load(Ordering::Relaxed).min(self.total_rows),
+            total_rows: self.total_rows,
+        }
+    }
+
+    /// Calls `work` for each task, in order, on up to `threads` threads. `tick` is called on this
+    /// thread meanwhile.
+    ///
+    /// # Errors
+    /// The first error of `work` or `tick`, which stops the other tasks.
+    pub(super) fn run<T: Sync, A: Send>(
+        &self,
+        (tasks, threads): (&[T], usize),
+        mut tick: impl FnMut() -> Result<(), SnapshotError>,
+        work: impl Fn(&T) -> Result<A, SnapshotError> + Sync,
+    ) -> Result<Vec<A>, SnapshotError> {
+        let (next, (sender, results)) = (AtomicUsize::new(0), channel());
+        let (mut done, mut failed) = (Vec::new(), None);
+        thread::scope(|scope| {
+            for _ in 0..threads.min(tasks.len()) {
+                let (own, next, work) = (sender.clone(), &next, &work);
+                let worker = move || {
+                    while let Some(task) = tasks.get(next.fetch_add(1, Ordering::Relaxed)) {
+                        let _ = own.send(self.add(0).and_then(|()| work(task)));
+                    }
+                };
+                let thread = thread::Builder::new().name(THREAD_NAME.into());
+                if let Err(error) = thread.spawn_scoped(scope, worker) {
+                    let _ = sender.send(Err(no_thread(&error)));
+                }
+            }
+            drop(sender);
+            loop {
+                let result = match results.recv_timeout(PROGRESS_EVERY) {
+                    Ok(result) => result.map(|answer| done.push(answer)),
+                    Err(RecvTimeoutError::Timeout) => Ok(()),
+                    Err(RecvTimeoutError::Disconnected) => return,
+                };
+                if failed.is_none() {
+                    failed = result
+                        .and_then(|()| tick())
+                        .inspect_err(|_| self.stop())
+                        .err();
+                }
+            }
+        });
+        failed.map_or(Ok(done), Err)
+    }
+
+    /// A `tick` for [`Tally::run`] that shows the progress to the caller.
+    pub(super) fn shown<'a>(
+        &'a self,
+        progress: &'a mut (dyn FnMut(Progress) -> ControlFlow<()> + '_),
+    ) -> impl FnMut() -> Result<(), SnapshotError> + 'a {
+        move || match progress(self.progress()) {
+            ControlFlow::Continue(()) => Ok(()),
+            ControlFlow::Break(()) => Err(SnapshotError::Interrupted),
+        }
+    }
+}
+
+pub(super) fn no_thread(error: &std::io::Error) -> SnapshotError {
+    SnapshotError::Options(format!("cannot start a thread: {error}"))
+}

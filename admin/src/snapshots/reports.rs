@@ -1,0 +1,167 @@
+//! What operations on snapshots report, as values and as text.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use mneme_net::date::utc;
+use mneme_proto::snapshot::{Removed, SnapshotInfo, SnapshotState};
+use serde::Serialize;
+
+use crate::text::{bytes, columns, count, of};
+
+/// A snapshot that was taken.
+#[derive(Debug, Clone, Serialize)]
+#[non_exhaustive]
+pub struct Created {
+    /// The snapshot as `PLACE@NAME`.
+    pub snapshot: String,
+    /// Its name.
+    pub name: String,
+    /// Its tables.
+    pub tables: Vec<String>,
+    /// The rows of all tables.
+    pub rows: u64,
+    /// The snapshot that they were compared with.
+    pub since: Option<String>,
+    /// The rows that were written. The others are unchanged since then.
+    pub written_rows: u64,
+    /// The size of the new files, including the list of all keys with their hashes.
+    pub written_bytes: u64,
+    /// Why tables were written in full although a base was named.
+    pub warnings: Vec<String>,
+}
+
+impl Created {
+    /// The report as human-readable text.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let changed = self.since.as_ref().map_or(String::new(), |since| {
+            format!(
+                ", {} new or changed since '{since}'",
+                count(self.written_rows)
+            )
+        });
+        let line = format!(
+            "snapshot {}: {} of {}{changed}, {} written",
+            self.snapshot,
+            of(self.rows, "row"),
+            self.tables.join(", "),
+            bytes(self.written_bytes)
+        );
+        let warnings = self.warnings.iter().map(|why| format!("\nwarning: {why}"));
+        line + &String::from_iter(warnings)
+    }
+}
+
+/// A snapshot that was restored.
+#[derive(Debug, Clone, Serialize)]
+#[non_exhaustive]
+pub struct Restored {
+    /// The snapshot as `PLACE@NAME`.
+    pub snapshot: String,
+    /// Its name.
+    pub name: String,
+    /// The tables that were restored.
+    pub tables: Vec<RestoredTable>,
+}
+
+/// One table that was restored.
+#[derive(Debug, Clone, Serialize)]
+#[non_exhaustive]
+pub struct RestoredTable {
+    /// The table's name in the cluster.
+    pub table: String,
+    /// Its rows.
+    pub rows: u64,
+    /// Its shards.
+    pub shards: u32,
+    /// `mutable` or `sealed`.
+    pub state: &'static str,
+    /// Whether the table existed, and its rows were replaced.
+    pub replaced: bool,
+}
+
+impl Restored {
+    /// The report as human-readable text.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let line = |table: &RestoredTable| {
+            let shards = of(table.shards.into(), "shard");
+            format!(
+                "table '{}': {} in {shards}, {}, {} {}\n",
+                table.table,
+                of(table.rows, "row"),
+                table.state,
+                if table.replaced {
+                    "replaced by"
+                } else {
+                    "from"
+                },
+                self.snapshot
+            )
+        };
+        self.tables.iter().map(line).collect()
+    }
+}
+
+/// A snapshot in which no fault was found.
+#[derive(Debug, Clone, Serialize)]
+#[non_exhaustive]
+pub struct Verified {
+    /// The snapshot as `PLACE@NAME`.
+    pub snapshot: String,
+    /// Its name.
+    pub name: String,
+    /// Its tables.
+    pub tables: Vec<String>,
+    /// The rows that were checked.
+    pub rows: u64,
+}
+
+impl Verified {
+    /// The report as human-readable text.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let (rows, tables) = (of(self.rows, "row"), self.tables.join(", "));
+        format!("snapshot {} is intact: {rows} of {tables}", self.snapshot)
+    }
+}
+
+/// A list of snapshots as human-readable text.
+#[must_use]
+pub fn list_text(all: &[SnapshotInfo]) -> String {
+    if all.is_empty() {
+        return "no snapshots".into();
+    }
+    let row = |info: &SnapshotInfo| {
+        let begun = match info.created_ms {
+            0 => "-".into(),
+            ms => utc(UNIX_EPOCH + Duration::from_millis(ms)),
+        };
+        let (rows, written) = match info.state {
+            SnapshotState::Complete => (count(info.rows), bytes(info.written_bytes)),
+            SnapshotState::Unfinished => ("unfinished".into(), "-".into()),
+            SnapshotState::Damaged => ("damaged".into(), "-".into()),
+        };
+        let since = info.since.clone().unwrap_or_else(|| "-".into());
+        let tables = mneme_files::listed(info.tables.iter().map(String::as_str));
+        vec![info.name.clone(), begun, rows, written, since, tables]
+    };
+    let heads = ["NAME", "BEGUN", "ROWS", "WRITTEN", "SINCE", "TABLES"];
+    let faults = all.iter().filter_map(|info| info.fault.as_ref());
+    let table = columns(&heads, all.iter().map(row));
+    table.trim_end().to_owned() + &String::from_iter(faults.map(|why| format!("\n{why}")))
+}
+
+/// The result of a deletion as human-readable text.
+#[must_use]
+pub fn removed_text(removed: &Removed, is_dry_run: bool) -> String {
+    let names = match &removed.removed[..] {
+        [] => "no snapshot".into(),
+        names => names.join(", "),
+    };
+    match (&removed.warning, is_dry_run) {
+        (_, true) => format!("would delete {names}"),
+        (Some(why), _) => format!("deleted {names}\nwarning: {why}"),
+        (None, _) => format!("deleted {names}; {} freed", bytes(removed.freed_bytes)),
+    }
+}

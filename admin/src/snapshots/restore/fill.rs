@@ -1,0 +1,211 @@
+//! Moves the rows of a snapshot into a table: through this process from a directory, and at the
+//! nodes from a repository.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use mneme_client::LoadRows;
+use mneme_client::blocking::{Client, Loader, Node, Table};
+use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::ids::{ShardIndex, TableGeneration};
+use mneme_proto::mix64::shard_of_key;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::TableKind;
+use mneme_proto::snapshot::{SnapshotRequest, SnapshotResponse, StoredShard};
+use mneme_snapshot::{Files, Index, Row, group_of, read_rows};
+
+use super::target::Target;
+use crate::limits::{SNAPSHOT_REQUESTS_PER_NODE, SNAPSHOT_THREADS_MAX};
+use crate::loading;
+use crate::snapshots::parallel::{OnProgress, Tally};
+use crate::snapshots::stored::ask;
+use crate::snapshots::{SnapshotError, Snapshots};
+
+/// What the tables of one restore have in common.
+pub(super) struct Filler<'a> {
+    pub(super) client: &'a Client,
+    pub(super) snapshots: &'a Snapshots,
+    pub(super) tally: Tally,
+    pub(super) deadline: Duration,
+}
+
+/// The shards of one node that take their rows from the same shards of the snapshot.
+struct Task<'a> {
+    node: &'a Node,
+    targets: Vec<ShardIndex>,
+    sources: Vec<&'a StoredShard>,
+}
+
+impl Filler<'_> {
+    /// Stores all rows. A sealed version is published.
+    pub(super) fn fill(
+        &self,
+        target: &Target<'_>,
+        table: &Table,
+        progress: OnProgress<'_>,
+    ) -> Result<(), SnapshotError> {
+        let is_local = self.snapshots.directory().is_some();
+        if !target.is_sealed {
+            match is_local {
+                true => self.read_here(target, progress, |rows| {
+                    Ok(loading::assign(table, rows, self.deadline)?)
+                }),
+                false => {
+                    let nodes = table.serving_nodes()?.1;
+                    self.read_at_nodes(target, (table, TableGeneration(0)), &nodes, progress)
+                }
+            }?;
+            return check_rows(target, table);
+        }
+        let loader = self.begin_load(target, table)?;
+        let (generation, nodes) = (loader.generation(), loader.nodes());
+        let (loader, spec) = (Mutex::new(loader), &target.spec);
+        let filled = match is_local {
+            true => self.read_here(target, progress, |rows| {
+                let mut loader = loader.lock().expect("no thread panics");
+                Ok(loading::put(
+                    &mut loader,
+                    (spec.dense_layout(), spec.row_bytes()),
+                    rows,
+                )?)
+            }),
+            false => self.read_at_nodes(target, (table, generation), &nodes, progress),
+        };
+        let loader = loader.into_inner().expect("no thread panics");
+        match filled {
+            Ok(()) => Ok(loader.publish().map(drop)?),
+            Err(error) => {
+                loader.abandon();
+                Err(error)
+            }
+        }
+    }
+
+    fn begin_load(&self, target: &Target<'_>, table: &Table) -> Result<Loader, SnapshotError> {
+        let (stored, shards, deadline) = (target.stored, target.spec.shards, Some(self.deadline));
+        if let TableKind::Dense { rows } = target.spec.kind {
+            return Ok(table.load_dense(rows, deadline)?);
+        }
+        let mut counts = target.rows_per_shard();
+        if shards > stored.spec.shards {
+            // A load needs exact counts, and only the keys tell how a shard splits.
+            counts.fill(0);
+            for shard in &stored.shards {
+                let index = Index::read(self.snapshots, shard)?;
+                for row in index.read_hashes(self.snapshots, shard, stored.shape())? {
+                    counts[shard_of_key(row.key, shards) as usize] += 1;
+                }
+            }
+        }
+        Ok(table.load(LoadRows::PerShard(&counts), deadline)?)
+    }
+
+    fn read_here(
+        &self,
+        target: &Target<'_>,
+        progress: OnProgress<'_>,
+        store: impl Fn(&mut [Row<'_>]) -> Result<(), SnapshotError> + Sync,
+    ) -> Result<(), SnapshotError> {
+        let (stored, tally) = (target.stored, &self.tally);
+        let tasks = (&stored.shards[..], SNAPSHOT_REQUESTS_PER_NODE);
+        let read = tally.run(tasks, tally.shown(progress), |shard| {
+            let index = Index::read(self.snapshots, shard)?;
+            read_rows(
+                self.snapshots,
+                &index,
+                stored.shape(),
+                0..index.chunks(),
+                |rows| {
+                    store(rows)?;
+                    tally.add(rows.len() as u64)
+                },
+            )
+        });
+        read.map(drop)
+    }
+
+    fn read_at_nodes(
+        &self,
+        target: &Target<'_>,
+        into: (&Table, TableGeneration),
+        nodes: &[Node],
+        progress: OnProgress<'_>,
+    ) -> Result<(), SnapshotError> {
+        let (from, to) = (&target.stored.spec, &target.spec);
+        let mut sources = BTreeMap::<u32, Vec<&StoredShard>>::new();
+        for shard in &target.stored.shards {
+            let group = group_of(from, shard.shard.0, to.shards);
+            sources.entry(group).or_default().push(shard);
+        }
+        let mut tasks = Vec::new();
+        for node in nodes {
+            let mut groups = BTreeMap::<u32, Vec<ShardIndex>>::new();
+            for shard in node.shards() {
+                let group = group_of(to, shard.0, from.shards);
+                groups.entry(group).or_default().push(*shard);
+            }
+            let task = |(group, targets)| Task {
+                node,
+                targets,
+                sources: sources[&group].clone(),
+            };
+            tasks.extend(groups.into_iter().map(task).enumerate());
+        }
+        // Every node's first task comes before any node's second one.
+        tasks.sort_by_key(|(turn, _)| *turn);
+        let threads = (nodes.len() * SNAPSHOT_REQUESTS_PER_NODE).min(SNAPSHOT_THREADS_MAX);
+        let shown = self.tally.shown(progress);
+        let work = |(_, task): &(usize, Task<'_>)| self.run_task(target, into, task);
+        self.tally.run((&tasks, threads), shown, work).map(drop)
+    }
+
+    /// Sends the steps of a task one after the other, so that all copies of a sealed shard get their
+    /// rows in the same order.
+    fn run_task(
+        &self,
+        target: &Target<'_>,
+        (table, generation): (&Table, TableGeneration),
+        task: &Task<'_>,
+    ) -> Result<(), SnapshotError> {
+        let mut counts = vec![0; task.targets.len()];
+        for source in &task.sources {
+            let mut next = Some(0);
+            while let Some(first_chunk) = next {
+                let request = SnapshotRequest::Restore {
+                    repository: self.snapshots.place().to_owned(),
+                    source: (*source).clone(),
+                    shape: target.stored.shape(),
+                    first_chunk,
+                    generation,
+                    targets: task.targets.iter().copied().zip(counts.clone()).collect(),
+                };
+                let table = table.id();
+                let request = NodeRequest::Snapshot { table, request };
+                let NodeResponse::Snapshot(SnapshotResponse::Restored { rows, next_chunk }) =
+                    ask(self.client, task.node, request, self.deadline)?
+                else {
+                    return Err(SnapshotError::unexpected(task.node.name()));
+                };
+                let (before, after): (u64, u64) = (counts.iter().sum(), rows.iter().sum());
+                self.tally.add(after.saturating_sub(before))?;
+                (counts, next) = (rows, next_chunk);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks that a mutable table has the snapshot's number of rows. It has not if somebody has pushed
+/// new keys or reset it meanwhile.
+fn check_rows(target: &Target<'_>, table: &Table) -> Result<(), SnapshotError> {
+    let (found, wanted) = (table.describe()?.rows, target.stored.rows());
+    if found == wanted {
+        return Ok(());
+    }
+    Err(Refusal::Conflict {
+        what: format!("table '{}'", target.spec.name),
+        why: format!("it has {found} rows, and the snapshot {wanted}: stop its writers first"),
+    }
+    .into())
+}

@@ -1,0 +1,219 @@
+//! Restores the tables of a snapshot.
+//!
+//! `target` checks each table before anything changes, and then creates or empties it. `fill` moves
+//! the rows. If that fails, the tables that the restore has created are dropped.
+
+mod fill;
+mod target;
+
+use std::num::NonZeroU32;
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use mneme_client::blocking::Client;
+use mneme_proto::schema::TierChoice;
+use mneme_snapshot::Manifest;
+
+use super::parallel::{OnProgress, Tally};
+use super::{Restored, RestoredTable, SnapshotError, SnapshotRef, Snapshots};
+use crate::limits::LONG_STEP_DEADLINE;
+use fill::Filler;
+use target::Target;
+
+/// A restore of a snapshot, with the options of `mneme snapshot restore`.
+#[derive(Debug, Clone)]
+#[must_use]
+pub struct Restore {
+    from: SnapshotRef,
+    tables: Vec<String>,
+    /// New names. A pair without the old name is for the only table.
+    names: Vec<(Option<String>, String)>,
+    replace: bool,
+    replace_previous: bool,
+    seal: bool,
+    shards: Option<NonZeroU32>,
+    replicas: Option<u32>,
+    tier: Option<TierChoice>,
+    deadline: Option<Duration>,
+}
+
+impl Restore {
+    /// A restore of all tables of a snapshot, or of the newest one in a place.
+    pub fn new(from: impl Into<SnapshotRef>) -> Self {
+        Self {
+            from: from.into(),
+            tables: Vec::new(),
+            names: Vec::new(),
+            replace: false,
+            replace_previous: false,
+            seal: false,
+            shards: None,
+            replicas: None,
+            tier: None,
+            deadline: None,
+        }
+    }
+
+    /// Restores only these tables, by their names in the snapshot.
+    pub fn tables(self, tables: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        let tables = tables.into_iter().map(Into::into).collect();
+        Self { tables, ..self }
+    }
+
+    /// Restores the table `old` under the name `new`. `old` may be `None` if there is one table.
+    pub fn rename<'a>(mut self, old: impl Into<Option<&'a str>>, new: &str) -> Self {
+        self.names
+            .push((old.into().map(str::to_owned), new.to_owned()));
+        self
+    }
+
+    /// Replaces the rows of tables that exist. They keep their shards, copies, limits and grants.
+    pub fn replace(self, replace: bool) -> Self {
+        Self { replace, ..self }
+    }
+
+    /// First releases the version that a sealed table keeps for a rollback. Needs `replace`.
+    pub fn replace_previous(self, replace_previous: bool) -> Self {
+        Self {
+            replace_previous,
+            ..self
+        }
+    }
+
+    /// Makes sealed versions, without optimizer state, also of tables that were mutable.
+    pub fn seal(self, seal: bool) -> Self {
+        Self { seal, ..self }
+    }
+
+    /// The shards of new tables, a power of two. By default they are as in the snapshot.
+    pub fn shards(self, shards: impl Into<Option<NonZeroU32>>) -> Self {
+        let shards = shards.into();
+        Self { shards, ..self }
+    }
+
+    /// The copies of each shard of new tables. By default they are as in the snapshot.
+    pub fn replicas(self, replicas: impl Into<Option<u32>>) -> Self {
+        let replicas = replicas.into();
+        Self { replicas, ..self }
+    }
+
+    /// The memory tier of new tables. By default it is as in the snapshot.
+    pub fn tier(self, tier: impl Into<Option<TierChoice>>) -> Self {
+        let tier = tier.into();
+        Self { tier, ..self }
+    }
+
+    /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].
+    pub fn deadline(self, deadline: Option<Duration>) -> Self {
+        Self { deadline, ..self }
+    }
+
+    /// Restores the tables.
+    ///
+    /// # Errors
+    /// [`SnapshotError::Refused`] if a table exists, is protected or does not fit; nothing has
+    /// changed then. After a later failure the message says what has become of the tables.
+    pub fn run(&self, client: &Client) -> Result<Restored, SnapshotError> {
+        self.run_with(client, &mut |_| ControlFlow::Continue(()))
+    }
+
+    /// As [`Restore::run`]. `progress` is called meanwhile, and may stop the restore.
+    ///
+    /// # Errors
+    /// As [`Restore::run`].
+    pub fn run_with(
+        &self,
+        client: &Client,
+        progress: OnProgress<'_>,
+    ) -> Result<Restored, SnapshotError> {
+        let snapshots = Snapshots::open(client, &self.from.place)?.deadline(self.deadline);
+        let renamed = self.names.iter().filter_map(|(old, _)| old.clone());
+        let needed = Vec::from_iter(self.tables.iter().cloned().chain(renamed));
+        let manifest = snapshots.manifest(self.from.name.as_deref(), &needed)?;
+        let snapshot = snapshots.reference(&manifest.name);
+        let mut targets = self.targets(client, &manifest)?;
+        target::check_memory(client, &snapshot, &targets)?;
+        // No table is emptied for a snapshot that turns out to be damaged.
+        let emptied = targets.iter().filter(|target| target.is_emptied());
+        snapshots.verify_tables(&Vec::from_iter(emptied.map(|t| t.stored)), progress)?;
+        let filler = Filler {
+            client,
+            snapshots: &snapshots,
+            tally: Tally::new(targets.iter().map(|target| target.stored.rows()).sum()),
+            deadline: self.deadline.unwrap_or(LONG_STEP_DEADLINE),
+        };
+        let mut restore = |target: &mut Target<'_>| {
+            let table = target.open(client)?;
+            filler.fill(target, &table, progress)?;
+            Ok(RestoredTable {
+                table: target.spec.name.clone(),
+                rows: target.stored.rows(),
+                shards: target.spec.shards,
+                state: if target.is_sealed {
+                    "sealed"
+                } else {
+                    "mutable"
+                },
+                replaced: target.existing.is_some(),
+            })
+        };
+        let restored: Result<_, SnapshotError> = targets.iter_mut().map(&mut restore).collect();
+        let tables = restored.map_err(|error| error.during(target::undo(client, &targets)))?;
+        targets
+            .iter()
+            .try_for_each(|target| target.protect(client))?;
+        Ok(Restored {
+            snapshot,
+            name: manifest.name.clone(),
+            tables,
+        })
+    }
+
+    /// Chooses and checks the tables.
+    fn targets<'a>(
+        &self,
+        client: &Client,
+        manifest: &'a Manifest,
+    ) -> Result<Vec<Target<'a>>, SnapshotError> {
+        let refuse = |why: String| Err(SnapshotError::Options(why));
+        let is_chosen = |name: &String| self.tables.is_empty() || self.tables.contains(name);
+        let chosen = Vec::from_iter(manifest.tables.iter().filter(|t| is_chosen(&t.spec.name)));
+        if self.replace_previous && !self.replace {
+            return refuse("--replace-previous needs --replace".into());
+        }
+        for (at, (old, new)) in self.names.iter().enumerate() {
+            let is_second =
+                |(other, _): &(Option<String>, String)| other == old || chosen.len() == 1;
+            match old {
+                None if chosen.len() > 1 => {
+                    return refuse(format!(
+                        "the snapshot has {} tables: choose one with --table, or write --as \
+                         OLD={new}",
+                        chosen.len()
+                    ));
+                }
+                Some(old) if !is_chosen(old) => {
+                    return refuse(format!(
+                        "table '{old}' is renamed, but --table leaves it out"
+                    ));
+                }
+                _ if self.names[..at].iter().any(is_second) => {
+                    return refuse(format!("'{new}' is a second new name for one table"));
+                }
+                _ => {}
+            }
+        }
+        let (existing, mut targets) = (client.list_tables()?, Vec::<Target<'a>>::new());
+        for stored in chosen {
+            let own = &stored.spec.name;
+            let mut names = self.names.iter();
+            let renamed = names.find(|(old, _)| old.as_ref().is_none_or(|old| old == own));
+            let name = renamed.map_or(own, |(_, new)| new);
+            if targets.iter().any(|target| target.spec.name == *name) {
+                return refuse(format!("two tables would both be restored as '{name}'"));
+            }
+            targets.push(Target::plan(self, client, stored, name, &existing)?);
+        }
+        Ok(targets)
+    }
+}

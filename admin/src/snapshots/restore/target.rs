@@ -1,0 +1,335 @@
+//! The table that one table of a snapshot is restored into: checked, and then created or emptied.
+
+use std::time::Instant;
+
+use mneme_client::CreateOptions;
+use mneme_client::blocking::{Client, Table};
+use mneme_memory::StringIds;
+use mneme_proto::control::TableSummary;
+use mneme_proto::map::TableState;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::{TableKind, TableSpec, TierChoice};
+use mneme_proto::table_options::TableOptions;
+use mneme_snapshot::{StoredTable, group_of};
+
+use super::Restore;
+use crate::capacity::{self, check_cluster};
+use crate::limits::MEMORY_DRAINED_WITHIN;
+use crate::snapshots::SnapshotError;
+use crate::text::bytes;
+use crate::{ImportError, Refused};
+
+/// A table of the snapshot, and the table that it becomes.
+pub(super) struct Target<'a> {
+    pub(super) stored: &'a StoredTable,
+    /// The snapshot's spec with the new name, and with the shards that the table has or gets.
+    pub(super) spec: TableSpec,
+    pub(super) is_sealed: bool,
+    pub(super) existing: Option<Table>,
+    options: CreateOptions,
+    copies: u32,
+    replace_previous: bool,
+    /// Whether the restore has created or emptied the table, or has begun its new version.
+    is_touched: bool,
+}
+
+impl<'a> Target<'a> {
+    /// Checks that the table can be restored as `name`. Changes nothing.
+    pub(super) fn plan(
+        restore: &Restore,
+        client: &Client,
+        stored: &'a StoredTable,
+        name: &str,
+        tables: &[TableSummary],
+    ) -> Result<Self, SnapshotError> {
+        let spec = TableSpec {
+            name: name.to_owned(),
+            tenant: client.config().tenant.clone(),
+            shards: restore.shards.map_or(stored.spec.shards, Into::into),
+            tier: restore.tier.unwrap_or(stored.spec.tier),
+            ..stored.spec.clone()
+        };
+        spec.validate().map_err(Refusal::from)?;
+        let (is_sealed, copies) = (
+            restore.seal || stored.sealed,
+            restore.replicas.unwrap_or(stored.replicas),
+        );
+        let options = CreateOptions::default()
+            .expected_rows(Some(stored.rows()))
+            .to_load(is_sealed)
+            .row_seed(Some(stored.row_seed))
+            .replicas(copies)
+            .min_replicas(stored.min_replicas.min(copies));
+        options.table_options().map_err(Refusal::from)?;
+        let is_named =
+            |t: &&TableSummary| (&t.spec.name, &t.spec.tenant) == (&spec.name, &spec.tenant);
+        let found = tables.iter().find(is_named);
+        let mut target = Self {
+            stored,
+            spec,
+            is_sealed,
+            existing: None,
+            options,
+            copies,
+            replace_previous: restore.replace_previous,
+            is_touched: false,
+        };
+        if let Some(found) = found {
+            let table = target.replaceable(restore, client, found)?;
+            target.spec.shards = found.spec.shards;
+            if found.state != TableState::Loading && (is_sealed || found.state != TableState::Lost)
+            {
+                target.check_nodes(client, &table)?;
+            }
+            target.existing = Some(table);
+        }
+        Ok(target)
+    }
+
+    /// Opens an existing table if the restore may replace its rows.
+    fn replaceable(
+        &self,
+        restore: &Restore,
+        client: &Client,
+        found: &TableSummary,
+    ) -> Result<Table, SnapshotError> {
+        let name = &self.spec.name;
+        if !restore.replace {
+            let line = format!(
+                "table '{name}' exists already: --replace replaces its rows, and --as NAME \
+                 restores beside it"
+            );
+            let table = name.clone();
+            return Err(Refused::new(line, Refusal::TableExists { table }).into());
+        }
+        // Only an admin of the table may list its grants.
+        client.grants(name)?;
+        let table = client.table(name)?;
+        let options = table.map().options;
+        let refuse = |state: &str, remedy: String| {
+            let (table, state) = (name.clone(), state.to_owned());
+            Err(Refusal::TableState {
+                table,
+                state,
+                remedy,
+            }
+            .into())
+        };
+        if options.protected {
+            let remedy =
+                format!("it cannot be replaced until `mneme table set {name} --no-protect`");
+            return refuse("protected", remedy);
+        }
+        if found.generation.0 != 0 && !self.is_sealed {
+            let remedy = "--seal publishes the snapshot's rows as a new version; to go on \
+                          training, drop the table or restore with --as NAME";
+            return refuse("sealed", remedy.into());
+        }
+        let kept = [
+            (
+                "shards",
+                restore.shards.is_some_and(|n| n.get() != found.spec.shards),
+            ),
+            (
+                "replicas",
+                restore.replicas.is_some_and(|n| n != options.copies()),
+            ),
+            (
+                "tier",
+                restore.tier.is_some_and(|tier| tier != found.spec.tier),
+            ),
+        ];
+        let why = match (first_of(&kept), first_of(&self.differences(&found.spec))) {
+            (Some(option), _) => format!("keeps its {option}: leave --{option} out, or drop it"),
+            (_, Some(what)) => {
+                format!(
+                    "differs from the snapshot in its {what}: drop it, or restore with --as NAME"
+                )
+            }
+            (None, None) => return Ok(table),
+        };
+        Err(SnapshotError::Options(format!("table '{name}' {why}")))
+    }
+
+    /// The settings that an existing table cannot take from the snapshot, and whether each differs.
+    fn differences(&self, found: &TableSpec) -> [(&'static str, bool); 9] {
+        let (own, trains) = (&self.spec, !self.is_sealed);
+        let mut optimizer = found.optimizer;
+        for (name, value) in self.learning_rate() {
+            // An optimizer without this option differs anyway.
+            let _ = optimizer.set(&name, &value);
+        }
+        [
+            ("columns or keys", !self.stored.has_rows_like(found)),
+            ("number of rows", trains && own.kind != found.kind),
+            ("padding key", own.padding_key != found.padding_key),
+            (
+                "default value",
+                own.default_value.to_bits() != found.default_value.to_bits(),
+            ),
+            ("Engram layers", own.engram != found.engram),
+            ("optimizer", trains && own.optimizer != optimizer),
+            ("initializer", trains && own.init != found.init),
+            ("rounding", trains && own.rounding != found.rounding),
+            ("master copy", trains && own.master != found.master),
+        ]
+    }
+
+    /// The learning rate as an option of `set_table`, if the optimizer has one.
+    fn learning_rate(&self) -> Vec<(String, String)> {
+        let options = self.spec.optimizer.options().into_iter();
+        let rate = options.filter(|(name, _)| *name == "lr");
+        rate.map(|(name, value)| (name.into(), value.to_string()))
+            .collect()
+    }
+
+    /// Whether the restore destroys rows before it has read the snapshot's.
+    pub(super) fn is_emptied(&self) -> bool {
+        self.existing.is_some() && !self.is_sealed
+    }
+
+    /// The rows of each shard of a hashed table. They are estimates if shards are split.
+    pub(super) fn rows_per_shard(&self) -> Vec<u64> {
+        let (from, to) = (&self.stored.spec, &self.spec);
+        let mut groups = vec![0_u64; from.shards.min(to.shards) as usize];
+        for shard in &self.stored.shards {
+            groups[group_of(from, shard.shard.0, to.shards) as usize] += shard.rows;
+        }
+        let parts = u64::from(to.shards) / groups.len() as u64;
+        let rows = |shard| groups[group_of(to, shard, from.shards) as usize].div_ceil(parts);
+        (0..to.shards).map(rows).collect()
+    }
+
+    /// Checks the table's limit, and that each of its nodes has room for its part of the rows.
+    /// Returns whether the previous version must be released first.
+    fn check_nodes(&self, client: &Client, table: &Table) -> Result<bool, ImportError> {
+        let (rows, counts) = (self.stored.rows(), self.rows_per_shard());
+        if self.spec.kind == TableKind::Hashed {
+            capacity::within_limits(client, &table.spec(), &[], rows, true)?;
+        }
+        if !self.is_sealed {
+            return capacity::for_replacement_of(client, table, rows, counts).map(|()| false);
+        }
+        let plan = capacity::plan_version_of(client, table, rows, counts, self.replace_previous);
+        plan.map(|release| release.is_some())
+    }
+
+    /// Creates or empties the table, so that it can take the rows.
+    pub(super) fn open(&mut self, client: &Client) -> Result<Table, SnapshotError> {
+        let name = &self.spec.name;
+        let table = match &self.existing {
+            None => client.create_table_with(self.spec.clone(), self.options)?,
+            Some(table) if self.is_sealed => table.clone(),
+            Some(_) => client.reset_table(name)?,
+        };
+        self.is_touched = true;
+        if self.is_emptied() {
+            let mut options = self.learning_rate();
+            options.push((
+                TableOptions::ROW_SEED.into(),
+                self.stored.row_seed.to_string(),
+            ));
+            client.set_table(name, &options)?;
+        }
+        // A node frees the memory of emptied shards once their readers have let go of them.
+        let until = Instant::now() + MEMORY_DRAINED_WITHIN;
+        let may_pass = |error: &ImportError| {
+            let is_full = matches!(error.refusal(), Some(Refusal::Limit { .. }));
+            is_full && self.is_emptied() && Instant::now() < until
+        };
+        loop {
+            match self.check_nodes(client, &table) {
+                Ok(false) => return Ok(table),
+                Ok(true) => return Ok(table.release_previous().map(|()| table.clone())?),
+                Err(error) if may_pass(&error) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    /// Protects a new table if the snapshot's was. It comes last, because it prevents a drop.
+    pub(super) fn protect(&self, client: &Client) -> Result<(), SnapshotError> {
+        if self.stored.protected && self.existing.is_none() {
+            let option = (TableOptions::PROTECT.into(), true.to_string());
+            client.set_table(&self.spec.name, &[option])?;
+        }
+        Ok(())
+    }
+
+    /// The least memory that all copies of the table take.
+    fn bytes(&self) -> u64 {
+        let (rows, shards) = (self.stored.rows(), &self.stored.shards);
+        let ids = match self.stored.shape().has_ids {
+            true => shards
+                .iter()
+                .map(|s| s.id_bytes + s.rows * StringIds::cost(""))
+                .sum(),
+            false => 0,
+        };
+        let one = capacity::table_bytes(&self.spec, rows, self.is_sealed, 1).saturating_add(ids);
+        one.saturating_mul(self.copies.into())
+    }
+}
+
+fn first_of(checks: &[(&'static str, bool)]) -> Option<&'static str> {
+    checks
+        .iter()
+        .find(|(_, holds)| *holds)
+        .map(|(what, _)| *what)
+}
+
+/// Checks that the cluster has room for the new tables, each alone and all together.
+pub(super) fn check_memory(
+    client: &Client,
+    snapshot: &str,
+    targets: &[Target<'_>],
+) -> Result<(), SnapshotError> {
+    let new = Vec::from_iter(targets.iter().filter(|target| target.existing.is_none()));
+    for target in &new {
+        let what = format!("table '{}' of {snapshot}", target.stored.spec.name);
+        let table = (target.spec.clone(), target.copies);
+        check_cluster(
+            client,
+            &what,
+            table,
+            target.stored.rows(),
+            target.is_sealed,
+            0,
+        )?;
+    }
+    let asked = new.iter().map(|t| t.bytes()).fold(0, u64::saturating_add);
+    let free = capacity::free_bytes(&client.status()?, TierChoice::Auto);
+    if asked <= free {
+        return Ok(());
+    }
+    let line = format!(
+        "{snapshot}: the memory that its tables would take is {asked} B, the cluster has {free} B \
+         free ({} asked, {} free): add a node or larger pools",
+        bytes(asked),
+        bytes(free)
+    );
+    let refusal = Refusal::Limit {
+        what: "memory".into(),
+        asked,
+        used: 0,
+        limit: free,
+    };
+    Err(Refused::new(line, refusal).into())
+}
+
+/// Drops the tables that a failed restore has created. Returns words on what is left.
+pub(super) fn undo(client: &Client, targets: &[Target<'_>]) -> String {
+    let is_left = |target: &&Target<'_>| match &target.existing {
+        None => client.drop_table(&target.spec.name).is_err(),
+        Some(_) => true,
+    };
+    let touched = targets.iter().filter(|target| target.is_touched);
+    let left = Vec::from_iter(touched.filter(is_left));
+    let names = left.iter().map(|target| target.spec.name.as_str());
+    let names = Vec::from_iter(names).join("', '");
+    match &left[..] {
+        [] => "nothing was restored".into(),
+        [only] if only.is_sealed => format!("table '{names}' may not have got its new version"),
+        _ => format!("the restore of '{names}' is incomplete, repeat it with --replace"),
+    }
+}

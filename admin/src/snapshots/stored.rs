@@ -1,0 +1,368 @@
+//! The snapshots of one place: a directory that is read here, or a repository that nodes read.
+
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mneme_client::RepositoryChange;
+use mneme_client::blocking::{Client, Node};
+use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::limits::SNAPSHOT_CHUNK_BYTES;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::snapshot::{
+    PlaceRequest, PlaceResponse, Removed, SnapshotInfo, SnapshotState, StoredFile,
+};
+use mneme_snapshot::limits::READ_BYTES_MAX;
+use mneme_snapshot::{Files, Manifest, Store, StoredTable};
+
+use super::parallel::{OnProgress, Tally};
+use super::{Place, SnapshotError, Verified};
+use crate::Refused;
+use crate::limits::{LONG_STEP_DEADLINE, SNAPSHOT_REQUESTS_PER_NODE, SNAPSHOT_THREADS_MAX};
+
+/// The snapshots in one place.
+#[derive(Debug, Clone)]
+pub struct Snapshots {
+    /// The place as text.
+    place: String,
+    access: Access,
+    deadline: Duration,
+}
+
+#[derive(Debug, Clone)]
+enum Access {
+    Directory(Arc<Store>),
+    /// The live nodes, in random order. The first one executes requests.
+    Repository(Client, Vec<Node>),
+}
+
+/// Sends one request to a node.
+pub(super) fn ask(
+    client: &Client,
+    node: &Node,
+    request: NodeRequest,
+    deadline: Duration,
+) -> Result<NodeResponse, SnapshotError> {
+    let answer = client
+        .ask_nodes(&[(node, request)], deadline)?
+        .swap_remove(0);
+    answer.map_err(|fault| SnapshotError::of_node(node.name(), fault))
+}
+
+/// Adds a repository, and checks that every live node can list it. Returns the number of these
+/// nodes. Adding a repository again with the same URL repeats the check.
+///
+/// # Errors
+/// The catalogue's refusal, or the first node's failure. A new repository is removed again then.
+pub fn add_repository(client: &Client, name: &str, url: &str) -> Result<usize, SnapshotError> {
+    let existed = client.repositories()?.iter().any(|r| r.name == name);
+    let (name, url) = (name.to_owned(), url.to_owned());
+    client.change_repository(RepositoryChange::Add {
+        name: name.clone(),
+        url,
+    })?;
+    let check = || {
+        let nodes = client.live_nodes()?;
+        let request = NodeRequest::Repository {
+            name: name.clone(),
+            request: PlaceRequest::Check,
+        };
+        let requests = Vec::from_iter(nodes.iter().map(|node| (node, request.clone())));
+        let answers = client.ask_nodes(&requests, LONG_STEP_DEADLINE)?;
+        for (node, answer) in nodes.iter().zip(answers) {
+            answer.map_err(|fault| SnapshotError::of_node(node.name(), fault))?;
+        }
+        Ok::<_, SnapshotError>(nodes.len())
+    };
+    match check() {
+        Err(error) if !existed => {
+            let outcome = format!("repository '{name}' was not added");
+            client.change_repository(RepositoryChange::Remove { name })?;
+            Err(error.during(outcome))
+        }
+        checked => checked,
+    }
+}
+
+impl Snapshots {
+    /// The snapshots in a directory on this host. No cluster is needed.
+    #[must_use]
+    pub fn in_directory(path: &Path) -> Self {
+        let place = Place::Directory(path.to_owned()).to_string();
+        Self {
+            access: Access::Directory(Arc::new(Store::directory(Path::new(&place)))),
+            place,
+            deadline: LONG_STEP_DEADLINE,
+        }
+    }
+
+    /// The snapshots in a directory or in a repository of the client's cluster.
+    ///
+    /// # Errors
+    /// There is no such repository that the client may read, or no live node.
+    pub fn open(client: &Client, place: &Place) -> Result<Self, SnapshotError> {
+        let name = match place {
+            Place::Directory(path) => return Ok(Self::in_directory(path)),
+            Place::Repository(name) => name,
+        };
+        if client.repositories()?.iter().all(|r| r.name != *name) {
+            let line = format!(
+                "there is no repository '{name}' that this client may read: see `mneme repository \
+                 list`, or write ./{name} for a directory"
+            );
+            let (field, why) = ("place".into(), line.clone());
+            return Err(Refused::new(line, Refusal::Schema { field, why }).into());
+        }
+        let mut nodes = client.live_nodes()?;
+        if nodes.is_empty() {
+            return Err(Refusal::NoNodes.into());
+        }
+        let first = rand::random_range(0..nodes.len());
+        nodes.rotate_left(first);
+        Ok(Self {
+            place: name.clone(),
+            access: Access::Repository(client.clone(), nodes),
+            deadline: LONG_STEP_DEADLINE,
+        })
+    }
+
+    /// The deadline of each request to a node. `None` stands for [`LONG_STEP_DEADLINE`].
+    #[must_use]
+    pub fn deadline(self, deadline: Option<Duration>) -> Self {
+        Self {
+            deadline: deadline.unwrap_or(LONG_STEP_DEADLINE),
+            ..self
+        }
+    }
+
+    /// The store of a directory; `None` for a repository.
+    pub(super) fn directory(&self) -> Option<&Store> {
+        match &self.access {
+            Access::Directory(store) => Some(store),
+            Access::Repository(..) => None,
+        }
+    }
+
+    pub(super) fn execute(&self, request: PlaceRequest) -> Result<PlaceResponse, SnapshotError> {
+        self.execute_at(0, request)
+    }
+
+    /// Executes a request. `turn` spreads requests over the nodes of a repository.
+    pub(super) fn execute_at(
+        &self,
+        turn: usize,
+        request: PlaceRequest,
+    ) -> Result<PlaceResponse, SnapshotError> {
+        let (client, node) = match &self.access {
+            Access::Directory(store) => return Ok(store.execute("", request)?),
+            Access::Repository(client, nodes) => (client, &nodes[turn % nodes.len()]),
+        };
+        let name = self.place.clone();
+        match ask(
+            client,
+            node,
+            NodeRequest::Repository { name, request },
+            self.deadline,
+        )? {
+            NodeResponse::Repository(answer) => Ok(answer),
+            _ => Err(SnapshotError::unexpected(node.name())),
+        }
+    }
+
+    /// The number of nodes that can execute requests; 1 for a directory.
+    pub(super) fn executors(&self) -> usize {
+        match &self.access {
+            Access::Directory(_) => 1,
+            Access::Repository(_, nodes) => nodes.len(),
+        }
+    }
+
+    /// All snapshots, the oldest first, including unfinished and damaged ones.
+    ///
+    /// # Errors
+    /// The place cannot be read.
+    pub fn list(&self) -> Result<Vec<SnapshotInfo>, SnapshotError> {
+        match self.execute(PlaceRequest::List)? {
+            PlaceResponse::List(all) => Ok(all),
+            _ => Err(SnapshotError::unexpected(&self.place)),
+        }
+    }
+
+    /// Deletes snapshots. Files that other snapshots need stay until those are deleted too.
+    ///
+    /// # Errors
+    /// A name is unknown, and nothing was deleted; or the place cannot be changed.
+    pub fn delete(&self, names: &[String]) -> Result<Removed, SnapshotError> {
+        let names = names.to_vec();
+        self.remove(PlaceRequest::Delete { names })
+    }
+
+    /// Deletes all but the newest `keep` snapshots of each set of tables, and unfinished snapshots
+    /// that are older than a day.
+    ///
+    /// # Errors
+    /// `keep` is 0, or the place cannot be changed.
+    pub fn prune(&self, keep: u32) -> Result<Removed, SnapshotError> {
+        let dry_run = false;
+        self.remove(PlaceRequest::Prune { keep, dry_run })
+    }
+
+    /// Names the snapshots that [`Snapshots::prune`] would delete.
+    ///
+    /// # Errors
+    /// `keep` is 0, or the place cannot be read.
+    pub fn plan_prune(&self, keep: u32) -> Result<Removed, SnapshotError> {
+        let dry_run = true;
+        self.remove(PlaceRequest::Prune { keep, dry_run })
+    }
+
+    fn remove(&self, request: PlaceRequest) -> Result<Removed, SnapshotError> {
+        match self.execute(request)? {
+            PlaceResponse::Removed(removed) => Ok(removed),
+            _ => Err(SnapshotError::unexpected(&self.place)),
+        }
+    }
+
+    /// Reads all of a snapshot, and checks every chunk and the hash of every row. Without a name it
+    /// takes the newest one.
+    ///
+    /// # Errors
+    /// The first fault, with its file and chunk.
+    pub fn verify(&self, name: Option<&str>) -> Result<Verified, SnapshotError> {
+        self.verify_with(name, &mut |_| ControlFlow::Continue(()))
+    }
+
+    /// As [`Snapshots::verify`]. `progress` is called meanwhile, and may stop it.
+    ///
+    /// # Errors
+    /// As [`Snapshots::verify`].
+    pub fn verify_with(
+        &self,
+        name: Option<&str>,
+        progress: OnProgress<'_>,
+    ) -> Result<Verified, SnapshotError> {
+        let manifest = self.manifest(name, &[])?;
+        self.verify_tables(&Vec::from_iter(&manifest.tables), progress)?;
+        let info = manifest.info();
+        Ok(Verified {
+            snapshot: self.reference(&info.name),
+            name: info.name,
+            tables: info.tables,
+            rows: info.rows,
+        })
+    }
+
+    pub(super) fn verify_tables(
+        &self,
+        tables: &[&StoredTable],
+        progress: OnProgress<'_>,
+    ) -> Result<(), SnapshotError> {
+        let shards = tables
+            .iter()
+            .flat_map(|t| t.shards.iter().map(|s| (s, t.shape())));
+        let tasks = Vec::from_iter(shards.enumerate());
+        let tally = Tally::new(tables.iter().map(|table| table.rows()).sum());
+        let threads = (self.executors() * SNAPSHOT_REQUESTS_PER_NODE).min(SNAPSHOT_THREADS_MAX);
+        let verified = tally.run((&tasks, threads), tally.shown(progress), |(turn, task)| {
+            let (shard, shape) = (task.0.clone(), task.1);
+            self.execute_at(*turn, PlaceRequest::Verify { shard, shape })?;
+            tally.add(task.0.rows)
+        });
+        verified.map(drop)
+    }
+
+    /// A snapshot of this place as text.
+    pub(super) fn reference(&self, name: &str) -> String {
+        format!("{}@{name}", self.place)
+    }
+
+    /// Reads a manifest. Without a name it takes the newest snapshot that has all of `tables`.
+    pub(super) fn manifest(
+        &self,
+        name: Option<&str>,
+        tables: &[String],
+    ) -> Result<Manifest, SnapshotError> {
+        let name = match name {
+            Some(name) => name.to_owned(),
+            None => self.newest(tables)?,
+        };
+        let manifest = Manifest::read(self, &name)?;
+        let manifest = manifest.ok_or_else(|| Store::unknown(&self.place, &name))?;
+        match tables.iter().find(|table| manifest.table(table).is_none()) {
+            None => Ok(manifest),
+            Some(table) => Err(SnapshotError::Options(format!(
+                "snapshot {} has no table '{table}': it has {}",
+                self.reference(&name),
+                mneme_files::listed(manifest.tables.iter().map(|t| t.spec.name.as_str()))
+            ))),
+        }
+    }
+
+    fn newest(&self, tables: &[String]) -> Result<String, SnapshotError> {
+        let (all, place) = (self.list()?, &self.place);
+        // A damaged manifest has no date, so it may be the newest.
+        if let Some(fault) = all.iter().find_map(|info| info.fault.as_ref()) {
+            let why = format!("{fault}; delete that snapshot, or name another as {place}@NAME");
+            return Err(mneme_snapshot::Error::Refused(why).into());
+        }
+        newest_with(all, tables).ok_or_else(|| {
+            let of = match tables {
+                [] => String::new(),
+                _ => format!(" of '{}'", tables.join("', '")),
+            };
+            mneme_snapshot::Error::Refused(format!("{place} has no complete snapshot{of}")).into()
+        })
+    }
+}
+
+/// The name of the last complete snapshot in a list that has all of `tables`.
+pub(super) fn newest_with(all: Vec<SnapshotInfo>, tables: &[String]) -> Option<String> {
+    let fits = |info: &SnapshotInfo| {
+        info.state == SnapshotState::Complete && tables.iter().all(|t| info.tables.contains(t))
+    };
+    all.into_iter().rfind(fits).map(|info| info.name)
+}
+
+impl Files for Snapshots {
+    type Error = SnapshotError;
+
+    fn place(&self) -> &str {
+        self.directory().map_or(&self.place, Files::place)
+    }
+
+    fn batch_bytes(&self) -> u64 {
+        match self.access {
+            Access::Directory(_) => SNAPSHOT_CHUNK_BYTES as u64,
+            Access::Repository(..) => READ_BYTES_MAX.into(),
+        }
+    }
+
+    fn read(
+        &self,
+        file: &StoredFile,
+        offset: u64,
+        bytes: u64,
+    ) -> Result<Option<Vec<u8>>, SnapshotError> {
+        if let Some(store) = self.directory() {
+            return Ok(store.read(file, offset, bytes)?);
+        }
+        let mut all = Vec::new();
+        loop {
+            let done = all.len() as u64;
+            let asked = (bytes - done).min(READ_BYTES_MAX.into());
+            let request = PlaceRequest::Read {
+                file: file.clone(),
+                offset: offset.saturating_add(done),
+                bytes: asked as u32,
+            };
+            let PlaceResponse::Bytes(Some(part)) = self.execute(request)? else {
+                return Ok(None);
+            };
+            all.extend_from_slice(&part);
+            if part.len() as u64 != asked || done + asked == bytes {
+                return Ok(Some(all));
+            }
+        }
+    }
+}

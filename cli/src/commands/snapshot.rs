@@ -1,0 +1,222 @@
+//! `mneme snapshot`: takes, restores, lists, verifies and deletes snapshots.
+
+use std::num::NonZeroU32;
+use std::ops::ControlFlow;
+
+use clap::{Args, Subcommand};
+use mneme_admin::Progress;
+use mneme_admin::snapshots::{
+    Place, Restore, Snapshot, SnapshotError, SnapshotRef, Snapshots, list_text, removed_text,
+};
+use mneme_proto::schema::TierChoice;
+
+use super::Session;
+use super::import::with_progress;
+use crate::failure::Usage;
+use crate::interrupt::Interrupt;
+use crate::limits::PROGRESS_EVERY;
+
+/// Take and restore snapshots: each shard at one moment, with optimizer state and string ids.
+///
+/// A PLACE is a directory on this host, written with a slash (./checkpoints), or the name of a
+/// repository (`mneme repository add`). PLACE@NAME is one snapshot, and PLACE alone the newest.
+#[derive(Debug, Args)]
+pub struct SnapshotArgs {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    Create(CreateArgs),
+    Restore(RestoreArgs),
+    /// List the snapshots in a place, the oldest first.
+    List {
+        /// A directory or a repository.
+        place: Place,
+    },
+    /// Read a whole snapshot, and check every chunk and the hash of every row.
+    Verify {
+        /// PLACE@NAME, or PLACE for the newest snapshot.
+        snapshot: SnapshotRef,
+    },
+    /// Delete a snapshot. Files that later snapshots need stay until those are deleted.
+    Delete {
+        /// PLACE@NAME.
+        snapshot: SnapshotRef,
+    },
+    /// Delete old snapshots, and unfinished ones that were begun more than a day ago.
+    Prune {
+        /// A directory or a repository.
+        place: Place,
+        /// How many of the newest snapshots stay, for each set of tables.
+        #[arg(long, value_name = "N")]
+        keep: NonZeroU32,
+        /// Delete nothing; name the snapshots that would go.
+        #[arg(long)]
+        dry_run: bool,
+    },
+}
+
+/// Take a snapshot of tables, while pulls and pushes go on.
+#[derive(Debug, Args)]
+struct CreateArgs {
+    /// The tables.
+    #[arg(required = true, value_name = "TABLE")]
+    tables: Vec<String>,
+    /// A directory, which is created if it is missing, or a repository.
+    #[arg(long, value_name = "PLACE")]
+    to: Place,
+    /// The snapshot's name, which must be new in its place [default: from the time].
+    #[arg(long)]
+    name: Option<String>,
+    /// Write only the rows that differ from this snapshot in the same place: a name, or `latest`.
+    #[arg(long, value_name = "SNAPSHOT")]
+    since: Option<String>,
+}
+
+/// Restore the tables of a snapshot, on any number of nodes and shards.
+#[derive(Debug, Args)]
+struct RestoreArgs {
+    /// PLACE@NAME, or PLACE for the newest snapshot.
+    snapshot: SnapshotRef,
+    /// Restore only this table; may be repeated [default: all].
+    #[arg(long, value_name = "TABLE")]
+    table: Vec<String>,
+    /// The new name of the only table, or OLD=NEW for one of several; may be repeated.
+    #[arg(long = "as", value_name = "NAME")]
+    names: Vec<String>,
+    /// Replace the rows of tables that exist. They keep their shards, copies, limits and grants.
+    #[arg(long)]
+    replace: bool,
+    /// Release the version that a sealed table keeps for a rollback first.
+    #[arg(long, requires = "replace")]
+    replace_previous: bool,
+    /// Make sealed versions, without optimizer state, also of tables that were mutable.
+    #[arg(long)]
+    seal: bool,
+    /// Shards of new tables, a power of two [default: as in the snapshot].
+    #[arg(long, value_name = "S")]
+    shards: Option<NonZeroU32>,
+    /// Copies of each shard of new tables [default: as in the snapshot].
+    #[arg(long, value_name = "R")]
+    replicas: Option<u32>,
+    /// The memory that the rows of new tables lie in [default: as in the snapshot].
+    #[arg(long, value_name = "dram|cxl|auto")]
+    tier: Option<TierChoice>,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// [`SnapshotError`], or the cluster cannot be reached.
+pub fn run(args: &SnapshotArgs, session: &Session) -> anyhow::Result<()> {
+    let output = session.output;
+    match &args.command {
+        Command::Create(args) => create(args, session)?,
+        Command::Restore(args) => restore(args, session)?,
+        Command::List { place } => {
+            let all = in_place(session, place, Snapshots::list)?;
+            output.print(&all, || list_text(&all))?;
+        }
+        Command::Verify { snapshot } => {
+            let (name, never) = (snapshot.name.as_deref(), Interrupt::default());
+            let verified = in_place(session, &snapshot.place, |snapshots| {
+                watched(session, &never, |show| snapshots.verify_with(name, show))
+            })?;
+            output.print(&verified, || verified.text())?;
+        }
+        Command::Delete { snapshot } => {
+            let place = &snapshot.place;
+            let unnamed = || Usage(format!("name the snapshot to delete, as {place}@NAME"));
+            let name = snapshot.name.clone().ok_or_else(unnamed)?;
+            let removed = in_place(session, place, |snapshots| snapshots.delete(&[name]))?;
+            output.print(&removed, || removed_text(&removed, false))?;
+        }
+        Command::Prune {
+            place,
+            keep,
+            dry_run,
+        } => {
+            let removed = in_place(session, place, |snapshots| match dry_run {
+                true => snapshots.plan_prune(keep.get()),
+                false => snapshots.prune(keep.get()),
+            })?;
+            output.print(&removed, || removed_text(&removed, *dry_run))?;
+        }
+    }
+    Ok(())
+}
+
+/// Calls `work` with the snapshots of a place. A directory needs no cluster.
+fn in_place<T>(
+    session: &Session,
+    place: &Place,
+    work: impl FnOnce(&Snapshots) -> Result<T, SnapshotError>,
+) -> anyhow::Result<T> {
+    if let Place::Directory(path) = place {
+        return Ok(work(&Snapshots::in_directory(path))?);
+    }
+    let client = session.client()?;
+    let done = work(&Snapshots::open(&client, place)?.deadline(session.deadline))?;
+    client.close();
+    Ok(done)
+}
+
+/// Calls `work` with a function that shows its progress, and stops it after a signal.
+fn watched<T>(
+    session: &Session,
+    interrupt: &Interrupt,
+    work: impl FnOnce(&mut dyn FnMut(Progress) -> ControlFlow<()>) -> T,
+) -> T {
+    with_progress(session, |show| {
+        work(&mut |progress| {
+            show(progress);
+            match interrupt.is_set() {
+                true => ControlFlow::Break(()),
+                false => ControlFlow::Continue(()),
+            }
+        })
+    })
+}
+
+fn create(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
+    let (client, interrupt) = (session.client()?, Interrupt::watch()?);
+    let pending = Snapshot::new(&args.tables, args.to.clone())
+        .name(args.name.as_deref())
+        .since(args.since.as_deref())
+        .deadline(session.deadline)
+        .begin(&client)?;
+    watched(session, &interrupt, |show| {
+        while !pending.wait_for(PROGRESS_EVERY) {
+            if show(pending.progress()).is_break() {
+                pending.cancel();
+            }
+        }
+    });
+    let created = pending.wait()?;
+    client.close();
+    Ok(session.output.print(&created, || created.text())?)
+}
+
+fn restore(args: &RestoreArgs, session: &Session) -> anyhow::Result<()> {
+    let mut restore = Restore::new(args.snapshot.clone())
+        .tables(&args.table)
+        .replace(args.replace)
+        .replace_previous(args.replace_previous)
+        .seal(args.seal)
+        .shards(args.shards)
+        .replicas(args.replicas)
+        .tier(args.tier)
+        .deadline(session.deadline);
+    for name in &args.names {
+        restore = match name.split_once('=') {
+            Some((old, new)) => restore.rename(old, new),
+            None => restore.rename(None, name),
+        };
+    }
+    let (client, interrupt) = (session.client()?, Interrupt::watch()?);
+    let restored = watched(session, &interrupt, |show| restore.run_with(&client, show))?;
+    client.close();
+    Ok(session.output.print(&restored, || restored.text())?)
+}

@@ -1,0 +1,148 @@
+//! The cluster's repositories, and the requests to nodes by which `mneme_admin` takes and restores
+//! snapshots.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse};
+use mneme_proto::ids::ShardIndex;
+use mneme_proto::map::TableMap;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::repository::{Repository, RepositoryChange};
+
+use crate::client::Client;
+use crate::cluster::{ClusterLinks, unexpected};
+use crate::error::{ClientError, NodeFault};
+use crate::paths::frames::control::{ControlFault, control};
+use crate::retry::Tries;
+use crate::router::{NodeRoute, Router};
+use crate::table::Table;
+
+impl Client {
+    /// The repositories that this client may read, ordered by name.
+    ///
+    /// # Errors
+    /// [`ClientError::Catalogue`].
+    pub async fn repositories(&self) -> Result<Vec<Repository>, ClientError> {
+        let (cluster, request) = (self.cluster(), CatalogueRequest::ListRepositories);
+        match cluster.ask(request, cluster.deadline(None)).await? {
+            CatalogueResponse::Repositories(all) => Ok(all),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Adds or removes a repository, or changes a grant on it.
+    ///
+    /// # Errors
+    /// [`Refusal::PermissionDenied`] unless this client is an admin of the cluster;
+    /// [`Refusal::Schema`]; [`ClientError::Catalogue`].
+    pub async fn change_repository(&self, change: RepositoryChange) -> Result<(), ClientError> {
+        let (cluster, request) = (self.cluster(), CatalogueRequest::ChangeRepository(change));
+        match cluster.ask(request, cluster.deadline(None)).await? {
+            CatalogueResponse::Done { .. } => Ok(()),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    pub(crate) async fn live_nodes(&self) -> Result<Vec<NodeShards>, ClientError> {
+        let nodes = self.status().await?.nodes.into_iter();
+        let alive = nodes.filter(|node| node.alive).map(|node| NodeShards {
+            route: Arc::new(NodeRoute::of(
+                &node.entry,
+                node.entry.media.first(),
+                Vec::new(),
+            )),
+            table: None,
+            shards: Vec::new(),
+        });
+        Ok(alive.collect())
+    }
+}
+
+/// A node, and the shards of a table that it is asked about.
+#[derive(Debug, Clone)]
+pub(crate) struct NodeShards {
+    pub(crate) route: Arc<NodeRoute>,
+    pub(crate) table: Option<Table>,
+    pub(crate) shards: Vec<ShardIndex>,
+}
+
+impl Table {
+    /// The table's current map, and the nodes that serve its shards under that map.
+    pub(crate) async fn serving_nodes(&self) -> Result<(TableMap, Vec<NodeShards>), ClientError> {
+        let (cached, until) = (self.cached(), self.cluster().deadline(None));
+        let mut router = cached.served(cached.fetch(until).await?, until).await?;
+        let is_led = |router: &Router| (0..router.shards()).all(|s| router.node(s).is_some());
+        if !is_led(&router) {
+            // A fail-over is under way.
+            let _ = tokio::time::timeout_at(until.into(), cached.until(is_led)).await;
+            router = cached.router();
+        }
+        for shard in 0..router.shards() {
+            let route = router.primary(shard)?;
+            if route.dead {
+                return Err(cached.node_error(route, NodeFault::Dead.into()));
+            }
+        }
+        let nodes = router.shards_by_node().into_iter();
+        let nodes = nodes.map(|(route, shards)| NodeShards {
+            route,
+            table: Some(self.clone()),
+            shards,
+        });
+        Ok((router.map(), nodes.collect()))
+    }
+}
+
+impl NodeShards {
+    /// Sends a request, and waits until `timeout` or until the catalogue knows that the node's
+    /// process has ended. The request is repeated only if the node has refused it for the moment.
+    pub(crate) async fn ask(
+        &self,
+        cluster: &ClusterLinks,
+        request: &NodeRequest,
+        timeout: Duration,
+    ) -> Result<NodeResponse, NodeFault> {
+        let has_ended = |now: &Router| {
+            let mut same = now.nodes.iter().filter(|node| node.id == self.route.id);
+            same.any(|node| node.dead || node.incarnation > self.route.incarnation)
+        };
+        let ended = async {
+            match &self.table {
+                Some(table) => table.cached().until(has_ended).await,
+                None => pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            answer = self.ask_again(cluster, request, timeout) => answer,
+            () = ended => Err(NodeFault::Dead),
+        }
+    }
+
+    async fn ask_again(
+        &self,
+        cluster: &ClusterLinks,
+        request: &NodeRequest,
+        timeout: Duration,
+    ) -> Result<NodeResponse, NodeFault> {
+        let (link, mut tries) = (cluster.nodes.to(&self.route), None);
+        cluster.budget.earn();
+        loop {
+            let until = Instant::now() + timeout;
+            let refusal = match control(&link, cluster.config.path, request, until).await {
+                Ok(answer) => return Ok(answer),
+                Err(ControlFault::Node(fault)) => return Err(fault),
+                Err(ControlFault::Refused(refusal)) => refusal,
+            };
+            let passes = refusal.is_transient() || matches!(refusal, Refusal::WrongEpoch { .. });
+            let tries = tries.get_or_insert_with(|| Tries::new(cluster.deadline(None)));
+            tries.begin(Instant::now());
+            match tries.pause(Instant::now(), &cluster.budget, rand::random()) {
+                Some(pause) if passes => tokio::time::sleep(pause).await,
+                _ => return Err(NodeFault::Refused(refusal)),
+            }
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Repositories: the shared directories and S3 prefixes in which nodes keep snapshots. The
+//! catalogue stores their names, URLs and grants, but no credentials.
+
+// rkyv's resolver enums repeat the fields of struct variants without their docs.
+#![allow(missing_docs)]
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use crate::grant::{Grant, Level};
+use crate::schema::SchemaError;
+
+/// The start of the URL of an S3 bucket.
+pub const S3_SCHEME: &str = "s3://";
+
+/// The longest URL of a repository. It is the longest key of S3.
+const URL_BYTES_MAX: usize = 1024;
+
+/// A place for snapshots that the nodes read and write.
+#[derive(
+    Debug,
+    Clone,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub struct Repository {
+    /// The name by which callers choose it.
+    pub name: String,
+    /// The absolute path of a directory that all nodes share, or `s3://BUCKET/PREFIX`.
+    pub url: String,
+    /// The clients' access levels, ordered by principal. A client is shown only its own.
+    pub grants: Vec<Grant>,
+}
+
+impl Repository {
+    /// The access level of a client, if it has a grant.
+    #[must_use]
+    pub fn level(&self, client: &str) -> Option<Level> {
+        let grant = self.grants.iter().find(|grant| grant.principal == client);
+        grant.map(|grant| grant.level)
+    }
+}
+
+/// A change of the catalogue's list of repositories.
+#[derive(
+    Debug,
+    Clone,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub enum RepositoryChange {
+    /// Add a repository. It has no effect if the name has this URL already.
+    Add { name: String, url: String },
+    /// Forget a repository and its grants. Its snapshots stay where they are.
+    Remove { name: String },
+    /// Set a client's access level; no `level` removes the grant.
+    Grant {
+        name: String,
+        principal: String,
+        level: Option<Level>,
+    },
+}
+
+/// Checks a repository's URL, and returns it without `file://` and without a trailing slash.
+///
+/// # Errors
+/// [`SchemaError`] if it is neither an absolute path nor an S3 URL, or if it holds credentials.
+pub fn normal_url(url: &str) -> Result<String, SchemaError> {
+    let bare = url.strip_prefix("file://").unwrap_or(url);
+    let bare = bare.trim_end_matches('/');
+    let bucket = bare.strip_prefix(S3_SCHEME);
+    let why = match bucket.and_then(|rest| rest.split('/').next()) {
+        _ if bare.len() > URL_BYTES_MAX => format!("it is longer than {URL_BYTES_MAX} B"),
+        Some(bucket) if bucket.contains(['@', ':', '?']) => {
+            "it may name only a bucket and a prefix: the endpoint and the credentials belong in \
+             the nodes' environment"
+                .into()
+        }
+        Some(bucket) if !bucket.is_empty() => return Ok(bare.to_owned()),
+        None if bare.starts_with('/') => return Ok(bare.to_owned()),
+        _ => format!("'{url}' is neither an absolute path nor s3://BUCKET/PREFIX"),
+    };
+    Err(SchemaError::new("url", why))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_are_absolute_and_hold_no_secrets() {
+        assert_eq!(normal_url("file:///mnt/a/").unwrap(), "/mnt/a");
+        assert_eq!(normal_url("s3://bucket/a/").unwrap(), "s3://bucket/a");
+        for bad in [
+            "",
+            "/",
+            "mnt",
+            "./a",
+            "s3://",
+            "s3:///a",
+            "http://localhost/a",
+        ] {
+            assert!(normal_url(bad).is_err(), "{bad}");
+        }
+        let refused = normal_url("s3://key:secret@bucket").unwrap_err();
+        assert!(!refused.to_string().contains("secret"), "{refused}");
+    }
+}

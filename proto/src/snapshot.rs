@@ -1,0 +1,394 @@
+//! Messages about snapshots, and the hashes by which rows are compared between them.
+//!
+//! A client splits a node's shards into *lanes*. The rows of a lane go into one file, written by
+//! the client or by the node. `mneme_snapshot` has the formats of the files.
+
+// rkyv's resolver enums repeat the fields of struct variants without their docs.
+#![allow(missing_docs)]
+
+use std::fmt;
+
+use rkyv::{Archive, Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::grant::Level;
+use crate::ids::{LogIndex, ShardIndex, TableGeneration};
+use crate::limits::{FRAME_KEYS_MAX, SNAPSHOT_CHUNK_BYTES};
+use crate::schema::{KeyType, TableSpec};
+use crate::string_ids;
+
+/// Derives what a value needs to be sent in messages and stored in files.
+macro_rules! stored {
+    ($($item:item)*) => {$(
+        #[derive(
+            Debug, Clone, PartialEq, Eq,
+            Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
+        )]
+        $item
+    )*};
+}
+
+/// A snapshot's random id, which is part of the names of its files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
+pub struct SnapshotId(pub u64);
+
+impl SnapshotId {
+    /// Parses the 16 hexadecimal digits that `Display` writes.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let id = Self(u64::from_str_radix(text, 16).ok()?);
+        (id.to_string() == text).then_some(id)
+    }
+}
+
+impl fmt::Display for SnapshotId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+impl serde::Serialize for SnapshotId {
+    fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_str(&self.to_string())
+    }
+}
+
+impl<'de> serde::Deserialize<'de> for SnapshotId {
+    fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let text = <String as serde::Deserialize>::deserialize(from)?;
+        Self::parse(&text).ok_or_else(|| serde::de::Error::custom("not the id of a snapshot"))
+    }
+}
+
+stored! {
+    /// The pair of files that one lane of a snapshot has written.
+    #[derive(Copy)]
+    pub struct FileId {
+        pub snapshot: SnapshotId,
+        pub lane: u32,
+    }
+
+    /// The position and the checksum of a chunk in a file.
+    #[derive(Copy)]
+    pub struct ChunkRef {
+        pub offset: u64,
+        pub bytes: u32,
+        pub checksum: u32,
+    }
+
+    /// One shard of a snapshot, as the manifest lists it.
+    pub struct StoredShard {
+        pub shard: ShardIndex,
+        /// The rows that the shard had.
+        pub rows: u64,
+        /// Those of them that this snapshot wrote. The others are in files of earlier snapshots.
+        pub written_rows: u64,
+        /// The size of all string ids, as a list.
+        pub id_bytes: u64,
+        /// The last entry of the shard's log that the rows reflect; 0 for a sealed shard (I-11).
+        pub log_index: LogIndex,
+        /// The file that holds the shard's index, and the index's chunk in it.
+        pub file: FileId,
+        pub index: ChunkRef,
+    }
+
+    /// The sizes of the parts of a snapshot's rows.
+    #[derive(Copy)]
+    pub struct RowShape {
+        pub row_bytes: u32,
+        pub state_bytes: u32,
+        /// Whether each row has a string id.
+        pub has_ids: bool,
+    }
+
+    /// A snapshot as a list shows it.
+    pub struct SnapshotInfo {
+        pub name: String,
+        pub state: SnapshotState,
+        /// When it was begun, in milliseconds since 1970; 0 if that is unknown.
+        pub created_ms: u64,
+        /// The name of the snapshot whose unchanged rows it shares.
+        pub since: Option<String>,
+        pub tables: Vec<String>,
+        /// The rows of all tables.
+        pub rows: u64,
+        /// The size of the files that it wrote.
+        pub written_bytes: u64,
+        /// What is wrong with a damaged snapshot.
+        pub fault: Option<String>,
+    }
+
+    /// Whether a snapshot can be restored.
+    #[derive(Copy)]
+    #[serde(rename_all = "lowercase")]
+    pub enum SnapshotState {
+        /// Its manifest is complete.
+        Complete,
+        /// It is being written, or its writer has died.
+        Unfinished,
+        /// Its manifest cannot be read.
+        Damaged,
+    }
+
+    /// What a deletion removed.
+    #[derive(Default)]
+    pub struct Removed {
+        /// The names of the snapshots.
+        pub removed: Vec<String>,
+        /// The size of the files that no other snapshot needed.
+        pub freed_bytes: u64,
+        /// Why no files were freed, if something prevented that.
+        pub warning: Option<String>,
+    }
+}
+
+impl RowShape {
+    /// The shape of a table's rows. A sealed table keeps no optimizer state.
+    #[must_use]
+    pub fn of(spec: &TableSpec, is_sealed: bool) -> Self {
+        Self {
+            row_bytes: spec.row_bytes(),
+            state_bytes: if is_sealed { 0 } else { spec.state_bytes() },
+            has_ids: spec.key_type == KeyType::String,
+        }
+    }
+
+    /// The size of a *record*: a row followed by its optimizer state.
+    #[must_use]
+    pub const fn record_bytes(self) -> usize {
+        self.row_bytes as usize + self.state_bytes as usize
+    }
+}
+
+/// The hash of a key's row: XXH3-64 with the key as the seed.
+#[must_use]
+pub fn row_hash(key: u64, row: &[u8]) -> u64 {
+    xxh3_64_with_seed(row, key)
+}
+
+/// The hash of a key's optimizer state; 0 if there is none. Its seed is the key's complement, so
+/// that the sum of both hashes changes when row and state trade values.
+#[must_use]
+pub fn state_hash(key: u64, state: &[u8]) -> u64 {
+    match state {
+        [] => 0,
+        _ => xxh3_64_with_seed(state, !key),
+    }
+}
+
+/// Rows of one shard.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct RowBatch {
+    /// The keys, which are row ids in a dense table.
+    pub keys: Vec<u64>,
+    /// Each key's row, followed by its optimizer state.
+    pub records: Vec<u8>,
+    /// The string ids as an `IdList`; empty where keys are integers.
+    pub ids: Vec<u8>,
+}
+
+impl RowBatch {
+    /// Appends a row.
+    pub fn push(&mut self, key: u64, row: &[u8], state: &[u8], id: Option<&str>) {
+        self.keys.push(key);
+        self.records.extend_from_slice(row);
+        self.records.extend_from_slice(state);
+        if let Some(id) = id {
+            string_ids::append(&mut self.ids, id);
+        }
+    }
+
+    /// The size of keys, records and ids.
+    #[must_use]
+    pub const fn bytes(&self) -> usize {
+        self.keys.len() * size_of::<u64>() + self.records.len() + self.ids.len()
+    }
+
+    /// Whether it has as many rows as a chunk takes.
+    #[must_use]
+    pub const fn is_full(&self) -> bool {
+        self.bytes() >= SNAPSHOT_CHUNK_BYTES || self.keys.len() >= FRAME_KEYS_MAX as usize
+    }
+}
+
+/// The next rows of a lane. Each row of the snapshot is in exactly one piece.
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Piece {
+    pub shard: ShardIndex,
+    pub rows: RowBatch,
+    pub kind: PieceKind,
+}
+
+/// Where the rows of a [`Piece`] come from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum PieceKind {
+    /// They were saved before pushes changed them. Such pieces come for any shard at any time.
+    Saved,
+    /// They were read from the shard's slots. One shard is walked after the other.
+    Walked,
+    /// The piece has no rows, and ends its shard. It says what the shard's point was.
+    End { rows: u64, log_index: LogIndex },
+}
+
+/// What a lane has written.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Written {
+    pub shards: Vec<StoredShard>,
+    /// The earlier snapshots whose files hold unchanged rows.
+    pub needs: Vec<SnapshotId>,
+    /// The size of the lane's files.
+    pub bytes: u64,
+}
+
+/// A request about the rows of one table. `lane` is a random number from the client.
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum SnapshotRequest {
+    /// Fix the point of each of these shards. The answer is `Rows`.
+    Begin {
+        lane: u64,
+        generation: TableGeneration,
+        shards: Vec<ShardIndex>,
+    },
+    /// Take the lane's next piece.
+    Read { lane: u64 },
+    /// Start writing the lane into a repository. `bases` are its shards in an earlier snapshot.
+    Write {
+        lane: u64,
+        repository: String,
+        file: FileId,
+        bases: Vec<StoredShard>,
+    },
+    /// Tell the node that the client is alive. The answer is `Written`, or else `Rows` with those
+    /// that were taken so far. It waits briefly if the node is writing the lane.
+    Poll { lane: u64 },
+    /// Forget the lane, and stop writing it.
+    End { lane: u64 },
+    /// Read some chunks of a snapshot's shard from a repository, and store the rows that belong to
+    /// the `targets`. With generation 0 they are assigned. Otherwise they go into that load, and
+    /// each target comes with the number of rows that it has got so far.
+    Restore {
+        repository: String,
+        source: StoredShard,
+        shape: RowShape,
+        first_chunk: u64,
+        generation: TableGeneration,
+        targets: Vec<(ShardIndex, u64)>,
+    },
+    /// Sum the hashes of all rows of these shards, except for the padding row.
+    Digest {
+        generation: TableGeneration,
+        shards: Vec<ShardIndex>,
+        with_state: bool,
+    },
+}
+
+impl SnapshotRequest {
+    /// The level that the request needs on its table.
+    #[must_use]
+    pub const fn needs(&self) -> Level {
+        match self {
+            Self::Restore { .. } => Level::Write,
+            _ => Level::Read,
+        }
+    }
+
+    /// The generation whose rows the request reads, if it names one.
+    #[must_use]
+    pub const fn generation_read(&self) -> Option<TableGeneration> {
+        match self {
+            Self::Begin { generation, .. } | Self::Digest { generation, .. } => Some(*generation),
+            _ => None,
+        }
+    }
+
+    /// The shards that the node must serve to answer the request.
+    #[must_use]
+    pub fn shards(&self) -> Vec<u32> {
+        match self {
+            Self::Begin { shards, .. } | Self::Digest { shards, .. } => {
+                shards.iter().map(|shard| shard.0).collect()
+            }
+            Self::Restore { targets, .. } => targets.iter().map(|(shard, _)| shard.0).collect(),
+            _ => Vec::new(),
+        }
+    }
+}
+
+/// The answer to a [`SnapshotRequest`].
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum SnapshotResponse {
+    Done,
+    Rows(u64),
+    /// `None` after the end of the lane's last shard.
+    Piece(Option<Piece>),
+    Written(Written),
+    /// The rows that each target has got so far, and the next chunk if there is one.
+    Restored {
+        rows: Vec<u64>,
+        next_chunk: Option<u64>,
+    },
+    Digest(u64),
+}
+
+/// A file of a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum StoredFile {
+    /// The manifest of the snapshot with this name.
+    Manifest(String),
+    Rows(FileId),
+    Index(FileId),
+}
+
+/// A request about the snapshots in one place. A node executes it for a repository, and a client
+/// for a directory on its own host.
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum PlaceRequest {
+    /// Check that the place can be reached.
+    Check,
+    /// List the snapshots, the oldest first.
+    List,
+    /// Read a part of a file. The answer is shorter where the file ends.
+    Read {
+        file: StoredFile,
+        offset: u64,
+        bytes: u32,
+    },
+    /// Check all chunks and row hashes of one shard.
+    Verify { shard: StoredShard, shape: RowShape },
+    /// Announce a snapshot, so that neither its files nor those of its base are freed.
+    Begin {
+        id: SnapshotId,
+        name: String,
+        base: Option<String>,
+    },
+    /// Write the manifest of a snapshot that the caller has begun.
+    Commit { manifest: Vec<u8> },
+    /// Remove the files of a snapshot that the caller has begun, unless it is complete.
+    Abandon { id: SnapshotId },
+    /// Delete snapshots, and free the files that no other one needs.
+    Delete { names: Vec<String> },
+    /// Delete all but the newest `keep` snapshots of each set of tables.
+    Prune { keep: u32, dry_run: bool },
+}
+
+impl PlaceRequest {
+    /// The level that the request needs on a repository.
+    #[must_use]
+    pub const fn needs(&self) -> Level {
+        match self {
+            Self::Check | Self::List | Self::Read { .. } | Self::Verify { .. } => Level::Read,
+            Self::Begin { .. } | Self::Commit { .. } | Self::Abandon { .. } => Level::Write,
+            Self::Delete { .. } | Self::Prune { .. } => Level::Admin,
+        }
+    }
+}
+
+/// The answer to a [`PlaceRequest`].
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum PlaceResponse {
+    Done,
+    List(Vec<SnapshotInfo>),
+    /// The answer to `Read`; `None` if there is no such file.
+    Bytes(Option<Vec<u8>>),
+    Removed(Removed),
+}

@@ -1,0 +1,265 @@
+"""Snapshots: checkpoints of training, backups, and deltas for serving.
+
+snapshots = client.snapshots("./checkpoints")
+client.flush()
+pending = snapshots.begin(["users", "items"], name="step-100", since="latest")
+...  # training goes on
+pending.wait()
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import threading
+import time
+import warnings
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal, Optional, Union
+
+from mneme import _mneme, words
+from mneme.errors import DeadlineError, InvalidError, MnemeError
+from mneme.table import Table
+
+#: How long a wait blocks before Python's signal handlers run, in seconds.
+_WAIT_STEP_S = 0.05
+
+Tables = Union[str, Table, Sequence[Union[str, Table]]]
+
+
+@dataclass(frozen=True)
+class Created:
+    """A snapshot that was taken, as `mneme snapshot create --json` prints it."""
+
+    #: The snapshot as PLACE@NAME.
+    snapshot: str
+    name: str
+    tables: list[str]
+    rows: int
+    #: The snapshot that the rows were compared with.
+    since: Optional[str]
+    #: The rows that were written. The others are unchanged since then.
+    written_rows: int
+    #: The size of the new files, including the list of all keys with their hashes.
+    written_bytes: int
+    #: Why tables were written in full although `since` was given.
+    warnings: list[str]
+
+
+class PendingSnapshot:
+    """A snapshot whose points are fixed, and whose files are being written.
+
+    Closing the client waits for it, and warns if it has failed and nobody was told.
+    """
+
+    def __init__(self, link: _mneme.Link, native: _mneme.PendingSnapshot) -> None:
+        self._link = link
+        self._native = native
+        self._process = os.getpid()
+        self._lock = threading.Lock()
+        self._outcome: Union[Created, MnemeError, None] = None
+        _unreported.add(self)
+
+    @property
+    def name(self) -> str:
+        """The snapshot's name."""
+        return self._native.name
+
+    def done(self) -> bool:
+        """Whether `wait` would return or raise at once."""
+        return self._native.wait_for(0)
+
+    def cancel(self) -> None:
+        """Gives the snapshot up, unless it is nearly complete. Its files are removed."""
+        self._native.cancel()
+
+    def wait(self, timeout: Optional[float] = None) -> Created:
+        """Waits until the files are durable and the snapshot can be restored.
+
+        Raises `SnapshotError` if it was aborted. Raises `DeadlineError` after `timeout` seconds;
+        the snapshot then goes on.
+        """
+        until = time.monotonic() + (float("inf") if timeout is None else timeout)
+        while not self._native.wait_for(min(_WAIT_STEP_S, until - time.monotonic())):
+            if time.monotonic() >= until:
+                raise DeadlineError(f"snapshot '{self.name}' is not complete after {timeout} s")
+        with self._lock:
+            if self._outcome is None:
+                try:
+                    self._outcome = Created(**json.loads(self._native.take()))
+                except MnemeError as error:
+                    self._outcome = error
+                _unreported.discard(self)
+        if isinstance(self._outcome, MnemeError):
+            raise self._outcome
+        return self._outcome
+
+
+#: The snapshots whose outcome nobody has been told.
+_unreported: set[PendingSnapshot] = set()
+
+
+def finish_snapshots(link: Optional[_mneme.Link]) -> None:
+    """Waits for the unreported snapshots of one client or of all, and warns of failed ones."""
+    for snapshot in list(_unreported):
+        if snapshot._process == os.getpid() and link in (None, snapshot._link):
+            try:
+                snapshot.wait()
+            except MnemeError as error:
+                warnings.warn(str(error), RuntimeWarning, stacklevel=3)
+
+
+def _names(tables: Optional[Tables]) -> list[str]:
+    listed = [tables] if isinstance(tables, (str, Table)) else tables or ()
+    return [table if isinstance(table, str) else table.name for table in listed]
+
+
+def _count(name: str, given: Any) -> int:
+    count = words.number(given)
+    if isinstance(count, bool) or not isinstance(count, int) or not 0 < count < 2**32:
+        raise InvalidError(f"{name}: {given!r} is not a whole number of at least 1")
+    return count
+
+
+class Snapshots:
+    """The snapshots in one place. `Client.snapshots` makes one.
+
+    The name "latest" stands for the newest complete snapshot. All calls raise `SnapshotError` if
+    the place fails, a file is damaged, or a name is taken or unknown.
+    """
+
+    def __init__(
+        self, link: _mneme.Link, place: Union[str, os.PathLike[str]], deadline: Optional[float]
+    ) -> None:
+        text = place if isinstance(place, str) else os.path.join(os.path.abspath(place), "")
+        self._native = _mneme.Snapshots(link, text, deadline)
+        self._link = link
+
+    def __repr__(self) -> str:
+        return f"<mneme.Snapshots in {self._native.place()}>"
+
+    def begin(
+        self, tables: Tables, *, name: Optional[str] = None, since: Optional[str] = None
+    ) -> PendingSnapshot:
+        """Begins a snapshot, and returns as soon as the point of every shard is fixed.
+
+        It has every push that was acknowledged before the call, and none that is made afterwards.
+        Call `Client.flush` first if there are background pushes. `name` must be new; by default it
+        is made from the time. With `since` only the rows that differ from that snapshot are
+        written; "latest" gives a full snapshot if there is none yet.
+        """
+        return PendingSnapshot(self._link, self._native.begin(_names(tables), name, since))
+
+    def create(
+        self, tables: Tables, *, name: Optional[str] = None, since: Optional[str] = None
+    ) -> Created:
+        """Takes a snapshot as `begin` does, and waits until it is complete."""
+        pending = self.begin(tables, name=name, since=since)
+        try:
+            return pending.wait()
+        except KeyboardInterrupt:
+            pending.cancel()
+            raise
+
+    def restore(
+        self,
+        name: str = "latest",
+        *,
+        tables: Optional[Tables] = None,
+        rename: Union[str, Mapping[str, str], None] = None,
+        replace: bool = False,
+        replace_previous: bool = False,
+        seal: bool = False,
+        shards: Optional[int] = None,
+        replicas: Optional[int] = None,
+        tier: Optional[Literal["auto", "dram", "cxl"]] = None,
+    ) -> dict[str, Any]:
+        """Restores a snapshot's tables, and returns what `mneme snapshot restore --json` prints.
+
+        `tables` chooses some of them. `rename` is the new name of the only table, or maps old names
+        to new ones. `replace` replaces the rows of tables that exist, and `replace_previous` first
+        releases the version that a sealed table keeps for a rollback. `seal` makes sealed versions
+        for serving. `shards`, `replicas` and `tier` of new tables are by default the snapshot's.
+
+        Raises `TableExistsError`, `TableStateError`, `InvalidError` or `LimitError` before anything
+        has changed.
+        """
+        options = {
+            "tables": _names(tables),
+            "names": [(None, rename)] if isinstance(rename, str) else [*(rename or {}).items()],
+            "replace": replace,
+            "replace_previous": replace_previous,
+            "seal": seal,
+            "shards": None if shards is None else _count("shards", shards),
+            "replicas": None if replicas is None else _count("replicas", replicas),
+            "tier": tier,
+        }
+        return dict(json.loads(self._native.restore(name, options)))
+
+    def list(self) -> Sequence[dict[str, Any]]:
+        """All snapshots, the oldest first, as `mneme snapshot list --json` prints them."""
+        return [*json.loads(self._native.list())]
+
+    def verify(self, name: str = "latest") -> dict[str, Any]:
+        """Reads a whole snapshot, and checks every chunk and the hash of every row."""
+        return dict(json.loads(self._native.verify(name)))
+
+    def delete(self, *names: str) -> dict[str, Any]:
+        """Deletes snapshots. Files that later snapshots need stay until those are deleted."""
+        return dict(json.loads(self._native.delete([*names])))
+
+    def prune(self, keep: int, *, dry_run: bool = False) -> dict[str, Any]:
+        """Deletes all but the newest `keep` snapshots of each set of tables.
+
+        It also deletes unfinished snapshots that were begun more than a day ago.
+        """
+        return dict(json.loads(self._native.prune(_count("keep", keep), dry_run)))
+
+    def export_delta(
+        self,
+        table: Union[str, Table],
+        path: Union[str, os.PathLike[str]],
+        *,
+        since: str,
+        until: str = "latest",
+        state: bool = False,
+    ) -> dict[str, Any]:
+        """Writes the rows that differ between two snapshots to a .safetensors or .parquet file.
+
+        `Client.import_file(delta=True)` applies it. `state` includes the optimizer state.
+        """
+        [name] = _names(table)
+        report = self._native.export_delta(name, os.fspath(path), (since, until), state)
+        return dict(json.loads(report))
+
+
+class Repositories:
+    """The places for snapshots that the nodes write and read: `Client.repositories`.
+
+    Only an admin of the cluster may add, remove and grant.
+    """
+
+    def __init__(self, link: _mneme.Link) -> None:
+        self._link = link
+
+    def add(self, name: str, url: Union[str, os.PathLike[str]]) -> None:
+        """Adds a directory that all nodes share, or "s3://BUCKET/PREFIX".
+
+        Raises `SnapshotError`, and adds nothing, if a live node cannot list it.
+        """
+        _mneme.set_repository(self._link, name, os.fspath(url))
+
+    def list(self) -> Sequence[dict[str, Any]]:
+        """The repositories that this client may read, each with its "name", "url" and "grants"."""
+        return [*json.loads(_mneme.list_repositories(self._link))]
+
+    def remove(self, name: str) -> None:
+        """Forgets a repository and its grants. Its snapshots are not deleted."""
+        _mneme.set_repository(self._link, name, None)
+
+    def grant(
+        self, name: str, principal: str, level: Optional[Literal["read", "write", "admin"]]
+    ) -> None:
+        """Lets a client list and restore, also create, or also delete. `None` revokes."""
+        _mneme.grant_repository(self._link, name, principal, level)

@@ -1,0 +1,292 @@
+//! Snapshots and repositories, as `mneme snapshot` and `mneme repository` handle them. Results are
+//! returned as the JSON that those commands print.
+
+use std::cell::RefCell;
+use std::num::NonZeroU32;
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use mneme_admin::Progress;
+use mneme_admin::snapshots::{
+    self as admin, DeltaExport, Place, Restore, Snapshot, SnapshotError, add_repository,
+};
+use mneme_client::blocking::Client;
+use mneme_client::{ClientError, Level, Refusal, RepositoryChange, TierChoice};
+use pyo3::prelude::*;
+use serde::Serialize;
+
+use crate::errors;
+use crate::files::{json, line};
+use crate::fork::ProcessLocal;
+use crate::link::Link;
+use crate::table::deadline_of;
+
+fn raise(py: Python<'_>, error: &SnapshotError) -> PyErr {
+    let line = line(error);
+    let class = match (error.root(), error.refusal()) {
+        (SnapshotError::Client(cause), _) => return errors::in_words(py, None, cause, line),
+        (SnapshotError::Options(_), _) => "InvalidError",
+        (_, Some(Refusal::Snapshot { .. }) | None) => "SnapshotError",
+        (_, Some(refusal)) => {
+            return errors::in_words(py, None, &ClientError::Refused(refusal.clone()), line);
+        }
+    };
+    errors::plain(py, class, line)
+}
+
+/// Calls `work` without the GIL. The function that it gets runs Python's signal handlers, and tells
+/// it to stop if one raises.
+fn call<T: Send>(
+    py: Python<'_>,
+    link: &Link,
+    work: impl FnOnce(&Client, &mut dyn FnMut(Progress) -> ControlFlow<()>) -> Result<T, SnapshotError>
+    + Send,
+) -> PyResult<T> {
+    let live = link.live(py)?;
+    let Some(links) = live.links() else {
+        return Err(errors::plain(py, "MnemeError", "the process was forked"));
+    };
+    let (done, raised) = py.detach(|| {
+        let raised = RefCell::new(None);
+        let mut check = |_| match Python::try_attach(|py| py.check_signals()) {
+            Some(Err(error)) => ControlFlow::Break(drop(raised.replace(Some(error)))),
+            _ => ControlFlow::Continue(()),
+        };
+        (work(&links.client, &mut check), raised.take())
+    });
+    match raised {
+        Some(raised) => Err(raised),
+        None => done.map_err(|error| raise(py, &error)),
+    }
+}
+
+/// The snapshots in one place.
+#[pyclass(frozen, module = "mneme._mneme")]
+#[derive(Debug)]
+pub struct Snapshots {
+    link: Py<Link>,
+    place: Place,
+    deadline: Option<Duration>,
+}
+
+/// The options of `mneme snapshot restore`.
+#[derive(Debug, FromPyObject)]
+#[pyo3(from_item_all)]
+pub struct RestoreOptions {
+    tables: Vec<String>,
+    names: Vec<(Option<String>, String)>,
+    replace: bool,
+    replace_previous: bool,
+    seal: bool,
+    shards: Option<NonZeroU32>,
+    replicas: Option<u32>,
+    tier: Option<String>,
+}
+
+impl Snapshots {
+    fn report<T: Serialize + Send>(
+        &self,
+        py: Python<'_>,
+        work: impl FnOnce(
+            &admin::Snapshots,
+            &mut dyn FnMut(Progress) -> ControlFlow<()>,
+        ) -> Result<T, SnapshotError>
+        + Send,
+    ) -> PyResult<String> {
+        let report = call(py, self.link.get(), |client, check| {
+            let snapshots = admin::Snapshots::open(client, &self.place)?;
+            work(&snapshots.deadline(self.deadline), check)
+        });
+        json(py, &report?)
+    }
+}
+
+#[pymethods]
+impl Snapshots {
+    #[new]
+    #[pyo3(signature = (link, place, deadline))]
+    fn new(py: Python<'_>, link: Py<Link>, place: &str, deadline: Option<f64>) -> PyResult<Self> {
+        // The program may change its working directory while a snapshot is written.
+        let place = match place.parse().map_err(|error| raise(py, &error))? {
+            Place::Directory(path) => Place::Directory(std::path::absolute(path)?),
+            other => other,
+        };
+        let deadline = deadline_of(py, deadline)?;
+        Ok(Self {
+            link,
+            place,
+            deadline,
+        })
+    }
+
+    fn place(&self) -> String {
+        self.place.to_string()
+    }
+
+    #[pyo3(signature = (tables, name, since))]
+    fn begin(
+        &self,
+        py: Python<'_>,
+        tables: Vec<String>,
+        name: Option<&str>,
+        since: Option<&str>,
+    ) -> PyResult<PendingSnapshot> {
+        let snapshot = Snapshot::new(tables, self.place.clone());
+        let snapshot = snapshot.name(name).since(since).deadline(self.deadline);
+        let pending = call(py, self.link.get(), |client, _| snapshot.begin(client))?;
+        Ok(PendingSnapshot {
+            name: pending.name().to_owned(),
+            pending: ProcessLocal::new(Mutex::new(Some(pending))),
+        })
+    }
+
+    fn restore(&self, py: Python<'_>, name: &str, options: RestoreOptions) -> PyResult<String> {
+        let tier = options.tier.map(|word| word.parse::<TierChoice>());
+        let tier = tier.transpose();
+        let mut restore = Restore::new(self.place.at(name))
+            .tables(options.tables)
+            .replace(options.replace)
+            .replace_previous(options.replace_previous)
+            .seal(options.seal)
+            .shards(options.shards)
+            .replicas(options.replicas)
+            .tier(tier.map_err(|error| errors::plain(py, "InvalidError", error))?)
+            .deadline(self.deadline);
+        for (old, new) in &options.names {
+            restore = restore.rename(old.as_deref(), new);
+        }
+        let restored = call(py, self.link.get(), |client, check| {
+            restore.run_with(client, check)
+        });
+        json(py, &restored?)
+    }
+
+    fn list(&self, py: Python<'_>) -> PyResult<String> {
+        self.report(py, |snapshots, _| snapshots.list())
+    }
+
+    fn verify(&self, py: Python<'_>, name: &str) -> PyResult<String> {
+        let name = self.place.at(name).name;
+        self.report(py, |snapshots, check| {
+            snapshots.verify_with(name.as_deref(), check)
+        })
+    }
+
+    fn delete(&self, py: Python<'_>, names: Vec<String>) -> PyResult<String> {
+        self.report(py, |snapshots, _| snapshots.delete(&names))
+    }
+
+    fn prune(&self, py: Python<'_>, keep: u32, dry_run: bool) -> PyResult<String> {
+        self.report(py, |snapshots, _| match dry_run {
+            true => snapshots.plan_prune(keep),
+            false => snapshots.prune(keep),
+        })
+    }
+
+    fn export_delta(
+        &self,
+        py: Python<'_>,
+        table: &str,
+        path: PathBuf,
+        between: (String, String),
+        state: bool,
+    ) -> PyResult<String> {
+        let (since, until) = (self.place.at(&between.0), self.place.at(&between.1));
+        let export = DeltaExport::new(table, path, since, until).state(state);
+        json(
+            py,
+            &call(py, self.link.get(), |client, _| export.run(Some(client)))?,
+        )
+    }
+}
+
+/// A snapshot whose files are being written.
+#[pyclass(frozen, module = "mneme._mneme")]
+#[derive(Debug)]
+pub struct PendingSnapshot {
+    #[pyo3(get)]
+    name: String,
+    /// `None` once the outcome has been taken.
+    pending: ProcessLocal<Mutex<Option<admin::PendingSnapshot>>>,
+}
+
+impl PendingSnapshot {
+    fn with<T: Send>(
+        &self,
+        py: Python<'_>,
+        work: impl FnOnce(&mut Option<admin::PendingSnapshot>) -> T + Send,
+    ) -> PyResult<T> {
+        let Some(pending) = self.pending.get() else {
+            let why = "the snapshot belongs to the process that began it";
+            return Err(errors::plain(py, "MnemeError", why));
+        };
+        Ok(py.detach(|| work(&mut pending.lock().unwrap_or_else(PoisonError::into_inner))))
+    }
+}
+
+#[pymethods]
+impl PendingSnapshot {
+    /// Waits up to `seconds`, and returns whether the snapshot has ended.
+    fn wait_for(&self, py: Python<'_>, seconds: f64) -> PyResult<bool> {
+        let timeout = Duration::try_from_secs_f64(seconds).unwrap_or_default();
+        self.with(py, |pending| {
+            pending.as_ref().is_none_or(|p| p.wait_for(timeout))
+        })
+    }
+
+    fn cancel(&self, py: Python<'_>) -> PyResult<()> {
+        self.with(py, |pending| {
+            pending.iter().for_each(admin::PendingSnapshot::cancel)
+        })
+    }
+
+    /// Returns the report of a snapshot that has ended, or raises its error. It does so once.
+    fn take(&self, py: Python<'_>) -> PyResult<String> {
+        let outcome = self.with(py, |pending| {
+            pending.take().map(admin::PendingSnapshot::wait)
+        })?;
+        json(py, &outcome.transpose().map_err(|error| raise(py, &error))?)
+    }
+}
+
+/// Returns what `mneme repository list --json` prints.
+#[pyfunction]
+pub fn list_repositories(py: Python<'_>, link: &Link) -> PyResult<String> {
+    json(py, &call(py, link, |client, _| Ok(client.repositories()?))?)
+}
+
+/// Adds a repository, or without a URL removes it.
+#[pyfunction]
+#[pyo3(signature = (link, name, url))]
+pub fn set_repository(
+    py: Python<'_>,
+    link: &Link,
+    name: String,
+    url: Option<&str>,
+) -> PyResult<()> {
+    call(py, link, |client, _| match url {
+        Some(url) => add_repository(client, &name, url).map(drop),
+        None => Ok(client.change_repository(RepositoryChange::Remove { name })?),
+    })
+}
+
+/// Sets a client's access level for a repository.
+#[pyfunction]
+#[pyo3(signature = (link, name, principal, level))]
+pub fn grant_repository(
+    py: Python<'_>,
+    link: &Link,
+    name: String,
+    principal: String,
+    level: Option<&str>,
+) -> PyResult<()> {
+    let level = level.map(str::parse::<Level>).transpose();
+    let change = RepositoryChange::Grant {
+        name,
+        principal,
+        level: level.map_err(|error| errors::plain(py, "InvalidError", error))?,
+    };
+    call(py, link, |client, _| Ok(client.change_repository(change)?))
+}

@@ -1,0 +1,45 @@
+//! The sum of the hashes of a table's rows. It tells whether the table holds the rows of a
+//! snapshot, however they came there and whatever its shards are.
+
+use mneme_proto::ids::{ShardIndex, TableGeneration};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::snapshot::{row_hash, state_hash};
+
+use crate::limits::ROWS_PER_COPY;
+use crate::node::parallel::parallel_map;
+use crate::shard::rows::Rows;
+use crate::tables::{Source, Table};
+
+/// Answers `SnapshotRequest::Digest`. A mutable shard is locked for a piece at a time.
+pub(super) fn of_shards(
+    table: &Table,
+    generation: TableGeneration,
+    shards: &[ShardIndex],
+    with_state: bool,
+) -> Result<u64, Refusal> {
+    let of_shard = |shard: &ShardIndex| {
+        let mut sum = 0_u64;
+        let mut add = |place: u64, row: &[u8], state: &[u8]| {
+            let key = table.rules.key_of(shard.0, place);
+            if Some(key) != table.rules.padding_key {
+                let state = state_hash(key, if with_state { state } else { &[] });
+                sum = sum.wrapping_add(row_hash(key, row)).wrapping_add(state);
+            }
+        };
+        match table.current_source(generation, *shard)? {
+            Source::Sealed(sealed) => sealed.iter().for_each(|(place, row)| add(place, row, &[])),
+            Source::Mutable(mutable) => {
+                let mut cursor = Some(0);
+                while let Some(from) = cursor {
+                    cursor = mutable
+                        .core()
+                        .rows()
+                        .each_from(from, ROWS_PER_COPY, &mut add);
+                }
+            }
+        }
+        Ok::<_, Refusal>(sum)
+    };
+    let sums = parallel_map(shards, of_shard)?;
+    Ok(sums.into_iter().fold(0, u64::wrapping_add))
+}

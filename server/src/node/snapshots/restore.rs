@@ -1,0 +1,238 @@
+//! One step of a restore from a repository: some chunks of one shard of the snapshot go into this
+//! node's shards. The node keeps nothing between two steps.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+
+use mneme_proto::frame::{Assigned, LoadHeader, PushHeader, PushMode, PushPart, PushView};
+use mneme_proto::ids::{Epoch, SessionId, ShardIndex, TableGeneration};
+use mneme_proto::mix64::shard_of_key;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::snapshot::{RowShape, SnapshotResponse, StoredFile, StoredShard};
+use mneme_proto::string_ids;
+use mneme_snapshot::{Files, Index, Row, Store, read_rows, runs};
+use tokio::runtime::Handle;
+use zerocopy::IntoBytes;
+
+use crate::engine::{Engine, Scratch};
+use crate::limits::RESTORED_CHUNKS_AT_ONCE;
+use crate::node::error::internal;
+use crate::node::holdings::Holdings;
+use crate::node::loads::Loads;
+use crate::tables::Table;
+
+/// Where the rows of a step go.
+pub(super) struct Restore {
+    engine: Arc<Engine>,
+    loads: Loads,
+    table: Arc<Table>,
+    /// The load that takes the rows; 0 if they are assigned.
+    generation: TableGeneration,
+    targets: Vec<Target>,
+    runtime: Handle,
+}
+
+struct Target {
+    shard: ShardIndex,
+    /// The rows that the shard has got so far. In a hashed load this is the next row's slot.
+    rows: u64,
+    /// The push session through which rows are assigned, and its last sequence.
+    epoch: Epoch,
+    session: SessionId,
+    sequence: u64,
+}
+
+/// A store whose errors are refusals, as are those of storing the rows.
+struct Refusing<'a>(&'a Store);
+
+impl Files for Refusing<'_> {
+    type Error = Refusal;
+
+    fn place(&self) -> &str {
+        self.0.place()
+    }
+
+    fn batch_bytes(&self) -> u64 {
+        self.0.batch_bytes()
+    }
+
+    fn read(&self, file: &StoredFile, offset: u64, bytes: u64) -> Result<Option<Vec<u8>>, Refusal> {
+        Ok(self.0.read(file, offset, bytes)?)
+    }
+}
+
+impl Restore {
+    /// Prepares a step. For a mutable table it opens a push session on each target, so the step
+    /// ends if the table is reset meanwhile.
+    pub(super) async fn new(
+        holdings: &Arc<Holdings>,
+        table: Arc<Table>,
+        generation: TableGeneration,
+        targets: Vec<(ShardIndex, u64)>,
+    ) -> Result<Self, Refusal> {
+        if !targets.is_sorted_by(|a, b| a.0 < b.0) {
+            let why = "the targets of a restore must ascend strictly".into();
+            return Err(Refusal::Malformed { why });
+        }
+        let target = |(shard, rows): (ShardIndex, u64)| Target {
+            shard,
+            rows,
+            epoch: table.epoch_of(shard),
+            session: SessionId(0),
+            sequence: 0,
+        };
+        let mut targets: Vec<Target> = targets.into_iter().map(target).collect();
+        let engine = Arc::clone(&holdings.engine);
+        if generation.0 == 0 {
+            let shards = Vec::from_iter(targets.iter().map(|t| (t.shard, t.epoch)));
+            let sessions = engine.open_sessions(&table, &shards).await?;
+            for (target, session) in targets.iter_mut().zip(sessions) {
+                target.session = session;
+            }
+            let is_new = |shard: &ShardIndex| {
+                let mutable = table.places[shard.0 as usize].mutable.as_ref();
+                mutable.is_some_and(|mutable| !mutable.is_touched())
+            };
+            let new = Vec::from_iter(targets.iter().map(|target| target.shard).filter(is_new));
+            if !new.is_empty() {
+                holdings.record_first_push(&table, new).await?;
+            }
+        }
+        Ok(Self {
+            engine,
+            loads: Loads::new(holdings),
+            table,
+            generation,
+            targets,
+            runtime: Handle::current(),
+        })
+    }
+
+    /// Reads and stores the chunks from `first_chunk` on. It blocks its thread.
+    pub(super) fn run(
+        mut self,
+        store: &Store,
+        source: &StoredShard,
+        shape: RowShape,
+        first_chunk: u64,
+    ) -> Result<SnapshotResponse, Refusal> {
+        let wanted = RowShape::of(&self.table.spec, false);
+        let state_bytes = match self.generation.0 {
+            0 => wanted.state_bytes,
+            _ => shape.state_bytes,
+        };
+        if shape
+            != (RowShape {
+                state_bytes,
+                ..wanted
+            })
+        {
+            let why = "its rows have another size than those of the table".into();
+            return Err(Refusal::Snapshot { why });
+        }
+        let (files, scratch) = (Refusing(store), RefCell::default());
+        let index = Index::read(&files, source)?;
+        let end = first_chunk.saturating_add(RESTORED_CHUNKS_AT_ONCE);
+        read_rows(&files, &index, shape, first_chunk..end, |rows| {
+            self.store(rows, &scratch)
+        })?;
+        Ok(SnapshotResponse::Restored {
+            rows: self.targets.iter().map(|target| target.rows).collect(),
+            next_chunk: (end < index.chunks()).then_some(end),
+        })
+    }
+
+    fn store(&mut self, rows: &mut [Row<'_>], scratch: &RefCell<Scratch>) -> Result<(), Refusal> {
+        let rules = Arc::clone(&self.table.rules);
+        // A new version of a dense table may have more rows than the published one.
+        let dense = rules.dense.map(|layout| layout.with_rows(u64::MAX));
+        let locate = |row: &Row<'_>| match &dense {
+            Some(layout) => layout.locate(row.key).unwrap_or_default(),
+            None => (shard_of_key(row.key, rules.shards), 0),
+        };
+        let parts: Vec<&[Row<'_>]> = match dense.filter(|_| self.generation.0 != 0) {
+            Some(layout) => runs(rows, &layout).collect(),
+            None => {
+                rows.sort_unstable_by_key(|row| row.key);
+                rows.sort_by_key(|row| locate(row).0);
+                rows.chunk_by(|a, b| locate(a).0 == locate(b).0).collect()
+            }
+        };
+        for part in parts {
+            let (shard, local) = locate(&part[0]);
+            let Ok(at) = self.targets.binary_search_by_key(&shard, |t| t.shard.0) else {
+                continue;
+            };
+            self.targets[at].sequence += 1;
+            let target = &self.targets[at];
+            match self.generation.0 {
+                0 => self.assign(target, part, scratch)?,
+                _ => self.load(target, part, dense.map(|_| local))?,
+            }
+            self.targets[at].rows += part.len() as u64;
+        }
+        Ok(())
+    }
+
+    fn assign(
+        &self,
+        to: &Target,
+        rows: &[Row<'_>],
+        scratch: &RefCell<Scratch>,
+    ) -> Result<(), Refusal> {
+        let (keys, value_bytes) = (rows.len() as u32, rows[0].record.len());
+        let header = PushHeader {
+            table: self.table.id.0.into(),
+            step: 0.into(),
+            parts: 1.into(),
+            keys: keys.into(),
+            value_bytes: (value_bytes as u32).into(),
+            mode: PushMode::Assign as u8,
+            assigned: Assigned::RowsAndState as u8,
+            reserved: [0; 2],
+        };
+        let part = PushPart {
+            shard: to.shard.0.into(),
+            keys: keys.into(),
+            epoch: to.epoch.0.into(),
+            session: to.session.0.into(),
+            sequence: to.sequence.into(),
+        };
+        let head = [header.as_bytes(), part.as_bytes()].concat();
+        let body = frame(head, rows, true, value_bytes);
+        let view = PushView::parse(&body).map_err(internal)?;
+        let assigning = self.engine.assign(&self.table, &view, scratch);
+        self.runtime.block_on(assigning)
+    }
+
+    /// Puts rows into the load. `local` is the number of the first in its shard, if that is dense.
+    fn load(&self, to: &Target, rows: &[Row<'_>], local: Option<u64>) -> Result<(), Refusal> {
+        let header = LoadHeader {
+            table: self.table.id.0.into(),
+            generation: self.generation.0.into(),
+            first: local.unwrap_or(to.rows).into(),
+            shard: to.shard.0.into(),
+            rows: (rows.len() as u32).into(),
+            keyed: u8::from(local.is_none()),
+            reserved: [0; 7],
+        };
+        let row_bytes = self.table.rules.row_bytes;
+        let body = frame(header.as_bytes().to_vec(), rows, local.is_none(), row_bytes);
+        self.runtime.block_on(self.loads.load_rows(body.into()))
+    }
+}
+
+/// Appends to the head of a frame the keys, the first `value_bytes` of each record, and the ids.
+fn frame(mut body: Vec<u8>, rows: &[Row<'_>], has_keys: bool, value_bytes: usize) -> Vec<u8> {
+    body.reserve(rows.len() * (size_of::<u64>() + value_bytes));
+    for row in rows.iter().filter(|_| has_keys) {
+        body.extend_from_slice(&row.key.to_le_bytes());
+    }
+    for row in rows {
+        body.extend_from_slice(&row.record[..value_bytes]);
+    }
+    for id in rows.iter().filter_map(|row| row.id) {
+        string_ids::append(&mut body, id);
+    }
+    body
+}

@@ -1,0 +1,170 @@
+//! Captures the rows of a shard at one point of its log, while later entries are applied (I-11).
+//!
+//! A capture has one bit for each slot, and a cursor that walks over the slots. Before an entry
+//! changes or removes a row that the cursor has not reached, the row is saved and its bit is set. A
+//! new row sets its bit too, because it may take a slot that was freed. The walk skips rows whose
+//! bits are set, so each row of the point is taken exactly once.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+use mneme_memory::{MutableWriter, Slot};
+use mneme_proto::snapshot::RowBatch;
+
+use super::Shard;
+use super::effects::Effects;
+use super::rows::Rows;
+use crate::contention::lock;
+use crate::limits::{CAPTURED_BYTES_AT_ONCE, ROWS_PER_COPY};
+
+/// The rows that were saved from several shards and have not been taken yet.
+#[derive(Debug, Default)]
+pub(crate) struct SavedRows {
+    /// The batches of each shard that has any. All but the last are full.
+    batches: Mutex<BTreeMap<u32, Vec<RowBatch>>>,
+    bytes: AtomicUsize,
+    is_closed: AtomicBool,
+}
+
+impl SavedRows {
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Takes a batch of this shard, or without one of the shard that has saved most.
+    pub(crate) fn take(&self, shard: Option<u32>) -> Option<(u32, RowBatch)> {
+        let mut all = lock(&self.batches);
+        let size = |batches: &[RowBatch]| batches.iter().map(RowBatch::bytes).sum::<usize>();
+        let largest = || Some(*all.iter().max_by_key(|(_, batches)| size(batches))?.0);
+        let shard = shard.or_else(largest)?;
+        let batches = all.get_mut(&shard)?;
+        let batch = batches.remove(0);
+        if batches.is_empty() {
+            all.remove(&shard);
+        }
+        self.bytes.fetch_sub(batch.bytes(), Ordering::Relaxed);
+        Some((shard, batch))
+    }
+
+    /// Frees the rows. Each shard drops its capture with its next entry.
+    pub(crate) fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
+        let mut all = lock(&self.batches);
+        all.clear();
+        self.bytes.store(0, Ordering::Relaxed);
+    }
+
+    fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
+    }
+}
+
+/// What one snapshot has yet to take from a shard.
+#[derive(Debug)]
+pub(super) struct Capture {
+    saved: Arc<SavedRows>,
+    /// One bit for each slot that existed at the point. The walk skips the slots whose bit is set.
+    skipped: Vec<u64>,
+    /// The slots before this one have been walked.
+    cursor: u64,
+}
+
+impl Capture {
+    /// Returns whether the walk would still take the slot's row, and makes it skip the slot.
+    fn claim(&mut self, slot: u64) -> bool {
+        let word = self.skipped.get_mut((slot / 64) as usize);
+        word.filter(|_| slot >= self.cursor).is_some_and(|word| {
+            let bit = 1 << (slot % 64);
+            std::mem::replace(word, *word | bit) & bit == 0
+        })
+    }
+}
+
+impl<R: Rows> Shard<R> {
+    /// Applies effects, after saving the rows that captures have yet to take.
+    #[cold]
+    pub(super) fn apply_captured(&mut self, effects: &Effects) {
+        self.captures.retain(|capture| !capture.saved.is_closed());
+        let mut slots = Vec::new();
+        self.rows.locate_each(&effects.places, &mut slots);
+        self.save(&effects.places, &slots);
+        effects.apply(&mut self.rows);
+        if !effects.removes && slots.contains(&None) {
+            self.rows.locate_each(&effects.places, &mut slots);
+            for slot in slots.iter().flatten() {
+                for capture in &mut self.captures {
+                    capture.claim(slot.number());
+                }
+            }
+        }
+    }
+
+    fn save(&mut self, places: &[u64], slots: &[Option<Slot>]) {
+        let (rules, shard) = (&self.rules, self.shard);
+        let (mut row, mut state) = (vec![0; rules.row_bytes], vec![0; rules.state_bytes]);
+        for capture in &mut self.captures {
+            let saved = Arc::clone(&capture.saved);
+            let mut all = lock(&saved.batches);
+            for (place, slot) in places.iter().zip(slots) {
+                let Some(slot) = slot.filter(|slot| capture.claim(slot.number())) else {
+                    continue;
+                };
+                let batches = all.entry(shard).or_default();
+                if batches.last().is_none_or(RowBatch::is_full) {
+                    batches.push(RowBatch::default());
+                }
+                let batch = batches.last_mut().expect("one was just added");
+                let (before, id) = (batch.bytes(), self.rows.ids().get(*place));
+                self.rows.read(slot, &mut row, &mut state);
+                batch.push(rules.key_of(shard, *place), &row, &state, id);
+                let added = batch.bytes() - before;
+                saved.bytes.fetch_add(added, Ordering::Relaxed);
+            }
+        }
+    }
+}
+
+impl Shard<MutableWriter> {
+    /// Fixes a point: the rows as they are now end up in `saved`, or are given by [`Shard::walk`].
+    pub(crate) fn capture(&mut self, saved: &Arc<SavedRows>) {
+        self.captures.retain(|capture| !capture.saved.is_closed());
+        let slots = self.rows.iter().size_hint().1.unwrap_or_default();
+        self.captures.push(Capture {
+            saved: Arc::clone(saved),
+            skipped: vec![0; slots.div_ceil(64)],
+            cursor: 0,
+        });
+    }
+
+    /// Appends some more unchanged rows of a capture to `batch`, and returns whether they were the
+    /// last. Returns `None` if the capture is gone, because the copy has stopped serving.
+    pub(crate) fn walk(&mut self, saved: &Arc<SavedRows>, batch: &mut RowBatch) -> Option<bool> {
+        let is_own = |capture: &Capture| Arc::ptr_eq(&capture.saved, saved);
+        let at = self.captures.iter().position(is_own)?;
+        let (capture, until) = (
+            &mut self.captures[at],
+            batch.bytes() + CAPTURED_BYTES_AT_ONCE,
+        );
+        let (end, mut rows) = (
+            capture.skipped.len() * 64,
+            self.rows.iter_from(capture.cursor),
+        );
+        for _ in 0..ROWS_PER_COPY {
+            if batch.is_full() || batch.bytes() >= until {
+                break;
+            }
+            let Some((place, row, state)) = rows.next().filter(|_| rows.next_slot() <= end as u64)
+            else {
+                self.captures.swap_remove(at);
+                return Some(true);
+            };
+            if capture.claim(rows.next_slot() - 1) {
+                let key = self.rules.key_of(self.shard, place);
+                batch.push(key, row, state, self.rows.ids.get(place));
+            }
+            capture.cursor = rows.next_slot();
+        }
+        Some(false)
+    }
+}

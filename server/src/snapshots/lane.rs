@@ -1,0 +1,290 @@
+//! One lane of a snapshot: the points of some shards of a table, and their rows in pieces.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use mneme_proto::ids::{LogIndex, ShardIndex, TableGeneration, TableId};
+use mneme_proto::limits::SNAPSHOT_CHUNK_BYTES;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::snapshot::{Piece, PieceKind, RowBatch, RowShape, SnapshotResponse, Written};
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use crate::clock::now_ms;
+use crate::contention::lock;
+use crate::limits::{
+    LANE_FULL_MAX_MS, LANE_IDLE_MS, LANE_POLL_WAIT, LANE_SAVED_BYTES_MAX, LANE_SILENT_MAX_MS,
+};
+use crate::shard::capture::SavedRows;
+use crate::shard::work::Work;
+use crate::tables::{Source, Table, Tables};
+
+/// Some shards of a table whose points are fixed.
+#[derive(Debug)]
+pub(crate) struct Lane {
+    table: TableId,
+    generation: TableGeneration,
+    pub(crate) shape: RowShape,
+    /// The rows of all shards at their points.
+    pub(crate) rows: u64,
+    taken_rows: AtomicU64,
+    saved: Arc<SavedRows>,
+    /// The shards whose ends have not been given yet. The first one is being walked.
+    points: Mutex<VecDeque<Point>>,
+    status: Mutex<Status>,
+    /// Notified when saved rows were taken, and when the lane has got its outcome.
+    changed: Notify,
+}
+
+#[derive(Debug)]
+struct Point {
+    shard: ShardIndex,
+    rows: u64,
+    log_index: LogIndex,
+    /// The next slot of a sealed shard. A mutable shard keeps its own cursor.
+    cursor: u64,
+    is_walked: bool,
+}
+
+#[derive(Debug, Default)]
+struct Status {
+    /// When the client last sent a request about the lane.
+    heard_ms: u64,
+    /// Since when pushes have been waiting.
+    full_since_ms: Option<u64>,
+    /// Whether the node writes the lane into a repository.
+    is_written_here: bool,
+    outcome: Option<Result<Written, Refusal>>,
+}
+
+impl Lane {
+    /// Fixes the point of each shard, one after the other, under the shard's lock (I-11).
+    pub(super) fn begin(
+        table: &Table,
+        generation: TableGeneration,
+        shards: &[ShardIndex],
+    ) -> Result<Self, Refusal> {
+        if !shards.is_sorted_by(|a, b| a < b) {
+            let why = "the shards of a lane must ascend strictly".into();
+            return Err(Refusal::Malformed { why });
+        }
+        let mut lane = Self {
+            table: table.id,
+            generation,
+            shape: RowShape::of(&table.spec, generation.0 != 0),
+            rows: 0,
+            taken_rows: AtomicU64::new(0),
+            saved: Arc::default(),
+            points: Mutex::default(),
+            status: Mutex::default(),
+            changed: Notify::new(),
+        };
+        lane.note_request();
+        for &shard in shards {
+            let (rows, log_index) = match table.current_source(generation, shard)? {
+                Source::Sealed(sealed) => (sealed.rows(), LogIndex(0)),
+                Source::Mutable(mutable) => {
+                    let mut core = mutable.core();
+                    core.commit(&mut Work::default());
+                    if !core.is_serving() || core.is_replaced() {
+                        return Err(Refusal::NotServed { shard });
+                    }
+                    core.unlogged().capture(&lane.saved);
+                    (core.rows().len(), core.last())
+                }
+            };
+            lane.rows += rows;
+            lock(&lane.points).push_back(Point {
+                shard,
+                rows,
+                log_index,
+                cursor: 0,
+                is_walked: false,
+            });
+        }
+        Ok(lane)
+    }
+
+    /// Takes the next piece. Returns `None` after the end of the last shard.
+    ///
+    /// # Errors
+    /// [`Refusal::Snapshot`] if the lane has failed, or a shard has left this node.
+    pub(crate) fn next(&self, tables: &Tables) -> Result<Option<Piece>, Refusal> {
+        let piece = self.take(tables);
+        if let Err(why) = &piece {
+            self.fail(why);
+        }
+        let mut status = lock(&self.status);
+        // Checked afterwards, because a failure frees the saved rows that `take` may have missed.
+        if let Some(Err(refusal)) = &status.outcome {
+            return Err(refusal.clone());
+        }
+        if !self.is_full() && status.full_since_ms.take().is_some() {
+            self.changed.notify_waiters();
+        }
+        let piece = piece.unwrap_or_default();
+        let rows = piece.as_ref().map_or(0, |piece| piece.rows.keys.len());
+        self.taken_rows.fetch_add(rows as u64, Ordering::Relaxed);
+        Ok(piece)
+    }
+
+    fn take(&self, tables: &Tables) -> Result<Option<Piece>, String> {
+        let mut points = lock(&self.points);
+        let Some(point) = points.front_mut() else {
+            return Ok(None);
+        };
+        let piece = |shard, rows, kind| Ok(Some(Piece { shard, rows, kind }));
+        let saved = match self.saved.bytes() >= LANE_SAVED_BYTES_MAX / 4 {
+            true => self.saved.take(None),
+            false if point.is_walked => self.saved.take(Some(point.shard.0)),
+            false => None,
+        };
+        if let Some((shard, rows)) = saved {
+            return piece(ShardIndex(shard), rows, PieceKind::Saved);
+        }
+        let shard = point.shard;
+        if !point.is_walked {
+            let rows = tables.get(self.table).and_then(|t| self.walk(&t, point));
+            let rows = rows.ok_or_else(|| {
+                format!(
+                    "shard {shard} has changed its primary, or the table was dropped, reset or \
+                     replaced"
+                )
+            })?;
+            return piece(shard, rows, PieceKind::Walked);
+        }
+        let (rows, log_index) = (point.rows, point.log_index);
+        points.pop_front();
+        piece(
+            shard,
+            RowBatch::default(),
+            PieceKind::End { rows, log_index },
+        )
+    }
+
+    /// Reads a batch from the shard's slots. Returns `None` if its rows are no longer served here.
+    fn walk(&self, table: &Table, point: &mut Point) -> Option<RowBatch> {
+        let mut batch = RowBatch::default();
+        let most = SNAPSHOT_CHUNK_BYTES + self.shape.record_bytes();
+        let all = (point.rows as usize).saturating_mul(self.shape.record_bytes());
+        batch.records.reserve(most.min(all));
+        if self.generation.0 == 0 {
+            let place = table.places.get(point.shard.0 as usize)?;
+            let mutable = place.mutable.as_ref()?;
+            while !point.is_walked && !batch.is_full() {
+                point.is_walked = mutable.core().unlogged().walk(&self.saved, &mut batch)?;
+            }
+            return Some(batch);
+        }
+        let sealed = table.sealed.get(&self.generation)?.get(&point.shard)?;
+        for (place, row) in sealed.iter_from(point.cursor) {
+            let key = table.rules.key_of(point.shard.0, place);
+            batch.push(key, row, &[], sealed.ids().get(place));
+            if batch.is_full() {
+                break;
+            }
+        }
+        point.cursor += batch.keys.len() as u64;
+        point.is_walked = !batch.is_full();
+        Some(batch)
+    }
+
+    /// Notes that the node writes the lane. Returns false if it has done so before.
+    pub(crate) fn start_writing(&self) -> bool {
+        !std::mem::replace(&mut lock(&self.status).is_written_here, true)
+    }
+
+    /// Gives the lane its outcome unless it has one, and lets waiting pushes go on.
+    pub(crate) fn finish(&self, outcome: Result<Written, Refusal>) {
+        lock(&self.status).outcome.get_or_insert(outcome);
+        self.saved.close();
+        self.changed.notify_waiters();
+    }
+
+    pub(super) fn fail(&self, why: &str) {
+        self.finish(Err(Refusal::Snapshot { why: why.into() }));
+    }
+
+    /// Returns the lane's outcome or its progress. It waits briefly for a lane that is written here.
+    ///
+    /// # Errors
+    /// Why the lane has failed.
+    pub(crate) async fn poll(&self) -> Result<SnapshotResponse, Refusal> {
+        let finished = async {
+            loop {
+                let changed = self.changed.notified();
+                if !self.is_being_written() {
+                    return;
+                }
+                changed.await;
+            }
+        };
+        let _ = timeout(LANE_POLL_WAIT, finished).await;
+        match lock(&self.status).outcome.clone() {
+            Some(outcome) => outcome.map(SnapshotResponse::Written),
+            None => Ok(SnapshotResponse::Rows(
+                self.taken_rows.load(Ordering::Relaxed),
+            )),
+        }
+    }
+
+    fn is_being_written(&self) -> bool {
+        let status = lock(&self.status);
+        status.is_written_here && status.outcome.is_none()
+    }
+
+    pub(super) fn note_request(&self) {
+        lock(&self.status).heard_ms = now_ms();
+    }
+
+    pub(super) fn is_idle(&self, now_ms: u64) -> bool {
+        now_ms.saturating_sub(lock(&self.status).heard_ms) > LANE_IDLE_MS
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.saved.bytes() >= LANE_SAVED_BYTES_MAX
+    }
+
+    /// Returns how much longer a push may wait for room. `None` means that it may go on: there is
+    /// room, or the lane has failed because pushes have waited too long.
+    pub(super) fn patience_ms(&self, now_ms: u64) -> Option<u64> {
+        let mut status = lock(&self.status);
+        if !self.is_full() || status.outcome.is_some() {
+            return None;
+        }
+        let since_ms = *status.full_since_ms.get_or_insert(now_ms);
+        let slow = (
+            since_ms + LANE_FULL_MAX_MS,
+            "its files were written too slowly",
+        );
+        let silent = (
+            status.heard_ms + LANE_SILENT_MAX_MS,
+            "its client was silent",
+        );
+        drop(status);
+        let (until_ms, why) = slow.min(silent);
+        if now_ms < until_ms {
+            return Some(until_ms - now_ms);
+        }
+        self.fail(&format!("{why} while pushes were waiting for it"));
+        None
+    }
+
+    pub(super) async fn until_room(&self) {
+        loop {
+            let changed = self.changed.notified();
+            let Some(left_ms) = self.patience_ms(now_ms()) else {
+                return;
+            };
+            let _ = timeout(Duration::from_millis(left_ms), changed).await;
+        }
+    }
+}
+
+impl Drop for Lane {
+    fn drop(&mut self) {
+        self.saved.close();
+    }
+}

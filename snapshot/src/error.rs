@@ -1,0 +1,57 @@
+//! Why a snapshot's files cannot be written or read.
+
+use std::io;
+
+use mneme_proto::refusal::Refusal;
+
+use crate::FORMAT_VERSION;
+
+/// Why a snapshot's files cannot be written or read. Each error displays as one line.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The file system or S3 has failed.
+    #[error("{file}: {cause}")]
+    Io {
+        /// The file or the place.
+        file: String,
+        /// What failed.
+        cause: io::Error,
+    },
+    /// A file is missing, cut off or changed.
+    #[error("{file} is damaged: {why}")]
+    Damaged {
+        /// The file.
+        file: String,
+        /// What is wrong, and in which chunk.
+        why: String,
+    },
+    /// A file has a format that this release does not know.
+    #[error(
+        "{file} was made by a newer release: it has format {found}, and this release reads up to \
+         {FORMAT_VERSION}"
+    )]
+    Newer {
+        /// The file.
+        file: String,
+        /// Its format version.
+        found: u16,
+    },
+    /// The request does not fit the place: for example, a name is taken or unknown.
+    #[error("{0}")]
+    Refused(String),
+}
+
+impl Error {
+    pub(crate) fn damaged(file: String, why: impl Into<String>) -> Self {
+        let why = why.into();
+        Self::Damaged { file, why }
+    }
+}
+
+impl From<Error> for Refusal {
+    fn from(error: Error) -> Self {
+        let why = error.to_string();
+        Self::Snapshot { why }
+    }
+}

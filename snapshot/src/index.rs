@@ -1,0 +1,201 @@
+//! The index of one shard of a snapshot: which rows of which chunks belong to it, and their hashes.
+//!
+//! An index names chunks directly, also those that earlier snapshots wrote. A snapshot therefore
+//! depends on no other manifest or index, and each of its keys is in exactly one of its chunks.
+
+use mneme_proto::snapshot::{
+    ChunkRef, FileId, RowShape, StoredFile, StoredShard, row_hash, state_hash,
+};
+use serde::{Deserialize, Serialize};
+use zerocopy::little_endian::U64;
+use zerocopy::{FromBytes, IntoBytes};
+
+use crate::Error;
+use crate::chunk::{ChunkWriter, Kind};
+use crate::limits::HASHES_PER_CHUNK;
+use crate::read::{Files, read_chunks};
+
+/// A key with the hashes of its row and of its optimizer state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RowHashes {
+    /// The key.
+    pub key: u64,
+    /// The hash of the row.
+    pub row: u64,
+    /// The hash of the optimizer state; 0 if there is none.
+    pub state: u64,
+}
+
+impl RowHashes {
+    /// Hashes a record: a row of `row_bytes`, followed by its optimizer state.
+    #[must_use]
+    pub fn of(key: u64, record: &[u8], row_bytes: u32) -> Self {
+        let (row, state) = record.split_at(row_bytes as usize);
+        Self {
+            key,
+            row: row_hash(key, row),
+            state: state_hash(key, state),
+        }
+    }
+
+    /// The row's term in the digest of its table.
+    #[must_use]
+    pub const fn term(self, with_state: bool) -> u64 {
+        self.row
+            .wrapping_add(if with_state { self.state } else { 0 })
+    }
+
+    /// The number of words that are stored for each row.
+    const fn words(shape: RowShape) -> usize {
+        if shape.state_bytes == 0 { 2 } else { 3 }
+    }
+}
+
+/// Where the rows of one shard of a snapshot are.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Index {
+    pub(crate) layers: Vec<Layer>,
+    /// The chunks of hashes, in the index's own file. They list the rows in the order of `layers`.
+    hashes: Vec<ChunkRef>,
+}
+
+/// The shard's chunks in one `.rows` file.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Layer {
+    pub(crate) file: FileId,
+    /// The number of rows that the shard wrote into that file.
+    pub(crate) written_rows: u64,
+    pub(crate) chunks: Vec<RowsChunk>,
+}
+
+/// A chunk of rows, and which of them belong to the snapshot.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct RowsChunk {
+    pub(crate) at: ChunkRef,
+    pub(crate) rows: u32,
+    /// One bit for each row, set if the row belongs to the snapshot. Empty if all do.
+    pub(crate) current: Vec<u8>,
+}
+
+impl RowsChunk {
+    pub(crate) fn is_current(&self, row: usize) -> bool {
+        let bits = self.current.get(row / 8);
+        self.current.is_empty() || bits.is_some_and(|bits| bits >> (row % 8) & 1 == 1)
+    }
+
+    fn current_rows(&self) -> u64 {
+        match &self.current[..] {
+            [] => self.rows.into(),
+            bits => bits.iter().map(|bits| u64::from(bits.count_ones())).sum(),
+        }
+    }
+}
+
+impl Layer {
+    pub(crate) fn current_rows(&self) -> u64 {
+        self.chunks.iter().map(RowsChunk::current_rows).sum()
+    }
+}
+
+impl Index {
+    /// Reads the index of a shard.
+    ///
+    /// # Errors
+    /// [`Error::Damaged`], or the error of `files`.
+    pub fn read<F: Files + ?Sized>(files: &F, shard: &StoredShard) -> Result<Self, F::Error> {
+        let (file, mut index) = (StoredFile::Index(shard.file), Self::default());
+        read_chunks(files, &file, &[shard.index], Kind::Index, |_, payload| {
+            let decoded = postcard::from_bytes(payload).ok();
+            index = decoded
+                .filter(|index: &Self| index.rows() == shard.rows)
+                .ok_or_else(|| files.invalid(&file, shard.index))?;
+            Ok(())
+        })?;
+        Ok(index)
+    }
+
+    /// Reads the keys and hashes of the shard's rows, in the order in which its rows are read.
+    ///
+    /// # Errors
+    /// [`Error::Damaged`], or the error of `files`.
+    pub fn read_hashes<F: Files + ?Sized>(
+        &self,
+        files: &F,
+        shard: &StoredShard,
+        shape: RowShape,
+    ) -> Result<Vec<RowHashes>, F::Error> {
+        let (file, mut all) = (StoredFile::Index(shard.file), Vec::new());
+        read_chunks(files, &file, &self.hashes, Kind::Hashes, |_, payload| {
+            let words = <[U64]>::ref_from_bytes(payload).unwrap_or_default();
+            let rows = words.chunks_exact(RowHashes::words(shape));
+            all.extend(rows.map(|words| RowHashes {
+                key: words[0].get(),
+                row: words[1].get(),
+                state: words.get(2).map_or(0, |hash| hash.get()),
+            }));
+            Ok(())
+        })?;
+        if all.len() as u64 != shard.rows {
+            return Err(files.invalid(&file, shard.index).into());
+        }
+        Ok(all)
+    }
+
+    /// Appends the hashes and then the index to a file. Returns the index's chunk.
+    pub(crate) fn write(
+        layers: Vec<Layer>,
+        mut hashes: impl Iterator<Item = RowHashes>,
+        shape: RowShape,
+        to: &mut ChunkWriter,
+    ) -> Result<ChunkRef, Error> {
+        let (mut chunks, mut words) = (Vec::new(), Vec::new());
+        loop {
+            words.clear();
+            for row in hashes.by_ref().take(HASHES_PER_CHUNK) {
+                let all = [row.key, row.row, row.state].map(U64::new);
+                words.extend_from_slice(&all[..RowHashes::words(shape)]);
+            }
+            if words.is_empty() {
+                break;
+            }
+            chunks.push(to.append(Kind::Hashes, &[words.as_bytes()])?);
+        }
+        let index = Self {
+            layers,
+            hashes: chunks,
+        };
+        let payload = postcard::to_stdvec(&index).expect("an index holds only plain values");
+        to.append(Kind::Index, &[&payload])
+    }
+
+    /// The number of rows.
+    #[must_use]
+    pub fn rows(&self) -> u64 {
+        self.layers.iter().map(Layer::current_rows).sum()
+    }
+
+    /// The number of chunks that hold the rows.
+    #[must_use]
+    pub fn chunks(&self) -> u64 {
+        self.layers.iter().map(|l| l.chunks.len() as u64).sum()
+    }
+
+    /// Keeps the rows whose flag is set. `keep` has one for each row, in the order of the hashes.
+    pub fn retain(&mut self, keep: &[bool]) {
+        let mut keep = keep.iter();
+        for chunk in self.layers.iter_mut().flat_map(|layer| &mut layer.chunks) {
+            let mut bits = vec![0_u8; (chunk.rows as usize).div_ceil(8)];
+            for row in (0..chunk.rows as usize).filter(|row| chunk.is_current(*row)) {
+                bits[row / 8] |= u8::from(keep.next() == Some(&true)) << (row % 8);
+            }
+            chunk.current = bits;
+            if chunk.current_rows() == u64::from(chunk.rows) {
+                chunk.current = Vec::new();
+            }
+        }
+        for layer in &mut self.layers {
+            layer.chunks.retain(|chunk| chunk.current_rows() > 0);
+        }
+        self.layers.retain(|layer| !layer.chunks.is_empty());
+    }
+}

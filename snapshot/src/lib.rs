@@ -1,0 +1,47 @@
+//! Snapshots as files: their formats, and the directories and S3 prefixes that hold them.
+//!
+//! ```text
+//! PLACE/NAME.snapshot        the manifest: tables, their shards, and where each shard's index is
+//! PLACE/ID.unfinished        announces a snapshot that is being written
+//! PLACE/data/ID.LANE.rows    chunks of keys, rows, optimizer state and string ids
+//! PLACE/data/ID.LANE.index   for each shard, the hashes of its rows and the chunks that hold them
+//! ```
+//!
+//! * `store` reads and writes files, in a directory or in S3.
+//! * `chunk`, `index` and `manifest` are the formats, which `docs/formats.md` describes.
+//! * `write` turns the pieces of a lane into files, and `read` gives the rows back.
+//! * `place` lists, commits and deletes snapshots, and frees the files that none needs.
+//!
+//! Nodes call this crate for repositories, and `mneme_admin` for directories on the caller's host.
+//! It knows no cluster, and all its calls block. It promises:
+//!
+//! * A snapshot exists only when its manifest does, and the manifest is written after all other
+//!   files are durable. No file is ever changed or replaced.
+//! * No byte is used before its checksum was checked. An error names the file and the chunk.
+//! * A file is deleted only when no manifest and no unfinished snapshot needs it.
+
+#![forbid(unsafe_code)]
+
+mod chunk;
+mod error;
+mod index;
+pub mod limits;
+mod manifest;
+mod place;
+mod read;
+mod store;
+mod write;
+
+pub use error::Error;
+pub use index::{Index, RowHashes};
+pub use manifest::{Manifest, StoredTable, group_of};
+pub use place::LATEST;
+pub use read::{Files, Row, read_rows, runs};
+pub use store::{Store, download, upload};
+pub use write::LaneWriter;
+
+/// The version of manifests and chunks that this release writes.
+pub const FORMAT_VERSION: u16 = 1;
+
+#[cfg(test)]
+mod tests;

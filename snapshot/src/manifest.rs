@@ -1,0 +1,215 @@
+//! The manifest: the JSON file that names a snapshot, and that is written last.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mneme_proto::map::TableMap;
+use mneme_proto::schema::{Optimizer, TableKind, TableSpec, validate_name};
+use mneme_proto::snapshot::{
+    RowShape, SnapshotId, SnapshotInfo, SnapshotState, StoredFile, StoredShard,
+};
+use mneme_proto::table_options::RowSeed;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use crate::limits::MANIFEST_BYTES_MAX;
+use crate::read::Files;
+use crate::{Error, FORMAT_VERSION};
+
+/// The description of a complete snapshot.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Manifest {
+    /// The name, which is unique in its place.
+    pub name: String,
+    /// The id in the names of its files.
+    pub id: SnapshotId,
+    /// When it was begun, in milliseconds since 1970.
+    pub created_ms: u64,
+    /// The name of the snapshot that its rows were compared with.
+    pub since: Option<String>,
+    /// The earlier snapshots whose `.rows` files it uses.
+    pub needs: BTreeSet<SnapshotId>,
+    /// The size of the files that it wrote.
+    pub written_bytes: u64,
+    /// The tables.
+    pub tables: Vec<StoredTable>,
+}
+
+/// One table of a snapshot.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct StoredTable {
+    /// The table's definition.
+    pub spec: TableSpec,
+    /// The optimizer's options as text. They replace those in `spec` when the manifest is read,
+    /// because a JSON number may come back with another last bit.
+    optimizer_options: BTreeMap<String, String>,
+    /// What the table's initial rows and its stochastic rounding are computed from.
+    pub row_seed: RowSeed,
+    /// Whether the table was sealed, and so had no optimizer state.
+    pub sealed: bool,
+    /// Whether the table was protected.
+    pub protected: bool,
+    /// The copies of each shard.
+    pub replicas: u32,
+    /// The copies that a shard needed to take pushes.
+    pub min_replicas: u32,
+    /// All shards, in order.
+    pub shards: Vec<StoredShard>,
+}
+
+/// The outer object of the file. Every later format keeps its `format`.
+#[derive(Serialize, Deserialize)]
+struct Envelope<'a> {
+    format: u16,
+    /// CRC32C of the text of `snapshot`.
+    checksum: u32,
+    #[serde(borrow)]
+    snapshot: &'a RawValue,
+}
+
+impl StoredTable {
+    /// The entry of a table, still without its shards.
+    #[must_use]
+    pub fn of(map: &TableMap) -> Self {
+        let options = map.spec.optimizer.options().into_iter();
+        Self {
+            spec: map.spec.clone(),
+            optimizer_options: options.map(|(k, v)| (k.into(), v.to_string())).collect(),
+            row_seed: map.options.row_seed_of(map.table, &map.spec),
+            sealed: map.generation.0 != 0,
+            protected: map.options.protected,
+            replicas: map.options.copies(),
+            min_replicas: map.options.min_copies(),
+            shards: Vec::new(),
+        }
+    }
+
+    /// The shape of its rows.
+    #[must_use]
+    pub fn shape(&self) -> RowShape {
+        RowShape::of(&self.spec, self.sealed)
+    }
+
+    /// The rows of all shards.
+    #[must_use]
+    pub fn rows(&self) -> u64 {
+        let rows = self.shards.iter().map(|shard| shard.rows);
+        rows.fold(0, u64::saturating_add)
+    }
+
+    /// Whether the rows of two tables have the same columns and the same kind of keys.
+    #[must_use]
+    pub fn has_rows_like(&self, other: &TableSpec) -> bool {
+        let is_hashed = |spec: &TableSpec| spec.kind == TableKind::Hashed;
+        (&self.spec.schema, self.spec.key_type) == (&other.schema, other.key_type)
+            && is_hashed(&self.spec) == is_hashed(other)
+    }
+
+    fn complete(&mut self) -> Result<(), String> {
+        let options = Vec::from_iter(self.optimizer_options.clone());
+        let optimizer = Optimizer::from_options(self.spec.optimizer.word(), &options);
+        self.spec.optimizer = optimizer.map_err(|error| error.to_string())?;
+        self.spec.validate().map_err(|error| error.to_string())?;
+        let listed = self.shards.iter().map(|shard| shard.shard.0);
+        if self.shards.is_empty() || !listed.eq(0..self.spec.shards) {
+            return Err(format!("it lacks shards of table '{}'", self.spec.name));
+        }
+        Ok(())
+    }
+}
+
+/// Relates the shards of one table under two shard counts. Returns the group of `shard`, one of
+/// `spec.shards`. A key is in the same group under both counts, and there are as many groups as the
+/// smaller count has shards.
+#[must_use]
+pub fn group_of(spec: &TableSpec, shard: u32, other_count: u32) -> u32 {
+    let groups = spec.shards.min(other_count);
+    match spec.kind {
+        TableKind::Hashed => shard / (spec.shards / groups),
+        TableKind::Dense { .. } => shard % groups,
+    }
+}
+
+impl Manifest {
+    /// The contents of the file.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if the snapshot has too many shards.
+    pub fn encode(&self) -> Result<Vec<u8>, Error> {
+        let plain = "a manifest holds only plain values";
+        let snapshot = serde_json::value::to_raw_value(self).expect(plain);
+        let envelope = Envelope {
+            format: FORMAT_VERSION,
+            checksum: crc32c::crc32c(snapshot.get().as_bytes()),
+            snapshot: &snapshot,
+        };
+        let bytes = serde_json::to_vec(&envelope).expect(plain);
+        if bytes.len() > MANIFEST_BYTES_MAX {
+            let why = "the tables have too many shards for one snapshot: take several";
+            return Err(Error::Refused(why.into()));
+        }
+        Ok(bytes)
+    }
+
+    /// Checks and decodes the contents of a file. `file` names it in errors.
+    pub(crate) fn decode(file: &str, bytes: &[u8]) -> Result<Self, Error> {
+        #[derive(Deserialize)]
+        struct Version {
+            format: u16,
+        }
+        let damaged = |why: String| Error::damaged(file.to_owned(), why);
+        let malformed = |error: serde_json::Error| damaged(error.to_string());
+        let Version { format } = serde_json::from_slice(bytes).map_err(malformed)?;
+        if format > FORMAT_VERSION {
+            let (file, found) = (file.to_owned(), format);
+            return Err(Error::Newer { file, found });
+        }
+        let envelope: Envelope<'_> = serde_json::from_slice(bytes).map_err(malformed)?;
+        let text = envelope.snapshot.get();
+        if format == 0 || crc32c::crc32c(text.as_bytes()) != envelope.checksum {
+            return Err(damaged("it fails its checksum".into()));
+        }
+        let mut manifest: Self = serde_json::from_str(text).map_err(malformed)?;
+        validate_name("name", &manifest.name).map_err(|error| damaged(error.to_string()))?;
+        for table in &mut manifest.tables {
+            table.complete().map_err(damaged)?;
+        }
+        Ok(manifest)
+    }
+
+    /// Reads the manifest of the snapshot with this name, if there is one.
+    ///
+    /// # Errors
+    /// [`Error::Damaged`], [`Error::Newer`], or the error of `files`.
+    pub fn read<F: Files + ?Sized>(files: &F, name: &str) -> Result<Option<Self>, F::Error> {
+        let file = StoredFile::Manifest(name.to_owned());
+        let Some(bytes) = files.read(&file, 0, MANIFEST_BYTES_MAX as u64)? else {
+            return Ok(None);
+        };
+        let manifest = Self::decode(&files.path(&file), &bytes)?;
+        // The file may have been renamed, which renames the snapshot.
+        let name = name.to_owned();
+        Ok(Some(Self { name, ..manifest }))
+    }
+
+    /// The table of this name.
+    #[must_use]
+    pub fn table(&self, name: &str) -> Option<&StoredTable> {
+        self.tables.iter().find(|table| table.spec.name == name)
+    }
+
+    /// The snapshot as a list shows it.
+    #[must_use]
+    pub fn info(&self) -> SnapshotInfo {
+        let rows = self.tables.iter().map(StoredTable::rows);
+        SnapshotInfo {
+            name: self.name.clone(),
+            state: SnapshotState::Complete,
+            created_ms: self.created_ms,
+            since: self.since.clone(),
+            tables: self.tables.iter().map(|t| t.spec.name.clone()).collect(),
+            rows: rows.fold(0, u64::saturating_add),
+            written_bytes: self.written_bytes,
+            fault: None,
+        }
+    }
+}

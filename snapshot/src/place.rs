@@ -1,0 +1,389 @@
+//! The snapshots of one place: begun, committed, listed and deleted.
+//!
+//! Writers and deleters take no lock. Each first makes its own change visible, and then looks for
+//! the other's, so at least one of them notices a conflict:
+//!
+//! * A writer announces its snapshot, and then checks that its base still exists. It writes the
+//!   manifest, and then checks that the announcement still exists.
+//! * A deleter removes a manifest or an announcement. It then lists the data files, the
+//!   announcements and the manifests, in that order, and frees what none of them needs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use mneme_proto::snapshot::{
+    PlaceRequest, PlaceResponse, Removed, SnapshotId, SnapshotInfo, SnapshotState, StoredFile,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::Error;
+use crate::limits::{READ_BYTES_MAX, UNFINISHED_KEPT};
+use crate::manifest::Manifest;
+use crate::read::{Files, verify};
+use crate::store::{DATA, MANIFEST_END, Store, name_of};
+
+/// Stands for the newest complete snapshot, so no snapshot may have this name.
+pub const LATEST: &str = "latest";
+
+const ANNOUNCEMENT_END: &str = ".unfinished";
+
+/// The contents of `ID.unfinished`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Announcement {
+    name: String,
+    created_ms: u64,
+    /// The principal that began the snapshot.
+    caller: String,
+    /// The base, and the snapshots whose files the base uses.
+    needs: BTreeSet<SnapshotId>,
+}
+
+/// All that a place holds, except for data files.
+#[derive(Debug, Default)]
+struct Contents {
+    unfinished: BTreeMap<SnapshotId, Announcement>,
+    /// The oldest first.
+    complete: Vec<Manifest>,
+    /// The names of the manifests that cannot be read, with the reason.
+    damaged: Vec<(String, String)>,
+}
+
+fn now_ms() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    since.unwrap_or_default().as_millis() as u64
+}
+
+fn announcement_of(id: SnapshotId) -> String {
+    format!("{id}{ANNOUNCEMENT_END}")
+}
+
+/// The snapshot that wrote a data file, and whether it is a finished `.rows` file. Returns `None`
+/// for a file that no snapshot wrote.
+fn owner_of(file: &str) -> Option<(SnapshotId, bool)> {
+    let parts: Vec<&str> = file.split('.').collect();
+    let ([id, lane, kind] | [id, lane, kind, _, "tmp"]) = parts[..] else {
+        return None;
+    };
+    let is_data = lane.parse::<u32>().is_ok() && ["rows", "index"].contains(&kind);
+    let id = SnapshotId::parse(id).filter(|_| is_data)?;
+    Some((id, kind == "rows" && parts.len() == 3))
+}
+
+impl Store {
+    /// Executes a request of the principal `caller`. Access has been checked before.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub fn execute(&self, caller: &str, request: PlaceRequest) -> Result<PlaceResponse, Error> {
+        match request {
+            PlaceRequest::Check => drop(self.list("")?),
+            PlaceRequest::List => return Ok(PlaceResponse::List(self.contents()?.infos())),
+            PlaceRequest::Read {
+                file,
+                offset,
+                bytes,
+            } => {
+                let bytes = self.read(&file, offset, bytes.min(READ_BYTES_MAX).into())?;
+                return Ok(PlaceResponse::Bytes(bytes));
+            }
+            PlaceRequest::Verify { shard, shape } => verify(self, &shard, shape)?,
+            PlaceRequest::Begin { id, name, base } => self.begin(caller, id, name, base)?,
+            PlaceRequest::Commit { manifest } => self.commit(caller, &manifest)?,
+            PlaceRequest::Abandon { id } => self.abandon(caller, id)?,
+            PlaceRequest::Delete { names } => {
+                return self.delete(names).map(PlaceResponse::Removed);
+            }
+            PlaceRequest::Prune { keep, dry_run } => {
+                return self.prune(keep, dry_run).map(PlaceResponse::Removed);
+            }
+        }
+        Ok(PlaceResponse::Done)
+    }
+
+    /// The error for a name that no snapshot here has.
+    #[must_use]
+    pub fn unknown(place: &str, name: &str) -> Error {
+        Error::Refused(format!(
+            "no snapshot '{name}' in {place}: see `mneme snapshot list {place}`"
+        ))
+    }
+
+    fn taken(&self, name: &str) -> Error {
+        let place = self.place();
+        Error::Refused(format!(
+            "snapshot '{name}' exists already in {place}: choose another name, or delete it"
+        ))
+    }
+
+    fn announcement(&self, id: SnapshotId) -> Result<Option<Announcement>, Error> {
+        let bytes = self.read_named(&announcement_of(id), 0, READ_BYTES_MAX.into())?;
+        // An announcement is not synced, so a power failure may have left it empty.
+        let unreadable = |_| Announcement {
+            name: id.to_string(),
+            ..Announcement::default()
+        };
+        Ok(bytes.map(|bytes| serde_json::from_slice(&bytes).unwrap_or_else(unreadable)))
+    }
+
+    /// The announcement of a snapshot that is being written.
+    pub(crate) fn announced(&self, id: SnapshotId) -> Result<Announcement, Error> {
+        self.announcement(id)?.ok_or_else(|| {
+            Error::Refused(format!(
+                "{} is missing: the snapshot was deleted meanwhile, or the nodes do not all see \
+                 the same directory",
+                self.describe(&announcement_of(id))
+            ))
+        })
+    }
+
+    fn check_caller(&self, caller: &str, announced: &Announcement) -> Result<(), Error> {
+        if announced.caller == caller {
+            return Ok(());
+        }
+        let (name, place) = (&announced.name, self.place());
+        let why = format!("snapshot '{name}' in {place} was begun by another principal");
+        Err(Error::Refused(why))
+    }
+
+    fn begin(
+        &self,
+        caller: &str,
+        id: SnapshotId,
+        name: String,
+        base: Option<String>,
+    ) -> Result<(), Error> {
+        if name == LATEST {
+            let why = format!("'{LATEST}' stands for the newest snapshot: choose another name");
+            return Err(Error::Refused(why));
+        }
+        let manifest = StoredFile::Manifest(name.clone());
+        if self.read(&manifest, 0, 1)?.is_some() {
+            return Err(self.taken(&name));
+        }
+        let read = |name: &str| {
+            Manifest::read(self, name)?.ok_or_else(|| Self::unknown(self.place(), name))
+        };
+        let base = base.as_deref().map(read).transpose()?;
+        let needs = base
+            .iter()
+            .flat_map(|base| base.needs.iter().chain([&base.id]));
+        let announcement = Announcement {
+            name,
+            created_ms: now_ms(),
+            caller: caller.to_owned(),
+            needs: needs.copied().collect(),
+        };
+        let bytes = serde_json::to_vec(&announcement).expect("it holds only plain values");
+        // Not synced, because `begin` must be quick, and a crash ends the snapshot anyway.
+        self.put(&announcement_of(id), &bytes, false)?;
+        match base {
+            Some(base) if read(&base.name)?.id != base.id => {
+                Err(Self::unknown(self.place(), &base.name))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn commit(&self, caller: &str, bytes: &[u8]) -> Result<(), Error> {
+        let manifest = Manifest::decode("the manifest that was sent", bytes)?;
+        let announced = self.announced(manifest.id)?;
+        self.check_caller(caller, &announced)?;
+        if manifest.name != announced.name || !manifest.needs.is_subset(&announced.needs) {
+            let why = format!("snapshot '{}' changed meanwhile: try again", announced.name);
+            return Err(Error::Refused(why));
+        }
+        let file = name_of(&StoredFile::Manifest(manifest.name.clone()))?;
+        match self.put(&file, bytes, true) {
+            Err(Error::Io { cause, .. }) if cause.kind() == ErrorKind::AlreadyExists => {
+                // S3 also answers so if it has repeated a request whose first attempt succeeded.
+                let found = self.read_named(&file, 0, bytes.len() as u64 + 1)?;
+                if found.as_deref() != Some(bytes) {
+                    return Err(self.taken(&manifest.name));
+                }
+            }
+            other => other?,
+        }
+        if self.announcement(manifest.id)?.is_none() {
+            self.remove(&file)?;
+            return self.announced(manifest.id).map(drop);
+        }
+        // The snapshot is complete. An announcement that stays is removed with it.
+        let _ = self.remove(&announcement_of(manifest.id));
+        Ok(())
+    }
+
+    fn abandon(&self, caller: &str, id: SnapshotId) -> Result<(), Error> {
+        let Some(announced) = self.announcement(id)? else {
+            return Ok(());
+        };
+        self.check_caller(caller, &announced)?;
+        self.remove(&announcement_of(id))?;
+        self.free(Some(id), &mut Removed::default())
+    }
+
+    fn contents(&self) -> Result<Contents, Error> {
+        let mut contents = Contents::default();
+        for (file, _) in self.list("")? {
+            let id = file.strip_suffix(ANNOUNCEMENT_END);
+            if let Some(id) = id.and_then(SnapshotId::parse) {
+                let found = self.announcement(id)?;
+                contents.unfinished.extend(found.map(|found| (id, found)));
+            }
+        }
+        // Listed again, so that a snapshot which was committed meanwhile is seen in one form.
+        for (file, _) in self.list("")? {
+            let Some(name) = file.strip_suffix(MANIFEST_END) else {
+                continue;
+            };
+            match Manifest::read(self, name) {
+                Ok(manifest) => contents.complete.extend(manifest),
+                Err(error @ Error::Io { .. }) => return Err(error),
+                Err(error) => contents.damaged.push((name.to_owned(), error.to_string())),
+            }
+        }
+        let age = |manifest: &Manifest| (manifest.created_ms, manifest.name.clone());
+        contents.complete.sort_by_key(age);
+        Ok(contents)
+    }
+
+    fn delete(&self, names: Vec<String>) -> Result<Removed, Error> {
+        let contents = self.contents()?;
+        let infos = contents.infos();
+        let is_unknown = |name: &&String| infos.iter().all(|info| info.name != **name);
+        if let Some(name) = names.iter().find(is_unknown) {
+            return Err(Self::unknown(self.place(), name));
+        }
+        let unfinished = contents.unfinished.iter();
+        let unfinished = unfinished.filter(|(_, announced)| names.contains(&announced.name));
+        let unfinished: Vec<_> = unfinished.map(|(id, _)| *id).collect();
+        self.remove_all(names.clone(), &names, &unfinished)
+    }
+
+    fn prune(&self, keep: u32, dry_run: bool) -> Result<Removed, Error> {
+        if keep == 0 {
+            let why = "at least one snapshot must be kept: `snapshot delete` removes the last";
+            return Err(Error::Refused(why.into()));
+        }
+        let contents = self.contents()?;
+        let (mut newer, mut old) = (BTreeMap::new(), Vec::new());
+        let mut stale = Vec::new();
+        for manifest in contents.complete.iter().rev() {
+            let tables = manifest
+                .tables
+                .iter()
+                .map(|t| (&t.spec.tenant, &t.spec.name));
+            let count = newer.entry(BTreeSet::from_iter(tables)).or_insert(0);
+            if *count >= keep {
+                old.insert(0, manifest.name.clone());
+                stale.push(manifest.id);
+            }
+            *count += 1;
+        }
+        let mut names = old.clone();
+        let until_ms = now_ms().saturating_sub(UNFINISHED_KEPT.as_millis() as u64);
+        for (id, announced) in contents.really_unfinished() {
+            if announced.created_ms < until_ms {
+                names.push(announced.name.clone());
+                stale.push(*id);
+            }
+        }
+        match dry_run {
+            true => Ok(Removed {
+                removed: names,
+                ..Removed::default()
+            }),
+            false => self.remove_all(names, &old, &stale),
+        }
+    }
+
+    /// Removes manifests and announcements, and frees files. `names` are for the report.
+    fn remove_all(
+        &self,
+        names: Vec<String>,
+        manifests: &[String],
+        announcements: &[SnapshotId],
+    ) -> Result<Removed, Error> {
+        for name in manifests {
+            self.remove(&format!("{name}{MANIFEST_END}"))?;
+        }
+        for id in announcements {
+            self.remove(&announcement_of(*id))?;
+        }
+        let mut removed = Removed {
+            removed: names,
+            ..Removed::default()
+        };
+        self.free(None, &mut removed)?;
+        Ok(removed)
+    }
+
+    /// Deletes the data files that nothing needs: those of the snapshot `only`, or else all.
+    fn free(&self, only: Option<SnapshotId>, removed: &mut Removed) -> Result<(), Error> {
+        let files = self.list(DATA)?;
+        let contents = self.contents()?;
+        if let Some((name, _)) = contents.damaged.first() {
+            removed.warning = Some(format!(
+                "no space was freed, because it is unknown which files snapshot '{name}' needs: \
+                 its manifest cannot be read"
+            ));
+            return Ok(());
+        }
+        let (mut whole, mut rows) = (BTreeSet::new(), BTreeSet::new());
+        for (id, announced) in &contents.unfinished {
+            whole.extend(announced.needs.iter().chain([id]).copied());
+        }
+        for manifest in &contents.complete {
+            whole.insert(manifest.id);
+            rows.extend(manifest.needs.iter().copied());
+        }
+        // After a power failure, no manifest may come back without its files.
+        self.sync_removals()?;
+        for (file, bytes) in files {
+            let Some((id, is_rows)) = owner_of(&file) else {
+                continue;
+            };
+            let is_needed = whole.contains(&id) || is_rows && rows.contains(&id);
+            if !is_needed && only.is_none_or(|only| only == id) {
+                self.remove(&format!("{DATA}/{file}"))?;
+                removed.freed_bytes += bytes;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Contents {
+    /// The announcements of snapshots that have no manifest.
+    fn really_unfinished(&self) -> impl Iterator<Item = (&SnapshotId, &Announcement)> {
+        let is_complete = |id: &SnapshotId| self.complete.iter().any(|m| m.id == *id);
+        self.unfinished
+            .iter()
+            .filter(move |(id, _)| !is_complete(id))
+    }
+
+    /// All snapshots, the oldest first.
+    fn infos(&self) -> Vec<SnapshotInfo> {
+        let incomplete = |name: &str, state, created_ms, fault| SnapshotInfo {
+            name: name.to_owned(),
+            state,
+            created_ms,
+            since: None,
+            tables: Vec::new(),
+            rows: 0,
+            written_bytes: 0,
+            fault,
+        };
+        let mut infos: Vec<_> = self.complete.iter().map(Manifest::info).collect();
+        for (_, found) in self.really_unfinished() {
+            let state = SnapshotState::Unfinished;
+            infos.push(incomplete(&found.name, state, found.created_ms, None));
+        }
+        for (name, why) in &self.damaged {
+            let state = SnapshotState::Damaged;
+            infos.push(incomplete(name, state, 0, Some(why.clone())));
+        }
+        infos.sort_by_key(|info| info.created_ms);
+        infos
+    }
+}

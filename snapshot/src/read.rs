@@ -1,0 +1,169 @@
+//! Reads and checks the rows of a snapshot.
+
+use std::ops::Range;
+
+use mneme_proto::dense::DenseLayout;
+use mneme_proto::limits::FRAME_KEYS_MAX;
+use mneme_proto::snapshot::{ChunkRef, RowShape, StoredFile, StoredShard};
+use mneme_proto::string_ids::IdList;
+use zerocopy::FromBytes;
+use zerocopy::little_endian::U64;
+
+use crate::Error;
+use crate::chunk::{Kind, payload_of};
+use crate::index::{Index, RowHashes, RowsChunk};
+use crate::limits::ROWS_CHUNK_BYTES_MAX;
+use crate::store::{Store, name_of};
+
+/// The files of a place, read directly or through a node.
+pub trait Files {
+    /// Why a read fails.
+    type Error: From<Error>;
+
+    /// The place's name in errors.
+    fn place(&self) -> &str;
+
+    /// The size up to which adjacent chunks are worth reading at once.
+    fn batch_bytes(&self) -> u64;
+
+    /// Reads a part of a file. The result is shorter where the file ends, and `None` if there is no
+    /// such file.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    fn read(
+        &self,
+        file: &StoredFile,
+        offset: u64,
+        bytes: u64,
+    ) -> Result<Option<Vec<u8>>, Self::Error>;
+
+    /// A file's name in errors.
+    fn path(&self, file: &StoredFile) -> String {
+        format!("{}/{}", self.place(), name_of(file).unwrap_or_default())
+    }
+
+    /// The error for a chunk whose checksum is right, but whose contents cannot be.
+    fn invalid(&self, file: &StoredFile, chunk: ChunkRef) -> Error {
+        let why = format!(
+            "the chunk at offset {} contradicts the manifest",
+            chunk.offset
+        );
+        Error::damaged(self.path(file), why)
+    }
+}
+
+/// One row of a snapshot.
+#[derive(Debug, Clone, Copy)]
+pub struct Row<'a> {
+    /// The key, which is a row id in a dense table.
+    pub key: u64,
+    /// The row, followed by its optimizer state.
+    pub record: &'a [u8],
+    /// The string id, if the table has them.
+    pub id: Option<&'a str>,
+}
+
+/// Calls `each` with the position in `chunks` and the checked payload of each chunk of a file.
+pub(crate) fn read_chunks<F: Files + ?Sized>(
+    files: &F,
+    file: &StoredFile,
+    chunks: &[ChunkRef],
+    kind: Kind,
+    mut each: impl FnMut(usize, &[u8]) -> Result<(), F::Error>,
+) -> Result<(), F::Error> {
+    let end_of = |chunk: &ChunkRef| chunk.offset.saturating_add(chunk.bytes.into());
+    let mut first = 0;
+    while let Some(start) = chunks.get(first).map(|chunk| chunk.offset) {
+        let is_joined = |pair: &&[ChunkRef]| {
+            end_of(&pair[0]) == pair[1].offset && end_of(&pair[1]) - start <= files.batch_bytes()
+        };
+        let last = first + chunks[first..].windows(2).take_while(is_joined).count();
+        let Some(bytes) = files.read(file, start, end_of(&chunks[last]) - start)? else {
+            return Err(Error::damaged(files.path(file), "it is missing").into());
+        };
+        for (at, chunk) in chunks.iter().enumerate().take(last + 1).skip(first) {
+            let rest = bytes.get((chunk.offset - start) as usize..);
+            let payload = payload_of(rest.unwrap_or_default(), *chunk, kind);
+            each(
+                at,
+                payload.map_err(|why| Error::damaged(files.path(file), why))?,
+            )?;
+        }
+        first = last + 1;
+    }
+    Ok(())
+}
+
+/// Calls `each` with the rows of each of the index's chunks whose number is in `chunks`.
+///
+/// # Errors
+/// [`Error::Damaged`], or the error of `files` or of `each`.
+pub fn read_rows<F: Files + ?Sized>(
+    files: &F,
+    index: &Index,
+    shape: RowShape,
+    chunks: Range<u64>,
+    mut each: impl FnMut(&mut [Row<'_>]) -> Result<(), F::Error>,
+) -> Result<(), F::Error> {
+    let mut numbers = 0_u64..;
+    for layer in &index.layers {
+        let file = StoredFile::Rows(layer.file);
+        let numbered = layer.chunks.iter().zip(numbers.by_ref());
+        let wanted = numbered.filter_map(|(chunk, at)| chunks.contains(&at).then_some(chunk));
+        let wanted: Vec<&RowsChunk> = wanted.collect();
+        let is_large =
+            |c: &&&RowsChunk| c.at.bytes > ROWS_CHUNK_BYTES_MAX || c.rows > FRAME_KEYS_MAX;
+        if let Some(chunk) = wanted.iter().find(is_large) {
+            return Err(files.invalid(&file, chunk.at).into());
+        }
+        let places: Vec<ChunkRef> = wanted.iter().map(|chunk| chunk.at).collect();
+        read_chunks(files, &file, &places, Kind::Rows, |at, payload| {
+            let rows = current_rows(payload, wanted[at], shape);
+            each(&mut rows.ok_or_else(|| files.invalid(&file, places[at]))?)
+        })?;
+    }
+    Ok(())
+}
+
+/// The rows of a chunk that belong to the snapshot, or `None` if the payload has another shape.
+fn current_rows<'a>(payload: &'a [u8], chunk: &RowsChunk, shape: RowShape) -> Option<Vec<Row<'a>>> {
+    let (rows, stride) = (chunk.rows as usize, shape.record_bytes().max(1));
+    let (keys, rest) = <[U64]>::ref_from_prefix_with_elems(payload, rows).ok()?;
+    let (records, ids) = rest.split_at_checked(rows.checked_mul(stride)?)?;
+    let mut ids = match shape.has_ids {
+        true => IdList::of_keys(ids, keys.iter().map(|key| key.get()))?,
+        false => ids.is_empty().then(IdList::default)?,
+    };
+    let mut current = Vec::with_capacity(rows);
+    for (at, (key, record)) in keys.iter().zip(records.chunks_exact(stride)).enumerate() {
+        let (key, id) = (key.get(), ids.next());
+        if chunk.is_current(at) {
+            current.push(Row { key, record, id });
+        }
+    }
+    Some(current)
+}
+
+/// Sorts the rows of a dense table, and splits them into runs of consecutive ids within one block.
+pub fn runs<'r, 'a>(
+    rows: &'r mut [Row<'a>],
+    layout: &DenseLayout,
+) -> impl Iterator<Item = &'r [Row<'a>]> + use<'r, 'a> {
+    rows.sort_unstable_by_key(|row| row.key);
+    let block_rows = layout.block_rows();
+    rows.chunk_by(move |a, b| b.key.wrapping_sub(a.key) == 1 && b.key % block_rows != 0)
+}
+
+/// Reads a whole shard, and checks each row against its hashes.
+pub(crate) fn verify(store: &Store, shard: &StoredShard, shape: RowShape) -> Result<(), Error> {
+    let index = Index::read(store, shard)?;
+    let mut hashes = index.read_hashes(store, shard, shape)?.into_iter();
+    read_rows(store, &index, shape, 0..index.chunks(), |rows| {
+        let found = |row: &Row<'_>| RowHashes::of(row.key, row.record, shape.row_bytes);
+        match rows.iter().all(|row| hashes.next() == Some(found(row))) {
+            true => Ok(()),
+            false => Err(store.invalid(&StoredFile::Index(shard.file), shard.index)),
+        }
+    })
+}

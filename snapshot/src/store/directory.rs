@@ -1,0 +1,191 @@
+//! Files in a directory. Each is written under a temporary name, synced and renamed, and then its
+//! folder is synced.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
+
+use mneme_proto::limits::SNAPSHOT_CHUNK_BYTES;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
+
+use super::{Backend, Upload};
+
+/// A change of the file system, which tests record or make fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Step {
+    Create,
+    Write,
+    Sync,
+    Rename,
+    SyncFolder,
+    Remove,
+}
+
+/// Is called before each step, and may make it fail.
+pub(crate) type BeforeStep = fn(Step, &Path) -> io::Result<()>;
+
+/// A directory that exists. It is not created, because it may be the mount point of a file system
+/// that is absent.
+#[derive(Debug)]
+pub(crate) struct Directory {
+    root: PathBuf,
+    pub(crate) before: BeforeStep,
+}
+
+#[derive(Debug)]
+struct NewFile {
+    file: File,
+    /// `None` once the file has its final name.
+    temporary: Option<PathBuf>,
+    path: PathBuf,
+    is_durable: bool,
+    before: BeforeStep,
+}
+
+impl Directory {
+    pub(crate) fn new(root: &Path) -> Self {
+        Self {
+            root: root.to_owned(),
+            before: |_, _| Ok(()),
+        }
+    }
+
+    /// Names the directory in the error if it is the directory that does not exist.
+    fn explain(&self, error: io::Error) -> io::Error {
+        match error.kind() == ErrorKind::NotFound && !self.root.exists() {
+            true => io::Error::other(format!("there is no directory {}", self.root.display())),
+            false => error,
+        }
+    }
+
+    fn begin(&self, name: &str, is_durable: bool) -> io::Result<NewFile> {
+        let path = self.root.join(name);
+        if let Some((folder, _)) = name.split_once('/') {
+            match fs::create_dir(self.root.join(folder)) {
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+                Err(error) => return Err(self.explain(error)),
+                Ok(()) => sync_folder(&self.root, self.before)?,
+            }
+        }
+        let temporary = format!("{name}.{:016x}.tmp", rand::random::<u64>());
+        let temporary = self.root.join(temporary);
+        (self.before)(Step::Create, &path)?;
+        Ok(NewFile {
+            file: File::create_new(&temporary).map_err(|error| self.explain(error))?,
+            temporary: Some(temporary),
+            path,
+            is_durable,
+            before: self.before,
+        })
+    }
+}
+
+fn sync_folder(folder: &Path, before: BeforeStep) -> io::Result<()> {
+    before(Step::SyncFolder, folder)?;
+    File::open(folder)?.sync_all()
+}
+
+/// Renames a file unless the new name is taken.
+fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
+    match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
+        // NFS lacks the flag, but a hard link is refused in the same case.
+        Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
+            fs::hard_link(from, to).and_then(|()| fs::remove_file(from))
+        }
+        renamed => Ok(renamed?),
+    }
+}
+
+impl Backend for Directory {
+    fn create(&self, name: &str) -> io::Result<Box<dyn Upload>> {
+        Ok(Box::new(self.begin(name, true)?))
+    }
+
+    fn put(&self, name: &str, bytes: &[u8], is_durable: bool) -> io::Result<()> {
+        let mut file = Box::new(self.begin(name, is_durable)?);
+        file.write(bytes)?;
+        file.finish()
+    }
+
+    fn read(&self, name: &str, offset: u64, bytes: u64) -> io::Result<Vec<u8>> {
+        let mut file = File::open(self.root.join(name)).map_err(|error| self.explain(error))?;
+        // The file's size bounds the allocation, whatever a manifest claims (I-12).
+        let bytes = bytes.min(file.metadata()?.len().saturating_sub(offset));
+        let mut found = Vec::with_capacity(bytes as usize);
+        if bytes > 0 {
+            file.seek(SeekFrom::Start(offset))?;
+            file.take(bytes).read_to_end(&mut found)?;
+        }
+        Ok(found)
+    }
+
+    fn list(&self, folder: &str) -> io::Result<Vec<(String, u64)>> {
+        let entries = match fs::read_dir(self.root.join(folder)).map_err(|e| self.explain(e)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries?,
+        };
+        let mut files = Vec::new();
+        for entry in entries {
+            let entry = entry?;
+            match (fs::metadata(entry.path()), entry.file_name().into_string()) {
+                (Ok(about), Ok(name)) if about.is_file() => files.push((name, about.len())),
+                // A file may have been renamed or removed since the folder was read.
+                (Err(error), _) if error.kind() != ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(files)
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        let path = self.root.join(name);
+        (self.before)(Step::Remove, &path)?;
+        match fs::remove_file(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    }
+
+    fn sync_removals(&self) -> io::Result<()> {
+        sync_folder(&self.root, self.before)
+    }
+
+    /// One chunk at a time stays in the processor's cache.
+    fn batch_bytes(&self) -> u64 {
+        SNAPSHOT_CHUNK_BYTES as u64
+    }
+}
+
+impl Upload for NewFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        (self.before)(Step::Write, &self.path)?;
+        self.file.write_all(bytes)
+    }
+
+    fn finish(mut self: Box<Self>) -> io::Result<()> {
+        if self.is_durable {
+            (self.before)(Step::Sync, &self.path)?;
+            self.file.sync_all()?;
+        }
+        if let Some(temporary) = &self.temporary {
+            (self.before)(Step::Rename, &self.path)?;
+            rename_new(temporary, &self.path)?;
+        }
+        self.temporary = None;
+        match self.path.parent().filter(|_| self.is_durable) {
+            Some(folder) => sync_folder(folder, self.before),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Drop for NewFile {
+    fn drop(&mut self) {
+        if let Some(temporary) = &self.temporary {
+            // A data file that stays is freed by the next deletion in this place.
+            let _ =
+                (self.before)(Step::Remove, temporary).and_then(|()| fs::remove_file(temporary));
+        }
+    }
+}

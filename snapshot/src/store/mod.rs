@@ -1,0 +1,219 @@
+//! The files of a place, in a directory or under a prefix in S3.
+
+pub(crate) mod directory;
+#[cfg(feature = "s3")]
+mod s3;
+
+use std::fmt::Debug;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use mneme_proto::repository::S3_SCHEME;
+use mneme_proto::schema::validate_name;
+use mneme_proto::snapshot::StoredFile;
+
+use crate::Error;
+use crate::read::Files;
+use directory::Directory;
+
+/// The folder of the `.rows` and `.index` files.
+pub(crate) const DATA: &str = "data";
+
+/// The end of a manifest's file name.
+pub(crate) const MANIFEST_END: &str = ".snapshot";
+
+/// Stores whole files under names. A file is visible only when it is complete, and is never
+/// replaced: creating it again fails with [`ErrorKind::AlreadyExists`].
+pub(crate) trait Backend: Debug + Send + Sync {
+    /// Begins a large file.
+    fn create(&self, name: &str) -> io::Result<Box<dyn Upload>>;
+
+    /// Writes a small file. Unless it `is_durable`, a power failure may lose or empty it.
+    fn put(&self, name: &str, bytes: &[u8], is_durable: bool) -> io::Result<()>;
+
+    /// Reads a part of a file. The result is shorter where the file ends.
+    fn read(&self, name: &str, offset: u64, bytes: u64) -> io::Result<Vec<u8>>;
+
+    /// The names and sizes of the files in a folder. The empty name stands for the place itself.
+    fn list(&self, folder: &str) -> io::Result<Vec<(String, u64)>>;
+
+    /// Removes a file, if it exists.
+    fn remove(&self, name: &str) -> io::Result<()>;
+
+    /// Makes the removal of manifests durable.
+    fn sync_removals(&self) -> io::Result<()>;
+
+    /// The size up to which adjacent chunks are worth reading at once.
+    fn batch_bytes(&self) -> u64;
+}
+
+/// A file that is being written. Dropping it unfinished removes what was written.
+pub(crate) trait Upload: Debug + Send {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<()>;
+
+    /// Makes the file durable and visible.
+    fn finish(self: Box<Self>) -> io::Result<()>;
+}
+
+/// A place that holds snapshots.
+#[derive(Debug)]
+pub struct Store {
+    place: String,
+    backend: Box<dyn Backend>,
+}
+
+/// The name of a file within its place.
+pub(crate) fn name_of(file: &StoredFile) -> Result<String, Error> {
+    Ok(match file {
+        StoredFile::Manifest(name) => {
+            // The name comes from a caller, and must not lead out of the place.
+            validate_name("snapshot", name).map_err(|why| Error::Refused(why.to_string()))?;
+            format!("{name}{MANIFEST_END}")
+        }
+        StoredFile::Rows(file) => format!("{DATA}/{}.{}.rows", file.snapshot, file.lane),
+        StoredFile::Index(file) => format!("{DATA}/{}.{}.index", file.snapshot, file.lane),
+    })
+}
+
+impl Store {
+    /// The place in a directory on this host. Nothing is read yet.
+    #[must_use]
+    pub fn directory(path: &Path) -> Self {
+        let place = path.display().to_string();
+        Self::over(
+            place.strip_suffix('/').unwrap_or(&place),
+            Directory::new(path),
+        )
+    }
+
+    /// The place of a repository: an absolute path, or an S3 URL. Errors call it by its `name`. The
+    /// endpoint and the credentials of S3 come from the `AWS_` variables of the environment.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if the environment has no credentials, or this build has no S3.
+    pub fn repository(name: &str, url: &str) -> Result<Self, Error> {
+        if !url.starts_with(S3_SCHEME) {
+            return Ok(Self::over(name, Directory::new(Path::new(url))));
+        }
+        Ok(Self {
+            place: name.to_owned(),
+            backend: s3::open(url).map_err(failed(url))?,
+        })
+    }
+
+    pub(crate) fn over(place: &str, backend: impl Backend + 'static) -> Self {
+        Self {
+            place: place.to_owned(),
+            backend: Box::new(backend),
+        }
+    }
+
+    /// A file's name in errors.
+    pub(crate) fn describe(&self, name: &str) -> String {
+        match name {
+            "" => self.place.clone(),
+            _ => format!("{}/{name}", self.place),
+        }
+    }
+
+    fn about<T>(&self, name: &str, result: io::Result<T>) -> Result<T, Error> {
+        result.map_err(|cause| failed(&self.describe(name))(cause))
+    }
+
+    pub(crate) fn create(&self, name: &str) -> Result<Box<dyn Upload>, Error> {
+        self.about(name, self.backend.create(name))
+    }
+
+    pub(crate) fn put(&self, name: &str, bytes: &[u8], is_durable: bool) -> Result<(), Error> {
+        self.about(name, self.backend.put(name, bytes, is_durable))
+    }
+
+    pub(crate) fn read_named(
+        &self,
+        name: &str,
+        offset: u64,
+        bytes: u64,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        match self.backend.read(name, offset, bytes) {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) if offset == 0 => self.about(name, Err(error)),
+            Err(error) => self.about(&format!("{name}, chunk at offset {offset}"), Err(error)),
+        }
+    }
+
+    pub(crate) fn list(&self, folder: &str) -> Result<Vec<(String, u64)>, Error> {
+        self.about(folder, self.backend.list(folder))
+    }
+
+    pub(crate) fn remove(&self, name: &str) -> Result<(), Error> {
+        self.about(name, self.backend.remove(name))
+    }
+
+    pub(crate) fn sync_removals(&self) -> Result<(), Error> {
+        self.about("", self.backend.sync_removals())
+    }
+}
+
+impl Files for Store {
+    type Error = Error;
+
+    fn place(&self) -> &str {
+        &self.place
+    }
+
+    fn batch_bytes(&self) -> u64 {
+        self.backend.batch_bytes()
+    }
+
+    fn read(&self, file: &StoredFile, offset: u64, bytes: u64) -> Result<Option<Vec<u8>>, Error> {
+        self.read_named(&name_of(file)?, offset, bytes)
+    }
+}
+
+fn failed(file: &str) -> impl FnOnce(io::Error) -> Error + '_ {
+    move |cause| Error::Io {
+        file: file.to_owned(),
+        cause,
+    }
+}
+
+/// Copies the S3 object at `url` into `folder`, or all objects under it if it is a prefix. Returns
+/// the path of the copy.
+///
+/// # Errors
+/// S3 or the folder fails, there is no such object, or this build has no S3.
+pub fn download(url: &str, folder: &Path) -> io::Result<PathBuf> {
+    s3::download(url, folder)
+}
+
+/// Copies a file to the S3 object at `url`. An existing object is replaced once the new one is
+/// complete.
+///
+/// # Errors
+/// S3 or the file fails, or this build has no S3.
+pub fn upload(file: &Path, url: &str) -> io::Result<()> {
+    s3::upload(file, url)
+}
+
+#[cfg(not(feature = "s3"))]
+mod s3 {
+    use super::{Backend, Path, PathBuf, io};
+
+    fn absent<T>() -> io::Result<T> {
+        let why = "this mneme was built without S3: build it with --features s3";
+        Err(io::Error::new(io::ErrorKind::Unsupported, why))
+    }
+
+    pub(super) fn open(_: &str) -> io::Result<Box<dyn Backend>> {
+        absent()
+    }
+
+    pub(super) fn download(_: &str, _: &Path) -> io::Result<PathBuf> {
+        absent()
+    }
+
+    pub(super) fn upload(_: &Path, _: &str) -> io::Result<()> {
+        absent()
+    }
+}

@@ -1,0 +1,172 @@
+//! Crashes, full disks and damaged files.
+
+use std::cell::{Cell, RefCell};
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use rustix::io::Errno;
+
+use super::*;
+use crate::store::directory::{Directory, Step};
+
+thread_local! {
+    /// The steps so far, each with the end of its file's name.
+    static STEPS: RefCell<Vec<(Step, String)>> = const { RefCell::new(Vec::new()) };
+    /// The number of the first step that fails, and whether all later ones fail too.
+    static FAULT: Cell<(usize, bool)> = const { Cell::new((usize::MAX, false)) };
+}
+
+fn before(step: Step, path: &Path) -> io::Result<()> {
+    let end = path.extension().filter(|_| step != Step::SyncFolder);
+    let end = end.map_or("folder".into(), |end| end.to_string_lossy().into_owned());
+    let (number, (first, is_crash)) = (STEPS.with_borrow(Vec::len), FAULT.get());
+    STEPS.with_borrow_mut(|steps| steps.push((step, end)));
+    match number == first || is_crash && number > first {
+        true => Err(Errno::NOSPC.into()),
+        false => Ok(()),
+    }
+}
+
+/// A store whose step number `first` fails. After a crash, so do all later ones.
+fn failing(folder: &Path, first: usize, is_crash: bool) -> Store {
+    STEPS.take();
+    FAULT.set((first, is_crash));
+    let mut directory = Directory::new(folder);
+    directory.before = before;
+    Store::over("place", directory)
+}
+
+fn has_failed() -> bool {
+    STEPS.with_borrow(Vec::len) > FAULT.get().0
+}
+
+/// A power failure can therefore leave a manifest only with all its files.
+#[test]
+fn every_file_is_durable_before_the_manifest_has_its_name() {
+    let (folder, _) = place();
+    take(
+        &failing(folder.path(), usize::MAX, false),
+        1,
+        None,
+        &changed(),
+    )
+    .unwrap();
+    let steps = STEPS.take();
+    let is_ordering = |step: &Step| !matches!(step, Step::Create | Step::Write);
+    let order = steps.iter().filter(|(step, _)| is_ordering(step));
+    let order = Vec::from_iter(order.map(|(step, end)| format!("{step:?} {end}")));
+    assert_eq!(
+        order.join(", "),
+        "Rename unfinished, SyncFolder folder, \
+         Sync rows, Rename rows, SyncFolder folder, \
+         Sync index, Rename index, SyncFolder folder, \
+         Sync snapshot, Rename snapshot, SyncFolder folder, Remove unfinished"
+    );
+    for (at, (_, end)) in steps
+        .iter()
+        .enumerate()
+        .filter(|(_, (step, _))| *step == Step::Sync)
+    {
+        assert!(!steps[at..].contains(&(Step::Write, end.clone())), "{end}");
+    }
+}
+
+#[test]
+fn a_crash_at_any_step_leaves_only_whole_snapshots() {
+    for first in 0.. {
+        let (folder, store) = place();
+        take(&store, 1, None, &rows(0..40, 1)).unwrap();
+        let crashing = failing(folder.path(), first, true);
+        let taken = take(&crashing, 2, Some(1), &changed());
+        let _ = taken.as_ref().map(|_| delete(&crashing, 1));
+        let is_complete = |info: &SnapshotInfo| info.state == SnapshotState::Complete;
+        let complete = Vec::from_iter(list(&store).into_iter().filter(is_complete));
+        for info in &complete {
+            let expected = [rows(0..40, 1), changed()];
+            let number = info.created_ms;
+            assert_eq!(read(&store, number).unwrap(), expected[number as usize - 1]);
+        }
+        let newest = complete.last().expect("a snapshot is left").created_ms;
+        assert!(taken.is_err() || newest == 2, "step {first}");
+        // The next snapshot succeeds, and deleting all of them frees what the crash has left.
+        take(&store, 3, Some(newest), &rows(0..9, 3)).unwrap();
+        let names = list(&store).into_iter().map(|info| info.name).collect();
+        remove(&store, PlaceRequest::Delete { names }).unwrap();
+        assert_eq!(data_files(&store), 0, "step {first}");
+        if !has_failed() {
+            return assert!(first > 40, "only {first} steps");
+        }
+    }
+}
+
+#[test]
+fn a_full_disk_is_named_and_leaves_nothing_behind() {
+    for first in 0.. {
+        let (folder, store) = place();
+        let full = failing(folder.path(), first, false);
+        let Err(error) = take(&full, 1, None, &rows(0..12, 1)) else {
+            return assert!(first > 20, "only {first} steps");
+        };
+        let line = error.to_string();
+        assert!(
+            line.starts_with("place/") && line.contains("No space left"),
+            "{line}"
+        );
+        full.execute("ann", PlaceRequest::Abandon { id: SnapshotId(1) })
+            .unwrap();
+        match list(&store).len() {
+            0 => assert_eq!(data_files(&store), 0, "step {first}"),
+            // Only the last sync of the folder has failed.
+            _ => assert_eq!(read(&store, 1).unwrap(), rows(0..12, 1)),
+        }
+    }
+}
+
+#[test]
+fn any_flipped_bit_and_a_missing_last_byte_are_found() {
+    let (folder, store) = place();
+    take(&store, 1, None, &rows(0..20, 1)).unwrap();
+    for name in [
+        "s1.snapshot",
+        "data/0000000000000001.0.rows",
+        "data/0000000000000001.0.index",
+    ] {
+        let path = folder.path().join(name);
+        let whole = fs::read(&path).unwrap();
+        let flipped = (0..whole.len()).map(|at| {
+            let mut bytes = whole.clone();
+            bytes[at] ^= 1 << (at % 8);
+            bytes
+        });
+        for bytes in flipped.chain([whole[..whole.len() - 1].to_vec(), Vec::new()]) {
+            fs::write(&path, bytes).unwrap();
+            let line = read(&store, 1).unwrap_err().to_string();
+            let names_chunk = name.ends_with("snapshot") || line.contains("the chunk at offset");
+            assert!(line.contains(name) && names_chunk, "{line}");
+        }
+        fs::write(&path, whole).unwrap();
+    }
+    fs::remove_file(folder.path().join("data/0000000000000001.0.rows")).unwrap();
+    let on_missing_rows = take(&store, 2, Some(1), &rows(0..20, 1));
+    assert!(
+        on_missing_rows
+            .unwrap_err()
+            .to_string()
+            .ends_with("it is missing")
+    );
+}
+
+#[test]
+fn a_newer_manifest_is_refused_by_name_and_keeps_all_files() {
+    let (folder, store) = place();
+    take(&store, 1, None, &changed()).unwrap();
+    let newer = r#"{"format": 2, "anything": []}"#;
+    fs::write(folder.path().join("s2.snapshot"), newer).unwrap();
+    assert!(matches!(
+        read(&store, 2),
+        Err(Error::Newer { found: 2, .. })
+    ));
+    assert!(delete(&store, 1).unwrap().warning.is_some());
+    assert_eq!(data_files(&store), 2);
+}

@@ -1,0 +1,312 @@
+//! Snapshots in a directory, compared with a plain map of rows.
+
+mod faults;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use mneme_proto::ids::{LogIndex, ShardIndex};
+use mneme_proto::map::{TableMap, TableState};
+use mneme_proto::mix64::shard_of_key;
+use mneme_proto::schema::{Dtype, KeyType, Optimizer, RowSchema, TableKind, TableSpec};
+use mneme_proto::snapshot::{
+    FileId, Piece, PieceKind, PlaceRequest, PlaceResponse, Removed, RowBatch, SnapshotId,
+    SnapshotInfo, SnapshotState,
+};
+use mneme_proto::string_ids::string_key;
+use tempfile::TempDir;
+
+use crate::{Error, Index, LaneWriter, Manifest, Store, StoredTable, group_of, read_rows};
+
+/// The record of each string id: a row of one f32, and its accumulator.
+type Model = BTreeMap<String, [u8; 8]>;
+
+const SHARDS: u32 = 2;
+
+fn spec() -> TableSpec {
+    TableSpec {
+        tenant: "default".into(),
+        shards: SHARDS,
+        key_type: KeyType::String,
+        // serde_json reads this number back with another last bit.
+        optimizer: Optimizer::adagrad(0.212_915_890_726_713_46),
+        ..TableSpec::new("t", TableKind::Hashed, RowSchema::single(Dtype::F32, 1))
+    }
+}
+
+fn table() -> StoredTable {
+    StoredTable::of(&TableMap {
+        cluster: 1.into(),
+        table: 2.into(),
+        revision: 3.into(),
+        spec: spec(),
+        state: TableState::Mutable,
+        generation: 0.into(),
+        previous: 0.into(),
+        nodes: Vec::new(),
+        shards: Vec::new(),
+        grants: Vec::new(),
+        loads: Vec::new(),
+        allocated: 0.into(),
+        options: Default::default(),
+    })
+}
+
+/// Rows for the ids `ids`, whose bytes depend on `version`.
+fn rows(ids: std::ops::Range<u64>, version: u64) -> Model {
+    let row = |id: u64| (format!("id{id}"), (id << 32 | version).to_le_bytes());
+    ids.map(row).collect()
+}
+
+fn pieces(model: &Model) -> Vec<Piece> {
+    let mut pieces = Vec::new();
+    for shard in (0..SHARDS).map(ShardIndex) {
+        let is_own = |(id, _): &(&String, _)| shard_of_key(string_key(id), SHARDS) == shard.0;
+        let own = Vec::from_iter(model.iter().filter(is_own));
+        for some in own.chunks(8) {
+            let (mut rows, kind) = (RowBatch::default(), PieceKind::Walked);
+            for (id, record) in some {
+                rows.push(string_key(id), *record, &[], Some(id));
+            }
+            pieces.push(Piece { shard, rows, kind });
+        }
+        let (rows, log_index) = (own.len() as u64, LogIndex(7));
+        pieces.push(Piece {
+            shard,
+            rows: RowBatch::default(),
+            kind: PieceKind::End { rows, log_index },
+        });
+    }
+    pieces
+}
+
+/// Begins the snapshot `s<number>` and writes its files. Returns the manifest to commit.
+fn write(store: &Store, number: u64, since: Option<u64>, model: &Model) -> Result<Manifest, Error> {
+    let (id, name) = (SnapshotId(number), format!("s{number}"));
+    let since = since.map(|number| format!("s{number}"));
+    let base = since.as_ref().map(|name| Manifest::read(store, name));
+    let base = base.transpose()?.flatten();
+    let begin = PlaceRequest::Begin {
+        id,
+        name: name.clone(),
+        base: since.clone(),
+    };
+    store.execute("ann", begin)?;
+    let bases = base.map_or(Vec::new(), |mut base| base.tables.remove(0).shards);
+    let (mut table, file) = (
+        table(),
+        FileId {
+            snapshot: id,
+            lane: 0,
+        },
+    );
+    let mut writer = LaneWriter::new(store, file, table.shape(), bases)?;
+    pieces(model)
+        .iter()
+        .try_for_each(|piece| writer.add(piece))?;
+    let written = writer.finish()?;
+    table.shards = written.shards;
+    Ok(Manifest {
+        name,
+        id,
+        created_ms: number,
+        since,
+        needs: written.needs.into_iter().collect(),
+        written_bytes: written.bytes,
+        tables: vec![table],
+    })
+}
+
+fn commit(store: &Store, manifest: &Manifest) -> Result<(), Error> {
+    let manifest = manifest.encode()?;
+    store
+        .execute("ann", PlaceRequest::Commit { manifest })
+        .map(drop)
+}
+
+/// Takes a snapshot, and returns the number of rows that it wrote.
+fn take(store: &Store, number: u64, since: Option<u64>, model: &Model) -> Result<u64, Error> {
+    let manifest = write(store, number, since, model)?;
+    commit(store, &manifest)?;
+    Ok(manifest.tables[0]
+        .shards
+        .iter()
+        .map(|s| s.written_rows)
+        .sum())
+}
+
+/// Verifies a snapshot, and returns its rows.
+fn read(store: &Store, number: u64) -> Result<Model, Error> {
+    let name = format!("s{number}");
+    let manifest = Manifest::read(store, &name)?.ok_or_else(|| Store::unknown("here", &name))?;
+    let (table, mut model) = (&manifest.tables[0], Model::new());
+    assert_eq!(table.spec, spec());
+    for shard in &table.shards {
+        let (index, shape) = (Index::read(store, shard)?, table.shape());
+        read_rows(store, &index, shape, 0..index.chunks(), |rows| {
+            for row in rows {
+                let earlier = model.insert(row.id.unwrap().into(), row.record.try_into().unwrap());
+                assert_eq!(earlier, None, "a key is in one chunk only");
+            }
+            Ok(())
+        })?;
+        let shard = shard.clone();
+        store.execute("ann", PlaceRequest::Verify { shard, shape })?;
+    }
+    Ok(model)
+}
+
+fn list(store: &Store) -> Vec<SnapshotInfo> {
+    match store.execute("ann", PlaceRequest::List).unwrap() {
+        PlaceResponse::List(all) => all,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn remove(store: &Store, request: PlaceRequest) -> Result<Removed, Error> {
+    match store.execute("ann", request)? {
+        PlaceResponse::Removed(removed) => Ok(removed),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn delete(store: &Store, number: u64) -> Result<Removed, Error> {
+    let names = vec![format!("s{number}")];
+    remove(store, PlaceRequest::Delete { names })
+}
+
+fn prune(store: &Store, keep: u32) -> Result<Removed, Error> {
+    let dry_run = false;
+    remove(store, PlaceRequest::Prune { keep, dry_run })
+}
+
+fn data_files(store: &Store) -> usize {
+    store.list("data").unwrap().len()
+}
+
+fn place() -> (TempDir, Store) {
+    let folder = TempDir::new().unwrap();
+    let store = Store::directory(folder.path());
+    (folder, store)
+}
+
+/// The second snapshot: five rows are changed, five deleted and five new.
+fn changed() -> Model {
+    let mut model = rows(5..45, 1);
+    model.extend(rows(10..15, 2));
+    model
+}
+
+#[test]
+fn an_incremental_snapshot_writes_the_changes_and_outlives_its_base() {
+    let (_folder, store) = place();
+    assert_eq!(take(&store, 1, None, &rows(0..40, 1)).unwrap(), 40);
+    assert_eq!(take(&store, 2, Some(1), &changed()).unwrap(), 10);
+    assert_eq!(take(&store, 3, Some(2), &changed()).unwrap(), 0);
+    assert_eq!(read(&store, 1).unwrap(), rows(0..40, 1));
+    assert_eq!(prune(&store, 1).unwrap().removed, ["s1", "s2"]);
+    assert_eq!(read(&store, 3).unwrap(), changed());
+    assert_eq!(data_files(&store), 4, "two files of rows, and its own pair");
+    assert!(delete(&store, 3).unwrap().freed_bytes > 0);
+    assert_eq!(data_files(&store), 0);
+}
+
+#[test]
+fn a_long_chain_lets_go_of_old_files() {
+    let (_folder, store) = place();
+    let mut model = rows(0..200, 0);
+    take(&store, 1, None, &model).unwrap();
+    for number in 2..60 {
+        let first = number * 37 % 170;
+        model.extend(rows(first..first + 30, number));
+        take(&store, number, Some(number - 1), &model).unwrap();
+        prune(&store, 1).unwrap();
+        assert_eq!(read(&store, number).unwrap(), model);
+        assert!(data_files(&store) < 16, "{number}: {}", data_files(&store));
+    }
+}
+
+#[test]
+fn a_base_that_is_deleted_meanwhile_keeps_its_files() {
+    let (_folder, store) = place();
+    take(&store, 1, None, &rows(0..40, 1)).unwrap();
+    let manifest = write(&store, 2, Some(1), &changed()).unwrap();
+    assert_eq!(delete(&store, 1).unwrap().freed_bytes, 0);
+    assert_eq!(list(&store)[0].state, SnapshotState::Unfinished);
+    assert_eq!(prune(&store, 1).unwrap(), Removed::default());
+    commit(&store, &manifest).unwrap();
+    assert_eq!(read(&store, 2).unwrap(), changed());
+}
+
+#[test]
+fn a_snapshot_that_is_deleted_while_unfinished_cannot_be_committed() {
+    let (_folder, store) = place();
+    let manifest = write(&store, 1, None, &changed()).unwrap();
+    let by_other = store.execute("bob", PlaceRequest::Abandon { id: manifest.id });
+    assert!(
+        by_other
+            .unwrap_err()
+            .to_string()
+            .contains("another principal")
+    );
+    delete(&store, 1).unwrap();
+    assert!(commit(&store, &manifest).is_err());
+    assert_eq!((list(&store), data_files(&store)), (vec![], 0));
+}
+
+#[test]
+fn names_are_not_reused_and_stay_in_their_place() {
+    let (folder, store) = place();
+    take(&store, 1, None, &changed()).unwrap();
+    let begin = |name: &str| {
+        let (id, name, base) = (SnapshotId(9), name.to_owned(), None);
+        store.execute("ann", PlaceRequest::Begin { id, name, base })
+    };
+    for (name, why) in [
+        ("s1", "exists"),
+        ("latest", "newest"),
+        ("../x", "not a name"),
+    ] {
+        assert!(begin(name).unwrap_err().to_string().contains(why), "{name}");
+    }
+    let foreign = folder.path().join("data/0000000000000001.notes");
+    std::fs::write(&foreign, "not ours").unwrap();
+    assert!(delete(&store, 2).is_err() && prune(&store, 0).is_err());
+    delete(&store, 1).unwrap();
+    assert!(foreign.exists());
+}
+
+#[test]
+fn a_key_is_in_the_same_group_under_two_shard_counts() {
+    let with = |kind, shards| TableSpec {
+        kind,
+        shards,
+        ..spec()
+    };
+    for kind in [TableKind::Hashed, TableKind::Dense { rows: 1 << 40 }] {
+        for (a, b) in [(1, 8), (4, 4), (16, 2), (2, 64)] {
+            let group = |own: u32, other, key| {
+                let spec = with(kind, own);
+                let dense = spec.dense_layout().map(|l| l.locate(key).unwrap().0);
+                group_of(&spec, dense.unwrap_or(shard_of_key(key, own)), other)
+            };
+            for key in (0..500).map(|at| at * 1_234_567) {
+                assert_eq!(group(a, b, key), group(b, a, key), "{kind:?} {a} {b}");
+            }
+        }
+    }
+}
+
+/// `MNEME_BLESS=1` writes the files. Those of a released format never change.
+#[test]
+fn the_files_of_format_1_are_read() {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/1");
+    let store = Store::directory(&folder);
+    if std::env::var_os("MNEME_BLESS").is_some() && !folder.exists() {
+        std::fs::create_dir_all(&folder).unwrap();
+        take(&store, 1, None, &rows(0..40, 1)).unwrap();
+        take(&store, 2, Some(1), &changed()).unwrap();
+    }
+    assert_eq!(read(&store, 1).unwrap(), rows(0..40, 1));
+    assert_eq!(read(&store, 2).unwrap(), changed());
+}
