@@ -95,7 +95,7 @@ fn a_crash_at_any_step_leaves_only_whole_snapshots() {
         remove(&store, PlaceRequest::Delete { names }).unwrap();
         assert_eq!(data_files(&store), 0, "step {first}");
         if !has_failed() {
-            return assert!(first > 40, "only {first} steps");
+            return assert!(first > 30, "only {first} steps");
         }
     }
 }

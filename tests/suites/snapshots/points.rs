@@ -115,7 +115,7 @@ fn a_snapshot_under_pushes_is_one_point_of_each_shard() {
 #[test]
 fn training_after_a_restore_is_the_same_bit_for_bit() {
     let (first, second) = (cluster(&[256; 2]), Fleet::start(&[256; 3]));
-    let common = "--kind hashed --dim 8 --init normal:0,0.1 --shards 4 --durability memory";
+    let common = "--kind hashed --dim 8 --init normal:0:0.1 --shards 4 --durability memory";
     first.ok(&format!(
         "table create a {common} --dtype f32 --optimizer adagrad"
     ));
