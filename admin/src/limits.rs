@@ -47,3 +47,13 @@ pub const LANES_RENEWED_EVERY: Duration = Duration::from_millis(500);
 
 /// How often a snapshot or a restore reports its progress and looks for a signal.
 pub const PROGRESS_EVERY: Duration = Duration::from_millis(100);
+
+/// The lines of moves that a text shows.
+pub const MOVE_GROUPS_SHOWN: usize = 20;
+
+/// How often a wait for moves asks the catalogue.
+pub const MOVES_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A wait for moves fails when they have been blocked for this long. It is longer than a fail-over,
+/// and than the pause after a copy that has failed.
+pub const MOVES_BLOCKED_MAX: Duration = Duration::from_secs(8);

@@ -8,7 +8,7 @@ use mneme_client::{ClientError, Span};
 
 use crate::commands::{
     Session, bench, catalogue, cert, demo, dev, doctor, engram, export, grant, import, node, pull,
-    push, repository, serve, snapshot, status, table, whereabouts,
+    push, repository, serve, snapshot, status, table, upkeep, whereabouts,
 };
 use crate::failure::{FAILED, USAGE, Usage, line, usage_line};
 use crate::log;
@@ -56,6 +56,7 @@ enum Command {
     Catalogue(catalogue::CatalogueArgs),
     Cert(cert::CertArgs),
     Node(node::NodeArgs),
+    Cluster(upkeep::ClusterArgs),
     /// Show the cluster: members, nodes, tables.
     Status,
     /// Check this host's limits, kernel settings and devices; needs no cluster.
@@ -170,6 +171,7 @@ fn dispatch(command: Command, session: &Session) -> anyhow::Result<()> {
         Command::Catalogue(args) => catalogue::run(&args, session),
         Command::Cert(args) => cert::run(&args, session),
         Command::Node(args) => node::run(&args, session),
+        Command::Cluster(args) => upkeep::run(&args, session),
         Command::Status => status::run(session),
         Command::Doctor(rdma) => doctor::run(&rdma.into(), session),
         Command::Table(args) => table::run(&args, session),

@@ -71,6 +71,7 @@ mod error;
 mod in_flight;
 mod interrupt;
 pub mod limits;
+mod maintenance;
 mod many;
 mod maps;
 mod options;
@@ -109,6 +110,9 @@ pub use mneme_proto::engram::{EngramGeometry, EngramLayer, EngramSpec, Vocabular
 pub use mneme_proto::frame::{Missing, PushMode, Status};
 pub use mneme_proto::grant::{Grant, Level};
 pub use mneme_proto::ids::{NodeId, ShardIndex, TableGeneration, TableId};
+pub use mneme_proto::maintenance::{
+    ClusterSettings, Maintenance, MaintenanceStatus, MoveCause, MoveGroup, StopObstacle, Versions,
+};
 pub use mneme_proto::map::{PathKind, TableMap, TableState, Tier, TierChoice};
 pub use mneme_proto::refusal::Refusal;
 pub use mneme_proto::repository::{Repository, RepositoryChange};

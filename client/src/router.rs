@@ -146,7 +146,7 @@ pub(crate) struct Router {
     pub(crate) nodes: Vec<Arc<NodeRoute>>,
     /// Whether any node offers RDMA.
     pub(crate) offers_rdma: bool,
-    /// Whether the table was created with several copies of each shard.
+    /// Whether a shard may have several copies.
     pub(crate) is_replicated: bool,
     /// The sum of the shards' epochs, which changes with every fail-over.
     pub(crate) epochs: u64,
@@ -190,7 +190,7 @@ impl Router {
             default_row: spec.default_row(),
             hash_shift: 63 - spec.shards.trailing_zeros(),
             spec: Arc::new(spec),
-            is_replicated: map.options.copies() > 1,
+            is_replicated: map.options.is_replicated(),
             epochs: shards
                 .iter()
                 .fold(0, |sum, shard| shard.epoch.wrapping_add(sum)),
@@ -496,9 +496,9 @@ fn shared_pools_of(map: &TableMap) -> Vec<Vec<PoolOffer>> {
 }
 
 fn nodes_of(map: &TableMap) -> Vec<Arc<NodeRoute>> {
-    let node_of = |((node, pool), shared)| Arc::new(NodeRoute::of(node, pool, shared));
     let nodes = map.nodes.iter().zip(pools_of(map));
-    nodes.zip(shared_pools_of(map)).map(node_of).collect()
+    let route = |((node, pool), shared)| Arc::new(NodeRoute::of(node, pool, shared));
+    nodes.zip(shared_pools_of(map)).map(route).collect()
 }
 
 #[cfg(test)]

@@ -41,6 +41,7 @@ pub(crate) fn map(spec: TableSpec, nodes: u32) -> TableMap {
             region: None,
             lost: false,
             digest: 0,
+            copy: Default::default(),
         }],
         began: Epoch(1),
     };
@@ -57,6 +58,7 @@ pub(crate) fn map(spec: TableSpec, nodes: u32) -> TableMap {
         loads: Vec::new(),
         allocated: TableGeneration(0),
         spec,
+        moves: Default::default(),
         options: Default::default(),
     }
 }

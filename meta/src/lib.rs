@@ -3,6 +3,7 @@
 //! * [`state`]: the state machine, without I/O: nodes and their incarnations, tables, shards with
 //!   their replica sets, regions as their nodes reported them, and the changes that watchers
 //!   follow. Commands in, outcomes out.
+//! * [`planner`]: decides which copies are made again or moved, without I/O.
 //! * [`raft`], [`log_store`], [`state_machine`]: openraft over one redb file, with an fsync per
 //!   commit.
 //! * [`elections`]: decides when a member starts an election, so that a healthy leader is not
@@ -32,6 +33,7 @@ pub mod log_store;
 pub mod metrics;
 pub mod network;
 pub mod placement;
+pub mod planner;
 pub mod raft;
 pub mod service;
 pub mod state;

@@ -265,6 +265,42 @@ pub const PROMOTED_HEARD_WITHIN: Duration = Duration::from_secs(1);
 /// Promotions in one command, which then takes about a megabyte.
 pub const PROMOTIONS_MAX: usize = 65_536;
 
+/// How often the leader plans moves while nothing wakes it.
+pub const MOVES_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The shortest pause between two plans, in which finished moves gather.
+pub const MOVES_INTERVAL_MIN: Duration = Duration::from_millis(20);
+
+/// Moves that one command begins.
+pub const MOVES_STARTED_MAX: usize = 4096;
+
+/// The moves that one node sends and receives at a time. Two always run, so that one copies while
+/// the other writes its checkpoint; more run only while they are small.
+pub const MOVES_PER_NODE: std::ops::RangeInclusive<usize> = 2..=32;
+
+/// Moves are small while those of one node have fewer bytes than this together.
+pub const MOVES_SMALL_BYTES: u64 = 128 << 20;
+
+/// How long a node gets no joiner after one has failed on it.
+pub const MOVE_FAILURE_PAUSE: Duration = Duration::from_secs(5);
+
+/// How long nodes take to report a new load or their counts of rows. Until then a new load keeps
+/// its table from moving, and a new leader does not rebalance.
+pub const REPORTED_WITHIN: Duration = Duration::from_secs(5);
+
+/// The size that an empty shard is planned with, so that empty shards are spread too.
+pub const PLANNED_SHARD_BYTES_MIN: u64 = 64 << 10;
+
+/// A node that has shards of a table gets another before a node that is emptier by less than this
+/// part of its memory. A pull costs a frame for each node of its table.
+pub const SAME_TABLE_PREFERENCE: f64 = 0.05;
+
+/// A rebalancing leaves two nodes alone that are both within this part of the mean.
+pub const BALANCE_TOLERANCE: f64 = 0.03;
+
+/// The most moves that one plan of a rebalancing has. Later plans go on from there.
+pub const REBALANCE_MOVES_MAX: usize = 20_000;
+
 /// A copy whose log index rises by this much between two reports was salvaged. A salvage skips 2^32
 /// indexes, and no shard commits half as many entries while its node's reports are held up.
 pub const SALVAGE_ADVANCE_MIN: u64 = 1 << 31;

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::time::SystemTime;
 
 use mneme_proto::frame::FrameError;
+use mneme_proto::wire2;
 
 use crate::cert::{CertError, Principal, Role};
 use crate::date::utc;
@@ -237,7 +238,11 @@ impl fmt::Display for HandshakeFault {
                 write!(
                     f,
                     "the peer speaks protocol version {theirs}, this end {ours}: upgrade {older}"
-                )
+                )?;
+                match *theirs.min(ours) <= wire2::TRANSLATION.version {
+                    true => f.write_str("; from 0.2.0, stop all nodes and members for that"),
+                    false => Ok(()),
+                }
             }
             Self::Other(why) => f.write_str(why),
         }

@@ -87,3 +87,4 @@ pub use tls::Expected;
 
 #[doc(hidden)]
 pub use semaphore::{self as places, Place, Places};
+pub use versions::cluster_versions;

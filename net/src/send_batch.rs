@@ -15,6 +15,7 @@ use quinn::udp::{EcnCodepoint, Transmit};
 use tokio::runtime::Handle;
 
 use crate::limits::{QUINN_SEND_SEGMENTS, SEND_BATCH_BYTES_MAX};
+use crate::steering::CONNECTION_ID_BYTES;
 
 /// The sending half of a socket.
 #[derive(Debug)]
@@ -86,7 +87,10 @@ impl BatchSender {
             Some(size) => size == segment_bytes,
             None => bytes <= segment_bytes,
         };
+        // A receiver steers all packets of a joined datagram to the thread of its first.
+        let connection = 1..=CONNECTION_ID_BYTES;
         batch.route == Some(route_of(transmit))
+            && batch.bytes.get(connection.clone()) == transmit.contents.get(connection)
             && has_same_segments
             && batch.bytes.len().is_multiple_of(segment_bytes)
             && self.fits(batch.bytes.len() + bytes, segment_bytes)

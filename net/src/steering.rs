@@ -20,7 +20,7 @@ use rustix::net::sockopt::set_socket_reuseport;
 
 use crate::options::{LinkOptions, udp_socket};
 
-const CONNECTION_ID_BYTES: usize = 8;
+pub(crate) const CONNECTION_ID_BYTES: usize = 8;
 
 tokio::task_local! {
     /// The thread that the connection id of a Retry must name. quinn has no parameter for that id.

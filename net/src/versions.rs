@@ -2,14 +2,16 @@
 //!
 //! On QUIC the handshake chooses the version (ALPN). On a local socket and over RDMA, each frame
 //! names it. An answer has the version of its request. Clients may speak an older version. Nodes
-//! and catalogue members must all run the same release; the greeting tells a peer that does not.
+//! and catalogue members must speak the wire of the cluster version; the greeting tells a peer that
+//! does not.
 
 use bytes::Bytes;
 use mneme_proto::frame::{FrameError, FrameKind};
+use mneme_proto::maintenance::Versions;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::released::RELEASED;
 use mneme_proto::translation::{Server, Translation};
-use mneme_proto::version::{ALPN, WIRE_VERSION};
+use mneme_proto::version::{ALPN, CLUSTER_VERSIONS, WIRE_VERSION};
 use quinn::Connection;
 use quinn::crypto::rustls::HandshakeData;
 
@@ -19,6 +21,17 @@ use crate::cert::Role;
 fn spoken() -> impl Iterator<Item = (&'static [u8], u16)> {
     let released = RELEASED.map(|wire| (wire.alpn, wire.version));
     [(ALPN, WIRE_VERSION)].into_iter().chain(released)
+}
+
+/// The cluster versions that this process speaks. Unoptimized builds take another highest version
+/// from `MNEME_TEST_CLUSTER_VERSION`, so that tests can stage an upgrade.
+#[must_use]
+pub fn cluster_versions() -> Versions {
+    let staged = std::env::var("MNEME_TEST_CLUSTER_VERSION").ok();
+    let staged = staged.filter(|_| cfg!(debug_assertions));
+    let max = staged.and_then(|max| max.parse().ok());
+    let max = max.unwrap_or(*CLUSTER_VERSIONS.end());
+    Versions::new(*CLUSTER_VERSIONS.start(), max, env!("CARGO_PKG_VERSION"))
 }
 
 /// The ALPN names to offer in a TLS configuration.

@@ -14,7 +14,9 @@ use crate::ids::{
     ClusterId, Epoch, Generation, Incarnation, NodeId, Revision, ShardId, ShardIndex,
     TableGeneration, TableId,
 };
+use crate::maintenance::{ClusterSettings, Maintenance, MaintenanceStatus, StopObstacle, Versions};
 use crate::map::{Descriptor, Medium};
+use crate::moves::{FinishedMove, RemovedCopy};
 use crate::records::{NodeRecords, RebuildPlan};
 use crate::recovery::{CopyPosition, NodeState};
 use crate::refusal::Refusal;
@@ -198,7 +200,7 @@ pub struct SealedReplica {
     pub region: Descriptor,
 }
 
-/// A copy that its shard's primary takes out of the replica set.
+/// A copy that is taken out of its replica set, or was.
 #[derive(
     Debug,
     Clone,
@@ -214,7 +216,7 @@ pub struct SealedReplica {
 pub struct CopyRemoval {
     /// The shard.
     pub shard: ShardIndex,
-    /// The epoch in which the sender is the shard's primary.
+    /// The shard's epoch as the sender knows it.
     pub epoch: Epoch,
     /// The node of the copy.
     pub node: NodeId,
@@ -359,6 +361,36 @@ pub enum CatalogueRequest {
     ChangeRepository(RepositoryChange),
     /// The repositories that the principal may read.
     ListRepositories,
+    /// Node only: end moves. Each one whose epoch is current ends with a new epoch, whether or not
+    /// the set can be changed as planned. The answer is `Done`.
+    FinishMoves {
+        node: NodeId,
+        incarnation: Incarnation,
+        table: TableId,
+        moves: Vec<FinishedMove>,
+    },
+    /// Node only: the process has stopped serving mutable rows for good, so its shards need not
+    /// wait for its lease. The answer is `Done`.
+    NodeStops {
+        node: NodeId,
+        incarnation: Incarnation,
+    },
+    /// Catalogue member only: the versions that it speaks. The answer is `Done`.
+    AnnounceMember { member: u64, versions: Versions },
+    /// Begin or end an operator's task.
+    Maintain(Maintenance),
+    /// The moves, settings and versions. `with_rebalance` adds what a rebalancing would move.
+    ListMoves { with_rebalance: bool },
+    /// The tables that a stop of this node would leave without service.
+    Stoppable { node: String },
+    /// The removed copies that live nodes keep of a table.
+    ListRemovedCopies { table: TableRef },
+    /// Make each of these removed copies the only member of its set, if the set is still in this
+    /// epoch. What the listed copies have beyond it is lost.
+    RestoreRemovedCopies {
+        table: TableRef,
+        copies: Vec<CopyRemoval>,
+    },
 }
 
 /// A table's sealed generations.
@@ -441,6 +473,10 @@ pub enum CatalogueResponse {
         assignments: Assignments,
         /// The list of all nodes, if the node's copy differs from it.
         roster: Option<Roster>,
+        /// The cluster version.
+        version: u32,
+        /// The cluster's settings.
+        settings: ClusterSettings,
         /// Where all members are.
         members: Vec<String>,
     },
@@ -497,4 +533,10 @@ pub enum CatalogueResponse {
     Copies(Vec<TableCopies>),
     /// The answer to `ListRepositories`, ordered by name.
     Repositories(Vec<Repository>),
+    /// The answer to `Maintain` and `ListMoves`.
+    Maintenance(MaintenanceStatus),
+    /// The answer to `Stoppable`; empty if the node can stop.
+    StopObstacles(Vec<StopObstacle>),
+    /// The answer to `ListRemovedCopies`.
+    RemovedCopies(Vec<RemovedCopy>),
 }

@@ -112,6 +112,7 @@ impl NodeRequest {
             Self::SealShards { table, .. }
             | Self::Persist { table }
             | Self::RefreshTable { table }
+            | Self::RemovedRows { table }
             | Self::Salvage { table, .. } => (table, Level::Admin),
             Self::Rdma(
                 RdmaRequest::Connect {

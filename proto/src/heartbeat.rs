@@ -1,8 +1,11 @@
-//! The contents of a heartbeat and of its answer. None of them is written to the catalogue's log.
+//! The contents of a heartbeat and of its answer. Only a process's versions reach the catalogue's
+//! log.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::ids::{Epoch, Revision, ShardIndex, TableId};
+use crate::maintenance::Versions;
+use crate::moves::Activity;
 
 /// The status that a node reports in addition to its pools and its disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -13,6 +16,10 @@ pub struct Vitals {
     pub roster: u64,
     /// Counts for all the node's mutable tables, if it has counted since its last heartbeat.
     pub counts: Option<Vec<TableCount>>,
+    /// The node's copying and loading.
+    pub activity: Activity,
+    /// The versions that the process speaks. The catalogue stores them once.
+    pub versions: Versions,
 }
 
 /// All nodes of the cluster. Each node keeps the list on disk, so that the rebuild of a lost

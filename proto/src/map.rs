@@ -9,8 +9,10 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::grant::Grant;
 use crate::ids::{
-    ClusterId, Epoch, Generation, Incarnation, NodeId, RegionId, Revision, TableGeneration, TableId,
+    ClusterId, CopyId, Epoch, Generation, Incarnation, NodeId, RegionId, Revision, TableGeneration,
+    TableId,
 };
+use crate::moves::MapMoves;
 use crate::packed::Packed;
 use crate::schema::TableSpec;
 use crate::status::TableCopies;
@@ -201,6 +203,9 @@ pub struct ReplicaEntry {
     pub lost: bool,
     /// Digest of what was published; 0 for mutable contents.
     pub digest: u64,
+    /// The copy's id; 0 in maps of release 0.2.0 and older.
+    #[serde(default)]
+    pub copy: CopyId,
 }
 
 /// A shard with its replicas.
@@ -220,7 +225,7 @@ pub struct ShardEntry {
     pub epoch: Epoch,
     /// The primary first, if there is one. Of sealed rows a live copy is first.
     pub replicas: Vec<ReplicaEntry>,
-    /// The [`CopyId`](crate::ids::CopyId) of the shard's mutable rows on the node that receives the
+    /// The [`CopyId`] of the shard's mutable rows on the node that receives the
     /// map, or else on the first replica. Unless the rows were copied, it is the epoch in which
     /// they were created. It stays the same in later epochs.
     pub began: Epoch,
@@ -270,6 +275,9 @@ pub struct TableMap {
     /// The table's settings beside its spec.
     #[serde(default)]
     pub options: TableOptions,
+    /// The copies that move. They are sent only to nodes.
+    #[serde(skip)]
+    pub moves: MapMoves,
 }
 
 impl TableMap {

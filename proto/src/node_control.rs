@@ -9,6 +9,7 @@ use crate::attached::AttachedShard;
 use crate::control::SealedReplica;
 use crate::ids::{Epoch, RegionId, SessionId, ShardIndex, TableGeneration, TableId};
 use crate::map::Descriptor;
+use crate::moves::RemovedRows;
 use crate::rdma::{RdmaRequest, RdmaResponse};
 use crate::recovery::{CopyDigest, Inspection, Salvaged};
 use crate::refusal::Refusal;
@@ -130,6 +131,8 @@ pub enum NodeRequest {
     },
     /// About the snapshots in a repository.
     Repository { name: String, request: PlaceRequest },
+    /// What the node has of the removed copies that it keeps.
+    RemovedRows { table: TableId },
 }
 
 /// A response from a node.
@@ -195,4 +198,6 @@ pub enum NodeResponse {
     Snapshot(SnapshotResponse),
     /// The answer to `Repository`.
     Repository(PlaceResponse),
+    /// The answer to `RemovedRows`. Copies that cannot be read are left out.
+    RemovedRows(Vec<RemovedRows>),
 }

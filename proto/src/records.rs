@@ -10,9 +10,11 @@ use crate::control::{Held, PoolReport};
 use crate::grant::Grant;
 use crate::heartbeat::Roster;
 use crate::ids::{
-    ClusterId, Epoch, Generation, Incarnation, Revision, ShardIndex, TableGeneration, TableId,
+    ClusterId, CopyId, Epoch, Generation, Incarnation, Revision, ShardIndex, TableGeneration,
+    TableId,
 };
 use crate::map::{NodeEntry, ReplicaEntry, ReplicaRole, ShardEntry, TableMap, TableState};
+use crate::moves::MapMoves;
 use crate::packed::Packed;
 use crate::recovery::CopyPosition;
 use crate::revocation::Revocation;
@@ -40,6 +42,8 @@ pub struct ReplicaRecord {
     pub digest: u64,
     /// The replica's contents were lost.
     pub lost: bool,
+    /// The copy's id; 0 in records of release 0.2.0 and older.
+    pub copy: CopyId,
 }
 
 /// A shard in a record.
@@ -103,6 +107,7 @@ impl From<&TableMap> for TableRecord {
                     incarnation: replica.incarnation,
                     digest: replica.digest,
                     lost: replica.lost,
+                    copy: replica.copy,
                 })
                 .collect(),
         };
@@ -135,6 +140,7 @@ impl TableRecord {
             },
             region: None,
             lost: replica.lost,
+            copy: replica.copy,
             digest: replica.digest,
         };
         let shard = |shard: &ShardRecord| ShardEntry {
@@ -160,6 +166,7 @@ impl TableRecord {
             loads: Vec::new(),
             allocated: self.generation,
             options: self.options.clone(),
+            moves: MapMoves::default(),
         }
     }
 

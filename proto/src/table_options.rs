@@ -39,11 +39,14 @@ pub struct TableOptions {
     /// Present while nodes keep the mutable rows that a sealed version replaced. Only the
     /// catalogue sets it.
     pub replaced: Option<ReplacedTable>,
-    /// How many copies each shard is created with; 0 means 1. See [`TableOptions::copies`].
+    /// How many copies each shard should have; 0 means 1. See [`TableOptions::copies`].
     pub replicas: u32,
     /// Pushes to a shard are refused while it has fewer copies; 0 means 1. See
     /// [`TableOptions::min_copies`].
     pub min_replicas: u32,
+    /// Whether `replicas` was lowered to 1. Only the catalogue sets it; see
+    /// [`TableOptions::is_replicated`].
+    pub was_replicated: bool,
 }
 
 impl TableOptions {
@@ -51,10 +54,24 @@ impl TableOptions {
     pub const PROTECT: &str = "protect";
     /// The name under which `SetTable` changes [`TableOptions::row_seed`].
     pub const ROW_SEED: &str = "row_seed";
-    /// The name of [`TableOptions::replicas`] in errors. `SetTable` cannot change it.
+    /// The name under which `SetTable` changes [`TableOptions::replicas`].
     pub const REPLICAS: &str = "replicas";
     /// The name under which `SetTable` changes [`TableOptions::min_replicas`].
     pub const MIN_REPLICAS: &str = "min_replicas";
+
+    /// The name under which `SetTable` changes the table's tier. Its rows move there.
+    pub const TIER: &str = "tier";
+
+    /// The name under which `SetTable` has the table's rows moved to new regions (`true`), or ends
+    /// that (`false`).
+    pub const RELOCATE: &str = "relocate";
+
+    /// Returns whether a replica set may have several copies. It stays true when `replicas` is
+    /// lowered to 1, because the other copies leave their sets one by one.
+    #[must_use]
+    pub fn is_replicated(&self) -> bool {
+        self.copies() > 1 || self.was_replicated
+    }
 
     /// Returns the number of copies in a full replica set, which is at least 1.
     #[must_use]
@@ -100,20 +117,21 @@ impl TableOptions {
     /// # Errors
     /// [`SchemaError`] if `value` is not a value of that option.
     pub fn set(&mut self, name: &str, value: &str) -> Result<bool, SchemaError> {
+        let copies = || {
+            let number = value.parse::<u32>().ok().filter(|number| *number > 0);
+            let why = || format!("{value:?} is not a number of at least 1");
+            number.ok_or_else(|| SchemaError::new(name, why()))
+        };
         match name {
             Self::PROTECT => {
                 self.protected = crate::words::parse(name, &value.to_lowercase(), &[true, false])?;
             }
             Self::ROW_SEED => self.row_seed = Some(value.parse()?),
-            Self::MIN_REPLICAS => {
-                let number = value.parse().ok().filter(|number| *number > 0);
-                let why = || format!("{value:?} is not a number of at least 1");
-                self.min_replicas = number.ok_or_else(|| SchemaError::new(name, why()))?;
-            }
+            Self::MIN_REPLICAS => self.min_replicas = copies()?,
             Self::REPLICAS => {
-                let why = "it is fixed when a table is created; export the table, and import it \
-                           into a new one";
-                return Err(SchemaError::new(name, why));
+                let replicas = copies()?;
+                self.was_replicated = self.is_replicated() && replicas == 1;
+                self.replicas = replicas;
             }
             _ => return Ok(false),
         }

@@ -16,3 +16,11 @@ pub const LAYOUT_VERSION: u32 = 1;
 /// Version of the catalogue's log entries and snapshots. It may change until it is released;
 /// `meta/src/log_store/format.rs` says how records may grow.
 pub const CATALOGUE_VERSION: u32 = 4;
+
+/// The first cluster version: wire 3, catalogue 4 and node records 3. A cluster version names the
+/// formats that nodes and members write and send to each other. It rises only when an operator
+/// finalizes an upgrade, so that a process can go back to the release before until then.
+pub const CLUSTER_VERSION_FIRST: u32 = 1;
+
+/// The cluster versions that this release speaks.
+pub const CLUSTER_VERSIONS: std::ops::RangeInclusive<u32> = CLUSTER_VERSION_FIRST..=1;

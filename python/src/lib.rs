@@ -17,6 +17,7 @@
 #![deny(unsafe_code)]
 
 mod arrays;
+mod cluster;
 mod dlpack;
 mod engram;
 mod errors;
@@ -45,6 +46,8 @@ use pyo3::prelude::*;
 /// The module `mneme._mneme`.
 #[pymodule]
 mod _mneme {
+    #[pymodule_export]
+    use crate::cluster::ClusterLink;
     #[pymodule_export]
     use crate::dlpack::read_dlpack;
     #[pymodule_export]

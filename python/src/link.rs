@@ -126,7 +126,7 @@ impl Link {
     }
 
     /// Makes a call of the client without the GIL.
-    fn call<T: Send>(
+    pub(crate) fn call<T: Send>(
         &self,
         py: Python<'_>,
         table: Option<&str>,
@@ -168,7 +168,7 @@ fn connect(py: Python<'_>, settings: &ClientSettings) -> PyResult<Arc<Live>> {
 }
 
 /// A report as the command line prints it with `--json`.
-fn json<T: Serialize>(report: &T) -> Result<String, ClientError> {
+pub fn json<T: Serialize>(report: &T) -> Result<String, ClientError> {
     serde_json::to_string(report).map_err(|error| ClientError::Unexpected {
         from: "the report".into(),
         what: error.to_string(),

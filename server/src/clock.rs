@@ -22,7 +22,7 @@ pub fn now_ms() -> u64 {
 #[derive(Debug, Default)]
 pub struct Lease {
     /// The lease is not valid before this time.
-    from_ms: u64,
+    from_ms: AtomicU64,
     until_ms: AtomicU64,
 }
 
@@ -33,15 +33,26 @@ impl Lease {
     #[must_use]
     pub const fn after_readers(now_ms: u64) -> Self {
         Self {
-            from_ms: now_ms + CLIENT_LEASE.as_millis() as u64,
+            from_ms: AtomicU64::new(now_ms + CLIENT_LEASE.as_millis() as u64),
             until_ms: AtomicU64::new(0),
         }
     }
 
     /// The time from `now_ms` until the lease may become valid.
     #[must_use]
-    pub const fn begins_in(&self, now_ms: u64) -> Duration {
-        Duration::from_millis(self.from_ms.saturating_sub(now_ms))
+    pub fn begins_in(&self, now_ms: u64) -> Duration {
+        Duration::from_millis(self.from_ms.load(Ordering::Acquire).saturating_sub(now_ms))
+    }
+
+    /// Ends the lease for good, because the process stops.
+    pub fn end(&self) {
+        self.from_ms.store(u64::MAX, Ordering::SeqCst);
+    }
+
+    /// Whether [`Lease::end`] was called.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.from_ms.load(Ordering::Acquire) == u64::MAX
     }
 
     /// Extends the lease after the catalogue has answered a renewal sent at `sent_ms`.
@@ -65,7 +76,7 @@ impl Lease {
     pub fn left_ms(&self, now_ms: u64) -> u64 {
         // Whoever sees a renewal also sees the demotions that came before it.
         let until_ms = self.until_ms.load(Ordering::Acquire);
-        match now_ms < self.from_ms {
+        match now_ms < self.from_ms.load(Ordering::Acquire) {
             true => 0,
             false => until_ms.saturating_sub(now_ms),
         }

@@ -245,6 +245,28 @@ pub const COMMIT_NEWS_DELAY: Duration = Duration::from_millis(20);
 /// How long a backup keeps the first frames of a message whose next frame does not come.
 pub const REPLICATION_PIECES_KEPT: Duration = Duration::from_secs(20);
 
+/// How long a joiner may keep a request waiting before it is given up. It is not listed, so that
+/// costs no copy.
+pub const JOINER_STALL: Duration = Duration::from_secs(2);
+
+/// How long a joiner may give no answer at all before it is given up.
+pub const JOINER_SILENCE: Duration = Duration::from_secs(30);
+
+/// How often a primary asks a joiner that is making its shard or writing its checkpoint, and looks
+/// whether a move can end.
+pub const MOVE_LOOK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The most bytes of rows in one message to a joiner. A push to the shard may wait behind one.
+pub const COPY_PIECE_BYTES: u64 = 1 << 20;
+
+/// How long a primary that hands over waits for its last entries. Those that are left are repeated
+/// by their clients.
+pub const HAND_OVER_WAIT: Duration = Duration::from_millis(300);
+
+/// How long a stopping node waits for the catalogue to take its primaries away. With the other
+/// steps, the process ends within 5 s.
+pub const STOP_ANNOUNCE_WAIT: Duration = Duration::from_millis(1500);
+
 /// How long a primary tries to connect to a backup's node.
 pub const BACKUP_DIAL: Duration = Duration::from_secs(3);
 

@@ -297,6 +297,15 @@ impl Background for Node {
         self.answer_control(peer, request).await
     }
 
+    async fn read_file(
+        &self,
+        joiner: &str,
+        table: TableId,
+        request: Bytes,
+    ) -> Result<Vec<Bytes>, Refusal> {
+        self.holdings().read_file(joiner, table, &request).await
+    }
+
     async fn stopped(&self) {
         self.failed().await;
     }
@@ -347,6 +356,19 @@ impl NodeHandle {
     /// Waits until the node stops by itself, and says why.
     pub async fn failed(&self) -> Arc<NodeError> {
         self.node.failed().await
+    }
+
+    /// Hands the node's primaries over to other copies, so that their clients need not wait for its
+    /// lease to end. The node serves no mutable rows afterwards: call [`NodeHandle::shutdown`]
+    /// next. It takes two seconds at most, and does nothing without replicated tables.
+    pub async fn hand_over(&self) {
+        if let Some((background, _)) = &self.background {
+            let node = Arc::clone(&self.node);
+            // A panic there has been printed already.
+            let _ = background
+                .spawn(async move { node.hand_over().await })
+                .await;
+        }
     }
 
     /// Ends the node's log and records where it ends, so that the next start notices files that

@@ -124,6 +124,9 @@ pub fn table(id: u64, spec: TableSpec) -> Table {
             outage: None,
             is_ahead_of_map: false,
             role: Default::default(),
+            moving: None,
+            joiner: None,
+            kept: None,
             mutable,
         }
     };
@@ -138,6 +141,8 @@ pub fn table(id: u64, spec: TableSpec) -> Table {
         loading: false,
         is_lost: false,
         is_replicated: false,
+        is_moving: false,
+        regions_from: Generation(0),
         min_copies: 1,
         previous: TableGeneration(0),
         sealed: BTreeMap::new(),

@@ -1,4 +1,4 @@
-//! One catalogue member and any number of nodes, each with its own memory, disk and limits. It uses
+//! One or three catalogue members and any number of nodes, each with its own memory, disk and limits. It uses
 //! the command line only, so it runs with the binary of any release.
 
 use std::path::{Path, PathBuf};
@@ -37,10 +37,13 @@ pub struct NodeSetup {
 pub struct Fleet {
     /// The member.
     pub meta: Process,
+    /// Members 2 and 3, if the fleet has them.
+    pub other_members: Vec<Process>,
     /// The nodes.
     pub nodes: Vec<Process>,
     setups: Vec<(NodeSetup, u16)>,
-    catalogue: String,
+    /// The addresses of the members.
+    catalogue: Vec<String>,
     folder: TempDir,
 }
 
@@ -53,10 +56,19 @@ fn issue(folder: &Path, role: &str, name: &str) {
     Mneme::new().in_folder(folder).ok(&words(&line));
 }
 
-fn member(folder: &Path, listen: &str) -> Process {
-    let at = folder.display();
-    let line = format!("meta --id 1 --listen {listen} --data {at}/m1 --cert {at}/certs/m1 --init");
-    let mut member = Process::start("mneme meta", words(&(line + " --http 127.0.0.1:0")));
+/// Starts the member at index `at` of `addresses`. `before` is a shell command.
+fn member(folder: &Path, addresses: &[String], at: usize, before: &str) -> Process {
+    let (id, listen, folder) = (at + 1, &addresses[at], folder.display());
+    let start = match at {
+        0 => "--init".into(),
+        _ => format!("--join {}", addresses[0]),
+    };
+    let line = format!(
+        "{before} && exec '{}' meta --id {id} --listen {listen} --data '{folder}/m{id}' \
+         --cert '{folder}/certs/m1' {start} --http 127.0.0.1:0",
+        binary().display()
+    );
+    let mut member = Process::of(Path::new("sh"), "mneme meta", ["-c", &line]);
     member.line("ready");
     member
 }
@@ -74,18 +86,30 @@ impl Fleet {
     /// Like [`Fleet::start`], with the member at this address of the calling thread's host.
     #[must_use]
     pub fn start_at(address: &str, pools_mib: &[u64]) -> Self {
+        Self::start_with(address, 1, pools_mib)
+    }
+
+    /// Like [`Fleet::start`], with three members.
+    #[must_use]
+    pub fn with_three_members(pools_mib: &[u64]) -> Self {
+        Self::start_with("127.0.0.1", 3, pools_mib)
+    }
+
+    fn start_with(address: &str, members: usize, pools_mib: &[u64]) -> Self {
         let folder = TempDir::new().expect("a temporary directory");
         Mneme::new()
             .in_folder(folder.path())
             .ok(&["cert", "init", "ca"]);
         issue(folder.path(), "catalogue", "m1");
         issue(folder.path(), "admin", "admin");
-        let catalogue = format!("{address}:{}", free_port());
-        let config = format!("catalogue = [\"{catalogue}\"]\nidentity = \"certs/admin\"\n");
+        let catalogue = Vec::from_iter((0..members).map(|_| format!("{address}:{}", free_port())));
+        let config = format!("catalogue = {catalogue:?}\nidentity = \"certs/admin\"\n");
         std::fs::write(folder.path().join("client.toml"), config).expect("writable");
-        let meta = member(folder.path(), &catalogue);
+        let start = |at| member(folder.path(), &catalogue, at, "true");
+        let (meta, other_members) = (start(0), (1..members).map(start).collect());
         let mut fleet = Self {
             meta,
+            other_members,
             nodes: Vec::new(),
             setups: Vec::new(),
             catalogue,
@@ -155,7 +179,20 @@ impl Fleet {
 
     /// Starts the member again after it has ended.
     pub fn start_meta(&mut self) {
-        self.meta = member(self.folder.path(), &self.catalogue);
+        self.start_member(0, "true");
+    }
+
+    /// The process of the member with the id `at + 1`.
+    pub fn member(&mut self, at: usize) -> &mut Process {
+        match at {
+            0 => &mut self.meta,
+            _ => &mut self.other_members[at - 1],
+        }
+    }
+
+    /// Starts a member that has ended, after the shell command `before`.
+    pub fn start_member(&mut self, at: usize, before: &str) {
+        *self.member(at) = member(self.folder.path(), &self.catalogue, at, before);
     }
 
     /// Kills the member and starts it again.
@@ -175,7 +212,7 @@ impl Fleet {
              --memory dram:{}MiB {} {} --data '{}' --cert '{}' --http 127.0.0.1:0",
             setup.before.as_deref().unwrap_or("true"),
             binary().display(),
-            self.catalogue,
+            self.catalogue.join(","),
             setup.mib,
             setup.pools.join(" "),
             setup.options,

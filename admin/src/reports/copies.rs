@@ -101,7 +101,9 @@ pub(super) struct SetLine {
 impl SetLine {
     /// A line for each shard of a replicated table, and none for other tables.
     pub(super) fn all(map: &TableMap) -> Vec<Self> {
-        let shards = (0..).zip(&map.shards).filter(|_| map.options.copies() > 1);
+        let shards = (0..)
+            .zip(&map.shards)
+            .filter(|_| map.options.is_replicated());
         let mut lines = Vec::new();
         for (index, shard) in shards {
             let mut line = Self {

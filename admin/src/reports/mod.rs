@@ -3,6 +3,7 @@
 
 mod copies;
 mod description;
+mod maintenance;
 mod outage;
 mod recovery;
 mod status;
@@ -11,6 +12,7 @@ mod whereabouts;
 
 pub use copies::Verification;
 pub use description::{Description, engram_lines};
+pub use maintenance::Upkeep;
 pub use recovery::Recovery;
 pub use status::{Status, state_word};
 pub use tables::{TableLine, kind_word, list_text};

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use mneme_client::ClientError;
 use mneme_client::blocking::Client;
+use mneme_client::{ClientError, Refusal};
 use mneme_net::cert::left;
 use mneme_net::date::utc;
 use mneme_net::limits::CERT_WARNINGS;
@@ -11,6 +11,7 @@ use mneme_net::tcp::TcpMode;
 use mneme_proto::control::{ClusterStatus, DiskReport, NodeStatus, PoolReport};
 use serde::Serialize;
 
+use super::Upkeep;
 use super::tables::{TableLine, lines, list_text};
 use crate::text::{bytes, columns, fields, plain};
 
@@ -26,6 +27,9 @@ pub struct Status {
     /// Nodes that remember a catalogue which lost its disks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     awaiting_rebuild: Vec<Waiting>,
+    /// Moves, settings and versions; none of a cluster of release 0.2.0 or older.
+    #[serde(flatten)]
+    upkeep: Option<Upkeep>,
 }
 
 #[derive(Debug, Serialize)]
@@ -125,7 +129,15 @@ impl Status {
     /// As [`Client::status`].
     pub fn of(client: &Client) -> Result<Self, ClientError> {
         let status = client.status()?;
-        Ok(Self::new(&status, lines(client, &status)?))
+        let upkeep = match client.maintenance_status() {
+            Ok(upkeep) => Some(upkeep.into()),
+            Err(ClientError::Refused(Refusal::Version { .. })) => None,
+            Err(error) => return Err(error),
+        };
+        Ok(Self {
+            upkeep,
+            ..Self::new(&status, lines(client, &status)?)
+        })
     }
 
     fn new(status: &ClusterStatus, tables: Vec<TableLine>) -> Self {
@@ -143,6 +155,7 @@ impl Status {
             members: status.members.iter().zip(ends).map(member).collect(),
             nodes: status.nodes.iter().map(Node::from).collect(),
             tables,
+            upkeep: None,
             awaiting_rebuild: status
                 .waiting
                 .iter()
@@ -174,6 +187,33 @@ impl Status {
         lines.map(|line| format!("\n\n{line}")).collect()
     }
 
+    fn state_text(&self, node: &Node) -> String {
+        let mut state = String::from(node.state);
+        if self
+            .upkeep
+            .as_ref()
+            .is_some_and(|u| u.is_draining(&node.name))
+        {
+            state += if node.shards == 0 {
+                ", drained"
+            } else {
+                ", draining"
+            };
+        }
+        let damaged: u32 = node.pools.iter().map(|pool| pool.damaged_regions).sum();
+        if damaged > 0 {
+            state += &format!(", {damaged} damaged regions");
+        }
+        let disk = node.disk.clone().unwrap_or_default();
+        if disk.recovering_shards > 0 {
+            state += &format!(", recovering {} shards", disk.recovering_shards);
+        }
+        if node.tcp != TcpMode::default().word() {
+            state += &format!(", tcp {}", node.tcp);
+        }
+        state
+    }
+
     /// The report as human-readable text.
     #[must_use]
     pub fn text(&self) -> String {
@@ -182,26 +222,17 @@ impl Status {
             .iter()
             .map(|m| format!("{} at {}", m.id, m.address))
             .collect();
-        let head = fields([
+        let head = [
             ("cluster", self.cluster.clone()),
             ("catalogue", members.join(", ")),
             ("leader", self.leader.to_string()),
             ("revision", self.revision.to_string()),
-        ]);
+        ];
+        let version = self.upkeep.iter().map(|u| ("version", u.version_text()));
+        let head = fields(head.into_iter().chain(version));
         let nodes = self.nodes.iter().map(|node| {
             let sum = |of: fn(&PoolReport) -> u64| node.pools.iter().map(of).sum();
-            let mut state = String::from(node.state);
-            let damaged: u32 = node.pools.iter().map(|pool| pool.damaged_regions).sum();
-            if damaged > 0 {
-                state += &format!(", {damaged} damaged regions");
-            }
-            let disk = node.disk.clone().unwrap_or_default();
-            if disk.recovering_shards > 0 {
-                state += &format!(", recovering {} shards", disk.recovering_shards);
-            }
-            if node.tcp != TcpMode::default().word() {
-                state += &format!(", tcp {}", node.tcp);
-            }
+            let (state, disk) = (self.state_text(node), node.disk.clone().unwrap_or_default());
             [
                 node.name.clone(),
                 node.address.clone(),
@@ -239,6 +270,12 @@ impl Status {
         ];
         let nodes = columns(&header, nodes.chain(waiting));
         let (tables, warnings) = (list_text(&self.tables), self.warnings());
-        format!("{head}\n\n{nodes}\n\n{tables}{warnings}")
+        let moves = self
+            .upkeep
+            .iter()
+            .map(Upkeep::moves_text)
+            .filter(|m| !m.is_empty());
+        let moves: String = moves.map(|moves| format!("\n\n{moves}")).collect();
+        format!("{head}\n\n{nodes}\n\n{tables}{moves}{warnings}")
     }
 }

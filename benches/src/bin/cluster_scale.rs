@@ -15,6 +15,9 @@ use mneme_tests::{Process, http, wait_until};
 /// Tables that are created at once.
 const CREATORS: usize = 4;
 
+/// The command that creates a table.
+const CREATE: &str = "table create --kind hashed --dtype f32 --dim 1 --deadline 120s";
+
 /// The longest wait for a node.
 const PATIENCE: Duration = Duration::from_secs(600);
 
@@ -37,6 +40,13 @@ enum Options {
         #[arg(long, default_value = "", allow_hyphen_values = true)]
         create: String,
     },
+    /// Makes tables with two copies, loses a node for good, and waits for the repair.
+    Repair {
+        #[arg(long, default_value_t = 64)]
+        nodes: usize,
+        #[arg(long, default_value_t = 3000)]
+        tables: usize,
+    },
     /// Pulls 1024 rows of a small table by `quic`.
     Pulls {
         #[arg(long, default_value_t = 64)]
@@ -57,6 +67,7 @@ fn main() {
             tables,
             create,
         } => many_tables(nodes, tables, &create),
+        Options::Repair { nodes, tables } => repair(nodes, tables),
         Options::Pulls { nodes } => pulls(nodes),
         Options::Reload { mib } => reload(mib),
     }
@@ -68,17 +79,10 @@ fn timed<T>(what: &str, work: impl FnOnce() -> T) {
     println!("| {what} | {:.2} s |", start.elapsed().as_secs_f64());
 }
 
-fn many_tables(nodes: usize, tables: usize, options: &str) {
-    let mut fleet = Fleet::start(&vec![256; nodes]);
-    let create = "table create --kind hashed --dtype f32 --dim 1 --deadline 120s";
-    fleet.ok(&format!("{create} probe --shards 1"));
-    let victim = (0..nodes).find(|node| fleet.node(*node)["shards"] == 0);
-    let victim = victim.expect("two nodes or more");
-    let resident = || fleet.nodes.iter().map(Process::resident_bytes).sum::<u64>();
-    let before = resident();
+fn create_tables(fleet: &Fleet, tables: usize, options: &str) {
     let creator = |first| {
         for table in (first..tables).step_by(CREATORS) {
-            fleet.ok(&format!("{create} t{table} {options}"));
+            fleet.ok(&format!("{CREATE} t{table} {options}"));
         }
     };
     timed("create the tables", || {
@@ -88,6 +92,16 @@ fn many_tables(nodes: usize, tables: usize, options: &str) {
             }
         });
     });
+}
+
+fn many_tables(nodes: usize, tables: usize, options: &str) {
+    let mut fleet = Fleet::start(&vec![256; nodes]);
+    fleet.ok(&format!("{CREATE} probe --shards 1"));
+    let victim = (0..nodes).find(|node| fleet.node(*node)["shards"] == 0);
+    let victim = victim.expect("two nodes or more");
+    let resident = || fleet.nodes.iter().map(Process::resident_bytes).sum::<u64>();
+    let before = resident();
+    create_tables(&fleet, tables, options);
     let each = resident().saturating_sub(before) / tables.max(1) as u64;
     println!("| an empty table, on all nodes | {} kB |", each / 1000);
     timed("`status`", || fleet.ok("status"));
@@ -98,6 +112,27 @@ fn many_tables(nodes: usize, tables: usize, options: &str) {
             wait_until(PATIENCE, "a ready node", || node.stdout().contains("ready"));
         });
     });
+}
+
+fn repair(nodes: usize, tables: usize) {
+    let mut fleet = Fleet::start(&vec![1024; nodes]);
+    create_tables(&fleet, tables, "--expected-rows 1000 --replicas 2");
+    fleet.ok("cluster set --repair-after 0s");
+    let (copies, before) = (fleet.node(0)["shards"].clone(), work_of(&fleet.meta));
+    timed(
+        &format!("from the kill until all {copies} copies are back"),
+        || {
+            fleet.lose(0);
+            fleet.ok("cluster wait");
+            assert_eq!(fleet.node(0)["shards"], 0);
+        },
+    );
+    let (maps, entries) = work_of(&fleet.meta);
+    println!(
+        "| maps fetched, log entries | {}, {} |",
+        maps - before.0,
+        entries - before.1
+    );
 }
 
 /// The catalogue's number of `get_map` requests so far, and its Raft log index.

@@ -1,10 +1,12 @@
 //! `mneme grant`: what another client may do with a table.
 
+use anyhow::bail;
 use clap::{Args, ValueEnum};
+use mneme_admin::Awaited;
 use mneme_client::Level;
 use serde::Serialize;
 
-use super::{Session, unreached};
+use super::{Session, moves, unreached};
 
 /// Grant a client access to a table, or revoke it.
 ///
@@ -20,6 +22,10 @@ pub struct GrantArgs {
     /// The level of access.
     #[arg(value_enum)]
     level: LevelWord,
+    /// With the level none: also move the table's rows to new regions, and wait for that. A client
+    /// on a node's host that ignores the change can otherwise go on reading what it has mapped.
+    #[arg(long)]
+    hard: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -61,8 +67,15 @@ struct Granted<'a> {
 /// The catalogue's refusal, or the nodes that did not confirm within the deadline.
 pub fn run(args: &GrantArgs, session: &Session) -> anyhow::Result<()> {
     let level = args.level.level();
+    if args.hard && level.is_some() {
+        bail!("--hard goes with the level none: a client with a grant may map the new regions too");
+    }
     let client = session.client()?;
     let report = client.grant_with_report(&args.table, &args.principal, level)?;
+    if args.hard {
+        client.relocate_table(&args.table)?;
+        moves::wait(&client, Awaited::Relocation(args.table.clone()), session)?;
+    }
     client.close();
     let granted = Granted {
         table: &args.table,

@@ -14,6 +14,7 @@ pub mod grant;
 pub mod import;
 mod keys;
 pub mod members;
+mod moves;
 pub mod node;
 pub mod pull;
 pub mod push;
@@ -24,6 +25,7 @@ pub mod snapshot;
 pub mod status;
 pub mod table;
 mod unreached;
+pub mod upkeep;
 pub mod whereabouts;
 
 use std::time::{Duration, Instant};

@@ -1,16 +1,19 @@
 //! `mneme node`: the storage nodes.
 
+use anyhow::bail;
 use clap::{Args, Subcommand};
+use mneme_admin::Awaited;
+use mneme_client::{Maintenance, MoveCause, StopObstacle};
 use mneme_proto::control::{CatalogueRequest, NodeStatus, PoolReport};
 use mneme_proto::map::TableState;
 use serde::Serialize;
 
-use super::Session;
+use super::{Session, moves};
 use crate::files::listed;
 use crate::output::{bytes, columns, plain};
 use mneme_admin::reports::state_word;
 
-/// List, rename and remove storage nodes.
+/// List, drain, rebalance, rename and remove storage nodes.
 #[derive(Debug, Args)]
 pub struct NodeArgs {
     #[command(subcommand)]
@@ -21,6 +24,37 @@ pub struct NodeArgs {
 enum NodeCommand {
     /// List the nodes with address, state and memory in use.
     List,
+    /// Move all copies off a node while it serves, and give it no new ones. The copies of a dead
+    /// node are made again at once.
+    Drain {
+        /// The node.
+        name: String,
+        /// Wait until the node holds no shard.
+        #[arg(long)]
+        wait: bool,
+    },
+    /// End a drain. Copies that have moved stay where they are.
+    Undrain {
+        /// The node.
+        name: String,
+    },
+    /// Even out the nodes' memory and primaries while they serve, as after a node was added.
+    Rebalance {
+        /// Show what would move, and move nothing.
+        #[arg(long, conflicts_with_all = ["wait", "cancel"])]
+        dry_run: bool,
+        /// Wait until the nodes are even.
+        #[arg(long, conflicts_with = "cancel")]
+        wait: bool,
+        /// End a rebalancing. Copies that have moved stay where they are.
+        #[arg(long)]
+        cancel: bool,
+    },
+    /// Exit with 0 only if every shard is still served, and takes pushes, when this node stops.
+    Stoppable {
+        /// The node.
+        name: String,
+    },
     /// Forget a dead node that is gone for ever. Tables that had their only copy of a shard on it
     /// become lost.
     Remove {
@@ -109,9 +143,96 @@ impl Nodes {
 pub fn run(args: &NodeArgs, session: &Session) -> anyhow::Result<()> {
     match &args.command {
         NodeCommand::List => list(session),
+        NodeCommand::Drain { name, wait } => drain(name, true, *wait, session),
+        NodeCommand::Undrain { name } => drain(name, false, false, session),
+        NodeCommand::Rebalance { dry_run: true, .. } => plan_rebalance(session),
+        NodeCommand::Rebalance { wait, cancel, .. } => rebalance(!cancel, *wait, session),
+        NodeCommand::Stoppable { name } => stoppable(name, session),
         NodeCommand::Remove { name } => remove(name, session),
         NodeCommand::Rename { name, new_name } => rename(name, new_name, session),
     }
+}
+
+fn drain(name: &str, drains: bool, wait: bool, session: &Session) -> anyhow::Result<()> {
+    let (client, node) = (session.client()?, name.to_owned());
+    let mut status = client.maintain(Maintenance::Drain { node, drains })?;
+    if wait {
+        moves::wait(&client, Awaited::Drain(name.into()), session)?;
+        status = client.maintenance_status()?;
+    }
+    client.close();
+    let line = match (drains, wait) {
+        (true, true) => format!("node '{name}' is drained: it holds no shard, and gets none"),
+        (true, false) => format!("node '{name}' is being drained: see `mneme status`"),
+        (false, _) => format!("node '{name}' takes shards again; `mneme node rebalance` fills it"),
+    };
+    moves::print(session, &line, status)
+}
+
+fn plan_rebalance(session: &Session) -> anyhow::Result<()> {
+    let client = session.client()?;
+    let status = client.plan_rebalance()?;
+    client.close();
+    let line = match status.moves.iter().any(|m| m.cause == MoveCause::Rebalance) {
+        true => "a rebalancing would make these moves; nothing was changed",
+        false => "no move would make the nodes more even",
+    };
+    moves::print(session, line, status)
+}
+
+fn rebalance(runs: bool, wait: bool, session: &Session) -> anyhow::Result<()> {
+    let client = session.client()?;
+    let mut status = client.maintain(Maintenance::Rebalance { runs })?;
+    if wait {
+        moves::wait(&client, Awaited::Rebalance, session)?;
+        status = client.maintenance_status()?;
+    }
+    client.close();
+    let line = match (runs, wait) {
+        (true, true) => "the rebalancing has ended",
+        (true, false) => "the nodes are being rebalanced: see `mneme status`",
+        (false, _) => "the rebalancing is cancelled",
+    };
+    moves::print(session, line, status)
+}
+
+#[derive(Serialize)]
+struct Stoppable<'a> {
+    node: &'a str,
+    stoppable: bool,
+    tables: &'a [StopObstacle],
+}
+
+fn stoppable(node: &str, session: &Session) -> anyhow::Result<()> {
+    let client = session.client()?;
+    let tables = &client.stop_obstacles(node)?;
+    client.close();
+    let stoppable = tables.is_empty();
+    let line = |table: &StopObstacle| {
+        let shards = [table.unserved_shards, table.shards_below_min_replicas];
+        let [unserved, refusing] = shards.map(|shards| shards.to_string());
+        [table.table.clone(), unserved, refusing]
+    };
+    let header = ["table", "shards not served", "shards below min-replicas"];
+    session.output.print(
+        &Stoppable {
+            node,
+            stoppable,
+            tables,
+        },
+        || match stoppable {
+            true => format!("node '{node}' can stop: other nodes serve all its shards"),
+            false => columns(&header, tables.iter().map(line)),
+        },
+    )?;
+    if !stoppable {
+        let names = listed(tables.iter().map(|table| table.table.as_str()));
+        bail!(
+            "node '{node}' is needed by {names}: wait for their repair (`mneme cluster wait`), or \
+             drain the node"
+        );
+    }
+    Ok(())
 }
 
 #[derive(Serialize)]

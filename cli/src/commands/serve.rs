@@ -318,7 +318,10 @@ pub fn server(mut args: ServerArgs, session: &Session) -> anyhow::Result<()> {
             };
             let mut again = false;
             let why = tokio::select! {
-                () = &mut terminated => None,
+                () = &mut terminated => {
+                    node.hand_over().await;
+                    None
+                }
                 error = announce(&node, session) => Some(error),
                 why = node.failed() => {
                     again = matches!(*why, NodeError::Rebuilt);

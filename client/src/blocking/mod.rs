@@ -11,6 +11,7 @@
 mod changes;
 mod drive;
 mod engram;
+mod maintenance;
 mod many;
 mod recover;
 mod resume;

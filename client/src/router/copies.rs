@@ -34,7 +34,7 @@ impl Preference {
 
 /// The route of each shard.
 pub(super) fn routes(map: &TableMap, preference: &Preference) -> Vec<ShardRoute> {
-    let reads_any = map.options.copies() > 1 && map.generation.0 != 0;
+    let reads_any = map.options.is_replicated() && map.generation.0 != 0;
     let route = |(shard, index): (&ShardEntry, u64)| {
         let node_of = |copy: &ReplicaEntry| &map.nodes[copy.node as usize];
         let chosen = match reads_any {

@@ -6,11 +6,13 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use mneme_proto::control::{
-    CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse, TableRef,
+    CatalogueRequest, CatalogueResponse, CopyRemoval, NodeRequest, NodeResponse, TableRef,
 };
 use mneme_proto::ids::ShardIndex;
+use mneme_proto::moves::RemovedRows;
 use mneme_proto::recovery::Salvaged;
 use mneme_proto::refusal::Refusal;
+use tokio::time::timeout_at;
 
 use super::Table;
 use crate::error::ClientError;
@@ -82,7 +84,7 @@ impl Table {
     /// later. It needs the grant `admin`, and may be repeated after an error.
     ///
     /// A replicated shard is recovered only if no copy of it is intact. The copy that loses least
-    /// is kept, and the others are dropped.
+    /// is kept, which may be one that was removed from its set, and the others are dropped.
     ///
     /// # Errors
     /// [`Refusal::TableState`] for a sealed table, and for shards that only lack memory;
@@ -118,7 +120,12 @@ impl Table {
             other => return Err(crate::cluster::unexpected(&other)),
         };
         let is_listed = |name: &str| nodes.iter().any(|node| node.entry.name == name);
+        let restored = self
+            .use_removed_copies(&router, is_listed, apply, until)
+            .await?;
+        let is_restored = |shard: ShardIndex| restored.iter().any(|found| found.shard == shard);
         let mut report = on_dead_nodes(&router, is_listed);
+        report.shards.retain(|emptied| !is_restored(emptied.shard));
         if apply && !report.shards.is_empty() {
             let table = TableRef::Id(table);
             cached
@@ -127,6 +134,9 @@ impl Table {
             router = cached.refresh(&router, soon()).await?;
         }
         let mut nodes = candidates(&router);
+        for only in nodes.iter_mut().filter_map(|(_, only)| only.as_mut()) {
+            only.retain(|shard| !is_restored(*shard));
+        }
         if router.is_replicated {
             let planned = self.salvage_on(&nodes, false, until).await?;
             let best = best_copies(planned);
@@ -143,9 +153,95 @@ impl Table {
                 .shards
                 .extend(self.salvage_on(&nodes, apply, until).await?);
         }
+        report.shards.extend(restored);
         report.shards.sort_by_key(|shard| shard.shard);
         cached.refresh(&router, soon()).await?;
         Ok(report)
+    }
+
+    /// Finds the shards whose listed copies are lost or damaged, and of which a removed copy has
+    /// more. With `apply` it returns when these are served.
+    async fn use_removed_copies(
+        &self,
+        router: &Router,
+        is_listed: impl Fn(&str) -> bool,
+        apply: bool,
+        until: Instant,
+    ) -> Result<Vec<RecoveredShard>, ClientError> {
+        let mut removed = self.removed_copies(router, until).await?;
+        if removed.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut listed = self.salvage_on(&candidates(router), false, until).await?;
+        listed.extend(on_dead_nodes(router, is_listed).shards);
+        let listed = best_copies(listed);
+        removed.sort_by_key(|(copy, _)| loss(copy));
+        removed.dedup_by_key(|(copy, _)| copy.shard);
+        removed.retain(|(copy, _)| {
+            let best = listed.iter().find(|best| best.shard == copy.shard);
+            best.is_some_and(|best| loss(copy) < loss(best))
+        });
+        let (restored, copies): (Vec<_>, Vec<_>) = removed.into_iter().unzip();
+        if apply && !copies.is_empty() {
+            let (table, cached) = (TableRef::Id(self.id()), self.cached());
+            let request = CatalogueRequest::RestoreRemovedCopies { table, copies };
+            cached.ask(request, until).await?;
+            cached.fetch(until).await?;
+            let has_primary =
+                |now: &Router, copy: &RecoveredShard| now.node(copy.shard.0).is_some();
+            let served = cached.until(|now| restored.iter().all(|copy| has_primary(now, copy)));
+            let why = "a node is still reading a removed copy: see `mneme status`".into();
+            let served = timeout_at(until.into(), served).await;
+            served.map_err(|_| Refusal::Unavailable { why })?;
+        }
+        Ok(restored)
+    }
+
+    /// What live nodes keep of the table's removed copies.
+    async fn removed_copies(
+        &self,
+        router: &Router,
+        until: Instant,
+    ) -> Result<Vec<(RecoveredShard, CopyRemoval)>, ClientError> {
+        let (table, cached, mut found) = (self.id(), self.cached(), Vec::new());
+        if !router.is_replicated {
+            return Ok(found);
+        }
+        let request = CatalogueRequest::ListRemovedCopies {
+            table: TableRef::Id(table),
+        };
+        let mut all = match cached.ask(request, until).await? {
+            CatalogueResponse::RemovedCopies(all) => all,
+            other => return Err(crate::cluster::unexpected(&other)),
+        };
+        all.sort_by_key(|copy| copy.node.node);
+        for copies in all.chunk_by(|a, b| a.node.node == b.node.node) {
+            let route = Arc::new(NodeRoute::of(&copies[0].node, None, Vec::new()));
+            let request = NodeRequest::RemovedRows { table };
+            let kept = match cached.ask_node(&route, &request, until).await? {
+                NodeResponse::RemovedRows(kept) => kept,
+                answer => return Err(unexpected(&route, &answer)),
+            };
+            for RemovedRows { shard, rows, index } in kept {
+                let Some(copy) = copies.iter().find(|copy| copy.shard == shard) else {
+                    continue;
+                };
+                let salvaged = Salvaged {
+                    shard,
+                    why: "its listed copies are lost, and this one was removed before".into(),
+                    rows,
+                    has_files: true,
+                    entries_lost: Some(copy.committed.0.saturating_sub(index.0)),
+                    checkpoint_damaged: false,
+                };
+                let (epoch, node) = (copy.epoch, route.id);
+                found.push((
+                    RecoveredShard::of(&route, salvaged),
+                    CopyRemoval { shard, epoch, node },
+                ));
+            }
+        }
+        Ok(found)
     }
 
     async fn salvage_on(
@@ -203,13 +299,16 @@ fn candidates(router: &Router) -> Vec<Candidate> {
     nodes
 }
 
+/// Orders the copies of each shard by what their recovery loses.
+fn loss(copy: &RecoveredShard) -> (ShardIndex, (bool, bool), u64, Reverse<u64>) {
+    let damage = (copy.is_emptied, copy.checkpoint_damaged);
+    let entries_lost = copy.entries_lost.unwrap_or(u64::MAX);
+    (copy.shard, damage, entries_lost, Reverse(copy.rows))
+}
+
 /// For each shard, the copy whose salvage loses least.
 fn best_copies(mut copies: Vec<RecoveredShard>) -> Vec<RecoveredShard> {
-    copies.sort_by_key(|copy| {
-        let damage = (copy.is_emptied, copy.checkpoint_damaged);
-        let entries_lost = copy.entries_lost.unwrap_or(u64::MAX);
-        (copy.shard, damage, entries_lost, Reverse(copy.rows))
-    });
+    copies.sort_by_key(loss);
     copies.dedup_by_key(|copy| copy.shard);
     copies
 }
@@ -224,7 +323,9 @@ fn on_dead_nodes(router: &Router, is_listed: impl Fn(&str) -> bool) -> RecoveryR
             .replicas
             .iter()
             .map(|copy| (copy, &router.nodes[copy.node as usize]));
-        let nodes: Vec<_> = nodes.take(map.options.copies() as usize).collect();
+        // A table with one copy lists a second only as a stand-in.
+        let members = if router.is_replicated { usize::MAX } else { 1 };
+        let nodes: Vec<_> = nodes.take(members).collect();
         let is_lost = shard.replicas.iter().all(|copy| copy.lost);
         if nodes
             .iter()

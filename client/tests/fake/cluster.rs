@@ -240,6 +240,7 @@ impl Cluster {
             region: None,
             lost: false,
             digest: 0,
+            copy: Default::default(),
         };
         let shards_made = (0..shards).map(|s| ShardEntry {
             epoch: Epoch(1),
@@ -270,6 +271,7 @@ impl Cluster {
             grants: Vec::new(),
             loads: Vec::new(),
             allocated: TableGeneration(0),
+            moves: Default::default(),
             options: Default::default(),
         });
         table

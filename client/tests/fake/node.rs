@@ -557,6 +557,7 @@ impl State {
             | NodeRequest::TcpTicket
             | NodeRequest::Snapshot { .. }
             | NodeRequest::Repository { .. }
+            | NodeRequest::RemovedRows { .. }
             | NodeRequest::Digests { .. } => NodeResponse::Refused(too_new),
             NodeRequest::LocalAccess if self.local.get().is_some() => NodeResponse::LocalAccess {
                 socket: self.local.get().expect("it has one").name.clone(),

@@ -56,6 +56,14 @@ pub(super) fn word(request: &CatalogueRequest) -> &'static str {
         CatalogueRequest::ListCopies => "list_copies",
         CatalogueRequest::ChangeRepository(_) => "change_repositories",
         CatalogueRequest::ListRepositories => "list_repositories",
+        CatalogueRequest::FinishMoves { .. } => "finish_moves",
+        CatalogueRequest::NodeStops { .. } => "node_stops",
+        CatalogueRequest::AnnounceMember { .. } => "announce_member",
+        CatalogueRequest::Maintain(_) => "maintain_the_cluster",
+        CatalogueRequest::ListMoves { .. } => "list_moves",
+        CatalogueRequest::Stoppable { .. } => "check_a_stop",
+        CatalogueRequest::ListRemovedCopies { .. } => "list_removed_copies",
+        CatalogueRequest::RestoreRemovedCopies { .. } => "restore_removed_copies",
     }
 }
 
@@ -78,6 +86,8 @@ pub(super) const fn takes_effect_once(request: &CatalogueRequest) -> bool {
             | CatalogueRequest::RenameNode { .. }
             | CatalogueRequest::ReplaceLostShards { .. }
             | CatalogueRequest::ChangeRepository(_)
+            | CatalogueRequest::Maintain(_)
+            | CatalogueRequest::RestoreRemovedCopies { .. }
             | CatalogueRequest::Revoke(_)
             | CatalogueRequest::Unrevoke { .. }
     )
@@ -112,9 +122,12 @@ enum Rule<'a> {
 fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
     use CatalogueRequest as Ask;
     match request {
-        Ask::Hello | Ask::ListTables | Ask::ListCopies | Ask::Watch { .. } | Ask::Status => {
-            Rule::Anyone
-        }
+        Ask::Hello
+        | Ask::ListTables
+        | Ask::ListCopies
+        | Ask::ListMoves { .. }
+        | Ask::Watch { .. }
+        | Ask::Status => Rule::Anyone,
         Ask::ListRepositories => Rule::Anyone,
         Ask::ChangeRepository(_) => Rule::Admins,
         Ask::Register(registration) => Rule::NodeNamed(&registration.name),
@@ -123,14 +136,18 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         | Ask::Report { node, .. }
         | Ask::ReportPositions { node, .. }
         | Ask::RemoveCopies { node, .. }
+        | Ask::FinishMoves { node, .. }
+        | Ask::NodeStops { node, .. }
         | Ask::TakeGenerations { node, .. }
         | Ask::NodeTables { node, .. } => Rule::Node(*node),
         Ask::CreateTable { .. } => Rule::Clients,
-        Ask::Join { .. } => Rule::Members,
+        Ask::Join { .. } | Ask::AnnounceMember { .. } => Rule::Members,
         Ask::AddMember { .. }
         | Ask::RemoveMember { .. }
         | Ask::RemoveNode { .. }
         | Ask::RenameNode { .. }
+        | Ask::Maintain(_)
+        | Ask::Stoppable { .. }
         | Ask::Members
         | Ask::Answering
         | Ask::Rebuild { .. }
@@ -145,6 +162,8 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         | Ask::RestoreMutable { table }
         | Ask::ReleaseMutable { table }
         | Ask::ReplaceLostShards { table }
+        | Ask::ListRemovedCopies { table }
+        | Ask::RestoreRemovedCopies { table, .. }
         | Ask::SetTable { table, .. }
         | Ask::Grant { table, .. }
         | Ask::Grants { table } => Rule::Table(table, Level::Admin),

@@ -10,22 +10,18 @@ use bytes::Bytes;
 use mneme_net::{Principal, Role};
 use mneme_proto::codec;
 use mneme_proto::control::{
-    CatalogueRequest, CatalogueResponse, ClusterStatus, DiskReport, NodeRegistration, NodeStatus,
-    PoolReport, TableRef,
+    CatalogueRequest, CatalogueResponse, ClusterStatus, NodeStatus, TableRef,
 };
-use mneme_proto::heartbeat::Vitals;
-use mneme_proto::ids::{Incarnation, NodeId, TableId};
+use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use ring::digest::{Context, SHA256};
 
-use crate::limits::MAPS_BYTES;
 use crate::raft::{DiskId, MemberNode};
 use crate::service::access;
 use crate::service::member::{Declined, Member};
 use crate::service::membership::Change;
 use crate::state::State;
 use crate::state::command::{Command, Outcome};
-use crate::state::nodes::check_pools;
 use crate::state::record::{NodeRecord, TableRecord};
 
 pub(super) type Answer = Result<CatalogueResponse, Declined>;
@@ -195,6 +191,7 @@ impl Member {
         }
     }
 
+    #[expect(clippy::too_many_lines, reason = "one arm for each request")]
     async fn decide(self: &Arc<Self>, asked: &Asked<'_>, request: CatalogueRequest) -> Answer {
         use CatalogueRequest as Ask;
         let peer = asked.peer;
@@ -256,6 +253,14 @@ impl Member {
             Ask::Revoke(revocation) => self.revoke(asked, revocation).await,
             Ask::Unrevoke { name } => self.unrevoke(asked, name).await,
             Ask::Revocations => Ok(self.revocations()),
+            Ask::FinishMoves { .. }
+            | Ask::NodeStops { .. }
+            | Ask::AnnounceMember { .. }
+            | Ask::Maintain(_)
+            | Ask::ListMoves { .. }
+            | Ask::Stoppable { .. }
+            | Ask::ListRemovedCopies { .. }
+            | Ask::RestoreRemovedCopies { .. } => self.maintain(asked, request).await,
             change => self.change_table(asked, change).await,
         }
     }
@@ -290,7 +295,10 @@ impl Member {
                 replicas,
                 keep_mutable: true,
             },
-            Ask::SetTable { table, options } => Command::SetTable { table, options },
+            Ask::SetTable { table, options } => {
+                self.check_placeable(&table, &options)?;
+                Command::SetTable { table, options }
+            }
             Ask::Grant {
                 table,
                 principal,
@@ -392,118 +400,6 @@ impl Member {
             members: self.members().into_iter().map(|(_, at)| at).collect(),
             term,
             young,
-        })
-    }
-
-    async fn register(&self, registration: NodeRegistration) -> Answer {
-        self.check_remembered()?;
-        let (name, pools) = (registration.name.clone(), registration.pools.clone());
-        let outcome = self.write(Command::Register(registration)).await?;
-        let Outcome::Registered {
-            node,
-            incarnation,
-            generations,
-            revision,
-        } = outcome
-        else {
-            return Err(unexpected(&outcome));
-        };
-        tracing::info!(%name, %node, %incarnation, "a node registered");
-        let (mut leases, now) = self.leases();
-        leases.hear(node, incarnation, now, pools);
-        Ok(CatalogueResponse::Registered {
-            cluster: self.view.read(|s| s.cluster()).unwrap_or_default(),
-            term: self.view.read(State::term),
-            node,
-            incarnation,
-            first_generation: generations.first,
-            generations: generations.count,
-            revision,
-        })
-    }
-
-    async fn take_generations(&self, node: NodeId, incarnation: Incarnation, count: u32) -> Answer {
-        let command = Command::TakeGenerations {
-            node,
-            incarnation,
-            count,
-        };
-        match self.write(command).await? {
-            Outcome::Generations(block) => Ok(CatalogueResponse::Generations {
-                first: block.first,
-                count: block.count,
-            }),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    /// Renews a node's lease. The preceding quorum round began after the heartbeat arrived, so a
-    /// deposed leader renews no lease.
-    async fn heartbeat(
-        &self,
-        node: NodeId,
-        incarnation: Incarnation,
-        pools: Vec<PoolReport>,
-        disk: DiskReport,
-        vitals: Vitals,
-    ) -> Answer {
-        check_pools(&pools)?;
-        let (assigned, roster) = (vitals.assigned, vitals.roster);
-        let dead = {
-            // Check and record under one lock, so that the next registration sees this renewal.
-            let (mut leases, now) = self.leases();
-            let dead = self.view.read(|state| {
-                let record = state.check_incarnation(node, incarnation)?;
-                Ok::<_, Refusal>(record.entry.dead)
-            })?;
-            if leases.is_condemned(node) {
-                let why = "the node's lease was over: it is being declared dead".into();
-                return Err(Refusal::Unavailable { why }.into());
-            }
-            leases.hear(node, incarnation, now, pools);
-            leases.hear_disk(node, disk);
-            if let Some(counts) = vitals.counts {
-                leases.counts.hear(node, counts);
-            }
-            dead
-        };
-        if dead {
-            let returned = Command::NodeReturned { node, incarnation };
-            self.write(returned).await?;
-            tracing::info!(%node, %incarnation, "a dead node is back");
-        }
-        let members = self.members().into_iter().map(|(_, at)| at).collect();
-        let alive = self.view.read(|state| {
-            state.check_incarnation(node, incarnation)?;
-            Ok::<_, Refusal>(CatalogueResponse::Alive {
-                revision: state.revision(),
-                term: state.term(),
-                revoked: state.revocations().changed,
-                assignments: state.assignments(node, assigned),
-                roster: state.roster(roster),
-                members,
-            })
-        });
-        Ok(alive?)
-    }
-
-    fn node_tables(&self, node: NodeId, after: TableId) -> CatalogueResponse {
-        let mut room = MAPS_BYTES;
-        self.view.read(|state| {
-            let here = state
-                .tables()
-                .filter(|table| table.id > after && table.is_on(node));
-            let maps = here.map(|table| codec::encode(&state.map_on(table, node)).to_vec());
-            // The last map may exceed the budget, so that an answer always holds at least one.
-            let fits = |map: &Vec<u8>| {
-                let fits = room > 0;
-                room = room.saturating_sub(map.len());
-                fits
-            };
-            CatalogueResponse::Maps {
-                revision: state.revision(),
-                maps: maps.take_while(fits).collect(),
-            }
         })
     }
 

@@ -67,9 +67,11 @@ pub fn promotions(state: &State, leases: &Leases, now: Duration) -> Vec<Promotio
                 continue;
             }
             let fit = shard.members().filter(is_fit);
-            if let Some(copy) =
-                fit.min_by_key(|copy| (has_fault(copy), led.get(&copy.node).copied()))
-            {
+            let rank = |copy: &&ReplicaRecord| {
+                let is_draining = state.node(copy.node).is_some_and(|node| node.is_draining);
+                (has_fault(copy), is_draining, led.get(&copy.node).copied())
+            };
+            if let Some(copy) = fit.min_by_key(rank) {
                 *led.entry(copy.node).or_default() += 1;
                 chosen.push(Promotion {
                     shard: ShardId {

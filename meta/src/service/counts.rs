@@ -40,7 +40,7 @@ impl Counts {
 
     /// A table's rows and bytes. For a node that has sent no count yet, its last shard report is
     /// used.
-    fn sum(&self, state: &State, table: &TableRecord) -> (u64, u64) {
+    pub(super) fn sum(&self, state: &State, table: &TableRecord) -> (u64, u64) {
         let (mut rows, mut bytes) = (0_u64, 0_u64);
         let shards = (0..).zip(&table.shards);
         for (index, primary) in shards.filter_map(|(at, s)| Some((at, s.replicas.first()?))) {

@@ -14,6 +14,7 @@ use mneme_proto::schema::TierChoice;
 use crate::limits::{FAILURE_BYTES_MAX, NODE_LEASE, PROMOTED_HEARD_WITHIN};
 use crate::placement::{Target, free_bytes};
 use crate::service::counts::Counts;
+use crate::service::mover::MoveReports;
 use crate::state::State;
 use crate::state::record::NodeRecord;
 
@@ -36,6 +37,7 @@ pub struct Leases {
     /// Nodes that are being declared dead.
     condemned: BTreeSet<NodeId>,
     pub(super) counts: Counts,
+    pub(super) moves: MoveReports,
 }
 
 impl Leases {
@@ -49,6 +51,7 @@ impl Leases {
             replaced: BTreeMap::new(),
             condemned: BTreeSet::new(),
             counts: Counts::default(),
+            moves: MoveReports::default(),
         }
     }
 
@@ -172,6 +175,11 @@ impl Leases {
         (self.since + NODE_LEASE).saturating_sub(now)
     }
 
+    /// How long this member has led.
+    pub(super) fn led_for(&self, now: Duration) -> Duration {
+        now.saturating_sub(self.since)
+    }
+
     /// How long a node has been silent.
     #[must_use]
     pub fn silent(&self, node: NodeId, now: Duration) -> Duration {
@@ -192,7 +200,7 @@ impl Leases {
         heard.map_or(&node.pools, |h| &h.pools)
     }
 
-    /// The nodes that may take shards of a tier: those alive and without a fault.
+    /// The nodes that may take shards of a tier: those alive, without a fault and not drained.
     pub(super) fn targets<'a>(
         &self,
         state: &'a State,
@@ -202,7 +210,7 @@ impl Leases {
         let is_fit = |node| self.is_alive(node, now) && self.fault(node).is_none();
         let fit = state
             .nodes()
-            .filter(|n| !n.entry.dead && is_fit(n.entry.node));
+            .filter(|n| !n.entry.dead && !n.is_draining && is_fit(n.entry.node));
         fit.filter_map(|node| {
             Some(Target {
                 node: node.entry.node,

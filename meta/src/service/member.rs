@@ -26,6 +26,7 @@ use crate::service::controller::control;
 use crate::service::inbox::Inbox;
 use crate::service::leases::Leases;
 use crate::service::membership::{Offers, tend};
+use crate::service::mover::move_copies;
 use crate::service::rebuild::RebuildRecords;
 use crate::service::rounds::Rounds;
 use crate::service::shared_maps::SharedMaps;
@@ -65,6 +66,8 @@ pub struct Member {
     pub(super) removed: watch::Sender<bool>,
     /// Wakes the control loop.
     pub(super) controller: Arc<Notify>,
+    /// Wakes the task that begins moves.
+    pub(super) mover: Arc<Notify>,
     elections: Arc<Elections>,
     store: CatalogueStore,
     inbox: Inbox,
@@ -136,6 +139,7 @@ impl Member {
             offers: Mutex::default(),
             removed: watch::Sender::new(false),
             controller: Arc::default(),
+            mover: Arc::default(),
             clock: setup.clock,
             leases,
             rebuild_records: Mutex::default(),
@@ -144,6 +148,7 @@ impl Member {
         retire(&member);
         tend(Arc::downgrade(&member));
         control(Arc::downgrade(&member), member.controller.clone());
+        move_copies(Arc::downgrade(&member), member.mover.clone());
         Ok(member)
     }
 

@@ -10,8 +10,11 @@ mod counts;
 mod inbox;
 mod leases;
 mod links;
+mod maintenance;
 mod member;
 mod membership;
+mod mover;
+mod nodes;
 mod placing;
 mod rebuild;
 mod repositories;
@@ -216,6 +219,7 @@ impl Catalogue {
         };
         let mut serving = JoinSet::new();
         serving.spawn(member.clone().keep_addresses(options.join.clone()));
+        serving.spawn(member.clone().announce_versions(endpoint.clone()));
         serving.spawn(links::serve(member.clone(), endpoint.clone()));
         serving.spawn(revocations::enforce(member.view.clone(), endpoint.guard()));
         Ok(Self {
@@ -239,6 +243,7 @@ impl Catalogue {
         let ready = async {
             if self.belongs || self.join.is_empty() {
                 self.member.until_ready().await?;
+                self.member.view.read(maintenance::check_version)?;
                 return self.member.check_seeds(&self.endpoint, &self.join).await;
             }
             tokio::select! {
@@ -327,9 +332,20 @@ impl Catalogue {
                 Err(_) => "it was shut down".into(),
             }
         };
+        let view = self.member.view.clone();
+        let outgrown = async move {
+            let mut revisions = view.revisions();
+            loop {
+                if let Err(why) = view.read(maintenance::check_version) {
+                    return Some(why);
+                }
+                revisions.changed().await.ok()?;
+            }
+        };
         async move {
             tokio::select! {
                 why = stopped => why,
+                Some(why) = outgrown => why,
                 Ok(_) = removed.wait_for(|removed| *removed) => was_removed(id),
             }
         }

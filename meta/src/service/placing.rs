@@ -9,7 +9,7 @@ use mneme_proto::schema::{TableSpec, TierChoice};
 use mneme_proto::table_options::{RowSeed, TableOptions};
 
 use crate::limits::UNSIZED_NODES_MAX;
-use crate::placement::{check_tier, place, place_again, refill, too_few_nodes};
+use crate::placement::{check_tier, free_bytes, place, place_again, refill, too_few_nodes};
 use crate::service::access;
 use crate::service::answer::{Answer, unexpected};
 use crate::service::member::{Declined, Member};
@@ -34,7 +34,7 @@ impl Member {
         options.validate().map_err(Refusal::from)?;
         let name = (spec.tenant.clone(), spec.name.clone());
         let (tier, copies) = (spec.tier, options.copies());
-        options.replaced = None;
+        (options.replaced, options.was_replicated) = (None, false);
         options.row_seed.get_or_insert(RowSeed::of_new_table(&spec));
         let turn = self.placing.lock().await;
         let placed = {
@@ -93,6 +93,38 @@ impl Member {
             })
         });
         named.unwrap_or(Refusal::NoNodes)
+    }
+
+    /// Refuses more replicas than there are nodes, and a tier that no node has.
+    pub(super) fn check_placeable(
+        &self,
+        table: &TableRef,
+        options: &[(String, String)],
+    ) -> Result<(), Refusal> {
+        let value = |wanted| options.iter().rfind(|(name, _)| name == wanted);
+        let tier = value(TableOptions::TIER).and_then(|(_, tier)| tier.parse().ok());
+        let copies = value(TableOptions::REPLICAS).and_then(|(_, copies)| copies.parse().ok());
+        let (leases, _) = self.leases();
+        self.view.read(|state| {
+            let table = state.table(table)?;
+            let wanted: (TierChoice, u32) = (
+                tier.unwrap_or(table.spec.tier),
+                copies.unwrap_or(table.options.copies()),
+            );
+            if wanted.0 == table.spec.tier && wanted.1 <= table.options.copies() {
+                return Ok(());
+            }
+            // Nodes that are away count: the moves wait for them.
+            let pools = || state.nodes().map(|node| leases.pools(node));
+            check_tier(wanted.0, pools())?;
+            let fit = pools()
+                .filter_map(|pools| free_bytes(pools, wanted.0))
+                .count();
+            match fit < wanted.1 as usize {
+                true => Err(too_few_nodes(wanted.1, fit).into()),
+                false => Ok(()),
+            }
+        })
     }
 
     /// Live nodes for the shards of a table that are on dead ones.

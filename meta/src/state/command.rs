@@ -8,8 +8,11 @@
 use mneme_proto::control::{CopyRemoval, NodeRegistration, SealedReplica, ShardReport, TableRef};
 use mneme_proto::grant::Level;
 use mneme_proto::ids::{
-    ClusterId, Generation, Incarnation, NodeId, Revision, ShardIndex, TableGeneration, TableId,
+    ClusterId, Epoch, Generation, Incarnation, NodeId, Revision, ShardId, ShardIndex,
+    TableGeneration, TableId,
 };
+use mneme_proto::maintenance::{Maintenance, Versions};
+use mneme_proto::moves::FinishedMove;
 use mneme_proto::recovery::CopyPosition;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::repository::RepositoryChange;
@@ -19,6 +22,8 @@ use mneme_proto::table_options::TableOptions;
 use serde::{Deserialize, Serialize};
 
 use crate::state::fail_over::Promotion;
+use crate::state::maintenance::Announcer;
+use crate::state::moves::MovePlan;
 use crate::state::rebuild::Rebuilt;
 use crate::state::replica_set::SetChange;
 use crate::state::stored_spec;
@@ -246,6 +251,47 @@ pub enum Command {
     },
     /// Adds or removes a repository, or changes a grant on it.
     ChangeRepository(RepositoryChange),
+    /// Begins moves in the sets that are still in these epochs.
+    StartMoves(Vec<(ShardId, Epoch, MovePlan)>),
+    /// A primary or a joiner ends moves.
+    FinishMoves {
+        /// Its node, and its running process.
+        by: (NodeId, Incarnation),
+        /// The table.
+        table: TableId,
+        /// The moves.
+        moves: Vec<FinishedMove>,
+    },
+    /// Gives up the moves of these epochs.
+    CancelMoves(Vec<(ShardId, Epoch)>),
+    /// Makes removed copies the only members of their sets.
+    RestoreRemoved {
+        /// The table.
+        table: TableRef,
+        /// The copies.
+        copies: Vec<CopyRemoval>,
+    },
+    /// A process has stopped serving mutable rows for good.
+    NodeStopped {
+        /// Which node.
+        node: NodeId,
+        /// The process.
+        incarnation: Incarnation,
+    },
+    /// Begins or ends an operator's task.
+    Maintain {
+        /// What changes.
+        change: Maintenance,
+        /// The members of the catalogue.
+        members: Vec<u64>,
+    },
+    /// Records the versions that a process speaks.
+    Announce {
+        /// The process.
+        who: Announcer,
+        /// Its versions.
+        versions: Versions,
+    },
 }
 
 /// What applying a command answers.

@@ -151,21 +151,19 @@ impl State {
             for (index, set) in sets {
                 table.shards[index].replicas = set;
                 table.shards[index].begin();
+                table.changes.removed.remove(&ShardIndex(index as u32));
             }
         });
     }
 
     /// The node of this name, which must be dead.
     pub(super) fn dead_node_named(&self, name: &str) -> Result<NodeId, Refusal> {
-        let refused = |why: &str| Refusal::Schema {
-            field: format!("node '{name}'"),
-            why: why.into(),
-        };
-        let found = self.node_named(name);
-        let found = found.ok_or_else(|| refused("there is none: see `mneme node list`"))?;
+        let found = self.existing_node(name)?;
         if !found.entry.dead {
-            let why = "it is not dead: stop it, and wait until `mneme node list` shows that";
-            return Err(refused(why));
+            return Err(Refusal::Schema {
+                field: format!("node '{name}'"),
+                why: "it is not dead: stop it, and wait until `mneme node list` shows that".into(),
+            });
         }
         Ok(found.entry.node)
     }
@@ -203,8 +201,8 @@ impl State {
             .retain(|_, node| !node.removed || node.shards > 0);
     }
 
-    /// Applies a change that may add or remove replicas of a table, and notifies the nodes that had
-    /// a replica before or have one afterwards.
+    /// Applies a change that may add or remove replicas of a table, and notifies the nodes that
+    /// followed the table before or must do so afterwards.
     pub(super) fn reshape(&mut self, id: TableId, change: impl FnOnce(&mut TableRecord)) {
         let table = self.tables.get_mut(&id).expect("its caller found it");
         let mut count = |table: &TableRecord, by| {
@@ -213,16 +211,17 @@ impl State {
                 node.and_modify(|node| node.shards = node.shards.saturating_add_signed(by));
             }
         };
-        let mut nodes = table.nodes();
+        let mut nodes = table.followers();
         count(table, -1);
         change(table);
         if table.loads.is_empty() {
             let sets = table.shards.iter_mut().map(|shard| &mut shard.replicas);
             sets.for_each(|set| set.retain(|replica| !replica.stand_in));
         }
+        table.forget_finished_changes();
         table.count();
         count(table, 1);
-        nodes.append(&mut table.nodes());
+        nodes.append(&mut table.followers());
         self.note_to(nodes, Change::Table(id));
         self.forget_removed();
     }

@@ -1,13 +1,13 @@
 //! Fail-over: the end of a primary, the promotion of the next, and the removal of copies.
 //!
 //! When the primary of a set with several copies dies, restarts or loses its copy, the set has a
-//! [`Vacancy`] until the controller promotes a copy. A promotion removes nobody: only a primary
-//! removes copies, because only it knows what they hold (I-1).
+//! [`Vacancy`] until the controller promotes a copy. A promotion removes nobody: a copy that
+//! has not failed leaves a short set only at its primary's request (I-1).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mneme_proto::control::{Change, CopyRemoval, TableCopies, TableRef};
-use mneme_proto::ids::{Epoch, Incarnation, NodeId, ShardId, TableId};
+use mneme_proto::ids::{Epoch, Incarnation, NodeId, ShardId, ShardIndex, TableId};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use serde::{Deserialize, Serialize};
@@ -51,7 +51,9 @@ impl State {
         self.is_live(copy) && copy.region(MUTABLE).is_some()
     }
 
-    pub(super) fn is_live(&self, copy: &ReplicaRecord) -> bool {
+    /// Whether a copy is held by a node that is not dead.
+    #[must_use]
+    pub fn is_live(&self, copy: &ReplicaRecord) -> bool {
         !copy.gone && !self.is_dead(copy.node)
     }
 
@@ -137,8 +139,11 @@ impl State {
             self.reshape(table, |record| {
                 for (index, nodes) in leaving {
                     let shard = &mut record.shards[index];
-                    shard.replicas.retain(|copy| !nodes.contains(&copy.node));
                     shard.epoch.0 += 1;
+                    let removed = shard.replicas.extract_if(.., |r| nodes.contains(&r.node));
+                    for copy in Vec::from_iter(removed) {
+                        record.note_removed(ShardIndex(index as u32), &copy);
+                    }
                 }
             });
         }

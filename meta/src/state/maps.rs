@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use mneme_proto::control::TableSummary;
 use mneme_proto::ids::NodeId;
 use mneme_proto::map::{NodeEntry, ReplicaEntry, ReplicaRole, ShardEntry, TableMap};
+use mneme_proto::moves::MapMoves;
 
 use crate::state::State;
 use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
@@ -22,10 +23,17 @@ impl State {
     /// the nodes of all other shards, which the node records for rebuilding a lost catalogue.
     #[must_use]
     pub fn map_on(&self, table: &TableRecord, node: NodeId) -> TableMap {
+        let mut map = self.map_of(table, Some(node));
+        let is_named = map.nodes.iter().any(|entry| entry.node == node);
+        if !is_named && table.is_followed_by(node) {
+            // A node recognises its record of a table by its own entry.
+            map.nodes.push(self.nodes[&node].entry.clone());
+        }
         TableMap {
             grants: table.grants(),
             loads: table.loads.iter().copied().collect(),
-            ..self.map_of(table, Some(node))
+            moves: self.moves_on(table, node),
+            ..map
         }
     }
 
@@ -48,6 +56,7 @@ impl State {
                 .filter(|_| told && !replica.gone)
                 .cloned(),
             lost: replica.gone,
+            copy: replica.copy,
             digest: replica
                 .contents
                 .get(&table.generation)
@@ -92,6 +101,7 @@ impl State {
             loads: Vec::new(),
             allocated: table.allocated,
             options: table.options.clone(),
+            moves: MapMoves::default(),
         }
     }
 

@@ -2,9 +2,9 @@
 //!
 //! `apply` is a pure function of state and command: ordered maps, no clock, no randomness, so
 //! every member that applies the same log holds the same state bit for bit. A refused command
-//! changes nothing, and the revision moves exactly when the state does, log positions apart.
-//! Numbers of nodes, tables,
-//! incarnations and generations only grow: none is ever given twice (I-6).
+//! changes nothing, and the revision moves exactly when the state does, log positions and versions
+//! apart. Numbers of nodes, tables, incarnations and generations only grow: none is ever given
+//! twice (I-6).
 
 pub mod command;
 pub mod compact;
@@ -14,12 +14,15 @@ pub mod events;
 pub mod fail_over;
 mod feeds;
 mod grants;
+pub mod maintenance;
 mod maps;
+pub mod moves;
 pub(crate) mod nodes;
 mod positions;
 mod publish;
 pub mod rebuild;
 pub mod record;
+mod removed;
 mod replaced;
 pub mod replica_set;
 mod report;
@@ -42,6 +45,7 @@ use crate::state::command::{Command, Outcome};
 use crate::state::compact::Shared;
 use crate::state::events::{Events, Since};
 use crate::state::feeds::Feeds;
+use crate::state::maintenance::Upkeep;
 use crate::state::record::{NodeRecord, TableRecord};
 
 /// The last number given out of each kind (I-6).
@@ -91,6 +95,8 @@ pub struct State {
     revocations: Revocations,
     #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
     repositories: Vec<Repository>,
+    #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
+    upkeep: Upkeep,
     #[serde(skip)]
     feeds: Feeds,
 }
@@ -101,6 +107,7 @@ impl State {
         self.decide(command).unwrap_or_else(Outcome::Refused)
     }
 
+    #[expect(clippy::too_many_lines, reason = "one arm for each command")]
     fn decide(&mut self, command: Command) -> Result<Outcome, Refusal> {
         match command {
             Command::Found { cluster } => Ok(self.found(cluster)),
@@ -165,6 +172,13 @@ impl State {
             Command::MoveShards { table, moves } => self.move_shards(table, &moves),
             Command::ReleasePrevious { table } => self.release_previous(&table),
             Command::RemoveNode { name } => self.remove_node(&name),
+            Command::StartMoves(plans) => Ok(self.start_moves(&plans)),
+            Command::FinishMoves { by, table, moves } => self.finish_moves(by, table, &moves),
+            Command::CancelMoves(moves) => Ok(self.cancel_moves(&moves)),
+            Command::RestoreRemoved { table, copies } => self.restore_removed(&table, &copies),
+            Command::NodeStopped { node, incarnation } => self.node_stopped(node, incarnation),
+            Command::Maintain { change, members } => self.maintain(change, &members),
+            Command::Announce { who, versions } => self.announce(who, versions),
             Command::Once {
                 caller,
                 number,
@@ -217,7 +231,7 @@ impl State {
     /// Notes a change at the current revision, for clients and for the nodes that it is about.
     fn note(&mut self, change: Change) {
         let nodes = match change {
-            Change::Table(id) | Change::Dropped(id) => self.tables.get(&id).map(|t| t.nodes()),
+            Change::Table(id) | Change::Dropped(id) => self.tables.get(&id).map(|t| t.followers()),
             Change::Node(node) => {
                 self.feeds.restart(node, self.revision);
                 self.tell_peers(node);
@@ -278,6 +292,14 @@ impl State {
     #[must_use]
     pub fn node_named(&self, name: &str) -> Option<&NodeRecord> {
         self.nodes().find(|node| node.entry.name == name)
+    }
+
+    /// The node of this name, or a refusal that says where the names are listed.
+    fn existing_node(&self, name: &str) -> Result<&NodeRecord, Refusal> {
+        self.node_named(name).ok_or_else(|| Refusal::Schema {
+            field: format!("node '{name}'"),
+            why: "there is none: see `mneme node list`".into(),
+        })
     }
 
     /// A node.

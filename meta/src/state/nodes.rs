@@ -47,6 +47,7 @@ impl State {
             });
         }
         let (known, shards) = (last.map(|n| n.entry.node), last.map_or(0, |n| n.shards));
+        let is_draining = last.is_some_and(|n| n.is_draining);
         if known.is_none() && self.nodes.len() == NODES_MAX {
             return Err(Refusal::Limit {
                 what: "nodes".into(),
@@ -64,24 +65,21 @@ impl State {
         let incarnation = self.given.incarnation;
         let generations = self.give_generations(GENERATIONS_AT_REGISTRATION);
         let held = by_shard(node.held);
-        self.nodes.insert(
-            id,
-            NodeRecord {
-                entry: NodeEntry {
-                    node: id,
-                    incarnation,
-                    name: node.name,
-                    address: node.address,
-                    domain: node.domain,
-                    dead: false,
-                    media: node.media,
-                },
-                pools: node.pools,
-                generations_from: generations.first,
-                shards,
-                removed: false,
-            },
-        );
+        let entry = NodeEntry {
+            node: id,
+            incarnation,
+            name: node.name,
+            address: node.address,
+            domain: node.domain,
+            dead: false,
+            media: node.media,
+        };
+        let record = NodeRecord {
+            shards,
+            is_draining,
+            ..NodeRecord::new(entry, node.pools, generations.first)
+        };
+        self.nodes.insert(id, record);
         self.note(Change::Node(id));
         self.rejoin_tables(id, incarnation, &held, keeps_previous);
         Ok(Outcome::Registered {
@@ -134,8 +132,23 @@ impl State {
         node: NodeId,
         incarnation: Incarnation,
     ) -> Result<Outcome, Refusal> {
-        self.check_incarnation(node, incarnation)?;
+        if self.check_incarnation(node, incarnation)?.has_stopped {
+            let why = "the node's process has said that it stops".into();
+            return Err(Refusal::Unavailable { why });
+        }
         self.set_dead(node, false);
+        Ok(self.done())
+    }
+
+    /// Marks a node dead whose process has ended its own lease and those of its readers, so that
+    /// other copies are promoted without waiting (I-3).
+    pub(super) fn node_stopped(
+        &mut self,
+        node: NodeId,
+        incarnation: Incarnation,
+    ) -> Result<Outcome, Refusal> {
+        self.node_died(node, incarnation)?;
+        self.nodes.entry(node).and_modify(|n| n.has_stopped = true);
         Ok(self.done())
     }
 

@@ -262,6 +262,8 @@ impl TableRecord {
                 shard.epoch.0 += 1;
             }
         }
+        let took_pushes = self.takes_pushes();
+        self.changes.removed.clear();
         let whole = self.generation != MUTABLE && !self.shards.iter().any(ShardRecord::is_lost);
         self.previous = if whole { self.generation } else { MUTABLE };
         self.generation = generation;
@@ -273,6 +275,9 @@ impl TableRecord {
             let replica = shard
                 .replica_mut(node)
                 .expect("check_named found every named replica");
+            if took_pushes {
+                replica.lacks_mutable = replica.gone;
+            }
             let has_previous = !std::mem::take(&mut replica.gone) && previous != MUTABLE;
             replica.failed = None;
             replica

@@ -29,6 +29,7 @@ use crate::limits::TERM_NUMBERS_BITS;
 use crate::state::command::Outcome;
 use crate::state::events::Events;
 use crate::state::feeds::Feeds;
+use crate::state::moves::SetChanges;
 use crate::state::record::{
     Contents, MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord, Tally, Vacancy,
 };
@@ -100,6 +101,7 @@ impl State {
             answered: std::mem::take(&mut self.answered),
             repositories: std::mem::take(&mut self.repositories),
             events: Events::from(revision),
+            upkeep: std::mem::take(&mut self.upkeep),
             feeds: Feeds::default(),
             term: rebuilt.term,
             revocations: Revocations {
@@ -242,12 +244,15 @@ impl<'a> Sources<'a> {
             !self.answered.contains_key(&node.node)
                 || self.records.contains_key(&(record.table, node.node))
         };
-        if record.options.copies() == 1 {
-            return record.nodes.iter().all(may_have);
-        }
         record.shards.iter().all(|shard| {
-            let mut copies = shard.replicas.iter();
-            copies.any(|copy| may_have(&record.nodes[copy.node as usize]))
+            let mut nodes = shard
+                .replicas
+                .iter()
+                .map(|copy| &record.nodes[copy.node as usize]);
+            match record.options.is_replicated() {
+                true => nodes.any(may_have),
+                false => nodes.all(may_have),
+            }
         })
     }
 
@@ -255,29 +260,6 @@ impl<'a> Sources<'a> {
     fn has_answered(&self, shard: &ShardRecord) -> bool {
         let mut copies = shard.members().filter(|copy| !copy.gone);
         copies.any(|copy| self.answered.contains_key(&copy.node))
-    }
-
-    /// The id of a shard's copies that are not gone; they were created together. A record has the
-    /// id of its own node's copy only, and a copy that is gone may have been given another.
-    fn copy_id(&self, newest: &records::TableRecord, index: ShardIndex) -> Epoch {
-        let (at, table) = (index.0 as usize, newest.table);
-        if newest.options.copies() == 1 {
-            return newest.shards[at].began;
-        }
-        let all = self
-            .records
-            .range((table, NodeId(0))..=(table, NodeId(u64::MAX)));
-        let ids = all.filter_map(|((_, node), record)| {
-            let shard = record.shards.get(at)?;
-            let is_own = |r: &&records::ReplicaRecord| record.nodes[r.node as usize].node == *node;
-            let copy = shard
-                .replicas
-                .iter()
-                .find(is_own)
-                .or(shard.replicas.first())?;
-            (!copy.lost).then_some(shard.began)
-        });
-        ids.max().unwrap_or(newest.shards[at].began)
     }
 
     /// Makes the running copy with the highest index the primary of a set of several. If no copy is
@@ -311,11 +293,13 @@ impl<'a> Sources<'a> {
         let loads = self.loads(record);
         let shards = record.shards.iter().zip(0..).map(|(shard, index)| {
             let index = ShardIndex(index);
-            let began = self.copy_id(record, index);
             let replicas = shard.replicas.iter().enumerate().map(|(at, replica)| {
                 let node = &record.nodes[replica.node as usize];
+                // Records of releases up to 0.2.0 have one id for the shard.
+                let began = Some(Epoch(replica.copy.0)).filter(|id| id.0 > 0);
+                let began = began.unwrap_or(shard.began);
                 let mut rebuilt = self.replica(record, (index, began), replica, node, previous);
-                rebuilt.stand_in = record.options.copies() == 1 && at > 0 && replica.lost;
+                rebuilt.stand_in = !record.options.is_replicated() && at > 0 && replica.lost;
                 for &load in &loads {
                     let digest = self.digest(node.node, record.table, index, load);
                     let (region, digest) = (None, digest.unwrap_or_default());
@@ -352,6 +336,7 @@ impl<'a> Sources<'a> {
                 .map(|grant| (grant.principal.clone(), grant.level))
                 .collect(),
             options: record.options.clone(),
+            changes: SetChanges::default(),
         };
         table.count();
         table
@@ -392,9 +377,9 @@ impl<'a> Sources<'a> {
             let holds = |r: &records::ReplicaRecord| {
                 holds(ShardIndex(index), record.nodes[r.node as usize].node)
             };
-            match record.options.copies() {
-                1 => replicas.all(holds),
-                _ => replicas.any(holds),
+            match record.options.is_replicated() {
+                true => replicas.any(holds),
+                false => replicas.all(holds),
             }
         });
         if whole { record.previous } else { MUTABLE }
@@ -431,7 +416,7 @@ impl<'a> Sources<'a> {
             last_life.unwrap_or(replica.incarnation),
             CopyId(copy.0),
         );
-        let is_replicated = table.options.copies() > 1;
+        let is_replicated = table.options.is_replicated();
         let known = self.positions.get(&(node.node, table.table, index));
         if let Some(known) = known.filter(|known| is_replicated && known.began == copy) {
             rebuilt.position = known.position;
@@ -464,6 +449,10 @@ impl<'a> Sources<'a> {
             replica.lost || (answered.is_some() && !kept)
         };
         rebuilt.gone = lost;
+        let held = self.held.get(&(node.node, table.table, index));
+        let is_mutable = |held: &&Held| matches!(held, Held::Untouched | Held::Rows { .. });
+        rebuilt.lacks_mutable =
+            answered.is_some() && !held.is_some_and(|h| h.iter().any(is_mutable));
         rebuilt
     }
 
@@ -475,22 +464,19 @@ impl<'a> Sources<'a> {
 
     /// All nodes: those that answered, and those that only other nodes' records name.
     fn nodes(&self) -> (Vec<NodeRecord>, Vec<PlannedNode>) {
-        let answered = self.answered.values().map(|node| NodeRecord {
-            entry: node.entry.clone(),
-            pools: node.pools.clone(),
-            generations_from: node.generations_from,
-            shards: 0,
-            removed: false,
+        let answered = self.answered.values().map(|node| {
+            NodeRecord::new(
+                node.entry.clone(),
+                node.pools.clone(),
+                node.generations_from,
+            )
         });
-        let missing = self.missing.values().map(|entry| NodeRecord {
-            entry: NodeEntry {
+        let missing = self.missing.values().map(|entry| {
+            let entry = NodeEntry {
                 dead: true,
                 ..entry.clone()
-            },
-            pools: Vec::new(),
-            generations_from: Generation(0),
-            shards: 0,
-            removed: false,
+            };
+            NodeRecord::new(entry, Vec::new(), Generation(0))
         });
         let nodes: Vec<_> = answered.chain(missing).collect();
         let planned = |node: &NodeRecord| PlannedNode {

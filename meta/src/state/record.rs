@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mneme_proto::control::PoolReport;
 use mneme_proto::grant::{Grant, Level};
 use mneme_proto::ids::{CopyId, Epoch, Generation, Incarnation, NodeId, TableGeneration, TableId};
+use mneme_proto::maintenance::Versions;
 use mneme_proto::map::{Descriptor, NodeEntry, TableState};
 use mneme_proto::recovery::LogPosition;
 use mneme_proto::refusal::Refusal;
@@ -16,6 +17,7 @@ use mneme_proto::table_options::TableOptions;
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::state::compact::FewMap;
+use crate::state::moves::SetChanges;
 use crate::state::stored_spec;
 
 /// The generation number that denotes a table's mutable contents.
@@ -36,6 +38,15 @@ pub struct NodeRecord {
     /// An operator removed it. Its record stays for as long as maps name it.
     #[serde(deserialize_with = "mneme_proto::since::version::<3, _, _>")]
     pub removed: bool,
+    /// Its copies are moved to other nodes, and it gets no new ones.
+    #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
+    pub is_draining: bool,
+    /// Its process has said that it stops, so it is never alive again.
+    #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
+    pub has_stopped: bool,
+    /// The versions that its process speaks.
+    #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
+    pub versions: Versions,
 }
 
 /// What one replica holds of one table generation.
@@ -75,6 +86,9 @@ pub struct ReplicaRecord {
     /// dead. A load up to this one may have gone on without the node.
     #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
     pub loads_missed: TableGeneration,
+    /// Whether a sealed copy is known to lack the mutable rows that the first version replaced.
+    #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
+    pub lacks_mutable: bool,
 }
 
 /// The state of a replica set between the end of a primary and the promotion of the next.
@@ -186,6 +200,26 @@ pub struct TableRecord {
     /// The table's settings beside the spec.
     #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
     pub options: TableOptions,
+    /// The changes that are under way in its replica sets.
+    #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
+    pub changes: SetChanges,
+}
+
+impl NodeRecord {
+    /// A node that holds no shards yet.
+    #[must_use]
+    pub fn new(entry: NodeEntry, pools: Vec<PoolReport>, generations_from: Generation) -> Self {
+        Self {
+            entry,
+            pools,
+            generations_from,
+            shards: 0,
+            removed: false,
+            is_draining: false,
+            has_stopped: false,
+            versions: Versions::default(),
+        }
+    }
 }
 
 impl ReplicaRecord {
@@ -200,6 +234,7 @@ impl ReplicaRecord {
             stand_in: false,
             position: LogPosition::default(),
             loads_missed: MUTABLE,
+            lacks_mutable: false,
         }
     }
 
@@ -329,10 +364,10 @@ impl TableRecord {
         self.generation == MUTABLE && !self.loading
     }
 
-    /// Whether the table was created with more than one copy of each shard.
+    /// Whether a replica set of the table may have several copies.
     #[must_use]
     pub fn is_replicated(&self) -> bool {
-        self.options.copies() > 1
+        self.options.is_replicated()
     }
 
     /// Refuses what would destroy rows of a protected table; `what` completes "it cannot be".

@@ -77,10 +77,9 @@ impl TableRecord {
         self.made = true;
         for shard in &mut self.shards {
             shard.epoch.0 += 1;
-            // An empty copy must not pass for a whole one (I-1). A copy that lost its rows before
-            // the publish has a later id than the others.
-            let first_id = shard.members().map(|copy| copy.copy).min();
-            let has_rows = |copy: &ReplicaRecord| Some(copy.copy) == first_id;
+            // An empty copy must not pass for a whole one (I-1).
+            let all_lack = shard.members().all(|copy| copy.lacks_mutable);
+            let has_rows = |copy: &ReplicaRecord| !copy.lacks_mutable || all_lack;
             let has_whole = shard.members().any(|copy| has_rows(copy) && !copy.gone);
             for replica in shard.replicas.iter_mut().filter(|r| !r.stand_in) {
                 // The copy has rows from here on: a node that restarts without them has lost them.

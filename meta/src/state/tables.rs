@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mneme_proto::control::{Change, TableRef};
 use mneme_proto::grant::Level;
-use mneme_proto::ids::{NodeId, TableGeneration, TableId};
+use mneme_proto::ids::{Generation, NodeId, TableGeneration, TableId};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, SchemaError, TableSpec};
@@ -13,6 +13,7 @@ use mneme_proto::table_options::TableOptions;
 use crate::limits::{CREATES_KEPT, LOADS_OPEN_MAX, SHARDS_TOTAL_MAX, TABLES_MAX};
 use crate::state::command::{Candidate, Move, Outcome};
 use crate::state::even_placement::{NodeLoad, place, shards_default};
+use crate::state::moves::SetChanges;
 use crate::state::record::{MUTABLE, ShardRecord, TableRecord, Tally};
 use crate::state::{Creation, State};
 
@@ -80,6 +81,7 @@ impl State {
             tally: Tally::default(),
             grants: creator.iter().map(|c| (c.clone(), Level::Admin)).collect(),
             options,
+            changes: SetChanges::default(),
         };
         record.count();
         self.tables.insert(id, record.into());
@@ -215,6 +217,7 @@ impl State {
             (record.generation, record.previous) = (MUTABLE, MUTABLE);
             record.loads.clear();
             record.options.replaced = None;
+            record.changes.removed.clear();
             record.shards.iter_mut().for_each(ShardRecord::begin);
         });
         Ok(self.table_outcome(id))
@@ -229,33 +232,46 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
         let (mut spec, mut settings) = (record.spec.clone(), record.options.clone());
+        let mut regions_from = record.changes.regions_from;
         for (name, value) in options {
-            if name == Durability::OPTION {
-                spec.durability = value.parse()?;
-                continue;
-            }
-            if name == "rdma_reads" {
-                spec.rdma_reads =
-                    mneme_proto::words::parse("rdma_reads", &value.to_lowercase(), &[true, false])?;
-                continue;
-            }
-            if spec.limits.set(name, value)? || settings.set(name, value)? {
-                continue;
-            }
-            spec.optimizer.set(name, value)?;
-            if name != "lr" {
-                let why = "it is fixed since the table was made; only lr can be changed";
-                return Err(SchemaError::new(name, why).into());
+            let flag = || mneme_proto::words::parse(name, &value.to_lowercase(), &[true, false]);
+            match name.as_str() {
+                Durability::OPTION => spec.durability = value.parse()?,
+                TableOptions::TIER => spec.tier = value.parse()?,
+                TableOptions::RELOCATE => {
+                    regions_from = Generation(u64::from(flag()?) * (self.given.generation.0 + 1));
+                }
+                "rdma_reads" => spec.rdma_reads = flag()?,
+                _ if spec.limits.set(name, value)? || settings.set(name, value)? => {}
+                _ => {
+                    spec.optimizer.set(name, value)?;
+                    if name != "lr" {
+                        let why = "it is fixed since the table was made; only lr can be changed";
+                        return Err(SchemaError::new(name, why).into());
+                    }
+                }
             }
         }
         spec.validate()?;
         settings.validate()?;
-        let id = record.id;
-        if spec != record.spec || settings != record.options {
+        // A joiner is made for one durability and one tier.
+        let ends_moves = (spec.durability, spec.tier, settings.copies())
+            != (
+                record.spec.durability,
+                record.spec.tier,
+                record.options.copies(),
+            );
+        let is_relocated = regions_from != record.changes.regions_from;
+        if spec != record.spec || settings != record.options || is_relocated {
+            let id = record.id;
             self.advance();
-            let record = self.tables.get_mut(&id).expect("it was found above");
-            (record.spec, record.options) = (spec, settings);
-            self.note(Change::Table(id));
+            self.reshape(id, |record| {
+                (record.spec, record.options) = (spec, settings);
+                record.changes.regions_from = regions_from;
+                if ends_moves {
+                    record.end_moves();
+                }
+            });
         }
         Ok(self.done())
     }

@@ -70,18 +70,22 @@ impl UdpPoller for Drain {
     }
 }
 
-/// Makes `sends`, each a port, a packet size and a length, and checks that the accepted packets
-/// leave unchanged and in order. Returns the packets of each system call: those that were made at
-/// once, and those after the runtime has run.
+/// Makes `sends`, each a peer, a packet size and a length, and checks that the accepted packets
+/// leave unchanged and in order. A peer's high byte is its connection, and its low byte its port.
+/// Returns the packets of each system call: those that were made at once, and those after the
+/// runtime has run.
 async fn send(is_full: bool, sends: &[(u16, usize, usize)]) -> (Vec<usize>, Vec<usize>) {
     let socket = Arc::new(Recorder::default());
     socket.is_full.store(is_full, Ordering::Relaxed);
     let (sender, mut accepted) = (BatchSender::new(socket.clone(), Handle::current()), vec![]);
-    for (number, &(port, size, bytes)) in sends.iter().enumerate() {
+    for (number, &(peer, size, bytes)) in sends.iter().enumerate() {
+        let [connection, port] = peer.to_be_bytes();
+        let mut contents = vec![number as u8; bytes];
+        contents[1..=CONNECTION_ID_BYTES].fill(connection);
         let transmit = Transmit {
-            destination: ([127, 0, 0, 1], port).into(),
+            destination: ([127, 0, 0, 1], port.into()).into(),
             ecn: None,
-            contents: &vec![number as u8; bytes],
+            contents: &contents,
             segment_size: (bytes > size).then_some(size),
             src_ip: None,
         };
@@ -105,7 +109,7 @@ async fn send(is_full: bool, sends: &[(u16, usize, usize)]) -> (Vec<usize>, Vec<
 async fn full_sends_are_joined_up_to_the_limits_of_the_kernel() {
     let full = (1, PACKET, FULL);
     assert_eq!(send(false, &[full; 5]).await, (vec![40], vec![10]));
-    let with_tail = [full, full, (1, PACKET, 7), full, (1, PACKET, 2 * PACKET)];
+    let with_tail = [full, full, (1, PACKET, 30), full, (1, PACKET, 2 * PACKET)];
     assert_eq!(send(false, &with_tail).await, (vec![21, 12], vec![]));
     assert_eq!(send(false, &[(1, 100, 1000); 6]).await, (vec![60], vec![]));
 }
@@ -117,10 +121,11 @@ async fn small_sends_and_those_of_large_packets_are_never_held() {
 }
 
 #[tokio::test]
-async fn another_destination_or_packet_size_ends_a_batch() {
+async fn another_destination_connection_or_packet_size_ends_a_batch() {
     let full = (1, PACKET, FULL);
     for (other, packets) in [
-        ((2, PACKET, 7), 1),
+        ((2, PACKET, 30), 1),
+        ((0x101, PACKET, 30), 1),
         ((1, 1200, 2400), 2),
         ((1, 4000, 4000), 1),
     ] {
@@ -132,6 +137,6 @@ async fn another_destination_or_packet_size_ends_a_batch() {
 async fn a_batch_waits_for_room_and_holds_back_later_sends() {
     let full = (1, PACKET, FULL);
     assert_eq!(send(true, &[full; 6]).await, (vec![], vec![40]));
-    let sends = [full, (1, PACKET, 7), full];
+    let sends = [full, (1, PACKET, 30), full];
     assert_eq!(send(true, &sends).await, (vec![], vec![11]));
 }

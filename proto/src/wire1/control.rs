@@ -57,6 +57,9 @@ frozen! {
         Today::RenameNode { .. } | Today::ReplaceLostShards { .. } => None,
         Today::RemoveCopies { .. } | Today::ListCopies => None,
         Today::ChangeRepository(_) | Today::ListRepositories => None,
+        Today::FinishMoves { .. } | Today::NodeStops { .. } | Today::AnnounceMember { .. } => None,
+        Today::Maintain(_) | Today::ListMoves { .. } | Today::Stoppable { .. } => None,
+        Today::ListRemovedCopies { .. } | Today::RestoreRemovedCopies { .. } => None,
     }
 
     enum CatalogueResponse = control::CatalogueResponse {
@@ -90,6 +93,7 @@ frozen! {
         Today::Revocations(_) => None,
         Today::NodeState(_) | Today::Copies(_) => None,
         Today::Repositories(_) => None,
+        Today::Maintenance(_) | Today::StopObstacles(_) | Today::RemovedCopies(_) => None,
     }
 
     enum TableRef = control::TableRef {
@@ -215,6 +219,7 @@ frozen! {
         Today::ResolveSequence { .. } | Today::RefreshTable { .. } => None,
         Today::PoolAccess | Today::PoolRenew { .. } | Today::PoolAttach { .. } => None,
         Today::Inspect { .. } | Today::Salvage { .. } | Today::Digests { .. } => None,
+        Today::RemovedRows { .. } => None,
         Today::TcpTicket => None,
         Today::Snapshot { .. } | Today::Repository { .. } => None,
     }
@@ -235,6 +240,7 @@ frozen! {
         Today::Rdma(_) | Today::Replaced(_) => None,
         Today::Resolved { .. } => None,
         Today::Inspected(_) | Today::Salvaged(_) | Today::Digests(_) => None,
+        Today::RemovedRows(_) => None,
         Today::TcpTicket { .. } => None,
         Today::Snapshot(_) | Today::Repository(_) => None,
     }

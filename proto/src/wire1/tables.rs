@@ -106,6 +106,7 @@ frozen! {
         grants: Vec<Grant>,
         loads: Vec<TableGeneration>,
         allocated: TableGeneration;
+        moves: Default::default(),
         options: Default::default(),
     }
     enum TableState = map::TableState { Creating, Mutable, Sealed, Lost, Loading }
@@ -142,7 +143,8 @@ frozen! {
         role: ReplicaRole,
         region: Option<Descriptor>,
         lost: bool,
-        digest: u64,
+        digest: u64;
+        copy: Default::default(),
     }
     #[derive(serde::Serialize, serde::Deserialize)]
     enum ReplicaRole = map::ReplicaRole { Primary, Backup }
@@ -170,7 +172,8 @@ frozen! {
         node: u32,
         incarnation: Incarnation,
         digest: u64,
-        lost: bool,
+        lost: bool;
+        copy: Default::default(),
     }
 
     #[derive(serde::Serialize, serde::Deserialize)]

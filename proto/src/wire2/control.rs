@@ -64,6 +64,9 @@ frozen! {
         Today::RenameNode { .. } | Today::ReplaceLostShards { .. } => None,
         Today::RemoveCopies { .. } | Today::ListCopies => None,
         Today::ChangeRepository(_) | Today::ListRepositories => None,
+        Today::FinishMoves { .. } | Today::NodeStops { .. } | Today::AnnounceMember { .. } => None,
+        Today::Maintain(_) | Today::ListMoves { .. } | Today::Stoppable { .. } => None,
+        Today::ListRemovedCopies { .. } | Today::RestoreRemovedCopies { .. } => None,
     }
 
     enum CatalogueResponse = control::CatalogueResponse {
@@ -97,6 +100,7 @@ frozen! {
     } else {
         Today::NodeState(_) | Today::Copies(_) => None,
         Today::Repositories(_) => None,
+        Today::Maintenance(_) | Today::StopObstacles(_) | Today::RemovedCopies(_) => None,
     }
 
     struct TableSummary = control::TableSummary {
@@ -184,6 +188,7 @@ frozen! {
         Today::RefreshTable { table } => Some(Self::Persist { table }),
         Today::ResolveSequence { .. } => None,
         Today::Inspect { .. } | Today::Salvage { .. } | Today::Digests { .. } => None,
+        Today::RemovedRows { .. } => None,
         Today::TcpTicket => None,
         Today::Snapshot { .. } | Today::Repository { .. } => None,
     }
@@ -205,6 +210,7 @@ frozen! {
         Today::Replaced(_) => None,
         Today::Resolved { .. } => None,
         Today::Inspected(_) | Today::Salvaged(_) | Today::Digests(_) => None,
+        Today::RemovedRows(_) => None,
         Today::TcpTicket { .. } => None,
         Today::Snapshot(_) | Today::Repository(_) => None,
     }

@@ -49,6 +49,7 @@ frozen! {
         grants: Vec<Grant>,
         loads: Vec<TableGeneration>,
         allocated: TableGeneration;
+        moves: Default::default(),
         options: Default::default(),
     }
 

@@ -15,6 +15,7 @@ from mneme._mneme import Pushed, Registration, string_key
 from mneme._mneme import __version__ as __version__
 from mneme.calls import Call
 from mneme.client import Client, connect
+from mneme.cluster import Cluster
 from mneme.embedded import Embedded, dev
 from mneme.errors import (
     ConfigError,
@@ -42,6 +43,7 @@ from mneme.table import Table
 __all__ = [
     "Call",
     "Client",
+    "Cluster",
     "ConfigError",
     "Created",
     "DeadlineError",

@@ -17,6 +17,7 @@ import numpy.typing as npt
 
 from mneme import _mneme, many, words
 from mneme.calls import Call, Pushes, drain
+from mneme.cluster import Cluster
 from mneme.errors import InvalidError
 from mneme.files import Imported, import_file
 from mneme.many import PerTable, Target
@@ -475,17 +476,32 @@ class Client:
         found: dict[str, Any] = json.loads(self._link.status())
         return found
 
+    @property
+    def cluster(self) -> Cluster:
+        """Repairs, drains, rebalancing and upgrades."""
+        return Cluster(self._link)
+
     def drop(self, name: str) -> None:
         """Removes a table and its rows. Raises `NoTableError`."""
         self._link.drop_table(name)
 
-    def grant(self, name: str, principal: str, level: Optional[Level]) -> Sequence[str]:
+    def grant(
+        self, name: str, principal: str, level: Optional[Level], *, hard: bool = False
+    ) -> Sequence[str]:
         """Lets another client "read", "write" or "admin" a table, by the name in its certificate.
 
         `None` takes the grant away. Raises `NotPermittedError` unless this client may. It waits
         for the table's nodes as `Table.set` does, and returns those that were not reached.
+
+        With `hard`, taking a grant away also moves the rows out of the regions that the former
+        reader may still have mapped, and waits for that.
         """
-        return self._link.grant(name, principal, level)
+        if hard and level is not None:
+            raise InvalidError("hard: it goes with the level None")
+        unreached = self._link.grant(name, principal, level)
+        if hard:
+            self.table(name).compact(wait=True)
+        return unreached
 
     def _abandon(self) -> None:
         """Ends without a goodbye to peers that do not answer."""

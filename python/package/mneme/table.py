@@ -234,7 +234,8 @@ class Table(_mneme.Table):
         `durability` is "memory" or "disk"; with "disk" the call returns when all rows are on disk.
         `rdma_reads=False` forbids one-sided RDMA READs. With `protect=True` the table cannot be
         dropped, reset, sealed or replaced by another version. A shard refuses pushes while it has
-        fewer than `min_replicas` copies.
+        fewer than `min_replicas` copies. Copies are made, removed or moved in the background for
+        another number of `replicas` or another `tier`; `Client.cluster.wait` waits for that.
 
         It returns when each node has confirmed the change or has lost its lease, so every later
         push uses it. The result names the nodes that were not reached; usually it is empty.
@@ -245,6 +246,15 @@ class Table(_mneme.Table):
             for name, value in options.items()
         ]
         return self._client._link.set_table(self.name, wanted)
+
+    def compact(self, *, wait: bool = False) -> None:
+        """Gives back the memory of deleted rows, while pulls and pushes go on.
+
+        The nodes copy the rows into new regions in the background; `wait` waits for that.
+        """
+        self.set(relocate=True)
+        if wait:
+            _mneme.ClusterLink(self._client._link).wait("relocation", self.name)
 
     def export_file(
         self,

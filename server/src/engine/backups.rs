@@ -25,11 +25,16 @@ use crate::tables::{MutableShard, Outage, ShardRole, Table};
 #[repr(C)]
 pub(crate) struct PieceHeader {
     pub(crate) table: U64,
+    /// 0, or [`FILE_REQUEST`].
+    pub(crate) kind: U64,
     /// The place of the piece in the message.
     pub(crate) offset: U64,
     /// The length of the whole message.
     pub(crate) bytes: U64,
 }
+
+/// The kind of a frame from a sealed joiner. A `FileRequest` follows its header.
+pub(crate) const FILE_REQUEST: u64 = 1;
 
 /// The messages of which only the first pieces have arrived, by table and sending node.
 #[derive(Debug, Default)]
@@ -118,6 +123,7 @@ impl Engine {
         appends: &[Append<'_>],
         scratch: &std::cell::RefCell<Scratch>,
     ) -> Vec<Reply> {
+        let arrived = std::time::Instant::now();
         // A node without a lease may never get the map.
         let is_fetching = is_fetching && self.moment().lease_live;
         let admitted = match table {
@@ -143,10 +149,15 @@ impl Engine {
         {
             verdicts.fill(Verdict::Unfit(error.to_string()));
         }
-        let replies = appends.iter().zip(verdicts);
-        replies
-            .map(|(append, verdict)| append.reply(verdict))
-            .collect()
+        let reply = |(append, verdict): (&Append<'_>, _)| {
+            let is_taken = matches!(verdict, Verdict::Holds { .. });
+            let copied = append.part.row_bytes() * usize::from(is_taken);
+            Reply {
+                pause_us: self.pacer.receive(copied, arrived).as_micros() as u64,
+                ..append.reply(verdict)
+            }
+        };
+        appends.iter().zip(verdicts).map(reply).collect()
     }
 }
 
@@ -167,17 +178,22 @@ fn backup_for<'t>(
     if place.is_some_and(|place| matches!(place.outage, Some(Outage::Recovering))) {
         return Err(Verdict::Recovering);
     }
-    if is_fetching && !table.is_some_and(|table| table.knows_epoch(shard, epoch.0)) {
+    if is_fetching && !table.is_some_and(|table| table.knows_set(shard, epoch)) {
         return Err(Verdict::Busy);
     }
     let place = place.filter(|place| {
-        let is_current = place.mine && place.epoch == epoch && !place.is_ahead_of_map;
+        let is_current =
+            (place.mine || place.joins()) && place.epoch == epoch && !place.is_ahead_of_map;
         is_current && is_backup_of(&place.role, sender)
     });
     let place = place.ok_or_else(no_backup)?;
     match &place.outage {
         Some(outage) => Err(Verdict::Unready(format!("it is {outage}"))),
-        None => place.mutable.as_deref().ok_or_else(no_backup),
+        None => {
+            let joiner = place.joiner.as_ref().and_then(|slot| slot.get());
+            let copy = place.mutable.as_ref().or(joiner);
+            copy.map(|copy| &**copy).ok_or_else(no_backup)
+        }
     }
 }
 
@@ -190,6 +206,7 @@ mod tests {
             table: 1.into(),
             offset: offset.into(),
             bytes: 4.into(),
+            kind: 0.into(),
         };
         pieces.add("n1", &header, piece, 0)
     }

@@ -71,6 +71,8 @@ pub struct Engine {
     pub lease: Arc<Lease>,
     /// The write-ahead log of tables with durability `disk`; `None` for an engine without a node.
     log: Option<Arc<Log>>,
+    /// The limit on copying shards.
+    pub(crate) pacer: crate::replica::Pacer,
     /// Messages from primaries that have arrived in part.
     pub(crate) pieces: backups::Pieces,
     /// The snapshots that are being taken.
@@ -142,10 +144,10 @@ impl Engine {
         }
     }
 
-    /// Holds a request while this node is the new primary of any of `shards` and has not opened
-    /// it. The request is refused afterwards if that takes too long.
+    /// Holds a request while this node is a primary of any of `shards` that has not opened it or
+    /// hands it over. The request is refused afterwards if that takes too long.
     pub(crate) async fn until_open(&self, table: &Table, shards: impl Iterator<Item = u32>) {
-        if !table.is_replicated {
+        if !table.is_replicated && !table.is_moving {
             return;
         }
         let places = shards.filter_map(|shard| table.places.get(shard as usize));

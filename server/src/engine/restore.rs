@@ -7,7 +7,7 @@ use mneme_proto::frame::PushView;
 use mneme_proto::refusal::Refusal;
 
 use super::push::Pushed;
-use super::{Engine, Scratch};
+use super::{Engine, Scratch, Sent};
 use crate::tables::Table;
 
 impl Engine {
@@ -23,7 +23,9 @@ impl Engine {
     ) -> Result<(), Refusal> {
         self.lanes.until_room(table.id).await;
         self.room_in_log(table).await?;
-        let settled = self.order_and_commit(table, view, scratch).await?;
+        let settled = self
+            .order_and_commit(Sent::Alone, table, view, scratch)
+            .await?;
         let refusal = Pushed::of(view, settled).refusals.into_iter().next();
         refusal.map_or(Ok(()), Err)
     }

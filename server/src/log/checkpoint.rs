@@ -89,9 +89,11 @@ fn copy(
     between: &mut Between<'_>,
 ) -> Result<(LogIndex, u64)> {
     // Stop if the shard has left this journal: rows changed since then must not reach its
-    // checkpoint.
+    // checkpoint. Stop too if it has moved to another region, where rows have other slots.
+    let region = |shard: &Primary| shard.rows().header().generation;
+    let first_region = region(&lock(shard));
     let locked = || {
-        let shard = Some(lock(shard)).filter(|shard| shard.writes_to(journal));
+        let shard = Some(lock(shard)).filter(|s| s.writes_to(journal) && region(s) == first_region);
         shard.ok_or(LogError::Interrupted)
     };
     let (mut shard, mut head) = (locked()?, Vec::new());

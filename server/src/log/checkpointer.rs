@@ -110,7 +110,11 @@ impl Checkpointer {
             Ok(())
         };
         let mut in_time = due.iter().take_while(|_| began.elapsed() < LOG_TICK);
-        in_time.try_for_each(|journal| self.make(journal, &mut pace))
+        // Somebody waits for a first checkpoint, so it is not paced.
+        in_time.try_for_each(|journal| match self.log.is_based(journal.id) {
+            true => self.make(journal, &mut pace),
+            false => self.make(journal, &mut |_| Ok(())),
+        })
     }
 
     /// Writes one checkpoint. Gives up without an error if the shard is dropped meanwhile.

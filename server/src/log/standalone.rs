@@ -4,6 +4,8 @@
 use std::path::Path;
 use std::sync::Mutex;
 
+use mneme_proto::ids::LogIndex;
+
 use super::disk::{Disk, Folder, Result};
 use super::{JournalId, Log, LogError, Primary, checkpoint, lock};
 
@@ -52,11 +54,13 @@ impl Log {
         disk.sync()
     }
 
-    /// Verifies a standalone checkpoint without taking memory for its rows.
-    pub(crate) fn check_standalone(folder: &Path, name: &str) -> Result<()> {
+    /// Verifies a standalone checkpoint without taking memory for its rows. Returns its last entry.
+    pub(crate) fn check_standalone(folder: &Path, name: &str) -> Result<LogIndex> {
         let file = Folder::read_only(folder.to_owned())?.expect(name)?;
         let readable = checkpoint::read_intact(&*file, NO_JOURNAL, &mut |_| Ok(()))?;
-        readable.damage.map_or(Ok(()), Err)
+        readable
+            .damage
+            .map_or(Ok(readable.index.max(readable.seen)), Err)
     }
 
     /// Reads a standalone checkpoint into a shard that has had no entry.

@@ -55,6 +55,7 @@ impl Node {
                 salvaged.map(NodeResponse::Salvaged)
             }
             NodeRequest::Digests { table } => self.digests(table).await,
+            NodeRequest::RemovedRows { table } => self.holdings.removed_rows(table).await,
             NodeRequest::Persist { table } => self.holdings.persist(table).await,
             NodeRequest::Snapshot { table, request } => {
                 let answer = self.snapshots.answer(peer, table, request).await;

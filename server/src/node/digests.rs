@@ -34,7 +34,8 @@ fn digest(table: TableId, index: ShardIndex, shard: &MutableShard) -> CopyDigest
     let (mut cursor, mut rows, mut sum) = (Some(0), 0, 0_u64);
     while let Some(from) = cursor {
         let core = shard.core();
-        if core.last() != position.index {
+        // Rows have other slots in another region.
+        if core.last() != position.index || core.rows().header().generation != shard.generation {
             break;
         }
         let store = core.rows();

@@ -24,13 +24,15 @@ impl Node {
         }
     }
 
-    /// At each tick, frees memory that no table needs: that of empty shards, and that of mutable
-    /// shards which a sealed version replaced. It may take long, so it runs beside `housekeeping`.
+    /// At each tick, frees memory that no table needs: that of empty shards, of removed copies and
+    /// of mutable shards which a sealed version replaced. It may take long, so it runs beside
+    /// `housekeeping`.
     pub(crate) async fn free_memory(self: Arc<Self>) {
         let mut failing = FxHashSet::default();
         loop {
             tokio::time::sleep(TICK_INTERVAL).await;
             for table in self.engine().tables.all() {
+                self.holdings.put_removed_away(table.id).await;
                 let freed = match table.is_sealed() {
                     true => self.holdings.move_replaced_to_disk(table.id).await,
                     false => self.holdings.release_empty_shards(&table).await,
@@ -54,6 +56,9 @@ impl Node {
         loop {
             tick.tick().await;
             self.loads.forget_idle_loads().await;
+            self.catalogue
+                .activity
+                .set_loading(self.holdings.open_loads.tables());
             self.sharing().forget_idle();
             self.engine().pieces.forget_old(now_ms());
             self.engine().lanes.forget_idle(now_ms());

@@ -27,6 +27,7 @@ mod replication;
 mod retry;
 mod scan;
 mod snapshots;
+mod stop;
 mod storage;
 mod unregistered;
 mod verify_sealed;
@@ -168,7 +169,6 @@ impl Node {
         let (cluster, pools) = (catalogue.registration.cluster, Arc::clone(&catalogue.pools));
         let storage = Arc::new(Storage::new(cluster, pools, directory, log, sharing));
         let holdings = Holdings::new(catalogue, engine, storage, process.dialer, tables);
-        let holdings = Arc::new(holdings);
         Ok(Arc::new(Self {
             log_threads,
             catalogue: Arc::clone(&holdings.catalogue),
@@ -196,6 +196,7 @@ impl Node {
             Box::pin(Arc::clone(&self.positions).run()),
             Box::pin(Arc::clone(self).housekeeping()),
             Box::pin(Arc::clone(self).free_memory()),
+            Box::pin(Arc::clone(&self.holdings).relocate()),
             Box::pin(Arc::clone(self).watch_for_rebuild()),
         ];
         for task in of_registered {

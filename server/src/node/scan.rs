@@ -101,19 +101,19 @@ fn scan_mutable(
 ) -> Result<Page, Refusal> {
     // Hashed rows have other slots in another copy and after a recovery from disk, so a cursor also
     // identifies the region that it belongs to.
+    let core = mutable.core();
     let mark = match rules.dense {
         Some(_) => 0,
-        None => mix64(mutable.generation.0) << CURSOR_SLOT_BITS,
+        None => mix64(core.rows().header().generation.0) << CURSOR_SLOT_BITS,
     };
     let slot = if cursor == 0 { 0 } else { cursor ^ mark };
     if rules.dense.is_none() && slot >> CURSOR_SLOT_BITS != 0 {
         return Err(Refusal::Conflict {
             what: format!("shard {shard}"),
-            why: "it was reset, or its node restarted or failed, during the scan: begin again"
+            why: "it was reset or moved, or its node restarted, during the scan: begin again"
                 .into(),
         });
     }
-    let core = mutable.core();
     let mut found = core.rows().iter_from(slot);
     let next = std::iter::from_fn(|| {
         let (place, row, state) = found.next()?;

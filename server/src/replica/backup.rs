@@ -1,10 +1,10 @@
 //! A backup's side of replication: it takes the entries of its epoch's primary, and commits as far
-//! as that primary says.
+//! as that primary says. A joiner is a backup that also takes the rows, from the same messages.
 
 use mneme_proto::ids::{Epoch, LogIndex};
 use mneme_proto::refusal::Refusal;
 
-use super::{Append, LogStore, Replica, Role, Verdict};
+use super::{Append, CopyPart, LogStore, Replica, Role, Stage, Verdict};
 use crate::limits::BACKUP_ROOM_ROWS_MAX;
 use crate::shard::entry::EntryId;
 use crate::shard::rows::{Room, Rows};
@@ -15,7 +15,29 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     pub fn follow(&mut self, epoch: Epoch) {
         if epoch >= self.shard.epoch() {
             self.demote();
+            // A joiner's epoch has ended before it had everything, so it must never count (I-1).
+            if self.stage != Stage::Complete && epoch > self.shard.epoch() {
+                self.role = Role::Outdated;
+            }
             self.shard.enter(epoch);
+        }
+    }
+
+    /// Makes a new shard the joiner of its epoch.
+    pub fn begin_joining(&mut self) {
+        self.demote();
+        self.stage = Stage::Empty;
+    }
+
+    /// How much of its shard the copy has.
+    pub const fn stage(&self) -> Stage {
+        self.stage
+    }
+
+    /// Notes that a joiner's rows are as durable as its table requires, so that it may be listed.
+    pub fn finish_joining(&mut self) {
+        if self.stage == Stage::Filled {
+            self.stage = Stage::Complete;
         }
     }
 
@@ -30,6 +52,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     }
 
     fn take(&mut self, append: &Append<'_>, work: &mut Work) -> Result<Verdict, Verdict> {
+        self.take_head(append.part)?;
         let previous = append.previous;
         self.check_committed(previous)?;
         let held = self.shard.uncommitted(previous.index);
@@ -58,6 +81,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         // Entries behind the message may be an earlier primary's, so they are not committed.
         let commit = append.commit.min(last);
         self.commit_told(commit, work);
+        self.take_piece(append.part, work)?;
         self.is_starting = false;
         let (granted, shortage) = self.grant(append.wanted);
         Ok(Verdict::Holds {
@@ -65,7 +89,42 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             commit,
             granted,
             shortage,
+            stage: self.stage,
         })
+    }
+
+    /// Begins an empty joiner's log where its primary's stands. A repeated head changes nothing.
+    fn take_head(&mut self, part: CopyPart<'_>) -> Result<(), Verdict> {
+        match (self.stage, part) {
+            (Stage::Empty, CopyPart::Head(head)) => {
+                let taken = self.shard.take_head(head);
+                taken.map_err(|error| Verdict::Unready(error.to_string()))?;
+                (self.role, self.stage) = (Role::Backup(self.shard.last()), Stage::Rows(0));
+                Ok(())
+            }
+            (Stage::Empty, _) => Err(Verdict::Empty),
+            (_, CopyPart::Probe) => Err(Verdict::Unready("its copy has begun".into())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Takes a joiner's next rows. A piece that was delayed may be older than applied entries; it
+    /// is skipped, and the reply asks for it again.
+    fn take_piece(&mut self, part: CopyPart<'_>, work: &mut Work) -> Result<(), Verdict> {
+        let CopyPart::Rows { from, next, piece } = part else {
+            return Ok(());
+        };
+        if self.stage != Stage::Rows(from) {
+            return Ok(());
+        }
+        let decoded = work.entry.decode(piece);
+        decoded.map_err(|error| Verdict::Unready(error.to_string()))?;
+        if work.entry.index == self.shard.last() {
+            let taken = self.shard.take_rows(work);
+            taken.map_err(|unfit| Verdict::Unfit(unfit.to_string()))?;
+            self.stage = next.map_or(Stage::Filled, Stage::Rows);
+        }
+        Ok(())
     }
 
     /// Checks an entry of the primary against what is committed here. Epochs never fall along a

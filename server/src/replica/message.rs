@@ -25,11 +25,58 @@ pub struct Append<'a> {
     pub commit: LogIndex,
     /// The memory that the backup is asked to keep ready for later entries.
     pub wanted: Room,
+    /// What a joiner gets beside the entries.
+    pub part: CopyPart<'a>,
     /// Consecutive encoded entries. There may be none.
     pub entries: Vec<&'a [u8]>,
 }
 
-/// The start of an encoded [`Append`]. Each entry follows behind its length as u64.
+/// A part of the copy that a joiner gets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CopyPart<'a> {
+    /// No part.
+    None,
+    /// Asks whether the joiner has made its empty shard.
+    Probe,
+    /// Everything but the rows, as of the sender's commit point.
+    Head(&'a [u8]),
+    /// Rows as of the sender's commit point.
+    Rows {
+        /// The cursor of the first row.
+        from: u64,
+        /// The cursor of the next piece, if there is one.
+        next: Option<u64>,
+        /// An encoded entry with the rows.
+        piece: &'a [u8],
+    },
+}
+
+impl CopyPart<'_> {
+    /// The size of its rows.
+    #[must_use]
+    pub const fn row_bytes(&self) -> usize {
+        match self {
+            Self::Rows { piece, .. } => piece.len(),
+            _ => 0,
+        }
+    }
+}
+
+/// How much of its shard a copy has. Later stages compare greater.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
+pub enum Stage {
+    /// A joiner that has nothing.
+    Empty,
+    /// A joiner that has the rows before this cursor.
+    Rows(u64),
+    /// A joiner that has all rows, and is writing them to its disk.
+    Filled,
+    /// The copy has everything.
+    Complete,
+}
+
+/// The start of an encoded [`Append`]. The bytes of its part follow, and then each entry behind its
+/// length as u64.
 #[derive(Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 struct Head {
@@ -41,6 +88,11 @@ struct Head {
     commit: U64,
     wanted_rows: U64,
     wanted_id_bytes: U64,
+    /// 0 none, 1 probe, 2 head, 3 rows, 4 the last rows.
+    part: U64,
+    part_bytes: U64,
+    from: U64,
+    next: U64,
 }
 
 impl<'a> Append<'a> {
@@ -53,7 +105,16 @@ impl<'a> Append<'a> {
         out: &mut Vec<u8>,
     ) {
         let (start, mut count) = (out.len(), 0);
+        let (part, bytes, from, next) = match self.part {
+            CopyPart::None => (0, &[][..], 0, None),
+            CopyPart::Probe => (1, &[][..], 0, None),
+            CopyPart::Head(head) => (2, head, 0, None),
+            CopyPart::Rows { from, next, piece } => {
+                (3 + u64::from(next.is_none()), piece, from, next)
+            }
+        };
         out.resize(start + size_of::<Head>(), 0);
+        out.extend_from_slice(bytes);
         for entry in entries {
             let length_at = out.len();
             if count > 0 && length_at >= bytes_max {
@@ -74,6 +135,10 @@ impl<'a> Append<'a> {
             commit: self.commit.0.into(),
             wanted_rows: self.wanted.rows.into(),
             wanted_id_bytes: self.wanted.id_bytes.into(),
+            part: part.into(),
+            part_bytes: (bytes.len() as u64).into(),
+            from: from.into(),
+            next: next.unwrap_or(0).into(),
         };
         out[start..][..size_of::<Head>()].copy_from_slice(head.as_bytes());
     }
@@ -84,7 +149,20 @@ impl<'a> Append<'a> {
     pub fn parse_all(mut bytes: &'a [u8]) -> Option<Vec<Self>> {
         let mut all = Vec::new();
         while !bytes.is_empty() {
-            let (head, mut rest) = Head::ref_from_prefix(bytes).ok()?;
+            let (head, rest) = Head::ref_from_prefix(bytes).ok()?;
+            let (piece, mut rest) =
+                rest.split_at_checked(head.part_bytes.get().try_into().ok()?)?;
+            let (from, next) = (head.from.get(), Some(head.next.get()));
+            let part = match head.part.get() {
+                0 => CopyPart::None,
+                1 => CopyPart::Probe,
+                2 => CopyPart::Head(piece),
+                kind @ (3 | 4) => {
+                    let next = next.filter(|_| kind == 3);
+                    CopyPart::Rows { from, next, piece }
+                }
+                _ => return None,
+            };
             // The list grows with the bytes that are there, not with the claimed count (I-12).
             let mut entries = Vec::new();
             for _ in 0..head.entries.get() {
@@ -105,6 +183,7 @@ impl<'a> Append<'a> {
                     rows: head.wanted_rows.get(),
                     id_bytes: head.wanted_id_bytes.get(),
                 },
+                part,
                 entries,
             });
             bytes = rest;
@@ -119,6 +198,7 @@ impl<'a> Append<'a> {
             shard: self.shard,
             epoch: self.epoch,
             verdict,
+            pause_us: 0,
         }
     }
 }
@@ -132,6 +212,8 @@ pub struct Reply {
     pub epoch: Epoch,
     /// What the backup made of the message.
     pub verdict: Verdict,
+    /// How long the next rows must wait for the bandwidth limit of a joiner's node.
+    pub pause_us: u64,
 }
 
 /// What a backup made of an [`Append`].
@@ -147,7 +229,11 @@ pub enum Verdict {
         granted: Room,
         /// Why that is less than was wanted.
         shortage: Option<Refusal>,
+        /// How much of the shard it has.
+        stage: Stage,
     },
+    /// The joiner has made its shard, and waits for the head of its copy.
+    Empty,
     /// The backup's node is fetching the map of the message's epoch.
     Busy,
     /// The backup's node has just started, and reads the shard from its disk.

@@ -13,10 +13,12 @@
 //! once its opening entry, and with it the whole log before, is committed.
 //!
 //! `primary` has the primary's side, `backup` the backup's, and `progress` what a primary knows of
-//! one backup.
+//! one backup. `moves` fills joiners and hands over, and `pace` limits the bandwidth of that.
 
 mod backup;
 mod message;
+mod moves;
+mod pace;
 mod primary;
 mod progress;
 
@@ -33,9 +35,11 @@ use crate::shard::rows::{Room, Rows};
 use crate::shard::session::{Outcome, Settled};
 use crate::shard::work::{PartData, Work};
 use crate::shard::{Ordered, Shard};
+use moves::Move;
 use progress::Progress;
 
-pub use message::{Append, Reply, Verdict};
+pub use message::{Append, CopyPart, Reply, Stage, Verdict};
+pub use pace::Pacer;
 pub use primary::Member;
 pub use progress::Removal;
 
@@ -87,6 +91,12 @@ pub struct Replica<R, S = Infallible> {
     /// Whether the copy was read from disk and has not met the rest of its set since. The other
     /// nodes may then be starting too.
     is_starting: bool,
+    /// How much of the shard this copy has. Only a joiner has less than all.
+    stage: Stage,
+    /// The move of the current epoch, while this copy is the primary.
+    moving: Option<Box<Move>>,
+    /// Whether the copy's process is about to end.
+    has_stopped: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,6 +105,8 @@ enum Role {
     Primary,
     /// A new primary. It serves once the entry at this index is committed.
     Opening(LogIndex),
+    /// A primary that hands over. It neither serves nor orders, but commits what it has ordered.
+    Stopped,
     /// Takes entries from the primary, which has committed up to this index.
     Backup(LogIndex),
     /// A primary that lacks entries which a backup has committed. It must never serve.
@@ -142,6 +154,9 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             wanted: Room::NONE,
             demotions: 0,
             is_starting: false,
+            stage: Stage::Complete,
+            moving: None,
+            has_stopped: false,
         }
     }
 
@@ -204,7 +219,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// Whether the copy is the primary, even if it does not serve yet.
     #[must_use]
     pub const fn is_primary(&self) -> bool {
-        matches!(self.role, Role::Primary | Role::Opening(_))
+        matches!(self.role, Role::Primary | Role::Opening(_) | Role::Stopped)
     }
 
     /// Whether the copy has turned out to lack committed entries, as after a restore of old files.
@@ -249,6 +264,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     pub fn close(&mut self, current: Epoch) {
         self.shard.replace(current);
         self.shard.set_served(false);
+        self.moving = None;
         if !self.backups.is_empty() || !self.is_serving() {
             self.demote();
         }
@@ -264,7 +280,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
 
     fn held_by_others(&self) -> LogIndex {
         match self.role {
-            Role::Primary | Role::Opening(_) => {
+            Role::Primary | Role::Opening(_) | Role::Stopped => {
                 let confirmed = self.backups.iter().map(|backup| backup.confirmed);
                 confirmed.min().unwrap_or(LogIndex(u64::MAX))
             }
@@ -287,6 +303,9 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     }
 
     fn begin_serving(&mut self) {
+        if self.has_stopped {
+            return self.stop_serving();
+        }
         (self.role, self.is_starting) = (Role::Primary, false);
         self.shard.set_served(true);
     }
@@ -297,6 +316,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             self.role = Role::Backup(self.shard.last());
             self.demotions += 1;
             self.backups.clear();
+            self.moving = None;
             self.shard.set_served(false);
         }
     }
@@ -429,7 +449,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     pub fn seal(&mut self, load: TableGeneration, seals: bool, now_ms: u64) {
         let work = &mut Work::default();
         self.commit(work);
-        if self.is_primary() && self.shard.order_seal(load, seals, now_ms, work) {
+        let may_order = self.is_primary() && self.role != Role::Stopped;
+        if may_order && self.shard.order_seal(load, seals, now_ms, work) {
             self.propose(work);
         }
         if let Some(store) = &mut self.store {

@@ -9,7 +9,7 @@ use mneme_proto::ids::{Epoch, LogIndex, NodeId};
 use mneme_proto::refusal::Refusal;
 
 use super::progress::{Asking, Progress, Removal};
-use super::{Append, LogStore, Replica, Reply, Role, Verdict};
+use super::{Append, CopyPart, LogStore, Replica, Reply, Role, Stage, Verdict};
 use crate::limits::BACKUP_SHORTAGE_KEPT;
 use crate::shard::entry::Entry;
 use crate::shard::rows::{Room, Rows};
@@ -33,16 +33,20 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         if epoch < self.shard.epoch() || self.shard.is_replaced() || self.is_outdated() {
             return;
         }
+        if self.stage != Stage::Complete {
+            return self.follow(epoch);
+        }
         let is_known = |member: &Member| self.backups.iter().any(|b| b.node == member.node);
         let continues = self.is_primary() && members.iter().all(is_known);
         let is_new_epoch = epoch > self.shard.epoch();
         self.shard.enter(epoch);
         self.min_copies = min_copies as usize;
         self.list(members, is_new_epoch);
-        let work = &mut Work::default();
+        self.moving.take_if(|_| is_new_epoch);
+        let (work, is_opening) = (&mut Work::default(), matches!(self.role, Role::Opening(_)));
         if !continues {
             self.open(now_ms, work);
-        } else if self.is_serving() && (is_new_epoch || self.is_starting) {
+        } else if self.is_serving() && self.is_starting || is_new_epoch && !is_opening {
             self.begin_serving();
         }
         self.commit(work);
@@ -51,7 +55,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// Moves a shard's only copy to a later epoch. A primary with backups needs [`Replica::lead`].
     pub fn enter_alone(&mut self, epoch: Epoch) {
         let is_alone = self.is_serving() && self.backups.is_empty() && !self.shard.is_replaced();
-        if is_alone && epoch > self.shard.epoch() {
+        // The new epoch may have made a joiner a member, which only the map shows.
+        if is_alone && !self.is_moving() && epoch > self.shard.epoch() {
             self.shard.enter(epoch);
             self.begin_serving();
         }
@@ -80,6 +85,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             };
             self.backups.push(backup);
         }
+        before.retain(|backup| backup.is_joiner && !is_new_epoch);
+        self.backups.append(&mut before);
     }
 
     fn open(&mut self, now_ms: u64, work: &mut Work) {
@@ -123,9 +130,11 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// Whether the backup on `node` has entries to confirm, or a request for memory to answer.
     #[must_use]
     pub fn is_owed_by(&self, node: NodeId) -> bool {
-        self.backup(node).is_some_and(|backup| {
+        let is_owed = self.backup(node).is_some_and(|backup| {
             self.held_by(backup) < self.shard.held().index || backup.asking != Asking::No
-        })
+        });
+        // A successor that knows the commit point serves at once.
+        is_owed || self.owes_head(node) || self.role == Role::Stopped && self.has_news_for(node)
     }
 
     /// Whether the backup on `node` has yet to hear of the commit point.
@@ -138,28 +147,47 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// Appends the next message for the backup on `node` to `out`: the entries that it has not
     /// confirmed, until `out` has about `bytes_max` bytes. Writes nothing for another node.
     pub fn write_append(&mut self, node: NodeId, bytes_max: usize, out: &mut Vec<u8>) {
-        let Some(backup) = self.backup(node) else {
-            return;
+        self.write_append_with_rows(node, (bytes_max, 0), out);
+    }
+
+    /// Like [`Replica::write_append`], and a joiner also gets about `piece_bytes` of rows. Returns
+    /// the bytes of those rows.
+    pub fn write_append_with_rows(
+        &mut self,
+        node: NodeId,
+        (bytes_max, piece_bytes): (usize, usize),
+        out: &mut Vec<u8>,
+    ) -> usize {
+        let from = match self.backup(node) {
+            Some(backup) => self.held_by(backup),
+            None if self.copies_to(node) => self.shard.held().index,
+            None => return 0,
         };
-        let (shard, from) = (&self.shard, self.held_by(backup));
+        let (shard, moving) = (&self.shard, self.moving.as_mut());
         let append = Append {
             shard: shard.index(),
             epoch: shard.epoch(),
             previous: shard.uncommitted(from).map_or(shard.applied(), Entry::id),
             commit: shard.last(),
             wanted: self.wanted,
+            part: moving.map_or(CopyPart::None, |m| m.part(shard, node, piece_bytes)),
             entries: Vec::new(),
         };
         append.write_with(shard.uncommitted_after(from), bytes_max, out);
+        let copied = append.part.row_bytes();
         if let Some(backup) = self.backup_mut(node).filter(|b| b.asking == Asking::Due) {
             backup.asking = Asking::Sent;
         }
+        copied
     }
 
     /// Takes a reply from `node`. Call [`Replica::commit`] afterwards.
     pub fn confirm(&mut self, node: NodeId, reply: Reply, now_ms: u64) {
         let (epoch, held) = (self.shard.epoch(), self.shard.held().index);
         let is_starting = self.is_starting;
+        if reply.epoch == epoch {
+            self.confirm_joiner(node, &reply.verdict, now_ms);
+        }
         let Some(backup) = self.backup_mut(node).filter(|_| reply.epoch == epoch) else {
             return;
         };
@@ -171,6 +199,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
                 commit,
                 granted,
                 shortage,
+                stage: _,
             } => {
                 (backup.confirmed, backup.told) = (last, commit.max(backup.told));
                 backup.granted = granted;
@@ -180,6 +209,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
                 }
                 backup.acquit();
             }
+            Verdict::Empty => {}
             Verdict::Busy => {
                 backup.silence.hear();
                 backup.silence.is_busy = true;
@@ -189,6 +219,9 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             Verdict::Recovering => backup.silence.refusal = Some("its node has restarted".into()),
             Verdict::Unready(why) => backup.silence.refusal = Some(why),
             Verdict::Unfit(why) => backup.removal = Some(Removal::Unfit(why)),
+            Verdict::Ahead if backup.is_joiner => {
+                backup.removal = Some(Removal::Unfit("it has other entries".into()));
+            }
             Verdict::Ahead => {
                 self.demote();
                 self.role = Role::Outdated;
@@ -214,6 +247,10 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             true => backup.look(now_ms, is_awaited, is_starting),
             false => backup.acquit(),
         }
+        if backup.is_joiner {
+            // `advance_move` gives it up.
+            return None;
+        }
         let lost = backup.absence.clone().filter(Removal::is_final);
         let removal = lost.or_else(|| backup.removal.clone())?;
         let may_return = !removal.is_final() && !backup.silence.is_too_long();
@@ -224,7 +261,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     }
 
     fn working_copies(&self) -> usize {
-        let works = |backup: &&Progress| backup.removal.is_none() && backup.absence.is_none();
+        let works = |b: &&Progress| b.removal.is_none() && b.absence.is_none() && !b.is_joiner;
         1 + self.backups.iter().filter(works).count()
     }
 
@@ -238,7 +275,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         let (table, shard) = (self.shard.table_name(), self.shard.index());
         let remedy =
             format!("`mneme table set {table} --min-replicas {working}` lets pushes go on");
-        if 1 + self.backups.len() >= least {
+        if 1 + self.backups.iter().filter(|b| !b.is_joiner).count() >= least {
             let why = format!(
                 "{working} of the {least} copies that shard {shard} of '{table}' needs answer: \
                  start the other nodes, or {remedy}"

@@ -8,7 +8,7 @@ use mneme_proto::refusal::Refusal;
 
 use crate::limits::{
     BACKUP_BUSY, BACKUP_IDLE_SILENCE, BACKUP_LOOK_INTERVAL, BACKUP_SILENCE, BACKUP_STALL,
-    BACKUP_START_SILENCE,
+    BACKUP_START_SILENCE, JOINER_STALL,
 };
 use crate::shard::rows::Room;
 
@@ -55,6 +55,8 @@ pub(super) enum Asking {
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     pub(super) node: NodeId,
+    /// Whether the catalogue does not list it yet.
+    pub(super) is_joiner: bool,
     /// The last entry that the backup has confirmed in this epoch.
     pub(super) confirmed: LogIndex,
     /// The commit point that the backup knows.
@@ -119,6 +121,13 @@ impl Progress {
         }
     }
 
+    pub(super) fn of_joiner(node: NodeId) -> Self {
+        Self {
+            is_joiner: true,
+            ..Self::new(node)
+        }
+    }
+
     /// Counts the time for which the backup has owed an answer, and decides whether it is overdue.
     /// While no request waits, a copy is worth more than a prompt removal, so a node that is
     /// restarted in a quiet moment keeps its copies.
@@ -127,6 +136,7 @@ impl Progress {
         silence.add(now_ms, is_awaited);
         let may_be_starting = is_starting && silence.unheard < BACKUP_START_SILENCE;
         let stall = match silence.is_busy {
+            _ if self.is_joiner => JOINER_STALL,
             true => BACKUP_BUSY,
             false => BACKUP_STALL,
         };

@@ -33,6 +33,14 @@ pub(crate) trait Background: Send + Sync + 'static {
         request: NodeRequest,
     ) -> impl Future<Output = Result<NodeResponse, Refusal>> + Send;
 
+    /// Answers the node `joiner`, which asks for the files of a sealed shard.
+    fn read_file(
+        &self,
+        joiner: &str,
+        table: TableId,
+        request: Bytes,
+    ) -> impl Future<Output = Result<Vec<Bytes>, Refusal>> + Send;
+
     /// Waits until the node stops by itself.
     fn stopped(&self) -> impl Future<Output = ()> + Send;
 }

@@ -52,16 +52,17 @@ impl Shard<MutableWriter> {
 
     /// Returns whether the shard holds memory although it has no row and is about to get none.
     pub fn holds_unused_memory(&self) -> bool {
-        self.rows.is_empty() && self.waiting.is_empty() && self.rows.bytes() > 0
+        let is_idle = self.waiting.is_empty() && self.relocation.is_none();
+        self.rows.is_empty() && is_idle && self.rows.bytes() > 0
     }
 
-    /// Switches to the empty store `rows` and returns the old store, which must be empty too. The
+    /// Switches to the store `rows`, which must have the same rows, and returns the old store. The
     /// old region is marked dead, so that readers stop using it.
-    pub fn exchange_empty(&mut self, mut rows: MutableWriter) -> MutableWriter {
-        assert!(
-            self.rows.is_empty() && rows.is_empty(),
-            "rows would be lost"
-        );
+    ///
+    /// # Panics
+    /// If the stores differ in their number of rows.
+    pub fn exchange_rows(&mut self, mut rows: MutableWriter) -> MutableWriter {
+        assert_eq!(self.rows.len(), rows.len(), "rows would be lost");
         let since = self.rows.header().primary_since;
         rows.set_served(Some(since).filter(|since| since.0 > 0));
         self.rows.set_state(RegionState::Dead);

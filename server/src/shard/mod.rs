@@ -21,6 +21,7 @@ pub mod narrow;
 mod plain_rows;
 pub mod record;
 pub mod refused;
+mod relocation;
 pub mod rows;
 pub mod rules;
 pub mod session;
@@ -121,6 +122,7 @@ pub struct Shard<R> {
     /// The snapshots that have yet to take some rows.
     captures: Vec<Capture>,
     rows: R,
+    relocation: relocation::Relocation<R>,
 }
 
 impl<R: Rows> Shard<R> {
@@ -135,6 +137,7 @@ impl<R: Rows> Shard<R> {
             applied: Applied::default(),
             waiting: Waiting::default(),
             captures: Vec::new(),
+            relocation: None,
             rows,
         }
     }
@@ -422,6 +425,9 @@ impl<R: Rows> Shard<R> {
         match self.captures.is_empty() {
             true => entry.effects.apply(&mut self.rows),
             false => self.apply_captured(&entry.effects),
+        }
+        if let Some(target) = &mut self.relocation {
+            relocation::apply_to(target, &entry.effects);
         }
     }
 

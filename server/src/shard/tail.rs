@@ -21,6 +21,12 @@ impl<R: Rows> Shard<R> {
         self.waiting.last().map_or(self.applied(), Entry::id)
     }
 
+    /// How many rows a piece of a copy has that takes about `bytes`; at least one.
+    pub(crate) fn rows_in(&self, bytes: usize) -> usize {
+        let row = size_of::<u64>() + self.rules.row_bytes + self.rules.state_bytes;
+        (bytes / row).clamp(1, mneme_proto::limits::FRAME_KEYS_MAX as usize)
+    }
+
     /// Whether any entry waits for its commit.
     #[inline]
     pub fn has_uncommitted(&self) -> bool {

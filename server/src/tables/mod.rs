@@ -17,7 +17,9 @@ use rustc_hash::FxHashMap;
 
 pub use commit::{Commit, InDoubt};
 pub use mutable_shard::MutableShard;
-pub use table::{LocalShard, Outage, Peer, SealedSet, ShardRole, Source, Table};
+pub use table::{
+    JoinerSlot, LocalShard, MoveRole, Outage, Peer, SealedSet, ShardRole, Source, Table,
+};
 
 #[doc(hidden)]
 pub use table::LocalShard as Place;

@@ -202,9 +202,19 @@ impl MutableShard {
         index: ShardIndex,
     ) -> Option<(Self, Self)> {
         let mut core = self.core();
-        if !core.holds_unused_memory() || core.is_replaced() {
-            return None;
-        }
+        let is_due = core.holds_unused_memory() && !core.is_replaced() && !core.is_moving();
+        is_due.then(|| self.exchange_rows(&mut core, rows, rules, index))
+    }
+
+    /// Switches the shard's locked `core` to the store `rows`, which has the same rows. Returns
+    /// what [`MutableShard::move_if_empty`] returns.
+    pub(crate) fn exchange_rows(
+        &self,
+        core: &mut Primary,
+        rows: MutableWriter,
+        rules: &Arc<TableRules>,
+        index: ShardIndex,
+    ) -> (Self, Self) {
         let moved = Self {
             began: self.began,
             reader: rows.reader(),
@@ -213,9 +223,9 @@ impl MutableShard {
             touched: self.is_touched().into(),
             signals: Arc::clone(&self.signals),
         };
-        let old = core.unlogged().exchange_empty(rows);
+        let old = core.unlogged().exchange_rows(rows);
         let old = Shard::new(Arc::clone(rules), index.0, core.epoch(), old);
-        Some((moved, Self::new(old, self.began, self.generation)))
+        (moved, Self::new(old, self.began, self.generation))
     }
 
     /// Refuses all later pushes, because the shard has moved to epoch `current`. It also marks the

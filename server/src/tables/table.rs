@@ -2,10 +2,10 @@
 //! changes. It says which rows a request reads, and refuses those that it cannot serve.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use mneme_memory::SealedShard;
-use mneme_proto::ids::{Epoch, Incarnation, ShardIndex, TableGeneration, TableId};
+use mneme_proto::ids::{Epoch, Generation, Incarnation, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::{LOADING_REMEDY, TableState};
 use mneme_proto::readable::bytes;
 use mneme_proto::refusal::{POOL_BYTES, Refusal};
@@ -38,6 +38,12 @@ pub struct LocalShard {
     pub outage: Option<Outage>,
     /// The role of this node's copy of mutable rows.
     pub role: ShardRole,
+    /// This node's part in the shard's move, if it has one in this epoch.
+    pub moving: Option<Arc<MoveRole>>,
+    /// The copy that this node gets as a joiner, once it has made it.
+    pub joiner: Option<JoinerSlot>,
+    /// The id of a removed copy that this node keeps until the set is full.
+    pub kept: Option<Epoch>,
 }
 
 /// The role of a copy in its replica set, as the catalogue has assigned it.
@@ -55,7 +61,27 @@ impl Default for ShardRole {
     }
 }
 
-/// A backup, and how its node is reached.
+/// Where a joiner's shard appears when it is made.
+pub type JoinerSlot = Arc<OnceLock<Arc<MutableShard>>>;
+
+/// A node's part in a move.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MoveRole {
+    /// It has a listed copy.
+    Member {
+        /// The node that gets a new copy.
+        joiner: Option<Peer>,
+        /// Whether another copy becomes the primary.
+        hands_over: bool,
+    },
+    /// It gets a new copy.
+    Joiner {
+        /// The live copies, from the one that it should copy a sealed shard from.
+        sources: Vec<Peer>,
+    },
+}
+
+/// Another copy, and how its node is reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
     /// The backup's state in the catalogue.
@@ -73,6 +99,21 @@ impl LocalShard {
     #[must_use]
     pub const fn is_primary(&self) -> bool {
         self.mine && matches!(self.role, ShardRole::Primary(_))
+    }
+
+    /// Whether this node is the shard's joiner.
+    #[must_use]
+    pub fn joins(&self) -> bool {
+        matches!(self.moving.as_deref(), Some(MoveRole::Joiner { .. }))
+    }
+
+    /// The joiner that may copy from this node.
+    #[must_use]
+    pub fn joining_peer(&self) -> Option<&Peer> {
+        match self.moving.as_deref()? {
+            MoveRole::Member { joiner, .. } => joiner.as_ref(),
+            MoveRole::Joiner { .. } => None,
+        }
     }
 }
 
@@ -144,8 +185,12 @@ pub struct Table {
     pub previous: TableGeneration,
     /// Whether some shard has lost all its copies.
     pub is_lost: bool,
-    /// Whether its shards were created with several copies.
+    /// Whether its shards may have several copies.
     pub is_replicated: bool,
+    /// Whether this node has a part in a move of any shard.
+    pub is_moving: bool,
+    /// Its rows must leave the regions of earlier generations.
+    pub regions_from: Generation,
     /// The number of copies that a shard needs to take pushes.
     pub min_copies: u32,
     /// One per shard.
@@ -191,6 +236,13 @@ impl Table {
             let is_recovering = matches!(p.outage, Some(Outage::Recovering));
             p.mine && epoch <= p.epoch.0 && !p.is_ahead_of_map && !is_recovering
         })
+    }
+
+    /// Like [`Table::knows_epoch`], for a primary's message, which a joiner takes too.
+    #[must_use]
+    pub fn knows_set(&self, shard: u32, epoch: Epoch) -> bool {
+        let place = self.places.get(shard as usize);
+        place.is_some_and(|p| p.joins() && p.epoch == epoch) || self.knows_epoch(shard, epoch.0)
     }
 
     /// The rows that a pull of `shard` reads: those of the generation that it names (I-8), or of
@@ -274,7 +326,8 @@ impl Table {
     pub fn knows_role(&self, shard: u32) -> bool {
         let is_primary = |place: &LocalShard| place.is_primary() && !place.is_ahead_of_map;
         let place = self.places.get(shard as usize);
-        !(self.is_replicated && self.is_mutable()) || place.is_none_or(is_primary)
+        let may_change = self.is_replicated || place.is_some_and(|place| !place.mine);
+        !(may_change && self.is_mutable()) || place.is_none_or(is_primary)
     }
 
     fn unavailable(&self, shard: u32, place: &LocalShard) -> Refusal {

@@ -88,6 +88,7 @@ fn frames(client: &Client, session: SessionId) -> Vec<(Level, &'static str, Resu
         control(NodeRequest::Describe { table }),
         control(NodeRequest::Inspect { table }),
         control(NodeRequest::Digests { table }),
+        control(NodeRequest::RemovedRows { table }),
         control(NodeRequest::Salvage {
             table,
             apply: true,
@@ -129,6 +130,7 @@ const fn name_of(request: &NodeRequest) -> &'static str {
         NodeRequest::Describe { .. } => "describe",
         NodeRequest::Inspect { .. } => "inspect",
         NodeRequest::Digests { .. } => "ask for digests",
+        NodeRequest::RemovedRows { .. } => "ask for removed copies",
         NodeRequest::Salvage { .. } => "salvage",
         NodeRequest::TcpTicket => "ask for a TCP ticket",
         NodeRequest::Snapshot { .. } => "take or restore a snapshot",

@@ -49,6 +49,7 @@ fn table() -> StoredTable {
         loads: Vec::new(),
         allocated: 0.into(),
         options: Default::default(),
+        moves: Default::default(),
     })
 }
 

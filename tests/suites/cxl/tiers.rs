@@ -137,3 +137,35 @@ fn a_table_larger_than_one_pool_takes_its_size_once() {
     assert!((1.0..1.05).contains(&(bytes / 12288.0 / 4000.0)), "{bytes}");
     assert_eq!(places(&fleet, "t"), ["n0 cxl", "n0 dram"]);
 }
+
+/// Rows go to another pool of their node if it has the tier, and else to another node.
+#[test]
+fn a_table_moves_between_tiers() {
+    let (mut fleet, device) = (Fleet::start(&[64]), device(64 << 20));
+    let create = "--tier dram --kind hashed --dtype f32 --dim 1 --shards 2";
+    for table in ["mutable", "sealed"] {
+        fleet.ok(&format!("table create {table} {create}"));
+        fleet.ok(&format!(
+            "push {table} --mode assign --keys 7,8 --values [[5],[6]]"
+        ));
+    }
+    fleet.ok("table seal sealed");
+    fleet.refused("table set mutable --tier cxl", &["tier cxl"]);
+    let setup = NodeSetup {
+        mib: 64,
+        pools: vec![pool(&device, "")],
+        ..NodeSetup::default()
+    };
+    fleet.add(setup).line("ready");
+    for tier in ["cxl", "dram", "cxl"] {
+        for table in ["mutable", "sealed"] {
+            let before = fleet.ok(&format!("pull {table} --keys 7,8"))["rows"].clone();
+            fleet.ok(&format!("table set {table} --tier {tier} --wait"));
+            assert_eq!(places(&fleet, table), [format!("n1 {tier}")]);
+            assert_eq!(
+                fleet.ok(&format!("pull {table} --keys 7,8"))["rows"],
+                before
+            );
+        }
+    }
+}

@@ -20,6 +20,7 @@ use mneme_proto::ids::{
     ClusterId, Epoch, Generation, Incarnation, NodeId, Revision, SessionId, ShardIndex,
     TableGeneration, TableId,
 };
+use mneme_proto::maintenance::{Maintenance, Versions};
 use mneme_proto::map::NodeEntry;
 use mneme_proto::rdma::RdmaRequest;
 use mneme_proto::records::NodeRecords;
@@ -99,8 +100,8 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
         spec: of.spec.clone(),
         loading: false,
         expected_rows: None,
-options: Default::default(),
-},
+        options: Default::default(),
+    },
     CatalogueRequest::DropTable { .. } => CatalogueRequest::DropTable { table: of.table.clone() },
     CatalogueRequest::ResetTable { .. } => CatalogueRequest::ResetTable { table: of.table.clone() },
     CatalogueRequest::BeginLoad { .. } => CatalogueRequest::BeginLoad {
@@ -202,6 +203,30 @@ options: Default::default(),
         RepositoryChange::Add { name: "all".into(), url: "/tmp".into() },
     ),
     CatalogueRequest::ListRepositories => CatalogueRequest::ListRepositories,
+    CatalogueRequest::FinishMoves { .. } => CatalogueRequest::FinishMoves {
+        node: NODE,
+        incarnation: INCARNATION,
+        table: of.id,
+        moves: vec![],
+    },
+    CatalogueRequest::NodeStops { .. } => CatalogueRequest::NodeStops {
+        node: NODE,
+        incarnation: INCARNATION,
+    },
+    CatalogueRequest::AnnounceMember { .. } => CatalogueRequest::AnnounceMember {
+        member: 1,
+        versions: Versions::new(1, 9, "9.0.0"),
+    },
+    CatalogueRequest::Maintain(_) => CatalogueRequest::Maintain(Maintenance::Finalize),
+    CatalogueRequest::ListMoves { .. } => CatalogueRequest::ListMoves { with_rebalance: true },
+    CatalogueRequest::Stoppable { .. } => CatalogueRequest::Stoppable { node: "n1".into() },
+    CatalogueRequest::ListRemovedCopies { .. } => CatalogueRequest::ListRemovedCopies {
+        table: of.table.clone(),
+    },
+    CatalogueRequest::RestoreRemovedCopies { .. } => CatalogueRequest::RestoreRemovedCopies {
+        table: of.table.clone(),
+        copies: vec![],
+    },
 });
 
 every!(node_requests(of: &Target) -> NodeRequest {
@@ -277,6 +302,7 @@ with_state: false,
         name: "all".into(),
         request: PlaceRequest::List,
     },
+    NodeRequest::RemovedRows { .. } => NodeRequest::RemovedRows { table: of.id },
     NodeRequest::LocalAccess => NodeRequest::LocalAccess,
     NodeRequest::LocalHello { .. } => NodeRequest::LocalHello { ticket: [7; 32] },
     NodeRequest::Renew { .. } => NodeRequest::Renew { applied: 0 },
@@ -395,6 +421,7 @@ fn tells_nothing(request: &CatalogueRequest, answer: &CatalogueResponse, of: &Ta
         }
         CatalogueResponse::Refused(refusal) => denies(refusal),
         CatalogueResponse::Hello { .. } => true,
+        CatalogueResponse::Maintenance(status) => status.moves.is_empty(),
         CatalogueResponse::Repositories(all) => all.is_empty(),
         CatalogueResponse::Tables(tables) => tables.iter().all(|t| t.table != of.id),
         CatalogueResponse::Copies(tables) => tables.iter().all(|t| t.table != of.id),

@@ -5,7 +5,7 @@ use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
 use mneme_tests::wait_until;
 
-use super::{create, equal_copies, revive, three_nodes, workload};
+use super::{create, equal_copies, heal, revive, three_nodes, workload};
 
 const ROW: &str = "--kind dense --rows 1000000 --dtype f32 --dim 4 --shards 4";
 
@@ -54,7 +54,7 @@ fn copies_are_placed_counted_and_refused() {
         let led = sets.iter().filter(|set| set["primary"] == node).count();
         assert!((2..=3).contains(&led), "{sets:?}");
     }
-    fleet.refused("table set t --replicas 3", &["replicas", "fixed"]);
+    fleet.refused("table set t --replicas 4", &["4 copies need 4 nodes"]);
     fleet.refused("table set t --min-replicas 3", &["min_replicas"]);
     fleet.refused("import t rows.npy --replicas 2", &["--create"]);
 }
@@ -118,7 +118,8 @@ fn a_shard_is_recovered_only_when_no_copy_is_left() {
     let rows = Rows::open(&fleet.client(), "t");
     assert_eq!(workload::pull(&rows, &keys), [0.0; 100]);
     rows.gradient(&keys, &[-1.0; 100]);
-    assert_eq!(equal_copies(&fleet, "t"), (1, 1));
+    heal(&fleet);
+    assert_eq!(equal_copies(&fleet, "t"), (2, 2));
 }
 
 #[test]

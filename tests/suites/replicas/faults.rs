@@ -1,9 +1,8 @@
-//! The workload while one node fails. Each round has a new table, because a removed copy is not
-//! made again.
+//! The workload while one node fails. Each round has a new table.
 
 use std::time::Duration;
 
-use mneme_client::{ClientError, PathChoice, PushOptions, Refusal};
+use mneme_client::{ClientError, PushOptions, Refusal};
 use mneme_proto::frame::PushMode;
 use mneme_tests::fleet::{Fleet, NodeSetup};
 use mneme_tests::hosts::Hosts;
@@ -12,17 +11,13 @@ use mneme_tests::rows::Rows;
 use mneme_tests::wait_until;
 
 use super::workload::{self, DEADLINE, Progress};
-use super::{create, equal_copies, revive, rounds, three_nodes};
+use super::{create, equal_copies, heal, revive, rounds, three_nodes, under_load};
 
 /// Runs `fault` under 8 pushers, a reader by frame and a reader in place, on a new table `t`.
 fn round(fleet: &mut Fleet, options: &str, fault: impl FnOnce(&mut Fleet, &Progress)) -> Duration {
     fleet.mneme().run(&["table", "drop", "t"]);
     create(fleet, "t", options);
-    let open = |path| Rows::open(&fleet.client_by(path), "t");
-    let pushers = [[PathChoice::Quic, PathChoice::Auto]; 4].concat();
-    let pushers: Vec<_> = pushers.into_iter().map(open).collect();
-    let readers = [PathChoice::Quic, PathChoice::Auto].map(open);
-    let held_up = workload::run(&pushers, &readers, |progress| fault(fleet, progress));
+    let held_up = under_load(fleet, fault);
     equal_copies(fleet, "t");
     held_up
 }
@@ -275,5 +270,6 @@ fn a_rebuilt_catalogue_leaves_removed_copies_out() {
     assert_eq!(plan["tables"][0]["comes_back"], "whole");
     push(&rows, &keys, DEADLINE).unwrap();
     assert_eq!(workload::pull(&rows, &keys), [3.0; 100]);
-    assert_eq!(equal_copies(&fleet, "t"), (2, 2));
+    heal(&fleet);
+    assert_eq!(equal_copies(&fleet, "t"), (3, 3));
 }

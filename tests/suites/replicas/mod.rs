@@ -5,19 +5,30 @@
 //! * [`links`]: the paths between a primary and its backups.
 //! * [`sealed`]: versions, and reads of them while a node fails.
 //! * [`commands`]: what users ask for and are shown.
+//! * [`repairs`]: copies that are made again, and removed ones that an operator falls back on.
+//! * [`moves`]: drains, rebalancing, new regions and other numbers of copies.
+//! * [`restarts`]: planned stops and rolling upgrades.
 //! * [`released`]: the clients of earlier releases.
 
 mod commands;
 mod faults;
 mod links;
+mod moves;
 mod released;
+mod repairs;
+mod restarts;
 mod sealed;
 pub mod workload;
 
+use std::time::Duration;
+
+use mneme_client::PathChoice;
 use mneme_tests::fleet::Fleet;
 use mneme_tests::limits::SOON;
+use mneme_tests::rows::Rows;
 use mneme_tests::wait_until;
 use serde_json::Value;
+use workload::Progress;
 
 fn three_nodes() -> Fleet {
     Fleet::start(&[256; 3])
@@ -46,4 +57,22 @@ fn equal_copies(fleet: &Fleet, name: &str) -> (usize, usize) {
     let shards = report["shards"].as_array().unwrap().iter();
     let copies = shards.map(|shard| shard["copies"].as_array().unwrap().len());
     (copies.clone().min().unwrap(), copies.max().unwrap())
+}
+
+/// Waits until no copy is missing or moving.
+fn heal(fleet: &Fleet) {
+    fleet.ok("cluster wait");
+    let tables = fleet.ok("table list")["tables"].clone();
+    let mut tables = tables.as_array().unwrap().iter();
+    assert!(tables.all(|table| table["under_replicated_shards"] == 0));
+}
+
+/// Runs `event` under 8 pushers, a reader by frame and a reader in place, on the empty table `t`.
+/// Returns the time of the slowest push.
+fn under_load(fleet: &mut Fleet, event: impl FnOnce(&mut Fleet, &Progress)) -> Duration {
+    let open = |path| Rows::open(&fleet.client_by(path), "t");
+    let pushers = [[PathChoice::Quic, PathChoice::Auto]; 4].concat();
+    let pushers: Vec<_> = pushers.into_iter().map(open).collect();
+    let readers = [PathChoice::Quic, PathChoice::Auto].map(open);
+    workload::run(&pushers, &readers, |progress| event(fleet, progress))
 }

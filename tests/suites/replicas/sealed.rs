@@ -14,7 +14,7 @@ use super::{create, equal_copies, revive, rounds, three_nodes, workload};
 const ROWS: usize = 4096;
 
 /// Imports a hashed table `t` whose row `n` is `n`.
-fn import(fleet: &Fleet) -> (Vec<u64>, Vec<f32>) {
+pub(super) fn import(fleet: &Fleet) -> (Vec<u64>, Vec<f32>) {
     let keys: Vec<u64> = (0..ROWS as u64).collect();
     let values: Vec<f32> = keys.iter().map(|key| *key as f32).collect();
     write_npy(

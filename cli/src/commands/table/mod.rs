@@ -1,5 +1,6 @@
 //! `mneme table`: make, look at, empty, seal, publish and remove tables.
 
+mod compact;
 pub mod create;
 pub mod describe;
 pub mod plan;
@@ -10,16 +11,17 @@ mod versions;
 
 use anyhow::bail;
 use clap::{ArgGroup, Args, Subcommand};
+use mneme_admin::Awaited;
 use mneme_admin::limits::VERIFY_DEADLINE;
 use mneme_admin::reports::{TableLine, Verification, list_text};
 use mneme_client::ChangeReport;
 use mneme_memory::parse_size;
-use mneme_proto::schema::Durability;
+use mneme_proto::schema::{Durability, TierChoice};
 use mneme_proto::table_limits::TableLimits;
 use mneme_proto::table_options::TableOptions;
 use serde::Serialize;
 
-use super::{Session, parse_assignment};
+use super::{Session, moves, parse_assignment};
 
 /// Create, show, reset, seal, publish and drop tables.
 #[derive(Debug, Args)]
@@ -42,6 +44,7 @@ enum TableCommand {
     /// Turn a mutable table into a sealed one: its rows are final and pushes are refused.
     Seal(Named),
     Set(SetArgs),
+    Compact(compact::CompactArgs),
     Publish(publish::PublishArgs),
     Rollback(versions::RollbackArgs),
     Release(versions::ReleaseArgs),
@@ -60,7 +63,7 @@ struct Named {
     name: String,
 }
 
-/// Change a table's learning rate, limits, durability, minimum of copies, RDMA READs or protection
+/// Change a table's learning rate, limits, durability, copies, tier, RDMA READs or protection
 /// while pushes run.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("change").required(true).multiple(true))]
@@ -83,9 +86,15 @@ struct SetArgs {
     /// Refuse pushes to a shard while it has fewer copies.
     #[arg(long, value_name = "N", group = "change")]
     min_replicas: Option<u32>,
-    /// The catalogue refuses it with the remedy.
-    #[arg(long, value_name = "N", group = "change", hide = true)]
+    /// The number of copies of each shard. Copies are made or removed in the background.
+    #[arg(long, value_name = "N", group = "change")]
     replicas: Option<u32>,
+    /// The kind of memory. Rows that are in another kind move in the background.
+    #[arg(long, value_name = "auto|dram|cxl", group = "change")]
+    tier: Option<TierChoice>,
+    /// Wait until the table has all its copies, in its tier.
+    #[arg(long)]
+    wait: bool,
     /// Whether clients may fetch rows by one-sided RDMA READ. With false the node checks the grant
     /// of every pull.
     #[arg(long, value_name = "true|false", group = "change")]
@@ -144,6 +153,10 @@ impl SetArgs {
         let others = limits
             .chain(copies.into_iter().flatten())
             .chain(self.durability.map(Durability::option))
+            .chain(
+                self.tier
+                    .map(|tier| (TableOptions::TIER.into(), tier.to_string())),
+            )
             .chain(reads)
             .chain(protect);
         Ok(self.opt.iter().cloned().chain(others).collect())
@@ -195,9 +208,13 @@ pub fn run(args: &TableArgs, session: &Session) -> anyhow::Result<()> {
             let options = args.options()?;
             let client = session.client()?;
             let report = client.set_table_with_report(&args.name, &options)?;
+            if args.wait {
+                moves::wait(&client, Awaited::Settings(args.name.clone()), session)?;
+            }
             client.close();
             changed(session, &args.name, &report)
         }
+        TableCommand::Compact(args) => compact::run(args, session),
         TableCommand::Publish(args) => publish::run(args, session),
         TableCommand::Rollback(args) => versions::rollback(args, session),
         TableCommand::Release(args) => versions::release(args, session),

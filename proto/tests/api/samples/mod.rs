@@ -5,6 +5,7 @@
 #![allow(dead_code, unused_imports)]
 
 pub mod frames;
+mod moves;
 mod nodes;
 mod recovery;
 mod refusals;
@@ -196,6 +197,7 @@ pub fn map() -> TableMap {
         region,
         lost,
         digest: 10,
+        copy: Default::default(),
     };
     TableMap {
         cluster: ClusterId(0x9192_9394_9596_9798),
@@ -218,6 +220,7 @@ pub fn map() -> TableMap {
         grants: vec![grant()],
         loads: vec![TableGeneration(52)],
         allocated: TableGeneration(53),
+        moves: Default::default(),
         options: Default::default(),
     }
 }
@@ -296,7 +299,7 @@ pub fn catalogue_requests() -> Vec<CatalogueRequest> {
         generation: GENERATION,
         digest: 9,
     };
-    vec![
+    [
         CatalogueRequest::Hello,
         CatalogueRequest::Register(NodeRegistration {
             name: text("n1"),
@@ -399,6 +402,9 @@ pub fn catalogue_requests() -> Vec<CatalogueRequest> {
         CatalogueRequest::ChangeRepository(RepositoryChange::Remove { name: text("b") }),
         CatalogueRequest::ListRepositories,
     ]
+    .into_iter()
+    .chain(moves::requests())
+    .collect()
 }
 
 /// Tables that together use every choice of a spec.
@@ -505,7 +511,7 @@ fn status() -> ClusterStatus {
 pub fn catalogue_responses() -> Vec<CatalogueResponse> {
     let cluster = ClusterId(12);
     let leader = || Some((1, text("127.0.0.1:7400")));
-    vec![
+    [
         CatalogueResponse::Hello {
             cluster,
             revision: REVISION,
@@ -530,6 +536,8 @@ pub fn catalogue_responses() -> Vec<CatalogueResponse> {
             assignments: Default::default(),
             members: vec![],
             roster: None,
+            version: 1,
+            settings: Default::default(),
         },
         CatalogueResponse::Done { revision: REVISION },
         CatalogueResponse::Generations {
@@ -579,4 +587,7 @@ pub fn catalogue_responses() -> Vec<CatalogueResponse> {
         CatalogueResponse::Copies(vec![map().copies()]),
         CatalogueResponse::Repositories(Vec::new()),
     ]
+    .into_iter()
+    .chain(moves::responses())
+    .collect()
 }

@@ -101,6 +101,7 @@ pub fn node_requests() -> Vec<NodeRequest> {
             name: text("backups"),
             request: PlaceRequest::List,
         },
+        NodeRequest::RemovedRows { table: TABLE },
     ]
 }
 
@@ -155,6 +156,7 @@ pub fn node_responses() -> Vec<NodeResponse> {
         NodeResponse::TcpTicket { ticket: [76; 32] },
         NodeResponse::Snapshot(SnapshotResponse::Rows(78)),
         NodeResponse::Repository(PlaceResponse::Bytes(Some(vec![79]))),
+        NodeResponse::RemovedRows(Vec::new()),
     ]
 }
 

@@ -5,8 +5,10 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use mneme_net::cluster_versions;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, DiskReport};
 use mneme_proto::heartbeat::{Roster, TableCount, Vitals};
+use mneme_proto::refusal::Refusal;
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::{MissedTickBehavior, timeout};
 
@@ -14,6 +16,7 @@ use super::ownership::older_catalogue;
 use super::{CatalogueConnection, unexpected};
 use crate::clock::now_ms;
 use crate::limits::{HEARTBEAT_INTERVAL, NODE_LEASE_HELD};
+use crate::node::error::NodeError;
 use crate::resources::check_disk;
 
 impl CatalogueConnection {
@@ -25,6 +28,9 @@ impl CatalogueConnection {
         let mut renewals = JoinSet::new();
         while !self.stop.is_requested() {
             tick.tick().await;
+            if self.engine.lease.has_ended() {
+                return;
+            }
             while renewals.try_join_next().is_some() {}
             let connection = Arc::clone(&self);
             renewals.spawn(async move {
@@ -65,6 +71,8 @@ impl CatalogueConnection {
                 // The lock is held during disk writes, and a heartbeat must not wait for the disk.
                 roster: self.roster.try_lock().map_or(0, |roster| roster.digest),
                 counts: self.counts().take(),
+                activity: self.activity.report(self.engine.pacer.take_received()),
+                versions: cluster_versions(),
             },
         };
         let deadline = Instant::now() + NODE_LEASE_HELD;
@@ -80,8 +88,14 @@ impl CatalogueConnection {
                 revoked,
                 assignments,
                 roster,
+                version,
+                settings,
                 ..
             }) => {
+                self.engine.pacer.set_rate(settings.copy_bytes_per_s);
+                if (1..version).contains(&self.version.fetch_max(version, Ordering::Relaxed)) {
+                    tracing::info!(version, "the cluster version has risen");
+                }
                 self.record_term(term);
                 self.release_reassigned(revision, assignments);
                 self.engine.lease.renewed(sent_ms);
@@ -91,6 +105,10 @@ impl CatalogueConnection {
                     .for_each(|roster| self.record_roster(roster));
             }
             Ok(other) => tracing::warn!(refusal = %unexpected(&other), "no lease renewal"),
+            // The process does not speak the cluster version.
+            Err(refusal @ Refusal::Conflict { .. }) => {
+                self.stop.request(NodeError::Refused(refusal))
+            }
             Err(refusal) => tracing::warn!(%refusal, "the lease was not renewed"),
         }
     }

@@ -2,6 +2,7 @@
 //! numbers for new regions, and revoked certificates. The connection never creates or drops rows.
 //! `holdings` does that, according to the maps that the connection fetches.
 
+mod activity;
 mod certificates;
 mod heartbeat;
 mod lease_renewal;
@@ -12,7 +13,7 @@ mod placement;
 mod registration;
 mod remembered;
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -22,6 +23,7 @@ use mneme_proto::control::{CatalogueRequest, CatalogueResponse, CopyRemoval, Tab
 use mneme_proto::heartbeat::{Roster, TableCount};
 use mneme_proto::ids::TableId;
 use mneme_proto::map::TableMap;
+use mneme_proto::moves::FinishedMove;
 use mneme_proto::recovery::CopyPosition;
 use mneme_proto::refusal::Refusal;
 
@@ -34,6 +36,7 @@ use crate::sharing::Sharing;
 use lease_renewal::Assigned;
 use outbox::Outbox;
 
+pub(crate) use activity::{ActivityBoard, CopyProgress};
 pub(crate) use certificates::Revoked;
 pub(crate) use number_block::NumberBlock;
 pub(crate) use ownership::{OwnCatalogue, Ownership};
@@ -62,6 +65,9 @@ pub(crate) struct CatalogueConnection {
     pub(super) roster: tokio::sync::Mutex<Roster>,
     /// The row counts for the next heartbeat.
     counts: Mutex<Option<Vec<TableCount>>>,
+    pub(super) activity: ActivityBoard,
+    /// The cluster version as of the last heartbeat; 0 before it.
+    version: AtomicU32,
     pub(super) revoked: Revoked,
     /// Used to end sessions whose certificates have expired or were revoked.
     sharing: Arc<Sharing>,
@@ -94,6 +100,8 @@ impl CatalogueConnection {
             // If the stored roster cannot be read, the first heartbeat replaces it.
             roster: directory.roster().unwrap_or_default().into(),
             counts: Mutex::default(),
+            activity: ActivityBoard::default(),
+            version: AtomicU32::new(0),
             revoked,
             sharing: Arc::clone(sharing),
             stop: Stop::default(),
@@ -177,6 +185,25 @@ impl CatalogueConnection {
         match self.ask(request).await? {
             CatalogueResponse::Done { .. } => Ok(()),
             other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Asks for moves to be ended. A later map shows what has become of their sets.
+    pub(super) async fn finish_moves(
+        &self,
+        table: TableId,
+        moves: Vec<FinishedMove>,
+    ) -> Result<(), Refusal> {
+        let request = CatalogueRequest::FinishMoves {
+            node: self.registration.node,
+            incarnation: self.registration.incarnation(),
+            table,
+            moves,
+        };
+        match self.ask(request).await {
+            Ok(CatalogueResponse::Done { .. }) | Err(Refusal::UnknownTable { .. }) => Ok(()),
+            Ok(other) => Err(unexpected(&other)),
+            Err(refusal) => Err(refusal),
         }
     }
 

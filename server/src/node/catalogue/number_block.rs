@@ -79,6 +79,16 @@ impl CatalogueConnection {
         Ok(())
     }
 
+    /// Gives up the numbers that are left if they are lower than `first`.
+    pub(crate) async fn skip_numbers_below(&self, first: Generation) {
+        if first.0 > 0 {
+            let mut block = self.numbers.lock().await;
+            if block.first() < first {
+                block.next = block.end;
+            }
+        }
+    }
+
     /// Takes `count` numbers from the current block, or from a new one if too few are left.
     pub(crate) async fn numbers(&self, count: u64) -> Result<NumberBlock, Refusal> {
         let mut block = self.numbers.lock().await;

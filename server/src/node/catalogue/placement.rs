@@ -1,11 +1,15 @@
 //! Which shards of a table's map belong to this node, and in which role.
 
-use mneme_proto::map::{ReplicaEntry, ShardEntry, TableMap};
+use std::sync::Arc;
+
+use mneme_proto::ids::Epoch;
+use mneme_proto::map::{NodeEntry, ReplicaEntry, ShardEntry, TableMap};
+use mneme_proto::moves::MoveEntry;
 use mneme_proto::refusal::Refusal;
 
 use super::Registration;
 use crate::replica::Member;
-use crate::tables::{LocalShard, Peer, ShardRole};
+use crate::tables::{LocalShard, MoveRole, Peer, ShardRole};
 
 impl Registration {
     /// The map's shards as seen from this incarnation of the node. A map that names another
@@ -33,16 +37,63 @@ impl Registration {
                 outage: None,
                 is_ahead_of_map: false,
                 role: replica.map_or(ShardRole::Backup(None), |own| role_of(map, shard, own)),
+                ..LocalShard::default()
             })
         };
-        map.shards.iter().map(place).collect()
+        let mut places: Vec<_> = map.shards.iter().map(place).collect::<Result<_, _>>()?;
+        // A move ends without a trace if a version was published since it began.
+        let moves = map.moves.moves.iter();
+        for entry in moves.filter(|entry| entry.generation == map.generation) {
+            let at = entry.shard.0 as usize;
+            if let (Some(place), Some(shard)) = (places.get_mut(at), map.shards.get(at)) {
+                self.take_part(place, map, shard, entry);
+            }
+        }
+        for (shard, copy) in map.moves.kept.iter().filter(|_| map.generation.0 == 0) {
+            if let Some(place) = places.get_mut(shard.0 as usize) {
+                place.kept = Some(Epoch(copy.0));
+            }
+        }
+        Ok(places)
+    }
+
+    /// Gives this node its part in a shard's move.
+    fn take_part(
+        &self,
+        place: &mut LocalShard,
+        map: &TableMap,
+        shard: &ShardEntry,
+        entry: &MoveEntry,
+    ) {
+        let own = (self.node, self.incarnation());
+        let joiner = entry.joiner.as_ref();
+        if place.mine {
+            place.moving = Some(Arc::new(MoveRole::Member {
+                joiner: joiner.map(|node| peer(node, false)),
+                hands_over: entry.hands_over,
+            }));
+        } else if joiner.is_some_and(|node| (node.node, node.incarnation) == own) {
+            let live = map
+                .live_copies(shard)
+                .map(|copy| &map.nodes[copy.node as usize]);
+            let mut sources: Vec<_> = live.map(|node| peer(node, false)).collect();
+            // The joiner inherits what only the leaver holds. Other shards take turns.
+            let turn = entry.shard.0 as usize % sources.len().max(1);
+            sources.rotate_left(turn);
+            sources.sort_by_key(|source| Some(source.member.node) != entry.leaver);
+            let primary = shard
+                .primary()
+                .and_then(|copy| map.nodes.get(copy.node as usize));
+            place.role = ShardRole::Backup(primary.map(|node| node.name.clone()));
+            place.moving = Some(Arc::new(MoveRole::Joiner { sources }));
+        }
     }
 }
 
 /// The role of the copy `own` in the set of `shard`.
 fn role_of(map: &TableMap, shard: &ShardEntry, own: &ReplicaEntry) -> ShardRole {
     // Such a table lists a second replica only as a stand-in for loads, which holds no log.
-    if map.options.copies() == 1 {
+    if !map.options.is_replicated() {
         return ShardRole::default();
     }
     let node_of = |replica: &ReplicaEntry| map.nodes.get(replica.node as usize);
@@ -51,18 +102,19 @@ fn role_of(map: &TableMap, shard: &ShardEntry, own: &ReplicaEntry) -> ShardRole 
         return ShardRole::Backup(primary.and_then(node_of).map(|node| node.name.clone()));
     }
     let others = shard.replicas.iter().filter(|other| other.node != own.node);
-    let peers = others.filter_map(|replica| {
-        let node = node_of(replica)?;
-        Some(Peer {
-            member: Member {
-                node: node.node,
-                is_dead: node.dead,
-                is_gone: replica.lost,
-            },
-            incarnation: node.incarnation,
-            name: node.name.clone(),
-            address: node.address.clone(),
-        })
-    });
+    let peers = others.filter_map(|replica| Some(peer(node_of(replica)?, replica.lost)));
     ShardRole::Primary(peers.collect())
+}
+
+fn peer(node: &NodeEntry, is_gone: bool) -> Peer {
+    Peer {
+        member: Member {
+            node: node.node,
+            is_dead: node.dead,
+            is_gone,
+        },
+        incarnation: node.incarnation,
+        name: node.name.clone(),
+        address: node.address.clone(),
+    }
 }

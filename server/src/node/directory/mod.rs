@@ -12,7 +12,9 @@
 //! DIR/tables/ID/mutable                     mutable shards held: pushed to or not, and journals
 //! DIR/tables/ID/pools                       each shard's pool, where the node has several
 //! DIR/tables/ID/sealed/GENERATION/SHARD.DIGEST   a sealed shard's rows
-//! DIR/tables/ID/replaced/SHARD.COPY.ROWS    a mutable shard that a sealed version replaced
+//! DIR/tables/ID/replaced/SHARD.COPY.ROWS    a mutable shard that a version replaced, or a removed
+//!                                           copy
+//! DIR/tables/ID/joining/                    files that are being copied from other nodes
 //! DIR/wal/                                  the write-ahead log and checkpoints: see `log`
 //! DIR/aside/ID                              a table that a rebuilt catalogue does not know
 //! DIR/aside/wal/                            a copy of the log, with the mutable rows of these
@@ -334,9 +336,38 @@ impl DataDir {
         shard: ShardIndex,
         digest: u64,
     ) -> Result<PathBuf, DataError> {
+        make_dir(&self.sealed_dir(table, generation))?;
+        Ok(self.sealed_file(table, generation, shard, digest))
+    }
+
+    /// The path of a sealed shard's file.
+    pub(crate) fn sealed_file(
+        &self,
+        table: TableId,
+        generation: TableGeneration,
+        shard: ShardIndex,
+        digest: u64,
+    ) -> PathBuf {
         let dir = self.sealed_dir(table, generation);
-        make_dir(&dir)?;
-        Ok(dir.join(format!("{shard}.{digest:016x}")))
+        dir.join(format!("{shard}.{digest:016x}"))
+    }
+
+    /// Returns the folder for a table's files that are being copied from other nodes, and creates
+    /// it.
+    pub(crate) fn joining_folder(&self, table: TableId) -> Result<PathBuf, DataError> {
+        let folder = self.table_dir(table).join("joining");
+        make_dir(&folder).map(|()| folder)
+    }
+
+    /// Removes what an earlier process has left in [`DataDir::joining_folder`].
+    pub(crate) fn clear_joining(&self, table: TableId) -> Result<(), DataError> {
+        remove_dir(&self.table_dir(table).join("joining"))
+    }
+
+    /// Gives a complete file its place durably.
+    pub(crate) fn place_file(from: &Path, to: &Path) -> Result<(), DataError> {
+        fs::rename(from, to).map_err(|e| DataError::file(to, e))?;
+        sync_dir(to.parent().unwrap_or(to))
     }
 
     /// Forgets a sealed generation.

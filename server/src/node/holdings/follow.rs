@@ -4,14 +4,14 @@
 //! A new mutable shard serves only after the catalogue has acknowledged its report: from then on
 //! the catalogue knows that there are rows that can be lost.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
 
-use mneme_proto::ids::{Revision, ShardIndex, TableGeneration};
+use mneme_proto::ids::{NodeId, Revision, ShardIndex, TableGeneration};
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::records::TableRecord;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::Durability;
+use mneme_proto::schema::{Durability, TierChoice};
 use tokio::task::{block_in_place, yield_now};
 use tokio::time::sleep;
 
@@ -42,11 +42,13 @@ impl Holdings {
                 .ok_or(Refusal::UnknownTable { table });
         }
         let mut table = self.table_of(&map)?;
-        log_removed_copies(&table, &held);
-        if !table.places.iter().any(|place| place.mine) {
+        let is_here = |place: &LocalShard| place.mine || place.joins() || place.kept.is_some();
+        if !table.places.iter().any(is_here) {
             block_in_place(|| self.drop_held(map.table, &mut held, map.revision));
             return Ok(Arc::new(table));
         }
+        block_in_place(|| self.storage.follow_membership(&table, &mut held));
+        self.catalogue.skip_numbers_below(table.regions_from).await;
         if map.options.replaced.is_none() {
             self.end_replacing(&table, &mut held).await?;
         }
@@ -94,9 +96,13 @@ impl Holdings {
         }
         self.delete_replaced(&table, &mut held).await?;
         self.report(&table, &mut held, &failures).await?;
+        self.begin_joins(&mut table, &mut held);
         held.revision = map.revision;
         let table = self.catalogue.serve(Arc::new(table), map.revision);
         self.replication.follow(&table);
+        if table.regions_from.0 > 0 || table.spec.tier != TierChoice::Auto {
+            self.relocation_due.notify_one();
+        }
         table.allowance.recount();
         Ok(table)
     }
@@ -124,7 +130,9 @@ impl Holdings {
             loading: map.state == TableState::Loading,
             previous: map.previous,
             is_lost: map.state == TableState::Lost,
-            is_replicated: map.options.copies() > 1,
+            is_replicated: map.options.is_replicated(),
+            is_moving: places.iter().any(|place| place.moving.is_some()),
+            regions_from: map.moves.regions_from,
             min_copies: map.options.min_copies(),
             places,
             sealed: BTreeMap::new(),
@@ -172,10 +180,9 @@ impl Holdings {
             return Ok(());
         }
         if let Err(error) = directory.put_table(&record) {
-            let before = held.record.iter().flat_map(|known| &known.shards);
-            let mut sets = table.places.iter().zip(&record.shards).zip(before);
-            let removes = sets.any(|((place, now), before)| {
-                place.is_primary() && now.replicas.len() < before.replicas.len()
+            let removes = held.record.as_ref().is_some_and(|known| {
+                let mut led = (0..).zip(&table.places).filter(|(_, p)| p.is_primary());
+                led.any(|(at, _)| !members(known, at).is_subset(&members(&record, at)))
             });
             if !directory.has_table(map.table) || removes && table.is_mutable() {
                 return Err(internal(error));
@@ -218,19 +225,15 @@ impl Holdings {
     }
 }
 
-/// Says which mutable copies the node is about to delete because their sets do not list them.
-fn log_removed_copies(table: &Table, held: &HeldTable) {
-    let is_removed = |shard: &&ShardIndex| {
-        let place = table.places.get(shard.0 as usize);
-        place.is_some_and(|place| !place.mine)
-    };
-    let (copies, name) = (
-        held.records.keys().filter(is_removed).count(),
-        &table.spec.name,
-    );
-    if copies > 0 && table.is_replicated {
-        tracing::warn!("{copies} copies of '{name}' were removed from their sets, and are deleted");
-    }
+/// The nodes of a shard's copies in a record.
+fn members(record: &TableRecord, shard: usize) -> BTreeSet<NodeId> {
+    let copies = record
+        .shards
+        .get(shard)
+        .into_iter()
+        .flat_map(|s| &s.replicas);
+    let nodes = copies.filter_map(|copy| record.nodes.get(copy.node as usize));
+    nodes.map(|entry| entry.node).collect()
 }
 
 /// Lets the primaries that were sealed for a dropped load take pushes again.

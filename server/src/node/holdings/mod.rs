@@ -5,22 +5,26 @@
 mod durability;
 mod empty_shards;
 mod follow;
+mod joining;
 mod on_record;
 mod open_loads;
 mod recovering;
 mod refresh;
+mod relocation;
+mod removed;
 mod replaced;
 mod report;
+mod sealed_copies;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use mneme_net::Endpoint;
 use mneme_proto::ids::{Revision, TableId};
 use mneme_proto::map::NodeEntry;
 use mneme_proto::schema::Durability;
 use rustc_hash::FxHashMap;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::block_in_place;
 
 use super::catalogue::CatalogueConnection;
@@ -37,6 +41,8 @@ type TableCell = Arc<tokio::sync::Mutex<HeldTable>>;
 
 /// All tables of this node.
 pub(crate) struct Holdings {
+    /// For the tasks of joiners.
+    this: Weak<Self>,
     pub(super) catalogue: Arc<CatalogueConnection>,
     pub(super) engine: Arc<Engine>,
     pub(super) storage: Arc<Storage>,
@@ -52,6 +58,8 @@ pub(crate) struct Holdings {
     pub(super) followed: watch::Sender<bool>,
     /// Tables whose record a full disk has kept from being written.
     unwritten: Mutex<BTreeSet<TableId>>,
+    /// Notified when a table may have rows that need new regions.
+    relocation_due: Notify,
 }
 
 impl Holdings {
@@ -62,12 +70,19 @@ impl Holdings {
         storage: Arc<Storage>,
         dialer: Endpoint,
         tables: Vec<(TableId, HeldTable)>,
-    ) -> Self {
+    ) -> Arc<Self> {
         let recovering = RecoveringTables::of(&tables);
         let tables = tables.into_iter();
         let cells = tables.map(|(id, table)| (id, Arc::new(table.into())));
-        Self {
-            replication: Replication::new(Arc::clone(&engine), Arc::clone(&catalogue), dialer),
+        Arc::new_cyclic(|this| Self {
+            this: Weak::clone(this),
+            relocation_due: Notify::new(),
+            replication: Replication::new(
+                Arc::clone(&engine),
+                Arc::clone(&catalogue),
+                Arc::clone(&storage.sharing),
+                dialer,
+            ),
             catalogue,
             engine,
             storage,
@@ -78,7 +93,7 @@ impl Holdings {
             writing_replaced: tokio::sync::Mutex::default(),
             followed: watch::Sender::new(false),
             unwritten: Mutex::default(),
-        }
+        })
     }
 
     pub(super) fn table_cell(&self, table: TableId) -> TableCell {

@@ -197,6 +197,14 @@ impl OpenLoads {
         lock(&self.seals).retain(|key, _| !unwanted(key));
     }
 
+    /// The tables of which a version is being loaded or sealed.
+    pub(crate) fn tables(&self) -> Vec<TableId> {
+        let mut tables = Vec::from_iter(lock(&self.open).keys().map(|key| key.0));
+        tables.extend(lock(&self.seals).keys().map(|key| key.0));
+        tables.extend(lock(&self.finishing).keys().map(|key| key.0));
+        tables
+    }
+
     /// Loads that were left alone for too long, and seals that nobody published.
     pub(crate) fn idle(&self, now_ms: u64) -> Vec<LoadKey> {
         let old =

@@ -85,7 +85,7 @@ impl Holdings {
         block_in_place(|| self.storage.list_replaced(table.id, held))
     }
 
-    async fn write_closed(
+    pub(super) async fn write_closed(
         &self,
         table: TableId,
         index: ShardIndex,
@@ -107,7 +107,8 @@ impl Holdings {
         table: &Table,
         held: &mut HeldTable,
     ) -> Result<(), Refusal> {
-        if held.replaced.is_empty() || held.keeps_replaced() {
+        let is_mine = |index: &ShardIndex| table.places[index.0 as usize].mine;
+        if !held.replaced.keys().any(is_mine) || held.keeps_replaced() {
             return Ok(());
         }
         for (index, journal) in held.journals() {
@@ -211,7 +212,7 @@ impl Holdings {
     }
 }
 
-fn state_of(held: &HeldTable, index: ShardIndex, began: Epoch) -> ReplacedShard {
+pub(super) fn state_of(held: &HeldTable, index: ShardIndex, began: Epoch) -> ReplacedShard {
     let record = held
         .records
         .get(&index)

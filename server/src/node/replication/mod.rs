@@ -1,48 +1,64 @@
-//! Carries the entries of this node's primaries to their backups.
+//! Carries the entries of this node's primaries to their backups and joiners.
 //!
 //! One task serves each pair of a table and a node with backups of it, so the parts of a push share
 //! a frame and an fsync on the other side, and a slow table delays no other. The rules of the
 //! protocol are in [`replica`](crate::replica); this module only has the links and the timers.
 
 mod links;
+mod mover;
 mod sender;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use bytes::Bytes;
 use mneme_net::Endpoint;
 use mneme_proto::ids::{NodeId, ShardIndex, TableId};
 use rustc_hash::FxHashMap;
 use tokio::task::AbortHandle;
+use zerocopy::IntoBytes;
 
 use super::catalogue::CatalogueConnection;
 use crate::engine::Engine;
-use crate::tables::{Peer, ShardRole, Table};
+use crate::engine::backups::{FILE_REQUEST, PieceHeader};
+use crate::sharing::Sharing;
+use crate::tables::{LocalShard, Peer, ShardRole, Table};
 use links::Links;
 use sender::Sender;
 
 /// The tasks that send to backups.
 pub(crate) struct Replication {
     shared: Arc<Shared>,
-    running: Mutex<FxHashMap<TableId, BTreeMap<NodeId, Running>>>,
+    running: Mutex<FxHashMap<TableId, TableTasks>>,
 }
 
 /// What all senders use.
 struct Shared {
     engine: Arc<Engine>,
     catalogue: Arc<CatalogueConnection>,
+    sharing: Arc<Sharing>,
     links: Links,
 }
 
-/// A sender and its task, which ends when this is dropped.
-struct Running {
-    sender: Arc<Sender>,
-    task: AbortHandle,
+/// The tasks of one table.
+#[derive(Default)]
+struct TableTasks {
+    senders: BTreeMap<NodeId, (Arc<Sender>, Task)>,
+    mover: Option<Task>,
 }
 
-impl Drop for Running {
+/// A task that ends when this is dropped.
+struct Task(AbortHandle);
+
+impl Task {
+    fn spawn(work: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self(tokio::spawn(work).abort_handle())
+    }
+}
+
+impl Drop for Task {
     fn drop(&mut self) {
-        self.task.abort();
+        self.0.abort();
     }
 }
 
@@ -50,6 +66,7 @@ impl Replication {
     pub(super) fn new(
         engine: Arc<Engine>,
         catalogue: Arc<CatalogueConnection>,
+        sharing: Arc<Sharing>,
         dialer: Endpoint,
     ) -> Self {
         let links = Links::new(dialer);
@@ -57,61 +74,90 @@ impl Replication {
             shared: Arc::new(Shared {
                 engine,
                 catalogue,
+                sharing,
                 links,
             }),
             running: Mutex::default(),
         }
     }
 
-    /// Starts and ends senders as a table requires that has just been put into service.
+    /// Starts and ends tasks as a table requires that has just been put into service.
     pub(super) fn follow(&self, table: &Table) {
-        if !table.is_replicated {
-            return;
+        if !table.is_replicated && !table.is_moving {
+            return self.forget(table.id);
         }
         let mut targets: BTreeMap<NodeId, (&Peer, Vec<ShardIndex>)> = BTreeMap::new();
         for (index, _) in table.primaries() {
-            for peer in backups_of(table, index) {
-                let target = targets.entry(peer.member.node);
-                target.or_insert((peer, Vec::new())).1.push(index);
+            for peer in peers_of(table, index) {
+                let (known, shards) = targets
+                    .entry(peer.member.node)
+                    .or_insert((peer, Vec::new()));
+                // A joiner's entry may name a process that has ended.
+                *known = std::cmp::max_by_key(*known, peer, |peer| peer.incarnation);
+                shards.push(index);
             }
         }
         let mut running = self.running();
-        let mut before = running.remove(&table.id).unwrap_or_default();
-        let mut senders = BTreeMap::new();
+        let tasks = running.entry(table.id).or_default();
+        let mut before = std::mem::take(&mut tasks.senders);
         for (node, (peer, shards)) in targets {
             let kept = before.remove(&node);
-            let kept = kept.filter(|running| running.sender.serves(peer, &shards));
+            let kept = kept.filter(|(sender, _)| sender.serves(peer, &shards));
             let start = || self.start(table.id, peer.clone(), shards);
-            senders.insert(node, kept.unwrap_or_else(start));
+            tasks.senders.insert(node, kept.unwrap_or_else(start));
         }
         for (index, shard) in table.primaries() {
-            let of_backups = backups_of(table, index).iter();
-            let wakers = of_backups.map(|peer| senders[&peer.member.node].sender.waker());
-            shard.set_senders(wakers.collect());
+            let senders = peers_of(table, index).map(|peer| &tasks.senders[&peer.member.node].0);
+            shard.set_senders(senders.map(|sender| sender.waker()).collect());
         }
-        senders.values().for_each(|running| running.sender.wake());
-        running.insert(table.id, senders);
+        tasks.senders.values().for_each(|(sender, _)| sender.wake());
+        let has_move = |place: &LocalShard| place.is_primary() && place.moving.is_some();
+        let needs_mover = table.is_mutable() && table.places.iter().any(has_move);
+        let start = || Task::spawn(mover::run(Arc::clone(&self.shared), table.id));
+        tasks.mover = needs_mover.then(|| tasks.mover.take().unwrap_or_else(start));
     }
 
-    /// Ends the senders of a table that the node has dropped.
+    /// Ends the tasks of a table that the node has dropped.
     pub(super) fn forget(&self, table: TableId) {
         self.running().remove(&table);
     }
 
-    fn start(&self, table: TableId, peer: Peer, shards: Vec<ShardIndex>) -> Running {
-        let sender = Arc::new(Sender::new(Arc::clone(&self.shared), table, peer, shards));
-        let task = tokio::spawn(Arc::clone(&sender).run()).abort_handle();
-        Running { sender, task }
+    /// Sends a sealed joiner's request to a node that has the shard, and returns the answer.
+    ///
+    /// # Errors
+    /// Why there is none, or the node's refusal.
+    pub(super) async fn ask_for_file(
+        &self,
+        table: TableId,
+        source: &Peer,
+        request: Bytes,
+    ) -> Result<Bytes, String> {
+        let header = PieceHeader {
+            table: table.0.into(),
+            kind: FILE_REQUEST.into(),
+            offset: 0.into(),
+            bytes: (request.len() as u64).into(),
+        };
+        let body = vec![Bytes::copy_from_slice(header.as_bytes()), request];
+        self.shared.links.call_by_tcp(source, body).await
     }
 
-    fn running(&self) -> MutexGuard<'_, FxHashMap<TableId, BTreeMap<NodeId, Running>>> {
+    fn start(&self, table: TableId, peer: Peer, shards: Vec<ShardIndex>) -> (Arc<Sender>, Task) {
+        let sender = Arc::new(Sender::new(Arc::clone(&self.shared), table, peer, shards));
+        (Arc::clone(&sender), Task::spawn(sender.run()))
+    }
+
+    fn running(&self) -> MutexGuard<'_, FxHashMap<TableId, TableTasks>> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn backups_of(table: &Table, shard: ShardIndex) -> &[Peer] {
-    match &table.places[shard.0 as usize].role {
-        ShardRole::Primary(backups) => backups,
+/// The backups and the joiner of a shard whose primary is here.
+fn peers_of(table: &Table, shard: ShardIndex) -> impl Iterator<Item = &Peer> {
+    let place = &table.places[shard.0 as usize];
+    let backups = match &place.role {
+        ShardRole::Primary(backups) => &backups[..],
         ShardRole::Backup(_) => &[],
-    }
+    };
+    backups.iter().chain(place.joining_peer())
 }

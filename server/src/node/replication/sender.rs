@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mneme_proto::codec;
@@ -18,8 +18,8 @@ use super::Shared;
 use crate::clock::now_ms;
 use crate::engine::backups::PieceHeader;
 use crate::limits::{
-    BACKUP_LOOK_INTERVAL, BACKUP_PROBE_AFTER, BACKUP_SILENCE, COMMIT_NEWS_DELAY,
-    REPLICATION_FRAME_BYTES, RETRY_PAUSE,
+    BACKUP_LOOK_INTERVAL, BACKUP_PROBE_AFTER, BACKUP_SILENCE, COMMIT_NEWS_DELAY, JOINER_SILENCE,
+    MOVE_LOOK_INTERVAL, REPLICATION_FRAME_BYTES, RETRY_PAUSE,
 };
 use crate::replica::{Reply, Verdict};
 use crate::tables::{MutableShard, Peer};
@@ -28,7 +28,7 @@ pub(super) struct Sender {
     shared: Arc<Shared>,
     table: TableId,
     peer: Peer,
-    /// The shards whose primary is here and whose backup is on the peer.
+    /// The shards whose primary is here and whose backup or joiner is on the peer.
     shards: Vec<ShardIndex>,
     /// Notified when there may be something to send.
     woken: Arc<Notify>,
@@ -46,6 +46,12 @@ struct Message {
     omits_news: bool,
     /// How many shards were visited before the message was full.
     visited: usize,
+    /// Whether it has anything that a commit waits for.
+    is_needed: bool,
+    /// Whether a joiner needs messages, in this one or later.
+    has_joiner: bool,
+    /// The size of the rows for joiners.
+    copied_bytes: usize,
 }
 
 impl Sender {
@@ -105,23 +111,40 @@ impl Sender {
 
     async fn send(&self) {
         let (mut first, mut with_news, mut pause) = (0, false, RETRY_PAUSE[0]);
+        // Joiners get their next rows, or are asked how far they are, from this time on.
+        let mut copy_at = Instant::now();
         loop {
-            let message = self.next_message(first, std::mem::take(&mut with_news));
+            let (began, pacer) = (Instant::now(), &self.shared.engine.pacer);
+            let piece_bytes = (began >= copy_at).then(|| pacer.piece_bytes());
+            let message = self.next_message(first, std::mem::take(&mut with_news), piece_bytes);
             // The next message begins where this one was full, so that no shard starves.
             first = (first + message.visited) % self.shards.len();
             if message.bytes.is_empty() {
                 // The commit point usually travels with the next entries.
-                match message.omits_news {
-                    true => with_news = self.sleep(COMMIT_NEWS_DELAY).await,
-                    false => self.woken.notified().await,
+                let news = message.omits_news.then_some(COMMIT_NEWS_DELAY);
+                let copy = message
+                    .has_joiner
+                    .then(|| copy_at.saturating_duration_since(began));
+                match news.into_iter().chain(copy).min() {
+                    Some(most) => with_news = self.sleep(most).await,
+                    None => self.woken.notified().await,
                 }
                 continue;
             }
             self.is_sending.store(true, Ordering::Relaxed);
             self.owed.notify_one();
-            let has_confirmed = self.exchange(message.bytes.into()).await;
+            let own_pause = pacer.send(message.copied_bytes, began);
+            let confirmed = self.exchange(message.bytes.into()).await;
             self.is_sending.store(false, Ordering::Relaxed);
-            if has_confirmed {
+            if piece_bytes.is_some() {
+                copy_at = match (confirmed, message.copied_bytes) {
+                    (None, _) => Instant::now() + RETRY_PAUSE[0],
+                    (Some(_), 0) => Instant::now() + MOVE_LOOK_INTERVAL,
+                    (Some(asked), _) => began + own_pause.max(asked),
+                };
+            }
+            // A joiner that is not ready must not delay the entries of backups.
+            if confirmed.is_some() || !message.is_needed {
                 pause = RETRY_PAUSE[0];
                 continue;
             }
@@ -141,26 +164,35 @@ impl Sender {
     }
 
     /// Collects what the backups have to confirm. A commit point alone is worth a message only
-    /// `with_news`, but it joins a message that is sent anyway.
-    fn next_message(&self, first: usize, with_news: bool) -> Message {
+    /// `with_news`, but it joins a message that is sent anyway. With `piece_bytes`, all joiners get
+    /// a message, and the first ones about that many bytes of rows.
+    fn next_message(&self, first: usize, with_news: bool, piece_bytes: Option<usize>) -> Message {
         let (node, mut message) = (self.node(), Message::default());
         self.each_shard(first, |_, shard| {
             let mut core = shard.core();
             let (has_news, bytes) = (core.has_news_for(node), &mut message.bytes);
-            let is_due = core.is_owed_by(node) || has_news && (with_news || !bytes.is_empty());
+            let is_needed = core.is_owed_by(node) || has_news && (with_news || !bytes.is_empty());
+            let is_due = is_needed || core.copies_to(node) && piece_bytes.is_some();
             let has_room = bytes.len() < REPLICATION_FRAME_BYTES;
             message.visited += usize::from(has_room);
-            match is_due && has_room {
-                true => core.write_append(node, REPLICATION_FRAME_BYTES, bytes),
-                false => message.omits_news |= has_news,
+            message.has_joiner |= core.copies_to(node);
+            if is_due && has_room {
+                let left = piece_bytes
+                    .unwrap_or(0)
+                    .saturating_sub(message.copied_bytes);
+                let sizes = (REPLICATION_FRAME_BYTES, left);
+                message.copied_bytes += core.write_append_with_rows(node, sizes, bytes);
+                message.is_needed |= is_needed;
+            } else {
+                message.omits_news |= has_news;
             }
         });
         message
     }
 
-    /// Sends a message, and hands the replies to their shards. Returns whether any backup has
-    /// confirmed it.
-    async fn exchange(&self, message: Bytes) -> bool {
+    /// Sends a message, and hands the replies to their shards. If any backup has confirmed it,
+    /// returns how long the peer's bandwidth limit delays the next rows.
+    async fn exchange(&self, message: Bytes) -> Option<Duration> {
         let is_full = message.len() >= REPLICATION_FRAME_BYTES;
         let replies = tokio::select! {
             replies = self.transmit(message) => replies,
@@ -171,7 +203,7 @@ impl Sender {
         });
         let (Ok(replies), Some(table)) = (replies, self.shared.engine.tables.get(self.table))
         else {
-            return false;
+            return None;
         };
         if is_full {
             // The backups of shards that did not fit into the message are busy, not silent.
@@ -182,20 +214,23 @@ impl Sender {
                 }
             });
         }
-        let (now_ms, mut has_confirmed) = (now_ms(), false);
+        let (now_ms, mut confirmed) = (now_ms(), None);
         for reply in replies {
             let place = table.places.get(reply.shard.0 as usize);
             let Some(shard) = place.and_then(|place| place.mutable.as_ref()) else {
                 continue;
             };
-            has_confirmed |= matches!(reply.verdict, Verdict::Holds { .. });
+            if matches!(reply.verdict, Verdict::Holds { .. } | Verdict::Empty) {
+                let pause = Duration::from_micros(reply.pause_us).min(JOINER_SILENCE / 3);
+                confirmed = confirmed.max(Some(pause));
+            }
             shard.change(|core| core.confirm(self.node(), reply, now_ms));
             // A waiting request applies the entries itself, which spreads that work over threads.
             if !shard.is_awaited() {
                 shard.commit();
             }
         }
-        has_confirmed
+        confirmed
     }
 
     /// Sends a message in as many frames as it needs.
@@ -220,6 +255,7 @@ impl Sender {
     fn header(&self, offset: usize, bytes: usize) -> Bytes {
         let header = PieceHeader {
             table: self.table.0.into(),
+            kind: 0.into(),
             offset: (offset as u64).into(),
             bytes: (bytes as u64).into(),
         };

@@ -189,7 +189,8 @@ impl Restore {
             value_bytes: (value_bytes as u32).into(),
             mode: PushMode::Assign as u8,
             assigned: Assigned::RowsAndState as u8,
-            reserved: [0; 2],
+            flags: 0,
+            reserved: 0,
         };
         let part = PushPart {
             shard: to.shard.0.into(),

@@ -8,11 +8,13 @@ use mneme_memory::SealedShard;
 use mneme_proto::control::{Held as HeldContents, HeldShard, ShardReport};
 use mneme_proto::ids::{Epoch, Revision, ShardId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::records::{RememberedTable, TableRecord};
+use mneme_proto::refusal::Refusal;
+use tokio::task::AbortHandle;
 
 use crate::log::{JournalRecord, Log, LogError};
 use crate::node::directory::{MutableRecords, ReplacedFile, SealedFile, StoredTable};
 use crate::pools::PoolRecord;
-use crate::tables::{MutableShard, Outage, SealedSet};
+use crate::tables::{JoinerSlot, MutableShard, Outage, SealedSet};
 
 /// One table on this node.
 #[derive(Debug, Default)]
@@ -31,7 +33,11 @@ pub(crate) struct HeldTable {
     pub(crate) outages: BTreeMap<ShardIndex, Outage>,
     /// The table's mutable shards.
     pub(crate) mutable: BTreeMap<ShardIndex, Arc<MutableShard>>,
-    /// The files of its mutable shards that a sealed version replaced.
+    /// Removed copies that are closed, and not yet written to their files.
+    pub(crate) removed: BTreeMap<ShardIndex, Arc<MutableShard>>,
+    /// The shards whose joiner this node is.
+    pub(crate) joins: BTreeMap<ShardIndex, Join>,
+    /// The files of its removed copies, and of its mutable shards that a sealed version replaced.
     pub(crate) replaced: BTreeMap<ShardIndex, ReplacedFile>,
     /// Sealed files found at start that are not in memory yet.
     pub(crate) files: BTreeMap<TableGeneration, BTreeMap<ShardIndex, SealedFile>>,
@@ -47,7 +53,45 @@ pub(crate) struct HeldTable {
     pub(crate) reported: Vec<ShardReport>,
 }
 
+/// A copy that is being made on this node.
+#[derive(Debug)]
+pub(crate) struct Join {
+    /// The move's epoch, which is the copy's id.
+    pub(crate) epoch: Epoch,
+    /// The mutable shard.
+    pub(crate) mutable: JoinerSlot,
+    /// The sealed versions that are in memory and in their files.
+    pub(crate) sealed: Vec<(TableGeneration, Arc<SealedShard>)>,
+    /// The task that makes the copy.
+    pub(crate) task: AbortHandle,
+}
+
 impl HeldTable {
+    /// Ends the joins that do not go on, and puts their copies among the table's shards. The map
+    /// then decides whether they stay.
+    pub(crate) fn end_joins(&mut self, goes_on: impl Fn(ShardIndex, &Join) -> bool) {
+        let ended = self
+            .joins
+            .extract_if(.., |index, join| !goes_on(*index, join));
+        for (index, join) in Vec::from_iter(ended) {
+            join.task.abort();
+            self.mutable
+                .extend(join.mutable.get().map(|shard| (index, Arc::clone(shard))));
+            for (generation, shard) in join.sealed {
+                self.add_sealed(generation, index, shard);
+            }
+        }
+    }
+
+    /// The join of a shard, unless the move of `epoch` has ended.
+    pub(crate) fn join(&mut self, shard: ShardIndex, epoch: Epoch) -> Result<&mut Join, Refusal> {
+        let join = self
+            .joins
+            .get_mut(&shard)
+            .filter(|join| join.epoch == epoch);
+        join.ok_or(Refusal::NotServed { shard })
+    }
+
     /// A table as an earlier process left it.
     pub(crate) fn found(found: StoredTable, log: &Log) -> Self {
         let (mut records, mut outages) = (found.mutable, BTreeMap::new());

@@ -3,6 +3,7 @@
 //! and reports the results.
 
 mod held_table;
+mod membership;
 mod mutable;
 mod replaced;
 mod sealed;
@@ -26,7 +27,7 @@ use crate::resources::{check_disk, check_files};
 use crate::sharing::Sharing;
 use crate::tables::Table;
 
-pub(crate) use held_table::HeldTable;
+pub(crate) use held_table::{HeldTable, Join};
 pub(crate) use sealed::load_error;
 pub(crate) use shard_maker::ShardMaker;
 pub(crate) use unverified::{Unverified, UnverifiedShard};
@@ -147,6 +148,8 @@ impl Storage {
     /// Drops all shards of a table and removes its files. With `keep_files` they are moved to the
     /// folder `aside` instead.
     pub(super) fn drop_table(&self, table: TableId, mut held: HeldTable, keep_files: bool) {
+        held.end_joins(|_, _| false);
+        held.mutable.append(&mut held.removed);
         for mutable in std::mem::take(&mut held.mutable).into_values() {
             self.drop_shard(table, mutable, None);
         }

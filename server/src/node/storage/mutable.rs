@@ -15,7 +15,7 @@ use crate::node::directory::{MutableRecord, MutableRecords};
 use crate::node::error::internal;
 use crate::shard::refusal_of;
 use crate::sharing::Dropped;
-use crate::tables::{MutableShard, Outage, ShardRole, Table};
+use crate::tables::{MoveRole, MutableShard, Outage, ShardRole, Table};
 
 impl Storage {
     /// Keeps the shards that the map still lists, drops the others and creates the missing ones.
@@ -35,27 +35,25 @@ impl Storage {
             .log
             .failure()
             .filter(|_| spec.durability == Durability::Disk);
-        for (index, place) in table.places.iter_mut().enumerate() {
+        let places = table.places.iter_mut().enumerate();
+        for (index, place) in places.filter(|(_, place)| place.mine) {
             let shard = ShardIndex(index as u32);
-            let kept = held
-                .mutable
-                .get(&shard)
-                .filter(|m| place.mine && m.began == place.began);
+            let kept = held.mutable.get(&shard).filter(|m| m.began == place.began);
             if let Some(kept) = kept {
                 kept.core().unlogged().set_rules(Arc::clone(&rules));
                 place.mutable = Some(Arc::clone(kept));
                 continue;
             }
-            // The shard was reset or has moved away. Requests that hold the old one are refused.
+            // The shard was reset. Requests that hold the old one are refused.
             if let Some(old) = held.mutable.remove(&shard) {
                 self.drop_shard(table.id, old, Some(place.epoch));
             }
             let recorded = held.records.get(&shard);
-            if recorded.is_some_and(|record| !place.mine || record.began != place.began) {
+            if recorded.is_some_and(|record| record.began != place.began) {
                 self.drop_record(held, shard);
             }
             place.outage = held.outages.get(&shard).cloned();
-            if !place.mine || place.lost || place.outage.is_some() {
+            if place.lost || place.outage.is_some() {
                 continue;
             }
             let with_line = |error: LogError| (error.to_string(), error);
@@ -98,6 +96,12 @@ impl Storage {
                     ShardRole::Primary(backups) => {
                         let members = Vec::from_iter(backups.iter().map(|peer| peer.member));
                         core.lead(place.epoch, &members, table.min_copies, now_ms());
+                        if let Some(MoveRole::Member { joiner, hands_over }) =
+                            place.moving.as_deref()
+                        {
+                            let joiner = joiner.as_ref().map(|peer| peer.member.node);
+                            core.begin_move(place.epoch, joiner, *hands_over, now_ms());
+                        }
                     }
                     ShardRole::Backup(_) => core.follow(place.epoch),
                 }
@@ -123,7 +127,7 @@ impl Storage {
         let restored = self.restore_replaced(table, held, shard, rows)?;
         let known = self.known_positions.get();
         let known = known.and_then(|known| known.get(&ShardId { table, shard }));
-        let last = rows.core().last();
+        let last = rows.core().held().index;
         match known.filter(|known| known.began == rows.began && known.position.index > last) {
             Some(_) => Err(LogError::invalid(
                 &self.directory.table_dir(table),
@@ -202,7 +206,7 @@ impl Storage {
     }
 
     /// Forgets the record and the journal of a shard whose copy the catalogue no longer lists.
-    fn drop_record(&self, held: &mut HeldTable, shard: ShardIndex) {
+    pub(super) fn drop_record(&self, held: &mut HeldTable, shard: ShardIndex) {
         held.outages.remove(&shard);
         if let Some(journal) = held.records.remove(&shard).and_then(|r| r.journal) {
             self.log.discard(journal.id);

@@ -118,8 +118,10 @@ impl Storage {
         }
         for (index, file) in held.replaced.clone() {
             let place = &table.places[index.0 as usize];
-            let is_wanted =
+            let is_unread =
                 table.is_mutable() && place.began == file.began && place.mutable.is_none();
+            // `follow_membership` decides about the files of removed copies.
+            let is_wanted = is_unread || !place.mine;
             if !is_wanted {
                 self.directory
                     .remove_replaced(table.id, &file.name(index))
@@ -127,7 +129,7 @@ impl Storage {
                 held.replaced.remove(&index);
             }
         }
-        match held.replaced.is_empty() {
+        match held.replaced.is_empty() && held.removed.is_empty() {
             true => self
                 .directory
                 .remove_all_replaced(table.id)

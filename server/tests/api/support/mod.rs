@@ -170,6 +170,7 @@ impl World {
                 region: None,
                 lost: false,
                 digest: 0,
+                copy: Default::default(),
             }],
             began: Epoch(1),
         };
@@ -197,6 +198,7 @@ impl World {
             loads: vec![],
             allocated: TableGeneration(0),
             spec,
+            moves: Default::default(),
             options: Default::default(),
         };
         script.maps.insert(TABLE, map);

@@ -152,6 +152,8 @@ impl Script {
                 assignments: self.assignments(vitals.assigned),
                 members: vec![],
                 roster: None,
+                version: 1,
+                settings: Default::default(),
             },
             Ask::Report { shards, .. } => {
                 self.reports.extend(shards);

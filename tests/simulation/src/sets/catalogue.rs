@@ -3,16 +3,23 @@
 
 use std::time::Duration;
 
+use mneme_meta::planner;
 use mneme_meta::service::{Leases, died, promotions};
 use mneme_meta::state::State;
 use mneme_meta::state::command::{Command, Outcome};
+use mneme_meta::state::moves::MovePlan;
+use mneme_meta::state::record::{NodeRecord, ReplicaRecord};
 use mneme_meta::state::record::{ShardRecord, TableRecord};
 use mneme_meta::state::replica_set::{SetChange, SetStep};
+use mneme_proto::control::PoolReport;
 use mneme_proto::control::{Held, HeldShard, NodeRegistration, ShardReport, ShardStatus, TableRef};
+use mneme_proto::ids::CopyId;
 use mneme_proto::ids::{
     ClusterId, Epoch, Incarnation, NodeId, RegionId, ShardId, ShardIndex, TableGeneration,
 };
+use mneme_proto::maintenance::{Maintenance, MoveCause};
 use mneme_proto::map::{Coherence, Descriptor, Medium, RegionState, TableMap, Tier};
+use mneme_proto::moves::MoveEnd;
 use mneme_proto::schema::TableSpec;
 use mneme_proto::table_options::TableOptions;
 
@@ -33,10 +40,28 @@ fn now(world: &World) -> Duration {
     Duration::from_millis(world.now_ms())
 }
 
+fn pools() -> Vec<PoolReport> {
+    vec![PoolReport {
+        spec: String::new(),
+        tier: Tier::Dram,
+        limit_bytes: 1 << 30,
+        used_bytes: 0,
+        damaged_regions: 0,
+    }]
+}
+
 impl Catalogue {
     pub(super) fn new() -> Self {
         let (mut state, cluster) = (State::default(), ClusterId(1));
         state.apply(Command::Found { cluster });
+        let change = Maintenance::Set {
+            repair_after_ms: Some(3000),
+            copy_bytes_per_s: None,
+        };
+        state.apply(Command::Maintain {
+            change,
+            members: Vec::new(),
+        });
         let leases = Leases::new(Duration::ZERO);
         Self { state, leases }
     }
@@ -77,11 +102,11 @@ impl Catalogue {
         world: &World,
         node: NodeId,
         succeeds: Option<Incarnation>,
-        has_rows: bool,
+        rows: Option<Epoch>,
     ) -> Option<Incarnation> {
-        let held = HeldShard {
+        let held = |began| HeldShard {
             shard: SHARD,
-            held: Held::Rows { began: Epoch(1) },
+            held: Held::Rows { began },
         };
         let medium = Medium {
             tier: Tier::Dram,
@@ -96,13 +121,13 @@ impl Catalogue {
             domain: String::new(),
             pools: Vec::new(),
             media: vec![medium],
-            held: Vec::from_iter(has_rows.then_some(held)),
+            held: Vec::from_iter(rows.map(held)),
             succeeds,
         }));
         let Outcome::Registered { incarnation, .. } = registered else {
             return None;
         };
-        self.leases.hear(node, incarnation, now(world), Vec::new());
+        self.leases.hear(node, incarnation, now(world), pools());
         if succeeds.is_some() {
             self.after_restart(world, node, incarnation);
         }
@@ -133,7 +158,12 @@ impl Catalogue {
         self.state.apply(Command::ChangeSet(change));
     }
 
-    pub(super) fn report(&mut self, node: NodeId, incarnation: Incarnation, serves: bool) {
+    pub(super) fn report(
+        &mut self,
+        node: NodeId,
+        (incarnation, epoch): (Incarnation, Epoch),
+        serves: bool,
+    ) {
         let generation = self.state.node(node).expect("a node").generations_from;
         let status = match serves {
             true => ShardStatus::Serving(Descriptor {
@@ -149,7 +179,7 @@ impl Catalogue {
         };
         let report = ShardReport {
             shard: SHARD,
-            epoch: self.set().epoch,
+            epoch,
             generation: TableGeneration(0),
             status,
         };
@@ -180,6 +210,9 @@ impl Catalogue {
         if deaths.is_empty() && world.is(Loose::DeathHandledOnce) {
             return;
         }
+        if world.heals {
+            self.plan_moves(world);
+        }
         let chosen = promotions(&self.state, &self.leases, now(world));
         if !chosen.is_empty() {
             let command = Message::Command(Command::Promote(chosen).into());
@@ -189,16 +222,115 @@ impl Catalogue {
         }
     }
 
+    /// Sends what the planner wants, as commands that take their time.
+    fn plan_moves(&mut self, world: &mut World) {
+        if world.is_calm() {
+            self.drain_only(None);
+        }
+        let observed = self.leases.observe(&self.state, now(world));
+        let started = planner::startable(&planner::plan(&self.state, &observed, false));
+        let obsolete = planner::obsolete(&self.state);
+        let start = (!started.is_empty()).then_some(Command::StartMoves(started));
+        let cancel = (!obsolete.is_empty()).then_some(Command::CancelMoves(obsolete));
+        for command in start.into_iter().chain(cancel) {
+            let command = Message::Command(command.into());
+            world
+                .network
+                .send(Host::Catalogue, Host::Catalogue, command);
+        }
+    }
+
+    /// Drains one node or none, and ends the drains of the others.
+    pub(super) fn drain_only(&mut self, drained: Option<NodeId>) {
+        let change = |record: &NodeRecord| Maintenance::Drain {
+            node: record.entry.name.clone(),
+            drains: Some(record.entry.node) == drained,
+        };
+        for change in Vec::from_iter(self.state.nodes().map(change)) {
+            self.state.apply(Command::Maintain {
+                change,
+                members: Vec::new(),
+            });
+        }
+    }
+
+    /// Begins a hand-over, as a rebalancing does.
+    pub(super) fn hand_over_to(&mut self, node: NodeId) {
+        let plan = MovePlan {
+            cause: MoveCause::Trim,
+            joiner: None,
+            leaver: None,
+            successor: Some(node),
+        };
+        if self.set().replicas[1..].iter().any(|r| r.node == node) {
+            self.state
+                .apply(Command::StartMoves(vec![(SHARD, self.set().epoch, plan)]));
+        }
+    }
+
+    /// The node whose copy leaves the set when the running move ends.
+    pub(super) fn leaver(&self) -> Option<NodeId> {
+        self.table().move_of(SHARD.shard)?.plan.leaver
+    }
+
+    /// Whether the set is full, and nothing moves.
+    pub(super) fn is_healed(&self) -> bool {
+        let table = self.table();
+        table.move_of(SHARD.shard).is_none()
+            && self.set().replicas.len() == table.options.copies() as usize
+    }
+
+    pub(super) fn note_members(&self, world: &mut World) {
+        let held = self.set().replicas.iter().filter(|r| !r.gone);
+        world
+            .rules
+            .listed
+            .extend(held.map(|r| (r.node, Epoch(r.copy.0))));
+    }
+
+    fn apply(&mut self, world: &mut World, command: Command) {
+        let before = self.set().clone();
+        let is_move = matches!(
+            command,
+            Command::StartMoves(_) | Command::FinishMoves { .. }
+        );
+        if let Command::FinishMoves { moves, .. } = &command
+            && world.is(Loose::JoinerListedAfterItsEnd)
+            && moves[0].epoch < before.epoch
+            && moves[0].end == MoveEnd::Ready
+            && let Some(&(node, incarnation)) = world.rules.joiners.get(&moves[0].epoch)
+        {
+            let copy = CopyId(moves[0].epoch.0);
+            self.force(SetStep::Add {
+                node,
+                incarnation,
+                copy,
+            });
+        }
+        self.state.apply(command);
+        let (after, summary) = (self.set(), &mut world.summary);
+        let lacks =
+            |set: &ShardRecord, copy: &ReplicaRecord| set.members().all(|r| r.node != copy.node);
+        for removed in before.members().filter(|copy| lacks(after, copy)) {
+            summary.removals += u64::from(!is_move);
+            world
+                .rules
+                .given_up
+                .insert((removed.node, Epoch(removed.copy.0)));
+        }
+        summary.joins += after.members().filter(|copy| lacks(&before, copy)).count() as u64;
+        summary.hand_overs +=
+            u64::from(is_move && before.replicas[0].node != after.replicas[0].node);
+        self.note_members(world);
+    }
+
     pub(super) fn receive(&mut self, world: &mut World, from: Host, message: Message) {
         let answer = match (from, message) {
             (_, Message::Command(command)) => {
-                let before = self.set().replicas.len();
-                self.state.apply(*command);
-                world.summary.removals += (before - self.set().replicas.len()) as u64;
-                return;
+                return self.apply(world, *command);
             }
-            (Host::Node(node), Message::Report(incarnation, serves)) => {
-                return self.report(node, incarnation, serves);
+            (Host::Node(node), Message::Report(by, serves)) => {
+                return self.report(node, by, serves);
             }
             (Host::Node(node), Message::GetMap) => Message::Map(self.map_on(node).into()),
             (
@@ -227,10 +359,14 @@ impl Catalogue {
             if world.is(Loose::EndedLeaseNeverRenewed) {
                 return false;
             }
-            self.state
+            let returned = self
+                .state
                 .apply(Command::NodeReturned { node, incarnation });
+            if matches!(returned, Outcome::Refused(_)) {
+                return false;
+            }
         }
-        self.leases.hear(node, incarnation, now(world), Vec::new());
+        self.leases.hear(node, incarnation, now(world), pools());
         true
     }
 }

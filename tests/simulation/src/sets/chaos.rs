@@ -1,6 +1,7 @@
 //! The faults of a history. Several may overlap, but one copy that can serve the shard always
 //! survives.
 
+use mneme_proto::schema::Durability;
 use rand::Rng;
 
 use super::network::Host;
@@ -35,6 +36,10 @@ impl History {
         if repeats {
             network.repeat_to(other);
         }
+        if self.world.heals && self.world.network.rng.random_bool(0.04) {
+            return self.operate(any, for_ms);
+        }
+        let network = &mut self.world.network;
         match kind {
             _ if !is_due => {}
             0..=2 => self.kill(at, for_ms * u64::from(kind > 0), false),
@@ -47,6 +52,31 @@ impl History {
                 self.catalogue.change_leader(&self.world);
             }
         }
+    }
+
+    /// Does one of the things that an operator does.
+    fn operate(&mut self, at: usize, for_ms: u64) {
+        let id = self.nodes[at].id;
+        match self.world.network.rng.random_range(0..4) {
+            0 | 1 => self.catalogue.drain_only(Some(id)),
+            2 => self.catalogue.hand_over_to(id),
+            _ if self.may_end(at, false) => {
+                self.nodes[at].stop(&mut self.world);
+                self.kill(at, for_ms, false);
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether a node's process may end: a copy that can serve the shard must be left.
+    fn may_end(&self, at: usize, loses_disk: bool) -> bool {
+        let (node, leaver) = (&self.nodes[at], self.catalogue.leaver());
+        let mut others = self
+            .nodes
+            .iter()
+            .filter(|n| n.id != node.id && Some(n.id) != leaver);
+        let destroys = loses_disk || node.files.is_none();
+        !destroys || others.any(|other| self.world.rules.can_rely_on(other.id))
     }
 
     /// The faults that random ones hardly ever amount to: the first primary has entries that its
@@ -77,12 +107,11 @@ impl History {
 
     /// Kills a node's process, and starts another after `down_ms`.
     fn kill(&mut self, at: usize, down_ms: u64, loses_disk: bool) {
-        let (world, id) = (&mut self.world, self.nodes[at].id);
-        let destroys = loses_disk || self.nodes[at].files.is_none();
-        let mut others = self.nodes.iter().filter(|node| node.id != id);
-        if destroys && !others.any(|node| world.rules.can_rely_on(node.id)) {
+        if !self.may_end(at, loses_disk) {
             return;
         }
+        let (world, id) = (&mut self.world, self.nodes[at].id);
+        let destroys = loses_disk || self.nodes[at].files.is_none();
         let node = &mut self.nodes[at];
         let Some(process) = node.process.take() else {
             return;
@@ -97,7 +126,10 @@ impl History {
         }
         if destroys {
             node.files = None;
-            world.rules.destroyed.insert(id);
+            // A joiner of a table on disk that has no files must not have been asked for.
+            if loses_disk || world.durability == Durability::Memory {
+                world.rules.destroyed.insert((id, node.began));
+            }
         }
         if loses_disk {
             node.recorded = None;

@@ -33,6 +33,10 @@ impl Files {
         self.0.borrow().synced
     }
 
+    pub(super) fn is_synced(&self) -> bool {
+        self.synced() == self.records()
+    }
+
     pub(super) fn sync(&self, records: usize) {
         let mut contents = self.0.borrow_mut();
         contents.synced = records.clamp(contents.synced, contents.records.len());

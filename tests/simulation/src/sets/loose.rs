@@ -2,7 +2,7 @@
 //! changing what a copy is told or what is done with it, and the simulation must find it.
 
 use mneme_proto::ids::{LogIndex, NodeId};
-use mneme_server::replica::{Append, Replica, Reply, Verdict};
+use mneme_server::replica::{Append, Replica, Reply, Stage, Verdict};
 use mneme_server::shard::entry::{Entry, EntryId};
 use mneme_server::shard::work::Work;
 use rand::Rng;
@@ -10,6 +10,9 @@ use rand::Rng;
 use super::World;
 use super::files::Files;
 use super::node::SimulatedCopy;
+
+/// A joiner gets five rows at a time.
+const PIECE_BYTES: usize = 60;
 
 const ALL: LogIndex = LogIndex(u64::MAX);
 
@@ -58,11 +61,21 @@ pub enum Loose {
     DeathHandledOnce,
     /// A node that has lost its copy counts as holding it.
     EmptyCopyCounts,
+    /// A joiner is listed before it has all rows.
+    JoinerCountsBeforeItsRows,
+    /// A joiner is listed before its rows are on its disk.
+    JoinerCountsBeforeItsCheckpoint,
+    /// A primary commits without a joiner that it has asked for.
+    AskedJoinerStopsCounting,
+    /// A late request lists a joiner whose move has ended.
+    JoinerListedAfterItsEnd,
+    /// A primary that has asked for a hand-over goes on serving reads.
+    ServesWhileHandingOver,
 }
 
 impl Loose {
     /// Every reading.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 26] = [
         Self::TailRelabelled,
         Self::RecoveryCommitsAll,
         Self::CheckpointHoldsTail,
@@ -84,7 +97,17 @@ impl Loose {
         Self::MissedEpochDiscardsCopy,
         Self::DeathHandledOnce,
         Self::EmptyCopyCounts,
+        Self::JoinerCountsBeforeItsRows,
+        Self::JoinerCountsBeforeItsCheckpoint,
+        Self::AskedJoinerStopsCounting,
+        Self::JoinerListedAfterItsEnd,
+        Self::ServesWhileHandingOver,
     ];
+
+    /// Whether only a history with moves can show it.
+    pub(super) const fn is_about_moves(self) -> bool {
+        self as u8 > Self::EmptyCopyCounts as u8
+    }
 }
 
 pub(super) fn recover(world: &World, files: &Files) -> SimulatedCopy {
@@ -108,7 +131,8 @@ pub(super) fn write_checkpoint(world: &World, files: &Files, copy: &SimulatedCop
 pub(super) fn write_append(world: &mut World, copy: &mut SimulatedCopy, backup: NodeId) -> Vec<u8> {
     let is_short = world.network.rng.random_bool(0.5) && !world.is(Loose::PredecessorUnchecked);
     let mut bytes = Vec::new();
-    copy.write_append(backup, if is_short { 0 } else { usize::MAX }, &mut bytes);
+    let sizes = (if is_short { 0 } else { usize::MAX }, PIECE_BYTES);
+    copy.write_append_with_rows(backup, sizes, &mut bytes);
     let mut append = Append::parse_all(&bytes).expect("a message").remove(0);
     let mut entries: Vec<_> = append.entries.iter().copied().map(decode).collect();
     match world.loose {
@@ -165,6 +189,9 @@ pub(super) fn accept(
     match (&mut verdict, world.loose) {
         (Verdict::Holds { last, .. }, Some(Loose::ReplyConfirmsWholeLog)) => {
             *last = copy.held().index;
+        }
+        (Verdict::Holds { stage, .. }, Some(Loose::JoinerCountsBeforeItsRows)) => {
+            *stage = Stage::Complete
         }
         (Verdict::Holds { last, .. }, Some(Loose::TruncatedBehindMessage)) => {
             truncate_behind(copy, *last);

@@ -1,11 +1,13 @@
-//! A simulation of one replica set: three nodes, the catalogue and three clients, on a network that
+//! A simulation of one replica set: up to four nodes, the catalogue and three clients, on a network that
 //! loses, delays and repeats messages. Nodes are killed, paused, cut off and lose their disks.
 //!
 //! The copies are the [`Replica`](mneme_server::replica::Replica) that a node runs, and the
 //! catalogue is the real state machine with the real leases and controller. Raft is left to the
-//! other simulation, so a history takes milliseconds.
+//! other simulation, so a history takes milliseconds. In half of the histories the real planner
+//! repairs the set, and an operator drains and stops nodes.
 //!
 //! * `catalogue`, `node`, `client`: the actors.
+//! * `moves`: a node's part in joins and hand-overs.
 //! * `files`: a copy's log and checkpoint.
 //! * `network`: the clock, and the messages in flight.
 //! * `chaos`: the faults.
@@ -17,13 +19,14 @@ mod chaos;
 mod client;
 mod files;
 mod loose;
+mod moves;
 mod network;
 mod node;
 mod rules;
 
 use std::sync::Arc;
 
-use mneme_proto::ids::{NodeId, TableId};
+use mneme_proto::ids::{Epoch, NodeId, TableId};
 use mneme_proto::schema::{Dtype, Durability, RowSchema, TableKind, TableSpec};
 use mneme_server::shard::rules::TableRules;
 use rand::Rng;
@@ -61,6 +64,12 @@ pub struct Summary {
     pub truncations: u64,
     /// Copies that were removed from the set.
     pub removals: u64,
+    /// Joiners that became members.
+    pub joins: u64,
+    /// Joiners that took entries while their rows were being copied.
+    pub joins_with_pushes: u64,
+    /// Primaries that handed over in a move.
+    pub hand_overs: u64,
 }
 
 impl std::ops::AddAssign for Summary {
@@ -70,6 +79,9 @@ impl std::ops::AddAssign for Summary {
         self.fail_overs_with_uncommitted += other.fail_overs_with_uncommitted;
         self.truncations += other.truncations;
         self.removals += other.removals;
+        self.joins += other.joins;
+        self.joins_with_pushes += other.joins_with_pushes;
+        self.hand_overs += other.hand_overs;
     }
 }
 
@@ -79,11 +91,13 @@ struct World {
     rules: Rules,
     table: Arc<TableRules>,
     durability: Durability,
-    /// Whether primaries keep their backups until the faults are over. A removed copy stays
-    /// removed, so only such histories have many fail-overs.
+    /// Whether primaries keep their backups until the faults are over, which makes for many
+    /// fail-overs.
     is_patient: bool,
     /// Whether the history begins with prepared faults instead of random ones.
     has_scene: bool,
+    /// Whether copies are made again and moved. There is a spare node then.
+    heals: bool,
     loose: Option<Loose>,
     summary: Summary,
 }
@@ -135,7 +149,9 @@ impl History {
             durability,
             ..TableSpec::new("t", TableKind::Hashed, RowSchema::single(Dtype::F32, 1))
         };
-        let (copies, is_patient) = (network.rng.random_range(2..=3), network.rng.random());
+        let heals = loose.map_or(seed % 2 == 1, Loose::is_about_moves);
+        let copies = network.rng.random_range(2 - u64::from(heals)..=3);
+        let is_patient = !heals && network.rng.random();
         let has_scene = copies == 3 && is_patient && network.rng.random_bool(0.25);
         let mut world = World {
             network,
@@ -144,18 +160,21 @@ impl History {
             durability,
             is_patient,
             has_scene,
+            heals,
             loose,
             summary: Summary::default(),
         };
         let mut catalogue = Catalogue::new();
-        let mut nodes: Vec<_> = (1..=copies).map(|id| Node::new(NodeId(id))).collect();
+        let ids = 1..=copies + u64::from(heals);
+        let mut nodes: Vec<_> = ids.map(|id| Node::new(NodeId(id))).collect();
         for node in &mut nodes {
             node.start(&mut world, &mut catalogue);
         }
-        catalogue.create(spec, nodes.iter().map(|node| node.id).collect());
+        catalogue.create(spec, (1..=copies).map(NodeId).collect());
+        catalogue.note_members(&mut world);
         for node in &mut nodes {
             node.follow(&mut world, &catalogue.map_on(node.id));
-            catalogue.report(node.id, node.incarnation(), true);
+            catalogue.report(node.id, (node.incarnation(), Epoch(1)), true);
         }
         Self {
             world,

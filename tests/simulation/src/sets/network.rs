@@ -37,7 +37,7 @@ pub(super) enum Message {
     GetMap,
     Map(Box<TableMap>),
     /// A node's report that it serves its copy, or that it cannot.
-    Report(Incarnation, bool),
+    Report((Incarnation, Epoch), bool),
     /// A command that takes effect when it arrives.
     Command(Box<Command>),
     Append(Vec<u8>),

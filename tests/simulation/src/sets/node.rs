@@ -8,11 +8,11 @@ use mneme_proto::control::CopyRemoval;
 use mneme_proto::frame::{PushMode, PushPart};
 use mneme_proto::heartbeat::Assignments;
 use mneme_proto::ids::{Epoch, Incarnation, NodeId, Revision, ShardIndex};
-use mneme_proto::map::TableMap;
+use mneme_proto::map::{ReplicaEntry, TableMap};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
 use mneme_server::limits::{CLIENT_LEASE, HEARTBEAT_INTERVAL, NODE_LEASE_HELD};
-use mneme_server::replica::{Append, Fate, Member, Replica, Reply, Ticket, Verdict};
+use mneme_server::replica::{Append, Fate, Member, Replica, Reply, Stage, Ticket, Verdict};
 use mneme_server::shard::session::Outcome;
 use mneme_server::shard::work::{PartData, Work};
 use mneme_server::shard::{PlainRows, Shard};
@@ -23,6 +23,7 @@ use zerocopy::little_endian::{F32, U64};
 use super::catalogue::Catalogue;
 use super::client::SHARED_KEY;
 use super::files::Files;
+use super::moves;
 use super::network::{Host, Message};
 use super::{Loose, TABLE, World, loose};
 use crate::pushes::Push;
@@ -36,6 +37,8 @@ pub(super) struct Node {
     pub(super) id: NodeId,
     /// The copy on disk, if the table has durability `disk` and the disk has not been lost.
     pub(super) files: Option<Files>,
+    /// The id of the copy.
+    pub(super) began: Epoch,
     /// The last process that the data directory records.
     pub(super) recorded: Option<Incarnation>,
     pub(super) process: Option<Process>,
@@ -65,6 +68,10 @@ pub(super) struct Process {
     /// Replies that wait until so many records are synced.
     unsynced: Vec<(usize, Host, Reply)>,
     is_syncing: bool,
+    /// Whether the copy is a joiner in the followed map.
+    pub(super) is_joiner: bool,
+    /// Whether the joiner has taken entries between its rows.
+    pub(super) has_met_pushes: bool,
 }
 
 impl Node {
@@ -72,6 +79,7 @@ impl Node {
         Self {
             id,
             files: None,
+            began: Epoch(1),
             recorded: None,
             process: None,
             starts_ms: 0,
@@ -99,7 +107,12 @@ impl Node {
         let goes_on = self.files.is_some() && world.is(Loose::RestartedPrimaryGoesOn);
         let registered = match goes_on {
             true => self.recorded,
-            false => catalogue.register(world, self.id, self.recorded, has_rows),
+            false => catalogue.register(
+                world,
+                self.id,
+                self.recorded,
+                has_rows.then_some(self.began),
+            ),
         };
         let Some(incarnation) = registered else {
             return;
@@ -132,7 +145,7 @@ impl Node {
 
     /// Gives the copy the role that a map assigns, or deletes it.
     pub(super) fn follow(&mut self, world: &mut World, map: &TableMap) {
-        let (set, host) = (&map.shards[0], self.host());
+        let set = &map.shards[0];
         let node_of = |index: u32| &map.nodes[index as usize];
         let own = set
             .replicas
@@ -148,11 +161,25 @@ impl Node {
         process.followed = map.revision;
         let last_epoch = self.last_epoch.replace(set.epoch);
         let has_missed = last_epoch.is_some_and(|epoch| epoch.0 + 1 < set.epoch.0);
-        if own.is_none() || has_missed && world.is(Loose::MissedEpochDiscardsCopy) {
+        let is_other = own.is_some_and(|own| own.copy.0 != self.began.0);
+        if is_other || has_missed && world.is(Loose::MissedEpochDiscardsCopy) {
             (process.copy, self.files) = (None, None);
         }
+        match own {
+            Some(_) => process.is_joiner = false,
+            None => self.join_or_leave(world, map),
+        }
+        self.take_role(world, map, own);
+    }
+
+    fn take_role(&mut self, world: &mut World, map: &TableMap, own: Option<&ReplicaEntry>) {
+        let (set, host) = (&map.shards[0], self.host());
+        let node_of = |index: u32| &map.nodes[index as usize];
+        let Some(process) = &mut self.process else {
+            return;
+        };
         if own.is_some_and(|own| !own.lost && (own.region.is_none() || process.copy.is_none())) {
-            let report = Message::Report(process.incarnation, process.copy.is_some());
+            let report = Message::Report((process.incarnation, set.epoch), process.copy.is_some());
             world.network.send(host, Host::Catalogue, report);
         }
         let Some(copy) = &mut process.copy else {
@@ -180,9 +207,13 @@ impl Node {
                     is_new * u64::from(copy.has_uncommitted());
             }
             copy.lead(set.epoch, &members, 1, world.now_ms());
+            moves::begin(world, copy, map);
         }
         process.view = view;
         process.backups = members.iter().map(|member| member.node).collect();
+        process
+            .backups
+            .extend(moves::joiner_in(map).filter(|node| *node != self.id));
         self.advance(world);
     }
 
@@ -217,6 +248,8 @@ impl Node {
             loose::write_checkpoint(world, files, copy);
         }
         self.look_at_backups(world);
+        self.settle_joiner(world);
+        self.advance_move(world);
         self.advance(world);
     }
 
@@ -231,7 +264,8 @@ impl Node {
         for &node in &process.backups {
             let removal = copy.look(node, world.now_ms(), true);
             if removal.is_some() && (world.is_calm() || !world.is_patient) {
-                world.rules.removal_asked.insert(node);
+                let id = world.rules.listed[&node];
+                world.rules.given_up.insert((node, id));
                 let (shard, epoch) = (ShardIndex(0), copy.epoch());
                 let command = Command::RemoveCopies {
                     by: (self.id, process.incarnation),
@@ -276,7 +310,7 @@ impl Node {
             }
             (Host::Node(backup), Message::Reply(reply)) => {
                 if let Some(copy) = process.copy.as_mut().filter(|_| process.followed.0 > 0) {
-                    if matches!(reply.verdict, Verdict::Holds { .. }) {
+                    if matches!(reply.verdict, Verdict::Holds { .. } | Verdict::Empty) {
                         process.in_flight.remove(&backup);
                     }
                     loose::confirm(world, copy, backup, reply);
@@ -315,7 +349,8 @@ impl Node {
             world.network.deliver_in(delay_ms, host, host, done);
         }
         for &backup in &process.backups {
-            let is_due = copy.is_owed_by(backup) || copy.has_news_for(backup);
+            let is_due =
+                copy.is_owed_by(backup) || copy.has_news_for(backup) || copy.copies_to(backup);
             if is_due && process.in_flight.get(&backup) <= Some(&now_ms) {
                 process.in_flight.insert(backup, now_ms + RESEND_MS);
                 let append = Message::Append(loose::write_append(world, copy, backup));
@@ -330,10 +365,18 @@ impl Process {
     pub(super) fn is_readable(&self, world: &World) -> bool {
         let is_open = |copy: &SimulatedCopy| match world.is(Loose::ServesBeforeOpening) {
             true => copy.is_primary(),
-            false => copy.is_serving(),
+            false => {
+                copy.is_serving() || copy.is_moving() && world.is(Loose::ServesWhileHandingOver)
+            }
         };
         let has_lease = (self.lease_ms.0..self.lease_ms.1).contains(&world.now_ms());
         has_lease && self.followed.0 > 0 && self.copy.as_ref().is_some_and(is_open)
+    }
+
+    /// Forgets what waited for the files of a copy that was deleted.
+    pub(super) fn forget_files(&mut self) {
+        self.unsynced.clear();
+        self.waiting.clear();
     }
 
     /// Applies the assignments of a lease renewal, before it counts.
@@ -344,7 +387,7 @@ impl Process {
         self.assigned = revision;
         let listed = assignments.tables.first().map(|(_, kept)| kept.first());
         let kept = listed.or(assignments.complete.then_some(None));
-        let is_news = revision > self.followed && self.followed.0 > 0;
+        let is_news = revision > self.followed && self.followed.0 > 0 && !self.is_joiner;
         let (Some(kept), Some(copy)) = (kept.filter(|_| is_news), &mut self.copy) else {
             return;
         };
@@ -361,6 +404,17 @@ impl Process {
         let is_current = self.view == Some((append.epoch, Some(primary)));
         let has_map = self.followed.0 > 0;
         let verdict = loose::accept(world, self.copy.as_mut()?, append, is_current, has_map);
+        if matches!(
+            verdict,
+            Verdict::Holds {
+                stage: Stage::Rows(_),
+                ..
+            }
+        ) && !append.entries.is_empty()
+        {
+            let is_first = !std::mem::replace(&mut self.has_met_pushes, true);
+            world.summary.joins_with_pushes += u64::from(is_first);
+        }
         if let Verdict::Unfit(_) | Verdict::Ahead = verdict {
             let rule = format!("I-1: a copy that met no fault answers {verdict:?}");
             world.rules.broken(rule);

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mneme_proto::ids::{LogIndex, NodeId};
+use mneme_proto::ids::{Epoch, Incarnation, LogIndex, NodeId};
 use mneme_server::limits::CLIENT_LEASE;
+use mneme_server::replica::Stage;
 use mneme_server::shard::entry::EntryId;
 
 use super::History;
@@ -24,10 +25,14 @@ pub(super) struct Rules {
     dead_primaries: Vec<(LogIndex, u64)>,
     /// The keys of the acknowledged pushes.
     pub(super) acknowledged: Vec<u64>,
-    /// The nodes whose copies a fault has destroyed.
-    pub(super) destroyed: BTreeSet<NodeId>,
-    /// The nodes whose copies a primary has asked to remove.
-    pub(super) removal_asked: BTreeSet<NodeId>,
+    /// The process that has joined in each epoch.
+    pub(super) joiners: BTreeMap<Epoch, (NodeId, Incarnation)>,
+    /// The id of the last copy that was listed on each node.
+    pub(super) listed: BTreeMap<NodeId, Epoch>,
+    /// The copies that a fault has destroyed.
+    pub(super) destroyed: BTreeSet<(NodeId, Epoch)>,
+    /// The copies that a primary has asked to remove, or that a move has ended.
+    pub(super) given_up: BTreeSet<(NodeId, Epoch)>,
 }
 
 impl Rules {
@@ -37,7 +42,9 @@ impl Rules {
 
     /// Whether the node's copy must still be able to serve the shard.
     pub(super) fn can_rely_on(&self, node: NodeId) -> bool {
-        !self.destroyed.contains(&node) && !self.removal_asked.contains(&node)
+        let listed = self.listed.get(&node);
+        let is_lost = |copy| self.destroyed.contains(&copy) || self.given_up.contains(&copy);
+        listed.is_some_and(|copy| !is_lost((node, *copy)))
     }
 
     /// Notes that a primary has died whose lease lasts until `until_ms`.
@@ -71,7 +78,9 @@ impl History {
             let (Some(process), Some(copy)) = (&node.process, node.copy()) else {
                 continue;
             };
-            world.rules.check_applied(node.id, copy)?;
+            if copy.stage() >= Stage::Filled {
+                world.rules.check_applied(node.id, copy)?;
+            }
             readable.extend(process.is_readable(world).then(|| copy.last()));
         }
         if readable.len() > 1 {
@@ -86,6 +95,19 @@ impl History {
                 "I-4: reads go back from entry {} to {last}",
                 rules.seen
             ));
+        }
+        for member in self.catalogue.set().replicas.iter().filter(|r| !r.gone) {
+            let (node, id) = (
+                &self.nodes[member.node.0 as usize - 1],
+                Epoch(member.copy.0),
+            );
+            let is_whole = node
+                .copy()
+                .map_or(node.files.is_some(), |c| c.stage() == Stage::Complete);
+            let is_held = node.began == id && is_whole;
+            if world.heals && !is_held && !rules.destroyed.contains(&(node.id, id)) {
+                return Err(format!("I-1: {} is listed without its copy", node.id));
+            }
         }
         let newest = rules.committed.values().next_back();
         let newest = newest.map_or(EntryId::default(), |(entry, _)| *entry);
@@ -114,6 +136,7 @@ impl History {
         if !self.clients.iter().all(|client| client.is_done)
             || copies.len() < self.catalogue.set().replicas.len()
             || !copies.iter().all(is_settled)
+            || self.world.heals && !self.catalogue.is_healed()
         {
             return Ok(false);
         }

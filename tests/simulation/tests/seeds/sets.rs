@@ -28,11 +28,13 @@ fn no_seed_breaks_a_rule() {
     let all: Summary = all.into_inner().expect("no panic");
     println!("{seeds} histories of a replica set: {all:?}");
     assert!(all.fail_overs_with_uncommitted > 0 && all.truncations > 0);
+    assert!(all.joins_with_pushes > 0 && all.hand_overs > 0);
 }
 
 #[test]
 fn a_seed_is_one_history() {
     assert_eq!(run(0, None), run(0, None));
+    assert_eq!(run(1, None), run(1, None));
     assert_ne!(run(0, None), run(1, None));
 }
 

@@ -1,0 +1,190 @@
+//! Moves of copies, the cluster's settings and the versions of its processes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mneme_client::{MaintenanceStatus, MoveGroup, Versions};
+use serde::Serialize;
+
+use crate::limits::MOVE_GROUPS_SHOWN;
+use crate::text::{bytes, columns, count, fields, of};
+
+/// The cluster's upkeep as it is printed.
+#[derive(Debug, Serialize)]
+pub struct Upkeep {
+    cluster_version: u32,
+    /// The version that `mneme cluster finalize` would raise the cluster to.
+    finalizable_version: u32,
+    processes: Vec<Process>,
+    repair_after_s: f64,
+    copy_bytes_per_s: u64,
+    draining: Vec<String>,
+    rebalancing: bool,
+    moves: Vec<MoveGroup>,
+    /// What the moves that wait for nothing have yet to copy.
+    bytes_left: u64,
+    copied_bytes_per_s: u64,
+    /// An estimate from the recent rate; none while nothing is copied.
+    seconds_left: Option<u64>,
+}
+
+#[derive(Debug, Serialize)]
+struct Process {
+    role: &'static str,
+    name: String,
+    #[serde(flatten)]
+    versions: Versions,
+}
+
+impl From<MaintenanceStatus> for Upkeep {
+    fn from(status: MaintenanceStatus) -> Self {
+        let members = status.members.into_iter();
+        let members = members.map(|(id, versions)| ("member", id.to_string(), versions));
+        let nodes = status.nodes.into_iter().map(|(name, v)| ("node", name, v));
+        let process = |(role, name, versions)| Process {
+            role,
+            name,
+            versions,
+        };
+        let processes: Vec<_> = members.chain(nodes).map(process).collect();
+        let lowest = processes.iter().map(|process| process.versions.max).min();
+        let unblocked = status
+            .moves
+            .iter()
+            .filter(|group| group.waits_for.is_none());
+        let bytes_left: u64 = unblocked.map(|group| group.bytes_left).sum();
+        let seconds_left = bytes_left.checked_div(status.copied_bytes_per_s);
+        Self {
+            cluster_version: status.version,
+            finalizable_version: lowest.unwrap_or(0).max(status.version),
+            processes,
+            repair_after_s: Duration::from_millis(status.settings.repair_after_ms).as_secs_f64(),
+            copy_bytes_per_s: status.settings.copy_bytes_per_s,
+            draining: status.draining,
+            rebalancing: status.is_rebalancing,
+            moves: status.moves,
+            bytes_left,
+            copied_bytes_per_s: status.copied_bytes_per_s,
+            seconds_left: seconds_left.filter(|_| bytes_left > 0).map(|s| s + 1),
+        }
+    }
+}
+
+impl Upkeep {
+    /// Whether a node is being drained, or has been.
+    #[must_use]
+    pub fn is_draining(&self, node: &str) -> bool {
+        self.draining.iter().any(|name| name == node)
+    }
+
+    /// The cluster version, the releases that run, and whether an upgrade waits to be finalized.
+    #[must_use]
+    pub fn version_text(&self) -> String {
+        let mut releases = BTreeMap::<_, u64>::new();
+        for Process { versions, .. } in self
+            .processes
+            .iter()
+            .filter(|p| !p.versions.release.is_empty())
+        {
+            *releases
+                .entry((&versions.release, versions.max))
+                .or_default() += 1;
+        }
+        let is_mixed = releases.len() > 1;
+        let release = |((release, max), processes): ((&String, u32), u64)| match is_mixed {
+            true => format!(", {processes} x release {release} (up to version {max})"),
+            false => format!(", release {release}"),
+        };
+        let mut text = self.cluster_version.to_string();
+        text.extend(releases.into_iter().map(release));
+        if self.finalizable_version > self.cluster_version {
+            let next = self.finalizable_version;
+            text += &format!("; `mneme cluster finalize` raises it to {next}");
+        }
+        text
+    }
+
+    /// The moves with their progress; empty if there are none.
+    #[must_use]
+    pub fn moves_text(&self) -> String {
+        if self.moves.is_empty() {
+            return String::new();
+        }
+        let line = |group: &MoveGroup| {
+            let to = match &group.to[..] {
+                many @ [_, _, _, _, ..] => of(many.len() as u64, "node"),
+                few => few.join(","),
+            };
+            let state = match (&group.waits_for, group.running) {
+                (Some(why), _) => format!("waits: {why}"),
+                (None, 0) => "planned".into(),
+                (None, running) => format!("{running} running"),
+            };
+            let (cause, from) = (
+                group.cause.word().into(),
+                group.from.clone().unwrap_or_default(),
+            );
+            let (shards, left) = (count(group.shards.into()), bytes(group.bytes_left));
+            [cause, group.table.clone(), from, to, shards, left, state]
+        };
+        // What waits is what an operator may have to act on.
+        let mut groups: Vec<_> = self.moves.iter().collect();
+        groups.sort_by_key(|group| (group.waits_for.is_none(), group.running == 0));
+        let header = ["move", "table", "from", "to", "shards", "left", "state"];
+        let shown = groups.into_iter().take(MOVE_GROUPS_SHOWN);
+        let mut text = columns(&header, shown.map(line));
+        if let Some(more @ 1..) = self.moves.len().checked_sub(MOVE_GROUPS_SHOWN) {
+            text += &format!("\nand {more} more lines; --json has all");
+        }
+        if self.bytes_left > 0 {
+            text += &format!("\n{} left to copy", bytes(self.bytes_left));
+        }
+        if let Some(seconds) = self.seconds_left {
+            let rate = bytes(self.copied_bytes_per_s);
+            text += &format!(", about {} at {rate}/s", time(seconds));
+        }
+        text
+    }
+
+    /// The report as human-readable text.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let mut head = vec![
+            ("version", self.version_text()),
+            ("repair after", time(self.repair_after_s.ceil() as u64)),
+            (
+                "copy bandwidth",
+                format!("{}/s for each node", bytes(self.copy_bytes_per_s)),
+            ),
+        ];
+        head.extend((!self.draining.is_empty()).then(|| ("draining", self.draining.join(", "))));
+        let line = |process: &Process| {
+            let Versions {
+                min, max, release, ..
+            } = &process.versions;
+            let (name, speaks) = (
+                format!("{} {}", process.role, process.name),
+                format!("{min} to {max}"),
+            );
+            [name, release.clone(), speaks]
+        };
+        let processes = columns(
+            &["process", "release", "versions"],
+            self.processes.iter().map(line),
+        );
+        let moves = match self.moves_text() {
+            none if none.is_empty() => "no copies move".into(),
+            moves => moves,
+        };
+        format!("{}\n\n{processes}\n\n{moves}", fields(head))
+    }
+}
+
+/// A time in the largest unit of which it has at least two.
+fn time(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", seconds / 60),
+        _ => format!("{} h", seconds / 3600),
+    }
+}

@@ -1,0 +1,47 @@
+//! What the commands that move copies have in common: `--wait`, and their output.
+
+use std::io::IsTerminal;
+
+use indicatif::{ProgressBar, ProgressStyle};
+use mneme_admin::limits::MOVES_POLL_INTERVAL;
+use mneme_admin::reports::Upkeep;
+use mneme_admin::{Awaited, MoveWait};
+use mneme_client::MaintenanceStatus;
+use mneme_client::blocking::Client;
+
+use super::Session;
+
+/// Waits for moves, with a progress bar on a terminal. An interrupt ends only the wait.
+pub(super) fn wait(client: &Client, awaited: Awaited, session: &Session) -> anyhow::Result<()> {
+    let bar = match session.output.json || !std::io::stderr().is_terminal() {
+        true => ProgressBar::hidden(),
+        false => ProgressBar::new(0),
+    };
+    let template = "{bar:40} {bytes}/{total_bytes} {bytes_per_sec}, {eta} left";
+    bar.set_style(ProgressStyle::with_template(template)?);
+    let (mut wait, mut most) = (MoveWait::new(awaited), 0);
+    let ended = loop {
+        match wait.poll(client) {
+            Ok(Some(left)) => {
+                most = left.max(most);
+                bar.set_length(most);
+                bar.set_position(most - left);
+                std::thread::sleep(MOVES_POLL_INTERVAL);
+            }
+            ended => break ended,
+        }
+    };
+    bar.finish_and_clear();
+    Ok(ended.map(drop)?)
+}
+
+/// Prints a line about what was done, and the moves that remain.
+pub(super) fn print(
+    session: &Session,
+    line: &str,
+    status: MaintenanceStatus,
+) -> anyhow::Result<()> {
+    let upkeep = Upkeep::from(status);
+    let text = || format!("{line}\n\n{}", upkeep.moves_text());
+    Ok(session.output.print(&upkeep, text)?)
+}

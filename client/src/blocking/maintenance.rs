@@ -1,0 +1,49 @@
+//! Blocking calls about the upkeep of a cluster.
+
+use mneme_proto::maintenance::{Maintenance, MaintenanceStatus, StopObstacle};
+
+use super::Client;
+use crate::error::ClientError;
+use crate::options::ChangeReport;
+
+impl Client {
+    /// See [`crate::Client::maintenance_status`].
+    ///
+    /// # Errors
+    /// The same as the async method.
+    pub fn maintenance_status(&self) -> Result<MaintenanceStatus, ClientError> {
+        self.drive(self.inner.maintenance_status())
+    }
+
+    /// See [`crate::Client::plan_rebalance`].
+    ///
+    /// # Errors
+    /// The same as the async method.
+    pub fn plan_rebalance(&self) -> Result<MaintenanceStatus, ClientError> {
+        self.drive(self.inner.plan_rebalance())
+    }
+
+    /// See [`crate::Client::maintain`].
+    ///
+    /// # Errors
+    /// The same as the async method.
+    pub fn maintain(&self, change: Maintenance) -> Result<MaintenanceStatus, ClientError> {
+        self.drive(self.inner.maintain(change))
+    }
+
+    /// See [`crate::Client::stop_obstacles`].
+    ///
+    /// # Errors
+    /// The same as the async method.
+    pub fn stop_obstacles(&self, node: &str) -> Result<Vec<StopObstacle>, ClientError> {
+        self.drive(self.inner.stop_obstacles(node))
+    }
+
+    /// See [`crate::Client::relocate_table`].
+    ///
+    /// # Errors
+    /// The same as the async method.
+    pub fn relocate_table(&self, name: &str) -> Result<ChangeReport, ClientError> {
+        self.drive(self.inner.relocate_table(name))
+    }
+}

@@ -1,0 +1,92 @@
+//! The upkeep of a cluster: repairs, drains, rebalancing, settings and upgrades.
+
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
+use mneme_proto::maintenance::{Maintenance, MaintenanceStatus, StopObstacle};
+use mneme_proto::table_options::TableOptions;
+
+use crate::client::Client;
+use crate::cluster::unexpected;
+use crate::error::ClientError;
+use crate::options::ChangeReport;
+
+impl Client {
+    /// The copies that are being made or moved or are planned to, the cluster's settings, and the
+    /// versions of its processes. Moves are listed for the tables that this client may read.
+    ///
+    /// # Errors
+    /// [`ClientError::Catalogue`].
+    pub async fn maintenance_status(&self) -> Result<MaintenanceStatus, ClientError> {
+        let with_rebalance = false;
+        self.ask_status(CatalogueRequest::ListMoves { with_rebalance })
+            .await
+    }
+
+    /// Like [`Client::maintenance_status`], with the moves that a rebalancing would add. It changes
+    /// nothing.
+    ///
+    /// # Errors
+    /// [`ClientError::Catalogue`].
+    pub async fn plan_rebalance(&self) -> Result<MaintenanceStatus, ClientError> {
+        let with_rebalance = true;
+        self.ask_status(CatalogueRequest::ListMoves { with_rebalance })
+            .await
+    }
+
+    /// Begins or ends a drain or a rebalancing, changes the cluster's settings, or finalizes an
+    /// upgrade. It returns at once; the catalogue carries the moves out. It needs the role `admin`.
+    ///
+    /// ```no_run
+    /// # async fn drain(client: mneme_client::Client) -> Result<(), mneme_client::ClientError> {
+    /// use mneme_client::Maintenance;
+    ///
+    /// let (node, drains) = ("n3".into(), true);
+    /// let status = client.maintain(Maintenance::Drain { node, drains }).await?;
+    /// println!("{} groups of shards will move", status.moves.len());
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] for an unknown node, a bandwidth that is too low, and an upgrade
+    /// that some process has not had; [`ClientError::Catalogue`].
+    pub async fn maintain(&self, change: Maintenance) -> Result<MaintenanceStatus, ClientError> {
+        self.ask_status(CatalogueRequest::Maintain(change)).await
+    }
+
+    /// The tables that a stop of this node would leave without service in some shard. The node can
+    /// stop if there is none. It needs the role `admin`.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] for an unknown node; [`ClientError::Catalogue`].
+    pub async fn stop_obstacles(&self, node: &str) -> Result<Vec<StopObstacle>, ClientError> {
+        let (cluster, node) = (self.cluster(), node.into());
+        let request = CatalogueRequest::Stoppable { node };
+        match cluster.ask(request, cluster.deadline(None)).await? {
+            CatalogueResponse::StopObstacles(obstacles) => Ok(obstacles),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Has each node move the table's rows to new regions, while pulls and pushes go on. That gives
+    /// back the memory of deleted rows, and takes the rows away from a former reader that still has
+    /// them mapped. It returns when the nodes have begun; [`Client::maintenance_status`] shows the
+    /// progress. It needs the grant `admin`.
+    ///
+    /// # Errors
+    /// As [`Client::set_table`].
+    pub async fn relocate_table(&self, name: &str) -> Result<ChangeReport, ClientError> {
+        let relocate = (TableOptions::RELOCATE.into(), true.to_string());
+        self.set_table_with_report(name, &[relocate]).await
+    }
+
+    async fn ask_status(
+        &self,
+        request: CatalogueRequest,
+    ) -> Result<MaintenanceStatus, ClientError> {
+        let cluster = self.cluster();
+        match cluster.ask(request, cluster.deadline(None)).await? {
+            CatalogueResponse::Maintenance(status) => Ok(status),
+            other => Err(unexpected(&other)),
+        }
+    }
+}

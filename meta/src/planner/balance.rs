@@ -1,0 +1,113 @@
+//! Rebalancing: copies go from the fullest nodes to the emptiest, and then primaries go from the
+//! nodes with the most to their backups. Every move makes the cluster more even, so it ends.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mneme_proto::ids::{NodeId, ShardId};
+use mneme_proto::maintenance::MoveCause;
+
+use super::nodes::Node;
+use super::{Planner, Shard, TaskState};
+use crate::limits::{BALANCE_TOLERANCE, REBALANCE_MOVES_MAX};
+use crate::state::moves::MovePlan;
+
+impl<'a> Planner<'a> {
+    /// Plans moves of the shards in `settled`, which have no other task.
+    pub(super) fn balance(&mut self, settled: &[Shard<'a>]) {
+        let moved = self.balance_memory(settled);
+        let staying = settled.iter().filter(|shard| !moved.contains(&shard.id()));
+        for &shard in staying.filter(|shard| shard.table.takes_pushes()) {
+            self.balance_primary(shard);
+        }
+    }
+
+    /// Returns the shards that move.
+    fn balance_memory(&mut self, settled: &[Shard<'a>]) -> BTreeSet<ShardId> {
+        let mut held = BTreeMap::<NodeId, Vec<Shard<'a>>>::new();
+        for shard in settled {
+            for copy in shard.live(self.state) {
+                held.entry(copy.node).or_default().push(*shard);
+            }
+        }
+        held.retain(|node, _| self.nodes.0.get(node).is_some_and(Node::is_open));
+        // Large shards first: fewer moves, and the small ones even out what remains.
+        for shards in held.values_mut() {
+            shards.sort_by_key(|shard| std::cmp::Reverse(shard.bytes));
+        }
+        let open = || self.nodes.0.values().filter(|node| node.is_open());
+        let sum = |of: fn(&Node<'_>) -> u64| open().map(|node| of(node) as f64).sum::<f64>();
+        let (mean, mut moved) = (sum(|n| n.bytes) / sum(|n| n.capacity), BTreeSet::new());
+        while moved.len() < REBALANCE_MOVES_MAX {
+            let by_load = |a: &NodeId, b: &NodeId| self.load(*a).total_cmp(&self.load(*b));
+            let Some(from) = held.keys().copied().max_by(by_load) else {
+                break;
+            };
+            let shards = held.entry(from).or_default();
+            shards.retain(|shard| !moved.contains(&shard.id()));
+            match self.best_move(from, shards, mean) {
+                Some((shard, to)) => {
+                    moved.insert(shard.id());
+                    let plan = shard.moving(MoveCause::Rebalance, from, Some(to));
+                    self.add(shard, plan, TaskState::Ready);
+                }
+                None => drop(held.remove(&from)),
+            }
+        }
+        moved
+    }
+
+    fn load(&self, node: NodeId) -> f64 {
+        self.nodes.0[&node].load()
+    }
+
+    /// The largest of `shards` whose move to the emptiest possible node is worth its cost.
+    fn best_move(
+        &self,
+        from: NodeId,
+        shards: &[Shard<'a>],
+        mean: f64,
+    ) -> Option<(Shard<'a>, NodeId)> {
+        let (full, smallest) = (&self.nodes.0[&from], shards.last()?.bytes);
+        let is_even = |node: &Node<'_>| (node.load() - mean).abs() <= BALANCE_TOLERANCE * mean;
+        // The margin keeps a shard from going back and forth while its table grows.
+        let helps = |bytes: u64, empty: &Node<'_>| {
+            let capacity = full.capacity.min(empty.capacity);
+            full.load() - empty.load() > 1.25 * bytes as f64 / capacity as f64
+        };
+        let others = self.nodes.0.values().filter(|node| node.is_open());
+        let others = others.filter(|n| helps(smallest, n) && !(is_even(full) && is_even(n)));
+        let mut others: Vec<_> = others.collect();
+        others.sort_by(|a, b| a.load().total_cmp(&b.load()));
+        others.into_iter().find_map(|empty| {
+            let to = empty.record.entry.node;
+            let keeps_domains = |shard: Shard<'_>| {
+                let beside = |node| self.nodes.beside(shard, node, Some(from));
+                beside(to) <= beside(from)
+            };
+            let fits =
+                |s: &&Shard<'a>| helps(s.bytes, empty) && empty.takes(**s) && keeps_domains(**s);
+            Some((*shards.iter().find(fits)?, to))
+        })
+    }
+
+    fn balance_primary(&mut self, shard: Shard<'a>) {
+        let led = |node: NodeId| {
+            let node = self.nodes.0.get(&node).filter(|node| node.is_open())?;
+            Some((node.primaries, node.record.entry.node))
+        };
+        let backups = shard.set.members().filter(|c| self.state.is_promotable(c));
+        let fewest = backups.filter_map(|copy| led(copy.node)).min();
+        let primary = shard.set.primary().and_then(|copy| led(copy.node));
+        if let (Some((most, _)), Some((fewest, node))) = (primary, fewest)
+            && most > fewest + 1
+        {
+            let plan = MovePlan {
+                cause: MoveCause::Rebalance,
+                joiner: None,
+                leaver: None,
+                successor: Some(node),
+            };
+            self.add(shard, plan, TaskState::Ready);
+        }
+    }
+}

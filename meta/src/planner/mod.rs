@@ -1,0 +1,278 @@
+//! The planner: which copies are made again, taken out or moved, and where to. It does no I/O and
+//! keeps no state. Each plan is made anew from the catalogue and from what the leader has observed,
+//! so a new leader goes on where the last one stopped.
+//!
+//! * `needs`: what one shard needs: a repair, fewer copies, or a copy on another node or tier.
+//! * `nodes`: the load of each node, and the choice of a joiner's node.
+//! * `balance`: the moves that even out memory and primaries.
+
+mod balance;
+mod needs;
+mod nodes;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use mneme_proto::control::PoolReport;
+use mneme_proto::ids::{Epoch, NodeId, ShardId, ShardIndex, TableId};
+use mneme_proto::maintenance::MoveCause;
+use mneme_proto::map::TableState;
+
+use crate::limits::{
+    MOVES_PER_NODE, MOVES_SMALL_BYTES, MOVES_STARTED_MAX, PLANNED_SHARD_BYTES_MIN,
+};
+use crate::state::State;
+use crate::state::moves::{MovePlan, ShardMove};
+use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
+use nodes::Nodes;
+
+/// What the leader knows of one node.
+#[derive(Debug, Clone, Default)]
+pub struct NodeFacts {
+    /// How long it has not been heard from.
+    pub silent: Duration,
+    /// Whether its running process has just been heard from.
+    pub is_responsive: bool,
+    /// Its memory.
+    pub pools: Vec<PoolReport>,
+    /// Why it takes no new copy at present.
+    pub fault: Option<String>,
+}
+
+/// What the leader knows beside the catalogue's state.
+#[derive(Debug, Clone, Default)]
+pub struct Observed {
+    /// The nodes.
+    pub nodes: BTreeMap<NodeId, NodeFacts>,
+    /// The memory of one copy of each table.
+    pub table_bytes: BTreeMap<TableId, u64>,
+    /// The tables with a version that is being loaded or is staged.
+    pub loading: BTreeSet<TableId>,
+}
+
+/// A move that is running or is wanted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Task {
+    /// The shard.
+    pub shard: ShardId,
+    /// The shard's epoch.
+    pub epoch: Epoch,
+    /// What changes.
+    pub plan: MovePlan,
+    /// The node that sends the rows or hands over.
+    pub source: Option<NodeId>,
+    /// An estimate of what is copied.
+    pub bytes: u64,
+    /// The shard's live copies.
+    pub live: usize,
+    /// Whether it runs.
+    pub state: TaskState,
+}
+
+/// The state of a [`Task`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TaskState {
+    /// It has begun.
+    Running,
+    /// The copy gets a new region on its own node, which does that by itself.
+    Local,
+    /// It can begin when its nodes have time for it.
+    Ready,
+    /// It cannot begin, for this reason.
+    Waits(String),
+}
+
+/// One shard, as the planner sees it.
+#[derive(Clone, Copy)]
+struct Shard<'a> {
+    table: &'a TableRecord,
+    index: ShardIndex,
+    set: &'a ShardRecord,
+    /// The memory of one copy.
+    bytes: u64,
+}
+
+impl<'a> Shard<'a> {
+    const fn id(&self) -> ShardId {
+        let (table, shard) = (self.table.id, self.index);
+        ShardId { table, shard }
+    }
+
+    /// Whether `node` has the primary of mutable rows.
+    fn is_led_by(&self, node: NodeId) -> bool {
+        self.table.takes_pushes() && self.set.primary().is_some_and(|copy| copy.node == node)
+    }
+
+    /// The plan that moves the copy on `from` to the node `to`.
+    fn moving(&self, cause: MoveCause, from: NodeId, to: Option<NodeId>) -> MovePlan {
+        MovePlan {
+            cause,
+            joiner: to,
+            leaver: Some(from),
+            successor: to.filter(|_| self.is_led_by(from)),
+        }
+    }
+
+    fn live(&self, state: &'a State) -> impl Iterator<Item = &'a ReplicaRecord> + use<'a> {
+        self.set.members().filter(|copy| state.is_live(copy))
+    }
+}
+
+/// The state of one plan.
+struct Planner<'a> {
+    state: &'a State,
+    observed: &'a Observed,
+    nodes: Nodes<'a>,
+    tasks: Vec<Task>,
+}
+
+/// All moves that are running or wanted, the most urgent first: repairs of the shards with the
+/// fewest copies come before all others. `rebalances` adds those that even out the nodes.
+#[must_use]
+pub fn plan(state: &State, observed: &Observed, rebalances: bool) -> Vec<Task> {
+    let shards = || {
+        let made = state.tables().filter(|t| t.state() != TableState::Creating);
+        made.flat_map(|table| {
+            let bytes = observed.table_bytes.get(&table.id).copied().unwrap_or(0);
+            let bytes = (bytes / table.shards.len().max(1) as u64).max(PLANNED_SHARD_BYTES_MIN);
+            (0..).zip(&table.shards).map(move |(index, set)| Shard {
+                table,
+                index: ShardIndex(index),
+                set,
+                bytes,
+            })
+        })
+    };
+    let mut planner = Planner {
+        state,
+        observed,
+        nodes: Nodes::new(state, observed, shards()),
+        tasks: Vec::new(),
+    };
+    for shard in shards() {
+        if let Some(running) = shard.table.move_of(shard.index) {
+            planner.add(shard, running.plan, TaskState::Running);
+        }
+    }
+    let mut settled = Vec::new();
+    for shard in shards().filter(|shard| shard.table.move_of(shard.index).is_none()) {
+        let before = planner.tasks.len();
+        planner.plan_shard(shard);
+        if rebalances && planner.tasks.len() == before && planner.obstacle(shard).is_none() {
+            settled.push(shard);
+        }
+    }
+    planner.balance(&settled);
+    planner.tasks.sort_by_key(|t| (t.plan.cause, t.live));
+    planner.tasks
+}
+
+impl<'a> Planner<'a> {
+    fn add(&mut self, shard: Shard<'a>, plan: MovePlan, state: TaskState) {
+        if matches!(state, TaskState::Running | TaskState::Ready) {
+            self.nodes.account(shard, plan);
+        }
+        let source = match shard.table.takes_pushes() {
+            true => shard.set.primary().map(|copy| copy.node),
+            false => plan.leaver.filter(|node| !self.state.is_dead(*node)),
+        };
+        let is_removal = plan.joiner.is_none() && !matches!(state, TaskState::Waits(_));
+        self.tasks.push(Task {
+            shard: shard.id(),
+            epoch: shard.set.epoch,
+            plan,
+            source,
+            bytes: if is_removal { 0 } else { shard.bytes },
+            live: shard.live(self.state).count(),
+            state,
+        });
+    }
+
+    /// Why no copy of the shard can be sent at present.
+    fn lacks_source(&self, shard: Shard<'a>) -> Option<String> {
+        let serves = |copy: &ReplicaRecord| {
+            let is_loaded = shard.table.loading || copy.region(shard.table.generation).is_some();
+            is_loaded && self.state.is_live(copy) && self.nodes.is_responsive(copy.node)
+        };
+        let has_source = match shard.table.takes_pushes() {
+            true => shard.set.primary().is_some_and(serves),
+            false => shard.set.members().any(serves),
+        };
+        let has_stand_in = shard.set.replicas.iter().any(|copy| copy.stand_in);
+        (!has_source || has_stand_in).then(|| "no node serves the shard at present".into())
+    }
+
+    /// Why no copy of the shard can leave its node at present.
+    fn obstacle(&self, shard: Shard<'a>) -> Option<String> {
+        if self.observed.loading.contains(&shard.table.id) {
+            let name = &shard.table.spec.name;
+            return Some(format!(
+                "a version is being loaded or is staged: publish it, or run `mneme table release \
+                 {name} --staged`"
+            ));
+        }
+        self.lacks_source(shard)
+    }
+}
+
+/// The tasks to begin: those that are ready and whose nodes have time for them.
+#[must_use]
+pub fn startable(tasks: &[Task]) -> Vec<(ShardId, Epoch, MovePlan)> {
+    let mut busy = BTreeMap::<NodeId, (usize, u64)>::new();
+    let running = tasks.iter().filter(|t| t.state == TaskState::Running);
+    let ready = tasks.iter().filter(|t| t.state == TaskState::Ready);
+    let mut started = Vec::new();
+    for task in running.chain(ready) {
+        let nodes = || task.source.into_iter().chain(task.plan.joiner);
+        let has_time = |node| {
+            let (moves, bytes) = busy.get(&node).copied().unwrap_or_default();
+            let is_small = bytes + task.bytes <= MOVES_SMALL_BYTES;
+            moves < *MOVES_PER_NODE.start() || moves < *MOVES_PER_NODE.end() && is_small
+        };
+        if task.state == TaskState::Ready {
+            if !nodes().all(has_time) || started.len() == MOVES_STARTED_MAX {
+                continue;
+            }
+            started.push((task.shard, task.epoch, task.plan));
+        }
+        for node in nodes() {
+            let (moves, bytes) = busy.entry(node).or_default();
+            (*moves, *bytes) = (*moves + 1, *bytes + task.bytes);
+        }
+    }
+    started
+}
+
+/// The moves to give up: those that cannot finish, and those that nobody wants any more.
+#[must_use]
+pub fn obsolete(state: &State) -> Vec<(ShardId, Epoch)> {
+    let mut found = Vec::new();
+    for table in state.tables() {
+        for (shard, recorded) in table.recorded_moves() {
+            let set = &table.shards[shard.0 as usize];
+            let is_current = set.epoch == recorded.epoch && state.can_finish(table, recorded);
+            if !(is_current && is_wanted(state, table, set, recorded)) {
+                let table = table.id;
+                found.push((ShardId { table, shard }, recorded.epoch));
+            }
+        }
+    }
+    found
+}
+
+fn is_wanted(state: &State, table: &TableRecord, set: &ShardRecord, running: &ShardMove) -> bool {
+    let is_draining = |node: Option<NodeId>| {
+        let record = node.and_then(|node| state.node(node));
+        record.is_some_and(|record| record.is_draining)
+    };
+    let live = set.members().filter(|copy| state.is_live(copy)).count();
+    let has_cause = match running.plan.cause {
+        MoveCause::Repair => live < table.options.copies() as usize,
+        MoveCause::Drain => is_draining(running.plan.leaver),
+        MoveCause::Rebalance => state.upkeep().is_rebalancing,
+        _ => true,
+    };
+    has_cause && !is_draining(running.plan.joiner)
+}

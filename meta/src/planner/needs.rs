@@ -1,0 +1,175 @@
+//! What one shard needs: a repair, fewer copies, or a copy on another node or in another region.
+
+use std::time::Duration;
+
+use mneme_proto::ids::NodeId;
+use mneme_proto::maintenance::MoveCause;
+use mneme_proto::moves::is_outdated;
+
+use super::{Planner, Shard, TaskState};
+use crate::placement::free_bytes;
+use crate::state::moves::MovePlan;
+use crate::state::record::ReplicaRecord;
+
+impl<'a> Planner<'a> {
+    /// Adds the tasks of a shard that has no move.
+    pub(super) fn plan_shard(&mut self, shard: Shard<'a>) {
+        let (live, copies) = (
+            shard.live(self.state).count(),
+            shard.table.options.copies() as usize,
+        );
+        let mut failed = shard.set.members().filter(|copy| !self.state.is_live(copy));
+        if live > copies {
+            self.trim(shard, None);
+        } else if let Some(failed) = failed.next().filter(|_| live == copies) {
+            self.trim(shard, Some(failed.node));
+        } else if live == copies || live == 0 || !self.repair(shard, live) {
+            self.move_misplaced(shard);
+        }
+    }
+
+    /// Adds a task that is ready unless there is an obstacle.
+    fn add_unless(&mut self, shard: Shard<'a>, plan: MovePlan, obstacle: Option<String>) {
+        self.add(
+            shard,
+            plan,
+            obstacle.map_or(TaskState::Ready, TaskState::Waits),
+        );
+    }
+
+    /// Takes the copy on `failed` out of a set that is full without it, or else the copy that is
+    /// needed least.
+    fn trim(&mut self, shard: Shard<'a>, failed: Option<NodeId>) {
+        let worth = |copy: &&ReplicaRecord| {
+            let is_placed = !self.nodes.is_draining(copy.node) && self.is_in_tier(shard, copy);
+            let holds = (
+                copy.contents.contains_key(&shard.table.previous),
+                !copy.lacks_mutable,
+            );
+            let is_alone = self.nodes.beside(shard, copy.node, Some(copy.node)) == 0;
+            (is_placed, holds, is_alone, shard.is_led_by(copy.node))
+        };
+        // Among equal copies the fullest node gives way.
+        let load = |copy: &ReplicaRecord| self.nodes.0.get(&copy.node).map_or(0.0, |n| n.load());
+        let order = |a: &&ReplicaRecord, b: &&ReplicaRecord| {
+            worth(a).cmp(&worth(b)).then(load(b).total_cmp(&load(a)))
+        };
+        let least = || shard.live(self.state).min_by(order).map(|copy| copy.node);
+        let Some(leaver) = failed.or_else(least) else {
+            return;
+        };
+        let mut others = shard.live(self.state).filter(|copy| copy.node != leaver);
+        let successor = others.next().filter(|_| shard.is_led_by(leaver));
+        let plan = MovePlan {
+            successor: successor.map(|copy| copy.node),
+            ..shard.moving(MoveCause::Trim, leaver, None)
+        };
+        // The other copies must be in service, not only on nodes that run.
+        let is_served = |copy: &ReplicaRecord| {
+            shard.table.loading || copy.region(shard.table.generation).is_some()
+        };
+        let is_starting = shard.live(self.state).any(|copy| !is_served(copy));
+        let starting = is_starting.then(|| "a node is still loading its copy".into());
+        self.add_unless(shard, plan, starting.or_else(|| self.obstacle(shard)));
+    }
+
+    /// How much longer a node that is away is waited for.
+    fn awaited_for(&self, node: NodeId) -> Option<Duration> {
+        let node = self.nodes.0.get(&node)?;
+        let patience = Duration::from_millis(self.state.upkeep().settings.repair_after_ms);
+        let is_away = node.record.entry.dead || !node.facts.is_responsive;
+        let left = patience.checked_sub(node.facts.silent);
+        left.filter(|_| is_away && !node.record.is_draining)
+    }
+
+    /// Plans a new copy of a shard that has too few. Returns whether it can begin.
+    fn repair(&mut self, shard: Shard<'a>, live: usize) -> bool {
+        let failed = || shard.set.members().filter(|copy| !self.state.is_live(copy));
+        let away = failed().map(|copy| copy.node);
+        let away = away.chain(shard.table.removed_from(shard.index));
+        let awaited = away.filter_map(|node| Some((self.awaited_for(node)?, node)));
+        let awaited: Vec<_> = awaited.collect();
+        let given_up = failed().find(|copy| self.awaited_for(copy.node).is_none());
+        let mut plan = MovePlan {
+            cause: MoveCause::Repair,
+            joiner: None,
+            leaver: given_up.map(|copy| copy.node),
+            successor: None,
+        };
+        let obstacle = match awaited.iter().min() {
+            Some((left, node)) if live + awaited.len() >= shard.table.options.copies() as usize => {
+                let name = &self.nodes.0[node].record.entry.name;
+                Some(format!(
+                    "node '{name}' may come back for {} s more; `mneme node drain {name}` ends the \
+                     wait",
+                    left.as_secs() + 1
+                ))
+            }
+            _ => {
+                let chosen = self.nodes.choose(shard, plan.leaver);
+                plan.joiner = chosen.as_ref().ok().copied();
+                self.lacks_source(shard).or(chosen.err())
+            }
+        };
+        let is_ready = obstacle.is_none();
+        self.add_unless(shard, plan, obstacle);
+        is_ready
+    }
+
+    fn is_in_tier(&self, shard: Shard<'a>, copy: &ReplicaRecord) -> bool {
+        let medium = copy.region(shard.table.generation).and_then(|region| {
+            let media = &self.state.node(copy.node)?.entry.media;
+            media.get(usize::from(region.medium))
+        });
+        medium.is_none_or(|medium| shard.table.spec.tier.admits(medium.tier))
+    }
+
+    /// Moves a copy off a node that is drained or lacks the table's tier, and lists the copies that
+    /// get new regions on their nodes.
+    fn move_misplaced(&mut self, shard: Shard<'a>) {
+        let (table, mut leaving) = (shard.table, None);
+        for copy in shard.set.members() {
+            let Some(node) = self.nodes.0.get(&copy.node) else {
+                continue;
+            };
+            let mut regions = [table.generation, table.previous].map(|g| copy.region(g));
+            regions[1].take_if(|_| table.previous.0 == 0);
+            let from = table.changes.regions_from;
+            let is_old = regions
+                .iter()
+                .flatten()
+                .any(|r| is_outdated(r.generation, from));
+            let has_tier = free_bytes(&node.facts.pools, table.spec.tier).is_some();
+            let cause = match (node.record.is_draining, self.is_in_tier(shard, copy)) {
+                (true, _) => MoveCause::Drain,
+                (false, false) => MoveCause::Tier,
+                (false, true) if is_old => MoveCause::Relocate,
+                (false, true) => continue,
+            };
+            let (is_live, name) = (self.state.is_live(copy), node.record.entry.name.as_str());
+            let is_local = cause == MoveCause::Relocate || cause == MoveCause::Tier && has_tier;
+            let state = match (is_live, is_local) {
+                (true, true) => TaskState::Local,
+                (true, false) => {
+                    leaving.get_or_insert((cause, copy.node));
+                    continue;
+                }
+                // A repair replaces such a copy if there is another.
+                (false, false) if shard.live(self.state).next().is_some() => continue,
+                (false, _) => TaskState::Waits(format!(
+                    "node '{name}' is dead or has lost its copy: start it, or remove it"
+                )),
+            };
+            let plan = MovePlan {
+                successor: None,
+                ..shard.moving(cause, copy.node, is_local.then_some(copy.node))
+            };
+            self.add(shard, plan, state);
+        }
+        if let Some((cause, from)) = leaving {
+            let chosen = self.nodes.choose(shard, Some(from));
+            let plan = shard.moving(cause, from, chosen.as_ref().ok().copied());
+            self.add_unless(shard, plan, chosen.err().or_else(|| self.obstacle(shard)));
+        }
+    }
+}

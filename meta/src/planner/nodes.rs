@@ -1,0 +1,174 @@
+//! The load of each node once the planned moves are done, and the choice of a joiner's node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mneme_proto::ids::{NodeId, TableId};
+use mneme_proto::readable::bytes;
+
+use super::{NodeFacts, Observed, Shard};
+use crate::limits::SAME_TABLE_PREFERENCE;
+use crate::placement::free_bytes;
+use crate::state::State;
+use crate::state::moves::MovePlan;
+use crate::state::record::NodeRecord;
+
+/// One node.
+pub(super) struct Node<'a> {
+    pub(super) record: &'a NodeRecord,
+    pub(super) facts: &'a NodeFacts,
+    /// The size of its pools.
+    pub(super) capacity: u64,
+    /// The memory of its copies.
+    pub(super) bytes: u64,
+    /// The memory that its joiners will take.
+    promised: u64,
+    /// The mutable shards whose primary it has.
+    pub(super) primaries: u64,
+    tables: BTreeSet<TableId>,
+}
+
+impl Node<'_> {
+    /// The part of its memory that its copies take.
+    pub(super) fn load(&self) -> f64 {
+        self.bytes as f64 / self.capacity as f64
+    }
+
+    /// Whether it runs and is meant to hold copies.
+    pub(super) const fn is_open(&self) -> bool {
+        !self.record.entry.dead && !self.record.is_draining && self.facts.is_responsive
+    }
+
+    /// Whether it is open, has no copy of the shard, and has the memory for one.
+    pub(super) fn takes(&self, shard: Shard<'_>) -> bool {
+        // A tenth more, because the shard may grow while it is copied.
+        let has_room = |free| free >= shard.bytes + shard.bytes / 10;
+        self.is_open()
+            && self.facts.fault.is_none()
+            && !self.holds(shard)
+            && self.free(shard).is_some_and(has_room)
+    }
+
+    fn holds(&self, shard: Shard<'_>) -> bool {
+        let mut copies = shard.set.members();
+        copies.any(|copy| copy.node == self.record.entry.node && !copy.gone)
+    }
+
+    /// Its free memory in the shard's tier, if it has that tier.
+    fn free(&self, shard: Shard<'_>) -> Option<u64> {
+        let free = free_bytes(&self.facts.pools, shard.table.spec.tier)?;
+        Some(free.saturating_sub(self.promised))
+    }
+}
+
+/// The nodes that are not removed.
+pub(super) struct Nodes<'a>(pub(super) BTreeMap<NodeId, Node<'a>>);
+
+impl<'a> Nodes<'a> {
+    pub(super) fn new(
+        state: &'a State,
+        observed: &'a Observed,
+        shards: impl Iterator<Item = Shard<'a>>,
+    ) -> Self {
+        let node = |record: &'a NodeRecord| {
+            let facts = observed.nodes.get(&record.entry.node)?;
+            let limits = facts.pools.iter().map(|pool| pool.limit_bytes);
+            let node = Node {
+                record,
+                facts,
+                capacity: limits.fold(1, u64::saturating_add),
+                bytes: 0,
+                promised: 0,
+                primaries: 0,
+                tables: BTreeSet::new(),
+            };
+            Some((record.entry.node, node))
+        };
+        let mut nodes = Self(state.nodes().filter_map(node).collect());
+        for shard in shards {
+            for copy in shard.set.members().filter(|copy| !copy.gone) {
+                if let Some(node) = nodes.0.get_mut(&copy.node) {
+                    node.bytes = node.bytes.saturating_add(shard.bytes);
+                    node.primaries += u64::from(shard.is_led_by(copy.node));
+                    node.tables.insert(shard.table.id);
+                }
+            }
+        }
+        nodes
+    }
+
+    pub(super) fn is_responsive(&self, node: NodeId) -> bool {
+        self.0.get(&node).is_some_and(|n| n.facts.is_responsive)
+    }
+
+    pub(super) fn is_draining(&self, node: NodeId) -> bool {
+        self.0.get(&node).is_some_and(|n| n.record.is_draining)
+    }
+
+    /// Counts a move as done.
+    pub(super) fn account(&mut self, shard: Shard<'_>, plan: MovePlan) {
+        if let Some(node) = plan.leaver.and_then(|node| self.0.get_mut(&node)) {
+            node.bytes = node.bytes.saturating_sub(shard.bytes);
+        }
+        if let Some(node) = plan.joiner.and_then(|node| self.0.get_mut(&node)) {
+            node.bytes = node.bytes.saturating_add(shard.bytes);
+            node.promised = node.promised.saturating_add(shard.bytes);
+            node.tables.insert(shard.table.id);
+        }
+        if let (Some(successor), Some(primary)) = (plan.successor, shard.set.primary()) {
+            self.0.entry(successor).and_modify(|n| n.primaries += 1);
+            let primary = self.0.entry(primary.node);
+            primary.and_modify(|n| n.primaries = n.primaries.saturating_sub(1));
+        }
+    }
+
+    /// How many copies of the shard, apart from that on `without`, are in the domain of `node`.
+    pub(super) fn beside(&self, shard: Shard<'_>, node: NodeId, without: Option<NodeId>) -> usize {
+        let domain = |node| self.0.get(&node).map(|n| n.record.entry.domain.as_str());
+        let others = shard.set.members().filter(|copy| !copy.gone);
+        let others = others.filter(|copy| Some(copy.node) != without);
+        others
+            .filter(|copy| domain(copy.node) == domain(node))
+            .count()
+    }
+
+    /// Chooses the node of a new copy that takes the place of that on `leaver`. A node that had a
+    /// copy before comes first, so that a restart leaves the placement as it was.
+    ///
+    /// # Errors
+    /// Why no node can take it.
+    pub(super) fn choose(
+        &self,
+        shard: Shard<'_>,
+        leaver: Option<NodeId>,
+    ) -> Result<NodeId, String> {
+        let rank = |(id, node): (&NodeId, &Node<'_>)| {
+            let is_listed = shard.set.members().any(|copy| copy.node == *id);
+            let returns = is_listed || shard.table.removed_from(shard.index).any(|n| n == *id);
+            let has_table = f64::from(u8::from(node.tables.contains(&shard.table.id)));
+            let load = node.bytes.saturating_add(shard.bytes) as f64 / node.capacity as f64;
+            let preference = (!returns, self.beside(shard, *id, leaver));
+            (preference, load - has_table * SAME_TABLE_PREFERENCE, *id)
+        };
+        let fit = self.0.iter().filter(|(_, node)| node.takes(shard));
+        let best = fit
+            .map(rank)
+            .min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
+        best.map(|best| best.2).ok_or_else(|| self.why_none(shard))
+    }
+
+    fn why_none(&self, shard: Shard<'_>) -> String {
+        let others = || self.0.values().filter(|n| n.is_open() && !n.holds(shard));
+        let fault = |n: &Node<'_>| Some((n.record.entry.name.clone(), n.facts.fault.clone()?));
+        if let Some((name, fault)) = others().find_map(fault) {
+            return format!("node '{name}' takes no copy: {fault}");
+        }
+        let (tier, needed) = (shard.table.spec.tier, bytes(shard.bytes));
+        match (others().next(), others().find_map(|node| node.free(shard))) {
+            (None, _) => "no other node can take a copy: add a node".into(),
+            (Some(_), None) => format!("no other node has memory of tier {tier}: add one"),
+            (Some(_), Some(_)) => {
+                format!("no other node has room for a shard of {needed}: add a node or memory")
+            }
+        }
+    }
+}

@@ -1,0 +1,335 @@
+//! Plans that are carried out on the real state machine, with nodes that do as they are told.
+
+use mneme_proto::control::{NodeRegistration, ShardReport, ShardStatus, TableRef};
+use mneme_proto::ids::{ClusterId, RegionId};
+use mneme_proto::maintenance::Maintenance;
+use mneme_proto::map::{Coherence, Descriptor, Medium, RegionState, Tier};
+use mneme_proto::moves::{FinishedMove, MoveEnd};
+use mneme_proto::schema::{Dtype, RowSchema, TableKind, TableSpec};
+use mneme_proto::table_options::TableOptions;
+
+use super::*;
+use crate::state::command::{Command, Outcome};
+
+const GIB: u64 = 1 << 30;
+
+struct Cluster {
+    state: State,
+    observed: Observed,
+}
+
+impl Cluster {
+    /// A node of 100 GiB in each of these domains.
+    fn new(domains: &[&str]) -> Self {
+        let (state, observed) = (State::default(), Observed::default());
+        let mut cluster = Self { state, observed };
+        cluster.apply(Command::Found {
+            cluster: ClusterId(1),
+        });
+        domains
+            .iter()
+            .for_each(|domain| cluster.add_node(domain, 100));
+        cluster
+    }
+
+    fn apply(&mut self, command: Command) {
+        let outcome = self.state.apply(command);
+        assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
+    }
+
+    fn add_node(&mut self, domain: &str, gib: u64) {
+        let node = NodeId(self.observed.nodes.len() as u64 + 1);
+        let medium = Medium {
+            tier: Tier::Dram,
+            coherence: Coherence::Host,
+            page_bytes: 4096,
+            numa: -1,
+            paths: Vec::new(),
+        };
+        self.apply(Command::Register(NodeRegistration {
+            name: format!("n{node}"),
+            address: format!("n{node}:1"),
+            domain: domain.into(),
+            pools: Vec::new(),
+            media: vec![medium],
+            held: Vec::new(),
+            succeeds: None,
+        }));
+        let pool = PoolReport {
+            spec: String::new(),
+            tier: Tier::Dram,
+            limit_bytes: gib * GIB,
+            used_bytes: 0,
+            damaged_regions: 0,
+        };
+        let facts = NodeFacts {
+            is_responsive: true,
+            pools: vec![pool],
+            ..NodeFacts::default()
+        };
+        self.observed.nodes.insert(node, facts);
+    }
+
+    /// A table with these sets, of 1 GiB a shard.
+    fn create(&mut self, sets: &[&[u64]]) -> TableId {
+        let id = TableId(self.observed.table_bytes.len() as u64 + 1);
+        let mut options = TableOptions::default();
+        options.replicas = sets[0].len() as u32;
+        let schema = RowSchema::single(Dtype::F32, 1);
+        self.apply(Command::CreateTable {
+            creator: None,
+            request: id.0,
+            spec: TableSpec {
+                tenant: "default".into(),
+                ..TableSpec::new(&format!("t{id}"), TableKind::Hashed, schema)
+            },
+            loading: false,
+            candidates: Vec::new(),
+            placed: sets.concat().into_iter().map(NodeId).collect(),
+            options,
+        });
+        self.observed
+            .table_bytes
+            .insert(id, sets.len() as u64 * GIB);
+        self.report(id);
+        id
+    }
+
+    fn table(&self, id: TableId) -> TableRecord {
+        self.state
+            .table(&TableRef::Id(id))
+            .expect("it was made")
+            .clone()
+    }
+
+    fn report(&mut self, table: TableId) {
+        for (shard, set) in (0..).map(ShardIndex).zip(self.table(table).shards) {
+            for copy in &set.replicas {
+                let generation = self.state.node(copy.node).expect("listed").generations_from;
+                let region = Descriptor {
+                    region: RegionId(1),
+                    generation,
+                    state: RegionState::Mutable,
+                    medium: 0,
+                    rows: 0,
+                    bytes: 0,
+                    digest: 0,
+                };
+                let report = ShardReport {
+                    shard: ShardId { table, shard },
+                    epoch: set.epoch,
+                    generation: 0.into(),
+                    status: ShardStatus::Serving(region),
+                };
+                let (node, incarnation, shards) = (copy.node, copy.incarnation, vec![report]);
+                self.apply(Command::Report {
+                    node,
+                    incarnation,
+                    shards,
+                });
+            }
+        }
+    }
+
+    fn lose(&mut self, node: u64, silent_s: u64) {
+        let node = NodeId(node);
+        let incarnation = self.state.node(node).expect("a node").entry.incarnation;
+        self.apply(Command::NodeDied { node, incarnation });
+        let facts = self.observed.nodes.entry(node).or_default();
+        (facts.is_responsive, facts.silent) = (false, Duration::from_secs(silent_s));
+    }
+
+    fn maintain(&mut self, change: Maintenance) {
+        self.apply(Command::Maintain {
+            change,
+            members: Vec::new(),
+        });
+    }
+
+    fn plan(&self) -> Vec<Task> {
+        plan(
+            &self.state,
+            &self.observed,
+            self.state.upkeep().is_rebalancing,
+        )
+    }
+
+    /// The primary asks for the end of a move.
+    fn finish(&mut self, ShardId { table, shard }: ShardId, epoch: Epoch) {
+        let primary = self.table(table).shards[shard.0 as usize].replicas[0].clone();
+        let moves = vec![FinishedMove {
+            shard,
+            epoch,
+            end: MoveEnd::Ready,
+        }];
+        self.apply(Command::FinishMoves {
+            by: (primary.node, primary.incarnation),
+            table,
+            moves,
+        });
+        self.report(table);
+    }
+
+    /// Carries plans out until nothing can begin. Returns the moves in order.
+    fn settle(&mut self) -> Vec<(ShardId, Epoch, MovePlan)> {
+        let mut all = Vec::new();
+        loop {
+            let started = startable(&self.plan());
+            if started.is_empty() {
+                return all;
+            }
+            self.apply(Command::StartMoves(started.clone()));
+            for (shard, epoch, _) in &started {
+                self.finish(*shard, Epoch(epoch.0 + 1));
+            }
+            all.extend(started);
+            assert!(all.len() < 1000, "the moves do not end");
+        }
+    }
+
+    fn sets(&self, table: TableId) -> Vec<Vec<u64>> {
+        let nodes = |set: &ShardRecord| set.replicas.iter().map(|copy| copy.node.0).collect();
+        self.table(table).shards.iter().map(nodes).collect()
+    }
+
+    fn shards(&self) -> Vec<u32> {
+        self.state.nodes().map(|node| node.shards).collect()
+    }
+
+    fn obstacle(&self) -> String {
+        match &self.plan()[0].state {
+            TaskState::Waits(why) => why.clone(),
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+fn drain(node: &str, drains: bool) -> Maintenance {
+    let node = node.into();
+    Maintenance::Drain { node, drains }
+}
+
+#[test]
+fn a_dead_node_is_waited_for_and_then_replaced_in_another_domain() {
+    let mut cluster = Cluster::new(&["a", "b", "a", "c"]);
+    let table = cluster.create(&[&[1, 2], &[1, 3]]);
+    cluster.lose(2, 10);
+    assert!(cluster.obstacle().contains("'n2' may come back for 291 s"));
+    assert_eq!(cluster.settle(), []);
+    cluster.lose(2, 301);
+    cluster.settle();
+    assert_eq!(cluster.sets(table), [[1, 4], [1, 3]]);
+    assert_eq!(cluster.plan(), []);
+}
+
+#[test]
+fn the_shards_with_the_fewest_copies_are_repaired_first() {
+    let mut cluster = Cluster::new(&[""; 6]);
+    cluster.create(&[&[1, 2, 4], &[1, 2, 4]]);
+    let worst = cluster.create(&[&[1, 2, 3], &[1, 2, 3]]);
+    cluster.lose(2, 400);
+    cluster.lose(3, 400);
+    let first = startable(&cluster.plan());
+    assert_eq!(Vec::from_iter(first.iter().map(|m| m.0.table)), [worst; 2]);
+    assert_eq!(cluster.settle().len(), 6);
+    assert_eq!(cluster.shards()[1..3], [0, 0]);
+}
+
+#[test]
+fn a_drain_moves_only_copies_and_says_what_it_lacks() {
+    let mut cluster = Cluster::new(&["", ""]);
+    let (alone, copied) = (cluster.create(&[&[1], &[2]]), cluster.create(&[&[1, 2]]));
+    cluster.maintain(drain("n1", true));
+    cluster.settle();
+    assert_eq!(cluster.sets(alone), [[2], [2]]);
+    assert!(cluster.obstacle().contains("add a node"));
+    cluster.add_node("", 1);
+    assert!(
+        cluster.obstacle().contains("room"),
+        "{}",
+        cluster.obstacle()
+    );
+    cluster.add_node("", 100);
+    cluster.observed.loading.insert(copied);
+    assert!(cluster.obstacle().contains("staged"));
+    cluster.observed.loading.clear();
+    cluster.settle();
+    assert_eq!(cluster.sets(copied), [[4, 2]]);
+}
+
+/// I-1: a joiner that was given up may have been deleted, so a late request must not list it.
+#[test]
+fn a_cancelled_move_cannot_be_finished_and_its_id_is_not_given_again() {
+    let mut cluster = Cluster::new(&["", ""]);
+    let table = cluster.create(&[&[1]]);
+    let (shard, mut ids) = (
+        ShardId {
+            table,
+            shard: ShardIndex(0),
+        },
+        Vec::new(),
+    );
+    for _ in 0..2 {
+        cluster.maintain(drain("n1", true));
+        cluster.apply(Command::StartMoves(startable(&cluster.plan())));
+        assert_eq!(obsolete(&cluster.state), []);
+        cluster.maintain(drain("n1", false));
+        let cancelled = obsolete(&cluster.state);
+        ids.push(cancelled[0].1);
+        cluster.apply(Command::CancelMoves(cancelled));
+        ids.iter().for_each(|epoch| cluster.finish(shard, *epoch));
+        assert_eq!(cluster.sets(table), [[1]]);
+    }
+    assert!(ids[0] < ids[1]);
+}
+
+#[test]
+fn replicas_are_raised_and_lowered() {
+    let mut cluster = Cluster::new(&[""; 3]);
+    let table = cluster.create(&[&[1], &[2], &[3], &[1]]);
+    for copies in [3, 1, 2] {
+        let options = vec![(TableOptions::REPLICAS.into(), copies.to_string())];
+        cluster.apply(Command::SetTable {
+            table: TableRef::Id(table),
+            options,
+        });
+        // I-3: nodes take every copy of a table that is not replicated for its primary.
+        assert!(cluster.table(table).is_replicated());
+        cluster.settle();
+        let sets = cluster.sets(table);
+        assert!(sets.iter().all(|set| set.len() == copies), "{sets:?}");
+        assert_eq!(Vec::from_iter(sets.iter().map(|set| set[0])), [1, 2, 3, 1]);
+    }
+}
+
+#[test]
+fn a_rebalancing_fills_nodes_by_their_size_and_spreads_primaries() {
+    let mut cluster = Cluster::new(&["", ""]);
+    let table = cluster.create(&[&[1_u64, 2][..]; 64]);
+    cluster.add_node("", 100);
+    cluster.add_node("", 50);
+    assert_eq!(cluster.plan(), []);
+    cluster.maintain(Maintenance::Rebalance { runs: true });
+    let copied = cluster
+        .settle()
+        .into_iter()
+        .filter(|m| m.2.joiner.is_some())
+        .count() as u32;
+    let shards = cluster.shards();
+    for (shards, even) in shards.iter().zip([36.6, 36.6, 36.6, 18.3]) {
+        assert!((f64::from(*shards) / even - 1.0).abs() < 0.1, "{shards}");
+    }
+    assert_eq!(copied, shards[2] + shards[3], "no copy moves twice");
+    let led = |node| {
+        cluster
+            .sets(table)
+            .iter()
+            .filter(|set| set[0] == node)
+            .count()
+    };
+    assert!(
+        (1..=4).all(|node| (14..=18).contains(&led(node))),
+        "{:?}",
+        [1, 2, 3, 4].map(led)
+    );
+}

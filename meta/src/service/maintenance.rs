@@ -1,0 +1,209 @@
+//! Requests about moves, the cluster's settings and the versions of its processes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use mneme_net::catalogue::CatalogueLink;
+use mneme_net::{Endpoint, Principal, cluster_versions};
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
+use mneme_proto::ids::{NodeId, ShardId, TableId};
+use mneme_proto::maintenance::{MaintenanceStatus, MoveGroup};
+use mneme_proto::moves::{FinishedMove, MoveEnd};
+use mneme_proto::refusal::Refusal;
+use tokio::time::sleep;
+
+use crate::limits::{MOVES_INTERVAL, WRITE_WAIT};
+use crate::planner::{self, Task, TaskState};
+use crate::service::access;
+use crate::service::answer::{Answer, Asked, done};
+use crate::service::member::Member;
+use crate::state::State;
+use crate::state::command::Command;
+use crate::state::maintenance::Announcer;
+
+/// What the nodes have reported about the moves that run.
+#[derive(Default)]
+struct Progress {
+    /// The thousandths of each shard that are copied.
+    copied: BTreeMap<ShardId, u16>,
+    /// Why a node cannot give a table's rows new regions.
+    problems: BTreeMap<(NodeId, TableId), String>,
+    bytes_per_s: u64,
+}
+
+impl Member {
+    /// Answers the requests of this module.
+    pub(super) async fn maintain(&self, asked: &Asked<'_>, request: CatalogueRequest) -> Answer {
+        use CatalogueRequest as Ask;
+        let command = match request {
+            Ask::ListMoves { with_rebalance } => {
+                return Ok(self.moves_status(asked.peer, with_rebalance));
+            }
+            Ask::Stoppable { node } => {
+                let obstacles = self.view.read(|state| state.stop_obstacles(&node))?;
+                return Ok(CatalogueResponse::StopObstacles(obstacles));
+            }
+            Ask::ListRemovedCopies { table } => {
+                let list = |state: &State| state.table(&table).map(|t| state.removed_copies(t));
+                return Ok(CatalogueResponse::RemovedCopies(self.view.read(list)?));
+            }
+            Ask::Maintain(change) => {
+                tracing::info!(by = %asked.peer, ?change, "an operator's change");
+                let members = self.members().into_iter().map(|(id, _)| id).collect();
+                self.write(asked.once(Command::Maintain { change, members }))
+                    .await?;
+                self.mover.notify_one();
+                return Ok(self.moves_status(asked.peer, false));
+            }
+            Ask::RestoreRemovedCopies { table, copies } => {
+                asked.once(Command::RestoreRemoved { table, copies })
+            }
+            Ask::FinishMoves {
+                node,
+                incarnation,
+                table,
+                moves,
+            } => {
+                self.note_failures(table, &moves);
+                let by = (node, incarnation);
+                Command::FinishMoves { by, table, moves }
+            }
+            Ask::NodeStops { node, incarnation } => Command::NodeStopped { node, incarnation },
+            Ask::AnnounceMember { member, versions } => {
+                let who = Announcer::Member(member);
+                Command::Announce { who, versions }
+            }
+            other => {
+                let why = format!("{} is not about moves", access::word(&other));
+                return Err(Refusal::Internal { why }.into());
+            }
+        };
+        let outcome = self.write(command).await?;
+        self.hasten_promotions();
+        self.mover.notify_one();
+        done(outcome)
+    }
+
+    fn note_failures(&self, table: TableId, moves: &[FinishedMove]) {
+        let (mut leases, now) = self.leases();
+        for FinishedMove { shard, epoch, end } in moves {
+            let joiner = self.view.read(|state| {
+                let running = state.table(&TableRef::Id(table)).ok()?.move_of(*shard)?;
+                running.plan.joiner.filter(|_| running.epoch == *epoch)
+            });
+            if let (MoveEnd::Failed(why), Some(node)) = (end, joiner) {
+                tracing::warn!(%table, %shard, %node, %why, "a copy was not made");
+                leases.moves.note_failure(node, why, now);
+            }
+        }
+    }
+
+    fn progress(&self) -> Progress {
+        let ((leases, now), mut progress) = (self.leases(), Progress::default());
+        let reports = leases.moves.activity.iter();
+        for (node, activity) in reports.filter(|(node, _)| leases.is_alive(**node, now)) {
+            progress.copied.extend(activity.copying.iter().copied());
+            let problems = activity.problems.iter().cloned();
+            let problems = problems.map(|(table, why)| ((*node, table), why));
+            progress.problems.extend(problems);
+            progress.bytes_per_s = progress
+                .bytes_per_s
+                .saturating_add(activity.copied_bytes_per_s);
+        }
+        progress
+    }
+
+    fn moves_status(&self, peer: &Principal, with_rebalance: bool) -> CatalogueResponse {
+        let (observed, progress, members) = (self.observe(), self.progress(), self.members());
+        CatalogueResponse::Maintenance(self.view.read(|state| {
+            let (upkeep, mut status) = (state.upkeep(), MaintenanceStatus::default());
+            let tasks = planner::plan(state, &observed, with_rebalance || upkeep.is_rebalancing);
+            status.moves = groups(state, peer, tasks, &progress);
+            status.copied_bytes_per_s = progress.bytes_per_s;
+            (status.settings, status.version) = (upkeep.settings, upkeep.version);
+            status.is_rebalancing = upkeep.is_rebalancing;
+            for node in state.nodes() {
+                let name = &node.entry.name;
+                status
+                    .draining
+                    .extend(node.is_draining.then(|| name.clone()));
+                status.nodes.push((name.clone(), node.versions.clone()));
+            }
+            let member = |(id, _): &(u64, String)| (*id, upkeep.member(*id));
+            status.members = members.iter().map(member).collect();
+            status
+        }))
+    }
+
+    /// Tells the catalogue this member's versions, and again after a rebuild. It never returns.
+    pub(super) async fn announce_versions(self: Arc<Self>, endpoint: Endpoint) {
+        let (member, versions) = (self.id, cluster_versions());
+        loop {
+            let is_due = |s: &State| s.cluster().is_some() && s.upkeep().member(member) != versions;
+            if self.view.read(is_due) {
+                let versions = versions.clone();
+                // A failed attempt is repeated in the next round.
+                if self.leads() {
+                    let who = Announcer::Member(member);
+                    let _ = self.write(Command::Announce { who, versions }).await;
+                } else if let Some(leader) = self.leader().and_then(|(_, at)| at.parse().ok()) {
+                    let catalogue = CatalogueLink::new(endpoint.clone(), vec![leader]);
+                    let request = CatalogueRequest::AnnounceMember { member, versions };
+                    let _ = catalogue.ask(request, Instant::now() + WRITE_WAIT).await;
+                }
+            }
+            sleep(MOVES_INTERVAL).await;
+        }
+    }
+}
+
+/// Checks that this process speaks the cluster version of `state`.
+pub(super) fn check_version(state: &State) -> Result<(), String> {
+    cluster_versions().check("this member", state.upkeep().version)
+}
+
+/// Sums up the tasks of the tables that `peer` may read (I-13).
+fn groups(
+    state: &State,
+    peer: &Principal,
+    tasks: Vec<Task>,
+    progress: &Progress,
+) -> Vec<MoveGroup> {
+    let name = |node: Option<NodeId>| Some(state.node(node?)?.entry.name.clone());
+    let mut groups = BTreeMap::new();
+    for task in tasks {
+        let (plan, id) = (task.plan, task.shard.table);
+        let table = state.table(&TableRef::Id(id)).ok();
+        let Some(table) = table.filter(|table| access::may_read(peer, table)) else {
+            continue;
+        };
+        let from = plan.leaver.or(plan.successor.and(task.source));
+        let (is_running, waits_for) = match task.state {
+            TaskState::Running => (true, None),
+            TaskState::Ready => (false, None),
+            TaskState::Waits(why) => (false, Some(why)),
+            TaskState::Local => {
+                let problem = from.and_then(|node| progress.problems.get(&(node, id)));
+                (problem.is_none(), problem.cloned())
+            }
+        };
+        let key = (plan.cause, id, from, waits_for.clone());
+        let group = groups.entry(key).or_insert_with(|| {
+            let mut group = MoveGroup::new(table.spec.name.clone(), plan.cause);
+            (group.from, group.waits_for) = (name(from), waits_for);
+            group
+        });
+        let copied = progress.copied.get(&task.shard).filter(|_| is_running);
+        let left = 1000_u64.saturating_sub(copied.copied().unwrap_or(0).into());
+        group.shards += 1;
+        group.running += u32::from(is_running);
+        group.bytes_left = group.bytes_left.saturating_add(task.bytes / 1000 * left);
+        if let Some(to) = name(plan.joiner.or(plan.successor))
+            && let Err(at) = group.to.binary_search(&to)
+        {
+            group.to.insert(at, to);
+        }
+    }
+    groups.into_values().collect()
+}

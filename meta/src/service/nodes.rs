@@ -1,0 +1,146 @@
+//! The requests by which a node enters the cluster, keeps its lease and finds its tables.
+
+use mneme_proto::codec;
+use mneme_proto::control::{CatalogueResponse, DiskReport, NodeRegistration, PoolReport};
+use mneme_proto::heartbeat::Vitals;
+use mneme_proto::ids::{Incarnation, NodeId, TableId};
+use mneme_proto::refusal::Refusal;
+
+use crate::limits::MAPS_BYTES;
+use crate::service::answer::{Answer, unexpected};
+use crate::service::member::{Declined, Member};
+use crate::state::State;
+use crate::state::command::{Command, Outcome};
+use crate::state::maintenance::Announcer;
+use crate::state::nodes::check_pools;
+
+impl Member {
+    pub(super) async fn register(&self, registration: NodeRegistration) -> Answer {
+        self.check_remembered()?;
+        let (name, pools) = (registration.name.clone(), registration.pools.clone());
+        let outcome = self.write(Command::Register(registration)).await?;
+        let Outcome::Registered {
+            node,
+            incarnation,
+            generations,
+            revision,
+        } = outcome
+        else {
+            return Err(unexpected(&outcome));
+        };
+        tracing::info!(%name, %node, %incarnation, "a node registered");
+        let (mut leases, now) = self.leases();
+        leases.hear(node, incarnation, now, pools);
+        Ok(CatalogueResponse::Registered {
+            cluster: self.view.read(|s| s.cluster()).unwrap_or_default(),
+            term: self.view.read(State::term),
+            node,
+            incarnation,
+            first_generation: generations.first,
+            generations: generations.count,
+            revision,
+        })
+    }
+
+    pub(super) async fn take_generations(
+        &self,
+        node: NodeId,
+        incarnation: Incarnation,
+        count: u32,
+    ) -> Answer {
+        let command = Command::TakeGenerations {
+            node,
+            incarnation,
+            count,
+        };
+        match self.write(command).await? {
+            Outcome::Generations(block) => Ok(CatalogueResponse::Generations {
+                first: block.first,
+                count: block.count,
+            }),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Renews a node's lease. The preceding quorum round began after the heartbeat arrived, so a
+    /// deposed leader renews no lease.
+    pub(super) async fn heartbeat(
+        &self,
+        node: NodeId,
+        incarnation: Incarnation,
+        pools: Vec<PoolReport>,
+        disk: DiskReport,
+        vitals: Vitals,
+    ) -> Answer {
+        check_pools(&pools)?;
+        let (assigned, roster) = (vitals.assigned, vitals.roster);
+        let (dead, is_announced) = {
+            // Check and record under one lock, so that the next registration sees this renewal.
+            let (mut leases, now) = self.leases();
+            let known = self.view.read(|state| {
+                let record = state.check_incarnation(node, incarnation)?;
+                Ok::<_, Refusal>((record.entry.dead, record.versions == vitals.versions))
+            })?;
+            if leases.is_condemned(node) {
+                let why = "the node's lease was over: it is being declared dead".into();
+                return Err(Refusal::Unavailable { why }.into());
+            }
+            leases.hear(node, incarnation, now, pools);
+            leases.hear_disk(node, disk);
+            if let Some(counts) = vitals.counts {
+                leases.counts.hear(node, counts);
+            }
+            leases.moves.activity.insert(node, vitals.activity);
+            known
+        };
+        if !is_announced {
+            let (who, versions) = (Announcer::Node(node, incarnation), vitals.versions);
+            // A catalogue with a full disk still renews leases.
+            if let Err(Declined::Refused(refusal @ Refusal::Conflict { .. })) =
+                self.write(Command::Announce { who, versions }).await
+            {
+                return Err(refusal.into());
+            }
+        }
+        if dead {
+            let returned = Command::NodeReturned { node, incarnation };
+            self.write(returned).await?;
+            tracing::info!(%node, %incarnation, "a dead node is back");
+        }
+        let members = self.members().into_iter().map(|(_, at)| at).collect();
+        let alive = self.view.read(|state| {
+            state.check_incarnation(node, incarnation)?;
+            Ok::<_, Refusal>(CatalogueResponse::Alive {
+                revision: state.revision(),
+                term: state.term(),
+                revoked: state.revocations().changed,
+                assignments: state.assignments(node, assigned),
+                roster: state.roster(roster),
+                members,
+                version: state.upkeep().version,
+                settings: state.upkeep().settings,
+            })
+        });
+        Ok(alive?)
+    }
+
+    pub(super) fn node_tables(&self, node: NodeId, after: TableId) -> CatalogueResponse {
+        let mut room = MAPS_BYTES;
+        self.view.read(|state| {
+            let here = state
+                .tables()
+                .filter(|table| table.id > after && table.is_followed_by(node));
+            let maps = here.map(|table| codec::encode(&state.map_on(table, node)).to_vec());
+            // The last map may exceed the budget, so that an answer always holds at least one.
+            let fits = |map: &Vec<u8>| {
+                let fits = room > 0;
+                room = room.saturating_sub(map.len());
+                fits
+            };
+            CatalogueResponse::Maps {
+                revision: state.revision(),
+                maps: maps.take_while(fits).collect(),
+            }
+        })
+    }
+}

@@ -1,0 +1,193 @@
+//! What operators have asked of the whole cluster, and the versions that its processes speak.
+
+use std::collections::BTreeMap;
+
+use mneme_proto::ids::{Incarnation, NodeId};
+use mneme_proto::maintenance::{ClusterSettings, Maintenance, StopObstacle, Versions};
+use mneme_proto::readable::bytes;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::version::CLUSTER_VERSION_FIRST;
+use serde::{Deserialize, Serialize};
+
+use crate::limits::TEXT_BYTES_MAX;
+use crate::state::State;
+use crate::state::command::Outcome;
+use crate::state::record::{ReplicaRecord, TableRecord};
+
+/// The state of the cluster's upkeep.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Upkeep {
+    /// The cluster's settings.
+    pub settings: ClusterSettings,
+    /// Whether the controller evens out memory and primaries.
+    pub is_rebalancing: bool,
+    /// The cluster version. It never falls.
+    pub version: u32,
+    /// What the members of the catalogue have announced, by id.
+    members: BTreeMap<u64, Versions>,
+}
+
+impl Default for Upkeep {
+    fn default() -> Self {
+        Self {
+            settings: ClusterSettings::default(),
+            is_rebalancing: false,
+            version: CLUSTER_VERSION_FIRST,
+            members: BTreeMap::new(),
+        }
+    }
+}
+
+/// A process that announces its versions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Announcer {
+    /// A node's process.
+    Node(NodeId, Incarnation),
+    /// A member of the catalogue.
+    Member(u64),
+}
+
+impl Upkeep {
+    /// The versions that a member speaks.
+    #[must_use]
+    pub fn member(&self, id: u64) -> Versions {
+        self.members.get(&id).cloned().unwrap_or_default()
+    }
+}
+
+impl State {
+    /// The state of the cluster's upkeep.
+    #[must_use]
+    pub const fn upkeep(&self) -> &Upkeep {
+        &self.upkeep
+    }
+
+    /// Carries out an operator's change. `members` are those of the catalogue. Moves that are no
+    /// longer wanted are cancelled by the controller.
+    pub(super) fn maintain(
+        &mut self,
+        change: Maintenance,
+        members: &[u64],
+    ) -> Result<Outcome, Refusal> {
+        let mut upkeep = self.upkeep.clone();
+        match change {
+            Maintenance::Drain { node, drains } => return self.drain(&node, drains),
+            Maintenance::Rebalance { runs } => upkeep.is_rebalancing = runs,
+            Maintenance::Set {
+                repair_after_ms,
+                copy_bytes_per_s,
+            } => {
+                let (settings, least) =
+                    (&mut upkeep.settings, ClusterSettings::COPY_BYTES_PER_S_MIN);
+                if copy_bytes_per_s.is_some_and(|rate| rate < least) {
+                    return Err(Refusal::Schema {
+                        field: "copy-bandwidth".into(),
+                        why: format!("give at least {} a second", bytes(least)),
+                    });
+                }
+                settings.repair_after_ms = repair_after_ms.unwrap_or(settings.repair_after_ms);
+                settings.copy_bytes_per_s = copy_bytes_per_s.unwrap_or(settings.copy_bytes_per_s);
+            }
+            Maintenance::Finalize => upkeep.version = self.common_version(members)?,
+        }
+        if upkeep != self.upkeep {
+            self.advance();
+            self.upkeep = upkeep;
+        }
+        Ok(self.done())
+    }
+
+    fn drain(&mut self, name: &str, drains: bool) -> Result<Outcome, Refusal> {
+        let record = self.existing_node(name)?;
+        if record.is_draining != drains {
+            let node = record.entry.node;
+            self.advance();
+            self.nodes
+                .entry(node)
+                .and_modify(|n| n.is_draining = drains);
+        }
+        Ok(self.done())
+    }
+
+    /// The highest version that all processes speak, dead nodes included.
+    ///
+    /// # Errors
+    /// Some processes speak a higher version, and the others keep the cluster where it is.
+    fn common_version(&self, members: &[u64]) -> Result<u32, Refusal> {
+        let nodes = self.nodes();
+        let nodes = nodes.map(|n| (n.versions.max, format!("node '{}'", n.entry.name)));
+        let member = |id: &u64| (self.upkeep.member(*id).max, format!("member {id}"));
+        let all: Vec<_> = nodes.chain(members.iter().map(member)).collect();
+        let current = self.upkeep.version;
+        match (all.iter().min(), all.iter().max()) {
+            (Some((lowest, who)), Some((highest, _)))
+                if *lowest <= current && *highest > current =>
+            {
+                Err(Refusal::Conflict {
+                    what: format!("the upgrade to version {highest}"),
+                    why: format!("{who} speaks up to version {lowest}: upgrade it, or remove it"),
+                })
+            }
+            (lowest, _) => Ok(lowest.map_or(current, |(lowest, _)| current.max(*lowest))),
+        }
+    }
+
+    /// Records the versions of a process. No map shows them, so the revision stays.
+    ///
+    /// # Errors
+    /// [`Refusal::Conflict`] if it does not speak the cluster version.
+    pub(super) fn announce(
+        &mut self,
+        who: Announcer,
+        mut versions: Versions,
+    ) -> Result<Outcome, Refusal> {
+        let end = versions.release.floor_char_boundary(TEXT_BYTES_MAX);
+        versions.release.truncate(end);
+        let checked = versions.check("this process", self.upkeep.version);
+        checked.map_err(|why| Refusal::Conflict {
+            what: "the cluster version".into(),
+            why,
+        })?;
+        match who {
+            Announcer::Node(node, incarnation) => {
+                self.check_incarnation(node, incarnation)?;
+                self.nodes.entry(node).and_modify(|n| n.versions = versions);
+            }
+            Announcer::Member(id) => drop(self.upkeep.members.insert(id, versions)),
+        }
+        Ok(self.done())
+    }
+
+    /// The tables that a stop of the node would leave without service in some shard.
+    ///
+    /// # Errors
+    /// [`Refusal::Schema`] if there is no such node.
+    pub fn stop_obstacles(&self, name: &str) -> Result<Vec<StopObstacle>, Refusal> {
+        let node = self.existing_node(name)?.entry.node;
+        let obstacle = |table: &TableRecord| {
+            let stays = |copy: &&ReplicaRecord| {
+                copy.node != node && self.is_live(copy) && copy.region(table.generation).is_some()
+            };
+            let least = table.options.min_copies() as usize;
+            let (mut unserved_shards, mut shards_below_min_replicas) = (0, 0);
+            for shard in &table.shards {
+                if shard.replica(node).is_some_and(|copy| !copy.gone) {
+                    match shard.members().filter(stays).count() {
+                        0 => unserved_shards += 1,
+                        left if left < least && table.takes_pushes() => {
+                            shards_below_min_replicas += 1;
+                        }
+                        _ => {}
+                    }
+                }
+            }
+            (unserved_shards + shards_below_min_replicas > 0).then(|| StopObstacle {
+                table: table.spec.name.clone(),
+                unserved_shards,
+                shards_below_min_replicas,
+            })
+        };
+        let with_rows = self.tables().filter(|table| !table.loading);
+        Ok(with_rows.filter_map(obstacle).collect())
+    }
+}

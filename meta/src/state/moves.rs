@@ -1,0 +1,401 @@
+//! Moves: how copies join a replica set, leave it and take over as its primary.
+//!
+//! A move begins with a new epoch and lasts for that epoch only. Whatever else changes the set thus
+//! ends the move, and a joiner's id, which is that epoch, is never given twice. A joiner does not
+//! count and is never promoted. It becomes a member when the shard's primary says that it holds
+//! every committed entry (I-1), or when it has the published digest of a sealed shard (I-8).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mneme_proto::control::TableRef;
+use mneme_proto::ids::{
+    CopyId, Epoch, Generation, Incarnation, NodeId, ShardId, ShardIndex, TableGeneration, TableId,
+};
+use mneme_proto::maintenance::MoveCause;
+use mneme_proto::map::{NodeEntry, TableState};
+use mneme_proto::moves::{FinishedMove, MapMoves, MoveEnd, MoveEntry};
+use mneme_proto::refusal::Refusal;
+use serde::{Deserialize, Serialize};
+
+use crate::state::State;
+use crate::state::command::Outcome;
+use crate::state::record::{Contents, MUTABLE, ReplicaRecord, ShardRecord, TableRecord};
+
+/// A change of one replica set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MovePlan {
+    /// Why the set changes.
+    pub cause: MoveCause,
+    /// The node that gets a new copy.
+    pub joiner: Option<NodeId>,
+    /// The node whose copy leaves the set.
+    pub leaver: Option<NodeId>,
+    /// The node that becomes the primary of mutable rows.
+    pub successor: Option<NodeId>,
+}
+
+/// A move that has begun.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardMove {
+    /// What it changes.
+    pub plan: MovePlan,
+    /// The epoch in which it is carried out.
+    pub epoch: Epoch,
+    /// The joiner's process.
+    incarnation: Incarnation,
+    /// The table's published and last allocated generations when the move began. A version that is
+    /// begun or published meanwhile would be missing at the joiner.
+    generations: (TableGeneration, TableGeneration),
+}
+
+/// The changes that are under way in a table's replica sets.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct SetChanges {
+    /// Moves, including those whose epoch has just ended.
+    pub(super) moves: BTreeMap<ShardIndex, ShardMove>,
+    /// The mutable copies that were removed from sets that are still short.
+    pub(super) removed: BTreeMap<ShardIndex, Vec<(NodeId, CopyId)>>,
+    /// Rows must leave the regions of earlier generations.
+    pub regions_from: Generation,
+}
+
+impl TableRecord {
+    /// The move of a shard in its current epoch.
+    #[must_use]
+    pub fn move_of(&self, shard: ShardIndex) -> Option<&ShardMove> {
+        let epoch = self.shards.get(shard.0 as usize)?.epoch;
+        let recorded = self.changes.moves.get(&shard);
+        recorded.filter(|running| running.epoch == epoch)
+    }
+
+    /// All moves on record, including those whose epoch has ended without their nodes being told.
+    pub fn recorded_moves(&self) -> impl Iterator<Item = (ShardIndex, &ShardMove)> {
+        self.changes.moves.iter().map(|(index, m)| (*index, m))
+    }
+
+    /// The nodes that must follow the table: its members, joiners and keepers of removed copies.
+    pub(super) fn followers(&self) -> BTreeSet<NodeId> {
+        let mut nodes = self.nodes();
+        nodes.extend(self.other_followers());
+        nodes
+    }
+
+    /// Whether `node` must follow the table.
+    #[must_use]
+    pub fn is_followed_by(&self, node: NodeId) -> bool {
+        self.is_on(node) || self.other_followers().any(|other| other == node)
+    }
+
+    fn other_followers(&self) -> impl Iterator<Item = NodeId> {
+        let joiners = self.changes.moves.values().filter_map(|m| m.plan.joiner);
+        let removed = self.changes.removed.values().flatten();
+        joiners.chain(removed.map(|(node, _)| *node))
+    }
+
+    /// Ends all moves. Their primaries may have stopped for a hand-over, and go on in a new epoch.
+    pub(super) fn end_moves(&mut self) {
+        for (index, ended) in std::mem::take(&mut self.changes.moves) {
+            let shard = &mut self.shards[index.0 as usize];
+            shard.epoch.0 += u64::from(shard.epoch == ended.epoch);
+        }
+    }
+
+    /// Forgets the moves whose epochs have ended, and the removed copies of full sets.
+    pub(super) fn forget_finished_changes(&mut self) {
+        let (shards, copies) = (&self.shards, self.options.copies() as usize);
+        let moves = &mut self.changes.moves;
+        moves.retain(|index, running| shards[index.0 as usize].epoch == running.epoch);
+        self.changes.removed.retain(|index, removed| {
+            let shard = &shards[index.0 as usize];
+            removed.retain(|(node, _)| shard.replica(*node).is_none());
+            shard.members().count() < copies && !removed.is_empty()
+        });
+    }
+
+    /// Replaces a shard's set, and notes the copies that it loses.
+    fn replace_set(&mut self, index: ShardIndex, next: ShardRecord) {
+        let at = index.0 as usize;
+        let before = std::mem::replace(&mut self.shards[at], next);
+        for copy in before.members() {
+            if self.shards[at].replica(copy.node).is_none() {
+                self.note_removed(index, copy);
+            }
+        }
+        let holds = |copy: &ReplicaRecord| copy.contents.contains_key(&self.previous);
+        if self.previous != MUTABLE && !self.shards[at].members().any(holds) {
+            self.forget_previous();
+        }
+    }
+}
+
+/// The sets that a command changes, by table, each with the move that begins in its new epoch.
+type Changed = BTreeMap<TableId, BTreeMap<ShardIndex, (ShardRecord, Option<ShardMove>)>>;
+
+impl State {
+    /// Begins the moves whose sets are still in the epochs that the controller saw.
+    pub(super) fn start_moves(&mut self, plans: &[(ShardId, Epoch, MovePlan)]) -> Outcome {
+        let mut changed = Changed::new();
+        for (id, epoch, plan) in plans {
+            let started = self.tables.get(&id.table).and_then(|table| {
+                let shard = table.shards.get(id.shard.0 as usize)?;
+                let is_due = shard.epoch == *epoch && table.move_of(id.shard).is_none();
+                self.started(table, Some(shard).filter(|_| is_due)?, *plan)
+            });
+            if let Some(started) = started {
+                let sets = changed.entry(id.table).or_default();
+                sets.insert(id.shard, started);
+            }
+        }
+        self.change_sets(changed)
+    }
+
+    /// The set in which a move begins, and the move unless it needs nothing of any node.
+    fn started(
+        &self,
+        table: &TableRecord,
+        shard: &ShardRecord,
+        mut plan: MovePlan,
+    ) -> Option<(ShardRecord, Option<ShardMove>)> {
+        let has_primary = shard.primary().is_some_and(|copy| self.is_live(copy));
+        let is_settled = table.state() != TableState::Creating
+            && shard.replicas.iter().all(|copy| !copy.stand_in)
+            && (has_primary || !table.takes_pushes());
+        if !is_settled || !table.is_replicated() && plan.leaver.is_none() {
+            return None;
+        }
+        let mut next = shard.next_epoch();
+        let incarnation = match plan.joiner {
+            Some(node) if self.is_dead(node) => return None,
+            Some(node) => {
+                // A node that has lost its copy gets a new one.
+                next.replicas.retain(|copy| copy.node != node || !copy.gone);
+                plan.leaver.take_if(|leaver| *leaver == node);
+                if next.replica(node).is_some() || next.replicas.is_empty() {
+                    return None;
+                }
+                self.nodes[&node].entry.incarnation
+            }
+            None => Incarnation::default(),
+        };
+        if table.loading || plan.joiner.is_none() && plan.successor.is_none() {
+            let copy = CopyId(next.epoch.0);
+            let empty = |node| ReplicaRecord::new(node, incarnation, copy);
+            return Some((self.moved(table, next, plan, plan.joiner.map(empty))?, None));
+        }
+        let running = ShardMove {
+            plan,
+            epoch: next.epoch,
+            incarnation,
+            generations: (table.generation, table.allocated),
+        };
+        Some((next, Some(running)))
+    }
+
+    /// Applies `plan` to a set. Returns `None` if the set would be left without a primary.
+    fn moved(
+        &self,
+        table: &TableRecord,
+        mut set: ShardRecord,
+        plan: MovePlan,
+        joined: Option<ReplicaRecord>,
+    ) -> Option<ShardRecord> {
+        let live = |set: &ShardRecord| set.members().filter(|c| self.is_live(c)).count();
+        let needed = live(&set).clamp(1, table.options.copies() as usize);
+        set.replicas.extend(joined);
+        if let Some(node) = plan.successor {
+            let is_successor = |copy: &ReplicaRecord| copy.node == node && self.is_live(copy);
+            let at = set.replicas.iter().position(is_successor)?;
+            set.replicas[..=at].rotate_right(1);
+        }
+        let Some(leaver) = plan.leaver else {
+            return Some(set);
+        };
+        if table.takes_pushes() && set.is_led_by(leaver) {
+            return None;
+        }
+        let mut smaller = set.clone();
+        smaller.replicas.retain(|copy| copy.node != leaver);
+        // Another copy may have failed since the move was planned.
+        Some(match live(&smaller) >= needed {
+            true => smaller,
+            false => set,
+        })
+    }
+
+    /// Whether a move can still lead to the set that was planned.
+    #[must_use]
+    pub fn can_finish(&self, table: &TableRecord, running: &ShardMove) -> bool {
+        let runs = |node| {
+            let record = self.check_incarnation(node, running.incarnation);
+            record.is_ok_and(|record| !record.entry.dead)
+        };
+        running.generations == (table.generation, table.allocated)
+            && running.plan.joiner.is_none_or(runs)
+    }
+
+    /// Ends moves at the request of their primary or their joiner. The epoch rises even if the set
+    /// stays as it is: a primary that has asked waits for that.
+    pub(super) fn finish_moves(
+        &mut self,
+        (node, incarnation): (NodeId, Incarnation),
+        id: TableId,
+        moves: &[FinishedMove],
+    ) -> Result<Outcome, Refusal> {
+        self.check_incarnation(node, incarnation)?;
+        let (table, mut changed) = (self.table(&TableRef::Id(id))?, Changed::new());
+        for FinishedMove { shard, epoch, end } in moves {
+            let Some(running) = table.move_of(*shard).filter(|m| m.epoch == *epoch) else {
+                continue;
+            };
+            let set = &table.shards[shard.0 as usize];
+            let is_mutable = running.generations.0 == MUTABLE;
+            let is_primary = is_mutable && set.is_led_by(node);
+            let is_joiner = running.plan.joiner == Some(node);
+            let next = match end {
+                MoveEnd::Ready if is_primary => self.finished(table, set, running, end),
+                MoveEnd::Copied { .. } if is_joiner && !is_mutable => {
+                    self.finished(table, set, running, end)
+                }
+                MoveEnd::Failed(_) if is_primary || is_joiner => None,
+                _ => continue,
+            };
+            let next = next.unwrap_or_else(|| set.next_epoch());
+            changed.entry(id).or_default().insert(*shard, (next, None));
+        }
+        Ok(self.change_sets(changed))
+    }
+
+    /// The set after a move, unless something that it relies on has changed.
+    fn finished(
+        &self,
+        table: &TableRecord,
+        set: &ShardRecord,
+        running: &ShardMove,
+        end: &MoveEnd,
+    ) -> Option<ShardRecord> {
+        if !self.can_finish(table, running) {
+            return None;
+        }
+        let (copy, incarnation) = (CopyId(running.epoch.0), running.incarnation);
+        let joined = running.plan.joiner.map(|node| {
+            let mut joined = match end {
+                MoveEnd::Copied {
+                    versions,
+                    has_mutable,
+                } => {
+                    let mut joined = ReplicaRecord::new(node, incarnation, copy);
+                    joined.lacks_mutable = !has_mutable;
+                    joined.take_versions(set, [table.generation, table.previous], versions);
+                    joined
+                }
+                _ => ReplicaRecord::with_rows(node, incarnation, copy),
+            };
+            joined.loads_missed = table.allocated;
+            joined
+        });
+        let holds = |joined: &ReplicaRecord| joined.contents.contains_key(&table.generation);
+        if !joined.as_ref().is_none_or(holds) {
+            return None;
+        }
+        self.moved(table, set.next_epoch(), running.plan, joined)
+    }
+
+    /// Gives moves up. Those whose epochs have ended are only forgotten.
+    pub(super) fn cancel_moves(&mut self, moves: &[(ShardId, Epoch)]) -> Outcome {
+        let mut changed = Changed::new();
+        for (id, epoch) in moves {
+            let Some(table) = self.tables.get(&id.table) else {
+                continue;
+            };
+            if table.changes.moves.get(&id.shard).map(|m| m.epoch) != Some(*epoch) {
+                continue;
+            }
+            let (sets, set) = (
+                changed.entry(id.table).or_default(),
+                &table.shards[id.shard.0 as usize],
+            );
+            if set.epoch == *epoch {
+                sets.insert(id.shard, (set.next_epoch(), None));
+            }
+        }
+        self.change_sets(changed)
+    }
+
+    fn change_sets(&mut self, changed: Changed) -> Outcome {
+        if !changed.is_empty() {
+            self.advance();
+        }
+        for (id, sets) in changed {
+            self.reshape(id, |table| {
+                for (index, (set, running)) in sets {
+                    table.replace_set(index, set);
+                    table.changes.moves.extend(running.map(|m| (index, m)));
+                }
+            });
+        }
+        self.done()
+    }
+
+    /// What `node` is told of a table's moves.
+    pub(super) fn moves_on(&self, table: &TableRecord, node: NodeId) -> MapMoves {
+        let entry = |index: &ShardIndex| {
+            let running = table.move_of(*index)?;
+            let is_member = table.shards[index.0 as usize].replica(node).is_some();
+            let joiner = match running.plan.joiner {
+                Some(joiner) => Some(NodeEntry {
+                    incarnation: running.incarnation,
+                    ..self.node(joiner)?.entry.clone()
+                }),
+                None => None,
+            };
+            (is_member || running.plan.joiner == Some(node)).then_some(MoveEntry {
+                shard: *index,
+                generation: running.generations.0,
+                joiner,
+                leaver: running.plan.leaver,
+                hands_over: running.plan.successor.is_some(),
+            })
+        };
+        let own = |(index, removed): (&ShardIndex, &Vec<(NodeId, CopyId)>)| {
+            let (_, copy) = removed.iter().find(|(keeper, _)| *keeper == node)?;
+            Some((*index, *copy))
+        };
+        MapMoves {
+            moves: table.changes.moves.keys().filter_map(entry).collect(),
+            kept: table.changes.removed.iter().filter_map(own).collect(),
+            regions_from: table.changes.regions_from,
+        }
+    }
+}
+
+impl ShardRecord {
+    /// The same set in the next epoch.
+    fn next_epoch(&self) -> Self {
+        let epoch = Epoch(self.epoch.0 + 1);
+        Self {
+            epoch,
+            ..self.clone()
+        }
+    }
+}
+
+impl ReplicaRecord {
+    /// Records those of a joiner's `versions` that are `wanted` and have the digests of the set's
+    /// other copies (I-8).
+    fn take_versions(
+        &mut self,
+        set: &ShardRecord,
+        wanted: [TableGeneration; 2],
+        versions: &[(TableGeneration, u64)],
+    ) {
+        for &(generation, digest) in versions {
+            let mut known = set.members().filter_map(|r| r.contents.get(&generation));
+            let is_wanted = generation != MUTABLE && wanted.contains(&generation);
+            if is_wanted && known.any(|contents| contents.digest == digest) {
+                let region = None;
+                self.contents
+                    .insert(generation, Contents { region, digest });
+            }
+        }
+    }
+}

@@ -1,0 +1,74 @@
+"""The upkeep of a cluster: repairs, drains, rebalancing and upgrades."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, Optional
+
+from mneme import _mneme
+from mneme.errors import InvalidError
+
+
+class Cluster:
+    """What `mneme node` and `mneme cluster` do; `Client.cluster` is one.
+
+    Changes need a certificate of the role admin. They return at once unless `wait` is set, and the
+    cluster carries the moves out while it serves. A wait raises `UnavailableError` with the reason
+    if the moves are blocked.
+    """
+
+    def __init__(self, link: _mneme.Link) -> None:
+        self._link = _mneme.ClusterLink(link)
+
+    def show(self) -> dict[str, Any]:
+        """The settings, the versions and the copies that move: as `mneme cluster show --json`."""
+        found: dict[str, Any] = json.loads(self._link.show(False))
+        return found
+
+    def set(
+        self, *, repair_after: Optional[float] = None, copy_bandwidth: Optional[int] = None
+    ) -> None:
+        """Changes the settings that are given.
+
+        A node may be away for `repair_after` seconds before its copies are made again on other
+        nodes. Each node copies at most `copy_bandwidth` bytes in a second.
+        """
+        for name, value in (("repair_after", repair_after), ("copy_bandwidth", copy_bandwidth)):
+            if value is not None and not 0 <= value < 2**53:
+                raise InvalidError(f"{name}: {value} is not a number from 0 to 2**53")
+        self._link.set(None if repair_after is None else round(repair_after * 1000), copy_bandwidth)
+
+    def drain(self, node: str, *, wait: bool = False) -> None:
+        """Moves all copies off a node, and gives it no new ones."""
+        self._link.drain(node, True)
+        if wait:
+            self._link.wait("drain", node)
+
+    def undrain(self, node: str) -> None:
+        """Ends a drain. Copies that have moved stay where they are."""
+        self._link.drain(node, False)
+
+    def rebalance(self, *, dry_run: bool = False, wait: bool = False) -> list[dict[str, Any]]:
+        """Evens out the nodes' memory and primaries, and returns the moves as planned at first."""
+        status = self._link.show(True) if dry_run else self._link.rebalance(True)
+        if wait and not dry_run:
+            self._link.wait("rebalance", "")
+        return [move for move in json.loads(status)["moves"] if move["cause"] == "rebalance"]
+
+    def cancel_rebalance(self) -> None:
+        """Ends a rebalancing. Copies that have moved stay where they are."""
+        self._link.rebalance(False)
+
+    def wait(self) -> None:
+        """Waits until all repairs and moves have ended."""
+        self._link.wait("all", "")
+
+    def stop_obstacles(self, node: str) -> list[dict[str, Any]]:
+        """The tables that a stop of this node would leave without service; empty if it can stop."""
+        found: list[dict[str, Any]] = json.loads(self._link.stop_obstacles(node))
+        return found
+
+    def finalize(self) -> int:
+        """Raises the cluster version to the highest that all processes speak, and returns it."""
+        version: int = json.loads(self._link.finalize())["cluster_version"]
+        return version

@@ -1,0 +1,88 @@
+//! The upkeep of a cluster. Reports travel as the JSON that the command line prints.
+
+use mneme_admin::limits::MOVES_POLL_INTERVAL;
+use mneme_admin::reports::Upkeep;
+use mneme_admin::{Awaited, MoveWait};
+use mneme_client::Maintenance;
+use pyo3::prelude::*;
+
+use crate::link::{Link, json};
+
+/// The calls of `mneme.Cluster`.
+#[pyclass(frozen, module = "mneme._mneme")]
+pub struct ClusterLink(Py<Link>);
+
+impl ClusterLink {
+    fn maintain(&self, py: Python<'_>, change: Maintenance) -> PyResult<String> {
+        let link = self.0.get();
+        link.call(py, None, |client| {
+            json(&Upkeep::from(client.maintain(change)?))
+        })
+    }
+}
+
+#[pymethods]
+impl ClusterLink {
+    #[new]
+    const fn new(link: Py<Link>) -> Self {
+        Self(link)
+    }
+
+    fn show(&self, py: Python<'_>, with_rebalance: bool) -> PyResult<String> {
+        self.0.get().call(py, None, |client| {
+            json(&Upkeep::from(match with_rebalance {
+                true => client.plan_rebalance()?,
+                false => client.maintenance_status()?,
+            }))
+        })
+    }
+
+    fn drain(&self, py: Python<'_>, node: String, drains: bool) -> PyResult<String> {
+        self.maintain(py, Maintenance::Drain { node, drains })
+    }
+
+    fn rebalance(&self, py: Python<'_>, runs: bool) -> PyResult<String> {
+        self.maintain(py, Maintenance::Rebalance { runs })
+    }
+
+    #[pyo3(signature = (repair_after_ms, copy_bytes_per_s))]
+    fn set(
+        &self,
+        py: Python<'_>,
+        repair_after_ms: Option<u64>,
+        copy_bytes_per_s: Option<u64>,
+    ) -> PyResult<String> {
+        self.maintain(
+            py,
+            Maintenance::Set {
+                repair_after_ms,
+                copy_bytes_per_s,
+            },
+        )
+    }
+
+    fn finalize(&self, py: Python<'_>) -> PyResult<String> {
+        self.maintain(py, Maintenance::Finalize)
+    }
+
+    fn stop_obstacles(&self, py: Python<'_>, node: &str) -> PyResult<String> {
+        let link = self.0.get();
+        link.call(py, None, |client| json(&client.stop_obstacles(node)?))
+    }
+
+    /// Waits for the moves of the kind `what`; `name` is that of a node or a table.
+    fn wait(&self, py: Python<'_>, what: &str, name: String) -> PyResult<()> {
+        let mut wait = MoveWait::new(match what {
+            "drain" => Awaited::Drain(name),
+            "rebalance" => Awaited::Rebalance,
+            "relocation" => Awaited::Relocation(name),
+            _ => Awaited::All,
+        });
+        let link = self.0.get();
+        while link.call(py, None, |client| wait.poll(client))?.is_some() {
+            py.detach(|| std::thread::sleep(MOVES_POLL_INTERVAL));
+            py.check_signals()?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,36 @@
+"""Repairs, drains and compaction through `Client.cluster`."""
+
+import numpy as np
+import pytest
+
+import mneme
+
+
+def test_a_table_is_copied_drained_rebalanced_and_compacted():
+    with mneme.embedded(nodes=3) as client:
+        cluster = client.cluster
+        table = client.create_table("t", dim=4, shards=8)
+        keys, rows = np.arange(100), np.ones((100, 4), np.float32)
+        table.assign(keys, rows)
+        node = client.status()["nodes"][0]["name"]
+        assert cluster.stop_obstacles(node)[0]["table"] == "t"
+
+        cluster.set(repair_after=1.5, copy_bandwidth=1 << 24)
+        assert cluster.show()["repair_after_s"] == 1.5
+        table.set(replicas=2)
+        cluster.wait()
+        assert cluster.stop_obstacles(node) == []
+
+        cluster.drain(node, wait=True)
+        assert client.status()["nodes"][0]["shards"] == 0
+        cluster.undrain(node)
+        assert cluster.rebalance(dry_run=True)[0]["to"] == [node]
+        cluster.rebalance(wait=True)
+        assert client.status()["nodes"][0]["shards"] == 5
+
+        table.compact(wait=True)
+        client.grant("t", "ann", None, hard=True)
+        np.testing.assert_array_equal(table.pull(keys), rows)
+        assert cluster.finalize() == 1
+        with pytest.raises(mneme.InvalidError, match="no-such"):
+            cluster.drain("no-such")

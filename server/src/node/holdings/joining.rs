@@ -1,0 +1,145 @@
+//! Joiners: copies that this node gets of shards that other nodes serve.
+//!
+//! One task makes each. A mutable joiner makes an empty shard and is filled by its primary. It gets
+//! its journal after the last piece, and tells the primary that it is complete only when its first
+//! checkpoint and its record are on disk (I-1). `sealed_copies` has the sealed joiner.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use mneme_proto::ids::{Epoch, ShardIndex};
+use mneme_proto::moves::{FinishedMove, MoveEnd};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::Durability;
+use tokio::task::block_in_place;
+
+use super::Holdings;
+use crate::log::Primary;
+use crate::node::directory::MutableRecord;
+use crate::node::error::internal;
+use crate::node::retry::until_done;
+use crate::node::storage::{HeldTable, Join};
+use crate::replica::Stage;
+use crate::shard::refusal_of;
+use crate::tables::{LocalShard, MutableShard, Table};
+
+impl Holdings {
+    /// Starts the joins that the table's map lists, and shows their shards to the engine.
+    pub(super) fn begin_joins(&self, table: &mut Table, held: &mut HeldTable) {
+        if held.revision.0 == 0
+            && let Err(error) = block_in_place(|| self.storage.directory.clear_joining(table.id))
+        {
+            tracing::warn!(%error, "files of interrupted copies stay");
+        }
+        let Some(this) = self.this.upgrade().filter(|_| table.is_moving) else {
+            return;
+        };
+        let described = Arc::new(without_rows(table));
+        let places = (0..).map(ShardIndex).zip(&mut table.places);
+        for (index, place) in places.filter(|(_, place)| place.joins()) {
+            let join = held.joins.entry(index).or_insert_with(|| Join {
+                epoch: place.epoch,
+                mutable: Arc::default(),
+                sealed: Vec::new(),
+                task: tokio::spawn(Arc::clone(&this).join(Arc::clone(&described), index))
+                    .abort_handle(),
+            });
+            place.joiner = Some(Arc::clone(&join.mutable));
+        }
+    }
+
+    /// Makes one copy. The map that ends the move also ends this task.
+    async fn join(self: Arc<Self>, table: Arc<Table>, shard: ShardIndex) {
+        // The node's own shards come first: they need the memory that a joiner would take.
+        let _ = self
+            .followed
+            .subscribe()
+            .wait_for(|followed| *followed)
+            .await;
+        self.recovering.emptied().await;
+        let epoch = table.places[shard.0 as usize].epoch;
+        let ended = match table.is_sealed() {
+            true => self.join_sealed(&table, shard, epoch).await.map(Some),
+            false => self.join_mutable(&table, shard, epoch).await.map(|()| None),
+        };
+        let failed = |refusal: Refusal| Some(MoveEnd::Failed(refusal.to_string()));
+        if let Some(end) = ended.unwrap_or_else(failed) {
+            let finished = FinishedMove { shard, epoch, end };
+            let finish = || {
+                self.catalogue
+                    .finish_moves(table.id, vec![finished.clone()])
+            };
+            until_done("ending a move", finish).await;
+        }
+    }
+
+    /// Returns when the joiner is complete. Its primary asks for it to be listed.
+    async fn join_mutable(
+        &self,
+        table: &Table,
+        index: ShardIndex,
+        epoch: Epoch,
+    ) -> Result<(), Refusal> {
+        // A removed copy of this shard must give up its record first.
+        self.put_removed_away(table.id).await;
+        let checked = self.storage.check_resources(2);
+        checked.map_err(|why| Refusal::Unavailable { why })?;
+        let mut numbers = self.catalogue.numbers(2).await?;
+        let maker = self.storage.shard_maker(&table.spec, &table.rules);
+        let made = block_in_place(|| maker.mutable(index, (epoch, epoch), &mut numbers));
+        let shard = made.map_err(|error| refusal_of(&error))?;
+        shard.change(Primary::begin_joining);
+        let cell = self.table_cell(table.id);
+        let slot = Arc::clone(&cell.lock().await.join(index, epoch)?.mutable);
+        slot.get_or_init(|| Arc::clone(&shard));
+
+        let is_filled = |core: &mut Primary| (core.stage() == Stage::Filled).then_some(());
+        shard.until(is_filled).await?;
+        self.make_durable(table, index, &shard).await?;
+        shard.change(Primary::finish_joining);
+        Ok(())
+    }
+
+    /// Records a filled joiner, so that a later process finds it if it has been listed.
+    async fn make_durable(
+        &self,
+        table: &Table,
+        index: ShardIndex,
+        shard: &MutableShard,
+    ) -> Result<(), Refusal> {
+        let (cell, log) = (self.table_cell(table.id), &self.storage.log);
+        let on_disk = table.spec.durability == Durability::Disk;
+        let mut held = cell.lock().await;
+        held.join(index, shard.began)?;
+        let record = MutableRecord {
+            began: shard.began,
+            touched: true,
+            journal: on_disk.then(|| log.begin(shard.primary())),
+        };
+        held.records.insert(index, record);
+        let directory = &self.storage.directory;
+        block_in_place(|| directory.put_mutable(table.id, &held.records)).map_err(internal)?;
+        held.recorded = held.records.clone();
+        drop(held);
+        if let Some(journal) = record.journal {
+            log.based(journal.id).await?;
+            log.admit().await?;
+            log.flush().await?;
+        }
+        Ok(())
+    }
+}
+
+/// The table without its shards, whose memory a long task must not keep.
+pub(super) fn without_rows(table: &Table) -> Table {
+    let empty = |place: &LocalShard| LocalShard {
+        mutable: None,
+        joiner: None,
+        ..place.clone()
+    };
+    Table {
+        places: table.places.iter().map(empty).collect(),
+        sealed: BTreeMap::new(),
+        ..table.clone()
+    }
+}

@@ -1,0 +1,265 @@
+//! Gives shards new regions on this node: in their table's tier, without the gaps of deleted rows,
+//! and out of reach of clients that have mapped the old ones.
+//!
+//! One shard moves at a time, so the node needs free memory for its largest shard only. The old
+//! region is drained like that of a dropped shard before its memory is released (I-6).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use mneme_memory::Pool;
+use mneme_proto::ids::{Generation, ShardIndex, TableGeneration, TableId};
+use mneme_proto::map::TierChoice;
+use mneme_proto::moves::is_outdated;
+use mneme_proto::refusal::Refusal;
+use tokio::task::block_in_place;
+use tokio::time::{sleep, sleep_until, timeout};
+
+use super::Holdings;
+use super::joining::without_rows;
+use crate::limits::{RETRY_PAUSE, TICK_INTERVAL};
+use crate::node::directory::SealedFile;
+use crate::node::storage::{Failures, HeldTable, load_error};
+use crate::shard::refusal_of;
+use crate::shard::work::Work;
+use crate::sharing::Dropped;
+use crate::tables::{MutableShard, Table};
+
+impl Holdings {
+    /// Relocates the shards that need it, until the future is dropped.
+    pub(crate) async fn relocate(self: Arc<Self>) {
+        loop {
+            let _ = timeout(TICK_INTERVAL, self.relocation_due.notified()).await;
+            let mut problems = BTreeMap::new();
+            for id in Vec::from_iter(self.engine.tables.all().iter().map(|table| table.id)) {
+                if let Err(refusal) = self.relocate_table(id).await {
+                    problems.insert(id, refusal.to_string());
+                }
+            }
+            let has_failed = !problems.is_empty();
+            self.catalogue.activity.set_problems(problems);
+            sleep(RETRY_PAUSE[usize::from(has_failed)]).await;
+        }
+    }
+
+    /// Whether a region of a table must be replaced, and this node has a pool for that.
+    fn is_misplaced(&self, table: &Table, region: Generation, pool: &Pool) -> bool {
+        let is_of_tier = |pool: &Pool| table.spec.tier.admits(pool.spec().tier);
+        let has_tier = || self.storage.pools.iter().any(|pool| is_of_tier(pool));
+        is_outdated(region, table.regions_from) || !is_of_tier(pool) && has_tier()
+    }
+
+    fn is_shard_misplaced(&self, table: &Table, shard: &MutableShard) -> bool {
+        self.is_misplaced(table, shard.generation, shard.core().rows().pool())
+    }
+
+    async fn relocate_table(&self, id: TableId) -> Result<(), Refusal> {
+        while let Some(table) = self.engine.tables.get(id) {
+            if table.regions_from.0 == 0 && table.spec.tier == TierChoice::Auto {
+                break;
+            }
+            let mutable = table
+                .shards()
+                .find(|(_, s)| self.is_shard_misplaced(&table, s));
+            let mutable = mutable.map(|(index, shard)| (index, Arc::clone(shard)));
+            let sealed = table.sealed.iter().find_map(|(generation, set)| {
+                let mut shards = set.iter();
+                let (index, shard) = shards
+                    .find(|(_, s)| self.is_misplaced(&table, s.header().generation, s.pool()))?;
+                Some((*generation, *index, shard.digests().combined))
+            });
+            if mutable.is_none() && sealed.is_none() {
+                break;
+            }
+            let table = {
+                let served = table;
+                without_rows(&served)
+            };
+            // The memory of the last shard may be needed for this one.
+            self.storage
+                .wait_for_memory(&table, self.largest_shard(id))
+                .await;
+            self.catalogue.skip_numbers_below(table.regions_from).await;
+            if let Some((index, shard)) = mutable {
+                let relocated = self.relocate_mutable(&table, index, &shard).await;
+                // A store that is left over is freed outside the shard's lock.
+                let left = shard.core().unlogged().end_relocation();
+                block_in_place(|| drop(left));
+                relocated?;
+            } else if let Some(sealed) = sealed {
+                self.relocate_sealed(&table, sealed).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The memory of the table's largest shard on this node.
+    fn largest_shard(&self, id: TableId) -> u64 {
+        let table = self.engine.tables.get(id);
+        let mutable = table
+            .iter()
+            .flat_map(|t| t.shards())
+            .map(|(_, s)| s.core().rows().bytes());
+        let sealed = table
+            .iter()
+            .flat_map(|t| t.sealed.values())
+            .flat_map(|set| set.values());
+        mutable
+            .chain(sealed.map(|shard| shard.bytes()))
+            .max()
+            .unwrap_or(0)
+    }
+
+    async fn relocate_mutable(
+        &self,
+        table: &Table,
+        index: ShardIndex,
+        shard: &Arc<MutableShard>,
+    ) -> Result<(), Refusal> {
+        let (cell, pacer) = (self.table_cell(table.id), &self.engine.pacer);
+        let (mut numbers, pools) = (
+            self.catalogue.numbers(2).await?,
+            cell.lock().await.pools.clone(),
+        );
+        let maker = self
+            .storage
+            .shard_maker(&table.spec, &table.rules)
+            .by_record(&pools);
+        let store = block_in_place(|| maker.mutable_store(index, &mut numbers));
+        let store = store.map_err(|error| refusal_of(&error))?;
+        shard.core().unlogged().begin_relocation(store);
+
+        let progress = self
+            .catalogue
+            .activity
+            .copying(table.rules.shard_id(index.0));
+        let (mut cursor, mut copied, mut work) = (Some(0), 0, Work::default());
+        while let Some(from) = cursor {
+            if !self.is_still_wanted(table, index, shard) {
+                return Ok(());
+            }
+            let (began, bytes) = (Instant::now(), pacer.piece_bytes());
+            cursor = block_in_place(|| {
+                shard
+                    .core()
+                    .unlogged()
+                    .relocate_rows(from, bytes, &mut work)
+            })?;
+            copied += work.entry.effects.len() as u64;
+            progress.set(copied, shard.reader.rows());
+            let bytes =
+                work.entry.effects.len() * (table.rules.row_bytes + table.rules.state_bytes);
+            sleep_until((began + pacer.receive(bytes, began)).into()).await;
+        }
+        loop {
+            let mut held = cell.lock().await;
+            if !self.is_still_wanted(table, index, shard) {
+                return Ok(());
+            }
+            if let Some(served) = self.switch_region(table.id, &mut held, index, shard)? {
+                return self.report(&served, &mut held, &Failures::new()).await;
+            }
+            drop(held);
+            sleep(RETRY_PAUSE[0]).await;
+        }
+    }
+
+    /// Whether the shard is still served from a region that its table wants to leave as before.
+    fn is_still_wanted(
+        &self,
+        before: &Table,
+        index: ShardIndex,
+        shard: &Arc<MutableShard>,
+    ) -> bool {
+        self.engine.tables.get(before.id).is_some_and(|table| {
+            let served = table.places[index.0 as usize].mutable.as_ref();
+            served.is_some_and(|served| Arc::ptr_eq(served, shard))
+                && (table.spec.tier, table.regions_from) == (before.spec.tier, before.regions_from)
+        })
+    }
+
+    /// Serves a shard from the store that its rows were copied to. Returns `None` while something
+    /// walks over the shard's slots, which are others in the new store.
+    fn switch_region(
+        &self,
+        id: TableId,
+        held: &mut HeldTable,
+        index: ShardIndex,
+        shard: &Arc<MutableShard>,
+    ) -> Result<Option<Arc<Table>>, Refusal> {
+        let is_held = held
+            .mutable
+            .get(&index)
+            .is_some_and(|held| Arc::ptr_eq(held, shard));
+        let (served, mut core) = (self.engine.tables.get(id), shard.core());
+        let is_walked = core.is_moving() || !core.pending_seals().is_empty();
+        let Some(served) = served.filter(|_| is_held && !is_walked && !core.is_replaced()) else {
+            return Ok(None);
+        };
+        let rows = core.unlogged().end_relocation()?;
+        let (moved, old) = shard.exchange_rows(&mut core, rows, &served.rules, index);
+        drop(core);
+        let (moved, mut table) = (Arc::new(moved), Table::clone(&served));
+        held.mutable.insert(index, Arc::clone(&moved));
+        table.places[index.0 as usize].mutable = Some(moved);
+        Ok(Some(self.serve_relocated(
+            table,
+            held,
+            Dropped::Mutable(Arc::new(old)),
+        )))
+    }
+
+    fn serve_relocated(&self, table: Table, held: &mut HeldTable, old: Dropped) -> Arc<Table> {
+        let table = self.catalogue.serve(Arc::new(table), held.revision);
+        block_in_place(|| {
+            self.storage.sharing.retire(table.id, old);
+            self.storage.record_pools(table.id, held);
+        });
+        table
+    }
+
+    /// Loads a sealed shard from its file again.
+    async fn relocate_sealed(
+        &self,
+        table: &Table,
+        (generation, index, digest): (TableGeneration, ShardIndex, u64),
+    ) -> Result<(), Refusal> {
+        let (cell, began) = (self.table_cell(table.id), Instant::now());
+        let (mut numbers, pools) = (
+            self.catalogue.numbers(1).await?,
+            cell.lock().await.pools.clone(),
+        );
+        let maker = self
+            .storage
+            .shard_maker(&table.spec, &table.rules)
+            .by_record(&pools);
+        let path = self
+            .storage
+            .directory
+            .sealed_file(table.id, generation, index, digest);
+        let file = SealedFile { digest, path };
+        let loaded = block_in_place(|| maker.load((generation, index), &file, &mut numbers));
+        let loaded = loaded.map_err(|error| load_error(&file.path, error))?;
+        let pause = self.engine.pacer.receive(loaded.bytes() as usize, began);
+
+        let mut held = cell.lock().await;
+        let own = held
+            .sealed
+            .get_mut(&generation)
+            .filter(|set| set.contains_key(&index));
+        let (Some(set), Some(served)) = (own, self.engine.tables.get(table.id)) else {
+            return Err(Refusal::NotServed { shard: index });
+        };
+        let (old, mut table) = (set.insert(index, loaded), Table::clone(&served));
+        if let Some(readable) = table.sealed.get_mut(&generation) {
+            *readable = Arc::new(set.clone());
+        }
+        let old = Dropped::Sealed(old.expect("the set has the shard"));
+        let table = self.serve_relocated(table, &mut held, old);
+        self.report(&table, &mut held, &Failures::new()).await?;
+        drop((held, table, served));
+        sleep_until((began + pause).into()).await;
+        Ok(())
+    }
+}

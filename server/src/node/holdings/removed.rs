@@ -1,0 +1,79 @@
+//! Mutable copies that were removed from their sets. Each is written to a file and gives up its
+//! memory and its journal. The file stays until the set is full again, so that `table recover` can
+//! fall back on it.
+
+use std::sync::Arc;
+
+use mneme_proto::control::NodeResponse;
+use mneme_proto::ids::{ShardIndex, TableId};
+use mneme_proto::moves::RemovedRows;
+use mneme_proto::refusal::Refusal;
+use tokio::task::block_in_place;
+
+use super::Holdings;
+use crate::log::Log;
+use crate::node::error::internal;
+
+impl Holdings {
+    /// Writes the table's removed copies to their files. The table is not locked meanwhile. A copy
+    /// that cannot be written is given up, because its journal would fill the disk further.
+    pub(crate) async fn put_removed_away(&self, table: TableId) {
+        let Some(cell) = self.known_cell(table) else {
+            return;
+        };
+        loop {
+            let held = cell.lock().await;
+            let Some((&index, shard)) = held.removed.first_key_value() else {
+                return;
+            };
+            let (shard, writing) = (Arc::clone(shard), self.writing_replaced.lock().await);
+            drop(held);
+            let written = self.write_closed(table, index, &shard).await;
+            drop(writing);
+            let file = written.unwrap_or_else(|refusal| {
+                tracing::warn!(%table, shard = %index, %refusal, "a removed copy is not kept");
+                None
+            });
+            let mut held = cell.lock().await;
+            let is_held = held
+                .removed
+                .get(&index)
+                .is_some_and(|s| Arc::ptr_eq(s, &shard));
+            let finished = block_in_place(|| match file {
+                _ if is_held => self.storage.finish_removed(table, &mut held, index, file),
+                // Its set has become full meanwhile.
+                Some(file) if held.replaced.get(&index) != Some(&file) => {
+                    let removed = self
+                        .storage
+                        .directory
+                        .remove_replaced(table, &file.name(index));
+                    removed.map_err(internal)
+                }
+                _ => Ok(()),
+            });
+            if let Err(refusal) = finished {
+                tracing::debug!(%table, %refusal, "the files of a removed copy are not in order");
+            }
+        }
+    }
+
+    /// Answers `NodeRequest::RemovedRows`.
+    pub(crate) async fn removed_rows(&self, id: TableId) -> Result<NodeResponse, Refusal> {
+        self.recovering.emptied().await;
+        let table = self.refresh(id).await?;
+        self.put_removed_away(id).await;
+        let files = self.table_cell(id).lock().await.replaced.clone();
+        let folder = self.storage.directory.replaced_path(id);
+        let places = (0..).map(ShardIndex).zip(&table.places);
+        let readable = places.filter_map(|(shard, place)| {
+            let file = files.get(&shard).filter(|f| Some(f.began) == place.kept)?;
+            let index = Log::check_standalone(&folder, &file.name(shard));
+            let index = index.inspect_err(|error| tracing::warn!("{error}")).ok()?;
+            let rows = file.rows;
+            Some(RemovedRows { shard, rows, index })
+        });
+        Ok(NodeResponse::RemovedRows(block_in_place(|| {
+            readable.collect()
+        })))
+    }
+}

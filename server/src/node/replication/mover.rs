@@ -1,0 +1,86 @@
+//! The task that drives the moves of one table's primaries, and tells the catalogue their ends.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use mneme_proto::ids::{Epoch, ShardIndex, TableId};
+use mneme_proto::moves::FinishedMove;
+use tokio::time::sleep;
+
+use super::Shared;
+use crate::clock::now_ms;
+use crate::limits::{MOVE_LOOK_INTERVAL, RETRY_PAUSE};
+use crate::node::catalogue::CopyProgress;
+
+/// Runs until it is aborted, when the table has no move on this node.
+pub(super) async fn run(shared: Arc<Shared>, table: TableId) {
+    let (mut progress, mut told) = (BTreeMap::new(), BTreeMap::<_, (Epoch, Instant)>::new());
+    loop {
+        sleep(MOVE_LOOK_INTERVAL).await;
+        let mut ended = advance(&shared, table, &mut progress);
+        // The map that shows the end is on its way.
+        ended.retain(|end| {
+            let last = told
+                .get(&end.shard)
+                .filter(|(epoch, _)| *epoch == end.epoch);
+            last.is_none_or(|(_, at)| at.elapsed() >= RETRY_PAUSE[1])
+        });
+        if ended.is_empty() {
+            continue;
+        }
+        let sent = Vec::from_iter(
+            ended
+                .iter()
+                .map(|end| (end.shard, (end.epoch, Instant::now()))),
+        );
+        match shared.catalogue.finish_moves(table, ended).await {
+            Ok(()) => told.extend(sent),
+            Err(refusal) => {
+                tracing::debug!(%table, %refusal, "moves have not ended yet");
+                sleep(RETRY_PAUSE[0]).await;
+            }
+        }
+    }
+}
+
+/// Advances all moves of the table's primaries. Returns those that can end.
+fn advance(
+    shared: &Shared,
+    id: TableId,
+    progress: &mut BTreeMap<ShardIndex, CopyProgress>,
+) -> Vec<FinishedMove> {
+    let (mut before, mut ended) = (std::mem::take(progress), Vec::new());
+    let Some(table) = shared.engine.tables.get(id) else {
+        return ended;
+    };
+    let is_moving = |index: &ShardIndex| table.places[index.0 as usize].moving.is_some();
+    for (index, shard) in table.primaries().filter(|(index, _)| is_moving(index)) {
+        let was_serving = shard.is_serving();
+        let (end, epoch, copied) = shard.change(|core| {
+            (
+                core.advance_move(now_ms()),
+                core.epoch(),
+                core.rows_copied(),
+            )
+        });
+        if !shard.is_serving() && (was_serving || end.is_some()) {
+            // A card reads no header, so its windows must be closed before the successor serves.
+            let region = shard.core().rows().header().region;
+            shared.sharing.rdma().deregister(id, region);
+            shard.wake_senders();
+        }
+        let begin = || {
+            shared
+                .catalogue
+                .activity
+                .copying(table.rules.shard_id(index.0))
+        };
+        let shown = before.remove(&index).unwrap_or_else(begin);
+        shown.set(copied, shard.reader.rows());
+        progress.insert(index, shown);
+        let shard = index;
+        ended.extend(end.map(|end| FinishedMove { shard, epoch, end }));
+    }
+    ended
+}

@@ -1,0 +1,61 @@
+//! A planned stop. The node ends its own lease and fences the readers of its memory, so the
+//! catalogue can promote other copies at once (I-3).
+//!
+//! Its copies stay in their sets. A primary removes one only when a push waits for it, so a table
+//! that takes no pushes during a restart is not copied again.
+
+use std::time::Instant;
+
+use mneme_proto::control::CatalogueRequest;
+use tokio::time::{sleep, timeout};
+
+use super::Node;
+use crate::limits::{HAND_OVER_WAIT, MOVE_LOOK_INTERVAL, STOP_ANNOUNCE_WAIT};
+use crate::log::Primary;
+
+impl Node {
+    /// Stops serving mutable rows for good, and tells the catalogue.
+    pub(crate) async fn hand_over(&self) {
+        let (engine, registration) = (self.engine(), &self.catalogue.registration);
+        let is_replicated = engine.tables.all().iter().any(|table| table.is_replicated);
+        if !is_replicated || !registration.is_registered() {
+            return;
+        }
+        // The lease comes first: without it no client attaches a shard that is served later.
+        engine.lease.end();
+        let (tables, mut shards) = (engine.tables.all(), Vec::new());
+        for table in &tables {
+            for (_, shard) in table.shards() {
+                shard.change(Primary::stop_for_good);
+                shard.wake_senders();
+                let region = shard.core().rows().header().region;
+                self.sharing().rdma().deregister(table.id, region);
+                shards.push(shard);
+            }
+        }
+        let quiet = async {
+            for shard in shards {
+                while !shard.core().is_quiet() {
+                    sleep(MOVE_LOOK_INTERVAL).await;
+                    shard.commit();
+                }
+            }
+        };
+        // Entries that are left are in doubt, and their clients repeat them.
+        let _ = timeout(HAND_OVER_WAIT, quiet).await;
+        let stops = CatalogueRequest::NodeStops {
+            node: registration.node,
+            incarnation: registration.incarnation(),
+        };
+        let deadline = Instant::now() + STOP_ANNOUNCE_WAIT;
+        match timeout(
+            STOP_ANNOUNCE_WAIT,
+            self.catalogue.ask_until(deadline, stops),
+        )
+        .await
+        {
+            Ok(Ok(_)) => tracing::info!("the node's primaries are handed over"),
+            _ => tracing::warn!("the catalogue did not answer: clients wait for the lease to end"),
+        }
+    }
+}

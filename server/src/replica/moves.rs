@@ -1,0 +1,222 @@
+//! A primary's side of a move: it fills a joiner, and stops for a hand-over.
+//!
+//! Once the joiner has made its empty shard, the primary treats it as a backup: no entry is
+//! committed without it. The rows travel in the same messages as the entries, so nothing has to be
+//! buffered for it. The joiner is not listed, so the primary may give it up at any time, until it
+//! has asked the catalogue to end the move. From then on it changes nothing before it sees a later
+//! epoch, because it cannot know whether the request took effect (I-1, I-3).
+
+use mneme_proto::ids::{Epoch, LogIndex, NodeId};
+use mneme_proto::moves::MoveEnd;
+
+use super::progress::Progress;
+use super::{CopyPart, LogStore, Replica, Role, Stage, Verdict};
+use crate::limits::{HAND_OVER_WAIT, JOINER_SILENCE};
+use crate::shard::Shard;
+use crate::shard::rows::Rows;
+use crate::shard::work::Work;
+
+/// The move of one epoch.
+#[derive(Debug)]
+pub(super) struct Move {
+    joiner: Option<NodeId>,
+    hands_over: bool,
+    phase: Phase,
+    /// How far the joiner has confirmed the copy.
+    stage: Stage,
+    /// When the joiner last answered.
+    heard_ms: u64,
+    /// The rows that the joiner has confirmed, and those in the piece that it has not.
+    rows: (u64, u64),
+    work: Work,
+    bytes: Vec<u8>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Phase {
+    /// The joiner has yet to make its shard.
+    Probing,
+    /// The joiner counts. The entries up to this one were ordered without it, and may claim on disk
+    /// to need no other copy.
+    Copying(LogIndex),
+    /// The primary has stopped, and waits for its last entries until this time.
+    Stopping(u64),
+    /// The catalogue is being asked to end the move.
+    Ended(MoveEnd),
+}
+
+impl Move {
+    /// Whether `node` is the joiner and has more of the copy to take or to confirm.
+    fn copies_to(&self, node: NodeId) -> bool {
+        let is_copying = matches!(self.phase, Phase::Probing | Phase::Copying(_));
+        is_copying && self.joiner == Some(node) && self.stage < Stage::Complete
+    }
+
+    /// The part of the copy that the next message to `node` carries: about `bytes_max` of rows.
+    pub(super) fn part<R: Rows>(
+        &mut self,
+        shard: &Shard<R>,
+        node: NodeId,
+        bytes_max: usize,
+    ) -> CopyPart<'_> {
+        if !self.copies_to(node) {
+            return CopyPart::None;
+        }
+        self.bytes.clear();
+        match self.stage {
+            _ if self.phase == Phase::Probing => CopyPart::Probe,
+            // Nothing is committed before the joiner has confirmed the head, so it never changes.
+            Stage::Empty => {
+                shard.copy_head(&mut self.bytes);
+                CopyPart::Head(&self.bytes)
+            }
+            Stage::Rows(from) if bytes_max > 0 => {
+                let next = shard.copy_rows(from, shard.rows_in(bytes_max), &mut self.work);
+                self.rows.1 = self.work.entry.effects.len() as u64;
+                self.work.entry.encode(&mut self.bytes);
+                let piece = &self.bytes;
+                CopyPart::Rows { from, next, piece }
+            }
+            _ => CopyPart::None,
+        }
+    }
+}
+
+impl<R: Rows, S: LogStore<R>> Replica<R, S> {
+    /// Begins the move of `epoch`, unless it has begun. Call it after [`Replica::lead`].
+    pub fn begin_move(
+        &mut self,
+        epoch: Epoch,
+        joiner: Option<NodeId>,
+        hands_over: bool,
+        now_ms: u64,
+    ) {
+        if self.moving.is_none() && self.is_primary() && epoch == self.shard.epoch() {
+            self.moving = Some(Box::new(Move {
+                joiner,
+                hands_over,
+                phase: Phase::Probing,
+                stage: Stage::Empty,
+                heard_ms: now_ms,
+                rows: (0, 0),
+                work: Work::default(),
+                bytes: Vec::new(),
+            }));
+        }
+    }
+
+    /// Whether the copy is a primary with a move in its epoch.
+    pub const fn is_moving(&self) -> bool {
+        self.moving.is_some()
+    }
+
+    /// The number of rows that the joiner has confirmed.
+    pub fn rows_copied(&self) -> u64 {
+        self.moving.as_ref().map_or(0, |moving| moving.rows.0)
+    }
+
+    /// Whether the joiner on `node` needs messages although no entry is due.
+    pub fn copies_to(&self, node: NodeId) -> bool {
+        self.moving.as_ref().is_some_and(|m| m.copies_to(node))
+    }
+
+    /// Whether entries wait for the joiner on `node` to confirm the head of its copy.
+    pub(super) fn owes_head(&self, node: NodeId) -> bool {
+        self.moving.as_ref().is_some_and(|moving| {
+            moving.copies_to(node) && moving.phase != Phase::Probing && moving.stage == Stage::Empty
+        })
+    }
+
+    /// Takes a reply of the current epoch, if it is the joiner's.
+    pub(super) fn confirm_joiner(&mut self, node: NodeId, verdict: &Verdict, now_ms: u64) {
+        let (is_serving, held) = (self.is_serving(), self.shard.held().index);
+        let Some(moving) = self.moving.as_mut().filter(|m| m.joiner == Some(node)) else {
+            return;
+        };
+        moving.heard_ms = now_ms;
+        match verdict {
+            Verdict::Empty if moving.phase == Phase::Probing && is_serving => {
+                moving.phase = Phase::Copying(held);
+                self.backups.push(Progress::of_joiner(node));
+            }
+            // A full backup refuses pushes. A joiner must not.
+            Verdict::Holds {
+                shortage: Some(refusal),
+                ..
+            } => self.give_up(refusal.to_string()),
+            Verdict::Holds { stage, .. } if *stage > moving.stage => {
+                moving.stage = *stage;
+                moving.rows = (moving.rows.0 + moving.rows.1, 0);
+            }
+            _ => {}
+        }
+    }
+
+    /// Stops waiting for the joiner, unless the primary may have asked for it.
+    fn give_up(&mut self, why: String) {
+        if let Some(moving) = &mut self.moving
+            && matches!(moving.phase, Phase::Probing | Phase::Copying(_))
+        {
+            moving.phase = Phase::Ended(MoveEnd::Failed(why));
+            self.backups.retain(|backup| !backup.is_joiner);
+        }
+    }
+
+    /// Advances the move; call it at every `MOVE_LOOK_INTERVAL`. Returns what the catalogue is to
+    /// be told, again and again until [`Replica::lead`] or [`Replica::follow`] brings a later
+    /// epoch. If the copy has stopped serving, readers by RDMA must be fenced first.
+    pub fn advance_move(&mut self, now_ms: u64) -> Option<MoveEnd> {
+        let moving = self.moving.as_ref()?;
+        let joiner = self.backups.iter().find(|backup| backup.is_joiner);
+        let is_silent = now_ms >= moving.heard_ms + JOINER_SILENCE.as_millis() as u64;
+        if let Some(removal) = joiner.and_then(|joiner| joiner.removal.as_ref()) {
+            self.give_up(removal.to_string());
+        } else if is_silent && moving.joiner.is_some_and(|node| moving.copies_to(node)) {
+            self.give_up("it does not answer".into());
+        }
+        self.commit(&mut Work::default());
+        let (is_serving, is_quiet) = (self.is_serving(), self.is_quiet());
+        let moving = self.moving.as_mut()?;
+        let is_copied = match moving.phase {
+            Phase::Probing => moving.joiner.is_none(),
+            Phase::Copying(held) => moving.stage == Stage::Complete && held <= self.shard.last(),
+            Phase::Stopping(until_ms) if is_quiet || now_ms >= until_ms => {
+                moving.phase = Phase::Ended(MoveEnd::Ready);
+                false
+            }
+            Phase::Stopping(_) | Phase::Ended(_) => false,
+        };
+        if is_copied && is_serving && moving.hands_over {
+            moving.phase = Phase::Stopping(now_ms + HAND_OVER_WAIT.as_millis() as u64);
+            self.stop_serving();
+            return self.advance_move(now_ms);
+        } else if is_copied && is_serving {
+            moving.phase = Phase::Ended(MoveEnd::Ready);
+        }
+        match &moving.phase {
+            Phase::Ended(end) => Some(end.clone()),
+            _ => None,
+        }
+    }
+
+    /// Whether every entry is committed and every backup that runs knows so. A successor can then
+    /// serve at once.
+    pub fn is_quiet(&self) -> bool {
+        let knows = |b: &Progress| b.told >= self.shard.last() || b.absence.is_some();
+        !self.is_primary() || !self.shard.has_uncommitted() && self.backups.iter().all(knows)
+    }
+
+    /// Keeps the copy from serving ever again, because its process is about to end. As a primary it
+    /// still commits what it has ordered.
+    pub fn stop_for_good(&mut self) {
+        self.has_stopped = true;
+        if self.is_serving() {
+            self.stop_serving();
+        }
+    }
+
+    pub(super) fn stop_serving(&mut self) {
+        self.role = Role::Stopped;
+        self.shard.set_served(false);
+    }
+}

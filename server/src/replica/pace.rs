@@ -1,0 +1,82 @@
+//! The limit on the bandwidth that one node uses for copying shards.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use mneme_proto::maintenance::ClusterSettings;
+
+use crate::limits::COPY_PIECE_BYTES;
+
+/// Spaces out the pieces that a node sends and receives. All its copies share it.
+#[derive(Debug)]
+pub struct Pacer {
+    bytes_per_s: AtomicU64,
+    /// When all pieces so far are paid for.
+    paid_at: Mutex<Option<Instant>>,
+    received_bytes: AtomicU64,
+}
+
+impl Default for Pacer {
+    fn default() -> Self {
+        Self {
+            bytes_per_s: ClusterSettings::default().copy_bytes_per_s.into(),
+            paid_at: Mutex::default(),
+            received_bytes: AtomicU64::new(0),
+        }
+    }
+}
+
+impl Pacer {
+    /// Sets the limit.
+    pub fn set_rate(&self, bytes_per_s: u64) {
+        let bytes_per_s = bytes_per_s.max(ClusterSettings::COPY_BYTES_PER_S_MIN);
+        self.bytes_per_s.store(bytes_per_s, Ordering::Relaxed);
+    }
+
+    /// The size of a piece. Under a low limit it is small, so that the pauses stay short.
+    pub fn piece_bytes(&self) -> usize {
+        (self.bytes_per_s.load(Ordering::Relaxed) / 20).min(COPY_PIECE_BYTES) as usize
+    }
+
+    /// Counts a piece that is sent at `now`. Returns how long the next one has to wait.
+    pub fn send(&self, bytes: usize, now: Instant) -> Duration {
+        if bytes == 0 {
+            return Duration::ZERO;
+        }
+        let rate = self.bytes_per_s.load(Ordering::Relaxed);
+        let cost = Duration::from_secs_f64(bytes as f64 / rate as f64);
+        let mut paid_at = self.paid_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let until = paid_at.map_or(now, |at| at.max(now)) + cost;
+        *paid_at = Some(until);
+        until - now
+    }
+
+    /// Like [`Pacer::send`], for a piece that has arrived.
+    pub fn receive(&self, bytes: usize, now: Instant) -> Duration {
+        self.received_bytes
+            .fetch_add(bytes as u64, Ordering::Relaxed);
+        self.send(bytes, now)
+    }
+
+    /// The bytes that have arrived since the last call.
+    pub fn take_received(&self) -> u64 {
+        self.received_bytes.swap(0, Ordering::Relaxed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sent_and_received_pieces_share_the_limit_and_idle_time_earns_nothing() {
+        let (pacer, start) = (Pacer::default(), Instant::now());
+        pacer.set_rate(1 << 20);
+        assert_eq!(pacer.send(1 << 19, start), Duration::from_millis(500));
+        assert_eq!(pacer.receive(1 << 19, start), Duration::from_secs(1));
+        let later = start + Duration::from_secs(60);
+        assert_eq!(pacer.send(1 << 18, later), Duration::from_millis(250));
+        assert_eq!((pacer.take_received(), pacer.take_received()), (1 << 19, 0));
+    }
+}

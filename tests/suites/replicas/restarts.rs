@@ -1,0 +1,115 @@
+//! Planned stops and rolling upgrades.
+
+use std::time::{Duration, Instant};
+
+use mneme_tests::fleet::Fleet;
+use mneme_tests::limits::SOON;
+use mneme_tests::rows::Rows;
+use mneme_tests::wait_until;
+use rustix::process::Signal;
+
+use super::{create, equal_copies, heal, revive, rounds, three_nodes, under_load, workload};
+
+/// Makes a process of an unoptimized build speak one version more.
+const NEWER: &str = "export MNEME_TEST_CLUSTER_VERSION=2";
+
+fn restart_node(fleet: &mut Fleet, node: usize, before: &str) {
+    let stoppable = ["node", "stoppable", &format!("n{node}")];
+    wait_until(SOON, "a node that can stop", || {
+        fleet.mneme().run(&stoppable).code == 0
+    });
+    fleet.stop(node);
+    fleet.setup(node).before = Some(before.into());
+    revive(fleet, node);
+}
+
+fn restart_member(fleet: &mut Fleet, at: usize, before: &str) {
+    fleet.member(at).signal(Signal::TERM);
+    assert!(fleet.member(at).wait(SOON).success());
+    fleet.start_member(at, before);
+}
+
+/// I-1 to I-4. The table is in memory only, so every restart ends copies.
+#[test]
+fn all_processes_are_upgraded_one_by_one_under_load() {
+    let mut fleet = Fleet::with_three_members(&[256; 3]);
+    let durability = if rounds(0) == 0 { "memory" } else { "disk" };
+    create(
+        &fleet,
+        "t",
+        &format!("--replicas 2 --durability {durability}"),
+    );
+    let version = |fleet: &Fleet, name: &str| fleet.ok("status")[name].clone();
+    let slowest = under_load(&mut fleet, |fleet, _| {
+        (0..3).for_each(|at| restart_member(fleet, at, NEWER));
+        (0..3).for_each(|node| restart_node(fleet, node, NEWER));
+        wait_until(SOON, "all versions", || {
+            version(fleet, "finalizable_version") == 2
+        });
+        restart_node(fleet, 1, "true");
+        fleet.refused("cluster finalize", &["node 'n1'", "upgrade it"]);
+        assert_eq!(version(fleet, "cluster_version"), 1);
+        restart_node(fleet, 1, NEWER);
+        assert_eq!(fleet.ok("cluster finalize")["cluster_version"], 2);
+        heal(fleet);
+    });
+    println!("the slowest push took {slowest:.2?}");
+    // A push that waits for a lease takes longer than this.
+    assert!(slowest < Duration::from_secs(2), "{slowest:?}");
+    assert_eq!(equal_copies(&fleet, "t"), (2, 2));
+
+    fleet.stop(0);
+    fleet.setup(0).before = None;
+    let older = fleet.start_again(0);
+    assert!(!older.wait(SOON).success());
+    assert!(
+        older.stderr().contains("start the newer release again"),
+        "{}",
+        older.stderr()
+    );
+}
+
+#[test]
+fn all_nodes_stop_at_once_and_keep_their_copies() {
+    let mut fleet = three_nodes();
+    create(&fleet, "t", "--replicas 2");
+    let (rows, keys) = (Rows::open(&fleet.client(), "t"), Vec::from_iter(0..100));
+    rows.gradient(&keys, &[-1.0; 100]);
+    for has_catalogue in [true, false] {
+        if !has_catalogue {
+            fleet.meta.pause();
+        }
+        let began = Instant::now();
+        fleet
+            .nodes
+            .iter()
+            .for_each(|node| node.signal(Signal::TERM));
+        assert!(fleet.nodes.iter_mut().all(|node| node.wait(SOON).success()));
+        assert!(
+            began.elapsed() < Duration::from_secs(5),
+            "{:?}",
+            began.elapsed()
+        );
+        fleet.meta.resume();
+        (0..3).for_each(|node| drop(fleet.start_again(node)));
+        assert_eq!(workload::pull(&rows, &keys), [1.0; 100]);
+        assert_eq!(equal_copies(&fleet, "t"), (2, 2));
+        assert!(!fleet.meta.stderr().contains("moves of copies"));
+    }
+}
+
+#[test]
+fn a_node_is_stoppable_only_if_every_shard_goes_on() {
+    let mut fleet = Fleet::start(&[256; 2]);
+    create(&fleet, "copied", "--replicas 2");
+    assert_eq!(fleet.ok("node stoppable n0")["stoppable"], true);
+    let obstacle = |fleet: &Fleet, field: &str| {
+        let refused = fleet.mneme().run(&["node", "stoppable", "n0", "--json"]);
+        assert_eq!(refused.code, 1);
+        refused.json()["tables"][0][field].clone()
+    };
+    fleet.ok("table set copied --min-replicas 2");
+    assert_eq!(obstacle(&fleet, "shards_below_min_replicas"), 8);
+    fleet.stop(1);
+    assert_eq!(obstacle(&fleet, "unserved_shards"), 8);
+}
