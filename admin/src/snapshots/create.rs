@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use mneme_client::blocking::Client;
 use mneme_proto::snapshot::{PlaceRequest, SnapshotId, StoredShard, Written};
@@ -98,6 +98,7 @@ impl Snapshot {
     /// A table, the place or the base does not exist or is not granted; the name is taken; a shard
     /// is not served.
     pub fn begin(&self, client: &Client) -> Result<PendingSnapshot, SnapshotError> {
+        let began = Instant::now();
         let mut job = self.plan(client)?;
         let (id, name) = (job.manifest.id, job.manifest.name.clone());
         let begun = job.snapshots.execute(PlaceRequest::Begin {
@@ -117,9 +118,9 @@ impl Snapshot {
             outcome: Mutex::default(),
             ended: Condvar::new(),
         });
-        let own = Arc::clone(&shared);
+        let (own, begin_time) = (Arc::clone(&shared), began.elapsed());
         let finish = move || {
-            let outcome = job.finish(&own.tally);
+            let outcome = job.finish(&own.tally, begin_time);
             *own.outcome.lock().unwrap_or_else(PoisonError::into_inner) = Some(outcome);
             own.ended.notify_all();
         };
@@ -245,7 +246,7 @@ fn comparable<'a>(base: &'a Manifest, table: &StoredTable) -> Result<&'a [Stored
 }
 
 impl Job {
-    fn finish(mut self, tally: &Tally) -> Result<Created, SnapshotError> {
+    fn finish(mut self, tally: &Tally, begin_time: Duration) -> Result<Created, SnapshotError> {
         let snapshot = self.snapshots.reference(&self.manifest.name);
         let written = self.lanes.write(&self.snapshots, tally);
         self.lanes.end();
@@ -263,6 +264,7 @@ impl Job {
             since: info.since,
             written_rows: shards.map(|shard| shard.written_rows).sum(),
             written_bytes: info.written_bytes,
+            begin_ms: begin_time.as_micros() as f64 / 1e3,
             warnings: self.warnings,
         })
     }

@@ -26,6 +26,8 @@ pub struct Created {
     pub written_rows: u64,
     /// The size of the new files, including the list of all keys with their hashes.
     pub written_bytes: u64,
+    /// How long it took to fix the points of all shards, in milliseconds.
+    pub begin_ms: f64,
     /// Why tables were written in full although a base was named.
     pub warnings: Vec<String>,
 }

@@ -43,6 +43,8 @@ class Created:
     written_rows: int
     #: The size of the new files, including the list of all keys with their hashes.
     written_bytes: int
+    #: How long `begin` took, in milliseconds.
+    begin_ms: float
     #: Why tables were written in full although `since` was given.
     warnings: list[str]
 

@@ -42,6 +42,8 @@ def _in_python(found: re.Match[str]) -> str:
     if found["flags"]:
         flags = [flag.replace("-", "_") for flag in found["flags"].split(" --")[1:]]
         return f"`import_file({', '.join(f'{flag}=True' for flag in flags)})`"
+    if found["option"] == "as":
+        return "rename"
     if found["option"]:
         return found["option"].replace("-", "_")
     return found["command"] or f"max_{found['name']}"
