@@ -57,3 +57,7 @@ pub const MOVES_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A wait for moves fails when they have been blocked for this long. It is longer than a fail-over,
 /// and than the pause after a copy that has failed.
 pub const MOVES_BLOCKED_MAX: Duration = Duration::from_secs(8);
+
+/// How often the nodes of a version are told to keep its load open. A node forgets a load that has
+/// been idle for two minutes, and it may get no rows for longer while other nodes get theirs.
+pub const LOAD_RENEWED_EVERY: Duration = Duration::from_secs(30);

@@ -1,11 +1,15 @@
 //! Stores rows that come in any order: by assignment, or in a sealed version that is being loaded.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use mneme_client::blocking::{Loader, Table};
+use mneme_client::blocking::{Client, Loader, Table};
 use mneme_client::{ClientError, LoadAt, PushMode, PushOptions, Values};
+use mneme_proto::control::NodeRequest;
 use mneme_proto::dense::DenseLayout;
+use mneme_proto::snapshot::SnapshotRequest;
 use mneme_snapshot::{Row, runs};
+
+use crate::limits::LOAD_RENEWED_EVERY;
 
 /// The first `bytes` of each record, one after the other.
 fn gather(rows: &[Row<'_>], bytes: usize) -> Vec<u8> {
@@ -60,5 +64,25 @@ pub(crate) fn put(
             .try_for_each(|run| loader.put_bytes(LoadAt::Row(run[0].key), bytes(run).into())),
         (None, Some(ids)) => loader.put_strings(&ids, &bytes(rows)),
         (None, None) => loader.put_bytes(LoadAt::Keys(&keys(rows)), bytes(rows).into()),
+    }
+}
+
+/// Returns a function that keeps the load open at all its nodes, if it is called often.
+pub(crate) fn renewer<'a>(
+    client: &'a Client,
+    table: &Table,
+    loader: &Loader,
+) -> impl FnMut() + use<'a> {
+    let (table, generation, nodes) = (table.id(), loader.generation(), loader.nodes());
+    let mut renewed = Instant::now();
+    move || {
+        if renewed.elapsed() >= LOAD_RENEWED_EVERY {
+            let request = SnapshotRequest::RenewLoad { generation };
+            let request = NodeRequest::Snapshot { table, request };
+            let requests = Vec::from_iter(nodes.iter().map(|node| (node, request.clone())));
+            // The load's next step reports a node that has failed.
+            let _ = client.ask_nodes(&requests, client.config().deadline);
+            renewed = Instant::now();
+        }
     }
 }

@@ -30,6 +30,7 @@ pub struct CreateOptions {
     expected_rows: Option<u64>,
     to_load: bool,
     protected: bool,
+    restoring: bool,
     exist_ok: bool,
     row_seed: Option<RowSeed>,
     replicas: Option<u32>,
@@ -57,6 +58,14 @@ impl CreateOptions {
     #[must_use]
     pub const fn protected(mut self, protected: bool) -> Self {
         self.protected = protected;
+        self
+    }
+
+    /// Whether the table is marked as incomplete until the option `restoring` is set to `false`.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn restoring(mut self, restoring: bool) -> Self {
+        self.restoring = restoring;
         self
     }
 
@@ -105,6 +114,7 @@ impl CreateOptions {
         };
         let mut options = TableOptions::default();
         (options.protected, options.row_seed) = (self.protected, self.row_seed);
+        options.restoring = self.restoring;
         options.replicas = copies(TableOptions::REPLICAS, self.replicas)?;
         options.min_replicas = copies(TableOptions::MIN_REPLICAS, self.min_replicas)?;
         options.validate()?;
@@ -298,7 +308,8 @@ impl Client {
         }
     }
 
-    /// Empties a mutable or lost table, and waits until it is served again.
+    /// Empties a mutable or lost table, and waits until it is served again. The deadline grows with
+    /// the size of a dense table.
     ///
     /// # Errors
     /// [`Refusal::UnknownTable`], [`Refusal::TableState`]; [`ClientError::Catalogue`].
@@ -309,7 +320,8 @@ impl Client {
         };
         let deadline = self.0.cluster.deadline(None);
         let map = self.0.cluster.ask_map(request, deadline).await?;
-        self.0.open_served(&map, deadline).await
+        let spec = self.0.open(&map)?.spec();
+        self.0.open_served(&map, deadline + making(&spec)).await
     }
 
     /// Changes a table's options while pushes continue: the optimizer's `lr`, `min_replicas`,

@@ -109,6 +109,8 @@ stored! {
         pub created_ms: u64,
         /// The name of the snapshot whose unchanged rows it shares.
         pub since: Option<String>,
+        /// The tenant of its tables.
+        pub tenant: String,
         pub tables: Vec<String>,
         /// The rows of all tables.
         pub rows: u64,
@@ -274,6 +276,8 @@ pub enum SnapshotRequest {
         generation: TableGeneration,
         targets: Vec<(ShardIndex, u64)>,
     },
+    /// Keep a load open although it gets no rows, because other nodes are getting theirs.
+    RenewLoad { generation: TableGeneration },
     /// Sum the hashes of all rows of these shards, except for the padding row.
     Digest {
         generation: TableGeneration,
@@ -287,7 +291,7 @@ impl SnapshotRequest {
     #[must_use]
     pub const fn needs(&self) -> Level {
         match self {
-            Self::Restore { .. } => Level::Write,
+            Self::Restore { .. } | Self::RenewLoad { .. } => Level::Write,
             _ => Level::Read,
         }
     }

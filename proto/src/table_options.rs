@@ -33,6 +33,8 @@ use crate::schema::{SchemaError, TableKind, TableSpec};
 pub struct TableOptions {
     /// Whether the catalogue refuses to drop or reset the table, or to replace its rows.
     pub protected: bool,
+    /// Whether a restore has begun to fill the table and has not ended, so that rows may be missing.
+    pub restoring: bool,
     /// What initial rows are computed from. A table of release 0.2.0 or older has none; see
     /// [`TableOptions::row_seed_of`].
     pub row_seed: Option<RowSeed>,
@@ -52,6 +54,8 @@ pub struct TableOptions {
 impl TableOptions {
     /// The name under which `SetTable` changes [`TableOptions::protected`].
     pub const PROTECT: &str = "protect";
+    /// The name under which `SetTable` changes [`TableOptions::restoring`].
+    pub const RESTORING: &str = "restoring";
     /// The name under which `SetTable` changes [`TableOptions::row_seed`].
     pub const ROW_SEED: &str = "row_seed";
     /// The name under which `SetTable` changes [`TableOptions::replicas`].
@@ -122,10 +126,10 @@ impl TableOptions {
             let why = || format!("{value:?} is not a number of at least 1");
             number.ok_or_else(|| SchemaError::new(name, why()))
         };
+        let flag = || crate::words::parse(name, &value.to_lowercase(), &[true, false]);
         match name {
-            Self::PROTECT => {
-                self.protected = crate::words::parse(name, &value.to_lowercase(), &[true, false])?;
-            }
+            Self::PROTECT => self.protected = flag()?,
+            Self::RESTORING => self.restoring = flag()?,
             Self::ROW_SEED => self.row_seed = Some(value.parse()?),
             Self::MIN_REPLICAS => self.min_replicas = copies()?,
             Self::REPLICAS => {

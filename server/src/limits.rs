@@ -326,12 +326,10 @@ pub const CAPTURED_BYTES_AT_ONCE: usize = 256 << 10;
 /// of it is written before the lane's walk goes on.
 pub const LANE_SAVED_BYTES_MAX: usize = 32 << 20;
 
-/// How long pushes wait for a lane whose client is alive. The snapshot then fails.
-pub const LANE_FULL_MAX_MS: u64 = 10_000;
-
-/// How long pushes wait for a lane after its client's last request. It is below the default deadline
-/// of a push, so that a backup job which was killed or paused fails no push.
-pub const LANE_SILENT_MAX_MS: u64 = 3_000;
+/// How long pushes wait for a full lane, also counted from its client's last request. The snapshot
+/// then fails. It is below the default deadline of a push, so that a stalled place or a paused
+/// backup job fails no push.
+pub const LANE_FULL_MAX_MS: u64 = 3_000;
 
 /// How long a lane is kept after its client's last request, while no push waits for it.
 pub const LANE_IDLE_MS: u64 = 60_000;

@@ -6,12 +6,15 @@
 //! * A writer announces its snapshot, and then checks that its base still exists. It writes the
 //!   manifest, and then checks that the announcement still exists.
 //! * A deleter removes a manifest or an announcement. It then lists the data files, the
-//!   announcements and the manifests, in that order, and frees what none of them needs.
+//!   announcements and the manifests, in that order, and frees what none of them needs. It reads
+//!   announcements and manifests twice: if another deleter has removed a base in between, the
+//!   second reading finds the writer that builds on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use mneme_proto::schema::validate_name;
 use mneme_proto::snapshot::{
     PlaceRequest, PlaceResponse, Removed, SnapshotId, SnapshotInfo, SnapshotState, StoredFile,
 };
@@ -233,7 +236,9 @@ impl Store {
         }
         // Listed again, so that a snapshot which was committed meanwhile is seen in one form.
         for (file, _) in self.list("")? {
-            let Some(name) = file.strip_suffix(MANIFEST_END) else {
+            // Other programs leave files such as `._first.snapshot`.
+            let name = file.strip_suffix(MANIFEST_END);
+            let Some(name) = name.filter(|name| validate_name("name", name).is_ok()) else {
                 continue;
             };
             match Manifest::read(self, name) {
@@ -244,6 +249,14 @@ impl Store {
         }
         let age = |manifest: &Manifest| (manifest.created_ms, manifest.name.clone());
         contents.complete.sort_by_key(age);
+        // A job that was killed may have taken its snapshot again. Its first attempt then goes by
+        // its id, so that deleting one never deletes the other.
+        for (id, announced) in &mut contents.unfinished {
+            let mut complete = contents.complete.iter();
+            if complete.any(|other| other.name == announced.name && other.id != *id) {
+                announced.name = id.to_string();
+            }
+        }
         Ok(contents)
     }
 
@@ -266,6 +279,12 @@ impl Store {
             return Err(Error::Refused(why.into()));
         }
         let contents = self.contents()?;
+        if let Some((name, why)) = contents.damaged.first() {
+            return Err(Error::Refused(format!(
+                "nothing was deleted, because it is unknown which files snapshot '{name}' needs: \
+                 {why}"
+            )));
+        }
         let (mut newer, mut old) = (BTreeMap::new(), Vec::new());
         let mut stale = Vec::new();
         for manifest in contents.complete.iter().rev() {
@@ -321,8 +340,8 @@ impl Store {
     /// Deletes the data files that nothing needs: those of the snapshot `only`, or else all.
     fn free(&self, only: Option<SnapshotId>, removed: &mut Removed) -> Result<(), Error> {
         let files = self.list(DATA)?;
-        let contents = self.contents()?;
-        if let Some((name, _)) = contents.damaged.first() {
+        let readings = [self.contents()?, self.contents()?];
+        if let Some((name, _)) = readings.iter().find_map(|found| found.damaged.first()) {
             removed.warning = Some(format!(
                 "no space was freed, because it is unknown which files snapshot '{name}' needs: \
                  its manifest cannot be read"
@@ -330,10 +349,10 @@ impl Store {
             return Ok(());
         }
         let (mut whole, mut rows) = (BTreeSet::new(), BTreeSet::new());
-        for (id, announced) in &contents.unfinished {
+        for (id, announced) in readings.iter().flat_map(|found| &found.unfinished) {
             whole.extend(announced.needs.iter().chain([id]).copied());
         }
-        for manifest in &contents.complete {
+        for manifest in readings.iter().flat_map(|found| &found.complete) {
             whole.insert(manifest.id);
             rows.extend(manifest.needs.iter().copied());
         }
@@ -369,6 +388,7 @@ impl Contents {
             state,
             created_ms,
             since: None,
+            tenant: String::new(),
             tables: Vec::new(),
             rows: 0,
             written_bytes: 0,

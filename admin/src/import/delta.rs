@@ -297,8 +297,13 @@ impl Delta {
             TableKind::Dense { rows } => table.load_dense(rows, Some(self.deadline))?,
             TableKind::Hashed => table.load(LoadRows::PerShard(&counts), Some(self.deadline))?,
         };
+        let mut renew = loading::renewer(client, table, &loader);
+        let mut progress = |done| {
+            renew();
+            progress(done)
+        };
         let filled = self
-            .fill(&mut loader, (table, &spec, rows), progress)
+            .fill(&mut loader, (table, &spec, rows), &mut progress)
             .and_then(|()| {
                 loader.finish()?;
                 if table.versions()?.published == from {

@@ -26,6 +26,8 @@ pub struct Description {
     key_type: &'static str,
     rdma_reads: bool,
     protected: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    restoring: bool,
     state: &'static str,
     rows: u64,
     bytes: u64,
@@ -177,6 +179,7 @@ impl Description {
             seed: row_seed.seed,
             row_seed,
             protected: map.options.protected,
+            restoring: map.options.restoring,
             keeps_mutable: map.options.replaced.is_some(),
             default: spec.default_value,
             padding_key: spec.padding_key.map(|key| key.to_string()),
@@ -295,6 +298,8 @@ impl Description {
             lines.push(("min replicas", self.copies.min_replicas.to_string()));
         }
         lines.extend(self.protected.then(|| ("protected", "yes".into())));
+        let incomplete = "under way or interrupted, so rows may be missing";
+        lines.extend(self.restoring.then(|| ("restore", incomplete.into())));
         let kept = "kept on disk until `mneme table release --mutable`";
         lines.extend(self.keeps_mutable.then(|| ("mutable rows", kept.into())));
         lines.extend(self.engram.as_deref().into_iter().flat_map(engram_lines));

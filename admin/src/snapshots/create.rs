@@ -7,12 +7,11 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use mneme_client::blocking::Client;
-use mneme_proto::snapshot::{PlaceRequest, SnapshotId, StoredShard, Written};
+use mneme_proto::snapshot::{PlaceRequest, SnapshotId, SnapshotState, StoredShard, Written};
 use mneme_snapshot::{LATEST, Manifest, StoredTable};
 
 use super::lanes::Lanes;
 use super::parallel::{Tally, no_thread};
-use super::stored::newest_with;
 use super::{Created, Place, SnapshotError, SnapshotRef, Snapshots, THREAD_NAME};
 use crate::Progress;
 
@@ -142,13 +141,16 @@ impl Snapshot {
         let snapshots = Snapshots::open(client, &self.place)?.deadline(self.deadline);
         let serving = |name: &String| client.table(name)?.serving_nodes();
         let served: Vec<_> = self.tables.iter().map(serving).collect::<Result<_, _>>()?;
+        if let Some((map, _)) = served.iter().find(|(map, _)| map.options.restoring) {
+            return Err(SnapshotError::half_restored(&map.spec.name));
+        }
         let since = self.since.as_deref().map(|since| self.base_of(since));
         let since = since.transpose()?;
         if let Place::Directory(path) = &self.place {
             make_directory(path)?;
         }
         let since = match since {
-            Some(SnapshotRef { name: None, .. }) => newest_with(snapshots.list()?, &self.tables),
+            Some(SnapshotRef { name: None, .. }) => snapshots.newest_of(snapshots.list()?, &self.tables),
             named => named.and_then(|since| since.name),
         };
         let base = since
@@ -248,7 +250,19 @@ fn comparable<'a>(base: &'a Manifest, table: &StoredTable) -> Result<&'a [Stored
 impl Job {
     fn finish(mut self, tally: &Tally, begin_time: Duration) -> Result<Created, SnapshotError> {
         let snapshot = self.snapshots.reference(&self.manifest.name);
-        let written = self.lanes.write(&self.snapshots, tally);
+        let (written, earlier) = thread::scope(|scope| {
+            let thread = thread::Builder::new().name(THREAD_NAME.into());
+            let listing = thread.spawn_scoped(scope, || self.snapshots.list());
+            let written = self.lanes.write(&self.snapshots, tally);
+            (written, listing.ok().and_then(|l| l.join().ok()?.ok()))
+        });
+        // The dates order the snapshots, also if this host's clock is behind another's.
+        for info in earlier.iter().flatten() {
+            if info.state == SnapshotState::Complete {
+                let after_ms = info.created_ms.saturating_add(1);
+                self.manifest.created_ms = self.manifest.created_ms.max(after_ms);
+            }
+        }
         self.lanes.end();
         if let Err(error) = written.and_then(|written| self.commit(written)) {
             self.abandon();

@@ -4,10 +4,12 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use mneme_client::NodeFault;
 use mneme_client::blocking::{Client, Node};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::TableMap;
+use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{
     FileId, RowShape, SnapshotId, SnapshotRequest, SnapshotResponse, StoredShard, Written,
 };
@@ -107,6 +109,9 @@ impl Lanes {
         let answer = |(lane, answer): (&&Lane, _)| match answer {
             Ok(NodeResponse::Snapshot(answer)) => Ok(answer),
             Ok(_) => Err(SnapshotError::unexpected(lane.node.name())),
+            Err(NodeFault::Refused(refusal @ Refusal::UnknownTable { .. })) => {
+                Err(refusal.of_table(&lane.table.1).into())
+            }
             Err(fault) => Err(SnapshotError::of_node(lane.node.name(), fault)
                 .during(format!("table '{}'", lane.table.1))),
         };

@@ -64,6 +64,8 @@ pub struct Restored {
     pub name: String,
     /// The tables that were restored.
     pub tables: Vec<RestoredTable>,
+    /// Where a table's settings differ from the snapshot's although no option asked for that.
+    pub warnings: Vec<String>,
 }
 
 /// One table that was restored.
@@ -101,7 +103,8 @@ impl Restored {
                 self.snapshot
             )
         };
-        self.tables.iter().map(line).collect()
+        let warnings = self.warnings.iter().map(|why| format!("warning: {why}\n"));
+        self.tables.iter().map(line).chain(warnings).collect()
     }
 }
 

@@ -11,7 +11,7 @@ use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::limits::SNAPSHOT_CHUNK_BYTES;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{
-    PlaceRequest, PlaceResponse, Removed, SnapshotInfo, SnapshotState, StoredFile,
+    PlaceRequest, PlaceResponse, Removed, SnapshotId, SnapshotInfo, SnapshotState, StoredFile,
 };
 use mneme_snapshot::limits::READ_BYTES_MAX;
 use mneme_snapshot::{Files, Manifest, Store, StoredTable};
@@ -27,6 +27,8 @@ pub struct Snapshots {
     /// The place as text.
     place: String,
     access: Access,
+    /// The tenant whose snapshots come first when the newest one is looked for.
+    tenant: Option<String>,
     deadline: Duration,
 }
 
@@ -93,6 +95,7 @@ impl Snapshots {
         Self {
             access: Access::Directory(Arc::new(Store::directory(Path::new(&place)))),
             place,
+            tenant: None,
             deadline: LONG_STEP_DEADLINE,
         }
     }
@@ -102,8 +105,9 @@ impl Snapshots {
     /// # Errors
     /// There is no such repository that the client may read, or no live node.
     pub fn open(client: &Client, place: &Place) -> Result<Self, SnapshotError> {
+        let tenant = Some(client.config().tenant.clone());
         let name = match place {
-            Place::Directory(path) => return Ok(Self::in_directory(path)),
+            Place::Directory(path) => return Ok(Self { tenant, ..Self::in_directory(path) }),
             Place::Repository(name) => name,
         };
         if client.repositories()?.iter().all(|r| r.name != *name) {
@@ -123,6 +127,7 @@ impl Snapshots {
         Ok(Self {
             place: name.clone(),
             access: Access::Repository(client.clone(), nodes),
+            tenant,
             deadline: LONG_STEP_DEADLINE,
         })
     }
@@ -303,10 +308,10 @@ impl Snapshots {
         let (all, place) = (self.list()?, &self.place);
         // A damaged manifest has no date, so it may be the newest.
         if let Some(fault) = all.iter().find_map(|info| info.fault.as_ref()) {
-            let why = format!("{fault}; delete that snapshot, or name another as {place}@NAME");
+            let why = format!("{fault}; it may be the newest snapshot, so name one as {place}@NAME");
             return Err(mneme_snapshot::Error::Refused(why).into());
         }
-        newest_with(all, tables).ok_or_else(|| {
+        self.newest_of(all, tables).ok_or_else(|| {
             let of = match tables {
                 [] => String::new(),
                 _ => format!(" of '{}'", tables.join("', '")),
@@ -314,14 +319,37 @@ impl Snapshots {
             mneme_snapshot::Error::Refused(format!("{place} has no complete snapshot{of}")).into()
         })
     }
+
+    /// The name of the last complete snapshot in a list that has all of `tables`. Those of other
+    /// tenants count only if the client's tenant has none in the place.
+    pub(super) fn newest_of(&self, mut all: Vec<SnapshotInfo>, tables: &[String]) -> Option<String> {
+        let is_own = |info: &SnapshotInfo| self.tenant.as_ref() == Some(&info.tenant);
+        all.retain(|info| info.state == SnapshotState::Complete);
+        if all.iter().any(is_own) {
+            all.retain(is_own);
+        }
+        let fits = |info: &SnapshotInfo| tables.iter().all(|t| info.tables.contains(t));
+        all.into_iter().rfind(fits).map(|info| info.name)
+    }
+
+    /// Keeps the files of a snapshot from being freed until the result is dropped. The place lists
+    /// an unfinished snapshot meanwhile. Returns `None` if the caller cannot write there.
+    pub(super) fn hold(&self, name: &str) -> Option<Held<'_>> {
+        let id = SnapshotId(rand::random());
+        let (name, base) = (format!("restore-{id}"), Some(name.to_owned()));
+        let begun = self.execute(PlaceRequest::Begin { id, name, base });
+        begun.ok().map(|_| Held(self, id))
+    }
 }
 
-/// The name of the last complete snapshot in a list that has all of `tables`.
-pub(super) fn newest_with(all: Vec<SnapshotInfo>, tables: &[String]) -> Option<String> {
-    let fits = |info: &SnapshotInfo| {
-        info.state == SnapshotState::Complete && tables.iter().all(|t| info.tables.contains(t))
-    };
-    all.into_iter().rfind(fits).map(|info| info.name)
+/// See [`Snapshots::hold`].
+pub(super) struct Held<'a>(&'a Snapshots, SnapshotId);
+
+impl Drop for Held<'_> {
+    fn drop(&mut self) {
+        // If this fails, `prune` removes the announcement after a day.
+        let _ = self.0.execute(PlaceRequest::Abandon { id: self.1 });
+    }
 }
 
 impl Files for Snapshots {

@@ -82,6 +82,11 @@ impl Capture {
 }
 
 impl<R: Rows> Shard<R> {
+    /// Whether a snapshot has yet to walk some slots, so that rows must keep theirs.
+    pub(crate) fn is_captured(&self) -> bool {
+        self.captures.iter().any(|c| !c.saved.is_closed())
+    }
+
     /// Applies effects, after saving the rows that captures have yet to take.
     #[cold]
     pub(super) fn apply_captured(&mut self, effects: &Effects) {

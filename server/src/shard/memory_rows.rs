@@ -52,7 +52,7 @@ impl Shard<MutableWriter> {
 
     /// Returns whether the shard holds memory although it has no row and is about to get none.
     pub fn holds_unused_memory(&self) -> bool {
-        let is_idle = self.waiting.is_empty() && self.relocation.is_none();
+        let is_idle = self.waiting.is_empty() && self.relocation.is_none() && !self.is_captured();
         self.rows.is_empty() && is_idle && self.rows.bytes() > 0
     }
 
@@ -63,6 +63,8 @@ impl Shard<MutableWriter> {
     /// If the stores differ in their number of rows.
     pub fn exchange_rows(&mut self, mut rows: MutableWriter) -> MutableWriter {
         assert_eq!(self.rows.len(), rows.len(), "rows would be lost");
+        // A capture knows rows by their slots, so its snapshot must fail rather than go on (I-11).
+        self.captures.clear();
         let since = self.rows.header().primary_since;
         rows.set_served(Some(since).filter(|since| since.0 > 0));
         self.rows.set_state(RegionState::Dead);

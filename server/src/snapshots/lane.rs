@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use crate::clock::now_ms;
 use crate::contention::lock;
 use crate::limits::{
-    LANE_FULL_MAX_MS, LANE_IDLE_MS, LANE_POLL_WAIT, LANE_SAVED_BYTES_MAX, LANE_SILENT_MAX_MS,
+    LANE_FULL_MAX_MS, LANE_IDLE_MS, LANE_POLL_WAIT, LANE_SAVED_BYTES_MAX,
 };
 use crate::shard::capture::SavedRows;
 use crate::shard::work::Work;
@@ -149,8 +149,8 @@ impl Lane {
             let rows = tables.get(self.table).and_then(|t| self.walk(&t, point));
             let rows = rows.ok_or_else(|| {
                 format!(
-                    "shard {shard} has changed its primary, or the table was dropped, reset or \
-                     replaced"
+                    "shard {shard} has changed its primary or moved to another node, or the table \
+                     was dropped, reset or replaced: take the snapshot again"
                 )
             })?;
             return piece(shard, rows, PieceKind::Walked);
@@ -260,7 +260,7 @@ impl Lane {
             "its files were written too slowly",
         );
         let silent = (
-            status.heard_ms + LANE_SILENT_MAX_MS,
+            status.heard_ms + LANE_FULL_MAX_MS,
             "its client was silent",
         );
         drop(status);

@@ -14,7 +14,7 @@ use rand::{Rng, SeedableRng};
 use super::*;
 use crate::clock::now_ms;
 use crate::engine::Engine;
-use crate::limits::{LANE_FULL_MAX_MS, LANE_IDLE_MS, LANE_SILENT_MAX_MS};
+use crate::limits::{LANE_FULL_MAX_MS, LANE_IDLE_MS};
 use crate::testing::{EPOCH, ended, engine, push, push_body, spec, table};
 
 const SHARDS: [ShardIndex; 2] = [ShardIndex(0), ShardIndex(1)];
@@ -173,13 +173,13 @@ fn a_lane_fails_when_pushes_have_waited_too_long() {
     // A push that began to wait that long ago, with a client that is alive; then a silent client.
     for (waited_ms, silent_ms, why) in [
         (LANE_FULL_MAX_MS, 0, "too slowly"),
-        (0, LANE_SILENT_MAX_MS, "silent"),
+        (0, LANE_FULL_MAX_MS, "silent"),
     ] {
         let (rig, lane) = full();
         lane.note_request();
         let now_ms = now_ms();
-        assert!(lane.patience_ms(now_ms - waited_ms).is_some());
-        assert_eq!(lane.patience_ms(now_ms + silent_ms), None);
+        assert!(lane.patience_ms(now_ms + 1 - waited_ms).is_some());
+        assert_eq!(lane.patience_ms(now_ms + 1 + silent_ms), None);
         assert!(!lane.is_full(), "its memory is free");
         let refusal = lane.next(&rig.engine.tables).unwrap_err();
         assert!(refusal.to_string().contains(why), "{refusal}");

@@ -3,12 +3,14 @@
 use std::cell::{Cell, RefCell};
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rustix::io::Errno;
 
 use super::*;
 use crate::store::directory::{Directory, Step};
+use crate::store::{Backend, Upload};
 
 thread_local! {
     /// The steps so far, each with the end of its file's name.
@@ -167,6 +169,81 @@ fn a_newer_manifest_is_refused_by_name_and_keeps_all_files() {
         read(&store, 2),
         Err(Error::Newer { found: 2, .. })
     ));
+    let refused = prune(&store, 1).unwrap_err().to_string();
+    assert!(refused.contains("nothing was deleted") && refused.contains("newer release"));
     assert!(delete(&store, 1).unwrap().warning.is_some());
     assert_eq!(data_files(&store), 2);
+}
+
+/// A directory that calls `on_list` with the number of each listing before it makes it.
+#[derive(Debug)]
+struct Interleaved {
+    directory: Directory,
+    root: PathBuf,
+    listings: AtomicUsize,
+    on_list: fn(usize, &Path),
+}
+
+impl Backend for Interleaved {
+    fn create(&self, name: &str) -> io::Result<Box<dyn Upload>> {
+        self.directory.create(name)
+    }
+
+    fn put(&self, name: &str, bytes: &[u8], is_durable: bool) -> io::Result<()> {
+        self.directory.put(name, bytes, is_durable)
+    }
+
+    fn read(&self, name: &str, offset: u64, bytes: u64) -> io::Result<Vec<u8>> {
+        self.directory.read(name, offset, bytes)
+    }
+
+    fn list(&self, folder: &str) -> io::Result<Vec<(String, u64)>> {
+        (self.on_list)(self.listings.fetch_add(1, Ordering::Relaxed), &self.root);
+        self.directory.list(folder)
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.directory.remove(name)
+    }
+
+    fn sync_removals(&self) -> io::Result<()> {
+        self.directory.sync_removals()
+    }
+
+    fn batch_bytes(&self) -> u64 {
+        self.directory.batch_bytes()
+    }
+}
+
+/// Before each step of one deletion in turn, a writer builds on a base that is then deleted too.
+#[test]
+fn two_deleters_leave_a_writer_the_files_of_its_base() {
+    thread_local! {
+        static AT: Cell<usize> = const { Cell::new(0) };
+        static WRITTEN: RefCell<Option<Manifest>> = const { RefCell::new(None) };
+    }
+    for at in 0.. {
+        let (folder, store) = place();
+        take(&store, 1, None, &rows(0..9, 1)).unwrap();
+        take(&store, 2, None, &rows(0..40, 1)).unwrap();
+        AT.set(at);
+        let interleaved = Interleaved {
+            directory: Directory::new(folder.path()),
+            root: folder.path().to_owned(),
+            listings: AtomicUsize::new(0),
+            on_list: |number, root| {
+                if number == AT.get() {
+                    let store = Store::directory(root);
+                    WRITTEN.set(Some(write(&store, 3, Some(2), &changed()).unwrap()));
+                    delete(&store, 2).unwrap();
+                }
+            },
+        };
+        delete(&Store::over("place", interleaved), 1).unwrap();
+        let Some(manifest) = WRITTEN.take() else {
+            return assert!(at > 4, "only {at} listings");
+        };
+        commit(&store, &manifest).unwrap();
+        assert_eq!(read(&store, 3).unwrap(), changed(), "listing {at}");
+    }
 }

@@ -256,6 +256,22 @@ fn a_snapshot_that_is_deleted_while_unfinished_cannot_be_committed() {
 }
 
 #[test]
+fn an_unfinished_snapshot_is_deleted_apart_from_its_second_attempt() {
+    let (folder, store) = place();
+    let (id, name, base) = (SnapshotId(9), "s1".to_owned(), None);
+    let first_attempt = PlaceRequest::Begin { id, name, base };
+    store.execute("ann", first_attempt).unwrap();
+    take(&store, 1, None, &changed()).unwrap();
+    std::fs::write(folder.path().join("._s1.snapshot"), "not ours").unwrap();
+    let names = || Vec::from_iter(list(&store).into_iter().map(|info| info.name));
+    assert_eq!(names(), ["s1".into(), id.to_string()]);
+    let unfinished = vec![id.to_string()];
+    remove(&store, PlaceRequest::Delete { names: unfinished }).unwrap();
+    assert_eq!(names(), ["s1"]);
+    assert_eq!(read(&store, 1).unwrap(), changed());
+}
+
+#[test]
 fn names_are_not_reused_and_stay_in_their_place() {
     let (folder, store) = place();
     take(&store, 1, None, &changed()).unwrap();

@@ -5,9 +5,13 @@
 //! * [`repositories`]: their grants, and nodes that cannot reach them.
 //! * [`deltas`]: incremental snapshots, and changes that are shipped to another table.
 //! * [`faults`]: damaged files, and processes that die or pause.
+//! * [`moves`]: snapshots and restores while shards get new regions, nodes and copies.
+//! * [`overlaps`]: other commands during a restore, and other callers in the same place.
 
 mod deltas;
 mod faults;
+mod moves;
+mod overlaps;
 mod points;
 mod repositories;
 mod restores;

@@ -1,5 +1,9 @@
 //! Restores of every kind of table, on other shard counts, and over existing tables.
 
+use mneme_tests::limits::SOON;
+use mneme_tests::rows::Rows;
+use mneme_tests::wait_until;
+
 use super::*;
 
 fn every_kind_comes_back_from(place: &str) {
@@ -114,6 +118,50 @@ fn a_restore_that_does_not_fit_is_refused_beforehand() {
         "snapshot restore ./local --table a",
         &["table 'a'", "would take is 20"],
     );
+}
+
+#[test]
+fn tables_that_fit_only_one_at_a_time_are_not_emptied() {
+    let (large, small) = (cluster(&[256]), Fleet::start(&[32]));
+    let (client, other) = (large.client(), small.client());
+    for name in ["a", "b"] {
+        let create = format!("table create {name} --kind hashed --dtype f32 --dim 1024 --shards 1");
+        large.ok(&create);
+        small.ok(&create);
+        let keys = Vec::from_iter(0..4500);
+        for keys in keys.chunks(1500) {
+            Rows::open(&client, name).assign(keys, &vec![1.0; 1500 * 1024]);
+        }
+        Rows::open(&other, name).assign(&[7], &[2.0; 1024]);
+    }
+    large.ok("snapshot create a b --to shared");
+    let restore = format!("snapshot restore {} --replace", large.path("shared").display());
+    small.refused(&restore, &["its tables would take", " B free"]);
+    assert_eq!(["a", "b"].map(|name| Rows::open(&other, name).lane(7)), [2.0; 2]);
+}
+
+#[test]
+fn a_lost_table_and_one_above_its_limit_come_back() {
+    let mut fleet = cluster(&[256; 2]);
+    let client = fleet.client();
+    let options = "--shards 4 --durability memory";
+    fleet.ok(&format!("table create t {} {options}", KINDS[0].1));
+    train(&client, "t", 0..100, 1);
+    fleet.ok("table set t --max-rows 90");
+    fleet.ok("snapshot create t --to shared");
+    let saved = contents(&client, "t");
+    let restored = fleet.ok("snapshot restore shared --as u");
+    assert!(restored["warnings"].to_string().contains("was raised"));
+    assert!(contents(&client, "u") == saved);
+
+    fleet.restart(0).line("ready");
+    wait_until(SOON, "a lost table", || {
+        fleet.ok("table describe t")["state"] == "lost"
+    });
+    fleet.refused("snapshot restore shared --replace", &["--max-rows"]);
+    fleet.ok("table set t --max-rows none");
+    fleet.ok("snapshot restore shared --replace");
+    assert!(contents(&client, "t") == saved);
 }
 
 #[test]

@@ -60,6 +60,11 @@ impl Filler<'_> {
         }
         let loader = self.begin_load(target, table)?;
         let (generation, nodes) = (loader.generation(), loader.nodes());
+        let mut renew = loading::renewer(self.client, table, &loader);
+        let progress = &mut |done| {
+            renew();
+            progress(done)
+        };
         let (loader, spec) = (Mutex::new(loader), &target.spec);
         let filled = match is_local {
             true => self.read_here(target, progress, |rows| {
@@ -160,9 +165,40 @@ impl Filler<'_> {
         self.tally.run((&tasks, threads), shown, work).map(drop)
     }
 
+    /// Runs a task. If its shards are mutable and get other primaries meanwhile, it is repeated
+    /// there, because assigning a row twice changes nothing.
+    fn run_task(
+        &self,
+        target: &Target<'_>,
+        (table, generation): (&Table, TableGeneration),
+        task: &Task<'_>,
+    ) -> Result<(), SnapshotError> {
+        let error = match self.send_steps(target, (table, generation), task) {
+            Err(error @ SnapshotError::Node { .. }) if generation.0 == 0 => error,
+            ended => return ended,
+        };
+        let Ok((_, nodes)) = table.serving_nodes() else {
+            return Err(error);
+        };
+        let parts = nodes.iter().map(|node| {
+            let is_served = |shard: &&ShardIndex| node.shards().binary_search(shard).is_ok();
+            Task {
+                node,
+                targets: task.targets.iter().filter(is_served).copied().collect(),
+                sources: task.sources.clone(),
+            }
+        });
+        let parts = Vec::from_iter(parts.filter(|part| !part.targets.is_empty()));
+        if parts.iter().all(|part| part.node.name() == task.node.name()) {
+            return Err(error);
+        }
+        let repeat = |part| self.run_task(target, (table, generation), part);
+        parts.iter().try_for_each(repeat)
+    }
+
     /// Sends the steps of a task one after the other, so that all copies of a sealed shard get their
     /// rows in the same order.
-    fn run_task(
+    fn send_steps(
         &self,
         target: &Target<'_>,
         (table, generation): (&Table, TableGeneration),

@@ -1,7 +1,8 @@
 //! Restores the tables of a snapshot.
 //!
 //! `target` checks each table before anything changes, and then creates or empties it. `fill` moves
-//! the rows. If that fails, the tables that the restore has created are dropped.
+//! the rows. If that fails, the tables that the restore has created are dropped. A table that is
+//! created or emptied has the option `restoring` until all tables are complete.
 
 mod fill;
 mod target;
@@ -133,9 +134,11 @@ impl Restore {
         let snapshot = snapshots.reference(&manifest.name);
         let mut targets = self.targets(client, &manifest)?;
         target::check_memory(client, &snapshot, &targets)?;
-        // No table is emptied for a snapshot that turns out to be damaged.
-        let emptied = targets.iter().filter(|target| target.is_emptied());
-        snapshots.verify_tables(&Vec::from_iter(emptied.map(|t| t.stored)), progress)?;
+        // No rows are given up for a snapshot that turns out to be damaged, or is deleted meanwhile.
+        let losing = targets.iter().filter(|target| target.loses_rows());
+        let losing = Vec::from_iter(losing.map(|target| target.stored));
+        let _held = (!losing.is_empty()).then(|| snapshots.hold(&manifest.name));
+        snapshots.verify_tables(&losing, progress)?;
         let filler = Filler {
             client,
             snapshots: &snapshots,
@@ -161,11 +164,12 @@ impl Restore {
         let tables = restored.map_err(|error| error.during(target::undo(client, &targets)))?;
         targets
             .iter()
-            .try_for_each(|target| target.protect(client))?;
+            .try_for_each(|target| target.complete(client))?;
         Ok(Restored {
             snapshot,
             name: manifest.name.clone(),
             tables,
+            warnings: targets.into_iter().filter_map(|t| t.warning).collect(),
         })
     }
 

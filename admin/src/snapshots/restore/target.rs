@@ -1,8 +1,9 @@
 //! The table that one table of a snapshot is restored into: checked, and then created or emptied.
 
+use std::thread;
 use std::time::Instant;
 
-use mneme_client::CreateOptions;
+use mneme_client::{ClientError, CreateOptions};
 use mneme_client::blocking::{Client, Table};
 use mneme_memory::StringIds;
 use mneme_proto::control::TableSummary;
@@ -14,7 +15,7 @@ use mneme_snapshot::{StoredTable, group_of};
 
 use super::Restore;
 use crate::capacity::{self, check_cluster};
-use crate::limits::MEMORY_DRAINED_WITHIN;
+use crate::limits::{MEMORY_ASKED_EVERY, MEMORY_DRAINED_WITHIN, MEMORY_FREED_WITHIN};
 use crate::snapshots::SnapshotError;
 use crate::text::bytes;
 use crate::{ImportError, Refused};
@@ -26,10 +27,16 @@ pub(super) struct Target<'a> {
     pub(super) spec: TableSpec,
     pub(super) is_sealed: bool,
     pub(super) existing: Option<Table>,
+    pub(super) warning: Option<String>,
+    created: Option<Table>,
+    /// The memory of the existing table that the rows can use.
+    reused_bytes: u64,
+    /// Whether the existing table is lost or was never loaded, so that it serves no shard.
+    is_gone: bool,
     options: CreateOptions,
     copies: u32,
     replace_previous: bool,
-    /// Whether the restore has created or emptied the table, or has begun its new version.
+    /// Whether the restore may have created or emptied the table, or has begun its new version.
     is_touched: bool,
 }
 
@@ -57,6 +64,7 @@ impl<'a> Target<'a> {
         let options = CreateOptions::default()
             .expected_rows(Some(stored.rows()))
             .to_load(is_sealed)
+            .restoring(true)
             .row_seed(Some(stored.row_seed))
             .replicas(copies)
             .min_replicas(stored.min_replicas.min(copies));
@@ -69,21 +77,59 @@ impl<'a> Target<'a> {
             spec,
             is_sealed,
             existing: None,
+            warning: None,
+            created: None,
+            reused_bytes: 0,
+            is_gone: false,
             options,
             copies,
             replace_previous: restore.replace_previous,
             is_touched: false,
         };
-        if let Some(found) = found {
-            let table = target.replaceable(restore, client, found)?;
-            target.spec.shards = found.spec.shards;
-            if found.state != TableState::Loading && (is_sealed || found.state != TableState::Lost)
-            {
-                target.check_nodes(client, &table)?;
-            }
-            target.existing = Some(table);
+        match found {
+            Some(found) => target.replace(restore, client, found)?,
+            None => target.raise_limits(),
         }
         Ok(target)
+    }
+
+    /// Makes room in the limits of a new table: together, nodes admit slightly more rows than those.
+    fn raise_limits(&mut self) {
+        let rows = self.stored.rows();
+        while let Some(max) = self.spec.rows_max().filter(|max| max.rows < rows) {
+            let (limits, name) = (&mut self.spec.limits, &self.spec.name);
+            match max.row_bytes {
+                None => limits.max_rows = Some(rows),
+                Some(each) => limits.max_bytes = Some(rows.saturating_mul(each)),
+            }
+            self.warning = Some(format!("the limit of table '{name}' was raised to its {rows} rows"));
+        }
+    }
+
+    /// Checks that the table which exists can take the rows.
+    fn replace(&mut self, restore: &Restore, client: &Client, found: &TableSummary) -> Result<(), SnapshotError> {
+        let table = self.replaceable(restore, client, found)?;
+        (self.spec.shards, self.copies) = (found.spec.shards, table.map().options.copies());
+        self.is_gone = found.state == TableState::Loading
+            || found.state == TableState::Lost && !self.is_sealed;
+        if !self.is_sealed || self.replace_previous {
+            self.reused_bytes = found.bytes;
+        }
+        self.check_existing(client, &table)?;
+        self.existing = Some(table);
+        Ok(())
+    }
+
+    /// Checks that the rows fit, before anything of the existing table is given up.
+    fn check_existing(&self, client: &Client, table: &Table) -> Result<(), ImportError> {
+        if !self.is_gone {
+            return self.check_nodes(client, table).map(drop);
+        }
+        // A reset makes as many copies as there are nodes for, and at least one.
+        let (spec, rows) = (TableSpec::clone(&table.spec()), self.stored.rows());
+        capacity::within_limits(client, &spec, &[], rows, true)?;
+        let what = format!("table '{}'", spec.name);
+        check_cluster(client, &what, (spec, 1), rows, self.is_sealed, self.reused_bytes)
     }
 
     /// Opens an existing table if the restore may replace its rows.
@@ -95,6 +141,9 @@ impl<'a> Target<'a> {
     ) -> Result<Table, SnapshotError> {
         let name = &self.spec.name;
         if !restore.replace {
+            if client.table(name).is_ok_and(|table| table.map().options.restoring) {
+                return Err(SnapshotError::half_restored(name));
+            }
             let line = format!(
                 "table '{name}' exists already: --replace replaces its rows, and --as NAME \
                  restores beside it"
@@ -184,7 +233,11 @@ impl<'a> Target<'a> {
     }
 
     /// Whether the restore destroys rows before it has read the snapshot's.
-    pub(super) fn is_emptied(&self) -> bool {
+    pub(super) fn loses_rows(&self) -> bool {
+        self.existing.is_some() && (!self.is_sealed || self.replace_previous)
+    }
+
+    fn is_emptied(&self) -> bool {
         self.existing.is_some() && !self.is_sealed
     }
 
@@ -218,11 +271,24 @@ impl<'a> Target<'a> {
     pub(super) fn open(&mut self, client: &Client) -> Result<Table, SnapshotError> {
         let name = &self.spec.name;
         let table = match &self.existing {
-            None => client.create_table_with(self.spec.clone(), self.options)?,
-            Some(table) if self.is_sealed => table.clone(),
-            Some(_) => client.reset_table(name)?,
+            None => {
+                let created = client.create_table_with(self.spec.clone(), self.options);
+                self.is_touched = !matches!(created, Err(ClientError::Refused(_)));
+                self.created.insert(created?).clone()
+            }
+            Some(table) if self.is_sealed => {
+                self.is_touched = true;
+                table.clone()
+            }
+            Some(table) => {
+                // Verifying may have taken long, and the tables before this one have taken memory.
+                check_name(client, table)?;
+                self.check_existing(client, table)?;
+                self.is_touched = true;
+                client.set_table(name, &[flag(TableOptions::RESTORING, true)])?;
+                client.reset_table(name)?
+            }
         };
-        self.is_touched = true;
         if self.is_emptied() {
             let mut options = self.learning_rate();
             options.push((
@@ -247,16 +313,18 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// Protects a new table if the snapshot's was. It comes last, because it prevents a drop.
-    pub(super) fn protect(&self, client: &Client) -> Result<(), SnapshotError> {
+    /// Marks the table as complete, and protects a new one if the snapshot's was protected.
+    pub(super) fn complete(&self, client: &Client) -> Result<(), SnapshotError> {
+        let mut options = vec![flag(TableOptions::RESTORING, false)];
         if self.stored.protected && self.existing.is_none() {
-            let option = (TableOptions::PROTECT.into(), true.to_string());
-            client.set_table(&self.spec.name, &[option])?;
+            options.push(flag(TableOptions::PROTECT, true));
         }
-        Ok(())
+        let mut own = self.created.iter().chain(&self.existing);
+        own.try_for_each(|table| check_name(client, table))?;
+        Ok(client.set_table(&self.spec.name, &options)?)
     }
 
-    /// The least memory that all copies of the table take.
+    /// The least memory that all copies of the table take beyond what they have.
     fn bytes(&self) -> u64 {
         let (rows, shards) = (self.stored.rows(), &self.stored.shards);
         let ids = match self.stored.shape().has_ids {
@@ -267,8 +335,24 @@ impl<'a> Target<'a> {
             false => 0,
         };
         let one = capacity::table_bytes(&self.spec, rows, self.is_sealed, 1).saturating_add(ids);
-        one.saturating_mul(self.copies.into())
+        let copies = if self.is_gone { 1 } else { self.copies };
+        one.saturating_sub(self.reused_bytes).saturating_mul(copies.into())
     }
+}
+
+fn flag(name: &str, value: bool) -> (String, String) {
+    (name.into(), value.to_string())
+}
+
+/// Checks that a table still has its name, so that a change by that name affects no other table.
+fn check_name(client: &Client, table: &Table) -> Result<(), SnapshotError> {
+    let name = &table.spec().name;
+    if client.table(name)?.id() == table.id() {
+        return Ok(());
+    }
+    let what = format!("table '{name}'");
+    let why = "it was dropped and created again during the restore".into();
+    Err(Refusal::Conflict { what, why }.into())
 }
 
 fn first_of(checks: &[(&'static str, bool)]) -> Option<&'static str> {
@@ -278,7 +362,7 @@ fn first_of(checks: &[(&'static str, bool)]) -> Option<&'static str> {
         .map(|(what, _)| *what)
 }
 
-/// Checks that the cluster has room for the new tables, each alone and all together.
+/// Checks that the cluster has room for each new table, and for all tables together.
 pub(super) fn check_memory(
     client: &Client,
     snapshot: &str,
@@ -297,11 +381,19 @@ pub(super) fn check_memory(
             0,
         )?;
     }
-    let asked = new.iter().map(|t| t.bytes()).fold(0, u64::saturating_add);
-    let free = capacity::free_bytes(&client.status()?, TierChoice::Auto);
-    if asked <= free {
+    if targets.len() == 1 {
         return Ok(());
     }
+    let asked = targets.iter().map(Target::bytes).fold(0, u64::saturating_add);
+    // Memory that was just released shows up only with a later heartbeat.
+    let until = Instant::now() + MEMORY_FREED_WITHIN;
+    let free = loop {
+        match capacity::free_bytes(&client.status()?, TierChoice::Auto) {
+            free if asked <= free => return Ok(()),
+            free if Instant::now() >= until => break free,
+            _ => thread::sleep(MEMORY_ASKED_EVERY),
+        }
+    };
     let line = format!(
         "{snapshot}: the memory that its tables would take is {asked} B, the cluster has {free} B \
          free ({} asked, {} free): add a node or larger pools",
@@ -319,9 +411,12 @@ pub(super) fn check_memory(
 
 /// Drops the tables that a failed restore has created. Returns words on what is left.
 pub(super) fn undo(client: &Client, targets: &[Target<'_>]) -> String {
-    let is_left = |target: &&Target<'_>| match &target.existing {
-        None => client.drop_table(&target.spec.name).is_err(),
-        Some(_) => true,
+    let is_left = |target: &&Target<'_>| match (&target.created, client.table(&target.spec.name)) {
+        (Some(own), Ok(found)) => {
+            own.id() == found.id() && client.drop_table(&target.spec.name).is_err()
+        }
+        (_, Err(ClientError::Refused(Refusal::UnknownTable { .. }))) => false,
+        _ => true,
     };
     let touched = targets.iter().filter(|target| target.is_touched);
     let left = Vec::from_iter(touched.filter(is_left));

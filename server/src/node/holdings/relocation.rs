@@ -193,7 +193,7 @@ impl Holdings {
             .get(&index)
             .is_some_and(|held| Arc::ptr_eq(held, shard));
         let (served, mut core) = (self.engine.tables.get(id), shard.core());
-        let is_walked = core.is_moving() || !core.pending_seals().is_empty();
+        let is_walked = core.is_moving() || core.is_captured() || !core.pending_seals().is_empty();
         let Some(served) = served.filter(|_| is_held && !is_walked && !core.is_replaced()) else {
             return Ok(None);
         };

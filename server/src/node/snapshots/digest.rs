@@ -19,22 +19,26 @@ pub(super) fn of_shards(
 ) -> Result<u64, Refusal> {
     let of_shard = |shard: &ShardIndex| {
         let mut sum = 0_u64;
-        let mut add = |place: u64, row: &[u8], state: &[u8]| {
+        let add = |sum: &mut u64, place: u64, row: &[u8], state: &[u8]| {
             let key = table.rules.key_of(shard.0, place);
             if Some(key) != table.rules.padding_key {
                 let state = state_hash(key, if with_state { state } else { &[] });
-                sum = sum.wrapping_add(row_hash(key, row)).wrapping_add(state);
+                *sum = sum.wrapping_add(row_hash(key, row)).wrapping_add(state);
             }
         };
         match table.current_source(generation, *shard)? {
-            Source::Sealed(sealed) => sealed.iter().for_each(|(place, row)| add(place, row, &[])),
+            Source::Sealed(sealed) => sealed.iter().for_each(|(place, row)| add(&mut sum, place, row, &[])),
             Source::Mutable(mutable) => {
-                let mut cursor = Some(0);
-                while let Some(from) = cursor {
-                    cursor = mutable
-                        .core()
-                        .rows()
-                        .each_from(from, ROWS_PER_COPY, &mut add);
+                let (mut cursor, mut region) = (Some(0), None);
+                while let Some(mut from) = cursor {
+                    let core = mutable.core();
+                    let current = core.rows().header().generation;
+                    // Rows that have moved to a new region have other slots.
+                    if region.replace(current) != Some(current) {
+                        (sum, from) = (0, 0);
+                    }
+                    let mut each = |place: u64, row: &[u8], state: &[u8]| add(&mut sum, place, row, state);
+                    cursor = core.rows().each_from(from, ROWS_PER_COPY, &mut each);
                 }
             }
         }

@@ -89,6 +89,10 @@ impl Snapshots {
                 engine.lanes.end(own(lane));
                 Ok(SnapshotResponse::Done)
             }
+            SnapshotRequest::RenewLoad { generation } => {
+                let load = self.holdings.open_loads.get((table.id, generation));
+                load.map(|_| SnapshotResponse::Done)
+            }
             SnapshotRequest::Digest {
                 generation,
                 shards,

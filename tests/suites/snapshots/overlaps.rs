@@ -1,0 +1,116 @@
+//! Other commands during a restore, and other callers in the same place.
+
+use std::ops::ControlFlow;
+
+use mneme_admin::snapshots::{Place, Restore, Restored, Snapshot, SnapshotError};
+use mneme_client::{ClientConfig, LoadRows};
+use mneme_proto::control::NodeRequest;
+use mneme_proto::snapshot::SnapshotRequest;
+use mneme_snapshot::{Manifest, Store};
+use mneme_tests::limits::SOON;
+
+use super::*;
+
+/// Starts a cluster with the table `t`, and its snapshot `shared@a`.
+fn saved() -> (Fleet, Client) {
+    let fleet = cluster(&[256]);
+    let client = fleet.client();
+    fleet.ok(&format!("table create t {} --shards 2", KINDS[0].1));
+    train(&client, "t", 0..100, 1);
+    fleet.ok("snapshot create t --to shared --name a");
+    (fleet, client)
+}
+
+fn restore_a() -> Restore {
+    Restore::new(Place::Repository("shared".into()).at("a"))
+}
+
+/// Runs a restore, and calls `meanwhile` with its first report of progress.
+fn during(
+    client: &Client,
+    restore: &Restore,
+    meanwhile: impl FnOnce() -> ControlFlow<()>,
+) -> Result<Restored, SnapshotError> {
+    let mut meanwhile = Some(meanwhile);
+    let mut once = |_| meanwhile.take().map_or(ControlFlow::Continue(()), |f| f());
+    restore.run_with(client, &mut once)
+}
+
+#[test]
+fn a_table_that_is_being_restored_does_not_pass_for_complete() {
+    let (fleet, client) = saved();
+    let restore = restore_a().rename(None, "u");
+    let restored = during(&client, &restore, || {
+        assert_eq!(fleet.ok("table describe u")["restoring"], true);
+        for line in ["restore shared --as u", "create u --to shared"] {
+            fleet.refused(&format!("snapshot {line}"), &["being restored", "--replace"]);
+        }
+        ControlFlow::Continue(())
+    });
+    restored.unwrap();
+    fleet.ok("snapshot create u --to shared");
+    // A restore that was killed leaves the option behind.
+    fleet.ok("table set t --opt restoring=true");
+    fleet.ok("snapshot restore shared@a --replace");
+    fleet.refused("snapshot restore shared@a", &["exists already"]);
+}
+
+#[test]
+fn a_failed_restore_drops_only_the_table_that_it_created() {
+    let (fleet, client) = saved();
+    let restore = restore_a().rename(None, "u");
+    let restored = during(&client, &restore, || {
+        fleet.ok("table drop u");
+        fleet.ok(&format!("table create u {}", KINDS[0].1));
+        train(&client, "u", 0..3, 1);
+        ControlFlow::Break(())
+    });
+    assert!(restored.is_err());
+    assert_eq!(contents(&client, "u").len(), 3);
+}
+
+#[test]
+fn a_snapshot_that_is_pruned_meanwhile_still_replaces_the_table() {
+    let (fleet, client) = saved();
+    let at_a = contents(&client, "t");
+    train(&client, "t", 0..200, 2);
+    fleet.ok("snapshot create t --to shared --name b");
+    let restored = during(&client, &restore_a().replace(true), || {
+        assert_eq!(fleet.ok("snapshot prune shared --keep 1")["removed"][0], "a");
+        ControlFlow::Continue(())
+    });
+    restored.unwrap();
+    assert!(contents(&client, "t") == at_a);
+    assert_eq!(fleet.ok("snapshot list shared").as_array().unwrap().len(), 1);
+}
+
+#[test]
+fn the_newest_snapshot_is_the_last_one_of_the_own_tenant_whatever_the_clocks_say() {
+    let (fleet, client) = saved();
+    let store = Store::directory(&fleet.path("shared"));
+    let mut ahead = Manifest::read(&store, "a").unwrap().unwrap();
+    ahead.created_ms += 3_600_000;
+    std::fs::write(fleet.path("shared/a.snapshot"), ahead.encode().unwrap()).unwrap();
+    fleet.ok("snapshot create t --to shared --name b");
+
+    let (tenant, own) = ("other".to_owned(), client.config().clone());
+    let other = Client::connect(ClientConfig { tenant, ..own }).unwrap();
+    let place = Place::Repository("shared".into());
+    assert_eq!(Restore::new(place.clone()).run(&other).unwrap().name, "b");
+    Snapshot::new(["t"], place).name("c").run(&other).unwrap();
+    assert_eq!(fleet.ok("snapshot restore shared --replace")["name"], "b");
+}
+
+#[test]
+fn a_node_renews_a_load_that_is_open() {
+    let (_fleet, client) = saved();
+    let table = client.table("t").unwrap();
+    let loader = table.load(LoadRows::PerShard(&[1, 1]), None).unwrap();
+    let renews = |generation: u64| {
+        let (table, generation) = (table.id(), generation.into());
+        let request = SnapshotRequest::RenewLoad { generation };
+        let requests = [(&loader.nodes()[0], NodeRequest::Snapshot { table, request })];
+        client.ask_nodes(&requests, SOON).unwrap()[0].is_ok()
+    };
+    assert!(renews(loader.generation().0) && !renews(loader.generation().0 + 1));
+}
