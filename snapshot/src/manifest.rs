@@ -206,7 +206,11 @@ impl Manifest {
             state: SnapshotState::Complete,
             created_ms: self.created_ms,
             since: self.since.clone(),
-            tenant: self.tables.first().map(|t| t.spec.tenant.clone()).unwrap_or_default(),
+            tenant: self
+                .tables
+                .first()
+                .map(|t| t.spec.tenant.clone())
+                .unwrap_or_default(),
             tables: self.tables.iter().map(|t| t.spec.name.clone()).collect(),
             rows: rows.fold(0, u64::saturating_add),
             written_bytes: self.written_bytes,

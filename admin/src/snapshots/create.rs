@@ -150,7 +150,9 @@ impl Snapshot {
             make_directory(path)?;
         }
         let since = match since {
-            Some(SnapshotRef { name: None, .. }) => snapshots.newest_of(snapshots.list()?, &self.tables),
+            Some(SnapshotRef { name: None, .. }) => {
+                snapshots.newest_of(snapshots.list()?, &self.tables)
+            }
             named => named.and_then(|since| since.name),
         };
         let base = since

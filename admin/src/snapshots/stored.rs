@@ -107,7 +107,12 @@ impl Snapshots {
     pub fn open(client: &Client, place: &Place) -> Result<Self, SnapshotError> {
         let tenant = Some(client.config().tenant.clone());
         let name = match place {
-            Place::Directory(path) => return Ok(Self { tenant, ..Self::in_directory(path) }),
+            Place::Directory(path) => {
+                return Ok(Self {
+                    tenant,
+                    ..Self::in_directory(path)
+                });
+            }
             Place::Repository(name) => name,
         };
         if client.repositories()?.iter().all(|r| r.name != *name) {
@@ -308,7 +313,8 @@ impl Snapshots {
         let (all, place) = (self.list()?, &self.place);
         // A damaged manifest has no date, so it may be the newest.
         if let Some(fault) = all.iter().find_map(|info| info.fault.as_ref()) {
-            let why = format!("{fault}; it may be the newest snapshot, so name one as {place}@NAME");
+            let why =
+                format!("{fault}; it may be the newest snapshot, so name one as {place}@NAME");
             return Err(mneme_snapshot::Error::Refused(why).into());
         }
         self.newest_of(all, tables).ok_or_else(|| {
@@ -322,7 +328,11 @@ impl Snapshots {
 
     /// The name of the last complete snapshot in a list that has all of `tables`. Those of other
     /// tenants count only if the client's tenant has none in the place.
-    pub(super) fn newest_of(&self, mut all: Vec<SnapshotInfo>, tables: &[String]) -> Option<String> {
+    pub(super) fn newest_of(
+        &self,
+        mut all: Vec<SnapshotInfo>,
+        tables: &[String],
+    ) -> Option<String> {
         let is_own = |info: &SnapshotInfo| self.tenant.as_ref() == Some(&info.tenant);
         all.retain(|info| info.state == SnapshotState::Complete);
         if all.iter().any(is_own) {

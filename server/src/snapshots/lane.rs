@@ -14,9 +14,7 @@ use tokio::time::timeout;
 
 use crate::clock::now_ms;
 use crate::contention::lock;
-use crate::limits::{
-    LANE_FULL_MAX_MS, LANE_IDLE_MS, LANE_POLL_WAIT, LANE_SAVED_BYTES_MAX,
-};
+use crate::limits::{LANE_FULL_MAX_MS, LANE_IDLE_MS, LANE_POLL_WAIT, LANE_SAVED_BYTES_MAX};
 use crate::shard::capture::SavedRows;
 use crate::shard::work::Work;
 use crate::tables::{Source, Table, Tables};
@@ -259,10 +257,7 @@ impl Lane {
             since_ms + LANE_FULL_MAX_MS,
             "its files were written too slowly",
         );
-        let silent = (
-            status.heard_ms + LANE_FULL_MAX_MS,
-            "its client was silent",
-        );
+        let silent = (status.heard_ms + LANE_FULL_MAX_MS, "its client was silent");
         drop(status);
         let (until_ms, why) = slow.min(silent);
         if now_ms < until_ms {

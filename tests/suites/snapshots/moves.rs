@@ -72,7 +72,15 @@ fn a_compaction_waits_for_a_snapshot_of_its_shard() {
     train(&client, "t", 0..2000, 1);
     train(&client, "t", (0..2000).step_by(2), 0);
     let used = || fleet.node(0)["used_bytes"].as_u64().unwrap();
-    let shard = || client.table("t").unwrap().describe().unwrap().shards.remove(0);
+    let shard = || {
+        client
+            .table("t")
+            .unwrap()
+            .describe()
+            .unwrap()
+            .shards
+            .remove(0)
+    };
     let (at_point, region) = (contents(&client, "t"), shard().region);
     let mut lane = Lane::begin(&client);
     fleet.ok("table compact t");
@@ -106,7 +114,10 @@ fn a_hand_over_aborts_a_snapshot_and_a_new_copy_does_not() {
     let mut lane = Lane::begin(&client);
     fleet.ok(&format!("node drain {} --wait", lane.node.name()));
     let line = lane.read().unwrap_err();
-    assert!(line.contains("shard 0 has changed its primary or moved"), "{line}");
+    assert!(
+        line.contains("shard 0 has changed its primary or moved"),
+        "{line}"
+    );
     assert_eq!(fleet.ok("snapshot create t --to shared")["rows"], 1000);
 }
 

@@ -43,7 +43,10 @@ fn a_table_that_is_being_restored_does_not_pass_for_complete() {
     let restored = during(&client, &restore, || {
         assert_eq!(fleet.ok("table describe u")["restoring"], true);
         for line in ["restore shared --as u", "create u --to shared"] {
-            fleet.refused(&format!("snapshot {line}"), &["being restored", "--replace"]);
+            fleet.refused(
+                &format!("snapshot {line}"),
+                &["being restored", "--replace"],
+            );
         }
         ControlFlow::Continue(())
     });
@@ -76,12 +79,18 @@ fn a_snapshot_that_is_pruned_meanwhile_still_replaces_the_table() {
     train(&client, "t", 0..200, 2);
     fleet.ok("snapshot create t --to shared --name b");
     let restored = during(&client, &restore_a().replace(true), || {
-        assert_eq!(fleet.ok("snapshot prune shared --keep 1")["removed"][0], "a");
+        assert_eq!(
+            fleet.ok("snapshot prune shared --keep 1")["removed"][0],
+            "a"
+        );
         ControlFlow::Continue(())
     });
     restored.unwrap();
     assert!(contents(&client, "t") == at_a);
-    assert_eq!(fleet.ok("snapshot list shared").as_array().unwrap().len(), 1);
+    assert_eq!(
+        fleet.ok("snapshot list shared").as_array().unwrap().len(),
+        1
+    );
 }
 
 #[test]

@@ -135,9 +135,15 @@ fn tables_that_fit_only_one_at_a_time_are_not_emptied() {
         Rows::open(&other, name).assign(&[7], &[2.0; 1024]);
     }
     large.ok("snapshot create a b --to shared");
-    let restore = format!("snapshot restore {} --replace", large.path("shared").display());
+    let restore = format!(
+        "snapshot restore {} --replace",
+        large.path("shared").display()
+    );
     small.refused(&restore, &["its tables would take", " B free"]);
-    assert_eq!(["a", "b"].map(|name| Rows::open(&other, name).lane(7)), [2.0; 2]);
+    assert_eq!(
+        ["a", "b"].map(|name| Rows::open(&other, name).lane(7)),
+        [2.0; 2]
+    );
 }
 
 #[test]

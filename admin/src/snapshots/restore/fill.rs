@@ -189,7 +189,10 @@ impl Filler<'_> {
             }
         });
         let parts = Vec::from_iter(parts.filter(|part| !part.targets.is_empty()));
-        if parts.iter().all(|part| part.node.name() == task.node.name()) {
+        if parts
+            .iter()
+            .all(|part| part.node.name() == task.node.name())
+        {
             return Err(error);
         }
         let repeat = |part| self.run_task(target, (table, generation), part);

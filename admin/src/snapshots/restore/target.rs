@@ -3,8 +3,8 @@
 use std::thread;
 use std::time::Instant;
 
-use mneme_client::{ClientError, CreateOptions};
 use mneme_client::blocking::{Client, Table};
+use mneme_client::{ClientError, CreateOptions};
 use mneme_memory::StringIds;
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
@@ -102,12 +102,19 @@ impl<'a> Target<'a> {
                 None => limits.max_rows = Some(rows),
                 Some(each) => limits.max_bytes = Some(rows.saturating_mul(each)),
             }
-            self.warning = Some(format!("the limit of table '{name}' was raised to its {rows} rows"));
+            self.warning = Some(format!(
+                "the limit of table '{name}' was raised to its {rows} rows"
+            ));
         }
     }
 
     /// Checks that the table which exists can take the rows.
-    fn replace(&mut self, restore: &Restore, client: &Client, found: &TableSummary) -> Result<(), SnapshotError> {
+    fn replace(
+        &mut self,
+        restore: &Restore,
+        client: &Client,
+        found: &TableSummary,
+    ) -> Result<(), SnapshotError> {
         let table = self.replaceable(restore, client, found)?;
         (self.spec.shards, self.copies) = (found.spec.shards, table.map().options.copies());
         self.is_gone = found.state == TableState::Loading
@@ -129,7 +136,14 @@ impl<'a> Target<'a> {
         let (spec, rows) = (TableSpec::clone(&table.spec()), self.stored.rows());
         capacity::within_limits(client, &spec, &[], rows, true)?;
         let what = format!("table '{}'", spec.name);
-        check_cluster(client, &what, (spec, 1), rows, self.is_sealed, self.reused_bytes)
+        check_cluster(
+            client,
+            &what,
+            (spec, 1),
+            rows,
+            self.is_sealed,
+            self.reused_bytes,
+        )
     }
 
     /// Opens an existing table if the restore may replace its rows.
@@ -141,7 +155,10 @@ impl<'a> Target<'a> {
     ) -> Result<Table, SnapshotError> {
         let name = &self.spec.name;
         if !restore.replace {
-            if client.table(name).is_ok_and(|table| table.map().options.restoring) {
+            if client
+                .table(name)
+                .is_ok_and(|table| table.map().options.restoring)
+            {
                 return Err(SnapshotError::half_restored(name));
             }
             let line = format!(
@@ -336,7 +353,8 @@ impl<'a> Target<'a> {
         };
         let one = capacity::table_bytes(&self.spec, rows, self.is_sealed, 1).saturating_add(ids);
         let copies = if self.is_gone { 1 } else { self.copies };
-        one.saturating_sub(self.reused_bytes).saturating_mul(copies.into())
+        one.saturating_sub(self.reused_bytes)
+            .saturating_mul(copies.into())
     }
 }
 
@@ -384,7 +402,10 @@ pub(super) fn check_memory(
     if targets.len() == 1 {
         return Ok(());
     }
-    let asked = targets.iter().map(Target::bytes).fold(0, u64::saturating_add);
+    let asked = targets
+        .iter()
+        .map(Target::bytes)
+        .fold(0, u64::saturating_add);
     // Memory that was just released shows up only with a later heartbeat.
     let until = Instant::now() + MEMORY_FREED_WITHIN;
     let free = loop {

@@ -27,7 +27,9 @@ pub(super) fn of_shards(
             }
         };
         match table.current_source(generation, *shard)? {
-            Source::Sealed(sealed) => sealed.iter().for_each(|(place, row)| add(&mut sum, place, row, &[])),
+            Source::Sealed(sealed) => sealed
+                .iter()
+                .for_each(|(place, row)| add(&mut sum, place, row, &[])),
             Source::Mutable(mutable) => {
                 let (mut cursor, mut region) = (Some(0), None);
                 while let Some(mut from) = cursor {
@@ -37,7 +39,8 @@ pub(super) fn of_shards(
                     if region.replace(current) != Some(current) {
                         (sum, from) = (0, 0);
                     }
-                    let mut each = |place: u64, row: &[u8], state: &[u8]| add(&mut sum, place, row, state);
+                    let mut each =
+                        |place: u64, row: &[u8], state: &[u8]| add(&mut sum, place, row, state);
                     cursor = core.rows().each_from(from, ROWS_PER_COPY, &mut each);
                 }
             }
