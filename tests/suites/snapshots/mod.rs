@@ -91,7 +91,7 @@ const KINDS: [(&str, &str); 3] = [
     ("ints", "--kind hashed --dtype f32 --dim 5 --optimizer adam"),
     (
         "words",
-        "--kind hashed --key-type string --dtype bf16 --dim 3 --master --optimizer adagrad",
+        "--kind hashed --key-type string --dtype bf16 --dim 3 --master f32 --optimizer adagrad",
     ),
     (
         "dense",

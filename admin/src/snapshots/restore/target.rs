@@ -97,14 +97,17 @@ impl<'a> Target<'a> {
     fn raise_limits(&mut self) {
         let rows = self.stored.rows();
         while let Some(max) = self.spec.rows_max().filter(|max| max.rows < rows) {
-            let (limits, name) = (&mut self.spec.limits, &self.spec.name);
-            match max.row_bytes {
-                None => limits.max_rows = Some(rows),
-                Some(each) => limits.max_bytes = Some(rows.saturating_mul(each)),
-            }
+            let name = &self.spec.name;
+            // The refusal names the tighter limit, and the rows in that limit's unit.
+            let Refusal::TableLimit { option, asked, .. } = max.refusal(name, rows, 0, 0) else {
+                break;
+            };
             self.warning = Some(format!(
                 "the limit of table '{name}' was raised to its {rows} rows"
             ));
+            if self.spec.limits.set(&option, &asked.to_string()) != Ok(true) || asked == u64::MAX {
+                break;
+            }
         }
     }
 
