@@ -78,8 +78,8 @@ pub const SHARE_DEVIATIONS: f64 = 4.0;
 /// Digest granularity of a sealed region.
 pub const DIGEST_CHUNK_BYTES: u64 = 64 << 20;
 
-/// The size at which a chunk of a snapshot's rows is full. It stays in the processor's cache while it
-/// is hashed and written.
+/// The size at which a chunk of a snapshot's rows is full. It stays in the processor's cache while
+/// it is hashed and written.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 
 /// Tokens of the longest n-gram of an Engram table: models use three or four.

@@ -33,7 +33,7 @@ use crate::schema::{SchemaError, TableKind, TableSpec};
 pub struct TableOptions {
     /// Whether the catalogue refuses to drop or reset the table, or to replace its rows.
     pub protected: bool,
-    /// Whether a restore has begun to fill the table and has not ended, so that rows may be missing.
+    /// Whether a restore has begun to fill the table and has not ended, so rows may be missing.
     pub restoring: bool,
     /// What initial rows are computed from. A table of release 0.2.0 or older has none; see
     /// [`TableOptions::row_seed_of`].

@@ -23,6 +23,8 @@ use crate::fork::ProcessLocal;
 use crate::link::Link;
 use crate::table::deadline_of;
 
+type OnProgress<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
+
 fn raise(py: Python<'_>, error: &SnapshotError) -> PyErr {
     let line = line(error);
     let class = match (error.root(), error.refusal()) {
@@ -41,8 +43,7 @@ fn raise(py: Python<'_>, error: &SnapshotError) -> PyErr {
 fn call<T: Send>(
     py: Python<'_>,
     link: &Link,
-    work: impl FnOnce(&Client, &mut dyn FnMut(Progress) -> ControlFlow<()>) -> Result<T, SnapshotError>
-    + Send,
+    work: impl FnOnce(&Client, OnProgress<'_>) -> Result<T, SnapshotError> + Send,
 ) -> PyResult<T> {
     let live = link.live(py)?;
     let Some(links) = live.links() else {
@@ -89,11 +90,7 @@ impl Snapshots {
     fn report<T: Serialize + Send>(
         &self,
         py: Python<'_>,
-        work: impl FnOnce(
-            &admin::Snapshots,
-            &mut dyn FnMut(Progress) -> ControlFlow<()>,
-        ) -> Result<T, SnapshotError>
-        + Send,
+        work: impl FnOnce(&admin::Snapshots, OnProgress<'_>) -> Result<T, SnapshotError> + Send,
     ) -> PyResult<String> {
         let report = call(py, self.link.get(), |client, check| {
             let snapshots = admin::Snapshots::open(client, &self.place)?;

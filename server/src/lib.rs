@@ -18,7 +18,7 @@
 //! * `start` puts them together.
 //!
 //! *Who calls it.* `cli` starts nodes ([`Node::start`]); `benches` drives [`shard`] in process. It
-//! imports `proto`, `memory`, `net` and `snapshot`, never `meta`: the catalogue is a peer on a link.
+//! imports `proto`, `memory`, `net` and `snapshot`, never `meta`: the catalogue is a remote peer.
 //!
 //! *What it promises.*
 //!

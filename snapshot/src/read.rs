@@ -53,6 +53,22 @@ pub trait Files {
     }
 }
 
+impl Files for Store {
+    type Error = Error;
+
+    fn place(&self) -> &str {
+        &self.place
+    }
+
+    fn batch_bytes(&self) -> u64 {
+        self.backend.batch_bytes()
+    }
+
+    fn read(&self, file: &StoredFile, offset: u64, bytes: u64) -> Result<Option<Vec<u8>>, Error> {
+        self.read_named(&name_of(file)?, offset, bytes)
+    }
+}
+
 /// One row of a snapshot.
 #[derive(Debug, Clone, Copy)]
 pub struct Row<'a> {

@@ -301,7 +301,7 @@ impl Job {
             .map(drop)
     }
 
-    /// Ends the lanes and removes the files. If that fails, `list` shows the snapshot as unfinished.
+    /// Ends the lanes and removes the files. If that fails, the snapshot stays unfinished.
     fn abandon(&mut self) {
         self.lanes.end();
         let id = self.manifest.id;
@@ -345,8 +345,8 @@ impl PendingSnapshot {
     /// Waits until all files are durable and the snapshot can be restored.
     ///
     /// # Errors
-    /// The place has failed or is too slow, or a shard has changed its primary. There is no snapshot
-    /// then, and earlier ones are untouched.
+    /// The place has failed or is too slow, or a shard has changed its primary. There is no
+    /// snapshot then, and earlier ones are untouched.
     pub fn wait(self) -> Result<Created, SnapshotError> {
         let Shared { outcome, ended, .. } = &*self.shared;
         let outcome = outcome.lock().unwrap_or_else(PoisonError::into_inner);

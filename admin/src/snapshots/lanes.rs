@@ -1,5 +1,5 @@
 //! The lanes of a snapshot. A lane is some shards of one table on one node, whose rows go into one
-//! file. All lanes are written at the same time, because each must save the rows that pushes change.
+//! file. All lanes are written at once, because each must save the rows that pushes change.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

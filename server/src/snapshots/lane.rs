@@ -205,7 +205,7 @@ impl Lane {
         self.finish(Err(Refusal::Snapshot { why: why.into() }));
     }
 
-    /// Returns the lane's outcome or its progress. It waits briefly for a lane that is written here.
+    /// Returns the lane's outcome or its progress. It waits briefly if the lane is written here.
     ///
     /// # Errors
     /// Why the lane has failed.

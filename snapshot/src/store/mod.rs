@@ -13,7 +13,6 @@ use mneme_proto::schema::validate_name;
 use mneme_proto::snapshot::StoredFile;
 
 use crate::Error;
-use crate::read::Files;
 use directory::Directory;
 
 /// The folder of the `.rows` and `.index` files.
@@ -58,8 +57,8 @@ pub(crate) trait Upload: Debug + Send {
 /// A place that holds snapshots.
 #[derive(Debug)]
 pub struct Store {
-    place: String,
-    backend: Box<dyn Backend>,
+    pub(crate) place: String,
+    pub(crate) backend: Box<dyn Backend>,
 }
 
 /// The name of a file within its place.
@@ -152,22 +151,6 @@ impl Store {
 
     pub(crate) fn sync_removals(&self) -> Result<(), Error> {
         self.about("", self.backend.sync_removals())
-    }
-}
-
-impl Files for Store {
-    type Error = Error;
-
-    fn place(&self) -> &str {
-        &self.place
-    }
-
-    fn batch_bytes(&self) -> u64 {
-        self.backend.batch_bytes()
-    }
-
-    fn read(&self, file: &StoredFile, offset: u64, bytes: u64) -> Result<Option<Vec<u8>>, Error> {
-        self.read_named(&name_of(file)?, offset, bytes)
     }
 }
 

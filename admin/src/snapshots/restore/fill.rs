@@ -199,8 +199,8 @@ impl Filler<'_> {
         parts.iter().try_for_each(repeat)
     }
 
-    /// Sends the steps of a task one after the other, so that all copies of a sealed shard get their
-    /// rows in the same order.
+    /// Sends the steps of a task one after the other, so that all copies of a sealed shard get
+    /// their rows in the same order.
     fn send_steps(
         &self,
         target: &Target<'_>,

@@ -134,7 +134,7 @@ impl Restore {
         let snapshot = snapshots.reference(&manifest.name);
         let mut targets = self.targets(client, &manifest)?;
         target::check_memory(client, &snapshot, &targets)?;
-        // No rows are given up for a snapshot that turns out to be damaged, or is deleted meanwhile.
+        // No rows are given up for a snapshot that is damaged, or is deleted meanwhile.
         let losing = targets.iter().filter(|target| target.loses_rows());
         let losing = Vec::from_iter(losing.map(|target| target.stored));
         let _held = (!losing.is_empty()).then(|| snapshots.hold(&manifest.name));

@@ -93,7 +93,7 @@ impl<'a> Target<'a> {
         Ok(target)
     }
 
-    /// Makes room in the limits of a new table: together, nodes admit slightly more rows than those.
+    /// Raises the limits of a new table to its rows. Several nodes may exceed a limit slightly.
     fn raise_limits(&mut self) {
         let rows = self.stored.rows();
         while let Some(max) = self.spec.rows_max().filter(|max| max.rows < rows) {
