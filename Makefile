@@ -102,6 +102,7 @@ else
 	benches/scaling.py --mneme $(TARGET)/dist/mneme $$([ $$EUID = 0 ] || echo --share 0)
 	$(TARGET)/dist/durability
 	$(TARGET)/dist/replicas
+	$(TARGET)/dist/moves
 	benches/snapshots.py --mneme $(TARGET)/dist/mneme
 	@why=$$(tests/vm/guest/fetch --check) || { echo "SKIP rdma: $$why"; exit 0; }; set -x; \
 	tests/vm/guest/boot --rdma --folder . --folder $(TARGET)/dist -- benches/rdma.py --mneme $(TARGET)/dist/mneme

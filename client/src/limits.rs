@@ -321,3 +321,6 @@ pub(crate) const RDMA_ATTACHES_APART: Duration = Duration::from_secs(1);
 pub(crate) const RDMA_HINTS_DEFAULT: usize = 1_500_000;
 
 const _: () = assert!(IO_THREADS_MAX <= mneme_proto::limits::RDMA_SESSION_PAIRS_MAX);
+
+/// How long a scan pauses while a shard with one copy moves to another node.
+pub const SCAN_MOVE_PAUSE: Duration = Duration::from_millis(50);

@@ -284,6 +284,12 @@ pub const MOVES_SMALL_BYTES: u64 = 128 << 20;
 /// How long a node gets no joiner after one has failed on it.
 pub const MOVE_FAILURE_PAUSE: Duration = Duration::from_secs(5);
 
+/// The longest pause before a shard whose copying keeps failing is tried again.
+pub const MOVE_FAILURE_PAUSE_MAX: Duration = Duration::from_mins(5);
+
+/// How long the leader remembers the failed moves of a shard.
+pub const MOVE_FAILURES_KEPT: Duration = Duration::from_hours(6);
+
 /// How long nodes take to report a new load or their counts of rows. Until then a new load keeps
 /// its table from moving, and a new leader does not rebalance.
 pub const REPORTED_WITHIN: Duration = Duration::from_secs(5);

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mneme_client::blocking::Table;
-use mneme_client::{ClientError, KeyType, Plane, PullOptions, Status};
+use mneme_client::{ClientError, KeyType, Plane, PullOptions, Refusal, Status};
 use mneme_files::limits::FILE_CHUNK_BYTES;
 use mneme_files::{Column, Form, Format, KeyColumn, RowKeys, RowWriter};
 use mneme_proto::frame::Missing;
@@ -221,10 +221,20 @@ pub(crate) fn sorted_keys(
     deadline: Option<Duration>,
 ) -> Result<RowKeys, ClientError> {
     let (mut keys, mut ids) = (Vec::new(), Vec::new());
-    for piece in table.scan(deadline)? {
-        let piece = piece?;
-        keys.extend(piece.keys);
-        ids.extend(piece.ids);
+    let (mut scan, mut restarts) = (table.scan(deadline)?, 0..2 * table.spec().shards);
+    loop {
+        match scan.next(u32::MAX) {
+            Ok(Some(piece)) => {
+                keys.extend(piece.keys);
+                ids.extend(piece.ids);
+            }
+            Ok(None) => break,
+            // The shard has moved in the middle.
+            Err(ClientError::Refused(Refusal::Conflict { .. })) if restarts.next().is_some() => {
+                scan.restart_shard();
+            }
+            Err(error) => return Err(error),
+        }
     }
     Ok(match table.spec().key_type {
         KeyType::U64 => sorted_once(keys).into(),

@@ -68,6 +68,12 @@ impl Scan {
         self.inner.missing()
     }
 
+    /// See [`crate::Scan::restart_shard`].
+    pub const fn restart_shard(&mut self) {
+        self.inner.restart_shard();
+        self.failed = false;
+    }
+
     /// See [`crate::Scan::next`].
     ///
     /// # Errors

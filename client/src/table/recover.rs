@@ -205,7 +205,7 @@ impl Table {
     ) -> Result<Vec<(RecoveredShard, CopyRemoval)>, ClientError> {
         let (table, cached, mut found) = (self.id(), self.cached(), Vec::new());
         if !router.is_replicated {
-            return Ok(found);
+            return Ok(Vec::new());
         }
         let request = CatalogueRequest::ListRemovedCopies {
             table: TableRef::Id(table),
@@ -231,17 +231,19 @@ impl Table {
                     why: "its listed copies are lost, and this one was removed before".into(),
                     rows,
                     has_files: true,
-                    entries_lost: Some(copy.committed.0.saturating_sub(index.0)),
+                    // The catalogue knows no position of a table that is only in memory.
+                    entries_lost: (copy.committed.0.checked_sub(index.0))
+                        .filter(|_| copy.committed.0 > 0),
                     checkpoint_damaged: false,
                 };
                 let (epoch, node) = (copy.epoch, route.id);
-                found.push((
-                    RecoveredShard::of(&route, salvaged),
-                    CopyRemoval { shard, epoch, node },
-                ));
+                let removal = CopyRemoval { shard, epoch, node };
+                found.push((index, (RecoveredShard::of(&route, salvaged), removal)));
             }
         }
-        Ok(found)
+        found.sort_by_key(|(index, (copy, _))| (copy.shard, Reverse(*index)));
+        found.dedup_by_key(|(_, (copy, _))| copy.shard);
+        Ok(found.into_iter().map(|(_, copy)| copy).collect())
     }
 
     async fn salvage_on(

@@ -16,7 +16,7 @@ use tracing::Instrument;
 use super::Table;
 use super::missing::MissingShard;
 use crate::error::{ClientError, NodeFault};
-use crate::limits::SCAN_BYTES;
+use crate::limits::{SCAN_BYTES, SCAN_MOVE_PAUSE};
 use crate::maps::nodes::unexpected;
 use crate::paths::frames::control::{ControlFault, control};
 use crate::retry::{Backoff, Retry, Tries, retry_at};
@@ -128,11 +128,17 @@ impl Scan {
         &self.missing
     }
 
+    /// Goes back to the first row of the current shard, so that the scan can go on after
+    /// [`Refusal::Conflict`]. Rows of that shard that were returned before are returned again.
+    pub const fn restart_shard(&mut self) {
+        self.cursor = 0;
+    }
+
     /// Returns the next rows, at most `rows_max` of them, or `None` when the scan is complete.
     ///
     /// # Errors
     /// [`Refusal::GenerationGone`] if the generation was replaced, [`Refusal::Conflict`] if a
-    /// mutable shard was reloaded or has failed over in the middle: scan again;
+    /// mutable hashed shard was reloaded or has moved in the middle: see [`Scan::restart_shard`];
     /// [`ClientError::Unavailable`]. The same step may be tried again after an error.
     pub async fn next(&mut self, rows_max: u32) -> Result<Option<ScanRows>, ClientError> {
         while self.shard < self.end {
@@ -208,13 +214,22 @@ impl Scan {
             let stale = error.refusal().is_some_and(Refusal::wants_new_map);
             let passing = error.refusal().is_none_or(Refusal::is_transient);
             let now = Instant::now();
-            let pause = tries.pause(now, &cluster.budget, rand::random());
+            let mut pause = tries.pause(now, &cluster.budget, rand::random());
+            // A hand-over may outlast the tries.
+            let is_moving = matches!(error.refusal(), Some(Refusal::NotServed { .. }));
+            if pause.is_none() && is_moving && now + SCAN_MOVE_PAUSE < deadline {
+                (tries, pause) = (Tries::new(deadline), Some(SCAN_MOVE_PAUSE));
+            }
             let Some(pause) = pause.filter(|_| stale || passing) else {
                 return Err(error);
             };
             tokio::time::sleep(pause).await;
             if stale {
-                self.follow(cached.refresh(&self.router, by).await?, error)?;
+                let fresh = cached.refresh(&self.router, by).await?;
+                if fresh.generation != self.router.generation {
+                    return Err(error);
+                }
+                self.follow(shard.0, fresh)?;
             }
         }
     }
@@ -235,7 +250,7 @@ impl Scan {
             if fresh.generation != self.router.generation {
                 return Ok(None);
             }
-            self.follow_copy(shard, fresh)?;
+            self.follow(shard, fresh)?;
             let router = self.router.clone();
             let by = backoff.timeout(Instant::now(), deadline);
             let (fault, error) = match router.primary(shard) {
@@ -272,26 +287,16 @@ impl Scan {
         }
     }
 
-    /// Goes on with the current router of a replicated table. Sealed copies have the same slots,
-    /// but a cursor into mutable rows is valid only in the process that gave it.
-    fn follow_copy(&mut self, shard: u32, fresh: Arc<Router>) -> Result<(), Refusal> {
+    /// Goes on with a newer router of the same version. All copies of sealed and of dense rows have
+    /// the same slots, but a cursor into other rows is valid only in the process that gave it.
+    fn follow(&mut self, shard: u32, fresh: Arc<Router>) -> Result<(), Refusal> {
         let has_moved = process(&fresh, shard) != process(&self.router, shard);
-        if has_moved && self.cursor != 0 && !fresh.reads_any_copy() {
+        let has_same_slots = fresh.state == TableState::Sealed || fresh.spec.dense_layout().is_some();
+        if has_moved && self.cursor != 0 && !has_same_slots {
             return Err(Refusal::Conflict {
                 what: format!("the scan of shard {shard} of '{}'", fresh.spec.name),
-                why: "its primary has changed: scan again".into(),
+                why: "its rows have moved, or their node has restarted: begin again".into(),
             });
-        }
-        self.router = fresh;
-        Ok(())
-    }
-
-    /// Goes on with a newer map, if the contents are still the ones that the scan began with.
-    fn follow(&mut self, fresh: Arc<Router>, error: ClientError) -> Result<(), ClientError> {
-        let same = fresh.generation == self.router.generation
-            && (fresh.state == TableState::Sealed || self.cursor == 0);
-        if !same {
-            return Err(error); // the cursor is not valid in a reloaded mutable shard
         }
         self.router = fresh;
         Ok(())

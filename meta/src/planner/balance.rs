@@ -42,9 +42,7 @@ impl<'a> Planner<'a> {
             let Some(from) = held.keys().copied().max_by(by_load) else {
                 break;
             };
-            let shards = held.entry(from).or_default();
-            shards.retain(|shard| !moved.contains(&shard.id()));
-            match self.best_move(from, shards, mean) {
+            match self.best_move(from, (&held[&from], &moved), mean) {
                 Some((shard, to)) => {
                     moved.insert(shard.id());
                     let plan = shard.moving(MoveCause::Rebalance, from, Some(to));
@@ -60,11 +58,12 @@ impl<'a> Planner<'a> {
         self.nodes.0[&node].load()
     }
 
-    /// The largest of `shards` whose move to the emptiest possible node is worth its cost.
+    /// The largest of `shards` that has not `moved`, and whose move to the emptiest possible node
+    /// is worth its cost.
     fn best_move(
         &self,
         from: NodeId,
-        shards: &[Shard<'a>],
+        (shards, moved): (&[Shard<'a>], &BTreeSet<ShardId>),
         mean: f64,
     ) -> Option<(Shard<'a>, NodeId)> {
         let (full, smallest) = (&self.nodes.0[&from], shards.last()?.bytes);
@@ -84,8 +83,12 @@ impl<'a> Planner<'a> {
                 let beside = |node| self.nodes.beside(shard, node, Some(from));
                 beside(to) <= beside(from)
             };
-            let fits =
-                |s: &&Shard<'a>| helps(s.bytes, empty) && empty.takes(**s) && keeps_domains(**s);
+            let fits = |s: &&Shard<'a>| {
+                helps(s.bytes, empty)
+                    && !moved.contains(&s.id())
+                    && empty.takes(**s)
+                    && keeps_domains(**s)
+            };
             Some((*shards.iter().find(fits)?, to))
         })
     }

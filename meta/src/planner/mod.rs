@@ -37,8 +37,10 @@ pub struct NodeFacts {
     pub is_responsive: bool,
     /// Its memory.
     pub pools: Vec<PoolReport>,
-    /// Why it takes no new copy at present.
+    /// What is wrong with its disk.
     pub fault: Option<String>,
+    /// Whether a joiner has just failed on it.
+    pub has_failed_joiner: bool,
 }
 
 /// What the leader knows beside the catalogue's state.
@@ -50,6 +52,8 @@ pub struct Observed {
     pub table_bytes: BTreeMap<TableId, u64>,
     /// The tables with a version that is being loaded or is staged.
     pub loading: BTreeSet<TableId>,
+    /// The shards that are not copied for a while because that keeps failing, with the last reason.
+    pub failing: BTreeMap<ShardId, String>,
 }
 
 /// A move that is running or is wanted.
@@ -170,7 +174,10 @@ pub fn plan(state: &State, observed: &Observed, rebalances: bool) -> Vec<Task> {
 }
 
 impl<'a> Planner<'a> {
-    fn add(&mut self, shard: Shard<'a>, plan: MovePlan, state: TaskState) {
+    fn add(&mut self, shard: Shard<'a>, plan: MovePlan, mut state: TaskState) {
+        if state == TaskState::Ready {
+            state = self.risk(shard, plan).map_or(state, TaskState::Waits);
+        }
         if matches!(state, TaskState::Running | TaskState::Ready) {
             self.nodes.account(shard, plan);
         }
@@ -188,6 +195,20 @@ impl<'a> Planner<'a> {
             live: shard.live(self.state).count(),
             state,
         });
+    }
+
+    /// Why a move that is possible would probably do harm or fail.
+    fn risk(&self, shard: Shard<'a>, plan: MovePlan) -> Option<String> {
+        if let Some(why) = plan.joiner.and(self.observed.failing.get(&shard.id())) {
+            return Some(format!("its copying keeps failing: {why}"));
+        }
+        // A primary stops serving if it cannot record that a backup has left.
+        let leaver = plan.leaver.filter(|_| plan.cause != MoveCause::Repair)?;
+        let primary = shard.set.primary().filter(|copy| copy.node != leaver)?;
+        let node = self.nodes.0.get(&primary.node)?;
+        let fault = node.facts.fault.as_ref()?;
+        let name = &node.record.entry.name;
+        (shard.table.takes_pushes()).then(|| format!("its primary is on node '{name}': {fault}"))
     }
 
     /// Why no copy of the shard can be sent at present.

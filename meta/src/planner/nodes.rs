@@ -44,6 +44,7 @@ impl Node<'_> {
         let has_room = |free| free >= shard.bytes + shard.bytes / 10;
         self.is_open()
             && self.facts.fault.is_none()
+            && !self.facts.has_failed_joiner
             && !self.holds(shard)
             && self.free(shard).is_some_and(has_room)
     }
@@ -161,6 +162,11 @@ impl<'a> Nodes<'a> {
         let fault = |n: &Node<'_>| Some((n.record.entry.name.clone(), n.facts.fault.clone()?));
         if let Some((name, fault)) = others().find_map(fault) {
             return format!("node '{name}' takes no copy: {fault}");
+        }
+        // The reason is not given, because it may be about another tenant's table (I-13).
+        if let Some(node) = others().find(|node| node.facts.has_failed_joiner) {
+            let name = &node.record.entry.name;
+            return format!("a copy to node '{name}' has just failed: see the catalogue's log");
         }
         let (tier, needed) = (shard.table.spec.tier, bytes(shard.bytes));
         match (others().next(), others().find_map(|node| node.free(shard))) {

@@ -125,11 +125,13 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         Ask::Hello
         | Ask::ListTables
         | Ask::ListCopies
-        | Ask::ListMoves { .. }
+        | Ask::ListMoves {
+            with_rebalance: false,
+        }
         | Ask::Watch { .. }
         | Ask::Status => Rule::Anyone,
         Ask::ListRepositories => Rule::Anyone,
-        Ask::ChangeRepository(_) => Rule::Admins,
+        Ask::ChangeRepository(_) | Ask::ListMoves { .. } => Rule::Admins,
         Ask::Register(registration) => Rule::NodeNamed(&registration.name),
         Ask::Remember(records) => Rule::NodeNamed(&records.entry.name),
         Ask::Heartbeat { node, .. }

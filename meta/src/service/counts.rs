@@ -22,6 +22,11 @@ impl Counts {
         self.0.insert(node, counts);
     }
 
+    /// Whether the node has sent counts to this leader.
+    pub(super) fn has_heard(&self, node: NodeId) -> bool {
+        self.0.contains_key(&node)
+    }
+
     /// Summaries of the tables for which `shown` returns true, ordered by id.
     pub(super) fn summaries(
         &self,

@@ -65,7 +65,7 @@ impl Member {
                 table,
                 moves,
             } => {
-                self.note_failures(table, &moves);
+                self.note_outcomes(table, &moves);
                 let by = (node, incarnation);
                 Command::FinishMoves { by, table, moves }
             }
@@ -85,16 +85,21 @@ impl Member {
         done(outcome)
     }
 
-    fn note_failures(&self, table: TableId, moves: &[FinishedMove]) {
+    fn note_outcomes(&self, table: TableId, moves: &[FinishedMove]) {
         let (mut leases, now) = self.leases();
         for FinishedMove { shard, epoch, end } in moves {
             let joiner = self.view.read(|state| {
                 let running = state.table(&TableRef::Id(table)).ok()?.move_of(*shard)?;
                 running.plan.joiner.filter(|_| running.epoch == *epoch)
             });
-            if let (MoveEnd::Failed(why), Some(node)) = (end, joiner) {
-                tracing::warn!(%table, %shard, %node, %why, "a copy was not made");
-                leases.moves.note_failure(node, why, now);
+            let shard = *shard;
+            match (end, joiner) {
+                (_, None) => {}
+                (MoveEnd::Failed(why), Some(node)) => {
+                    tracing::warn!(%table, %shard, %node, %why, "a copy was not made");
+                    (leases.moves).note_failure(ShardId { table, shard }, node, why, now);
+                }
+                _ => leases.moves.note_success(ShardId { table, shard }),
             }
         }
     }
@@ -115,25 +120,24 @@ impl Member {
     }
 
     fn moves_status(&self, peer: &Principal, with_rebalance: bool) -> CatalogueResponse {
-        let (observed, progress, members) = (self.observe(), self.progress(), self.members());
-        CatalogueResponse::Maintenance(self.view.read(|state| {
-            let (upkeep, mut status) = (state.upkeep(), MaintenanceStatus::default());
-            let tasks = planner::plan(state, &observed, with_rebalance || upkeep.is_rebalancing);
-            status.moves = groups(state, peer, tasks, &progress);
-            status.copied_bytes_per_s = progress.bytes_per_s;
-            (status.settings, status.version) = (upkeep.settings, upkeep.version);
-            status.is_rebalancing = upkeep.is_rebalancing;
-            for node in state.nodes() {
-                let name = &node.entry.name;
-                status
-                    .draining
-                    .extend(node.is_draining.then(|| name.clone()));
-                status.nodes.push((name.clone(), node.versions.clone()));
-            }
-            let member = |(id, _): &(u64, String)| (*id, upkeep.member(*id));
-            status.members = members.iter().map(member).collect();
+        let ((state, observed), progress, members) =
+            (self.observe(), self.progress(), self.members());
+        let (upkeep, mut status) = (state.upkeep(), MaintenanceStatus::default());
+        let tasks = planner::plan(&state, &observed, with_rebalance || upkeep.is_rebalancing);
+        status.moves = groups(&state, peer, tasks, &progress);
+        status.copied_bytes_per_s = progress.bytes_per_s;
+        (status.settings, status.version) = (upkeep.settings, upkeep.version);
+        status.is_rebalancing = upkeep.is_rebalancing;
+        for node in state.nodes() {
+            let name = &node.entry.name;
             status
-        }))
+                .draining
+                .extend(node.is_draining.then(|| name.clone()));
+            status.nodes.push((name.clone(), node.versions.clone()));
+        }
+        let member = |(id, _): &(u64, String)| (*id, upkeep.member(*id));
+        status.members = members.iter().map(member).collect();
+        CatalogueResponse::Maintenance(status)
     }
 
     /// Tells the catalogue this member's versions, and again after a rebuild. It never returns.

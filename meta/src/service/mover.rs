@@ -5,14 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use mneme_proto::ids::{NodeId, Revision, TableGeneration, TableId};
+use mneme_proto::ids::{NodeId, Revision, ShardId, TableGeneration, TableId};
 use mneme_proto::maintenance::{Maintenance, MoveCause};
 use mneme_proto::moves::Activity;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use crate::limits::{
-    FAILURE_BYTES_MAX, MOVE_FAILURE_PAUSE, MOVES_INTERVAL, MOVES_INTERVAL_MIN, REPORTED_WITHIN,
+    FAILURE_BYTES_MAX, MOVE_FAILURE_PAUSE, MOVE_FAILURE_PAUSE_MAX, MOVE_FAILURES_KEPT,
+    MOVES_INTERVAL, MOVES_INTERVAL_MIN, REPORTED_WITHIN,
 };
 use crate::planner::{self, NodeFacts, Observed, Task, TaskState};
 use crate::service::leases::Leases;
@@ -26,17 +27,46 @@ use crate::state::record::{NodeRecord, TableRecord};
 pub(super) struct MoveReports {
     /// What each node last said that it is busy with.
     pub(super) activity: BTreeMap<NodeId, Activity>,
-    /// When a joiner last failed on each node, and why.
-    failures: BTreeMap<NodeId, (Duration, String)>,
+    /// When a joiner last failed on each node.
+    failed_nodes: BTreeMap<NodeId, Duration>,
+    /// The shards whose last moves have failed.
+    failed_shards: BTreeMap<ShardId, Failures>,
     /// The newest load of each table with open loads, and when the leader first saw it.
     loads: BTreeMap<TableId, (TableGeneration, Duration)>,
 }
 
+/// The failed moves of one shard since its last successful one.
+#[derive(Debug, Default)]
+struct Failures {
+    count: u32,
+    /// When the shard may be copied again.
+    until: Duration,
+    why: String,
+}
+
 impl MoveReports {
-    /// Keeps joiners off a node for a while.
-    pub(super) fn note_failure(&mut self, node: NodeId, why: &str, now: Duration) {
-        let why = why.chars().take(FAILURE_BYTES_MAX).collect();
-        self.failures.insert(node, (now, why));
+    /// Keeps joiners off `node` for a while. From its third failure on the shard waits too, twice
+    /// as long each time, because its source may be at fault.
+    pub(super) fn note_failure(&mut self, shard: ShardId, node: NodeId, why: &str, now: Duration) {
+        self.failed_nodes.insert(node, now);
+        let failures = self.failed_shards.entry(shard).or_default();
+        failures.count += 1;
+        let doublings = failures.count.checked_sub(3);
+        let pause = doublings.map(|n| MOVE_FAILURE_PAUSE * (2 << n.min(16)));
+        failures.until = now + pause.unwrap_or_default().min(MOVE_FAILURE_PAUSE_MAX);
+        failures.why = why.chars().take(FAILURE_BYTES_MAX).collect();
+    }
+
+    pub(super) fn note_success(&mut self, shard: ShardId) {
+        self.failed_shards.remove(&shard);
+    }
+
+    fn failing(&mut self, now: Duration) -> BTreeMap<ShardId, String> {
+        // A copy may take hours before it fails again.
+        let shards = &mut self.failed_shards;
+        shards.retain(|_, failures| now < failures.until + MOVE_FAILURES_KEPT);
+        let paused = shards.iter().filter(|(_, failures)| now < failures.until);
+        paused.map(|(shard, f)| (*shard, f.why.clone())).collect()
     }
 
     /// The tables with a load that somebody still works on, or that is staged. The load of a client
@@ -63,17 +93,16 @@ impl MoveReports {
 impl Leases {
     /// What the planner needs to know beside the state.
     pub fn observe(&mut self, state: &State, now: Duration) -> Observed {
-        let loading = self.moves.loading(state, now);
+        let (loading, failing) = (self.moves.loading(state, now), self.moves.failing(now));
         let facts = |node: &NodeRecord| {
             let id = node.entry.node;
-            let failure = self.moves.failures.get(&id);
-            let failure = failure.filter(|(at, _)| now < *at + MOVE_FAILURE_PAUSE);
-            let fault = self.fault(id).or(failure.map(|(_, why)| why.as_str()));
+            let failed_at = self.moves.failed_nodes.get(&id);
             let facts = NodeFacts {
                 silent: self.silent(id, now),
                 is_responsive: self.is_responsive(id, node.entry.incarnation, now),
                 pools: self.pools(node).to_vec(),
-                fault: fault.map(Into::into),
+                fault: self.fault(id).map(Into::into),
+                has_failed_joiner: failed_at.is_some_and(|at| now < *at + MOVE_FAILURE_PAUSE),
             };
             (id, facts)
         };
@@ -89,6 +118,7 @@ impl Leases {
             nodes: state.nodes().map(facts).collect(),
             table_bytes: state.tables().map(|t| (t.id, bytes(t))).collect(),
             loading,
+            failing,
         }
     }
 }
@@ -117,10 +147,13 @@ pub(super) fn move_copies(member: Weak<Member>, woken: Arc<Notify>) {
 }
 
 impl Member {
-    /// Observes the nodes. The leases are not locked while a plan is made, which may take long.
-    pub(super) fn observe(&self) -> Observed {
+    /// What a plan is made from. The state is a copy that shares the tables' records, so that
+    /// nothing is locked during a plan, which may take long.
+    pub(super) fn observe(&self) -> (State, Observed) {
+        let state = self.view.read(State::placement);
         let (mut leases, now) = self.leases();
-        self.view.read(|state| leases.observe(state, now))
+        let observed = leases.observe(&state, now);
+        (state, observed)
     }
 
     /// Cancels and begins moves. Returns whether there is nothing to do.
@@ -130,25 +163,31 @@ impl Member {
         if !obsolete.is_empty() {
             self.write(Command::CancelMoves(obsolete)).await?;
         }
-        let observed = self.observe();
-        let (mut tasks, is_rebalancing) = self.view.read(|state| {
-            let rebalances = state.upkeep().is_rebalancing;
-            (planner::plan(state, &observed, rebalances), rebalances)
-        });
+        let (state, observed) = self.observe();
+        let is_rebalancing = state.upkeep().is_rebalancing;
+        let mut tasks = planner::plan(&state, &observed, is_rebalancing);
         let is_idle = tasks.is_empty() && !is_rebalancing;
+        // A new leader knows the sizes of mutable shards once their nodes have sent counts.
         let knows_sizes = {
             let (leases, now) = self.leases();
-            leases.led_for(now) >= REPORTED_WITHIN
+            let knows_all = leases.led_for(now) >= REPORTED_WITHIN;
+            let is_known = |task: &Task| {
+                let source = task.plan.joiner.and(task.source);
+                let is_counted = source.is_none_or(|node| leases.counts.has_heard(node));
+                is_counted && task.plan.cause != MoveCause::Rebalance
+            };
+            tasks.retain(|task| knows_all || task.state == TaskState::Running || is_known(task));
+            knows_all
         };
-        let is_rebalance = |task: &Task| task.plan.cause == MoveCause::Rebalance;
-        // A shard is left out of a plan while it moves or waits, and may be the next to go.
-        let is_busy = |task: &Task| !matches!(task.state, TaskState::Waits(_));
-        let is_heard = |node: &NodeFacts| node.is_responsive || node.silent > REPORTED_WITHIN;
-        if !knows_sizes {
-            tasks.retain(|task| !is_rebalance(task) || task.state == TaskState::Running);
-        } else if is_rebalancing
+        // A shard is left out of a plan while it moves, and may be the next to go.
+        let is_busy = |task: &Task| matches!(task.state, TaskState::Running | TaskState::Ready);
+        let is_settled = |node: &NodeFacts| {
+            (node.is_responsive || node.silent > REPORTED_WITHIN) && !node.has_failed_joiner
+        };
+        if is_rebalancing
+            && knows_sizes
             && !tasks.iter().any(is_busy)
-            && observed.nodes.values().all(is_heard)
+            && observed.nodes.values().all(is_settled)
         {
             let (change, members) = (Maintenance::Rebalance { runs: false }, Vec::new());
             self.write(Command::Maintain { change, members }).await?;

@@ -107,6 +107,17 @@ impl State {
         self.decide(command).unwrap_or_else(Outcome::Refused)
     }
 
+    /// A cheap copy with only the nodes, the tables and the settings, for planning.
+    #[must_use]
+    pub fn placement(&self) -> Self {
+        Self {
+            nodes: self.nodes.clone(),
+            tables: self.tables.clone(),
+            upkeep: self.upkeep.clone(),
+            ..Self::default()
+        }
+    }
+
     #[expect(clippy::too_many_lines, reason = "one arm for each command")]
     fn decide(&mut self, command: Command) -> Result<Outcome, Refusal> {
         match command {

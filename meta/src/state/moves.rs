@@ -179,7 +179,10 @@ impl State {
         };
         if table.loading || plan.joiner.is_none() && plan.successor.is_none() {
             let copy = CopyId(next.epoch.0);
-            let empty = |node| ReplicaRecord::new(node, incarnation, copy);
+            let empty = |node| ReplicaRecord {
+                loads_missed: table.allocated,
+                ..ReplicaRecord::new(node, incarnation, copy)
+            };
             return Some((self.moved(table, next, plan, plan.joiner.map(empty))?, None));
         }
         let running = ShardMove {

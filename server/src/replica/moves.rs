@@ -6,12 +6,14 @@
 //! has asked the catalogue to end the move. From then on it changes nothing before it sees a later
 //! epoch, because it cannot know whether the request took effect (I-1, I-3).
 
+use std::time::Duration;
+
 use mneme_proto::ids::{Epoch, LogIndex, NodeId};
 use mneme_proto::moves::MoveEnd;
 
 use super::progress::Progress;
 use super::{CopyPart, LogStore, Replica, Role, Stage, Verdict};
-use crate::limits::{HAND_OVER_WAIT, JOINER_SILENCE};
+use crate::limits::{BACKUP_SILENCE, HAND_OVER_WAIT, JOINER_SILENCE};
 use crate::shard::Shard;
 use crate::shard::rows::Rows;
 use crate::shard::work::Work;
@@ -39,7 +41,7 @@ enum Phase {
     /// The joiner counts. The entries up to this one were ordered without it, and may claim on disk
     /// to need no other copy.
     Copying(LogIndex),
-    /// The primary has stopped, and waits for its last entries until this time.
+    /// The primary has stopped at this time, and waits for its last entries.
     Stopping(u64),
     /// The catalogue is being asked to end the move.
     Ended(MoveEnd),
@@ -176,18 +178,26 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         }
         self.commit(&mut Work::default());
         let (is_serving, is_quiet) = (self.is_serving(), self.is_quiet());
+        let is_absent = (self.backups.iter()).any(|b| b.is_joiner && b.absence.is_some());
         let moving = self.moving.as_mut()?;
         let is_copied = match moving.phase {
             Phase::Probing => moving.joiner.is_none(),
             Phase::Copying(held) => moving.stage == Stage::Complete && held <= self.shard.last(),
-            Phase::Stopping(until_ms) if is_quiet || now_ms >= until_ms => {
-                moving.phase = Phase::Ended(MoveEnd::Ready);
+            Phase::Stopping(since_ms) => {
+                let waited = Duration::from_millis(now_ms.saturating_sub(since_ms));
+                // The successor may become the only copy, so it must not be one that has failed.
+                let has_answered = moving.joiner.is_none() || moving.heard_ms > since_ms;
+                if !is_absent && (is_quiet || has_answered && waited >= HAND_OVER_WAIT) {
+                    moving.phase = Phase::Ended(MoveEnd::Ready);
+                } else if waited >= BACKUP_SILENCE {
+                    moving.phase = Phase::Ended(MoveEnd::Failed("it does not answer".into()));
+                }
                 false
             }
-            Phase::Stopping(_) | Phase::Ended(_) => false,
+            Phase::Ended(_) => false,
         };
         if is_copied && is_serving && moving.hands_over {
-            moving.phase = Phase::Stopping(now_ms + HAND_OVER_WAIT.as_millis() as u64);
+            moving.phase = Phase::Stopping(now_ms);
             self.stop_serving();
             return self.advance_move(now_ms);
         } else if is_copied && is_serving {

@@ -150,7 +150,9 @@ fn rows_move_to_new_regions_under_load() {
     let keys = Vec::from_iter(0..workload::KEYS);
     let before = Rows::open(&fleet.client(), "t").pull(&keys);
     fleet.nodes.iter_mut().for_each(|node| node.kill());
-    (0..2).for_each(|node| drop(fleet.start_again(node)));
+    for node in 0..2 {
+        fleet.start_again(node);
+    }
     assert_eq!(
         workload::pull(&Rows::open(&fleet.client(), "t"), &keys),
         before

@@ -91,7 +91,9 @@ fn all_nodes_stop_at_once_and_keep_their_copies() {
             began.elapsed()
         );
         fleet.meta.resume();
-        (0..3).for_each(|node| drop(fleet.start_again(node)));
+        for node in 0..3 {
+            fleet.start_again(node);
+        }
         assert_eq!(workload::pull(&rows, &keys), [1.0; 100]);
         assert_eq!(equal_copies(&fleet, "t"), (2, 2));
         assert!(!fleet.meta.stderr().contains("moves of copies"));

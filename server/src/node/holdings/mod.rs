@@ -54,6 +54,8 @@ pub(crate) struct Holdings {
     /// Locked while the file of a replaced shard is written. It holds the tables whose last such
     /// write failed, with the reason.
     writing_replaced: tokio::sync::Mutex<FxHashMap<TableId, String>>,
+    /// Locked while a removed copy is put away, so that others wait without their tables' locks.
+    putting_away: tokio::sync::Mutex<()>,
     /// Whether all tables' maps were followed once.
     pub(super) followed: watch::Sender<bool>,
     /// Tables whose record a full disk has kept from being written.
@@ -91,6 +93,7 @@ impl Holdings {
             recovering,
             lookups: Lookups::default(),
             writing_replaced: tokio::sync::Mutex::default(),
+            putting_away: tokio::sync::Mutex::default(),
             followed: watch::Sender::new(false),
             unwritten: Mutex::default(),
         })

@@ -8,10 +8,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use mneme_memory::Pool;
+use mneme_memory::plan::mutable_stride;
+use mneme_memory::{MutableWriter, Pool};
 use mneme_proto::ids::{Generation, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::TierChoice;
 use mneme_proto::moves::is_outdated;
+use mneme_proto::readable::bytes;
 use mneme_proto::refusal::Refusal;
 use tokio::task::block_in_place;
 use tokio::time::{sleep, sleep_until, timeout};
@@ -25,6 +27,20 @@ use crate::shard::refusal_of;
 use crate::shard::work::Work;
 use crate::sharing::Dropped;
 use crate::tables::{MutableShard, Table};
+
+/// Checks that the pool of a new store has room for `rows`. A hashed store would otherwise grow
+/// until it takes the memory that pushes need.
+fn check_room(table: &Table, store: &MutableWriter, rows: u64) -> Result<(), Refusal> {
+    let row_bytes = mutable_stride(table.spec.row_bytes()) + u64::from(table.spec.state_bytes());
+    // A quarter more, for the index and for rows that arrive meanwhile.
+    let (needed, free) = (rows * row_bytes / 4 * 5, store.pool().free_bytes());
+    if table.rules.dense.is_some() || needed <= free + store.bytes() {
+        return Ok(());
+    }
+    let (needed, free) = (bytes(needed), bytes(free));
+    let why = format!("a second copy of a shard needs {needed}, and {free} are free: add memory");
+    Err(Refusal::Unavailable { why })
+}
 
 impl Holdings {
     /// Relocates the shards that need it, until the future is dropped.
@@ -72,10 +88,9 @@ impl Holdings {
             if mutable.is_none() && sealed.is_none() {
                 break;
             }
-            let table = {
-                let served = table;
-                without_rows(&served)
-            };
+            let served = table;
+            let table = without_rows(&served);
+            drop(served);
             // The memory of the last shard may be needed for this one.
             self.storage
                 .wait_for_memory(&table, self.largest_shard(id))
@@ -128,6 +143,7 @@ impl Holdings {
             .by_record(&pools);
         let store = block_in_place(|| maker.mutable_store(index, &mut numbers));
         let store = store.map_err(|error| refusal_of(&error))?;
+        check_room(table, &store, shard.reader.rows())?;
         shard.core().unlogged().begin_relocation(store);
 
         let progress = self
@@ -139,12 +155,12 @@ impl Holdings {
             if !self.is_still_wanted(table, index, shard) {
                 return Ok(());
             }
-            let (began, bytes) = (Instant::now(), pacer.piece_bytes());
+            let (began, piece_bytes) = (Instant::now(), pacer.piece_bytes());
             cursor = block_in_place(|| {
                 shard
                     .core()
                     .unlogged()
-                    .relocate_rows(from, bytes, &mut work)
+                    .relocate_rows(from, piece_bytes, &mut work)
             })?;
             copied += work.entry.effects.len() as u64;
             progress.set(copied, shard.reader.rows());
@@ -199,6 +215,9 @@ impl Holdings {
         };
         let rows = core.unlogged().end_relocation()?;
         let (moved, old) = shard.exchange_rows(&mut core, rows, &served.rules, index);
+        // A READ does not see the region's header, so it must fail before the next push (I-4).
+        let region = shard.reader.header().region;
+        block_in_place(|| self.storage.sharing.rdma().deregister(id, region));
         drop(core);
         let (moved, mut table) = (Arc::new(moved), Table::clone(&served));
         held.mutable.insert(index, Arc::clone(&moved));

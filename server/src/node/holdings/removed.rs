@@ -21,7 +21,8 @@ impl Holdings {
         let Some(cell) = self.known_cell(table) else {
             return;
         };
-        loop {
+        while !cell.lock().await.removed.is_empty() {
+            let _alone = self.putting_away.lock().await;
             let held = cell.lock().await;
             let Some((&index, shard)) = held.removed.first_key_value() else {
                 return;

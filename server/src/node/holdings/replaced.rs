@@ -124,6 +124,11 @@ impl Holdings {
         block_in_place(|| self.storage.delete_replaced(table, held))
     }
 
+    /// Why the last write of a replaced shard of the table failed, unless one is under way.
+    pub(super) fn write_failure(&self, table: TableId) -> Option<String> {
+        self.writing_replaced.try_lock().ok()?.get(&table).cloned()
+    }
+
     /// Answers `NodeRequest::Replaced`.
     pub(crate) async fn describe_replaced(&self, table: TableId) -> Result<NodeResponse, Refusal> {
         let table = self.refresh(table).await?;
@@ -134,11 +139,7 @@ impl Holdings {
             .filter(|(_, place)| place.mine)
             .map(|(index, place)| (index, state_of(&held, index, place.began)));
         let mut shards: Vec<_> = shards.collect();
-        let failure = self
-            .writing_replaced
-            .try_lock()
-            .ok()
-            .and_then(|failures| failures.get(&table.id).cloned());
+        let failure = self.write_failure(table.id);
         let is_written = !shards
             .iter()
             .any(|(_, state)| *state == ReplacedShard::Writing);

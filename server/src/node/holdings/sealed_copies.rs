@@ -115,7 +115,7 @@ impl Holdings {
         let table = table.ok_or(Refusal::NotServed { shard })?;
         let Some((file, offset)) = read else {
             return Ok(vec![codec::encode_bytes(
-                &self.list_files(&table, shard).await,
+                &self.list_files(&table, shard).await?,
             )]);
         };
         let (path, mut bytes) = (self.path_of(id, shard, file), Vec::new());
@@ -133,7 +133,7 @@ impl Holdings {
         ])
     }
 
-    async fn list_files(&self, table: &Table, shard: ShardIndex) -> FileList {
+    async fn list_files(&self, table: &Table, shard: ShardIndex) -> Result<FileList, Refusal> {
         let cell = self.table_cell(table.id);
         let (held, mut list) = (cell.lock().await, FileList::default());
         let loaded = |generation| {
@@ -155,6 +155,14 @@ impl Holdings {
             let state = state_of(&held, shard, began);
             list.has_mutable = matches!(state, ReplacedShard::Kept(_));
             list.is_writing = state == ReplacedShard::Writing;
+            if let Some(why) = self.write_failure(table.id).filter(|_| list.is_writing) {
+                let why = format!(
+                    "the mutable rows that a rollback needs cannot be written: {why}; `mneme table \
+                     release {} --mutable` gives them up",
+                    table.spec.name
+                );
+                return Err(Refusal::Unavailable { why });
+            }
             let rows = held.replaced_file(shard, began).map(|file| file.rows);
             files.extend(rows.map(|rows| ShardFile::Replaced { began, rows }));
         }
@@ -164,7 +172,7 @@ impl Holdings {
             list.files
                 .push((file, bytes.map_or(1, |found| found.len())));
         }
-        list
+        Ok(list)
     }
 
     /// Copies a sealed shard from the first source that has it intact.
@@ -224,7 +232,10 @@ impl Holdings {
                 list => break list,
             }
         };
-        let is_published = |(file, _): &(ShardFile, u64)| matches!(file, ShardFile::Version { generation, .. } if *generation == table.generation);
+        let is_published = |(file, _): &(ShardFile, u64)| match file {
+            ShardFile::Version { generation, .. } => *generation == table.generation,
+            ShardFile::Replaced { .. } => false,
+        };
         if !list.files.iter().any(is_published) {
             let why = format!("node '{}' has not loaded the shard", source.name);
             return Err(Refusal::Unavailable { why });

@@ -133,7 +133,9 @@ impl Sender {
             }
             self.is_sending.store(true, Ordering::Relaxed);
             self.owed.notify_one();
-            let own_pause = pacer.send(message.copied_bytes, began);
+            let own_pause = pacer
+                .send(message.copied_bytes, began)
+                .min(JOINER_SILENCE / 3);
             let confirmed = self.exchange(message.bytes.into()).await;
             self.is_sending.store(false, Ordering::Relaxed);
             if piece_bytes.is_some() {

@@ -8,6 +8,7 @@ use mneme_proto::ids::{Epoch, ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
 
 use super::{HeldTable, Storage};
+use crate::log::LogError;
 use crate::node::directory::ReplacedFile;
 use crate::node::error::internal;
 use crate::sharing::Dropped;
@@ -58,8 +59,12 @@ impl Storage {
             None => {}
         }
         // A journal without a shard in memory gets no checkpoint, and would pin the whole log.
-        let is_recovering = matches!(held.outages.get(&index), Some(Outage::Recovering));
-        let kept_journal = kept.filter(|_| is_recovering || held.removed.contains_key(&index));
+        // It stays only if its rows can still be read.
+        let is_intact = held.outages.get(&index).is_some_and(|outage| match outage {
+            Outage::Recovering => true,
+            Outage::Failed(error) => matches!(**error, LogError::Memory(_)),
+        });
+        let kept_journal = kept.filter(|_| is_intact || held.removed.contains_key(&index));
         let began = held.records.get(&index).map(|record| record.began);
         if began.is_some() && ![kept_journal, joiner].contains(&began) {
             self.drop_record(held, index);
