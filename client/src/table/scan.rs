@@ -291,7 +291,8 @@ impl Scan {
     /// the same slots, but a cursor into other rows is valid only in the process that gave it.
     fn follow(&mut self, shard: u32, fresh: Arc<Router>) -> Result<(), Refusal> {
         let has_moved = process(&fresh, shard) != process(&self.router, shard);
-        let has_same_slots = fresh.state == TableState::Sealed || fresh.spec.dense_layout().is_some();
+        let has_same_slots =
+            fresh.state == TableState::Sealed || fresh.spec.dense_layout().is_some();
         if has_moved && self.cursor != 0 && !has_same_slots {
             return Err(Refusal::Conflict {
                 what: format!("the scan of shard {shard} of '{}'", fresh.spec.name),

@@ -242,6 +242,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// [`Replica::lead`] is given a set without it.
     pub fn look(&mut self, node: NodeId, now_ms: u64, is_awaited: bool) -> Option<Removal> {
         let (is_owed, is_starting) = (self.is_owed_by(node), self.is_starting);
+        // A move cannot end while entries wait, so it counts as a request.
+        let is_awaited = is_awaited || self.is_moving();
         let backup = self.backup_mut(node)?;
         match is_owed {
             true => backup.look(now_ms, is_awaited, is_starting),

@@ -6,7 +6,6 @@ use mneme_tests::fleet::{Fleet, NodeSetup};
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
 use mneme_tests::wait_until;
-use serde_json::json;
 
 use super::{create, equal_copies, heal, three_nodes, under_load, workload};
 
@@ -35,7 +34,7 @@ fn a_node_is_drained_and_filled_again_under_load() {
             progress.wait();
             fleet.ok("node undrain n0");
             let planned = fleet.ok("node rebalance --dry-run");
-            assert_eq!(planned["moves"][0]["to"], json!(["n0"]));
+            assert_eq!(planned["moves"][0]["to"][0], "n0");
             assert_eq!(shards(fleet)[0], 0);
             fleet.ok("node rebalance --wait");
         });

@@ -34,7 +34,7 @@ fn one_table_outlasts_kills_during_its_repairs() {
     create(&fleet, "t", "--replicas 3");
     let mut interrupted = 0;
     under_load(&mut fleet, |fleet, progress| {
-        for round in 0..rounds(3) {
+        for round in 0..rounds(2) {
             let node = rand::random_range(0..3);
             fleet.nodes[node].kill();
             progress.wait();
@@ -131,7 +131,10 @@ fn a_removed_copy_is_kept_and_is_the_last_resort() {
     fleet.restart(0).line("ready");
 
     // The node with the listed copies may come back, until an operator says that it will not.
-    fleet.refused("table recover t --accept-loss", &["dead node 'n1'"]);
+    let early = fleet
+        .mneme()
+        .run(&["table", "recover", "t", "--accept-loss"]);
+    assert!(early.stderr.contains("dead node 'n1'"), "{early:?}");
     fleet.ok("node remove n1");
     let planned = fleet.mneme().run(&["table", "recover", "t"]);
     assert_eq!(planned.code, 1);

@@ -34,7 +34,7 @@ impl Lookup {
 impl Lookups {
     /// Forgets the latest lookup of a changed table, because it keeps shards alive that may have
     /// been dropped.
-    fn forget(&self, table: TableId) {
+    pub(super) fn forget(&self, table: TableId) {
         let mut looks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         looks.remove(&table);
     }

@@ -231,6 +231,7 @@ impl Holdings {
 
     fn serve_relocated(&self, table: Table, held: &mut HeldTable, old: Dropped) -> Arc<Table> {
         let table = self.catalogue.serve(Arc::new(table), held.revision);
+        self.lookups.forget(table.id);
         block_in_place(|| {
             self.storage.sharing.retire(table.id, old);
             self.storage.record_pools(table.id, held);
