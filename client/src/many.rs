@@ -148,7 +148,8 @@ impl<'a, T> TablePush<'a, T> {
 
 impl Client {
     /// Pulls from several tables at once. Their requests to one node share frames. Returns what
-    /// [`Table::pull`] returns for each pull, in order; one that fails does not disturb the others.
+    /// [`Table::pull`] returns for each pull, in order; one that fails does not fail the others.
+    /// A node answers a frame as a whole, so its tables wait for the slowest of them.
     pub async fn pull_many(
         &self,
         pulls: Vec<TablePull<'_>>,

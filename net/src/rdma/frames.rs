@@ -396,8 +396,8 @@ impl FramePair {
             .await
     }
 
-    /// Like [`FramePair::call`], to a node that speaks this version of the wire. Only frames of
-    /// rows travel over RDMA, and their requests are the same in all versions.
+    /// Like [`FramePair::call`], to a node that speaks this version of the wire. A request that
+    /// this version cannot express is answered with a refusal, and is not sent.
     ///
     /// # Errors
     /// As [`FramePair::call`].
@@ -409,6 +409,10 @@ impl FramePair {
         body: Vec<Bytes>,
         deadline: Instant,
     ) -> Result<Answer, RdmaError> {
+        let body = match wire_of(version).request(kind, body) {
+            Ok(body) => body,
+            Err(refusal) => return Ok(Answer::refused(request, &refusal)),
+        };
         let parts = framed(version, kind, request, body)?;
         let calling = async {
             let place = self.calls.clone().acquire_owned().await.ok()?;

@@ -274,4 +274,9 @@ async fn frames_over_rdma_are_answered_in_the_version_of_their_request() {
             Ok(refusal.clone())
         );
     }
+    // Version 2 has no batches.
+    let answer = client.call_in(2, FrameKind::Batch, 9, Vec::new(), soon());
+    let refusal = codec::decode(&answer.await.unwrap().body.into_contiguous());
+    assert!(matches!(refusal, Ok(Refusal::Version { .. })));
+    assert!(requests.is_empty());
 }

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use futures::future::{Either, FusedFuture, select};
 use mneme_net::Answer;
+use mneme_proto::batch;
 use mneme_proto::frame::{FrameKind, PushedView};
 
 use super::links::NodeLink;
@@ -27,25 +28,72 @@ pub(super) async fn repeat_by_quic<E>(
         Either::Left((Err(_), repeat)) => repeat.await,
         Either::Right((repeated, _)) => repeated,
     };
-    match send.kind {
-        FrameKind::Push => of_repeated_push(either, lost),
-        _ => either,
-    }
+    of_repeated(send.kind, either, lost)
 }
 
-/// The outcome of a push that was sent over two paths. That is safe, because each sequence
-/// takes effect once (I-2). But if one copy was refused or not sent, the other may still have been
-/// applied, so the outcome is in doubt. `lost` is the fault of the first copy.
-fn of_repeated_push(repeated: Exchanged, lost: NodeFault) -> Exchanged {
+/// The outcome of a frame that was sent over two paths. That is safe for a push, because each
+/// sequence takes effect once (I-2). But if one copy was refused or not sent, the other may still
+/// have been applied, so the outcome is in doubt. `lost` is the fault of the first copy.
+fn of_repeated(kind: FrameKind, repeated: Exchanged, lost: NodeFault) -> Exchanged {
+    let is_accepted = match kind {
+        FrameKind::Push => is_applied,
+        FrameKind::Batch => refuses_no_item,
+        _ => return repeated,
+    };
     match repeated {
         Exchanged::Answered(body) => {
             let body = body.into_contiguous();
-            match PushedView::parse(&body).is_ok_and(|view| view.refusals.is_empty()) {
+            match is_accepted(&body) {
                 true => Exchanged::Answered(body.into()),
                 false => Exchanged::InDoubt(lost),
             }
         }
         Exchanged::Refused(_) => Exchanged::InDoubt(lost),
         Exchanged::NotSent(why) | Exchanged::InDoubt(why) => Exchanged::InDoubt(why),
+    }
+}
+
+fn is_applied(pushed: &[u8]) -> bool {
+    PushedView::parse(pushed).is_ok_and(|view| view.refusals.is_empty())
+}
+
+fn refuses_no_item(answer: &[u8]) -> bool {
+    batch::parse(answer).is_ok_and(|items| {
+        items.into_iter().flatten().all(|(kind, body)| match kind {
+            FrameKind::Pushed => is_applied(body),
+            kind => kind != FrameKind::Refused,
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use mneme_proto::refusal::Refusal;
+
+    use super::*;
+
+    /// I-2: a push in a batch must not be reported as not applied while its first copy may be.
+    #[test]
+    fn a_repeated_batch_is_in_doubt_unless_all_of_it_is_applied() {
+        let lost = || NodeFault::Lost("the connection was closed".into());
+        let repeated = |exchanged| of_repeated(FrameKind::Batch, exchanged, lost());
+        let item = |kind, body| Some((kind, vec![Bytes::from_static(body)]));
+        let applied = || item(FrameKind::Pushed, &[0; 8]);
+        let answer = |second| {
+            let body = Bytes::from(batch::encode(vec![applied(), second]).concat());
+            Exchanged::Answered(body.into())
+        };
+        for exchanged in [
+            Exchanged::NotSent(lost()),
+            Exchanged::Refused(Refusal::NoNodes),
+            answer(item(FrameKind::Refused, b"why")),
+            answer(item(FrameKind::Pushed, b"\0\0\0\0\x03\0\0\0why")),
+        ] {
+            assert!(matches!(repeated(exchanged), Exchanged::InDoubt(_)));
+        }
+        for second in [applied(), item(FrameKind::Pulled, b"rows"), None] {
+            assert!(matches!(repeated(answer(second)), Exchanged::Answered(_)));
+        }
     }
 }
