@@ -135,7 +135,8 @@ impl Publish {
     ///
     /// # Errors
     /// [`ImportError`] if the tables do not fit each other, a value does not fit the dtype, or a
-    /// call fails. The table then serves what it served before; one that was created is dropped.
+    /// call fails. The table then serves what it served before; one that was created for
+    /// this version is dropped.
     pub fn run(&self, client: &Client) -> Result<Published, ImportError> {
         self.run_with(client, &mut |_| ControlFlow::Continue(()))
     }
@@ -167,7 +168,9 @@ impl Publish {
         let target =
             client.create_table_with(spec, options.replicas(source.begun.options.copies()))?;
         let published = self.load(client, &source, &target, progress);
-        if published.is_err() {
+        // Another caller may have published meanwhile, or only the answer may have been lost.
+        let is_unused = |found: Table| found.id() == target.id() && found.map().generation.0 == 0;
+        if published.is_err() && client.table(&self.name).is_ok_and(is_unused) {
             // The publication's own error matters more than a failure of this cleanup.
             let _ = client.drop_table(&self.name);
         }
@@ -236,10 +239,25 @@ impl Publish {
             TableKind::Hashed => format!("hashed {} keys", spec.key_type.word()),
             TableKind::Dense { .. } => "dense row ids".into(),
         };
+        let planes = |spec: &TableSpec| {
+            let names = Vec::from_iter(spec.schema.planes.iter().map(|p| p.name.as_str()));
+            format!("the planes {}", names.join(", "))
+        };
+        let padding = |spec: &TableSpec| match spec.padding_key {
+            Some(key) => format!("the padding key {key}"),
+            None => "no padding key".into(),
+        };
+        let default = |spec: &TableSpec| format!("the default value {}", spec.default_value);
         let (has, gives) = if keys(&spec) != keys(wanted) {
             (keys(&spec), keys(wanted))
         } else if layout(&spec.schema) != layout(&wanted.schema) {
             (elements(&spec.schema), elements(&wanted.schema))
+        } else if spec.schema.planes.len() > 1 && spec.schema != wanted.schema {
+            (planes(&spec), planes(wanted))
+        } else if spec.padding_key != wanted.padding_key {
+            (padding(&spec), padding(wanted))
+        } else if spec.default_value.to_bits() != wanted.default_value.to_bits() {
+            (default(&spec), default(wanted))
         } else if spec.engram != wanted.engram {
             ("Engram numbers of its own".into(), "others".into())
         } else {
@@ -288,7 +306,8 @@ impl Publish {
             Some(keys) => target.load(LoadRows::Keys(&keys.numbers), self.deadline),
             None => target.load_dense(source.rows, self.deadline),
         }?;
-        match self.copy(source, &mut loader, progress) {
+        let copied = self.copy(source, &mut loader, progress);
+        match copied.and_then(|deleted| self.check_source(client, source).map(|()| deleted)) {
             Ok(deleted_rows) => Ok(Published {
                 table: self.name.clone(),
                 from: self.source.clone(),
@@ -345,13 +364,24 @@ impl Publish {
                 (_, None) => loader.put_bytes(LoadAt::Keys(&keys.numbers), rows.into()),
             }?;
         }
-        if source.table.map().generation != source.begun.generation {
-            return Err(ImportError::Mismatch(format!(
-                "table '{}' got another version while it was read: try again",
-                self.source
-            )));
-        }
         Ok(deleted)
+    }
+
+    /// Refuses a source whose rows were replaced as a whole while they were read.
+    fn check_source(&self, client: &Client, source: &Source) -> Result<(), ImportError> {
+        let (begun, now) = (&source.begun, client.table_by_id(source.table.id())?.map());
+        // A reset makes every shard anew. A fail-over or a move changes only some of them.
+        let mut shards = begun.shards.iter().zip(&now.shards);
+        let event = if now.generation != begun.generation {
+            "got another version"
+        } else if now.state != TableState::Sealed && shards.all(|(a, b)| a.began != b.began) {
+            "was reset, or changed all its primaries,"
+        } else {
+            return Ok(());
+        };
+        let name = &self.source;
+        let line = format!("table '{name}' {event} while it was read: try again");
+        Err(ImportError::Mismatch(line))
     }
 
     fn overflow(&self, keys: &RowKeys, at: usize, dtype: Dtype) -> ImportError {

@@ -1,7 +1,9 @@
 //! `mneme table publish --from`, and `table create --exist-ok`.
 
+use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use mneme_admin::Publish;
 use mneme_tests::Dev;
 use mneme_tests::rows::{Rows, dense, hashed, sgd};
 
@@ -66,6 +68,55 @@ fn a_publication_that_does_not_fit_changes_nothing() {
     assert_eq!(client.list_tables().unwrap().len(), 2);
     assert_eq!(Rows::open(&client, "serve").pull(&[7, 8]), [1.0, 0.0]);
     train.gradient(&[7], &[1.0]);
+}
+
+#[test]
+fn a_target_that_would_answer_otherwise_is_refused() {
+    let dev = Dev::start();
+    let create = |line: &str| {
+        let line = format!("table create {line} --kind hashed");
+        dev.mneme().ok(&words(&line));
+    };
+    let planes = "--plane a:f32:1 --plane b:f32:1";
+    create(&format!("train {planes}"));
+    create(&format!("padded {planes} --padding-key 0"));
+    create(&format!("ones {planes} --default 1"));
+    create("swapped --plane b:f32:1 --plane a:f32:1");
+    for (name, said) in [
+        ("padded", "the padding key 0"),
+        ("ones", "the default value 1"),
+        ("swapped", "the planes b, a"),
+    ] {
+        let line = format!("table publish {name} --from train");
+        dev.mneme().refused(1, &words(&line), &[said]);
+    }
+}
+
+#[test]
+fn a_source_that_is_reset_meanwhile_is_not_published() {
+    let dev = Dev::start();
+    let client = dev.client();
+    Rows::create(&client, dense("train", 9, 1, sgd(1.0))).assign(&[7], &[1.0]);
+    let published = Publish::new("serve", "train").run_with(&client, &mut |_| {
+        dev.client().reset_table("train").unwrap();
+        ControlFlow::Continue(())
+    });
+    assert!(published.unwrap_err().to_string().contains("was reset"));
+    assert_eq!(client.list_tables().unwrap().len(), 1);
+}
+
+#[test]
+fn a_failed_publication_leaves_the_version_of_another() {
+    let dev = Dev::start();
+    let client = dev.client();
+    Rows::create(&client, hashed("train", 1, sgd(1.0))).assign(&[7], &[1.0]);
+    let publish = Publish::new("serve", "train");
+    let interrupted = publish.run_with(&client, &mut |_| {
+        publish.run(&dev.client()).unwrap();
+        ControlFlow::Break(())
+    });
+    interrupted.unwrap_err();
+    assert_eq!(Rows::open(&client, "serve").pull(&[7]), [1.0]);
 }
 
 #[test]

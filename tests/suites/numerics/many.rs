@@ -30,7 +30,7 @@ fn counts(dev: &Dev) -> [u64; 2] {
 
 #[test]
 fn tables_share_a_frame_and_an_fsync() {
-    let dev = Dev::start();
+    let dev = Dev::start_with(&["--nodes", "1"]);
     let client = dev.client_by(PathChoice::Tcp);
     let tables = create(&client, 10);
     let step = || {
