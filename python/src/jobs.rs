@@ -5,6 +5,7 @@
 //! in which Python submitted them, and continue when their client is garbage-collected.
 
 use std::io;
+use std::iter::{once, repeat_with};
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -16,6 +17,7 @@ use mneme_client::{
     PushSettings, Status, Table, Values, blocking, together,
 };
 use mneme_proto::ids::{Revision, TableGeneration, TableId};
+use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Dtype;
 use pyo3::prelude::*;
 use tokio::runtime::{Builder, Runtime};
@@ -265,19 +267,31 @@ struct LazyClient {
 }
 
 impl LazyClient {
+    /// Opens tables concurrently, after at most one attempt to connect.
     async fn open<'t>(
         &self,
-        table: &'t BackgroundTable,
-        seen: &Seen,
-    ) -> Result<&'t Table, ClientError> {
+        tables: &'t [(Arc<BackgroundTable>, Seen)],
+    ) -> Vec<Result<&'t Table, ClientError>> {
         let connect = || async {
             let client = Client::connect_with_settings(self.settings.clone()).await?;
             client.share_push_order(&self.order);
             Ok::<_, ClientError>(client)
         };
-        table
-            .open(self.connected.get_or_try_init(connect).await?, seen)
-            .await
+        match self.connected.get_or_try_init(connect).await {
+            Ok(client) => {
+                let mut opening = Vec::new();
+                for (table, seen) in tables {
+                    opening.push(table.open(client, seen));
+                }
+                together(opening).await
+            }
+            Err(error) => {
+                let why = error.to_string();
+                let same = || Refusal::Unavailable { why: why.clone() }.into();
+                let errors = once(error).chain(repeat_with(same));
+                errors.take(tables.len()).map(Err).collect()
+            }
+        }
     }
 
     /// Runs calls that may share frames, once the pushes before them have begun.
@@ -293,8 +307,8 @@ impl LazyClient {
         let split = requests.into_iter().map(|r| ((r.table, r.seen), r.call));
         let (tables, calls): (Vec<_>, Vec<_>) = split.unzip();
         let mut making = Vec::new();
-        for ((table, seen), call) in tables.iter().zip(calls) {
-            making.push(call.make(self.open(table, seen).await));
+        for (table, call) in self.open(&tables).await.into_iter().zip(calls) {
+            making.push(call.make(table));
         }
         let mut all = pin!(together(making));
         // The first poll submits the pushes, so that later ones may begin.

@@ -1,9 +1,8 @@
 """Repairs, drains and compaction through `Client.cluster`."""
 
+import mneme
 import numpy as np
 import pytest
-
-import mneme
 
 
 def test_a_table_is_copied_drained_rebalanced_and_compacted():

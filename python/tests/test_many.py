@@ -8,6 +8,7 @@ from typing import Any
 
 import mneme
 import numpy as np
+import pyarrow
 import pytest
 
 
@@ -63,6 +64,7 @@ def test_slips_are_refused_before_anything_is_sent(cluster: mneme.Embedded, name
             (lambda: cluster.push_many({a: good, other.table(b.name): good}), "another client"),
             (lambda: cluster.push_many({a: good}, lr={b: 0.1}), "not among"),
             (lambda: cluster.pull_many({a: [1], b: [1]}, out={a: out, b: out}), "overlap"),
+            (lambda: cluster.pull_many_async({a: [1], b: [1]}, out={a: out, b: out}), "overlap"),
             (lambda: a.push(*good, lr=-1), "lr"),
             (lambda: a.push(*good, mode="add", lr=0.1), "for gradients"),
         ]:
@@ -78,6 +80,24 @@ def test_any_tensor_with_dlpack_is_taken(cluster: mneme.Embedded, name: str) -> 
     table.push(keys, Foreign(values), mode="assign")
     assert table.pull(keys, out=out) is out
     assert (rows == values).all()
+
+
+def test_tensors_that_cannot_be_shared(cluster: mneme.Embedded, name: str) -> None:
+    class Sharded:
+        """A tensor on several devices, which can only be copied."""
+
+        def __dlpack__(self) -> None:
+            raise BufferError("it is sharded")
+
+        __dlpack_device__ = __dlpack__
+
+        def __array__(self, dtype: Any = None, copy: Any = None) -> Any:
+            return np.array([1])
+
+    table: Any = cluster.create_table(name, dim=1, default=7)
+    assert table.pull(Sharded()).tolist() == [[7]]
+    with pytest.raises(TypeError, match="immutable"):
+        table.pull([1], out=pyarrow.array([0], pyarrow.float32()))
 
 
 def test_every_worker_may_create_the_table(cluster: mneme.Embedded, name: str) -> None:

@@ -96,3 +96,14 @@ def test_set_and_grant_return_when_the_nodes_follow(cluster: mneme.Embedded, nam
         push(table, False, keys, -1)
         assert (table.pull(keys) == rate).all()
     assert cluster.grant(name, "ann", "read") == []
+
+
+def test_a_background_call_of_many_tables_tries_to_connect_once(
+    own_cluster: mneme.Embedded,
+) -> None:
+    own_cluster.create_table("t", dim=1)
+    with mneme.connect(own_cluster.config, connect_timeout=0.5, deadline=0.5) as client:
+        keys = {client.table("t"): [1] for _ in range(40)}
+        with paused(own_cluster), pytest.raises(mneme.UnavailableError) as raised:
+            client.pull_many_async(keys).result(timeout=10)
+    assert len(raised.value.others) == 39

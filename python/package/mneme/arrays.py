@@ -183,7 +183,7 @@ def _floats(array: Array, table: str) -> Array:
 
 def out_array(out: object, dtype: np.dtype[Any], shape: tuple[int, ...], table: str) -> Array:
     """The array of the memory of `out`, if it has a dtype and shape that the table's rows take."""
-    array = dlpack.view(out) if dlpack.is_tensor(out) else out
+    array = dlpack.view_to_write(out) if dlpack.is_tensor(out) else out
     if isinstance(array, np.ndarray):
         rows = _as_planes(array, dtype)
         if rows.dtype in (dtype, np.float32) and rows.shape == _shape_of(rows.dtype, dtype, shape):

@@ -195,6 +195,7 @@ class Client:
     ) -> Call[dict[Target, Any]]:
         """`pull_many` in the background: await it, or take its `result()`."""
         pulls = many.pulls(self, keys, out, missing)
+        many.check_disjoint(to for _, _, to, _ in pulls)
         begun = zip(pulls, _mneme.begin_pulls(self._link, pulls, deadline))
         calls = [table._pulling(job, tuple(shape), to) for (table, _, to, _), (job, shape) in begun]
         return many.Calls(keys, calls)

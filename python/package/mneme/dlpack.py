@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 import numpy as np
@@ -19,6 +20,9 @@ _HOST_DEVICES = (1, 3, 11)
 #: DLPack's type codes: those that numpy has, by its letters, and those of `ml_dtypes`.
 _KINDS = {0: "i", 1: "u", 2: "f", 6: "b"}
 _NARROW_FLOATS = {4: "bfloat16", 10: "float8_e4m3fn", 12: "float8_e5m2"}
+
+#: The libraries whose tensors never change. Their capsules do not say so.
+_IMMUTABLE = ("jax", "jaxlib", "pyarrow", "tensorflow")
 
 
 class _Exported:
@@ -36,9 +40,9 @@ def is_tensor(given: object) -> bool:
 
 def view(tensor: Any) -> npt.NDArray[Any]:
     """The array of a tensor's memory. Raises `TypeError` if there can be none."""
-    if tensor.__dlpack_device__()[0] not in _HOST_DEVICES:
-        raise TypeError("the tensor is not in host memory: copy it with .cpu()")
     try:
+        if tensor.__dlpack_device__()[0] not in _HOST_DEVICES:
+            raise TypeError("the tensor is not in host memory: copy it with .cpu()")
         capsule = tensor.__dlpack__()
     except (BufferError, RuntimeError) as error:
         raise TypeError(f"the tensor cannot be shared: {error}") from None
@@ -61,6 +65,18 @@ def view(tensor: Any) -> npt.NDArray[Any]:
         import ml_dtypes
 
         array = array.view(getattr(ml_dtypes, _NARROW_FLOATS[code]))
+    return array
+
+
+def view_to_write(tensor: Any) -> npt.NDArray[Any]:
+    """Like `view`, for a pull that overwrites the tensor."""
+    library = type(tensor).__module__.partition(".")[0]
+    if library in _IMMUTABLE:
+        raise TypeError(f"out is a tensor of {library}, which is immutable: pull without out")
+    array, torch = view(tensor), sys.modules.get("torch")
+    if torch is not None and isinstance(tensor, torch.Tensor) and not tensor.is_inference():
+        # A backward pass that needs the earlier values must fail, as it does after `copy_`.
+        torch.autograd.graph.increment_version(tensor)
     return array
 
 

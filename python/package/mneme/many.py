@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Optional, TypeVar, Union
 
+import numpy as np
+
+from mneme import dlpack
 from mneme.calls import Call
 from mneme.errors import InvalidError, MnemeError
 from mneme.table import Table
@@ -31,6 +35,13 @@ def pulls(
         )
     outs, policies = _each("out", out, keys, None), _each("missing", missing, keys, "default")
     return list(zip(_tables(client, keys), keys.values(), outs, policies))
+
+
+def check_disjoint(outs: Iterable[Any]) -> None:
+    """Refuses the `out` arrays of background pulls if two of them share memory."""
+    given = [dlpack.as_array(out) for out in outs if out is not None]
+    if any(np.shares_memory(*pair) for pair in itertools.combinations(given, 2)):
+        raise InvalidError("out: the arrays of two tables overlap")
 
 
 def pushes(
