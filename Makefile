@@ -19,13 +19,13 @@ DEMO_BINARY := $(if $(wildcard $(BUILT)/build/ibverbs-sys-*),$(BINARY),-p mneme-
 DEMO_TABLE := .demo/model.safetensors
 DEMO_TENSOR := embeddings.word_embeddings.weight
 
-.PHONY: help packages demo build wheel docs test test-workspace test-python test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim soak
+.PHONY: help packages demo build wheel docs test test-workspace test-python test-torch test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim soak
 
 help: ## List the targets.
 	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-8s %s\n' "$$name" "$$what"; done
 
 # What builds with all features needs cmake, libclang and the headers of libibverbs.
-build wheel test-workspace test-python test-doc vm bench lint soak: packages
+build wheel test-workspace test-python test-torch test-doc vm bench lint soak: packages
 packages:
 	@scripts/build_packages
 
@@ -44,7 +44,7 @@ wheel: ## Build the manylinux wheel into target/wheels (needs pip).
 docs: ## Build the documentation site into target/docs/site (installs mdbook there if missing).
 	scripts/build_docs $(TARGET)
 
-test: test-loom test-address test-miri test-doc test-simulation test-workspace test-python test-guests ## Run all tests, the long ones in their short forms.
+test: test-loom test-address test-miri test-doc test-simulation test-workspace test-python test-torch test-guests ## Run all tests, the long ones in their short forms.
 
 # The process tests run the real binary, so it is built first, in the tests' profile.
 test-workspace:
@@ -55,6 +55,11 @@ test-workspace:
 test-python:
 	$(CARGO) build --locked --workspace --all-features --lib --bins --examples
 	scripts/test_python $(TARGET)
+
+# `mneme.torch` against torch itself. The first run installs torch into the user's cache.
+test-torch:
+	$(CARGO) build --locked --workspace --all-features --lib --bins --examples
+	scripts/test_torch $(TARGET)
 
 # Guests are emulated, so the path of a row is optimized for them.
 GUEST_BUILD := --locked --workspace --all-features $(foreach crate,net client server,--config profile.dev.package.mneme-$(crate).opt-level=1)
@@ -134,6 +139,7 @@ soak: vm ## Long runs, not in CI: property tests with many cases, deeper loom, p
 	$(CARGO) build --locked --workspace --all-features --lib --bins --examples
 	for round in {1..20}; do $(CARGO) test --locked -p mneme-tests || exit 1; done
 	MNEME_FRAMES=2000 scripts/test_python $(TARGET) python/tests/test_columns.py
+	MNEME_SOAK=1 scripts/test_torch $(TARGET)
 	MNEME_LOG_SEEDS=200 $(CARGO) test --locked --release -p mneme-server --lib log::
 	MNEME_PUSH_SEEDS=10000 $(CARGO) test --locked --release -p mneme-client --lib dispatcher::
 	MNEME_RDMA_CLIENTS=10000 $(CARGO) test --locked -p mneme-tests --test suites rdma::

@@ -1,7 +1,8 @@
 """What the package offers to programs: its names, parameters and defaults.
 
 `surface.json` records them. The record may only grow: a program that was written against an earlier
-version must keep working. `python tests/surface.py` adds what is new.
+version must keep working. `python tests/surface.py` adds what is new. Where torch is installed, it
+also records `mneme.torch` in `torch_tests/surface.json`.
 """
 
 from __future__ import annotations
@@ -9,13 +10,16 @@ from __future__ import annotations
 import dataclasses
 import enum
 import importlib
+import importlib.util
 import inspect
 import json
 import pathlib
 import types
+from collections.abc import Sequence
 from typing import Any, Union
 
 RECORD = pathlib.Path(__file__).with_name("surface.json")
+TORCH_RECORD = RECORD.parents[1] / "torch_tests/surface.json"
 
 #: Modules that programs import.
 MODULES = ("mneme", "mneme.engram", "mneme.errors")
@@ -27,11 +31,11 @@ PROTOCOLS = ("__enter__", "__exit__", "__await__", "__reduce__")
 Shape = Union[str, list[str]]
 
 
-def surface() -> dict[str, Shape]:
+def surface(modules: Sequence[str] = MODULES) -> dict[str, Shape]:
     """All public names with their shapes."""
     found: dict[str, Shape] = {}
     names: dict[int, str] = {}
-    for module_name in MODULES:
+    for module_name in modules:
         module = importlib.import_module(module_name)
         for word in getattr(module, "__all__", None) or sorted(vars(module)):
             member, name = getattr(module, word), f"{module_name}.{word}"
@@ -55,7 +59,7 @@ def _is_own(member: Any) -> bool:
 def _add_class(found: dict[str, Shape], name: str, member: type) -> None:
     bases = [base.__name__ for base in member.__mro__[1:-1] if _is_public(base)]
     found[name] = " ".join(["class", *bases])
-    if dataclasses.is_dataclass(member):
+    if dataclasses.is_dataclass(member) or member.__module__.startswith("mneme.torch"):
         found[f"{name}()"] = _shape(member)
     words = {*dir(member), *inspect.get_annotations(member)}
     for word in sorted(words):
@@ -113,8 +117,14 @@ def _text(found: dict[str, Shape]) -> str:
     return "{\n" + ",\n".join(lines) + "\n}\n"
 
 
-if __name__ == "__main__":
-    before = json.loads(RECORD.read_text()) if RECORD.exists() else {}
-    if gone := differences(before, surface()):
+def _record(path: pathlib.Path, found: dict[str, Shape]) -> None:
+    before = json.loads(path.read_text()) if path.exists() else {}
+    if gone := differences(before, found):
         raise SystemExit("\n".join(gone))
-    RECORD.write_text(_text(surface()))
+    path.write_text(_text(found))
+
+
+if __name__ == "__main__":
+    _record(RECORD, surface())
+    if importlib.util.find_spec("torch"):
+        _record(TORCH_RECORD, surface(["mneme.torch"]))

@@ -1,0 +1,163 @@
+"""`EmbeddingBagCollection`: the bags of many features in one call."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple, Optional, Union
+
+import numpy as np
+import torch
+
+from mneme.table import Table
+from mneme.torch.gradients import Keys
+from mneme.torch.lookup import Source
+from mneme.torch.modules import TableModule
+from mneme.torch.pooling import checked_mode, pool
+from mneme.torch.tensors import to_host
+
+
+class _Bags(NamedTuple):
+    """The input of one feature: all its ids in a row, and the number of ids in each bag."""
+
+    ids: Keys
+    lengths: Keys
+    weights: Optional[torch.Tensor]
+
+
+class EmbeddingBagCollection(TableModule):
+    """An `EmbeddingBag` for each feature of `tables`, with one pull for all of them.
+
+    Features may share a table. `mode` is that of all features, or a dict by feature. `padding_idx`
+    counts for all tables. The other options are those of `Embedding`.
+    """
+
+    def __init__(
+        self,
+        tables: Mapping[str, Table],
+        *,
+        mode: Union[str, Mapping[str, str]] = "sum",
+        padding_idx: Union[int, str, None] = None,
+        freeze: bool = False,
+        device: Union[torch.device, str, None] = None,
+        dtype: Optional[torch.dtype] = None,
+    ) -> None:
+        modes = mode if isinstance(mode, Mapping) else dict.fromkeys(tables, mode)
+        if set(modes) != set(tables):
+            raise ValueError(f"mode has the features {list(modes)}, tables has {list(tables)}")
+        shared: dict[object, Source] = {}
+        features = {}
+        for feature, table in tables.items():
+            source = Source(table, padding_idx)
+            features[feature] = shared.setdefault(source.identity, source)
+        super().__init__(list(shared.values()), freeze, device, dtype)
+        self._source_of = features
+        #: The features of each table by mode. Those of one list are pooled in one operation.
+        self._groups: dict[Source, dict[str, list[str]]] = {source: {} for source in self.sources}
+        for feature, source in features.items():
+            self._groups[source].setdefault(checked_mode(modes[feature]), []).append(feature)
+
+    @torch.compiler.disable
+    def forward(self, features: Any) -> dict[str, torch.Tensor]:
+        """The pooled rows of each feature, in the order of `tables`.
+
+        `features` is like TorchRec's `KeyedJaggedTensor`: it has `keys()`, `values()`, `lengths()`
+        and perhaps `weights_or_none()`. Or it is a dict by feature, of two-dimensional ids or of
+        the tuple of arguments that `EmbeddingBag` takes: ids, offsets and perhaps weights.
+        """
+        bags = self._bags(features)
+        pulled = self._pull(self._ids(bags))
+        pooled: dict[str, torch.Tensor] = {}
+        for source, groups in self._groups.items():
+            first = 0
+            for mode, names in groups.items():
+                own = [bags[name] for name in names]
+                offsets = np.concatenate([[0], *(part.lengths for part in own)]).cumsum()
+                index = pulled[source].index[first : first + offsets[-1]]
+                first += len(index)
+                group = pulled[source]._replace(index=index)
+                rows = pool(group, torch.from_numpy(offsets), _weights(own), mode, True)
+                rows = rows.to(self._like.dtype)
+                sizes = [len(part.lengths) for part in own]
+                pooled.update(zip(names, rows.split(sizes) if len(own) > 1 else [rows]))
+        return {feature: pooled[feature] for feature in self._source_of}
+
+    def prefetch(self, features: Any) -> None:
+        """Begins to pull the rows of a later `forward` in the background.
+
+        The rows are stale: they may lack every step that ends after this call.
+        """
+        self._prefetch(self._ids(self._bags(features)))
+
+    def extra_repr(self) -> str:
+        return ", ".join(f"{name}='{own.table.name}'" for name, own in self._source_of.items())
+
+    def _bags(self, features: Any) -> dict[str, _Bags]:
+        if not (isinstance(features, Mapping) or hasattr(features, "lengths")):
+            raise TypeError(f"features are {type(features).__name__}: a dict by feature is wanted")
+        names = list(features.keys())
+        if absent := [feature for feature in self._source_of if feature not in names]:
+            raise ValueError(f"the input lacks the features {absent}: it has {names}")
+        if isinstance(features, Mapping):
+            return {
+                name: _of_arguments(name, own, features[name])
+                for name, own in self._source_of.items()
+            }
+        return _of_jagged(self._source_of, names, features)
+
+    def _ids(self, bags: Mapping[str, _Bags]) -> dict[Source, Keys]:
+        """The ids of each table, in the order in which its features are pooled."""
+        return {
+            source: np.concatenate([bags[name].ids for names in groups.values() for name in names])
+            for source, groups in self._groups.items()
+        }
+
+
+def _integers(given: Any) -> Keys:
+    return np.asarray(to_host(given) if isinstance(given, torch.Tensor) else given, np.int64)
+
+
+def _of_arguments(feature: str, source: Source, given: Any) -> _Bags:
+    ids, offsets, weights = (
+        (*given, None, None)[:3] if isinstance(given, tuple) else (given, None, None)
+    )
+    ids = source.ids(ids)
+    if ids.ndim != (2 if offsets is None else 1):
+        raise ValueError(
+            f"feature '{feature}' has ids of shape {ids.shape}: give two dimensions, or one and "
+            "offsets"
+        )
+    if offsets is None:
+        return _Bags(ids.ravel(), np.full(len(ids), ids.shape[1]), weights)
+    lengths = np.diff(_integers(offsets), append=len(ids))
+    if lengths.sum() != len(ids) or (lengths < 0).any():
+        raise ValueError(f"feature '{feature}': offsets must ascend from 0 to at most {len(ids)}")
+    return _Bags(ids, lengths, weights)
+
+
+def _of_jagged(sources: Mapping[str, Source], names: list[str], jagged: Any) -> dict[str, _Bags]:
+    values, lengths = jagged.values(), _integers(jagged.lengths())
+    is_uneven = getattr(jagged, "variable_stride_per_key", bool)()
+    if is_uneven or len(lengths) % len(names) or lengths.sum() != len(values):
+        raise ValueError("the input must have equally many lengths for each key, and their values")
+    values = to_host(values) if isinstance(values, torch.Tensor) else values
+    weights = getattr(jagged, "weights_or_none", lambda: None)()
+    bags, first = {}, 0
+    for name, own in zip(names, lengths.reshape(len(names), -1)):
+        end = first + int(own.sum())
+        if name in sources:
+            ids = sources[name].ids(values[first:end])
+            bags[name] = _Bags(ids, own, None if weights is None else weights[first:end])
+        first = end
+    return bags
+
+
+def _weights(features: Sequence[_Bags]) -> Optional[torch.Tensor]:
+    """The weights of features that are pooled together. One without weights gets ones."""
+    given = next((bags.weights for bags in features if bags.weights is not None), None)
+    if given is None:
+        return None
+    ones = torch.as_tensor(given).new_ones
+    each = [ones(len(b.ids)) if b.weights is None else torch.as_tensor(b.weights) for b in features]
+    if any(own.numel() != len(bags.ids) for own, bags in zip(each, features)):
+        raise ValueError("a feature must have one weight for each of its ids")
+    return torch.cat([own.flatten() for own in each])

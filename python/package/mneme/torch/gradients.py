@@ -1,0 +1,62 @@
+"""The gradient of one table between two steps: rows of the keys that were looked up."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple, Optional
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from mneme.torch.pushes import Pusher
+
+#: int64 keys, or string ids as objects.
+Keys = npt.NDArray[Any]
+
+
+class SparseRows(NamedTuple):
+    """Distinct keys, and a float32 row for each."""
+
+    keys: Keys
+    values: torch.Tensor
+
+    def is_finite(self) -> bool:
+        """Whether all values are finite."""
+        # The sum is the faster test, but it may overflow although each value is finite.
+        return bool(self.values.sum().isfinite() or self.values.isfinite().all())
+
+
+def summed(parts: Sequence[SparseRows]) -> Optional[SparseRows]:
+    """The sum for each key, added in the order of the parts. `None` if there is no part."""
+    if len(parts) <= 1:
+        return parts[0] if parts else None
+    keys, index = np.unique(np.concatenate([part.keys for part in parts]), return_inverse=True)
+    values = torch.cat([part.values.to(parts[0].values.device) for part in parts])
+    sums = values.new_zeros((len(keys), values.shape[1]))
+    return SparseRows(keys, sums.index_add_(0, torch.from_numpy(index).to(sums.device), values))
+
+
+class Gradient:
+    """What backward passes have computed for a table, whichever modules use it."""
+
+    def __init__(self, pusher: Pusher) -> None:
+        #: Sends the steps of the table's optimizer.
+        self.pusher = pusher
+        #: The results of backward passes that are not part of `total` yet.
+        self.parts: list[SparseRows] = []
+        #: The sum. Among synchronous ranks it is the average, of the keys that this rank pushes.
+        self.total: Optional[SparseRows] = None
+
+    def take_parts(self) -> Optional[SparseRows]:
+        """Removes the new parts and returns their sum."""
+        parts, self.parts = self.parts, []
+        return summed(parts)
+
+    def add(self, rows: Optional[SparseRows]) -> None:
+        """Adds to `total`."""
+        self.total = summed([part for part in (self.total, rows) if part is not None])
+
+    def clear(self) -> None:
+        """Forgets all parts and their sum."""
+        self.parts, self.total = [], None

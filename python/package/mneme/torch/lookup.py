@@ -1,0 +1,200 @@
+"""Turns ids into rows: each distinct key is pulled once, into a leaf tensor.
+
+Nothing is pushed here. The leaf hands its gradient to the optimizer that has claimed the table.
+"""
+
+from __future__ import annotations
+
+import collections
+import functools
+import warnings
+from collections.abc import Mapping
+from typing import Any, Optional, Union
+
+import numpy as np
+import torch
+
+from mneme import arrays
+from mneme.calls import Call
+from mneme.client import Client
+from mneme.table import Table
+from mneme.torch.gradients import Gradient, Keys, SparseRows
+from mneme.torch.pooling import Pulled
+from mneme.torch.tensors import staging, to_host
+
+#: The batches that a module keeps from `prefetch`. A batch that is never asked for is dropped.
+PREFETCHED_MAX = 8
+
+#: Marking ids in an array is faster than sorting them up to this many entries for each id.
+SPAN_PER_ID_MAX = 16
+
+#: A tensor, array or nested list of integers; or an array or nested list of strings.
+Ids = Any
+
+
+class Source:
+    """A table as one module uses it."""
+
+    def __init__(self, table: Table, padding_idx: Union[int, str, None]) -> None:
+        if not isinstance(table, Table):
+            raise TypeError(f"{table!r:.60} is no mneme.Table: open one with client.table(name)")
+        described = table.describe()
+        self.table = table
+        #: Equal for all handles of one table.
+        self.identity = (table._client._link.about(), described["id"])
+        self.dim: int = described["dim"]
+        self.has_strings: bool = described["key_type"] == "string"
+        #: The number of rows of a dense table.
+        self.rows: Optional[int] = described["rows"] if described["kind"] == "dense" else None
+        self.is_sealed: bool = described["state"] == "sealed"
+        #: The options of the table's optimizer. It is empty if there is none.
+        self.options: dict[str, Any] = described["optimizer"]["options"]
+        self.padding = self._padding(padding_idx, described["padding_key"])
+        self.padding_row = torch.zeros(self.dim, device="cpu")
+        #: Where gradients go. An optimizer sets it.
+        self.gradient: Optional[Gradient] = None
+        #: The steps that the table has taken, for optimizers with `step=caller`.
+        self.steps = 0
+
+    def _padding(self, given: Union[int, str, None], own: Optional[str]) -> Union[int, str, None]:
+        if given is None and own is None:
+            return None
+        if self.has_strings:
+            return arrays.strings([given])[0][0]
+        key = arrays.key(int(str(own)) if given is None else given)
+        key = key - 2**64 if key >= 2**63 else key
+        if self.rows is not None and not -self.rows <= key < self.rows:
+            raise ValueError(f"padding_idx {key} is not among the {self.rows} rows of {self.table}")
+        return key if self.rows is None else key % self.rows
+
+    def ids(self, given: Ids) -> Keys:
+        """Ids as an array in host memory."""
+        if self.has_strings:
+            ids, shape = arrays.strings(given)
+            return np.array(ids, dtype=object).reshape(shape)
+        if isinstance(given, torch.Tensor):
+            if given.dtype in (torch.int64, torch.int32):
+                return np.asarray(to_host(given).numpy(), np.int64)
+            given = to_host(given)
+        return arrays.keys(given).view(np.int64)
+
+    def distinct(self, ids: Keys) -> tuple[Keys, Keys]:
+        """The keys to pull, and each id's position among them. Padding comes after the last."""
+        ids = ids.ravel()
+        if self.padding is None:
+            return _unique(ids)
+        is_key = ids != self.padding
+        keys, positions = _unique(ids[is_key])
+        index = np.full(len(ids), len(keys))
+        index[is_key] = positions
+        return keys, index
+
+    def collect(self, keys: Keys, rows: torch.Tensor) -> None:
+        """Takes the gradient of a leaf after a backward pass."""
+        values, rows.grad = rows.grad, None
+        if self.gradient is None:
+            warnings.warn(
+                f"table '{self.table.name}' is not trained: make a mneme.torch.Optimizer of the "
+                "model, or give its module freeze=True",
+                stacklevel=1,
+            )
+        elif values is not None:
+            self.gradient.parts.append(SparseRows(keys, values.detach()[: len(keys)]))
+
+
+def _unique(ids: Keys) -> tuple[Keys, Keys]:
+    """`np.unique` with the inverse. It needs no sort if the ids lie close together."""
+    if ids.dtype != object and len(ids):
+        first = int(ids.min())
+        span = int(ids.max()) - first + 1
+        if span <= SPAN_PER_ID_MAX * len(ids):
+            ids = ids - first
+            is_used, position = np.zeros(span, bool), np.empty(span, np.int64)
+            is_used[ids] = True
+            keys = np.flatnonzero(is_used)
+            position[keys] = np.arange(len(keys))
+            return keys + first, position[ids]
+    return np.unique(ids, return_inverse=True)
+
+
+class _Pull:
+    """The pull of one batch from the tables of a module."""
+
+    def __init__(self, ids: Mapping[Source, Keys], is_training: bool) -> None:
+        self.distinct = {source: source.distinct(own) for source, own in ids.items()}
+        self.is_training = is_training
+        self.buffers: dict[Source, torch.Tensor] = {}
+        self.calls: list[Call[Any]] = []
+
+    def has_rows_of(self, other: _Pull) -> bool:
+        """Whether both pull the same keys in the same way."""
+        if (self.is_training, list(self.distinct)) != (other.is_training, list(other.distinct)):
+            return False
+        pairs = zip(self.distinct.values(), other.distinct.values())
+        return all(np.array_equal(own[0], theirs[0]) for own, theirs in pairs)
+
+    def begin(self, device: torch.device, in_background: bool) -> None:
+        by_client: dict[Client, list[Source]] = {}
+        for source, (keys, _) in self.distinct.items():
+            buffer = staging(len(keys) + (source.padding is not None), source.dim, device)
+            if source.padding is not None:
+                buffer[-1] = source.padding_row
+            self.buffers[source] = buffer
+            by_client.setdefault(source.table._client, []).append(source)
+        for client, sources in by_client.items():
+            self._call(client, sources, in_background)
+
+    def _call(self, client: Client, sources: list[Source], in_background: bool) -> None:
+        keys, out, missing = {}, {}, {}
+        for source in sources:
+            table, own = source.table, self.distinct[source][0]
+            inserts = self.is_training and source.rows is None and not source.is_sealed
+            keys[table], out[table] = own, self.buffers[source].numpy()[: len(own)]
+            missing[table] = "init" if inserts else "default"
+        if in_background:
+            self.calls.append(client.pull_many_async(keys, out=out, missing=missing))
+        else:
+            client.pull_many(keys, out=out, missing=missing)
+
+
+class Puller:
+    """Pulls the batches of one module, at once or ahead of time."""
+
+    def __init__(self) -> None:
+        self._prefetched: collections.deque[_Pull] = collections.deque(maxlen=PREFETCHED_MAX)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Puller, ()
+
+    def prefetch(self, ids: Mapping[Source, Keys], device: torch.device, is_training: bool) -> None:
+        """Begins to pull a batch in the background."""
+        pull = _Pull(ids, is_training)
+        pull.begin(device, in_background=True)
+        self._prefetched.append(pull)
+
+    def forget(self) -> None:
+        """Drops the batches that were pulled ahead of time."""
+        self._prefetched.clear()
+
+    def pull(
+        self, ids: Mapping[Source, Keys], device: torch.device, is_training: bool
+    ) -> dict[Source, Pulled]:
+        """The rows of each table on `device`. In training, missing rows are created."""
+        wanted = _Pull(ids, is_training)
+        pull = next((early for early in self._prefetched if early.has_rows_of(wanted)), wanted)
+        if pull is wanted:
+            pull.begin(device, in_background=False)
+        else:
+            while self._prefetched.popleft() is not pull:
+                continue
+        for call in pull.calls:
+            call.result()
+        pulled = {}
+        for source, (keys, index) in wanted.distinct.items():
+            rows = pull.buffers[source].to(device, non_blocking=True)
+            if is_training and not source.is_sealed and torch.is_grad_enabled():
+                rows.requires_grad_()
+                rows.register_post_accumulate_grad_hook(functools.partial(source.collect, keys))
+            padding_idx = None if source.padding is None else len(keys)
+            pulled[source] = Pulled(rows, torch.from_numpy(index).to(device), padding_idx)
+        return pulled

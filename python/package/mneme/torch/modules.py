@@ -1,0 +1,213 @@
+"""`Embedding` and `EmbeddingBag`, and what all modules of tables have in common."""
+
+from __future__ import annotations
+
+import contextvars
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Callable, Optional, TypeVar, Union
+
+import numpy as np
+import torch
+
+from mneme.table import Table
+from mneme.torch.gradients import Keys
+from mneme.torch.lookup import Ids, Puller, Source
+from mneme.torch.pooling import Pulled, checked_mode, pool, select
+
+M = TypeVar("M", bound="_OneTable")
+
+#: `from_pretrained` assigns this many elements in one push.
+ASSIGNED_AT_ONCE = 1 << 22
+
+_wants_dense_only = contextvars.ContextVar("wants_dense_only", default=False)
+
+
+def dense_state_dict(model: torch.nn.Module) -> dict[str, Any]:
+    """The `state_dict` of a model without its tables, for a program that saves these separately."""
+    token = _wants_dense_only.set(True)
+    try:
+        return dict(model.state_dict())
+    finally:
+        _wants_dense_only.reset(token)
+
+
+class TableModule(torch.nn.Module):
+    """A module whose rows are in tables. They are not among its parameters."""
+
+    def __init__(
+        self,
+        sources: Sequence[Source],
+        freeze: bool,
+        device: Union[torch.device, str, None],
+        dtype: Optional[torch.dtype],
+    ) -> None:
+        super().__init__()
+        self.sources = list(sources)
+        #: A frozen module creates no rows and has no gradients, as one in `eval()` mode.
+        self.freeze = freeze
+        self._puller = Puller()
+        # `Module.to` converts this buffer, which thus has the device and dtype of the output.
+        like = torch.empty(0, device=device, dtype=dtype)
+        self.register_buffer("_like", like, persistent=False)
+
+    def requires_grad_(self, requires_grad: bool = True) -> Any:
+        """Freezes or unfreezes the module. A parent module's method does not call this one."""
+        self.freeze = not requires_grad
+        return self
+
+    def _pull(self, ids: Mapping[Source, Keys]) -> dict[Source, Pulled]:
+        return self._puller.pull(ids, self._like.device, self.training and not self.freeze)
+
+    def _prefetch(self, ids: Mapping[Source, Keys]) -> None:
+        self._puller.prefetch(ids, self._like.device, self.training and not self.freeze)
+
+    def _refuse_copy(self, what: str, remedy: str) -> None:
+        """A sealed table is not trained, so its name is all that a copy needs."""
+        for source in self.sources:
+            if not source.is_sealed:
+                name = source.table.name
+                raise RuntimeError(f"{what} would not have the rows of table '{name}': {remedy}")
+
+    def _save_to_state_dict(self, *arguments: Any, **options: Any) -> None:
+        if not _wants_dense_only.get():
+            remedy = "call mneme.torch.save, or mneme.torch.dense_state_dict for the rest alone"
+            self._refuse_copy("a state_dict", remedy)
+
+    def _load_from_state_dict(self, state: Mapping[str, Any], prefix: str, *rest: Any) -> None:
+        errors = rest[-1]
+        for name in (name for name in state if name.startswith(prefix)):
+            errors.append(f"{name}: load_state_dict sets no rows of a table: call from_pretrained")
+
+    def __getstate__(self) -> Any:
+        remedy = "call mneme.torch.save, or make a new module to use the same table"
+        self._refuse_copy("a copy or pickle of the module", remedy)
+        return super().__getstate__()
+
+
+def table_modules(model: torch.nn.Module) -> Iterator[tuple[str, TableModule]]:
+    """The modules of tables in a model, with their names."""
+    return ((name, own) for name, own in model.named_modules() if isinstance(own, TableModule))
+
+
+class _OneTable(TableModule):
+    @property
+    def table(self) -> Table:
+        """The table."""
+        return self.sources[0].table
+
+    @property
+    def embedding_dim(self) -> int:
+        """The elements of a row."""
+        return self.sources[0].dim
+
+    @property
+    def num_embeddings(self) -> Optional[int]:
+        """The rows of a dense table. `None` for a hashed one."""
+        return self.sources[0].rows
+
+    @property
+    def padding_idx(self) -> Union[int, str, None]:
+        """The id that is neither pulled nor trained."""
+        return self.sources[0].padding
+
+    @classmethod
+    def from_pretrained(
+        cls: type[M], embeddings: torch.Tensor, table: Table, freeze: bool = True, **options: Any
+    ) -> M:
+        """Assigns row `i` of `embeddings` to key `i` of `table`, and returns a module of it.
+
+        `options` are those of the constructor. As in torch, the module is frozen by default, and
+        `padding_idx` reads as its row of `embeddings`.
+        """
+        defaults = {"device": embeddings.device, "dtype": embeddings.dtype}
+        make: Callable[..., M] = cls
+        module = make(table, freeze=freeze, **{**defaults, **options})
+        source, shape = module.sources[0], tuple(embeddings.shape)
+        if shape[1:] != (source.dim,) or source.rows not in (None, shape[0]):
+            raise ValueError(f"embeddings have shape {shape}, which does not fit {table}")
+        piece = max(1, ASSIGNED_AT_ONCE // source.dim)
+        for first in range(0, shape[0], piece):
+            rows = embeddings.detach()[first : first + piece].to("cpu", torch.float32)
+            table.push(np.arange(first, first + len(rows)), rows, mode="assign")
+        if isinstance(source.padding, int) and 0 <= source.padding < shape[0]:
+            source.padding_row.copy_(embeddings.detach()[source.padding])
+        return module
+
+    def prefetch(self, input: Ids) -> None:
+        """Begins to pull the rows of a later `forward` in the background.
+
+        The rows are stale: they may lack every step that ends after this call.
+        """
+        self._prefetch({self.sources[0]: self.sources[0].ids(input)})
+
+    def extra_repr(self) -> str:
+        return f"'{self.table.name}', {self.embedding_dim}"
+
+
+class Embedding(_OneTable):
+    """`torch.nn.Embedding` with its rows in `table`.
+
+    In training it creates the rows that are missing. In `eval()` mode, with `freeze=True` and on a
+    sealed table it changes nothing, and an id without a row reads as the table's default row.
+    `padding_idx` reads as zeros and is not trained; by default it is the table's `padding_key`.
+    `device` and `dtype` are those of the output.
+    """
+
+    def __init__(
+        self,
+        table: Table,
+        *,
+        padding_idx: Union[int, str, None] = None,
+        freeze: bool = False,
+        device: Union[torch.device, str, None] = None,
+        dtype: Optional[torch.dtype] = None,
+    ) -> None:
+        super().__init__([Source(table, padding_idx)], freeze, device, dtype)
+
+    @torch.compiler.disable
+    def forward(self, input: Ids) -> torch.Tensor:
+        """The row of each id: a tensor, or an array or nested list of integers or strings."""
+        source = self.sources[0]
+        ids = source.ids(input)
+        rows = select(self._pull({source: ids})[source])
+        return rows.view(*ids.shape, source.dim).to(self._like.dtype)
+
+
+class EmbeddingBag(_OneTable):
+    """`torch.nn.EmbeddingBag` with its rows in `table`. `mode` is "sum", "mean" or "max".
+
+    `padding_idx` is left out of its bag. The other options are those of `Embedding`.
+    """
+
+    def __init__(
+        self,
+        table: Table,
+        *,
+        mode: str = "mean",
+        include_last_offset: bool = False,
+        padding_idx: Union[int, str, None] = None,
+        freeze: bool = False,
+        device: Union[torch.device, str, None] = None,
+        dtype: Optional[torch.dtype] = None,
+    ) -> None:
+        super().__init__([Source(table, padding_idx)], freeze, device, dtype)
+        self.mode = checked_mode(mode)
+        self.include_last_offset = include_last_offset
+
+    @torch.compiler.disable
+    def forward(
+        self,
+        input: Ids,
+        offsets: Optional[torch.Tensor] = None,
+        per_sample_weights: Optional[torch.Tensor] = None,
+    ) -> torch.Tensor:
+        """One row for each bag: a row of two-dimensional ids, or the ids from an offset on."""
+        source = self.sources[0]
+        ids = source.ids(input)
+        pulled = self._pull({source: ids})[source]
+        pulled = pulled._replace(index=pulled.index.view(ids.shape))
+        bags = pool(pulled, offsets, per_sample_weights, self.mode, self.include_last_offset)
+        return bags.to(self._like.dtype)
+
+    def extra_repr(self) -> str:
+        return f"{super().extra_repr()}, mode='{self.mode}'"

@@ -1,0 +1,99 @@
+"""Sends the steps of an optimizer in order, and keeps what fails so that it can be finished."""
+
+from __future__ import annotations
+
+import collections
+from collections.abc import Sequence
+from typing import Any, Callable, NamedTuple, Optional
+
+import numpy.typing as npt
+
+from mneme.calls import Call
+from mneme.client import Client
+from mneme.errors import MnemeError
+from mneme.table import Table
+
+
+class Push(NamedTuple):
+    """One table's part of a step."""
+
+    table: Table
+    keys: npt.NDArray[Any]
+    values: npt.NDArray[Any]
+    lr: float
+    #: The step's number, if the table's optimizer takes it from the caller.
+    step: Optional[int]
+
+
+class Pusher:
+    """The pushes of one optimizer. None is sent before those of earlier steps are applied."""
+
+    def __init__(self, is_synchronous: bool) -> None:
+        self.is_synchronous = is_synchronous
+        #: Whether the last step has failed, here or on another synchronous rank.
+        self.has_failed = False
+        #: Each entry is one call: the pushes of one step through one client.
+        self._queued: collections.deque[list[Push]] = collections.deque()
+        self._in_flight: Optional[tuple[list[Push], Call[Any]]] = None
+        #: The errors of pushes that may be partly applied.
+        self._resumable: list[MnemeError] = []
+
+    def push(self, pushes: Sequence[Push]) -> None:
+        """Finishes earlier steps, and then makes this one. An asynchronous step is only begun."""
+        calls: dict[Client, list[Push]] = {}
+        for push in pushes:
+            calls.setdefault(push.table._client, []).append(push)
+        self._queued.extend(calls.values())
+        self._send(last_in_background=not self.is_synchronous and bool(calls))
+
+    def flush(self) -> None:
+        """Returns when all steps are applied."""
+        self._send(last_in_background=False)
+
+    def drop_failed(self) -> None:
+        """Gives up what a failed step has left."""
+        self._queued.clear()
+        self._resumable, self.has_failed = [], False
+
+    def abandon(self) -> None:
+        """Waits until no push is in flight, and gives up all that is not applied."""
+        if self._in_flight is not None:
+            _errors(self._in_flight[1].result)
+        self._in_flight = None
+        self.drop_failed()
+
+    def _send(self, last_in_background: bool) -> None:
+        if self._in_flight is not None:
+            pushes, call = self._in_flight
+            errors, self._in_flight = _errors(call.result), None
+            self._check(pushes, errors)
+        self._check([], [error for failed in self._resumable for error in _errors(failed.resume)])
+        while self._queued:
+            pushes = self._queued.popleft()
+            client, tables = pushes[0].table._client, {p.table: (p.keys, p.values) for p in pushes}
+            lr, step = {p.table: p.lr for p in pushes}, {p.table: p.step for p in pushes}
+            if last_in_background and not self._queued:
+                self._in_flight = pushes, client.push_many_async(tables, lr=lr, step=step)
+            else:
+                self._check(pushes, _errors(client.push_many, tables, lr=lr, step=step))
+        self.has_failed = False
+
+    def _check(self, pushes: list[Push], errors: list[MnemeError]) -> None:
+        """Raises the first error. A push that has changed nothing is queued again."""
+        self._resumable = [error for error in errors if error._push is not None]
+        refused = {error.table for error in errors if error._push is None}
+        if again := [push for push in pushes if push.table.name in refused]:
+            self._queued.appendleft(again)
+        if errors:
+            self.has_failed = True
+            errors[0].others = errors[1:]
+            raise errors[0]
+
+
+def _errors(call: Callable[..., object], *arguments: Any, **options: Any) -> list[MnemeError]:
+    """Makes a call, and returns the error of each table that failed."""
+    try:
+        call(*arguments, **options)
+    except MnemeError as error:
+        return [error, *error.others]
+    return []

@@ -1,0 +1,45 @@
+"""Tensors from pulled arrays, and copies between the host and a device."""
+
+from __future__ import annotations
+
+from typing import Any, Union
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+#: The dtypes of `ml_dtypes`, which `torch.from_numpy` refuses. torch has them by the same names.
+_NARROW_FLOATS = ("bfloat16", "float8_e4m3fn", "float8_e5m2")
+
+
+def as_tensor(rows: npt.NDArray[Any]) -> Union[torch.Tensor, dict[str, torch.Tensor]]:
+    """Pulled rows as a tensor of the same memory, also those of bf16 and fp8.
+
+    Rows whose planes differ give a tensor for each plane, by name. A plane is copied only if it is
+    not aligned to the size of its elements.
+    """
+    if rows.dtype.names is not None:
+        return {name: _shared(rows[name]) for name in rows.dtype.names}
+    return _shared(rows)
+
+
+def _shared(array: npt.NDArray[Any]) -> torch.Tensor:
+    if not array.flags.aligned or any(stride % array.itemsize for stride in array.strides):
+        array = array.copy()
+    if array.dtype.name not in _NARROW_FLOATS:
+        return torch.from_numpy(array)
+    bits = torch.from_numpy(array.view(np.dtype(f"i{array.itemsize}")))
+    return bits.view(getattr(torch, array.dtype.name))
+
+
+def to_host(tensor: torch.Tensor) -> torch.Tensor:
+    """A tensor in host memory. From a CUDA device it is copied into a pinned buffer."""
+    if tensor.device.type != "cuda":
+        return tensor.cpu()
+    return torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=True).copy_(tensor)
+
+
+def staging(rows: int, dim: int, device: torch.device) -> torch.Tensor:
+    """A host buffer for rows that go to `device`. torch reuses pinned buffers."""
+    pinned = device.type == "cuda"
+    return torch.empty((rows, dim), dtype=torch.float32, device="cpu", pin_memory=pinned)

@@ -1,0 +1,41 @@
+"""One cluster for the tests of mneme.torch. `scripts/test_torch` runs them."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from typing import Any, Callable
+
+import mneme
+import pytest
+import torch
+
+torch.set_num_threads(1)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Warnings are errors, except for those about torch's own code."""
+    messages = ("Sparse invariant checks", "The .grad attribute of a Tensor that is not a leaf")
+    for ignored in (":DeprecationWarning", ":FutureWarning", *messages):
+        config.addinivalue_line("filterwarnings", f"ignore:{ignored}")
+
+
+@pytest.fixture(scope="session")
+def cluster() -> Iterator[mneme.Embedded]:
+    with mneme.dev(nodes=2, memory="dram:1GiB", deadline=60) as client:
+        yield client
+
+
+_numbers = itertools.count()
+
+
+@pytest.fixture
+def create(cluster: mneme.Embedded) -> Callable[..., mneme.Table]:
+    """Creates a table of SGD with a name of its own."""
+
+    def create(**options: Any) -> mneme.Table:
+        defaults = {"dim": 4, "optimizer": "sgd", "shards": 2, "durability": "memory"}
+        return cluster.create_table(f"t{next(_numbers)}", **{**defaults, **options})
+
+    torch.manual_seed(0)
+    return create

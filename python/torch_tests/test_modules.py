@@ -1,0 +1,239 @@
+"""The modules against those of torch."""
+
+from __future__ import annotations
+
+import copy
+import io
+import os
+import pickle
+import types
+
+import mneme
+import mneme.torch
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.testing import assert_close
+
+IDS, OFFSETS = torch.tensor([3, 0, 3, 9, 2, 2, 7]), torch.tensor([0, 3, 3, 4])
+
+
+def rows_of(table, count=10):
+    return torch.from_numpy(table.pull(np.arange(count)))
+
+
+def step_both(local, remote, outputs):
+    """One step of SGD for each side, with the same gradient of its output."""
+    assert_close(*outputs, atol=1e-6, rtol=0)
+    gradient = torch.randn_like(outputs[0])
+    optimizers = torch.optim.SGD(local.parameters(), 0.5), mneme.torch.Optimizer(remote, 0.5)
+    for output, optimizer in zip(outputs, optimizers):
+        output.backward(gradient)
+        optimizer.step()
+
+
+@pytest.mark.parametrize("padding_idx", [None, 3, -1])
+@pytest.mark.parametrize("mode", [None, "sum", "mean", "max", "weighted"])
+def test_outputs_and_steps_equal_those_of_torch(create, mode, padding_idx):
+    weights, table = torch.randn(10, 4), create(kind="dense", rows=10)
+    options = {"freeze": False, "padding_idx": padding_idx}
+    kind, inputs = "Embedding", [IDS.view(1, 7)]
+    if mode is not None:
+        kind, inputs = "EmbeddingBag", [IDS, OFFSETS]
+        options["mode"] = mode.replace("weighted", "sum")
+    local = getattr(nn, kind).from_pretrained(weights.clone(), **options)
+    remote = getattr(mneme.torch, kind).from_pretrained(weights, table, **options)
+    scales = [[torch.arange(7.0).requires_grad_()][: mode == "weighted"] for _ in range(2)]
+    step_both(local, remote, [local(*inputs, *scales[0]), remote(*inputs, *scales[1])])
+    assert_close(rows_of(table), local.weight.data, atol=1e-6, rtol=0)
+    assert_close(*([scale.grad for scale in own] for own in scales))
+
+
+@pytest.mark.parametrize("padding_idx", [None, 3])
+@pytest.mark.parametrize("mode", ["sum", "mean", "weighted"])
+@pytest.mark.parametrize("form", ["matrix", "last offset"])
+def test_other_forms_of_bags_equal_those_of_torch(create, form, mode, padding_idx):
+    weights, table = torch.randn(10, 4), create()
+    options = {"freeze": False, "padding_idx": padding_idx, "mode": mode.replace("weighted", "sum")}
+    inputs = [torch.tensor([[3, 3], [2, 3], [9, 2]], dtype=torch.int32), None]
+    if form == "last offset":
+        inputs, options["include_last_offset"] = [IDS, torch.tensor([0, 1, 1, 4, 7, 7])], True
+    inputs.append(torch.randn(inputs[0].shape) if mode == "weighted" else None)
+    local = nn.EmbeddingBag.from_pretrained(weights.clone(), **options)
+    remote = mneme.torch.EmbeddingBag.from_pretrained(weights, table, **options)
+    step_both(local, remote, [local(*inputs), remote(*inputs)])
+    assert_close(rows_of(table), local.weight.data, atol=1e-6, rtol=0)
+
+
+@pytest.mark.parametrize("ids", [[-1, 1, -1], [2**63 - 1, -(2**63), 2**63 - 1], [5, 10**12, 5]])
+def test_ids_may_be_any_integers(create, ids):
+    module = mneme.torch.Embedding(create())
+    sparse = mneme.torch.Optimizer(module, lr=1)
+    module(torch.tensor(ids)).sum().backward()
+    sparse.step()
+    assert module.table.pull(ids)[:, 0].tolist() == module(ids)[:, 0].tolist() == [-2, -1, -2]
+
+
+@pytest.mark.parametrize("is_jagged", [False, True])
+def test_features_that_share_a_table_equal_bags_of_torch(cluster, create, is_jagged):
+    shared, own = create(init="normal:0:1"), create(init="normal:0:1", dim=2)
+    local = nn.ParameterList(
+        torch.from_numpy(t.pull(range(10), missing="init")) for t in (shared, own)
+    )
+    tables = {"a": shared, "b": own, "c": cluster.table(shared.name), "d": shared}
+    modes = {"a": "sum", "b": "mean", "c": "max", "d": "sum"}
+    remote = mneme.torch.EmbeddingBagCollection(tables, mode=modes)
+    features = {name: (IDS.roll(at), OFFSETS) for at, name in enumerate("dcxba")}
+    bag = nn.functional.embedding_bag
+    wanted = [bag(features[f][0], local[int(f == "b")], OFFSETS, mode=modes[f]) for f in tables]
+    if is_jagged:
+        names, values = list(features), torch.cat([ids for ids, _ in features.values()])
+        lengths = torch.tensor([3, 0, 1, 3] * 5)
+        features = types.SimpleNamespace(
+            keys=lambda: names, values=lambda: values, lengths=lambda: lengths
+        )
+    pooled = remote(features)
+    assert list(pooled) == list(tables)
+    step_both(local, remote, [torch.cat(wanted, 1), torch.cat(list(pooled.values()), 1)])
+    assert_close([rows_of(shared), rows_of(own)], [p.data for p in local], atol=1e-6, rtol=0)
+
+
+def test_a_collection_takes_weights_and_names_what_is_wrong(create):
+    table = create(init="constant:1")
+    bags = mneme.torch.EmbeddingBagCollection({"a": table, "b": table}, padding_idx=0)
+    pooled = bags({"a": [[1, 2], [0, 5]], "b": (IDS, OFFSETS, torch.full((7,), 0.5))})
+    assert [own[:, 0].tolist() for own in pooled.values()] == [[2, 1], [1, 0, 0.5, 1.5]]
+    assert 0 not in table
+    for features, said in [
+        ({}, "lacks"),
+        ({"a": IDS, "b": IDS}, "shape"),
+        ({"a": (IDS, [1]), "b": [[1]]}, "from 0"),
+        ({"a": ([[1]], None, [1.0, 2.0]), "b": ([[1, 2]], None, [3.0])}, "one weight for each"),
+    ]:
+        with pytest.raises(ValueError, match=said):
+            bags(features)
+
+
+def test_only_training_creates_and_changes_rows(create):
+    table = create(key_type="string", init="constant:1", default=7)
+    words = mneme.torch.Embedding(table, padding_idx="")
+    sparse = mneme.torch.Optimizer(words, lr=1)
+    words([["a", "b"], ["a", ""]]).sum().backward()
+    sparse.step()
+    for module in (words.eval(), mneme.torch.Embedding(table, padding_idx="", freeze=True)):
+        rows = module(["a", "b", "new", ""])
+        assert rows[:, 0].tolist() == [-1, 0, 7, 0] and not rows.requires_grad
+    assert len(table) == 2
+    table.seal()
+    sealed = copy.deepcopy(mneme.torch.Embedding(table).to(torch.bfloat16))
+    assert_close(sealed(["a", "new"])[:, 0], torch.tensor([-1, 7], dtype=torch.bfloat16))
+    assert sealed.state_dict() == {}
+
+
+def test_an_empty_batch_takes_no_step(create):
+    bag = mneme.torch.EmbeddingBag(create(), mode="sum")
+    sparse = mneme.torch.Optimizer(bag)
+    pooled = bag(IDS[:0], torch.tensor([0, 0]))
+    assert_close(pooled, torch.zeros(2, 4))
+    pooled.sum().backward()
+    sparse.step()
+    assert len(bag.table) == 0
+
+
+def test_prefetched_rows_are_used_once_and_are_stale(create):
+    table = create(init="constant:1")
+    module = mneme.torch.Embedding(table)
+    module.prefetch(IDS)
+    module._puller._prefetched[0].calls[0].result()
+    table.push([3], [[5.0] * 4], mode="assign")
+    assert [module(ids)[0, 0].item() for ids in (IDS[:1], IDS, IDS)] == [5, 1, 5]
+
+
+def test_slips_are_named(create):
+    from torch.distributed.checkpoint.state_dict import get_model_state_dict
+
+    model = nn.Sequential(mneme.torch.Embedding(create()), nn.Linear(4, 1))
+    for call in (
+        model.state_dict,
+        lambda: copy.deepcopy(model),
+        lambda: pickle.dumps(model),
+        lambda: torch.save(model, io.BytesIO()),
+        lambda: get_model_state_dict(model),
+        lambda: copy.deepcopy(mneme.torch.Optimizer(mneme.torch.Embedding(create()))),
+    ):
+        with pytest.raises(RuntimeError, match=r"call mneme\.torch\.save"):
+            call()
+    assert list(mneme.torch.dense_state_dict(model)) == ["1.weight", "1.bias"]
+    with pytest.raises(RuntimeError, match="from_pretrained"):
+        model.load_state_dict({"0.weight": torch.zeros(10, 4)}, strict=False)
+    with pytest.warns(UserWarning, match="is not trained"):
+        model(IDS).sum().backward()
+    with pytest.raises(TypeError, match="not its parameters"):
+        mneme.torch.Optimizer(model.parameters())
+    with pytest.raises(TypeError, match="integers"):
+        model(IDS.float())
+    with pytest.raises(ValueError, match="has no optimizer"):
+        mneme.torch.Optimizer(mneme.torch.Embedding(create(optimizer=None)))
+    with pytest.raises(ValueError, match="does not fit"):
+        mneme.torch.Embedding.from_pretrained(torch.zeros(3, 5), create())
+
+
+@pytest.mark.parametrize(
+    "dtype", [torch.float32, torch.bfloat16, torch.float8_e4m3fn, torch.float8_e5m2]
+)
+def test_tensors_go_in_and_out(create, dtype):
+    table, keys = create(dtype=dtype), torch.tensor([5, 0, -1])[::2]
+    values, out = torch.randn(4, 2).to(dtype).T, torch.empty(2, 4, dtype=dtype)
+    table.push(keys, values, mode="assign")
+    assert table.pull(keys, out=out) is out
+    later = table.pull_async(keys, out=torch.empty_like(out)).result()
+    for rows in (out, later, mneme.torch.as_tensor(table.pull(keys))):
+        assert rows.dtype == dtype and torch.equal(rows.float(), values.float())
+    with pytest.raises(TypeError, match="detach"):
+        table.push(keys, torch.ones(2, 4, requires_grad=True))
+    with pytest.raises(mneme.InvalidError, match="contiguous"):
+        table.pull(keys, out=values)
+
+
+def test_a_pull_into_a_tensor_that_backward_needs_is_noticed(create):
+    table, rows = create(), torch.empty(1, 4)
+    output = nn.Linear(4, 1)(table.pull([1], out=rows))
+    table.pull([2], out=rows)
+    with pytest.raises(RuntimeError, match="modified by an inplace operation"):
+        output.backward()
+
+
+def test_planes_go_in_and_out(create):
+    table = create(planes=[("data", "f8e4m3", 3), ("scale", "bf16", 1)], options={"lr": 1})
+    planes = {
+        "data": torch.ones(1, 3).to(torch.float8_e4m3fn),
+        "scale": torch.ones(1, 1).bfloat16(),
+    }
+    table.push([1], planes, mode="assign")
+    table.push([2], table.pull([1], out=torch.empty(1, 5, dtype=torch.uint8)), mode="assign")
+    table.push([2], torch.tensor([[0.0, 1, 2, 3]]))
+    pulled = mneme.torch.as_tensor(table.pull([2]))
+    assert [own.float().tolist() for own in pulled.values()] == [[[1, 0, -1]], [[-2]]]
+    assert mneme.torch.Embedding(table, freeze=True)([2]).tolist() == [[1, 0, -1, -2]]
+
+
+@pytest.mark.filterwarnings("default")
+def test_a_language_model_gives_the_same_logits(create):
+    """The soak run puts the whole vocabulary into the table, the short form 5,000 tokens."""
+    import transformers
+
+    name = "distilbert/distilgpt2"
+    try:
+        model = transformers.AutoModelForCausalLM.from_pretrained(name).eval()
+        tokenizer = transformers.AutoTokenizer.from_pretrained(name)
+    except OSError as error:
+        pytest.skip(f"{name} cannot be downloaded: {error}")
+    tokens = tokenizer("The rows of this model are in a table.", return_tensors="pt")
+    weights = model.get_input_embeddings().weight[: None if "MNEME_SOAK" in os.environ else 5000]
+    tokens["input_ids"] %= len(weights)
+    table = create(kind="dense", rows=len(weights), dim=weights.shape[1], optimizer=None)
+    with torch.no_grad():
+        wanted = model(**tokens).logits
+        model.set_input_embeddings(mneme.torch.Embedding.from_pretrained(weights, table))
+        assert torch.equal(model(**tokens).logits, wanted)

@@ -1,0 +1,205 @@
+"""Whole trainings: several ranks, a node that is killed, checkpoints, and the documents."""
+
+from __future__ import annotations
+
+import json
+import os
+import pathlib
+import runpy
+import signal
+import socket
+import subprocess
+import sys
+import threading
+
+import mneme
+import mneme.torch
+import pytest
+import torch
+from torch.testing import assert_close
+from trainer import Trainer
+
+HERE = pathlib.Path(__file__).parent
+ROOT = HERE.parents[1]
+
+#: The times that a node is killed during a training.
+KILLS = 10 if "MNEME_SOAK" in os.environ else 2
+
+
+def test_two_ranks_equal_one_process_with_the_joined_batch(cluster, tmp_path):
+    """With clipping, an overflow on one rank, and a checkpoint that both go back to."""
+    command = [sys.executable, HERE / "trainer.py", cluster.config, "ranks"]
+    environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo"}
+    ranks = [subprocess.Popen([*command, rank, "2", tmp_path], env=environment) for rank in "01"]
+    try:
+        alone = Trainer(cluster, "alone")
+        wanted = alone.train(range(10))
+        assert [rank.wait(120) for rank in ranks] == [0, 0]
+    finally:
+        for rank in ranks:
+            rank.kill()
+            rank.wait()
+    for rank in "01":
+        weights, scale, unsynchronized = torch.load(tmp_path / f"{rank}.pt")
+        assert_close(weights, wanted, atol=1e-6, rtol=0)
+        assert unsynchronized == -3
+        assert scale == alone.scaler.get_scale() == 2**15
+
+
+class Server:
+    """`mneme dev` at a fixed port, so that a client finds it again after a restart."""
+
+    def __init__(self, folder):
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.bind(("127.0.0.1", 0))
+            self.listen = f"127.0.0.1:{probe.getsockname()[1]}"
+        self.folder = folder
+        self.start()
+
+    def start(self):
+        command = [sys.executable, "-m", "mneme", "dev", "--data", self.folder / "data"]
+        self.process = subprocess.Popen(
+            [*command, "--listen", self.listen],
+            stdout=subprocess.PIPE,
+            env={**os.environ, "XDG_STATE_HOME": str(self.folder)},
+            text=True,
+        )
+        self.config = self.process.stdout.readline().strip().removeprefix("ready config=")
+
+    def kill(self):
+        self.process.kill()
+        self.process.communicate()
+
+    def restart(self):
+        self.kill()
+        self.start()
+
+
+@pytest.fixture
+def server(tmp_path):
+    started = Server(tmp_path)
+    yield started
+    started.kill()
+
+
+def test_no_step_is_lost_or_doubled_when_the_node_is_killed(cluster, server):
+    steps = range(6 * KILLS)
+    with mneme.connect(server.config, deadline=60) as client:
+        trainer = Trainer(client, "killed")
+        for step in steps:
+            trainer.backward(step)
+            # The kill races with the push: it comes before, during or after it.
+            restart = threading.Timer(step / 5000, server.restart if step % 6 == 4 else int)
+            restart.start()
+            trainer.scaler.step(trainer.sparse)
+            trainer.finish()
+            restart.join()
+        assert_close(trainer.model.weights(), Trainer(cluster, "calm").train(steps), atol=0, rtol=0)
+
+
+def test_a_step_that_timed_out_is_finished_by_the_next_call(server):
+    with mneme.connect(server.config, deadline=60) as patient:
+        table = patient.create_table("t", dim=1, optimizer="sgd")
+        with mneme.connect(server.config, deadline=1) as client:
+            module = mneme.torch.Embedding(client.table("t"))
+            sparse = mneme.torch.Optimizer(module, lr=1)
+            module([1, 2]).sum().backward()
+            sparse.step()
+            module([1, 2]).sum().backward()
+            server.process.send_signal(signal.SIGSTOP)
+            with pytest.raises(mneme.MnemeError):
+                sparse.step()
+            server.process.send_signal(signal.SIGCONT)
+            with pytest.raises(mneme.PushError, match="call step"):
+                mneme.torch.save(module, server.folder)
+            assert len(table) == 2
+            sparse.step()
+            sparse.step()
+        assert table.pull([1, 2]).ravel().tolist() == [-2, -2]
+
+
+def test_training_goes_on_in_a_new_cluster(cluster, tmp_path):
+    first = Trainer(cluster, "saved")
+    for steps in (range(2), range(2, 5)):
+        first.train(steps)
+        mneme.torch.save(first.model, tmp_path, {**first.state, "step": steps.stop})
+    assert len(cluster.snapshots(tmp_path / "tables").list()) == 1
+    with mneme.dev(deadline=60) as client:
+        second = Trainer(client, "loaded")
+        second.model.tables[0].push([99], [[1.0] * 4], mode="assign")
+        with pytest.raises(mneme.FileError, match="has no checkpoint.pt"):
+            mneme.torch.load(second.model, tmp_path / "typo")
+        with pytest.raises(mneme.InvalidError, match="has the tables"):
+            mneme.torch.load(second.model.bags, tmp_path)
+        steps = range(mneme.torch.load(second.model, tmp_path, second.state)["step"], 10)
+        assert 99 not in second.model.tables[0]
+        assert_close(second.train(steps), first.train(steps), atol=0, rtol=0)
+
+
+def test_a_table_that_was_lost_is_loaded(server):
+    with mneme.connect(server.config, deadline=60) as client:
+        table = client.create_table("t", dim=1, optimizer="sgd", durability="memory")
+        module = mneme.torch.Embedding(table)
+        sparse = mneme.torch.Optimizer(module, lr=1)
+        module([1]).sum().backward()
+        sparse.step()
+        mneme.torch.save(module, server.folder / "saved")
+        module([1]).sum().mul(100).backward()
+        server.restart()
+        with pytest.raises(mneme.MnemeError):
+            sparse.step()
+        mneme.torch.load(module, server.folder / "saved")
+        module([1]).sum().backward()
+        sparse.step()
+        assert table.pull([1]).item() == -2
+
+
+def test_a_failed_save_leaves_the_earlier_checkpoint(cluster, create, tmp_path):
+    module = mneme.torch.Embedding(create())
+    sparse = mneme.torch.Optimizer(module, lr=1, synchronous=False)
+    module([1]).sum().backward()
+    sparse.step()
+    mneme.torch.save(module, tmp_path)
+    module([1]).sum().backward()
+    sparse.step()
+    with pytest.raises(TypeError, match="pickle"):
+        mneme.torch.save(module, tmp_path, {"lock": threading.Lock()})
+    assert len(cluster.snapshots(tmp_path / "tables").list()) == 1
+    mneme.torch.load(module, tmp_path)
+    assert module([1])[0, 0] == -1
+
+
+def test_new_keys_get_the_same_rows_after_a_load_from_a_repository(cluster, create, tmp_path):
+    modules = [mneme.torch.Embedding(create(init="normal:0:1")) for _ in range(2)]
+    modules[0]([1])
+    cluster.repositories.add("shared", tmp_path)
+    mneme.torch.save(modules[0], tmp_path / "saved", repository="shared")
+    assert os.listdir(tmp_path / "saved") == ["checkpoint.pt"]
+    mneme.torch.load(modules[1], tmp_path / "saved")
+    assert torch.equal(modules[0]([1, 2]), modules[1]([1, 2]))
+
+
+def test_what_was_offered_is_offered():
+    surface = runpy.run_path(str(ROOT / "python/tests/surface.py"))
+    record, found = (
+        json.loads(surface["TORCH_RECORD"].read_text()),
+        surface["surface"](["mneme.torch"]),
+    )
+    assert surface["differences"](record, found) == []
+    assert set(found) == set(record), "run `python tests/surface.py` with torch to record new names"
+
+
+def test_the_example_trains_publishes_and_serves(cluster, monkeypatch, capfd):
+    monkeypatch.setenv("MNEME_CONFIG", cluster.config)
+    runpy.run_path(ROOT / "python/examples/torch/recommender.py")["main"](["60"])
+    assert "user 7 gets items" in capfd.readouterr().out
+
+
+def test_the_blocks_of_the_guide_run_in_order(cluster, monkeypatch, tmp_path):
+    monkeypatch.setenv("MNEME_CONFIG", cluster.config)
+    monkeypatch.chdir(tmp_path)
+    blocks, names = (ROOT / "docs/torch.md").read_text().split("```python\n")[1:], {}
+    for block in blocks:
+        exec(block.split("```")[0], names)
+    names["client"].close()
+    assert cluster.describe("items-serve")["state"] == "sealed"

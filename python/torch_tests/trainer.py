@@ -1,0 +1,109 @@
+"""A small model with tables of several kinds, and its training. As a program it is one rank.
+
+usage: trainer.py CLIENT_TOML PREFIX RANK RANKS FOLDER
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+
+import mneme
+import mneme.torch
+import numpy as np
+import torch
+from torch import distributed, nn
+
+WORDS = np.array([f"wörd-{at}" for at in range(40)])
+
+
+class Model(nn.Module):
+    def __init__(self, client, prefix):
+        super().__init__()
+        options = {"dim": 4, "shards": 2, "init": "constant:0.1", "exist_ok": True}
+        adam = {"step": "caller", "eps_form": "torch_sparse", "eps": 1e-3}
+        users = client.create_table(f"{prefix}-u", optimizer="adam", options=adam, **options)
+        options["options"] = {"acc0": 0.1}
+        items = client.create_table(f"{prefix}-i", "dense", rows=40, **options)
+        words = client.create_table(f"{prefix}-w", key_type="string", **options)
+        self.tables = users, items, words
+        self.bags = mneme.torch.EmbeddingBagCollection({"u": users, "i": items, "w": words})
+        self.unused = mneme.torch.Embedding(client.create_table(f"{prefix}-x", **options))
+        torch.manual_seed(0)
+        self.head = nn.Linear(12, 1)
+
+    def forward(self, ids):
+        pooled = self.bags({"u": ids[:, :1], "i": ids, "w": WORDS[ids]})
+        return (self.head(torch.cat(list(pooled.values()), 1)) - ids[:, :1] / 9).square().mean()
+
+    def weights(self):
+        keys = np.arange(40), np.arange(40), WORDS
+        rows = [torch.from_numpy(table.pull(own)) for table, own in zip(self.tables, keys)]
+        return [*rows, self.head.weight.data]
+
+
+class Trainer:
+    def __init__(self, client, prefix, rank=0, ranks=1):
+        self.model = Model(client, prefix)
+        self.rank, self.ranks = rank, ranks
+        self.wrapped = nn.parallel.DistributedDataParallel(self.model) if ranks > 1 else self.model
+        self.dense = torch.optim.SGD(self.model.parameters(), 0.1, momentum=0.5)
+        self.sparse = mneme.torch.Optimizer(self.wrapped, 0.1)
+        self.schedule = torch.optim.lr_scheduler.ExponentialLR(self.sparse, 0.95)
+        self.scaler = torch.amp.GradScaler("cpu")
+        self.state = {name: vars(self)[name] for name in ("dense", "sparse", "schedule", "scaler")}
+
+    def backward(self, step):
+        """In step 3 the gradients overflow in the last rank's half of the batch."""
+        ids = torch.randint(40, (16, 3), generator=torch.Generator().manual_seed(step))
+        loss = self.wrapped(ids.chunk(self.ranks)[self.rank])
+        self.dense.zero_grad()
+        self.scaler.scale(loss).backward()
+        if step == 3 and self.rank == self.ranks - 1:
+            (self.model.unused([1]).sum() * math.inf).backward()
+        self.scaler.unscale_(self.dense)
+        self.scaler.unscale_(self.sparse)
+        if step != 3:
+            self.sparse.clip_grad_norm_(1.0, self.model.parameters())
+
+    def finish(self):
+        self.scaler.step(self.dense)
+        self.scaler.update()
+        self.schedule.step()
+
+    def train(self, steps):
+        for step in steps:
+            self.backward(step)
+            self.scaler.step(self.sparse)
+            self.finish()
+        return self.model.weights()
+
+
+def unsynchronized(client, prefix, rank, folder):
+    """Rank r makes r + 1 steps in the background. Returns their row as the checkpoint has it."""
+    table = client.create_table(f"{prefix}-async", dim=1, optimizer="sgd", exist_ok=True)
+    module = mneme.torch.Embedding(table)
+    sparse = mneme.torch.Optimizer(module, lr=1, synchronous=False)
+    for call in (mneme.torch.save, mneme.torch.load):
+        for _ in range(rank + 1):
+            module([1]).sum().backward()
+            sparse.step()
+        call(module, f"{folder}/async")
+    return module([1]).item()
+
+
+if __name__ == "__main__":
+    config, prefix, rank, ranks, folder = sys.argv[1:]
+    torch.set_num_threads(1)
+    store = distributed.FileStore(f"{folder}/store", int(ranks))
+    distributed.init_process_group("gloo", store=store, rank=int(rank), world_size=int(ranks))
+    with mneme.connect(config, deadline=60) as client:
+        trainer = Trainer(client, prefix, int(rank), int(ranks))
+        trainer.train(range(5))
+        mneme.torch.save(trainer.wrapped, folder, trainer.state)
+        trainer.train(range(20, 22))
+        mneme.torch.load(trainer.wrapped, folder, trainer.state)
+        weights = trainer.train(range(5, 10))
+        row = unsynchronized(client, prefix, int(rank), folder)
+        torch.save((weights, trainer.scaler.get_scale(), row), f"{folder}/{rank}.pt")
+    distributed.destroy_process_group()
