@@ -184,6 +184,19 @@ def test_a_warm_up_may_begin_at_zero(create):
         sparse.add_param_group({"params": nn.Linear(1, 1).parameters()})
 
 
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+def test_torch_distributed_checkpoint_keeps_rates_and_steps(create, tmp_path):
+    from torch.distributed import checkpoint
+
+    modules = [mneme.torch.Embedding(create()) for _ in range(2)]
+    saved, loaded = (mneme.torch.Optimizer(module, lr) for module, lr in zip(modules, (1, 2)))
+    modules[0]([1]).sum().backward()
+    saved.step()
+    checkpoint.save({"sparse": saved}, checkpoint_id=tmp_path)
+    checkpoint.load({"sparse": loaded}, checkpoint_id=tmp_path)
+    assert loaded.state_dict() == saved.state_dict()
+
+
 def test_a_gradient_that_is_not_finite_changes_no_table(create):
     model = nn.ModuleList(mneme.torch.Embedding(create()) for _ in range(2))
     sparse = mneme.torch.Optimizer(model)

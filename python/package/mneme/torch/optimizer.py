@@ -284,7 +284,8 @@ class Optimizer(torch.optim.Optimizer):
     def state_dict(self) -> dict[str, Any]:
         """The rates and the numbers of steps. All other optimizer state is in the tables."""
         for table in self._tables.values():
-            self.state[table.placeholder] = {"step": table.steps}
+            # torch.distributed.checkpoint restores a tensor here, but not a plain number.
+            self.state[table.placeholder] = {"step": torch.tensor(table.steps, device="cpu")}
         return dict(super().state_dict())
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
