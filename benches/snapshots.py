@@ -138,12 +138,14 @@ def measure_place(cluster: Cluster, place: str, figures: dict[str, list[float]])
 
 
 def measure_changes(cluster: Cluster, rows: int) -> None:
+    def rows_bytes() -> int:
+        return sum(path.stat().st_size for path in cluster.folder.glob("shared/data/*.rows"))
+
     full = cluster.snapshot("shared", "--name a")
+    full_bytes = rows_bytes()
     change_one_percent(cluster, rows)
     later = cluster.snapshot("shared", "--name b --since a")
-    files = (cluster.folder / "shared/data").iterdir()
-    sizes = sorted(path.stat().st_size for path in files if path.suffix == ".rows")
-    full_bytes, changed_bytes = sum(sizes[len(sizes) // 2 :]), sum(sizes[: len(sizes) // 2])
+    changed_bytes = rows_bytes() - full_bytes
     delta = cluster.run("export t d.safetensors --since shared@a --until shared@b --state")
     print("\n| after 1 % of the rows changed | % of the full snapshot's rows | s |")
     print("|---|---:|---:|")

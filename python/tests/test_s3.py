@@ -66,7 +66,9 @@ def test_snapshots_outlast_failing_requests(s3: tuple[Server, mneme.Embedded], n
     server.fails = lambda _: next(requests) % 5 == 0
     # One file of 12 MiB takes an upload of two parts.
     table = cluster.create_table(name, dim=1024, optimizer="sgd", shards=1, durability="memory")
-    table.assign(range(3000), np.random.default_rng(1).random((3000, 1024), np.float32))
+    table.push(
+        range(3000), np.random.default_rng(1).random((3000, 1024), np.float32), mode="assign"
+    )
     snapshots = cluster.snapshots("cloud")
     snapshots.create(table, name="a")
     table.delete([7])
@@ -89,7 +91,7 @@ def test_snapshots_outlast_failing_requests(s3: tuple[Server, mneme.Embedded], n
 def test_import_and_export_take_urls(s3: tuple[Server, mneme.Embedded], name: str):
     _, cluster = s3
     table = cluster.create_table(name, dim=2)
-    table.assign([3, 9], np.array([[1, 2], [3, 4]], np.float32))
+    table.push([3, 9], np.array([[1, 2], [3, 4]], np.float32), mode="assign")
     exported = table.export_file("s3://bucket/files/t.npy")
     assert exported.files == ["s3://bucket/files/t.npy", "s3://bucket/files/t.keys.npy"]
     table.export_file("s3://bucket/parts/0.parquet")
