@@ -114,6 +114,9 @@ fn a_restore_that_does_not_fit_is_refused_beforehand() {
     small.refused("snapshot restore ./local", &["would take is 41", " B free"]);
     assert_eq!(small.client().list_tables().unwrap().len(), 0);
     small.ok("snapshot restore ./local --table b");
+    wait_until(SOON, "a heartbeat with the table's memory", || {
+        small.node(0)["used_bytes"].as_u64() > Some(20_000_000)
+    });
     small.refused(
         "snapshot restore ./local --table a",
         &["table 'a'", "would take is 20"],
