@@ -74,7 +74,7 @@ class Cluster:
         Path(f"/proc/{self.node.pid}/clear_refs").write_text("5")
         before = self.node_bytes("VmRSS")
         report = self.run(f"snapshot create t --to {place} {options}")
-        return {**report, "node_bytes": self.node_bytes("VmHWM") - before}
+        return {**report, "node_bytes": max(0, self.node_bytes("VmHWM") - before)}
 
     def copy_s(self) -> float:
         began = time.monotonic()
