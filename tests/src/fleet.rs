@@ -1,5 +1,5 @@
-//! One or three catalogue members and any number of nodes, each with its own memory, disk and limits. It uses
-//! the command line only, so it runs with the binary of any release.
+//! One or three catalogue members and any number of nodes, each with its own memory, disk and
+//! limits. It uses the command line only, so it runs with the binary of any release.
 
 use std::path::{Path, PathBuf};
 

@@ -43,9 +43,7 @@ fn main() {
     for first in (0..all).step_by(8192) {
         rows.assign(&Vec::from_iter(first..first + 8192), &vec![1.0; 8192 * DIM]);
     }
-    println!(
-        "| what | clients | seconds | copied | pulls/s | pushes/s | push p99 | slowest push | shards |"
-    );
+    println!("| what | clients | s | copied | pulls/s | pushes/s | push p99 | slowest | shards |");
     println!("|---|---|---:|---:|---:|---:|---:|---:|---|");
     measure(&fleet, all, "nothing", true, || {
         thread::sleep(Duration::from_secs(3))
@@ -105,7 +103,8 @@ fn measure(fleet: &Fleet, all: u64, what: &str, has_clients: bool, event: impl F
     let [p99, slowest] = [pushes.get(pushes.len() * 99 / 100), pushes.last()]
         .map(|time| time.copied().unwrap_or_default());
     println!(
-        "| {what} | {has_clients} | {seconds:.1} | {:.0} MB/s | {:.0} | {:.0} | {p99:.1?} | {slowest:.1?} | {after:?} |",
+        "| {what} | {has_clients} | {seconds:.1} | {:.0} MB/s | {:.0} | {:.0} \
+         | {p99:.1?} | {slowest:.1?} | {after:?} |",
         mb / seconds,
         rate(&pulls),
         rate(&pushes),

@@ -592,11 +592,7 @@ impl State {
                 digest: 1,
             },
         };
-        map.shards
-            .iter()
-            .enumerate()
-            .filter(mine)
-            .map(replica)
-            .collect()
+        let shards = map.shards.iter().enumerate();
+        shards.filter(mine).map(replica).collect()
     }
 }

@@ -18,6 +18,7 @@ use ring::digest::{Context, SHA256};
 
 use crate::raft::{DiskId, MemberNode};
 use crate::service::access;
+use crate::service::maintenance::is_maintenance;
 use crate::service::member::{Declined, Member};
 use crate::service::membership::Change;
 use crate::state::State;
@@ -191,7 +192,6 @@ impl Member {
         }
     }
 
-    #[expect(clippy::too_many_lines, reason = "one arm for each request")]
     async fn decide(self: &Arc<Self>, asked: &Asked<'_>, request: CatalogueRequest) -> Answer {
         use CatalogueRequest as Ask;
         let peer = asked.peer;
@@ -253,14 +253,7 @@ impl Member {
             Ask::Revoke(revocation) => self.revoke(asked, revocation).await,
             Ask::Unrevoke { name } => self.unrevoke(asked, name).await,
             Ask::Revocations => Ok(self.revocations()),
-            Ask::FinishMoves { .. }
-            | Ask::NodeStops { .. }
-            | Ask::AnnounceMember { .. }
-            | Ask::Maintain(_)
-            | Ask::ListMoves { .. }
-            | Ask::Stoppable { .. }
-            | Ask::ListRemovedCopies { .. }
-            | Ask::RestoreRemovedCopies { .. } => self.maintain(asked, request).await,
+            request if is_maintenance(&request) => self.maintain(asked, request).await,
             change => self.change_table(asked, change).await,
         }
     }

@@ -32,6 +32,22 @@ struct Progress {
     bytes_per_s: u64,
 }
 
+/// Whether [`Member::maintain`] answers this request.
+pub(super) const fn is_maintenance(request: &CatalogueRequest) -> bool {
+    use CatalogueRequest as Ask;
+    matches!(
+        request,
+        Ask::FinishMoves { .. }
+            | Ask::NodeStops { .. }
+            | Ask::AnnounceMember { .. }
+            | Ask::Maintain(_)
+            | Ask::ListMoves { .. }
+            | Ask::Stoppable { .. }
+            | Ask::ListRemovedCopies { .. }
+            | Ask::RestoreRemovedCopies { .. }
+    )
+}
+
 impl Member {
     /// Answers the requests of this module.
     pub(super) async fn maintain(&self, asked: &Asked<'_>, request: CatalogueRequest) -> Answer {

@@ -118,29 +118,11 @@ impl State {
         }
     }
 
-    #[expect(clippy::too_many_lines, reason = "one arm for each command")]
     fn decide(&mut self, command: Command) -> Result<Outcome, Refusal> {
         match command {
             Command::Found { cluster } => Ok(self.found(cluster)),
-            Command::RegisterV3(registration) => self.register(registration, false),
-            Command::Register(registration) => self.register(registration, true),
-            Command::ReportPositions {
-                node,
-                incarnation,
-                positions,
-            } => self.report_positions(node, incarnation, &positions),
             Command::RenameNode { from, to } => self.rename_node(&from, to),
             Command::ReplaceLostShards { table, moves } => self.replace_lost(&table, &moves),
-            Command::TakeGenerations {
-                node,
-                incarnation,
-                count,
-            } => self.take_generations(node, incarnation, count),
-            Command::Report {
-                node,
-                incarnation,
-                shards,
-            } => self.report(node, incarnation, shards),
             Command::CreateTable {
                 creator,
                 request,
@@ -171,8 +153,6 @@ impl State {
                 principal,
                 level,
             } => self.grant(&table, principal, level),
-            Command::NodeDied { node, incarnation } => self.node_died(node, incarnation),
-            Command::NodeReturned { node, incarnation } => self.node_returned(node, incarnation),
             Command::Rebuild(rebuilt) => self.rebuild(rebuilt),
             Command::Revoke { revocation, now_ms } => self.revoke(revocation, now_ms),
             Command::Unrevoke { name } => self.unrevoke(&name),
@@ -195,6 +175,39 @@ impl State {
                 number,
                 command,
             } => self.once(caller, number, *command),
+            Command::RegisterV3(_)
+            | Command::Register(_)
+            | Command::ReportPositions { .. }
+            | Command::TakeGenerations { .. }
+            | Command::Report { .. }
+            | Command::NodeDied { .. }
+            | Command::NodeReturned { .. } => self.decide_for_process(command),
+        }
+    }
+
+    /// Applies a command about the process of a node.
+    fn decide_for_process(&mut self, command: Command) -> Result<Outcome, Refusal> {
+        match command {
+            Command::RegisterV3(registration) => self.register(registration, false),
+            Command::Register(registration) => self.register(registration, true),
+            Command::ReportPositions {
+                node,
+                incarnation,
+                positions,
+            } => self.report_positions(node, incarnation, &positions),
+            Command::TakeGenerations {
+                node,
+                incarnation,
+                count,
+            } => self.take_generations(node, incarnation, count),
+            Command::Report {
+                node,
+                incarnation,
+                shards,
+            } => self.report(node, incarnation, shards),
+            Command::NodeDied { node, incarnation } => self.node_died(node, incarnation),
+            Command::NodeReturned { node, incarnation } => self.node_returned(node, incarnation),
+            other => self.decide(other),
         }
     }
 

@@ -168,7 +168,11 @@ async fn an_old_server_serves_clients_and_no_node() {
     };
     let (theirs, ours) = (wire1::VERSION, WIRE_VERSION);
     assert_eq!(why, HandshakeFault::Version { theirs, ours });
-    assert!(why.to_string().ends_with("upgrade the peer"), "{why}");
+    assert!(
+        why.to_string()
+            .contains("upgrade the peer; from 0.2.0, stop all"),
+        "{why}"
+    );
 
     let body = vec![codec::encode_bytes(&about_a_table())];
     let answer = link

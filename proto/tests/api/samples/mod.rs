@@ -394,6 +394,15 @@ pub fn catalogue_requests() -> Vec<CatalogueRequest> {
         CatalogueRequest::RestoreMutable { table: by_name() },
         CatalogueRequest::ReleaseMutable { table: by_name() },
         CatalogueRequest::NodeState { node: NODE },
+    ]
+    .into_iter()
+    .chain(requests_about_copies())
+    .chain(moves::requests())
+    .collect()
+}
+
+fn requests_about_copies() -> Vec<CatalogueRequest> {
+    vec![
         recovery::report_positions(),
         recovery::rename_node(),
         CatalogueRequest::ReplaceLostShards { table: by_name() },
@@ -402,9 +411,6 @@ pub fn catalogue_requests() -> Vec<CatalogueRequest> {
         CatalogueRequest::ChangeRepository(RepositoryChange::Remove { name: text("b") }),
         CatalogueRequest::ListRepositories,
     ]
-    .into_iter()
-    .chain(moves::requests())
-    .collect()
 }
 
 /// Tables that together use every choice of a spec.

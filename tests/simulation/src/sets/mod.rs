@@ -1,5 +1,6 @@
-//! A simulation of one replica set: up to four nodes, the catalogue and three clients, on a network that
-//! loses, delays and repeats messages. Nodes are killed, paused, cut off and lose their disks.
+//! A simulation of one replica set: up to four nodes, the catalogue and three clients, on a
+//! network that loses, delays and repeats messages. Nodes are killed, paused, cut off and lose
+//! their disks.
 //!
 //! The copies are the [`Replica`](mneme_server::replica::Replica) that a node runs, and the
 //! catalogue is the real state machine with the real leases and controller. Raft is left to the
