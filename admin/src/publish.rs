@@ -151,6 +151,7 @@ impl Publish {
         progress: OnProgress<'_>,
     ) -> Result<Published, ImportError> {
         let table = client.table(&self.source)?;
+        table.check_restored()?;
         let begun = table.map();
         let spec = self.wanted_spec(&begun.spec)?;
         let existing = find(client, &self.name)?.map(|found| client.table_by_id(found.table));

@@ -281,6 +281,9 @@ pub const MOVES_PER_NODE: std::ops::RangeInclusive<usize> = 2..=32;
 /// Moves are small while those of one node have fewer bytes than this together.
 pub const MOVES_SMALL_BYTES: u64 = 128 << 20;
 
+/// The memory that a joiner takes beyond its rows while it is filled.
+pub const JOINER_RESERVE_BYTES: u64 = 2 << 20;
+
 /// How long a node gets no joiner after one has failed on it.
 pub const MOVE_FAILURE_PAUSE: Duration = Duration::from_secs(5);
 

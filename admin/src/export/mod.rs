@@ -155,6 +155,7 @@ impl Export {
         table: &Table,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Exported, ExportError> {
+        table.check_restored().map_err(ClientError::Refused)?;
         let missing = missing_shards(table, self.partial)?;
         // The map is taken before the keys are read: keys and rows must be of one version.
         let begun = table.map();

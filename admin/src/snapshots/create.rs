@@ -139,11 +139,13 @@ impl Snapshot {
             return Err(SnapshotError::Options("a snapshot needs a table".into()));
         }
         let snapshots = Snapshots::open(client, &self.place)?.deadline(self.deadline);
-        let serving = |name: &String| client.table(name)?.serving_nodes();
+        let serving = |name: &String| {
+            let table = client.table(name)?;
+            let served = table.serving_nodes();
+            table.check_restored()?;
+            served
+        };
         let served: Vec<_> = self.tables.iter().map(serving).collect::<Result<_, _>>()?;
-        if let Some((map, _)) = served.iter().find(|(map, _)| map.options.restoring) {
-            return Err(SnapshotError::half_restored(&map.spec.name));
-        }
         let since = self.since.as_deref().map(|since| self.base_of(since));
         let since = since.transpose()?;
         if let Place::Directory(path) = &self.place {

@@ -86,18 +86,6 @@ impl SnapshotError {
         }
     }
 
-    /// The error for a table that a restore has not filled completely.
-    pub(super) fn half_restored(table: &str) -> Self {
-        Self::from(Refusal::TableState {
-            table: table.to_owned(),
-            state: "being restored, or its restore was interrupted".into(),
-            remedy: format!(
-                "repeat the restore with --replace, or accept its rows with `mneme table set \
-                 {table} --opt restoring=false`"
-            ),
-        })
-    }
-
     /// The error for a node's answer of the wrong kind.
     pub(super) fn unexpected(node: &str) -> Self {
         let why = "its answer does not fit the request".into();

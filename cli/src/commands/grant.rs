@@ -71,6 +71,11 @@ pub fn run(args: &GrantArgs, session: &Session) -> anyhow::Result<()> {
         bail!("--hard goes with the level none: a client with a grant may map the new regions too");
     }
     let client = session.client()?;
+    // A mistyped name must not look like a revocation.
+    let is_unknown = level.is_none()
+        && client
+            .grants(&args.table)
+            .is_ok_and(|grants| grants.iter().all(|grant| grant.principal != args.principal));
     let report = client.grant_with_report(&args.table, &args.principal, level)?;
     if args.hard {
         client.relocate_table(&args.table)?;
@@ -92,8 +97,14 @@ pub fn run(args: &GrantArgs, session: &Session) -> anyhow::Result<()> {
             args.table
         ),
         None => format!(
-            "client '{}' has no grant on table '{}'{note}",
-            args.principal, args.table
+            "client '{}' has no grant on table '{}'{}{note}",
+            args.principal,
+            args.table,
+            if is_unknown {
+                ", and had none before"
+            } else {
+                ""
+            }
         ),
     })?;
     Ok(())

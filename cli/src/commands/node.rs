@@ -228,8 +228,8 @@ fn stoppable(node: &str, session: &Session) -> anyhow::Result<()> {
     if !stoppable {
         let names = listed(tables.iter().map(|table| table.table.as_str()));
         bail!(
-            "node '{node}' is needed by {names}: wait for their repair (`mneme cluster wait`), or \
-             drain the node"
+            "node '{node}' is needed by {names}: wait for missing copies (`mneme cluster wait`), \
+             give the tables more (`mneme table set --replicas`), or drain the node"
         );
     }
     Ok(())

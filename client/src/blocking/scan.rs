@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use mneme_proto::refusal::Refusal;
+
 use super::Table;
 use crate::error::ClientError;
 use crate::table::missing::MissingShard;
@@ -17,6 +19,14 @@ pub struct Scan {
 }
 
 impl Table {
+    /// See [`crate::Table::check_restored`].
+    ///
+    /// # Errors
+    /// The same as that method.
+    pub fn check_restored(&self) -> Result<(), Refusal> {
+        self.inner.check_restored()
+    }
+
     /// See [`crate::Table::scan`].
     ///
     /// # Errors

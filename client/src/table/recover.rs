@@ -231,9 +231,8 @@ impl Table {
                     why: "its listed copies are lost, and this one was removed before".into(),
                     rows,
                     has_files: true,
-                    // The catalogue knows no position of a table that is only in memory.
-                    entries_lost: (copy.committed.0.checked_sub(index.0))
-                        .filter(|_| copy.committed.0 > 0),
+                    // The catalogue's position lags, and a push has usually caused the removal.
+                    entries_lost: (copy.committed.0.checked_sub(index.0)).filter(|lost| *lost > 0),
                     checkpoint_damaged: false,
                 };
                 let (epoch, node) = (copy.epoch, route.id);

@@ -10,6 +10,7 @@ use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse, SealedReplica, TableRef,
 };
 use mneme_proto::ids::{TableGeneration, TableId};
+use mneme_proto::refusal::Refusal;
 
 use super::copies::Participants;
 use crate::cluster::unexpected;
@@ -20,6 +21,26 @@ use crate::router::{NodeRoute, Router};
 use crate::table::Table;
 
 impl Table {
+    /// Checks that no restore of a snapshot has left the table incomplete.
+    ///
+    /// # Errors
+    /// [`Refusal::TableState`] if one is under way or was interrupted.
+    pub fn check_restored(&self) -> Result<(), Refusal> {
+        let map = self.map();
+        let table = &map.spec.name;
+        match map.options.restoring {
+            false => Ok(()),
+            true => Err(Refusal::TableState {
+                table: table.clone(),
+                state: "being restored, or its restore was interrupted".into(),
+                remedy: format!(
+                    "repeat the restore with --replace, or accept its rows with `mneme table set \
+                     {table} --opt restoring=false`"
+                ),
+            }),
+        }
+    }
+
     /// Copies a mutable table, as it is now, into a sealed generation and publishes it. Pushes
     /// are refused from then on.
     ///
@@ -28,6 +49,7 @@ impl Table {
     /// table accepts pushes again.
     #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
     pub async fn seal(&self, deadline: Option<Duration>) -> Result<TableGeneration, ClientError> {
+        self.check_restored()?;
         let mut until = self.cluster().deadline(deadline);
         // Sealing copies all rows, so extend the deadline according to the table's size.
         until += made_within(self.describe().await?.bytes);

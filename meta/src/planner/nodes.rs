@@ -6,7 +6,7 @@ use mneme_proto::ids::{NodeId, TableId};
 use mneme_proto::readable::bytes;
 
 use super::{NodeFacts, Observed, Shard};
-use crate::limits::SAME_TABLE_PREFERENCE;
+use crate::limits::{JOINER_RESERVE_BYTES, SAME_TABLE_PREFERENCE};
 use crate::placement::free_bytes;
 use crate::state::State;
 use crate::state::moves::MovePlan;
@@ -41,7 +41,7 @@ impl Node<'_> {
     /// Whether it is open, has no copy of the shard, and has the memory for one.
     pub(super) fn takes(&self, shard: Shard<'_>) -> bool {
         // A tenth more, because the shard may grow while it is copied.
-        let has_room = |free| free >= shard.bytes + shard.bytes / 10;
+        let has_room = |free| free >= shard.bytes + shard.bytes / 10 + JOINER_RESERVE_BYTES;
         self.is_open()
             && self.facts.fault.is_none()
             && !self.facts.has_failed_joiner
@@ -112,7 +112,9 @@ impl<'a> Nodes<'a> {
         }
         if let Some(node) = plan.joiner.and_then(|node| self.0.get_mut(&node)) {
             node.bytes = node.bytes.saturating_add(shard.bytes);
-            node.promised = node.promised.saturating_add(shard.bytes);
+            node.promised = node
+                .promised
+                .saturating_add(shard.bytes + JOINER_RESERVE_BYTES);
             node.tables.insert(shard.table.id);
         }
         if let (Some(successor), Some(primary)) = (plan.successor, shard.set.primary()) {
@@ -170,7 +172,7 @@ impl<'a> Nodes<'a> {
         }
         let (tier, needed) = (shard.table.spec.tier, bytes(shard.bytes));
         match (others().next(), others().find_map(|node| node.free(shard))) {
-            (None, _) => "no other node can take a copy: add a node".into(),
+            (None, _) => "no other node can take a copy: add a node, or undrain one".into(),
             (Some(_), None) => format!("no other node has memory of tier {tier}: add one"),
             (Some(_), Some(_)) => {
                 format!("no other node has room for a shard of {needed}: add a node or memory")

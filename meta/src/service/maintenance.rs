@@ -13,7 +13,7 @@ use mneme_proto::moves::{FinishedMove, MoveEnd};
 use mneme_proto::refusal::Refusal;
 use tokio::time::sleep;
 
-use crate::limits::{MOVES_INTERVAL, WRITE_WAIT};
+use crate::limits::{MOVES_INTERVAL, MOVES_INTERVAL_MIN, PROMOTED_HEARD_WITHIN, WRITE_WAIT};
 use crate::planner::{self, Task, TaskState};
 use crate::service::access;
 use crate::service::answer::{Answer, Asked, done};
@@ -57,7 +57,10 @@ impl Member {
                 return Ok(self.moves_status(asked.peer, with_rebalance));
             }
             Ask::Stoppable { node } => {
-                let obstacles = self.view.read(|state| state.stop_obstacles(&node))?;
+                let silent = self.silent_nodes().await;
+                let obstacles = self
+                    .view
+                    .read(|state| state.stop_obstacles(&node, &silent))?;
                 return Ok(CatalogueResponse::StopObstacles(obstacles));
             }
             Ask::ListRemovedCopies { table } => {
@@ -99,6 +102,28 @@ impl Member {
         self.hasten_promotions();
         self.mover.notify_one();
         done(outcome)
+    }
+
+    /// Waits for the next heartbeat of every live node, and returns those that send none in time. A
+    /// node that has just been killed is not dead yet, but must not count as a reserve.
+    async fn silent_nodes(&self) -> Vec<NodeId> {
+        let asked = self.leases().1;
+        loop {
+            let (silent, waited) = {
+                let (leases, now) = self.leases();
+                let waited = now.saturating_sub(asked);
+                let silent: Vec<_> = self.view.read(|state| {
+                    let live = state.nodes().filter(|node| !node.entry.dead);
+                    let live = live.map(|node| node.entry.node);
+                    live.filter(|n| leases.silent(*n, now) >= waited).collect()
+                });
+                (silent, waited)
+            };
+            if silent.is_empty() || waited >= PROMOTED_HEARD_WITHIN {
+                return silent;
+            }
+            sleep(MOVES_INTERVAL_MIN).await;
+        }
     }
 
     fn note_outcomes(&self, table: TableId, moves: &[FinishedMove]) {

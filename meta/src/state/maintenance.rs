@@ -158,15 +158,23 @@ impl State {
         Ok(self.done())
     }
 
-    /// The tables that a stop of the node would leave without service in some shard.
+    /// The tables that a stop of the node would leave without service in some shard. The copies on
+    /// the `silent` nodes do not count.
     ///
     /// # Errors
     /// [`Refusal::Schema`] if there is no such node.
-    pub fn stop_obstacles(&self, name: &str) -> Result<Vec<StopObstacle>, Refusal> {
+    pub fn stop_obstacles(
+        &self,
+        name: &str,
+        silent: &[NodeId],
+    ) -> Result<Vec<StopObstacle>, Refusal> {
         let node = self.existing_node(name)?.entry.node;
         let obstacle = |table: &TableRecord| {
             let stays = |copy: &&ReplicaRecord| {
-                copy.node != node && self.is_live(copy) && copy.region(table.generation).is_some()
+                copy.node != node
+                    && !silent.contains(&copy.node)
+                    && self.is_live(copy)
+                    && copy.region(table.generation).is_some()
             };
             let least = table.options.min_copies() as usize;
             let (mut unserved_shards, mut shards_below_min_replicas) = (0, 0);

@@ -112,6 +112,7 @@ fn a_node_is_stoppable_only_if_every_shard_goes_on() {
     };
     fleet.ok("table set copied --min-replicas 2");
     assert_eq!(obstacle(&fleet, "shards_below_min_replicas"), 8);
-    fleet.stop(1);
+    // The catalogue has not declared it dead yet.
+    fleet.nodes[1].kill();
     assert_eq!(obstacle(&fleet, "unserved_shards"), 8);
 }

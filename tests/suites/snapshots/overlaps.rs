@@ -54,6 +54,9 @@ fn a_table_that_is_being_restored_does_not_pass_for_complete() {
     fleet.ok("snapshot create u --to shared");
     // A restore that was killed leaves the option behind.
     fleet.ok("table set t --opt restoring=true");
+    for line in ["table seal t", "table publish v --from t", "export t t.npz"] {
+        fleet.refused(line, &["being restored"]);
+    }
     fleet.ok("snapshot restore shared@a --replace");
     fleet.refused("snapshot restore shared@a", &["exists already"]);
 }

@@ -158,11 +158,8 @@ impl<'a> Target<'a> {
     ) -> Result<Table, SnapshotError> {
         let name = &self.spec.name;
         if !restore.replace {
-            if client
-                .table(name)
-                .is_ok_and(|table| table.map().options.restoring)
-            {
-                return Err(SnapshotError::half_restored(name));
+            if let Ok(table) = client.table(name) {
+                table.check_restored()?;
             }
             let line = format!(
                 "table '{name}' exists already: --replace replaces its rows, and --as NAME \

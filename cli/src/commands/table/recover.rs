@@ -32,9 +32,12 @@ pub fn run(args: &RecoverArgs, session: &Session) -> anyhow::Result<()> {
     let mut recovery = Recovery::run(&table, false, deadline)?;
     let shards = of(recovery.shards() as u64, "shard");
     if recovery.shards() == 0 {
-        session.output.print(&recovery, || {
-            format!("table '{name}' has no lost or damaged shard")
-        })?;
+        session
+            .output
+            .print(&recovery, || match recovery.dead_nodes().is_empty() {
+                true => format!("table '{name}' has no lost or damaged shard"),
+                false => format!("table '{name}' has no lost or damaged shard on live nodes"),
+            })?;
     } else if !args.accept_loss {
         session.output.print(&recovery, || recovery.text())?;
         bail!("nothing was changed: add --accept-loss to bring {shards} back with this loss");
