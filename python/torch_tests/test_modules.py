@@ -131,6 +131,34 @@ def test_only_training_creates_and_changes_rows(create):
     assert sealed.state_dict() == {}
 
 
+def test_inference_mode_creates_no_rows(create):
+    module = mneme.torch.Embedding(create(init="constant:1", default=7))
+    with torch.inference_mode():
+        module.prefetch([1])
+        assert [module([key])[0, 0] for key in (1, 2)] == [7, 7]
+    assert len(module.table) == 0
+
+
+def test_both_passes_of_reentrant_checkpointing_read_the_same_new_rows(create):
+    from torch.utils.checkpoint import checkpoint
+
+    module = mneme.torch.Embedding(create(init="constant:1", default=7))
+    sparse, scale = mneme.torch.Optimizer(module, lr=1), torch.ones((), requires_grad=True)
+    loss = checkpoint(lambda scale: module([1]).sum() * scale, scale, use_reentrant=True)
+    loss.backward()
+    sparse.step()
+    assert loss == scale.grad == 4 and not module.table.pull([1]).any()
+
+
+@pytest.mark.parametrize("kind", [mneme.torch.Embedding, mneme.torch.EmbeddingBag])
+def test_sizes_and_weight_are_refused_with_a_remedy(create, kind):
+    for call in (lambda: kind(12, 4), lambda: kind(num_embeddings=12, embedding_dim=4)):
+        with pytest.raises(TypeError, match="not sizes: give it client.create_table"):
+            call()
+    with pytest.raises(AttributeError, match=r"has no weight.*table\.pull"):
+        kind(create()).weight.sum()
+
+
 def test_an_empty_batch_takes_no_step(create):
     bag = mneme.torch.EmbeddingBag(create(), mode="sum")
     sparse = mneme.torch.Optimizer(bag)

@@ -171,6 +171,42 @@ def test_a_refused_step_is_finished_or_given_up(create, synchronous):
         assert [table.pull([1]).item() for table in tables] == wanted
 
 
+def test_steps_in_eval_mode_warn_once(create):
+    """Any warning outside `pytest.warns` is an error."""
+    module, frozen = (mneme.torch.Embedding(create(), freeze=freeze) for freeze in (False, True))
+    sparse = mneme.torch.Optimizer(nn.ModuleList([module, frozen.eval()]))
+    head = nn.Linear(4, 1)
+    head(module([1])).backward()
+    module.eval()
+    sparse.step()
+    with pytest.warns(UserWarning, match=r"call model\.train") as caught:
+        for _ in range(3):
+            head(module([1])).backward()
+            sparse.step()
+    assert len(caught) == 1
+
+
+@pytest.mark.parametrize("clears", [False, True])
+def test_a_forgotten_step_warns_once(create, monkeypatch, clears):
+    monkeypatch.setattr(mneme.torch.lookup, "PASSES_PER_STEP_MAX", 3)
+    module = mneme.torch.Embedding(create())
+    sparse = mneme.torch.Optimizer(module)
+
+    def accumulate(passes):
+        for _ in range(passes):
+            if clears:
+                sparse.zero_grad()
+            sum(module([key]).sum() for key in range(4)).backward()
+        sparse.step()
+
+    accumulate(2)
+    accumulate(2)
+    with pytest.warns(UserWarning, match="3 backward passes and no step") as caught:
+        accumulate(5)
+        accumulate(5)
+    assert len(caught) == 1
+
+
 def test_a_warm_up_may_begin_at_zero(create):
     module = mneme.torch.Embedding(create())
     sparse = mneme.torch.Optimizer(module, lr=1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import pathlib
@@ -11,9 +12,11 @@ import socket
 import subprocess
 import sys
 import threading
+from unittest import mock
 
 import mneme
 import mneme.torch
+import numpy as np
 import pytest
 import torch
 from torch.testing import assert_close
@@ -154,7 +157,7 @@ def test_a_table_that_was_lost_is_loaded(server):
         assert table.pull([1]).item() == -2
 
 
-def test_a_failed_save_leaves_the_earlier_checkpoint(cluster, create, tmp_path):
+def test_a_failed_save_leaves_the_earlier_checkpoint(cluster, create, tmp_path, monkeypatch):
     module = mneme.torch.Embedding(create())
     sparse = mneme.torch.Optimizer(module, lr=1, synchronous=False)
     module([1]).sum().backward()
@@ -164,9 +167,25 @@ def test_a_failed_save_leaves_the_earlier_checkpoint(cluster, create, tmp_path):
     sparse.step()
     with pytest.raises(TypeError, match="pickle"):
         mneme.torch.save(module, tmp_path, {"lock": threading.Lock()})
+    for key, value in {"best": np.float64(0.3), "args": [argparse.Namespace(a=1)]}.items():
+        with pytest.raises(TypeError, match=f"cannot save '{key}'"):
+            mneme.torch.save(module, tmp_path, {"step": 1, key: value})
+    with monkeypatch.context() as patch, pytest.raises(OSError, match="disk is full"):
+        patch.setattr(os, "fsync", mock.Mock(side_effect=OSError("the disk is full")))
+        mneme.torch.save(module, tmp_path)
     assert len(cluster.snapshots(tmp_path / "tables").list()) == 1
     mneme.torch.load(module, tmp_path)
     assert module([1])[0, 0] == -1
+
+
+@pytest.mark.parametrize("junk", [b"", b"x\n", b"PK\x03\x04 cut short"])
+def test_a_damaged_checkpoint_is_named_and_kept(create, tmp_path, junk):
+    module = mneme.torch.Embedding(create())
+    (tmp_path / "checkpoint.pt").write_bytes(junk)
+    for call in (mneme.torch.save, mneme.torch.load):
+        with pytest.raises(mneme.FileError, match="checkpoint.pt is damaged"):
+            call(module, tmp_path)
+    assert [path.read_bytes() for path in tmp_path.iterdir()] == [junk]
 
 
 def test_new_keys_get_the_same_rows_after_a_load_from_a_repository(cluster, create, tmp_path):

@@ -8,8 +8,10 @@ checkpoint whole.
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import pathlib
+import pickle
 import warnings
 from collections.abc import Iterator, Mapping
 from typing import Any, Optional, Union
@@ -79,6 +81,8 @@ def _write(
     }
     others = {name: _state_of(own) for name, own in state.items()}
     saved = {"tables": tables, "model": dense_state_dict(model), "state": others}
+    for name, value in (*others.items(), *saved["model"].items(), ("repository", repository)):
+        _check_loadable(name, value)
     folder.mkdir(parents=True, exist_ok=True)
     snapshot, pending = None, folder / f"{MANIFEST}.{os.getpid()}"
     if client is not None:
@@ -101,6 +105,22 @@ def _write(
         os.close(descriptor)
     if earlier is not None and not earlier["repository"]:
         _delete(client, folder / TABLES, earlier["snapshot"])
+
+
+def _check_loadable(name: str, value: Any) -> None:
+    """Raises if `load` could not read the value back."""
+    if type(value) is torch.Tensor:
+        return
+    try:
+        with io.BytesIO() as buffer:
+            torch.save({name: value}, buffer)
+            buffer.seek(0)
+            torch.load(buffer, map_location="cpu", weights_only=True)
+    except (pickle.PickleError, AttributeError, TypeError) as error:
+        raise TypeError(
+            f"cannot save {name!r}, because load unpickles only tensors and plain Python values: "
+            "convert what it holds, for example with float(), str() or vars()"
+        ) from error
 
 
 def _delete(client: Optional[Client], place: Any, snapshot: Optional[str]) -> None:
@@ -195,9 +215,16 @@ def _together(ranks: Optional[Ranks]) -> Iterator[None]:
 def _read(folder: pathlib.Path) -> Any:
     if not (folder / MANIFEST).is_file():
         raise FileError(f"{folder} has no {MANIFEST}: name a folder that mneme.torch.save wrote")
-    saved = torch.load(folder / MANIFEST, map_location="cpu", weights_only=True)
+    refusal = FileError(
+        f"{folder / MANIFEST} is damaged, or mneme.torch.save did not write it: name another folder"
+    )
+    with open(folder / MANIFEST, "rb") as file:
+        try:
+            saved = torch.load(file, map_location="cpu", weights_only=True)
+        except Exception as error:  # the type depends on the bytes at which torch stops
+            raise refusal from error
     if not isinstance(saved, dict) or not {"tables", "snapshot"} <= set(saved):
-        raise FileError(f"mneme.torch.save did not write {folder / MANIFEST}: name another folder")
+        raise refusal
     return saved
 
 

@@ -47,6 +47,11 @@ class Gradient:
         self.parts: list[SparseRows] = []
         #: The sum. Among synchronous ranks it is the average, of the keys that this rank pushes.
         self.total: Optional[SparseRows] = None
+        #: The backward passes since the last step. `clear` keeps the count.
+        self.passes = 0
+        #: Whether the next part begins a backward pass. A pass has a part for each lookup.
+        self.begins_pass = True
+        self.has_warned = False
 
     def take_parts(self) -> Optional[SparseRows]:
         """Removes the new parts and returns their sum."""

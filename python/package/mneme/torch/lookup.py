@@ -28,6 +28,9 @@ PREFETCHED_MAX = 8
 #: Marking ids in an array is faster than sorting them up to this many entries for each id.
 SPAN_PER_ID_MAX = 16
 
+#: This many backward passes without a step are taken for a forgotten `step`, not for accumulation.
+PASSES_PER_STEP_MAX = 300
+
 #: A tensor, array or nested list of integers; or an array or nested list of strings.
 Ids = Any
 
@@ -100,6 +103,18 @@ class Source:
             )
         elif values is not None:
             self.gradient.parts.append(SparseRows(keys, values.detach()[: len(keys)]))
+            self._count_pass(self.gradient)
+
+    def _count_pass(self, gradient: Gradient) -> None:
+        gradient.passes += gradient.begins_pass
+        gradient.begins_pass = False
+        if gradient.passes >= PASSES_PER_STEP_MAX and not gradient.has_warned:
+            gradient.has_warned = True
+            warnings.warn(
+                f"table '{self.table.name}' has had {gradient.passes} backward passes and no step: "
+                "call step() of its mneme.torch.Optimizer",
+                stacklevel=1,
+            )
 
 
 def _unique(ids: Keys) -> tuple[Keys, Keys]:
@@ -195,6 +210,8 @@ class Puller:
             if is_training and not source.is_sealed and torch.is_grad_enabled():
                 rows.requires_grad_()
                 rows.register_post_accumulate_grad_hook(functools.partial(source.collect, keys))
+                if source.gradient is not None:
+                    source.gradient.begins_pass = True
             padding_idx = None if source.padding is None else len(keys)
             pulled[source] = Pulled(rows, torch.from_numpy(index).to(device), padding_idx)
         return pulled

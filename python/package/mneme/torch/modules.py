@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import contextvars
+import functools
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Callable, Optional, TypeVar, Union
+from typing import Any, Callable, Optional, TypeVar, Union, cast
 
 import numpy as np
 import torch
@@ -15,6 +16,7 @@ from mneme.torch.lookup import Ids, Puller, Source
 from mneme.torch.pooling import Pulled, checked_mode, pool, select
 
 M = TypeVar("M", bound="_OneTable")
+F = TypeVar("F", bound=Callable[..., None])
 
 #: `from_pretrained` assigns this many elements in one push.
 ASSIGNED_AT_ONCE = 1 << 22
@@ -55,11 +57,16 @@ class TableModule(torch.nn.Module):
         self.freeze = not requires_grad
         return self
 
+    def _is_training(self) -> bool:
+        # `no_grad` counts as training: reentrant activation checkpointing runs its first pass under
+        # it, and that pass must read the same rows as the second.
+        return self.training and not self.freeze and not torch.is_inference_mode_enabled()
+
     def _pull(self, ids: Mapping[Source, Keys]) -> dict[Source, Pulled]:
-        return self._puller.pull(ids, self._like.device, self.training and not self.freeze)
+        return self._puller.pull(ids, self._like.device, self._is_training())
 
     def _prefetch(self, ids: Mapping[Source, Keys]) -> None:
-        self._puller.prefetch(ids, self._like.device, self.training and not self.freeze)
+        self._puller.prefetch(ids, self._like.device, self._is_training())
 
     def _refuse_copy(self, what: str, remedy: str) -> None:
         """A sealed table is not trained, so its name is all that a copy needs."""
@@ -89,7 +96,34 @@ def table_modules(model: torch.nn.Module) -> Iterator[tuple[str, TableModule]]:
     return ((name, own) for name, own in model.named_modules() if isinstance(own, TableModule))
 
 
+def _refuses_sizes(init: F) -> F:
+    """Makes a constructor say what to do when it gets the arguments of torch's own module."""
+
+    @functools.wraps(init)
+    def checked(self: Any, *arguments: Any, **options: Any) -> None:
+        first = arguments[0] if arguments else options.get("num_embeddings")
+        if isinstance(first, (int, np.integer)):
+            raise TypeError(
+                f"{type(self).__name__} takes a table, not sizes: give it "
+                "client.create_table(name, dim=embedding_dim, exist_ok=True)"
+            )
+        init(self, *arguments, **options)
+
+    return cast(F, checked)
+
+
 class _OneTable(TableModule):
+    def __getattr__(self, name: str) -> Any:
+        try:
+            return super().__getattr__(name)
+        except AttributeError:
+            if name != "weight":
+                raise
+        raise AttributeError(
+            f"{type(self).__name__} has no weight, because its rows are in a table: read them with "
+            "module.table.pull(ids), and set them with from_pretrained(weights, table)"
+        )
+
     @property
     def table(self) -> Table:
         """The table."""
@@ -153,6 +187,7 @@ class Embedding(_OneTable):
     `device` and `dtype` are those of the output.
     """
 
+    @_refuses_sizes
     def __init__(
         self,
         table: Table,
@@ -179,6 +214,7 @@ class EmbeddingBag(_OneTable):
     `padding_idx` is left out of its bag. The other options are those of `Embedding`.
     """
 
+    @_refuses_sizes
     def __init__(
         self,
         table: Table,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Iterable
 from typing import Any, Callable, Optional, Union
 
@@ -47,6 +48,19 @@ class _Trained:
         self.gradient = Gradient(pusher)
         self.placeholder = _Placeholder.of(self._settled_values)
         self._settle = settle
+        self._has_warned = False
+
+    def warn_if_in_eval(self) -> None:
+        """Warns at the first step that has no gradient because the module is in `eval()` mode."""
+        if self.values is None and not (
+            self.module.training or self.module.freeze or self._has_warned
+        ):
+            self._has_warned = True
+            warnings.warn(
+                f"table '{self.sources[0].table.name}' is not trained, because its module is in "
+                "eval() mode: call model.train(), or give the module freeze=True",
+                stacklevel=1,
+            )
 
     def _settled_values(self) -> Optional[torch.Tensor]:
         self._settle()
@@ -233,6 +247,9 @@ class Optimizer(torch.optim.Optimizer):
 
     def _step(self) -> None:
         self._settle()
+        for table in self._tables.values():
+            table.gradient.passes = 0
+            table.warn_if_in_eval()
         try:
             if getattr(self, "found_inf", None):
                 return
