@@ -288,10 +288,10 @@ pub const JOINER_RESERVE_BYTES: u64 = 2 << 20;
 pub const MOVE_FAILURE_PAUSE: Duration = Duration::from_secs(5);
 
 /// The longest pause before a shard whose copying keeps failing is tried again.
-pub const MOVE_FAILURE_PAUSE_MAX: Duration = Duration::from_mins(5);
+pub const MOVE_FAILURE_PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// How long the leader remembers the failed moves of a shard.
-pub const MOVE_FAILURES_KEPT: Duration = Duration::from_hours(6);
+pub const MOVE_FAILURES_KEPT: Duration = Duration::from_secs(6 * 60 * 60);
 
 /// How long nodes take to report a new load or their counts of rows. Until then a new load keeps
 /// its table from moving, and a new leader does not rebalance.

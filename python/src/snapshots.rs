@@ -52,7 +52,10 @@ fn call<T: Send>(
     let (done, raised) = py.detach(|| {
         let raised = RefCell::new(None);
         let mut check = |_| match Python::try_attach(|py| py.check_signals()) {
-            Some(Err(error)) => ControlFlow::Break(drop(raised.replace(Some(error)))),
+            Some(Err(error)) => {
+                raised.replace(Some(error));
+                ControlFlow::Break(())
+            }
             _ => ControlFlow::Continue(()),
         };
         (work(&links.client, &mut check), raised.take())

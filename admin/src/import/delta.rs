@@ -251,7 +251,7 @@ impl Delta {
             for batch in self.batches() {
                 let deleted = keys.select(batch.filter(|at| self.changes.deleted[*at]));
                 if !deleted.numbers.is_empty() {
-                    keyed::push(table, PushMode::Delete, &deleted, Values::None, &options)?;
+                    keyed::push(table, PushMode::Delete, &deleted, Values::None, options)?;
                 }
             }
             for batch in self.batches() {

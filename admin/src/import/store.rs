@@ -29,13 +29,7 @@ pub(super) fn store(
     source.stream(progress, |first, keys, rows| {
         let ids = first..first + (rows.len() / stride) as u64;
         let keys = keys.unwrap_or_else(|| Vec::from_iter(ids).into());
-        keyed::push(
-            table,
-            PushMode::Assign,
-            &keys,
-            Values::Rows(&rows),
-            &options,
-        )?;
+        keyed::push(table, PushMode::Assign, &keys, Values::Rows(&rows), options)?;
         Ok(())
     })?;
     Ok(0)

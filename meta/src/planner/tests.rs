@@ -81,7 +81,7 @@ impl Cluster {
             request: id.0,
             spec: TableSpec {
                 tenant: "default".into(),
-                ..TableSpec::new(&format!("t{id}"), TableKind::Hashed, schema)
+                ..TableSpec::new(format!("t{id}"), TableKind::Hashed, schema)
             },
             loading: false,
             candidates: Vec::new(),

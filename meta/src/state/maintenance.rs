@@ -141,8 +141,7 @@ impl State {
         who: Announcer,
         mut versions: Versions,
     ) -> Result<Outcome, Refusal> {
-        let end = versions.release.floor_char_boundary(TEXT_BYTES_MAX);
-        versions.release.truncate(end);
+        versions.release = versions.release.chars().take(TEXT_BYTES_MAX).collect();
         let checked = versions.check("this process", self.upkeep.version);
         checked.map_err(|why| Refusal::Conflict {
             what: "the cluster version".into(),

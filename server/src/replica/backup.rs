@@ -88,7 +88,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             last,
             commit,
             granted,
-            shortage,
+            shortage: shortage.map(Box::new),
             stage: self.stage,
         })
     }

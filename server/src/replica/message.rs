@@ -228,7 +228,7 @@ pub enum Verdict {
         /// The memory that the backup has reserved for entries after `last`.
         granted: Room,
         /// Why that is less than was wanted.
-        shortage: Option<Refusal>,
+        shortage: Option<Box<Refusal>>,
         /// How much of the shard it has.
         stage: Stage,
     },

@@ -203,7 +203,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             } => {
                 (backup.confirmed, backup.told) = (last, commit.max(backup.told));
                 backup.granted = granted;
-                backup.shortage = shortage.map(|refusal| (refusal, now_ms));
+                backup.shortage = shortage.map(|refusal| (*refusal, now_ms));
                 if backup.asking == Asking::Sent {
                     backup.asking = Asking::No;
                 }

@@ -30,7 +30,7 @@ impl<B: Background> Service<B> {
             let answer = answered.unwrap_or_else(|refusal| Some(self.refuse(&refusal)));
             answer.map(|answer| (answer.kind, answer.body))
         };
-        let answers = join_all(requests.into_iter().map(|request| answer(request))).await;
+        let answers = join_all(requests.into_iter().map(answer)).await;
         Ok(Answer::new(FrameKind::Batch, batch::encode(answers)))
     }
 }

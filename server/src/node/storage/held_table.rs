@@ -70,10 +70,10 @@ impl HeldTable {
     /// Ends the joins that do not go on, and puts their copies among the table's shards. The map
     /// then decides whether they stay.
     pub(crate) fn end_joins(&mut self, goes_on: impl Fn(ShardIndex, &Join) -> bool) {
-        let ended = self
-            .joins
-            .extract_if(.., |index, join| !goes_on(*index, join));
-        for (index, join) in Vec::from_iter(ended) {
+        let joins = std::mem::take(&mut self.joins).into_iter();
+        let (running, ended) = joins.partition(|(index, join)| goes_on(*index, join));
+        self.joins = running;
+        for (index, join) in ended {
             join.task.abort();
             self.mutable
                 .extend(join.mutable.get().map(|shard| (index, Arc::clone(shard))));
