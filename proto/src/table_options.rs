@@ -257,7 +257,7 @@ mod tests {
         options.replicas = 2;
         assert_eq!(options.validate(), Ok(()));
         assert!(options.set("min_replicas", "0").is_err());
-        assert!(options.set("replicas", "3").is_err());
+        assert!(options.set("replicas", "0").is_err());
         options.replicas = REPLICAS_MAX + 1;
         assert!(options.validate().is_err());
     }
