@@ -166,7 +166,9 @@ impl State {
             let (takes_pushes, allocated) = (table.takes_pushes(), table.allocated);
             for shard in &mut table.shards {
                 if dead && shard.is_led_by(node) {
-                    shard.end_primary(takes_pushes, Vacancy::default());
+                    // A process that stops soon after its start does not end the lease of the
+                    // process before it (I-3).
+                    shard.end_primary(takes_pushes, shard.vacancy.unwrap_or_default());
                 } else if !dead && let Some(copy) = shard.replica_mut(node) {
                     copy.loads_missed = allocated;
                 }

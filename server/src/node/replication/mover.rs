@@ -18,6 +18,11 @@ pub(super) async fn run(shared: Arc<Shared>, table: TableId) {
     let (mut progress, mut told) = (BTreeMap::new(), BTreeMap::<_, (Epoch, Instant)>::new());
     loop {
         sleep(MOVE_LOOK_INTERVAL).await;
+        // Until its lease begins, clients may still read the memory of this node's last process. No
+        // successor may serve before then either (I-3).
+        if !shared.engine.moment().lease_live {
+            continue;
+        }
         let mut ended = advance(&shared, table, &mut progress);
         // The map that shows the end is on its way.
         ended.retain(|end| {

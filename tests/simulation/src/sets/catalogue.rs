@@ -15,7 +15,7 @@ use mneme_proto::control::PoolReport;
 use mneme_proto::control::{Held, HeldShard, NodeRegistration, ShardReport, ShardStatus, TableRef};
 use mneme_proto::ids::CopyId;
 use mneme_proto::ids::{
-    ClusterId, Epoch, Incarnation, NodeId, RegionId, ShardId, ShardIndex, TableGeneration,
+    ClusterId, Epoch, Incarnation, NodeId, RegionId, Revision, ShardId, ShardIndex, TableGeneration,
 };
 use mneme_proto::maintenance::{Maintenance, MoveCause};
 use mneme_proto::map::{Coherence, Descriptor, Medium, RegionState, TableMap, Tier};
@@ -82,6 +82,10 @@ impl Catalogue {
             matches!(created, Outcome::Table { table: TABLE, .. }),
             "{created:?}"
         );
+    }
+
+    pub(super) fn revision(&self) -> Revision {
+        self.state.revision()
     }
 
     fn table(&self) -> &TableRecord {

@@ -71,7 +71,9 @@ impl Node {
     /// Advances a primary's move, and asks for its end.
     pub(super) fn advance_move(&mut self, world: &mut World) {
         let (by, now_ms) = ((self.id, self.incarnation()), world.now_ms());
-        let Some(copy) = self.process.as_mut().and_then(|p| p.copy.as_mut()) else {
+        let process = self.process.as_mut();
+        let leased = process.filter(|p| (p.lease_ms.0..p.lease_ms.1).contains(&now_ms));
+        let Some(copy) = leased.and_then(|p| p.copy.as_mut()) else {
             return;
         };
         let Some(end) = copy.advance_move(now_ms) else {

@@ -60,6 +60,8 @@ pub(super) struct Process {
     /// The revisions of the followed map and of the applied renewals.
     followed: Revision,
     assigned: Revision,
+    /// The revision at its start. Answers to an earlier process never reach a real one.
+    started: Revision,
     next_heartbeat_ms: u64,
     /// When the message in flight to each backup is given up.
     in_flight: BTreeMap<NodeId, u64>,
@@ -129,6 +131,7 @@ impl Node {
             incarnation,
             lease_ms: (world.now_ms() + readers_ms, 0),
             copy,
+            started: catalogue.revision(),
             ..Process::default()
         });
         world.network.repeat_to(self.host());
@@ -154,7 +157,7 @@ impl Node {
         let Some(process) = &mut self.process else {
             return;
         };
-        let is_old = map.revision < process.followed.max(process.assigned);
+        let is_old = map.revision < process.followed.max(process.assigned).max(process.started);
         if is_old || own.is_some_and(|own| own.incarnation != process.incarnation) {
             return;
         }
