@@ -1,7 +1,7 @@
 //! Reports this node's shards of a table to the catalogue.
 
 use mneme_proto::control::{ShardReport, ShardStatus};
-use mneme_proto::ids::{ShardIndex, TableGeneration};
+use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::Descriptor;
 use mneme_proto::refusal::Refusal;
 
@@ -36,6 +36,17 @@ impl Holdings {
         self.send_reports(reports.clone()).await?;
         held.reported = reports;
         Ok(())
+    }
+
+    /// Reports the regions of a table although they have not changed.
+    pub(crate) async fn report_again(&self, id: TableId) -> Result<(), Refusal> {
+        let cell = self.table_cell(id);
+        let mut held = cell.lock().await;
+        held.reported.clear();
+        match self.engine.tables.get(id) {
+            Some(table) => self.report(&table, &mut held, &Failures::new()).await,
+            None => Ok(()),
+        }
     }
 
     /// Sends a report even if it equals the previous one.

@@ -196,7 +196,9 @@ impl Recovery {
             .catalogue
             .report_positions(&Vec::from_iter(positions))
             .await?;
-        holdings.follow_change(table.id).await
+        holdings.follow_change(table.id).await?;
+        // The catalogue has ignored the regions of shards that it still took for lost.
+        holdings.report_again(table.id).await
     }
 
     /// Waits for the checkpoints of the new journals, and records them in place of the old ones.

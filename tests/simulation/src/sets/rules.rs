@@ -78,7 +78,10 @@ impl History {
             let (Some(process), Some(copy)) = (&node.process, node.copy()) else {
                 continue;
             };
-            if copy.stage() >= Stage::Filled {
+            // A joiner that is read from disk may apply entries that its primary ordered alone and
+            // has lost. It was never listed, and deletes its copy with its first map.
+            let counts = process.is_joiner || world.rules.listed.get(&node.id) == Some(&node.began);
+            if counts && copy.stage() >= Stage::Filled {
                 world.rules.check_applied(node.id, copy)?;
             }
             readable.extend(process.is_readable(world).then(|| copy.last()));
