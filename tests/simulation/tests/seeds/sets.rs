@@ -7,7 +7,7 @@ use mneme_simulation::sets::{Loose, Summary, run};
 use crate::{number, search};
 
 /// The default number of seeds, which takes seconds.
-const SEEDS: u64 = 1000;
+const SEEDS: u64 = 2500;
 
 /// Each loose reading must be found within this many seeds.
 const FOUND_WITHIN: u64 = 2000;
