@@ -44,7 +44,9 @@ wheel: ## Build the manylinux wheel into target/wheels (needs pip).
 docs: ## Build the documentation site into target/docs/site (installs mdbook there if missing).
 	scripts/build_docs $(TARGET)
 
-test: test-loom test-address test-miri test-doc test-simulation test-workspace test-python test-torch test-guests ## Run all tests, the long ones in their short forms.
+# `make test SKIP=test-guests` leaves parts out.
+TESTS := test-loom test-address test-miri test-doc test-simulation test-workspace test-python test-torch test-guests
+test: $(filter-out $(SKIP),$(TESTS)) ## Run all tests, the long ones in their short forms.
 
 # The process tests run the real binary, so it is built first, in the tests' profile.
 test-workspace:
