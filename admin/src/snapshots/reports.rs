@@ -22,7 +22,7 @@ pub struct Created {
     pub rows: u64,
     /// The snapshot that they were compared with.
     pub since: Option<String>,
-    /// The rows that were written. The others are unchanged since then.
+    /// The rows that were written. The others equal those of the base snapshot.
     pub written_rows: u64,
     /// The size of the new files, including the list of all keys with their hashes.
     pub written_bytes: u64,

@@ -39,7 +39,7 @@ class Created:
     rows: int
     #: The snapshot that the rows were compared with.
     since: Optional[str]
-    #: The rows that were written. The others are unchanged since then.
+    #: The rows that were written. The others equal those of the base snapshot.
     written_rows: int
     #: The size of the new files, including the list of all keys with their hashes.
     written_bytes: int
