@@ -27,7 +27,7 @@ const FILE_BYTES_MAX: u64 = 256 << 10;
 const EMPTY_NAMES: [&str; 6] = ["util", "utils", "common", "manager", "helper", "helpers"];
 
 /// Crates by layer: a crate may depend on lower layers only (`server` never on `meta`).
-const LAYERS: [(&str, u8); 13] = [
+const LAYERS: [(&str, u8); 15] = [
     ("proto", 0),
     ("memory", 1),
     ("net", 1),
@@ -37,10 +37,12 @@ const LAYERS: [(&str, u8); 13] = [
     ("client", 2),
     ("files", 2),
     ("admin", 3),
-    ("cli", 4),
-    ("python", 5),
-    ("tests", 5),
-    ("benches", 6),
+    ("gateway", 4),
+    ("console", 4),
+    ("cli", 5),
+    ("python", 6),
+    ("tests", 6),
+    ("benches", 7),
 ];
 
 /// Hosts that a document or a comment may point to.
@@ -230,7 +232,7 @@ fn imports_run_one_way() {
         }
     }
     report(
-        "proto <- memory, net, snapshot <- meta, server, client, files <- admin <- cli <- others",
+        "proto <- memory, net, snapshot <- meta, server, client, files <- admin <- gateway, console <- cli",
         &findings,
     );
 }

@@ -1,0 +1,1 @@
+//! Views of a running cluster, in a browser and in a terminal.

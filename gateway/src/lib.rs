@@ -1,0 +1,1 @@
+//! A gateway that serves rows to Redis clients.
