@@ -28,6 +28,7 @@
 pub mod capacity;
 mod error;
 pub mod export;
+mod holders;
 pub mod import;
 pub mod keyed;
 pub mod limits;
@@ -43,6 +44,7 @@ pub mod text;
 
 pub use error::{ExportError, ImportError, Refused};
 pub use export::{Export, Exported};
+pub use holders::{Views, holders_text, still_held};
 pub use import::{Import, Imported};
 pub use mneme_files::{FileError, OnDuplicate};
 pub use moves::{Awaited, MoveWait};

@@ -7,8 +7,8 @@ use mneme_admin::text;
 use mneme_client::{ClientError, Span};
 
 use crate::commands::{
-    Session, bench, catalogue, cert, demo, dev, doctor, engram, export, grant, import, node, pull,
-    push, repository, serve, snapshot, status, table, upkeep, whereabouts,
+    Session, bench, cache, catalogue, cert, demo, dev, doctor, engram, export, grant, import, node,
+    pull, push, repository, serve, snapshot, status, table, upkeep, whereabouts,
 };
 use crate::failure::{FAILED, USAGE, Usage, line, usage_line};
 use crate::log;
@@ -71,6 +71,7 @@ enum Command {
     Snapshot(snapshot::SnapshotArgs),
     Repository(repository::RepositoryArgs),
     Engram(engram::EngramArgs),
+    Cache(cache::CacheArgs),
     Bench(bench::BenchArgs),
     Demo(demo::DemoArgs),
 }
@@ -184,6 +185,7 @@ fn dispatch(command: Command, session: &Session) -> anyhow::Result<()> {
         Command::Snapshot(args) => snapshot::run(&args, session),
         Command::Repository(args) => repository::run(args, session),
         Command::Engram(args) => engram::run(&args, session),
+        Command::Cache(args) => cache::run(&args, session),
         Command::Bench(args) => bench::run(&args, session),
         Command::Demo(args) => demo::run(&args, session),
     }

@@ -161,6 +161,10 @@ impl Client {
         &self.0.cluster
     }
 
+    pub(crate) const fn tables(&self) -> &Arc<Tables> {
+        &self.0
+    }
+
     /// The configuration in use.
     #[must_use]
     pub fn config(&self) -> &ClientConfig {
@@ -282,6 +286,8 @@ impl Client {
     }
 
     /// Removes a table and its rows.
+    ///
+    /// Open views keep their memory: see [`Client::view_holders`].
     ///
     /// # Errors
     /// [`Refusal::UnknownTable`]; [`ClientError::Catalogue`].

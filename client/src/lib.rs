@@ -33,11 +33,12 @@
 //!   session keeps a gap.
 //!
 //! Rows of Engram layers can also be looked up by the tokens of a text: [`Table::engram`].
+//! [`Table::view`] maps sealed rows without a copy. A [`Cache`] holds values of any size by name.
 //!
 //! # Where what is
 //!
-//! * `client`, `table`, `many`, `blocking`, `engram`: the public API. `config`, `options`, `error`:
-//!   its settings, arguments, results and errors.
+//! * `client`, `table`, `many`, `blocking`, `engram`, `caches`, `views`: the public API. `config`,
+//!   `options`, `error`: its settings, arguments, results and errors.
 //! * `pull`: plans keys by shard and node, lets small pulls share frames, copies answers once.
 //! * `push`: merges, orders, numbers and sends, so that each part takes effect once.
 //! * `versions`: versions of sealed tables: loaded, sealed, published, rolled back.
@@ -60,6 +61,7 @@ compile_error!("rows and frames are little-endian and are lent to callers in pla
 
 pub mod blocking;
 mod cache;
+mod caches;
 mod client;
 mod clock;
 mod cluster;
@@ -88,9 +90,13 @@ mod task;
 #[cfg(test)]
 mod testing;
 mod versions;
+mod views;
 
 pub use bytes::Bytes;
 pub use cache::CacheStats;
+#[doc(hidden)] // the simulation of caches runs it
+pub use caches::protocol as cache_protocol;
+pub use caches::{Cache, CacheOptions, CacheReport, ValueLocation};
 pub use client::{Client, CreateOptions};
 pub use config::{CONFIG_VARIABLE, ClientConfig, ConfigError, Span, TENANT_DEFAULT};
 pub use engram::{Engram, Shape, Ticket, Tokens, Vocabulary};
@@ -102,13 +108,17 @@ pub use many::{Keys, TablePull, TablePush};
 pub use mneme_net::rdma::{DeviceChoice, Rdma, RdmaError};
 pub use mneme_net::tcp::TcpMode;
 pub use mneme_net::{CatalogueError, CertError, HostPort, NetError};
+pub use mneme_proto::cache::{CacheGeometry, CacheUsage};
 pub use mneme_proto::control::{
     ClusterStatus, NodeStatus, PoolReport, SealedReplica, SealedVersion, TableCopies, TableSummary,
     TableVersions,
 };
-pub use mneme_proto::engram::{EngramGeometry, EngramLayer, EngramSpec, VocabularyDigest};
+pub use mneme_proto::engram::{
+    EngramGeometry, EngramLayer, EngramModel, EngramSpec, VocabularyDigest,
+};
 pub use mneme_proto::frame::{Missing, PushMode, Status};
 pub use mneme_proto::grant::{Grant, Level};
+pub use mneme_proto::holders::ViewHolder;
 pub use mneme_proto::ids::{NodeId, ShardIndex, TableGeneration, TableId};
 pub use mneme_proto::maintenance::{
     ClusterSettings, Maintenance, MaintenanceStatus, MoveCause, MoveGroup, StopObstacle, Versions,
@@ -143,6 +153,7 @@ pub use table::recover::{RecoveredShard, RecoveryReport};
 pub use table::scan::{Scan, ScanRows};
 pub use table::verify::{Verdict, VerifiedCopy, VerifiedShard, VerifyReport};
 pub use versions::load::{LoadAt, LoadRows, Loader};
+pub use views::View;
 
 /// The doc tests compile the Rust blocks of the manual's page on this crate.
 #[cfg(doctest)]

@@ -212,6 +212,25 @@ pub const PART_BYTES_MAX: usize = FRAME_BODY_BYTES_MAX as usize - (64 << 10);
 /// depend on earlier ones do not wait long.
 pub const PUSH_FRAME_BYTES: usize = 1 << 20;
 
+/// The shards of a cache have at least this size by default, so that one holds values of 128 MiB.
+pub(crate) const CACHE_SHARD_BYTES: u64 = 1 << 30;
+
+/// The bytes that a put reserves at a node before it sends them, unless one value has more.
+pub(crate) const CACHE_RESERVED_BYTES: u64 = 32 << 20;
+
+/// The bytes of one pull of a get. With [`FRAMES_IN_FLIGHT`] it bounds the bytes in flight from a
+/// node, on every path.
+pub(crate) const CACHE_READ_BYTES: usize = TCP_FRAME_ROWS_BYTES;
+
+/// The maps that one call to a cache tries. A name that needs more counts as a miss.
+pub(crate) const CACHE_MAPS_MAX: u32 = 3;
+
+/// How long a node may take to list its views. A silent node must not hold up a drop for long.
+pub(crate) const HOLDERS_LISTED_WITHIN: Duration = Duration::from_secs(1);
+
+/// How long a node may take to end views by force, which includes clearing their memory.
+pub(crate) const VIEWS_REVOKED_WITHIN: Duration = Duration::from_secs(30);
+
 /// Rows in a batch frame of several tables. A larger call sends several batches at once, so that
 /// the node works on one while the next is on its way.
 pub(crate) const BATCH_BYTES: u64 = 1 << 20;

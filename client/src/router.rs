@@ -9,6 +9,7 @@ mod copies;
 use std::sync::Arc;
 
 use mneme_net::tcp::TcpMode;
+use mneme_proto::cache;
 use mneme_proto::codec::{self, CodecError};
 use mneme_proto::dense::DenseLayout;
 use mneme_proto::ids::{
@@ -148,6 +149,8 @@ pub(crate) struct Router {
     pub(crate) offers_rdma: bool,
     /// Whether a shard may have several copies.
     pub(crate) is_replicated: bool,
+    /// Whether the rows are the pieces of a cache.
+    pub(crate) is_cache: bool,
     /// The sum of the shards' epochs, which changes with every fail-over.
     pub(crate) epochs: u64,
 }
@@ -191,6 +194,7 @@ impl Router {
             hash_shift: 63 - spec.shards.trailing_zeros(),
             spec: Arc::new(spec),
             is_replicated: map.options.is_replicated(),
+            is_cache: map.options.cache_layout.is_some(),
             epochs: shards
                 .iter()
                 .fold(0, |sum, shard| shard.epoch.wrapping_add(sum)),
@@ -375,6 +379,7 @@ impl Router {
     /// Refuses pushes to a table that is sealed or lost. Other states may end by themselves.
     pub(crate) fn check_pushable(&self) -> Result<(), Refusal> {
         match self.state {
+            _ if self.is_cache => Err(cache::not_for_caches("a push", &self.spec.name)),
             TableState::Lost => self.check_served(),
             TableState::Sealed => Err(Refusal::TableState {
                 table: self.spec.name.clone(),

@@ -64,6 +64,10 @@ pub const GROWTH_INSERTS_PER_EXTENT: u64 = GROWTH_INSERTS_PER_PIECE * (EXTENT_BY
 /// The number of rows that a batch read prefetches ahead of its copies: the measured optimum.
 pub const PREFETCH_ROWS: usize = 8;
 
+/// The bytes of a wide row that are prefetched. The processor follows a longer copy by itself, and
+/// prefetching all of 64 KiB was measured to be slower.
+pub const PREFETCH_ROW_BYTES_MAX: usize = 4096;
+
 /// The number of retries of a torn read before the thread yields. A write takes a few hundred
 /// nanoseconds, so a longer wait means that the writer was descheduled.
 pub const READ_SPINS_MAX: u32 = 128;

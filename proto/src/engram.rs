@@ -28,7 +28,7 @@ mod pcg64;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-pub use geometry::EngramGeometry;
+pub use geometry::{EngramGeometry, EngramModel};
 
 use crate::limits::{DENSE_ROWS_MAX, ENGRAM_HEADS_MAX, ENGRAM_ORDER_MAX, ENGRAM_VOCAB_MAX};
 use crate::mix64::mix64;

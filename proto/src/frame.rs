@@ -12,6 +12,7 @@
 //! pushed   = PushedHeader, PartOutcome x parts, refusals (rkyv, refusals_bytes)
 //! load     = LoadHeader, key u64 x keys, row x keys, string ids
 //! batch    = several pulls and pushes, or their answers (see `batch`)
+//! fill     = bytes of values of a cache (see `cache`)
 //! control  = one rkyv archive (see `control`), CRC32C in the frame header
 //! ```
 
@@ -50,6 +51,8 @@ pub enum FrameKind {
     Member = 8,
     /// Several pulls and pushes for one node, or their answers.
     Batch = 9,
+    /// Client to node: bytes of values of a cache.
+    Fill = 10,
 }
 
 impl FrameKind {
@@ -64,6 +67,7 @@ impl FrameKind {
             7 => Self::Refused,
             8 => Self::Member,
             9 => Self::Batch,
+            10 => Self::Fill,
             _ => return None,
         })
     }

@@ -45,6 +45,9 @@ fn views(body: &[u8]) {
     if let Ok(view) = PushedView::parse(body) {
         std::hint::black_box(format!("{view:?}").len());
     }
+    if let Ok(view) = crate::cache::FillView::parse(body) {
+        std::hint::black_box(format!("{:?}", Vec::from_iter(view.contents())).len());
+    }
     if let Ok(items) = crate::batch::parse(body) {
         std::hint::black_box(format!("{items:?}").len());
     }

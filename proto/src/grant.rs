@@ -102,6 +102,7 @@ impl NodeRequest {
             | Self::Inspect { table }
             | Self::Digests { table }
             | Self::Attach { table, .. }
+            | Self::View { table, .. }
             | Self::PoolAttach { table, .. } => (table, Level::Read),
             Self::OpenSessions { table, .. }
             | Self::VoidSequence { table, .. }
@@ -126,6 +127,9 @@ impl NodeRequest {
                 | RdmaRequest::Close { .. },
             ) => return None,
             Self::Snapshot { table, request } => (table, request.needs()),
+            Self::Cache { table, request } => (table, request.needs()),
+            // A view may outlive its table, so the node checks the grant for each one.
+            Self::Holders { .. } => return None,
             // The node checks the grant on the repository.
             Self::Repository { .. } => return None,
             Self::LocalAccess | Self::LocalHello { .. } | Self::Renew { .. } => return None,

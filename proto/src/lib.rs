@@ -9,6 +9,7 @@
 
 mod attached;
 pub mod batch;
+pub mod cache;
 pub mod capacity;
 pub mod codec;
 pub mod control;
@@ -21,6 +22,7 @@ mod frozen;
 pub mod fuzz;
 pub mod grant;
 pub mod heartbeat;
+pub mod holders;
 pub mod ids;
 pub mod init;
 pub mod layout;

@@ -93,6 +93,25 @@ pub const ENGRAM_HEADS_MAX: u32 = 2048;
 /// the multipliers are drawn above 32 bits.
 pub const ENGRAM_VOCAB_MAX: u64 = 1 << 28;
 
+/// The sizes of a cache's pieces. A smaller one would cost more in requests than it saves in memory.
+pub const CACHE_PIECE_BYTES: std::ops::RangeInclusive<u64> = 4 << 10..=ROW_BYTES_MAX as u64;
+
+/// A shard of a cache holds at least this many of its largest values, so that one put evicts only a
+/// small part of it.
+pub const CACHE_VALUES_PER_SHARD_MIN: u64 = 8;
+
+/// The most pieces of one value: 1 GiB of the smallest, 16 GiB of the largest.
+pub const CACHE_VALUE_PIECES_MAX: u64 = 1 << 18;
+
+/// The most pieces in one answer to `Locate`. They take half of a control message.
+pub const CACHE_LOCATED_PIECES_MAX: u64 = CONTROL_BODY_BYTES_MAX as u64 / 8;
+
+/// The most items of one request to a cache: one for each shard that a node may have.
+pub const CACHE_NAMES_MAX: usize = SHARDS_MAX as usize;
+
+/// The longest layout of a cache. It travels with every map, and may name each layer of a model.
+pub const CACHE_LAYOUT_BYTES_MAX: usize = 16 << 10;
+
 /// Keys that an error message names before it says "and N more".
 pub const ERROR_KEYS_NAMED_MAX: usize = 10;
 
@@ -106,3 +125,4 @@ const _: () = assert!(ROW_BYTES_MAX < FRAME_BODY_BYTES_MAX / 4);
 const _: () = assert!((FRAME_KEYS_MAX as u64) * 8 < FRAME_BODY_BYTES_MAX as u64);
 const _: () = assert!(SHARDS_MAX.is_power_of_two());
 const _: () = assert!((i64::MAX as u64 / ENGRAM_VOCAB_MAX) / 2 > 1 << 32);
+const _: () = assert!(CACHE_VALUE_PIECES_MAX <= CACHE_LOCATED_PIECES_MAX);

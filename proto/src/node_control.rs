@@ -6,7 +6,9 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::attached::AttachedShard;
+use crate::cache::{CacheRequest, CacheResponse};
 use crate::control::SealedReplica;
+use crate::holders::ViewHolder;
 use crate::ids::{Epoch, RegionId, SessionId, ShardIndex, TableGeneration, TableId};
 use crate::map::Descriptor;
 use crate::moves::RemovedRows;
@@ -133,6 +135,25 @@ pub enum NodeRequest {
     Repository { name: String, request: PlaceRequest },
     /// What the node has of the removed copies that it keeps.
     RemovedRows { table: TableId },
+    /// About the values of a cache.
+    Cache {
+        table: TableId,
+        request: CacheRequest,
+    },
+    /// Over the local socket: like `Attach`, for sealed dense shards that stay in memory until this
+    /// connection ends. `process` is the client's process id.
+    View {
+        table: TableId,
+        generation: TableGeneration,
+        shards: Vec<ShardIndex>,
+        process: u32,
+    },
+    /// The views of one table or of all. With `revoke`, first end those that hold shards which the
+    /// node has given up.
+    Holders {
+        table: Option<TableId>,
+        revoke: bool,
+    },
 }
 
 /// A response from a node.
@@ -200,4 +221,8 @@ pub enum NodeResponse {
     Repository(PlaceResponse),
     /// The answer to `RemovedRows`. Copies that cannot be read are left out.
     RemovedRows(Vec<RemovedRows>),
+    /// The answer to `Cache`, and to a `Fill` frame.
+    Cache(CacheResponse),
+    /// The answer to `Holders`, without the node's name.
+    Holders(Vec<ViewHolder>),
 }

@@ -49,6 +49,9 @@ pub struct TableOptions {
     /// Whether `replicas` was lowered to 1. Only the catalogue sets it; see
     /// [`TableOptions::is_replicated`].
     pub was_replicated: bool,
+    /// Present if the table is a [cache](crate::cache): a JSON object that says what its values
+    /// mean. It is fixed at creation.
+    pub cache_layout: Option<String>,
 }
 
 impl TableOptions {

@@ -207,10 +207,11 @@ pub(crate) fn table_record<F: Frozen<Today = TableRecord> + Message>(
 }
 
 /// Whether the data frame that begins with `start` is one that versions 1 and 2 do not have: a
-/// batch, or a push with its own learning rate.
+/// batch, a fill, or a push with its own learning rate.
 fn is_unreleased(kind: FrameKind, start: &[u8]) -> bool {
     let flags = start.get(offset_of!(PushHeader, flags));
-    kind == FrameKind::Batch || kind == FrameKind::Push && flags.is_some_and(|flags| *flags != 0)
+    matches!(kind, FrameKind::Batch | FrameKind::Fill)
+        || kind == FrameKind::Push && flags.is_some_and(|flags| *flags != 0)
 }
 
 fn malformed(error: CodecError) -> Refusal {

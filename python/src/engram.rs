@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mneme_client::{Tokens, Vocabulary, blocking};
-use mneme_proto::engram::{EngramGeometry, VocabularyDigest};
+use mneme_proto::engram::{EngramGeometry, EngramModel, VocabularyDigest};
 use numpy::PyUntypedArray;
 use pyo3::prelude::*;
 use serde::Deserialize;
@@ -231,7 +231,8 @@ struct Geometry {
     sizes: Vec<u64>,
     layers: Vec<u32>,
     pad: i64,
-    seed: u64,
+    seed: Option<u64>,
+    model: String,
 }
 
 /// Multipliers, primes and offsets of a model, as JSON.
@@ -244,6 +245,8 @@ pub fn engram_numbers(
 ) -> PyResult<String> {
     let read: Result<Geometry, _> = serde_json::from_str(geometry);
     let asked = read.map_err(|e| errors::plain(py, "InvalidError", e))?;
+    let model: Result<EngramModel, _> = asked.model.parse();
+    let model = model.map_err(|e| errors::plain(py, "InvalidError", e))?;
     let geometry = EngramGeometry {
         vocab: asked.vocab,
         orders: asked.orders,
@@ -251,10 +254,10 @@ pub fn engram_numbers(
         sizes: asked.sizes,
         layers: asked.layers,
         pad: asked.pad,
-        seed: asked.seed,
+        seed: asked.seed.unwrap_or(model.default_seed()),
         vocabulary: vocabulary.map(|map| VocabularyDigest::of(&map)),
     };
-    let spec = py.detach(|| geometry.spec());
+    let spec = py.detach(|| geometry.spec_of(model));
     let spec = spec.map_err(|e| errors::plain(py, "InvalidError", e))?;
     serde_json::to_string(&spec).map_err(|e| errors::plain(py, "MnemeError", e))
 }

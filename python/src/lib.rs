@@ -7,6 +7,7 @@
 //! * `engram`: row lookup by tokens. `files`: import and export. `snapshots`: also repositories.
 //! * `errors`: the client's errors as the package's exceptions. `resume`: failed pushes.
 //! * `spec`: the specs of new tables.
+//! * `caches`: values by name. `views`: sealed rows without a copy.
 //!
 //! The Python package (`package/mneme`) holds everything that is not on the data path: types,
 //! conversions of unusual arrays, asyncio and the embedded cluster.
@@ -17,6 +18,7 @@
 #![deny(unsafe_code)]
 
 mod arrays;
+mod caches;
 mod cluster;
 mod dlpack;
 mod engram;
@@ -38,6 +40,7 @@ mod scan;
 mod snapshots;
 mod spec;
 mod table;
+mod views;
 
 use std::ffi::OsString;
 
@@ -47,9 +50,11 @@ use pyo3::prelude::*;
 #[pymodule]
 mod _mneme {
     #[pymodule_export]
+    use crate::caches::{CacheLink, create_cache, list_caches};
+    #[pymodule_export]
     use crate::cluster::ClusterLink;
     #[pymodule_export]
-    use crate::dlpack::read_dlpack;
+    use crate::dlpack::{export_dlpack, read_dlpack};
     #[pymodule_export]
     use crate::engram::{Lookup, Ticket, engram_numbers};
     #[pymodule_export]
@@ -82,6 +87,10 @@ mod _mneme {
     };
     #[pymodule_export]
     use crate::table::{Pushed, Table};
+    #[pymodule_export]
+    use crate::views::{
+        Mapping, create_to_load, load_sealed, view_holders, viewable, wait_for_views,
+    };
 
     #[pymodule_export]
     use super::run;

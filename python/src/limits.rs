@@ -15,3 +15,6 @@ pub const SIGNALS_EVERY: Duration = mneme_client::limits::INTERRUPT_EVERY;
 
 /// The longest deadline that a call may be given: one day.
 pub const DEADLINE_MAX_S: f64 = 86_400.0;
+
+/// The bytes of an array that a load copies at a time.
+pub const LOADED_BYTES_AT_ONCE: usize = 16 << 20;

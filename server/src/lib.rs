@@ -6,6 +6,7 @@
 //!   entries of a log that carry effects, entries are committed and applied (I-1, I-2, I-10).
 //! * [`replica`] drives a shard's log, also sans-io: it replicates entries and commits them.
 //! * [`log`] keeps entries and checkpoints on disk, and recovers shards from them.
+//! * [`caches`] has the directory of a shard of a cache, also sans-io (I-14).
 //! * [`tables`] is what a request finds: immutable views of tables, with their grants and limits.
 //! * `snapshots` has the points of the snapshots that are being taken, and gives their rows.
 //! * [`engine`] turns a frame into its answer.
@@ -37,6 +38,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod caches;
 pub mod clock;
 pub mod contention;
 pub mod engine;

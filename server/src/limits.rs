@@ -188,6 +188,10 @@ pub const NODE_LEASE_HELD: Duration = Duration::from_millis(2250);
 /// waits at most this long.
 pub const CLIENT_LEASE: Duration = Duration::from_secs(2);
 
+/// A put into a cache ends when none of its pieces has arrived for this long. Until then its name
+/// counts as busy, and its pieces cannot be evicted.
+pub const RESERVATION_IDLE_MS: u64 = 10_000;
+
 /// How long a backup may give no sign of life while a request waits for it. Then its primary has it
 /// removed from the set.
 pub const BACKUP_SILENCE: Duration = Duration::from_secs(1);

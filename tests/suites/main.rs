@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is a failed test")]
 
 mod availability;
+mod caches;
 mod certificates;
 mod cli;
 mod clients;

@@ -1,6 +1,7 @@
 //! Reports on a cluster, its tables and their rows. Each serializes to the JSON that its command
 //! prints with `--json`, and has a text form for people.
 
+mod caches;
 mod copies;
 mod description;
 mod maintenance;
@@ -10,6 +11,7 @@ mod status;
 mod tables;
 mod whereabouts;
 
+pub use caches::{CacheDescription, ValuePlace};
 pub use copies::Verification;
 pub use description::{Description, engram_lines};
 pub use maintenance::Upkeep;

@@ -2,11 +2,12 @@
 
 use anyhow::bail;
 use clap::{Args, ValueEnum};
-use mneme_admin::Awaited;
+use mneme_admin::{Awaited, Views};
 use mneme_client::Level;
+use mneme_client::blocking::Client;
 use serde::Serialize;
 
-use super::{Session, moves, unreached};
+use super::{Session, holders, moves, unreached};
 
 /// Grant a client access to a table, or revoke it.
 ///
@@ -26,6 +27,10 @@ pub struct GrantArgs {
     /// on a node's host that ignores the change can otherwise go on reading what it has mapped.
     #[arg(long)]
     hard: bool,
+    /// With --hard: end the views of the old regions instead of waiting until they are closed.
+    /// They then read zeros, whichever client has them.
+    #[arg(long, requires = "hard")]
+    force: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -78,8 +83,7 @@ pub fn run(args: &GrantArgs, session: &Session) -> anyhow::Result<()> {
             .is_ok_and(|grants| grants.iter().all(|grant| grant.principal != args.principal));
     let report = client.grant_with_report(&args.table, &args.principal, level)?;
     if args.hard {
-        client.relocate_table(&args.table)?;
-        moves::wait(&client, Awaited::Relocation(args.table.clone()), session)?;
+        relocate(&client, args, session)?;
     }
     client.close();
     let granted = Granted {
@@ -108,4 +112,21 @@ pub fn run(args: &GrantArgs, session: &Session) -> anyhow::Result<()> {
         ),
     })?;
     Ok(())
+}
+
+/// Moves the table's rows to new regions, and waits until no view keeps the old ones.
+fn relocate(client: &Client, args: &GrantArgs, session: &Session) -> anyhow::Result<()> {
+    let (table, awaited) = (
+        client.table(&args.table)?,
+        Awaited::Relocation(args.table.clone()),
+    );
+    if !Views::are_possible(&table) {
+        client.relocate_table(&args.table)?;
+        return moves::wait(client, awaited, session);
+    }
+    holders::name(client, &Views::OfTable(table.id()), args.force)?;
+    client.relocate_table(&args.table)?;
+    let views = Views::OfOldRegions(table.id());
+    moves::wait_forcing(client, awaited, args.force.then_some(&views), session)?;
+    holders::wait(client, &views, args.force, session)
 }

@@ -1,6 +1,7 @@
 //! One module per command: its arguments beside what it does.
 
 pub mod bench;
+pub mod cache;
 pub mod catalogue;
 pub mod cert;
 mod check;
@@ -11,6 +12,7 @@ pub mod doctor;
 pub mod engram;
 pub mod export;
 pub mod grant;
+mod holders;
 pub mod import;
 mod keys;
 pub mod members;

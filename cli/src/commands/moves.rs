@@ -5,7 +5,7 @@ use std::io::IsTerminal;
 use indicatif::{ProgressBar, ProgressStyle};
 use mneme_admin::limits::MOVES_POLL_INTERVAL;
 use mneme_admin::reports::Upkeep;
-use mneme_admin::{Awaited, MoveWait};
+use mneme_admin::{Awaited, MoveWait, Views};
 use mneme_client::MaintenanceStatus;
 use mneme_client::blocking::Client;
 
@@ -13,6 +13,16 @@ use super::Session;
 
 /// Waits for moves, with a progress bar on a terminal. An interrupt ends only the wait.
 pub(super) fn wait(client: &Client, awaited: Awaited, session: &Session) -> anyhow::Result<()> {
+    wait_forcing(client, awaited, None, session)
+}
+
+/// Like [`wait`], and ends the `forced` views as their shards move, so that the next have memory.
+pub(super) fn wait_forcing(
+    client: &Client,
+    awaited: Awaited,
+    forced: Option<&Views>,
+    session: &Session,
+) -> anyhow::Result<()> {
     let bar = match session.output.json || !std::io::stderr().is_terminal() {
         true => ProgressBar::hidden(),
         false => ProgressBar::new(0),
@@ -26,6 +36,9 @@ pub(super) fn wait(client: &Client, awaited: Awaited, session: &Session) -> anyh
                 most = left.max(most);
                 bar.set_length(most);
                 bar.set_position(most - left);
+                forced
+                    .map(|views| views.holders(client, true))
+                    .transpose()?;
                 std::thread::sleep(MOVES_POLL_INTERVAL);
             }
             ended => break ended,

@@ -2,13 +2,13 @@
 
 use anyhow::bail;
 use clap::{Args, Subcommand};
-use mneme_admin::Awaited;
+use mneme_admin::{Awaited, Views};
 use mneme_client::{Maintenance, MoveCause, StopObstacle};
 use mneme_proto::control::{CatalogueRequest, NodeStatus, PoolReport};
 use mneme_proto::map::TableState;
 use serde::Serialize;
 
-use super::{Session, moves};
+use super::{Session, holders, moves};
 use crate::files::listed;
 use crate::output::{bytes, columns, plain};
 use mneme_admin::reports::state_word;
@@ -29,9 +29,12 @@ enum NodeCommand {
     Drain {
         /// The node.
         name: String,
-        /// Wait until the node holds no shard.
+        /// Wait until the node holds no shard, and no process has a view of its memory.
         #[arg(long)]
         wait: bool,
+        /// Like --wait, but end the views. They then read zeros, and say that they are invalid.
+        #[arg(long)]
+        force: bool,
     },
     /// End a drain. Copies that have moved stay where they are.
     Undrain {
@@ -143,8 +146,10 @@ impl Nodes {
 pub fn run(args: &NodeArgs, session: &Session) -> anyhow::Result<()> {
     match &args.command {
         NodeCommand::List => list(session),
-        NodeCommand::Drain { name, wait } => drain(name, true, *wait, session),
-        NodeCommand::Undrain { name } => drain(name, false, false, session),
+        NodeCommand::Drain { name, wait, force } => {
+            drain(name, true, (*wait || *force, *force), session)
+        }
+        NodeCommand::Undrain { name } => drain(name, false, (false, false), session),
         NodeCommand::Rebalance { dry_run: true, .. } => plan_rebalance(session),
         NodeCommand::Rebalance { wait, cancel, .. } => rebalance(!cancel, *wait, session),
         NodeCommand::Stoppable { name } => stoppable(name, session),
@@ -153,11 +158,22 @@ pub fn run(args: &NodeArgs, session: &Session) -> anyhow::Result<()> {
     }
 }
 
-fn drain(name: &str, drains: bool, wait: bool, session: &Session) -> anyhow::Result<()> {
+fn drain(
+    name: &str,
+    drains: bool,
+    (wait, force): (bool, bool),
+    session: &Session,
+) -> anyhow::Result<()> {
     let (client, node) = (session.client()?, name.to_owned());
     let mut status = client.maintain(Maintenance::Drain { node, drains })?;
+    let views = Views::OnNode(name.into());
+    if drains {
+        holders::name(&client, &views, force)?;
+    }
     if wait {
-        moves::wait(&client, Awaited::Drain(name.into()), session)?;
+        let (awaited, forced) = (Awaited::Drain(name.into()), force.then_some(&views));
+        moves::wait_forcing(&client, awaited, forced, session)?;
+        holders::wait(&client, &views, force, session)?;
         status = client.maintenance_status()?;
     }
     client.close();

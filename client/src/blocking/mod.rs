@@ -8,6 +8,7 @@
 //! If the threads move more rows than one core can decrypt, set [`ClientConfig::io_threads`]. Do
 //! not use or drop it within an async runtime.
 
+mod caches;
 mod changes;
 mod drive;
 mod engram;
@@ -45,6 +46,7 @@ use crate::settings::{ClientSettings, PushSettings};
 use crate::table::describe::TableReport;
 use crate::versions::load::{LoadAt, LoadRows};
 
+pub use caches::Cache;
 use drive::Driver;
 pub use engram::{Engram, Ticket};
 pub use scan::Scan;

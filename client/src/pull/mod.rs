@@ -162,7 +162,8 @@ impl Puller {
             let call = Attempt {
                 map: &self.map,
                 plans: &self.plans,
-                lanes: self.lanes_for(keys),
+                // A few pieces of a cache fill a frame, and sharing one would copy them again.
+                lanes: self.lanes_for(keys).filter(|_| !router.is_cache),
                 router: &router,
                 ask,
                 hints: hints.as_ref(),

@@ -558,6 +558,9 @@ impl State {
             | NodeRequest::Snapshot { .. }
             | NodeRequest::Repository { .. }
             | NodeRequest::RemovedRows { .. }
+            | NodeRequest::Cache { .. }
+            | NodeRequest::View { .. }
+            | NodeRequest::Holders { .. }
             | NodeRequest::Digests { .. } => NodeResponse::Refused(too_new),
             NodeRequest::LocalAccess if self.local.get().is_some() => NodeResponse::LocalAccess {
                 socket: self.local.get().expect("it has one").name.clone(),
@@ -575,9 +578,6 @@ impl State {
 
     fn replicas(&self, table: TableId, generation: TableGeneration) -> Vec<SealedReplica> {
         let map = self.table(table.0);
-        let mine = |(_, shard): &(usize, &mneme_proto::map::ShardEntry)| {
-            shard.replicas[0].node as usize == self.number
-        };
         let replica = |(at, _): (usize, &mneme_proto::map::ShardEntry)| SealedReplica {
             shard: ShardIndex(at as u32),
             node: NodeId(self.number as u64 + 1),
@@ -593,6 +593,7 @@ impl State {
             },
         };
         let shards = map.shards.iter().enumerate();
-        shards.filter(mine).map(replica).collect()
+        let mine = shards.filter(|(_, shard)| shard.replicas[0].node as usize == self.number);
+        mine.map(replica).collect()
     }
 }

@@ -191,6 +191,14 @@ impl Attached {
         views.page().snapshot().still_matches(&views.snapshot)
     }
 
+    /// The address of the first slot, for readers that do their own addressing. It is mapped until
+    /// the last clone is dropped. The owner may clear the memory at any time, so what was read
+    /// counts only if the region is live afterwards.
+    #[must_use]
+    pub fn first_slot(&self) -> Option<*const u8> {
+        self.inner.views.current().slot(0, 0)
+    }
+
     /// The number of rows as of the region's last growth or sealing; 0 once it is released.
     #[must_use]
     pub fn rows(&self) -> u64 {

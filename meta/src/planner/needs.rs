@@ -19,7 +19,9 @@ impl<'a> Planner<'a> {
             shard.table.options.copies() as usize,
         );
         let mut failed = shard.set.members().filter(|copy| !self.state.is_live(copy));
-        if live > copies {
+        if shard.table.is_cache() && live == 0 {
+            self.repair_cache(shard);
+        } else if live > copies {
             self.trim(shard, None);
         } else if let Some(failed) = failed.next().filter(|_| live == copies) {
             self.trim(shard, Some(failed.node));
@@ -82,6 +84,27 @@ impl<'a> Planner<'a> {
         left.filter(|_| is_away && !node.record.is_draining)
     }
 
+    fn wait_line(&self, node: NodeId, left: Duration) -> String {
+        let (name, left_s) = (&self.nodes.0[&node].record.entry.name, left.as_secs() + 1);
+        format!(
+            "node '{name}' may come back for {left_s} s more; `mneme node drain {name}` ends the \
+             wait"
+        )
+    }
+
+    /// Plans an empty shard in place of the one that a cache has on a dead node.
+    fn repair_cache(&mut self, shard: Shard<'a>) {
+        let Some(from) = shard.set.members().next().map(|copy| copy.node) else {
+            return;
+        };
+        let chosen = match self.awaited_for(from) {
+            Some(left) => Err(self.wait_line(from, left)),
+            None => self.nodes.choose(shard, Some(from)),
+        };
+        let plan = shard.moving(MoveCause::Repair, from, chosen.as_ref().ok().copied());
+        self.add_unless(shard, plan, chosen.err());
+    }
+
     /// Plans a new copy of a shard that has too few. Returns whether it can begin.
     fn repair(&mut self, shard: Shard<'a>, live: usize) -> bool {
         let failed = || shard.set.members().filter(|copy| !self.state.is_live(copy));
@@ -98,12 +121,7 @@ impl<'a> Planner<'a> {
         };
         let obstacle = match awaited.iter().min() {
             Some((left, node)) if live + awaited.len() >= shard.table.options.copies() as usize => {
-                let name = &self.nodes.0[node].record.entry.name;
-                Some(format!(
-                    "node '{name}' may come back for {} s more; `mneme node drain {name}` ends the \
-                     wait",
-                    left.as_secs() + 1
-                ))
+                Some(self.wait_line(*node, *left))
             }
             _ => {
                 let chosen = self.nodes.choose(shard, plan.leaver);

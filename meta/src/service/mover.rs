@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use mneme_proto::cache::CacheGeometry;
 use mneme_proto::ids::{NodeId, Revision, ShardId, TableGeneration, TableId};
 use mneme_proto::maintenance::{Maintenance, MoveCause};
 use mneme_proto::moves::Activity;
@@ -107,6 +108,10 @@ impl Leases {
             (id, facts)
         };
         let bytes = |table: &TableRecord| match table.takes_pushes() {
+            // A cache has all its memory from the start, also where its node is dead.
+            true if table.is_cache() => {
+                CacheGeometry::of(&table.spec, &table.options).map_or(0, |cache| cache.bytes())
+            }
             true => self.counts.sum(state, table).1,
             // The previous version moves with the published one.
             false => table

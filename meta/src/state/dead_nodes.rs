@@ -173,7 +173,9 @@ impl State {
         self.advance();
         let mut changed = Vec::new();
         for table in self.tables.values_mut().filter(|table| table.is_on(node)) {
-            if !matches!(table.state(), TableState::Creating | TableState::Loading) {
+            let is_empty = matches!(table.state(), TableState::Creating | TableState::Loading);
+            // The planner makes the shards of a cache anew.
+            if !is_empty && !table.is_cache() {
                 let its = table.replicas_mut().filter(|replica| replica.node == node);
                 its.for_each(|replica| replica.gone = true);
                 let previous = table.previous;

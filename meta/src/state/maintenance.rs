@@ -194,7 +194,9 @@ impl State {
                 shards_below_min_replicas,
             })
         };
-        let with_rows = self.tables().filter(|table| !table.loading);
+        let with_rows = self
+            .tables()
+            .filter(|table| !table.loading && !table.is_cache());
         Ok(with_rows.filter_map(obstacle).collect())
     }
 }

@@ -6,6 +6,7 @@
 //! apart. Numbers of nodes, tables, incarnations and generations only grow: none is ever given
 //! twice (I-6).
 
+mod caches;
 pub mod command;
 pub mod compact;
 mod dead_nodes;

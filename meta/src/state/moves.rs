@@ -156,6 +156,9 @@ impl State {
         shard: &ShardRecord,
         mut plan: MovePlan,
     ) -> Option<(ShardRecord, Option<ShardMove>)> {
+        if table.is_cache() {
+            return Some((self.begun_on(shard, plan.joiner?)?, None));
+        }
         let has_primary = shard.primary().is_some_and(|copy| self.is_live(copy));
         let is_settled = table.state() != TableState::Creating
             && shard.replicas.iter().all(|copy| !copy.stand_in)

@@ -232,6 +232,7 @@ impl TableRecord {
         let rules = RowRules {
             may_return: self.spec.durability == Durability::Disk,
             is_touched: is_replicated && takes_pushes,
+            is_cache: self.is_cache(),
         };
         let mut previous_held = true;
         for (index, shard) in self.shards.iter_mut().enumerate() {
@@ -294,6 +295,8 @@ struct RowRules {
     /// Set for a replicated table, whose copies receive entries without any report of that. An
     /// empty copy must not pass for a whole one (I-1).
     is_touched: bool,
+    /// Set for a cache, whose shards are empty instead of gone.
+    is_cache: bool,
 }
 
 impl ReplicaRecord {
@@ -308,7 +311,7 @@ impl ReplicaRecord {
             let had_rows = self.contents.contains_key(&MUTABLE);
             // A node that calls a shard untouched after it reported pushes has an older directory.
             let untouched = held.contains(&Held::Untouched) && self.position.index.0 == 0;
-            self.gone |= rules.is_touched || had_rows && !untouched;
+            self.gone |= rules.is_touched || had_rows && !untouched && !rules.is_cache;
             if !(self.gone && rules.may_return) {
                 (self.copy, self.position) = (next, LogPosition::default());
             }

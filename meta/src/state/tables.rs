@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mneme_proto::cache;
 use mneme_proto::control::{Change, TableRef};
 use mneme_proto::grant::Level;
 use mneme_proto::ids::{Generation, NodeId, TableGeneration, TableId};
@@ -37,6 +38,10 @@ impl State {
         }
         spec.validate()?;
         options.validate()?;
+        cache::validate(&spec, &options)?;
+        if loading && options.cache_layout.is_some() {
+            return Err(cache::not_for_caches("a sealed version", &spec.name));
+        }
         let copies = options.copies() as usize;
         let name = (spec.tenant.clone(), spec.name.clone());
         if self.names.contains_key(&name) {
@@ -254,6 +259,7 @@ impl State {
         }
         spec.validate()?;
         settings.validate()?;
+        cache::validate(&spec, &settings)?;
         // A joiner is made for one durability and one tier.
         let ends_moves = (spec.durability, spec.tier, settings.copies())
             != (
@@ -295,6 +301,7 @@ impl State {
         stand_ins: &[Move],
     ) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
+        record.check_not_cache("a sealed version")?;
         record.check_replaceable()?;
         if record.state() == TableState::Creating {
             return Err(Refusal::TableState {

@@ -1,6 +1,8 @@
 //! Derives the Engram hash parameters from a model's configuration, exactly as its trainer does.
 
 use std::collections::BTreeSet;
+use std::fmt;
+use std::str::FromStr;
 
 use super::pcg64::Pcg64;
 use super::{EngramLayer, EngramSpec, VocabularyDigest};
@@ -9,6 +11,45 @@ use crate::schema_error::SchemaError;
 
 /// Seeds of two layers are this far apart.
 const LAYER_SEEDS: u128 = 10_007;
+
+/// A family of models. They differ in how they draw their multipliers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub enum EngramModel {
+    /// DeepSeek's: from numpy's PCG64, which is seeded with the layer's number.
+    #[default]
+    DeepSeek,
+    /// Qwen4-Exp: from SplitMix64, which is seeded with the layer's rank among the Engram layers.
+    Qwen4Exp,
+}
+
+impl EngramModel {
+    /// The seed of a model whose configuration has none.
+    #[must_use]
+    pub const fn default_seed(self) -> u64 {
+        match self {
+            Self::DeepSeek => 0,
+            Self::Qwen4Exp => 1234,
+        }
+    }
+}
+
+impl fmt::Display for EngramModel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::DeepSeek => "deepseek",
+            Self::Qwen4Exp => "qwen4-exp",
+        })
+    }
+}
+
+impl FromStr for EngramModel {
+    type Err = SchemaError;
+
+    fn from_str(word: &str) -> Result<Self, SchemaError> {
+        crate::words::parse("model", word, &[Self::DeepSeek, Self::Qwen4Exp])
+    }
+}
 
 /// The Engram settings in a model's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,20 +91,28 @@ impl EngramGeometry {
         }
     }
 
-    /// Draws the multipliers, finds the primes and lays the heads out.
+    /// Draws the multipliers as DeepSeek's models do, finds the primes and lays the heads out.
     ///
     /// # Errors
     /// [`SchemaError`] naming the parameter.
     pub fn spec(&self) -> Result<EngramSpec, SchemaError> {
+        self.spec_of(EngramModel::DeepSeek)
+    }
+
+    /// Like [`EngramGeometry::spec`], for any family of models.
+    ///
+    /// # Errors
+    /// [`SchemaError`] naming the parameter.
+    pub fn spec_of(&self, model: EngramModel) -> Result<EngramSpec, SchemaError> {
         self.check()?;
-        // So that a token times a multiplier stays within an i64.
-        let half = (i64::MAX as u64 / self.vocab) / 2;
-        let longest = self.orders.last().copied().unwrap_or_default();
+        if model == EngramModel::Qwen4Exp && !self.layers.is_sorted() {
+            return Err(SchemaError::new(
+                "layers",
+                format!("those of {model} ascend"),
+            ));
+        }
         let mut taken = BTreeSet::new();
-        let layer = |&layer: &u32| {
-            let seed = u128::from(self.seed) + LAYER_SEEDS * u128::from(layer);
-            let mut draw = Pcg64::seeded(seed);
-            let multipliers = (0..longest).map(|_| draw.below(half) as i64 * 2 + 1);
+        let layer = |(rank, &layer): (usize, &u32)| {
             let primes: Vec<Vec<u64>> = self
                 .sizes
                 .iter()
@@ -76,13 +125,13 @@ impl EngramGeometry {
             });
             EngramLayer {
                 layer,
-                multipliers: multipliers.collect(),
+                multipliers: self.multipliers(model, rank, layer),
                 offsets: offsets.collect(),
                 primes,
                 rows,
             }
         };
-        let layers: Vec<EngramLayer> = self.layers.iter().map(layer).collect();
+        let layers: Vec<EngramLayer> = self.layers.iter().enumerate().map(layer).collect();
         let spec = EngramSpec {
             vocab: self.vocab,
             orders: self.orders.clone(),
@@ -94,6 +143,25 @@ impl EngramGeometry {
         };
         spec.validate(spec.rows())?;
         Ok(spec)
+    }
+
+    /// The multipliers of `layer`, which has `rank` Engram layers before it.
+    fn multipliers(&self, model: EngramModel, rank: usize, layer: u32) -> Vec<i64> {
+        // So that a token times a multiplier stays within an i64.
+        let half = (i64::MAX as u64 / self.vocab) / 2;
+        let tokens = 0..u64::from(self.orders.last().copied().unwrap_or_default());
+        let seed = |index: u128| u128::from(self.seed) + LAYER_SEEDS * index;
+        let odd = |drawn: u64| drawn as i64 * 2 + 1;
+        match model {
+            EngramModel::DeepSeek => {
+                let mut draw = Pcg64::seeded(seed(layer.into()));
+                tokens.map(|_| odd(draw.below(half))).collect()
+            }
+            // The model leaves the first number of the sequence out.
+            EngramModel::Qwen4Exp => tokens
+                .map(|token| odd(splitmix64(seed(rank as u128) as u64, token + 2) % half))
+                .collect(),
+        }
     }
 
     /// Checks the bounds that must hold before the search for primes. `validate` checks the result.
@@ -128,6 +196,14 @@ impl EngramGeometry {
             None => wrong("sizes", format!("a table has up to {DENSE_ROWS_MAX} rows")),
         }
     }
+}
+
+/// The `nth` number of Vigna's SplitMix64 from `seed`, counted from 1.
+const fn splitmix64(seed: u64, nth: u64) -> u64 {
+    let mut x = seed.wrapping_add(0x9E37_79B9_7F4A_7C15_u64.wrapping_mul(nth));
+    x = (x ^ (x >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+    x = (x ^ (x >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+    x ^ (x >> 31)
 }
 
 /// Returns the first `count` primes from `size` on that are not in `taken`, and adds them to it.

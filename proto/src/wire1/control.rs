@@ -220,6 +220,7 @@ frozen! {
         Today::PoolAccess | Today::PoolRenew { .. } | Today::PoolAttach { .. } => None,
         Today::Inspect { .. } | Today::Salvage { .. } | Today::Digests { .. } => None,
         Today::RemovedRows { .. } => None,
+        Today::Cache { .. } | Today::View { .. } | Today::Holders { .. } => None,
         Today::TcpTicket => None,
         Today::Snapshot { .. } | Today::Repository { .. } => None,
     }
@@ -241,6 +242,7 @@ frozen! {
         Today::Resolved { .. } => None,
         Today::Inspected(_) | Today::Salvaged(_) | Today::Digests(_) => None,
         Today::RemovedRows(_) => None,
+        Today::Cache(_) | Today::Holders(_) => None,
         Today::TcpTicket { .. } => None,
         Today::Snapshot(_) | Today::Repository(_) => None,
     }

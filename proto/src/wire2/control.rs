@@ -189,6 +189,7 @@ frozen! {
         Today::ResolveSequence { .. } => None,
         Today::Inspect { .. } | Today::Salvage { .. } | Today::Digests { .. } => None,
         Today::RemovedRows { .. } => None,
+        Today::Cache { .. } | Today::View { .. } | Today::Holders { .. } => None,
         Today::TcpTicket => None,
         Today::Snapshot { .. } | Today::Repository { .. } => None,
     }
@@ -211,6 +212,7 @@ frozen! {
         Today::Resolved { .. } => None,
         Today::Inspected(_) | Today::Salvaged(_) | Today::Digests(_) => None,
         Today::RemovedRows(_) => None,
+        Today::Cache(_) | Today::Holders(_) => None,
         Today::TcpTicket { .. } => None,
         Today::Snapshot(_) | Today::Repository(_) => None,
     }

@@ -26,6 +26,7 @@ fn who(request: &NodeRequest) -> String {
             "`client`, `admin`, about their own sessions; grant `read` on a table that it names"
         }
         NodeRequest::Repository { .. } => "a grant on the repository, by the kind of request",
+        NodeRequest::Holders { .. } => "every role; it concerns the tables with the grant `admin`",
         other => panic!("say who may send {other:?}"),
     };
     who.to_owned()
@@ -48,6 +49,7 @@ fn every_request_to_a_node_has_its_row() {
         ),
         (FrameKind::Push, Level::Write, ""),
         (FrameKind::Load, Level::Write, ""),
+        (FrameKind::Fill, Level::Write, ""),
     ];
     let frames = frames.map(|(kind, level, how)| format!("| `{kind:?}`{how} | grant `{level}` |"));
     let control = samples::node_requests();

@@ -4,6 +4,7 @@
 //! buffers, and sends what the engine returns.
 
 pub(crate) mod backups;
+mod caches;
 pub mod pull;
 pub mod push;
 pub mod replies;

@@ -74,6 +74,9 @@ impl Node {
             | NodeRequest::PoolAttach { .. }
             | NodeRequest::Rdma(_)
             | NodeRequest::TcpTicket
+            | NodeRequest::Cache { .. }
+            | NodeRequest::View { .. }
+            | NodeRequest::Holders { .. }
             | NodeRequest::LocalAccess
             | NodeRequest::LocalHello { .. }
             | NodeRequest::Renew { .. }

@@ -66,6 +66,9 @@ pub(super) async fn serve<B: Background>(
                     service.engine.metrics.local_connections.inc();
                     let served = serve_connection(&service, &peer, &mut requests).await;
                     service.engine.metrics.local_connections.dec();
+                    if let Some(view) = service.sharing.close_view(&peer) {
+                        service.runtime.spawn_blocking(move || drop(view));
+                    }
                     service.sharing.leave(&peer);
                     served
                 }

@@ -6,6 +6,7 @@
 mod background;
 mod backups;
 mod batch;
+mod engines;
 mod local;
 mod quic;
 mod rdma;
@@ -190,6 +191,7 @@ impl<B: Background> Service<B> {
             FrameKind::Push => return self.push(peer, &body, Sent::Alone).await,
             FrameKind::Batch => self.batch(peer, &body).await,
             FrameKind::Load => self.load(peer, body).await,
+            FrameKind::Fill => self.fill(peer, &body).await,
             FrameKind::Control => self.control(caller, &body).await,
             FrameKind::Pulled | FrameKind::Pushed | FrameKind::Refused => Err(Refusal::Malformed {
                 why: format!("{kind:?} is an answer, not a request"),
@@ -278,6 +280,7 @@ impl<B: Background> Service<B> {
             .get(id)
             .filter(|table| knows_map(table, &request));
         let table = self.permitted(caller.principal(), id, known, needs).await?;
+        engines::check_not_cache(&table, &request)?;
         let shards = shards_of(&request).into_iter();
         self.engine.until_open(&table, shards).await;
         let answer = match request {
@@ -326,7 +329,7 @@ impl<B: Background> Service<B> {
             NodeRequest::Rdma(request) => {
                 NodeResponse::Rdma(self.about_rdma(caller, request, Some(table)).await?)
             }
-            other => self.control_in_background(caller, other).await?,
+            other => return self.other_control(caller, table, other).await,
         };
         Ok(control_answer(&answer))
     }
@@ -356,6 +359,9 @@ impl<B: Background> Service<B> {
                 NodeResponse::Rdma(self.about_rdma(caller, request, None).await?)
             }
             NodeRequest::TcpTicket => self.tcp_ticket(caller)?,
+            NodeRequest::Holders { table, revoke } => {
+                self.view_holders(caller.principal(), table, revoke).await?
+            }
             NodeRequest::Repository { .. } => self.control_in_background(caller, request).await?,
             NodeRequest::LocalAccess => sharing.access(caller.certificate)?,
             NodeRequest::Renew { applied } => renew(caller.local()?.session, applied),
@@ -489,7 +495,13 @@ fn knows_map(table: &Table, request: &NodeRequest) -> bool {
             .iter()
             .all(|(shard, epoch)| table.knows_epoch(shard.0, epoch.0)),
         NodeRequest::ResolveSequence { shard, epoch, .. } => table.knows_epoch(shard.0, epoch.0),
-        NodeRequest::Attach { generation, .. } | NodeRequest::PoolAttach { generation, .. } => {
+        NodeRequest::Cache { request, .. } => {
+            let mut shards = request.shards().into_iter();
+            shards.all(|at| table.knows_epoch(at.shard.0, at.epoch.0))
+        }
+        NodeRequest::Attach { generation, .. }
+        | NodeRequest::PoolAttach { generation, .. }
+        | NodeRequest::View { generation, .. } => {
             table.knows_generation(*generation) && knows_roles()
         }
         NodeRequest::Rdma(RdmaRequest::Attach {
@@ -507,6 +519,7 @@ fn kind_word(kind: FrameKind) -> &'static str {
         FrameKind::Pull | FrameKind::Pulled => "pull",
         FrameKind::Push | FrameKind::Pushed => "push",
         FrameKind::Load => "load",
+        FrameKind::Fill => "fill",
         FrameKind::Control => "control",
         FrameKind::Refused => "refused",
         FrameKind::Member => "member",

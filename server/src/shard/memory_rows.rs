@@ -36,6 +36,12 @@ impl Shard<MutableWriter> {
         self.rows.rest()
     }
 
+    /// Overwrites a piece of a cache. A cache has no log, no copies and no snapshots, so this takes
+    /// no entry.
+    pub(crate) fn write_piece(&mut self, place: u64, row: &[u8]) {
+        self.rows.write(Slot::hint(place), row, &[]);
+    }
+
     /// The approximate size of the rows in a copy of the shard.
     pub fn copy_bytes(&self) -> u64 {
         let row = size_of::<u64>() + self.rules.row_bytes + self.rules.state_bytes;

@@ -1,5 +1,6 @@
 //! The properties of a table that pushes and pulls need, computed once per table.
 
+use mneme_proto::cache::CacheGeometry;
 use mneme_proto::dense::DenseLayout;
 use mneme_proto::frame::{Assigned, PushMode, PushView};
 use mneme_proto::ids::{ShardId, ShardIndex, TableId};
@@ -45,6 +46,8 @@ pub struct TableRules {
     pub shards: u32,
     /// Placement of a dense table's rows; `None` for a hashed one.
     pub dense: Option<DenseLayout>,
+    /// The sizes of a table that is a cache.
+    pub cache: Option<CacheGeometry>,
     optimizer: Optimizer,
     key_type: KeyType,
 }
@@ -76,6 +79,7 @@ impl TableRules {
             default_row: spec.default_row(),
             shards: spec.shards,
             dense: spec.dense_layout(),
+            cache: CacheGeometry::of(spec, options),
             optimizer: spec.optimizer,
             key_type: spec.key_type,
         }

@@ -101,7 +101,7 @@ impl Sharing {
     }
 }
 
-fn file_of(region: &Region) -> Result<OwnedFd, Refusal> {
+pub(super) fn file_of(region: &Region) -> Result<OwnedFd, Refusal> {
     region.share().map_err(|error| Refusal::Internal {
         why: format!("a region cannot be shared: {error}"),
     })

@@ -8,6 +8,7 @@ pub mod client_leases;
 mod pool_sessions;
 pub mod rdma;
 pub mod tickets;
+mod views;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -41,6 +42,7 @@ pub struct Sharing {
     tickets: Mutex<Tickets>,
     pool_sessions: Mutex<PoolSessions>,
     regions: Mutex<Regions>,
+    views: views::Views,
     /// Notified when a region starts draining or may have become releasable.
     changed: Notify,
     /// The number of draining regions.
@@ -97,6 +99,7 @@ impl Sharing {
             tickets: Mutex::default(),
             pool_sessions: Mutex::default(),
             regions: Mutex::default(),
+            views: views::Views::default(),
             changed: Notify::new(),
             draining: watch::Sender::new(0),
         }

@@ -7,6 +7,7 @@ use mneme_memory::{MutableReader, MutableWriter};
 use mneme_proto::ids::{Epoch, Generation, ShardIndex};
 use tokio::sync::Notify;
 
+use crate::caches::Directory;
 use crate::log::{LogError, Primary};
 use crate::shard::Shard;
 use crate::shard::rules::TableRules;
@@ -26,6 +27,8 @@ pub struct MutableShard {
     /// Whether the data directory says that pushes were let in.
     touched: AtomicBool,
     signals: Arc<Signals>,
+    /// The values in this region, if the table is a cache and the shard has had a request.
+    directory: Mutex<Option<Box<Directory>>>,
 }
 
 /// Connects the requests that wait for a core with the tasks that send its entries to backups.
@@ -62,6 +65,7 @@ impl MutableShard {
             generation,
             core: Arc::new(Mutex::new(Primary::new(core))),
             touched: AtomicBool::new(false),
+            directory: Mutex::default(),
             signals: Arc::new(Signals {
                 is_serving: true.into(),
                 ..Signals::default()
@@ -74,6 +78,11 @@ impl MutableShard {
         // Poisoning is ignored: a panic under the lock leaves an entry unapplied and its caller
         // unanswered.
         crate::contention::lock(&self.core)
+    }
+
+    /// Locks the directory of a cache. The caller must have locked the core.
+    pub(crate) fn directory(&self) -> MutexGuard<'_, Option<Box<Directory>>> {
+        crate::contention::lock(&self.directory)
     }
 
     /// The core's mutex, which the log locks itself when it writes a checkpoint.
@@ -221,6 +230,7 @@ impl MutableShard {
             generation: rows.header().generation,
             core: Arc::clone(&self.core),
             touched: self.is_touched().into(),
+            directory: Mutex::default(),
             signals: Arc::clone(&self.signals),
         };
         let old = core.unlogged().exchange_rows(rows);

@@ -1,5 +1,6 @@
 //! Grants from end to end: principals with certificates of their own at a cluster of processes
 //! (I-13).
 
+mod bodies;
 mod commands;
 mod requests;

@@ -7,14 +7,13 @@ use mneme_net::{
     Answer, CatalogueError, CatalogueLink, Endpoint, Identity, Link, LinkOptions, LocalLink, Role,
 };
 use mneme_proto::batch;
+use mneme_proto::cache::CacheRequest;
 use mneme_proto::codec::{decode, encode_bytes};
 use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, Change, NodeRegistration, NodeRequest, NodeResponse,
     TableRef,
 };
-use mneme_proto::frame::{
-    FrameKind, LoadHeader, Missing, PullGroup, PullHeader, PushHeader, PushMode, PushPart,
-};
+use mneme_proto::frame::{FrameKind, Missing, PushMode};
 use mneme_proto::grant::Level;
 use mneme_proto::ids::{
     ClusterId, Epoch, Generation, Incarnation, NodeId, Revision, SessionId, ShardIndex,
@@ -31,8 +30,8 @@ use mneme_proto::schema::TableSpec;
 use mneme_proto::snapshot::{PlaceRequest, SnapshotRequest};
 use mneme_tests::Trio;
 use mneme_tests::rows::{Rows, hashed, sgd};
-use zerocopy::IntoBytes;
-use zerocopy::little_endian::U64;
+
+use super::bodies::{load_body, pull_body, push_body};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 const GENERATION: TableGeneration = TableGeneration(1);
@@ -303,6 +302,17 @@ with_state: false,
         request: PlaceRequest::List,
     },
     NodeRequest::RemovedRows { .. } => NodeRequest::RemovedRows { table: of.id },
+    NodeRequest::Cache { .. } => NodeRequest::Cache {
+        table: of.id,
+        request: CacheRequest::Usage(vec![]),
+    },
+    NodeRequest::View { .. } => NodeRequest::View {
+        table: of.id,
+        generation: GENERATION,
+        shards: vec![SHARD],
+        process: 1,
+    },
+    NodeRequest::Holders { .. } => NodeRequest::Holders { table: Some(of.id), revoke: true },
     NodeRequest::LocalAccess => NodeRequest::LocalAccess,
     NodeRequest::LocalHello { .. } => NodeRequest::LocalHello { ticket: [7; 32] },
     NodeRequest::Renew { .. } => NodeRequest::Renew { applied: 0 },
@@ -325,18 +335,20 @@ fn frames(of: &Target) -> Vec<(FrameKind, Vec<u8>)> {
         FrameKind::Refused,
         FrameKind::Member,
         FrameKind::Batch,
+        FrameKind::Fill,
     ];
     let bodies = |kind: FrameKind| match kind {
         FrameKind::Pull => [Missing::Default, Missing::Error, Missing::Init]
-            .map(|missing| pull_body(of, missing))
+            .map(|missing| pull_body(of.id, missing))
             .to_vec(),
         FrameKind::Push => [PushMode::Assign, PushMode::Gradient, PushMode::Delete]
-            .map(|mode| push_body(of, mode))
+            .map(|mode| push_body(of.id, mode))
             .to_vec(),
-        FrameKind::Load => vec![load_body(of)],
+        FrameKind::Load => vec![load_body(of.id)],
+        FrameKind::Fill => vec![[of.id.0.to_le_bytes(), [0; 8]].concat()],
         FrameKind::Batch => [
-            (FrameKind::Pull, pull_body(of, Missing::Default)),
-            (FrameKind::Push, push_body(of, PushMode::Assign)),
+            (FrameKind::Pull, pull_body(of.id, Missing::Default)),
+            (FrameKind::Push, push_body(of.id, PushMode::Assign)),
         ]
         .map(|(kind, body)| batch::encode(vec![Some((kind, vec![body.into()]))]).concat())
         .to_vec(),
@@ -354,62 +366,6 @@ fn frames(of: &Target) -> Vec<(FrameKind, Vec<u8>)> {
     let all = kinds.into_iter();
     all.flat_map(|kind| bodies(kind).into_iter().map(move |body| (kind, body)))
         .collect()
-}
-
-fn pull_body(of: &Target, missing: Missing) -> Vec<u8> {
-    let header = PullHeader {
-        table: of.id.0.into(),
-        generation: 0.into(),
-        groups: 1.into(),
-        keys: 1.into(),
-        missing: missing as u8,
-        flags: 0,
-        reserved: [0; 6],
-    };
-    let group = PullGroup {
-        shard: 0.into(),
-        keys: 1.into(),
-        epoch: 1.into(),
-    };
-    [header.as_bytes(), group.as_bytes(), U64::new(1).as_bytes()].concat()
-}
-
-fn push_body(of: &Target, mode: PushMode) -> Vec<u8> {
-    let value_bytes = if mode == PushMode::Delete { 0 } else { 16 };
-    let header = PushHeader {
-        table: of.id.0.into(),
-        step: 0.into(),
-        parts: 1.into(),
-        keys: 1.into(),
-        value_bytes: value_bytes.into(),
-        mode: mode as u8,
-        assigned: 0,
-        flags: 0,
-        reserved: 0,
-    };
-    let part = PushPart {
-        shard: 0.into(),
-        keys: 1.into(),
-        epoch: 1.into(),
-        session: 1.into(),
-        sequence: 1.into(),
-    };
-    let key = U64::new(1);
-    let values = vec![0; value_bytes as usize];
-    [header.as_bytes(), part.as_bytes(), key.as_bytes(), &values].concat()
-}
-
-fn load_body(of: &Target) -> Vec<u8> {
-    let header = LoadHeader {
-        table: of.id.0.into(),
-        generation: GENERATION.0.into(),
-        first: 0.into(),
-        shard: 0.into(),
-        rows: 1.into(),
-        keyed: 1,
-        reserved: [0; 7],
-    };
-    [header.as_bytes(), U64::new(1).as_bytes(), &[0; 16]].concat()
 }
 
 /// Whether an answer of the catalogue holds nothing of the table.

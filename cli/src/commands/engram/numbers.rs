@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use clap::Args;
-use mneme_proto::engram::{EngramGeometry, EngramSpec, VocabularyDigest};
+use mneme_proto::engram::{EngramGeometry, EngramModel, EngramSpec, VocabularyDigest};
 
 use crate::files;
 use crate::limits::ENGRAM_NUMBERS_BYTES_MAX;
@@ -16,7 +16,7 @@ pub struct NumbersArgs {
     /// A JSON file with the multipliers, primes and offsets, in the form in which `engram create
     /// --json` prints them; instead of the parameters.
     #[arg(long, value_name = "FILE",
-          conflicts_with_all = ["vocab", "orders", "heads", "sizes", "layers", "pad"])]
+          conflicts_with_all = ["vocab", "orders", "heads", "sizes", "layers", "pad", "model"])]
     metadata: Option<PathBuf>,
     /// Token ids are below this; compressed ones, where there is a vocabulary map.
     #[arg(long, value_name = "V")]
@@ -38,9 +38,12 @@ pub struct NumbersArgs {
     /// text.
     #[arg(long, value_name = "ID", allow_negative_numbers = true)]
     pad: Option<i64>,
-    /// Seed of the multipliers.
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    seed: u64,
+    /// The family of models, which decides how the multipliers are drawn [default: deepseek].
+    #[arg(long, value_name = "deepseek|qwen4-exp")]
+    model: Option<EngramModel>,
+    /// Seed of the multipliers [default: 0; 1234 for qwen4-exp].
+    #[arg(long, value_name = "N")]
+    seed: Option<u64>,
     /// The map that a tokenizer's ids are compressed by: a 1-D u64 or i64 .npy file. The table
     /// keeps its digest, and refuses lookups with another.
     #[arg(long, value_name = "FILE")]
@@ -75,7 +78,9 @@ impl NumbersArgs {
             self.layers.is_empty(),
         ) else {
             let missing: Vec<&str> = said.iter().filter(|s| !s.1).map(|s| s.0).collect();
-            if missing.len() == said.len() && self.orders.is_empty() && vocabulary.is_none() {
+            let has_others =
+                !self.orders.is_empty() || vocabulary.is_some() || self.model.is_some();
+            if missing.len() == said.len() && !has_others {
                 return Ok(None);
             }
             bail!(
@@ -83,6 +88,7 @@ impl NumbersArgs {
                 missing.join(", ")
             );
         };
+        let model = self.model.unwrap_or_default();
         let geometry = EngramGeometry {
             vocab,
             orders: match self.orders.is_empty() {
@@ -93,10 +99,10 @@ impl NumbersArgs {
             sizes: self.sizes.clone(),
             layers: self.layers.clone(),
             pad,
-            seed: self.seed,
+            seed: self.seed.unwrap_or(model.default_seed()),
             vocabulary,
         };
-        Ok(Some(geometry.spec()?))
+        Ok(Some(geometry.spec_of(model)?))
     }
 
     fn read(&self, path: &Path, map: Option<VocabularyDigest>) -> anyhow::Result<EngramSpec> {

@@ -8,6 +8,7 @@ mod publish;
 mod recover;
 mod scan;
 mod versions;
+mod views;
 
 use anyhow::bail;
 use clap::{ArgGroup, Args, Subcommand};
@@ -37,8 +38,7 @@ enum TableCommand {
     List,
     /// Show all effective settings of a table, its rows and bytes.
     Describe(Named),
-    /// Remove a table and its rows.
-    Drop(Named),
+    Drop(views::DropArgs),
     /// Empty a mutable or lost table.
     Reset(Named),
     /// Turn a mutable table into a sealed one: its rows are final and pushes are refused.
@@ -54,6 +54,7 @@ enum TableCommand {
     /// unless they are equal. Copies are compared at one log position, so pushes must pause for a
     /// moment before --deadline.
     Verify(Named),
+    Views(views::ViewsArgs),
 }
 
 /// A table by name.
@@ -186,12 +187,8 @@ pub fn run(args: &TableArgs, session: &Session) -> anyhow::Result<()> {
         TableCommand::Create(args) => create::run(args, session),
         TableCommand::List => list(session),
         TableCommand::Describe(args) => describe::run(&args.name, session),
-        TableCommand::Drop(args) => {
-            let client = session.client()?;
-            client.drop_table(&args.name)?;
-            client.close();
-            did(session, &args.name, "dropped", None)
-        }
+        TableCommand::Drop(args) => views::drop(args, session),
+        TableCommand::Views(args) => views::list(args, session),
         TableCommand::Reset(args) => {
             let client = session.client()?;
             client.reset_table(&args.name)?;

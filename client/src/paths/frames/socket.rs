@@ -129,12 +129,8 @@ pub(crate) fn begin_session(to: &Arc<NodeLink>) {
 }
 
 async fn start(to: Arc<NodeLink>) -> Result<(), NodeFault> {
-    match open(&to, Instant::now() + CONNECT_TIMEOUT).await {
-        Ok(link) => {
-            let session = SocketSession {
-                link,
-                holder: LeaseState::default(),
-            };
+    match SocketSession::open(&to, Instant::now() + CONNECT_TIMEOUT).await {
+        Ok(session) => {
             to.local.session.store(Some(Arc::new(session)));
             Ok(())
         }
@@ -168,6 +164,12 @@ async fn open(to: &Arc<NodeLink>, until: Instant) -> Result<LocalLink, NodeFault
 }
 
 impl SocketSession {
+    /// Opens a session that no other caller shares.
+    pub(crate) async fn open(to: &Arc<NodeLink>, until: Instant) -> Result<Self, NodeFault> {
+        let (link, holder) = (open(to, until).await?, LeaseState::default());
+        Ok(Self { link, holder })
+    }
+
     pub(crate) fn is_open(&self) -> bool {
         !self.link.is_closed()
     }

@@ -1,6 +1,8 @@
 //! What nodes are asked, and what they answer.
 
+use mneme_proto::cache::{CacheRequest, CacheResponse};
 use mneme_proto::control::{AttachedShard, NodeRequest, NodeResponse};
+use mneme_proto::holders::ViewHolder;
 use mneme_proto::ids::{RegionId, SessionId};
 use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse};
 use mneme_proto::refusal::Refusal;
@@ -102,6 +104,20 @@ pub fn node_requests() -> Vec<NodeRequest> {
             request: PlaceRequest::List,
         },
         NodeRequest::RemovedRows { table: TABLE },
+        NodeRequest::Cache {
+            table: TABLE,
+            request: CacheRequest::Confirm(Vec::new()),
+        },
+        NodeRequest::View {
+            table: TABLE,
+            generation: GENERATION,
+            shards: vec![SHARD],
+            process: 80,
+        },
+        NodeRequest::Holders {
+            table: Some(TABLE),
+            revoke: true,
+        },
     ]
 }
 
@@ -157,6 +173,8 @@ pub fn node_responses() -> Vec<NodeResponse> {
         NodeResponse::Snapshot(SnapshotResponse::Rows(78)),
         NodeResponse::Repository(PlaceResponse::Bytes(Some(vec![79]))),
         NodeResponse::RemovedRows(Vec::new()),
+        NodeResponse::Cache(CacheResponse::Existed(vec![true])),
+        NodeResponse::Holders(vec![ViewHolder::default()]),
     ]
 }
 

@@ -150,7 +150,9 @@ impl Holdings {
             .catalogue
             .activity
             .copying(table.rules.shard_id(index.0));
-        let (mut cursor, mut copied, mut work) = (Some(0), 0, Work::default());
+        // A cache begins empty in its new region.
+        let mut cursor = table.rules.cache.is_none().then_some(0);
+        let (mut copied, mut work) = (0, Work::default());
         while let Some(from) = cursor {
             if !self.is_still_wanted(table, index, shard) {
                 return Ok(());

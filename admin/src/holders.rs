@@ -1,0 +1,63 @@
+//! Waiting for views to be closed. A view keeps its rows in a node's memory, so a drop, a drain and
+//! a hard revocation have not had their effect while it is open.
+
+use mneme_client::blocking::{Client, Table};
+use mneme_client::{ClientError, Refusal, TableId, TableKind, ViewHolder};
+use mneme_proto::limits::ERROR_KEYS_NAMED_MAX;
+
+/// The views that stand in the way of an operator's task.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Views {
+    /// All views of a table.
+    OfTable(TableId),
+    /// The views of regions that a table has left.
+    OfOldRegions(TableId),
+    /// All views of a node's memory.
+    OnNode(String),
+}
+
+impl Views {
+    /// Whether a table can have views at all, so that its nodes need to be asked.
+    #[must_use]
+    pub fn are_possible(table: &Table) -> bool {
+        table.spec().kind != TableKind::Hashed && table.map().allocated.0 > 0
+    }
+
+    /// The holders of these views. With `force`, the views whose memory their node has given up
+    /// are ended first.
+    ///
+    /// # Errors
+    /// [`ClientError::Catalogue`].
+    pub fn holders(&self, client: &Client, force: bool) -> Result<Vec<ViewHolder>, ClientError> {
+        let mut holders = match self {
+            Self::OfTable(id) | Self::OfOldRegions(id) => {
+                client.view_holders(Some(*id), None, force)?
+            }
+            Self::OnNode(node) => client.view_holders(None, Some(node), force)?,
+        };
+        holders.retain(|holder| holder.is_retired || !matches!(self, Self::OfOldRegions(_)));
+        Ok(holders)
+    }
+}
+
+/// Names the first few holders.
+#[must_use]
+pub fn holders_text(holders: &[ViewHolder]) -> String {
+    let named = holders.iter().take(ERROR_KEYS_NAMED_MAX);
+    let named = Vec::from_iter(named.map(ToString::to_string)).join(", ");
+    match holders.len().saturating_sub(ERROR_KEYS_NAMED_MAX) {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    }
+}
+
+/// The error of a wait that has ended while `holders`, at least one, were left.
+#[must_use]
+pub fn still_held(holders: &[ViewHolder]) -> ClientError {
+    ClientError::Refused(Refusal::TableState {
+        table: holders.first().map(|h| h.table.clone()).unwrap_or_default(),
+        state: format!("held by views of {}", holders_text(holders)),
+        remedy: "close them, or end them with --force".into(),
+    })
+}

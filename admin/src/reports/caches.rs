@@ -1,0 +1,140 @@
+//! The reports on caches and on the places of their values.
+
+use mneme_client::blocking::{Cache, Client};
+use mneme_client::{CacheUsage, ClientError, ValueLocation};
+use mneme_proto::map::Tier;
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::text::{bytes, columns, count, fields};
+
+/// A cache: its settings, what it holds, and what it has done since its shards were made.
+#[derive(Debug, Serialize)]
+pub struct CacheDescription {
+    name: String,
+    tenant: String,
+    bytes: u64,
+    piece_bytes: usize,
+    shards: u32,
+    value_bytes_max: u64,
+    layout: Value,
+    #[serde(flatten)]
+    usage: CacheUsage,
+    /// The nodes whose shards are not counted.
+    unreached: Vec<String>,
+}
+
+impl CacheDescription {
+    /// Asks the cache's nodes.
+    ///
+    /// # Errors
+    /// As [`Cache::describe`].
+    pub fn of(cache: &Cache) -> Result<Self, ClientError> {
+        let (report, spec, geometry) = (cache.describe()?, cache.table().spec(), cache.geometry());
+        Ok(Self {
+            name: spec.name.clone(),
+            tenant: spec.tenant.clone(),
+            bytes: geometry.bytes(),
+            piece_bytes: geometry.piece_bytes(),
+            shards: spec.shards,
+            value_bytes_max: geometry.value_bytes_max(),
+            layout: cache.layout().parse().unwrap_or_default(),
+            usage: report.usage,
+            unreached: report.unreached,
+        })
+    }
+
+    /// All caches that the client may read, by name.
+    ///
+    /// # Errors
+    /// As [`Client::list_caches`] and [`Cache::describe`].
+    pub fn all(client: &Client) -> Result<Vec<Self>, ClientError> {
+        let all: Result<Vec<_>, _> = client.list_caches()?.iter().map(Self::of).collect();
+        let mut all = all?;
+        all.sort_by(|a, b| (&a.name, &a.tenant).cmp(&(&b.name, &b.tenant)));
+        Ok(all)
+    }
+
+    /// The report for people.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let (usage, piece) = (&self.usage, bytes(self.piece_bytes as u64));
+        let lookups = format!("{} hits, {} misses", count(usage.hits), count(usage.misses));
+        let mut lines = vec![
+            ("name", self.name.clone()),
+            (
+                "memory",
+                format!("{} in pieces of {piece}", bytes(self.bytes)),
+            ),
+            ("shards", self.shards.to_string()),
+            ("largest value", bytes(self.value_bytes_max)),
+            ("layout", self.layout.to_string()),
+            ("values", count(usage.values)),
+            ("used", bytes(usage.used_bytes)),
+            ("puts", count(usage.puts)),
+            ("lookups", lookups),
+            ("evictions", count(usage.evictions)),
+        ];
+        if !self.unreached.is_empty() {
+            lines.push(("not reached", self.unreached.join(", ")));
+        }
+        fields(lines)
+    }
+
+    /// One line for each cache.
+    #[must_use]
+    pub fn list_text(all: &[Self]) -> String {
+        if all.is_empty() {
+            return "no caches".into();
+        }
+        let line = |cache: &Self| {
+            let usage = &cache.usage;
+            [
+                cache.name.clone(),
+                bytes(cache.bytes),
+                bytes(usage.used_bytes),
+                count(usage.values),
+                count(usage.hits),
+                count(usage.misses),
+                cache.unreached.join(", "),
+            ]
+        };
+        let header = [
+            "cache",
+            "memory",
+            "used",
+            "values",
+            "hits",
+            "misses",
+            "not reached",
+        ];
+        columns(&header, all.iter().map(line))
+    }
+}
+
+/// Where a value is, and what a get of it costs.
+#[derive(Debug, Serialize)]
+pub struct ValuePlace {
+    /// The value's bytes.
+    pub length: u64,
+    /// The name of its node.
+    pub node: String,
+    /// `dram` or `cxl`.
+    pub tier: Option<Tier>,
+    /// The path that a get would take.
+    pub path: &'static str,
+    /// The predicted time of a get.
+    pub predicted_us: f64,
+}
+
+impl From<ValueLocation> for ValuePlace {
+    fn from(location: ValueLocation) -> Self {
+        Self {
+            length: location.length,
+            node: location.node,
+            tier: location.tier,
+            path: location.path.word(),
+            predicted_us: location.predicted_us,
+        }
+    }
+}

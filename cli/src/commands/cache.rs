@@ -1,0 +1,236 @@
+//! `mneme cache`: caches of values by name, such as the KV blocks of inference engines.
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail};
+use clap::{Args, Subcommand};
+use mneme_admin::reports::{CacheDescription, ValuePlace};
+use mneme_client::CacheOptions;
+use mneme_client::blocking::{Cache, Client};
+use mneme_memory::parse_size;
+use mneme_proto::limits::CACHE_LAYOUT_BYTES_MAX;
+use mneme_proto::schema::TierChoice;
+use serde_json::{Value, json};
+
+use super::Session;
+use crate::files;
+use crate::output::{bytes, columns, of};
+
+/// Create and use caches: values of any size, put once by name, evicted by least recent use.
+///
+/// A cache is in memory, with one copy. It shares its name and its grants with tables.
+#[derive(Debug, Args)]
+pub struct CacheArgs {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    Create(CreateArgs),
+    /// List the caches that you may read.
+    List,
+    /// Show a cache's sizes and layout, what it holds, and its hits and misses.
+    Describe {
+        /// The cache.
+        cache: String,
+    },
+    /// Store the bytes of a file under a name. A name that has a value keeps it.
+    Put(Transfer),
+    /// Write the value of a name to a file. It fails if there is none.
+    Get(Transfer),
+    /// Show where values are, and what a get of each costs from this host.
+    Locate(Names),
+    /// Delete values. Their bytes stay in memory until other values overwrite them.
+    Delete(Names),
+    /// Delete all values, and clear their memory.
+    Clear {
+        /// The cache.
+        cache: String,
+    },
+    /// Remove a cache and its values.
+    Drop {
+        /// The cache.
+        cache: String,
+    },
+}
+
+/// Create a cache. It takes all its memory at once.
+#[derive(Debug, Args)]
+struct CreateArgs {
+    /// Its name: letters, digits, '_', '-' and '.'.
+    cache: String,
+    /// The room for values on all nodes together, such as 512GiB.
+    #[arg(long, value_name = "B", value_parser = parse_size)]
+    bytes: u64,
+    /// A file with a JSON object that says what the values mean, such as engine, model and dtype.
+    /// A client with another layout cannot open the cache [default: an empty object].
+    #[arg(long, value_name = "FILE")]
+    layout: Option<PathBuf>,
+    /// The unit in which values take memory: a power of two from 4KiB to 64KiB.
+    #[arg(long, value_name = "B", value_parser = parse_size, default_value = "64KiB")]
+    piece: u64,
+    /// Shards, a power of two. A value takes at most an eighth of one [default: of at least 1 GiB
+    /// each, as far as the nodes have room].
+    #[arg(long, value_name = "S")]
+    shards: Option<u32>,
+    /// The memory that the values lie in. auto: any.
+    #[arg(long, value_name = "dram|cxl|auto", default_value_t)]
+    tier: TierChoice,
+}
+
+#[derive(Debug, Args)]
+struct Transfer {
+    /// The cache.
+    cache: String,
+    /// The value's name.
+    name: String,
+    /// The file.
+    file: PathBuf,
+}
+
+#[derive(Debug, Args)]
+struct Names {
+    /// The cache.
+    cache: String,
+    /// The values' names.
+    #[arg(required = true)]
+    names: Vec<String>,
+}
+
+/// What a command prints: as JSON, and as text.
+type Report = (Value, String);
+
+/// Runs the command.
+///
+/// # Errors
+/// An option or a file is invalid, the cluster refuses, or a node does not answer.
+pub fn run(args: &CacheArgs, session: &Session) -> anyhow::Result<()> {
+    let client = session.client()?;
+    let open = |name: &str| client.cache(name, None);
+    let did = |cache: &str, did: &str| {
+        let report = json!({ "cache": cache, "did": did });
+        (report, format!("cache '{cache}' {did}"))
+    };
+    let (report, text) = match &args.command {
+        Command::Create(args) => describe(&create(&client, args)?)?,
+        Command::Describe { cache } => describe(&open(cache)?)?,
+        Command::List => {
+            let all = CacheDescription::all(&client)?;
+            (json!({ "caches": all }), CacheDescription::list_text(&all))
+        }
+        Command::Put(args) => put(&open(&args.cache)?, args)?,
+        Command::Get(args) => get(&open(&args.cache)?, args)?,
+        Command::Locate(args) => locate(&open(&args.cache)?, &args.names)?,
+        Command::Delete(args) => {
+            let cache = open(&args.cache)?;
+            let deleted = cache.delete(&args.names, None)?;
+            check_answered(&cache)?;
+            let count = deleted.iter().filter(|existed| **existed).count() as u64;
+            let text = format!("{} deleted", of(count, "value"));
+            (json!({ "cache": args.cache, "deleted": deleted }), text)
+        }
+        // Opening it first keeps a mistyped name from emptying or dropping a table.
+        Command::Clear { cache } => {
+            open(cache).and_then(|_| client.reset_table(cache))?;
+            did(cache, "cleared")
+        }
+        Command::Drop { cache } => {
+            open(cache).and_then(|_| client.drop_table(cache))?;
+            did(cache, "dropped")
+        }
+    };
+    client.close();
+    Ok(session.output.print(&report, || text)?)
+}
+
+fn create(client: &Client, args: &CreateArgs) -> anyhow::Result<Cache> {
+    let mut options = CacheOptions::new(args.bytes);
+    (options.piece_bytes, options.shards, options.tier) = (args.piece, args.shards, args.tier);
+    if let Some(path) = &args.layout {
+        // The file may be indented, unlike what the cluster keeps.
+        let text = files::read_json(path, "layout", 8 * CACHE_LAYOUT_BYTES_MAX as u64)?;
+        options.layout = String::from_utf8(text).with_context(|| named(path))?;
+    }
+    Ok(client.create_cache(&args.cache, &options)?)
+}
+
+fn describe(cache: &Cache) -> anyhow::Result<Report> {
+    let description = CacheDescription::of(cache)?;
+    Ok((json!(description), description.text()))
+}
+
+fn named(path: &Path) -> String {
+    format!("'{}'", path.display())
+}
+
+/// Tells a silent node from a miss, which a program need not do but a person must.
+fn check_answered(cache: &Cache) -> anyhow::Result<()> {
+    if cache.failures() > 0 {
+        let name = &cache.table().spec().name;
+        bail!("a node of cache '{name}' does not answer: see `mneme cache describe {name}`");
+    }
+    Ok(())
+}
+
+fn put(cache: &Cache, args: &Transfer) -> anyhow::Result<Report> {
+    let (name, limit, mut value) = (&args.name, cache.geometry().value_bytes_max(), Vec::new());
+    let file = std::fs::File::open(&args.file);
+    file.and_then(|file| file.take(limit + 1).read_to_end(&mut value))
+        .with_context(|| format!("cannot read {}", named(&args.file)))?;
+    if value.len() as u64 > limit {
+        let (file, limit) = (named(&args.file), bytes(limit));
+        bail!("{file} is over the {limit} of a value: create a cache with larger shards");
+    }
+    let was_present = cache.exists(&[name], None)?[0];
+    if !was_present && !cache.put(&[name], &[&[&value]], None)?[0] {
+        check_answered(cache)?;
+        bail!("other puts leave no room for '{name}' at present: try again");
+    }
+    let text = match was_present {
+        true => format!("'{name}' has a value already, which stays"),
+        false => format!("'{name}' stored: {}", bytes(value.len() as u64)),
+    };
+    let report = json!({ "cache": args.cache, "name": name, "stored": !was_present });
+    Ok((report, text))
+}
+
+fn get(cache: &Cache, args: &Transfer) -> anyhow::Result<Report> {
+    let name = &args.name;
+    let place = cache.locate(&[name], None)?.remove(0);
+    let mut value = vec![0; place.map_or(0, |place| place.length as usize)];
+    let Some(length) = cache.get(&[name], &mut [&mut [&mut value]], None)?[0] else {
+        check_answered(cache)?;
+        bail!("cache '{}' has no value '{name}'", args.cache);
+    };
+    std::fs::write(&args.file, &value[..length as usize])
+        .with_context(|| format!("cannot write {}", named(&args.file)))?;
+    let text = format!(
+        "'{name}' written to {}: {}",
+        named(&args.file),
+        bytes(length)
+    );
+    let report = json!({ "cache": args.cache, "name": name, "length": length });
+    Ok((report, text))
+}
+
+fn locate(cache: &Cache, names: &[String]) -> anyhow::Result<Report> {
+    let places = cache.locate(names, None)?.into_iter();
+    let places = Vec::from_iter(places.map(|place| place.map(ValuePlace::from)));
+    check_answered(cache)?;
+    let line = |(name, place): (&String, &Option<ValuePlace>)| match place {
+        Some(place) => vec![
+            name.clone(),
+            bytes(place.length),
+            place.node.clone(),
+            json!(place.tier).as_str().unwrap_or_default().into(),
+            place.path.into(),
+            format!("{:.0} us", place.predicted_us),
+        ],
+        None => vec![name.clone(), "no value".into()],
+    };
+    let header = ["name", "length", "node", "tier", "path", "predicted"];
+    let text = columns(&header, names.iter().zip(&places).map(line));
+    Ok((json!({ "names": names, "places": places }), text))
+}

@@ -1,0 +1,84 @@
+//! `mneme table views`, and `mneme table drop`, which waits for views.
+
+use clap::Args;
+use mneme_admin::Views;
+use mneme_client::ViewHolder;
+use serde_json::json;
+
+use super::did;
+use crate::commands::{Session, holders};
+use crate::output::{bytes, columns};
+
+/// List the processes that read a sealed table without a copy, and so keep its rows in memory.
+#[derive(Debug, Args)]
+pub struct ViewsArgs {
+    /// The table.
+    name: String,
+    /// First end the views of rows that the table has given up, such as released versions. They
+    /// then read zeros.
+    #[arg(long)]
+    force: bool,
+}
+
+/// Remove a table and its rows. If processes have views of it, name them and wait until these are
+/// closed, or until --deadline.
+#[derive(Debug, Args)]
+pub struct DropArgs {
+    /// The table.
+    name: String,
+    /// Do not wait for views. They then read zeros, and say that they are invalid.
+    #[arg(long)]
+    force: bool,
+}
+
+/// Runs `table views`.
+pub(super) fn list(args: &ViewsArgs, session: &Session) -> anyhow::Result<()> {
+    let (client, table) = session.table(&args.name)?;
+    // Nodes list nothing for other clients than the table's admins, who alone may see its grants.
+    client.grants(&args.name)?;
+    let views = Views::OfTable(table.id()).holders(&client, args.force)?;
+    client.close();
+    let line = |view: &ViewHolder| {
+        [
+            view.node.clone(),
+            view.principal.clone(),
+            view.process.to_string(),
+            view.generation.to_string(),
+            bytes(view.bytes),
+            if view.is_retired { "given up" } else { "kept" }.into(),
+        ]
+    };
+    let header = [
+        "node",
+        "principal",
+        "process",
+        "generation",
+        "memory",
+        "rows",
+    ];
+    let text = || match views.is_empty() {
+        true => format!("table '{}' has no views", args.name),
+        false => columns(&header, views.iter().map(line)),
+    };
+    Ok(session.output.print(&json!({ "views": views }), text)?)
+}
+
+/// Runs `table drop`.
+pub(super) fn drop(args: &DropArgs, session: &Session) -> anyhow::Result<()> {
+    let (client, table) = session.table(&args.name)?;
+    // The catalogue refuses to drop a protected table, so there is nothing to wait for.
+    let may_wait = Views::are_possible(&table) && !table.map().options.protected;
+    let views = Some(Views::OfTable(table.id())).filter(|_| may_wait);
+    if let Some(views) = &views {
+        holders::name(&client, views, args.force)?;
+        if !args.force {
+            holders::wait(&client, views, false, session)?;
+        }
+    }
+    client.drop_table(&args.name)?;
+    if let Some(views) = views.filter(|_| args.force) {
+        holders::wait(&client, &views, true, session)?;
+    }
+    client.close();
+    did(session, &args.name, "dropped", None)
+}

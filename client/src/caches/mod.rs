@@ -1,0 +1,426 @@
+//! Caches: values of any size, put once by name and evicted by least recent use.
+//!
+//! * [`protocol`]: what is sent for the values of one node. `buffers` cuts values into pieces.
+//! * `peer`: carries that to a node. `open`: creates caches and checks their layouts.
+//!
+//! Each node's part of a call runs on its own, so a silent node costs only its own values.
+
+mod buffers;
+mod open;
+mod peer;
+pub mod protocol;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use mneme_proto::cache::{CacheGeometry, CacheRequest, CacheResponse, CacheUsage, ShardAt};
+use mneme_proto::ids::{Epoch, ShardIndex};
+use mneme_proto::map::Tier;
+use mneme_proto::refusal::Refusal;
+use ring::digest::{SHA256, digest};
+
+use crate::error::ClientError;
+use crate::limits::CACHE_MAPS_MAX;
+use crate::options::{PathChoice, Transport};
+use crate::paths::frames::links::NodeLink;
+use crate::router::{NodeRoute, Router};
+use crate::table::Table;
+use peer::{NodePeer, Regions};
+use protocol::{Fault, Find, Forget, Get, Operation, Peer, Put, Task};
+
+pub use open::CacheOptions;
+
+/// A handle to a cache. Clones are cheap.
+///
+/// A get returns all bytes of one finished put of its name, or a miss (I-14). A node that does not
+/// answer within the deadline means misses for its names, which [`Cache::failures`] counts. The
+/// `deadline` of a call is the client's default if it is `None`.
+///
+/// ```no_run
+/// # async fn example(client: mneme_client::Client) -> Result<(), mneme_client::ClientError> {
+/// let cache = client.cache("kv", Some(r#"{"model": "m"}"#)).await?;
+/// cache.put(&["block-1"], &[&[b"keys", b"values"]], None).await?;
+/// let mut buffer = [0; 10];
+/// let lengths = cache.get(&["block-1"], &mut [&mut [&mut buffer]], None).await?;
+/// assert_eq!(lengths, [Some(10)]);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone)]
+pub struct Cache {
+    table: Table,
+    geometry: CacheGeometry,
+    shared: Arc<CacheShared>,
+}
+
+#[derive(Debug)]
+struct CacheShared {
+    layout: String,
+    regions: Mutex<Arc<Regions>>,
+    failures: AtomicU64,
+}
+
+/// Where a value is, and what a get of it costs this client.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct ValueLocation {
+    /// The value's bytes.
+    pub length: u64,
+    /// The name of its node.
+    pub node: String,
+    /// The kind of memory, if the node has reported it.
+    pub tier: Option<Tier>,
+    /// The path that its pieces would take.
+    pub path: Transport,
+    /// The predicted time of a get over a connected path, µs.
+    pub predicted_us: f64,
+}
+
+/// What the nodes of a cache say of it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CacheReport {
+    /// The sums over the nodes that have answered.
+    pub usage: CacheUsage,
+    /// The names of the other nodes.
+    pub unreached: Vec<String>,
+}
+
+impl Cache {
+    fn new(table: Table, geometry: CacheGeometry, layout: String) -> Self {
+        let shared = Arc::new(CacheShared {
+            layout,
+            regions: Arc::new(Regions::of(table.cached().router())).into(),
+            failures: AtomicU64::new(0),
+        });
+        Self {
+            table,
+            geometry,
+            shared,
+        }
+    }
+
+    /// The table of the cache's pieces.
+    #[must_use]
+    pub const fn table(&self) -> &Table {
+        &self.table
+    }
+
+    /// The cache's layout, a JSON object.
+    #[must_use]
+    pub fn layout(&self) -> &str {
+        &self.shared.layout
+    }
+
+    /// The cache's sizes, among them the length of its largest value.
+    #[must_use]
+    pub const fn geometry(&self) -> CacheGeometry {
+        self.geometry
+    }
+
+    /// The number of names for which this handle and its clones got no answer from a node.
+    #[must_use]
+    pub fn failures(&self) -> u64 {
+        self.shared.failures.load(Ordering::Relaxed)
+    }
+
+    /// Stores a value under each name. A value is the concatenation of its buffers.
+    ///
+    /// Returns true if the value was stored, if the name has a value already, which then stays, or
+    /// if another put of it is under way. Returns false if the node had no room beside other puts,
+    /// or did not answer.
+    ///
+    /// # Errors
+    /// [`Refusal::Shape`] and [`Refusal::Limit`] for a value that is too large, both before
+    /// anything is sent; [`Refusal::NotPermitted`], [`Refusal::UnknownTable`].
+    pub async fn put(
+        &self,
+        names: &[impl AsRef<[u8]>],
+        values: &[&[&[u8]]],
+        deadline: Option<Duration>,
+    ) -> Result<Vec<bool>, ClientError> {
+        let puts = Vec::from_iter(values.iter().map(|value| Put::new(rand::random(), value)));
+        let (longest, limit) = (
+            puts.iter().map(Put::length).max(),
+            self.geometry.value_bytes_max(),
+        );
+        if let Some(asked) = longest.filter(|longest| *longest > limit) {
+            let name = &self.table.spec().name;
+            return Err(ClientError::Refused(Refusal::Limit {
+                what: format!("bytes of one value of cache '{name}', an eighth of a shard"),
+                asked,
+                used: 0,
+                limit,
+            }));
+        }
+        let stored = self.run(self.tasks(names, puts)?, deadline).await?;
+        Ok(are_some(&stored))
+    }
+
+    /// Reads the value of each name into the concatenation of its buffers, and returns its length.
+    /// `None` means that the name has no value, or that the buffers are too small for it. Their
+    /// contents are then unspecified. Nothing touches them after the call has ended.
+    ///
+    /// # Errors
+    /// [`Refusal::Shape`], [`Refusal::NotPermitted`], [`Refusal::UnknownTable`].
+    pub async fn get(
+        &self,
+        names: &[impl AsRef<[u8]>],
+        into: &mut [&mut [&mut [u8]]],
+        deadline: Option<Duration>,
+    ) -> Result<Vec<Option<u64>>, ClientError> {
+        let gets = Vec::from_iter(into.iter_mut().map(|buffers| Get(buffers)));
+        self.run(self.tasks(names, gets)?, deadline).await
+    }
+
+    /// Whether each name has a value. This counts as its use.
+    ///
+    /// # Errors
+    /// [`Refusal::NotPermitted`], [`Refusal::UnknownTable`].
+    pub async fn exists(
+        &self,
+        names: &[impl AsRef<[u8]>],
+        deadline: Option<Duration>,
+    ) -> Result<Vec<bool>, ClientError> {
+        let tasks = self.tasks(names, Vec::from_iter(names.iter().map(|_| Find)))?;
+        Ok(are_some(&self.run(tasks, deadline).await?))
+    }
+
+    /// Where the value of each name is, and what it costs to fetch. This counts as its use.
+    ///
+    /// # Errors
+    /// As [`Cache::exists`].
+    pub async fn locate(
+        &self,
+        names: &[impl AsRef<[u8]>],
+        deadline: Option<Duration>,
+    ) -> Result<Vec<Option<ValueLocation>>, ClientError> {
+        let tasks = self.tasks(names, Vec::from_iter(names.iter().map(|_| Find)))?;
+        let shards = Vec::from_iter(tasks.iter().map(|task| task.at.shard));
+        let lengths = self.run(tasks, deadline).await?;
+        let (regions, mut paths, mut found) = (self.regions(), BTreeMap::new(), Vec::new());
+        for (shard, length) in shards.into_iter().zip(lengths) {
+            let Some((length, route)) = length.zip(regions.router.node(shard.0)) else {
+                found.push(None);
+                continue;
+            };
+            let link = self.table.cluster().nodes.to(route);
+            let path = match paths.get(&route.id) {
+                Some(path) => *path,
+                None => self.path_to(&link, shard).await?,
+            };
+            paths.insert(route.id, path);
+            let predicted_ns = predict_ns(&link, path, self.geometry.pieces_of(length), length);
+            found.push(Some(ValueLocation {
+                length,
+                node: route.name.to_string(),
+                tier: regions.get(shard).map(|(_, tier)| tier),
+                path,
+                predicted_us: predicted_ns as f64 / 1000.0,
+            }));
+        }
+        Ok(found)
+    }
+
+    /// Deletes the value of each name, and returns whether there was one. Its bytes stay in the
+    /// node's memory until other values overwrite them.
+    ///
+    /// # Errors
+    /// As [`Cache::exists`].
+    pub async fn delete(
+        &self,
+        names: &[impl AsRef<[u8]>],
+        deadline: Option<Duration>,
+    ) -> Result<Vec<bool>, ClientError> {
+        let tasks = self.tasks(names, Vec::from_iter(names.iter().map(|_| Forget)))?;
+        Ok(are_some(&self.run(tasks, deadline).await?))
+    }
+
+    /// Asks the nodes what the cache holds, and what it has done.
+    ///
+    /// # Errors
+    /// As [`Cache::exists`]; [`ClientError::Catalogue`].
+    pub async fn describe(&self) -> Result<CacheReport, ClientError> {
+        let deadline = self.table.cluster().deadline(None);
+        self.table.cached().fetch(deadline).await?;
+        let (regions, mut asking) = (self.regions(), Vec::new());
+        let nodes = regions.router.shards_by_node();
+        for (route, shards) in &nodes {
+            let peer = self.peer(&regions, route, deadline);
+            let shards = Vec::from_iter(shards.iter().map(|shard| at(&regions.router, *shard)));
+            asking.push(async move {
+                let peer = peer.ok_or(Fault::Silent)?;
+                peer.ask(CacheRequest::Usage(shards)).await
+            });
+        }
+        let (answers, mut report) = (join_all(asking).await, CacheReport::default());
+        for ((route, _), answer) in nodes.iter().zip(answers) {
+            match answer {
+                Ok(CacheResponse::Usage(usage)) => report.usage += usage,
+                Err(Fault::Refused(refusal)) => return Err(refusal.into()),
+                _ => report.unreached.push(route.name.to_string()),
+            }
+        }
+        Ok(report)
+    }
+
+    /// The path that a get from this node would take.
+    async fn path_to(&self, link: &NodeLink, shard: ShardIndex) -> Result<Transport, ClientError> {
+        let choice = self.table.cluster().config.path;
+        // One row may not be worth mapping, but the pieces of a value are.
+        if matches!(choice, PathChoice::Auto | PathChoice::Local) && link.local.offer().is_some() {
+            return Ok(Transport::Local);
+        }
+        let row = self.table.where_key(self.geometry.row_of(shard, 0)).await?;
+        let chosen = row.paths.iter().find(|path| path.chosen);
+        Ok(chosen.map_or(Transport::Quic, |path| path.transport))
+    }
+
+    /// The regions of the current map.
+    fn regions(&self) -> Arc<Regions> {
+        let (known, map) = (self.shared.regions.lock(), self.table.cached());
+        let mut known = known.unwrap_or_else(PoisonError::into_inner);
+        if !map.is_current(&known.router) {
+            *known = Arc::new(Regions::of(map.router()));
+        }
+        known.clone()
+    }
+
+    /// A node, unless the catalogue has declared it dead.
+    fn peer<'a>(
+        &'a self,
+        regions: &'a Regions,
+        route: &Arc<NodeRoute>,
+        deadline: Instant,
+    ) -> Option<NodePeer<'a>> {
+        (!route.dead).then(|| NodePeer {
+            table: &self.table,
+            geometry: self.geometry,
+            regions,
+            link: self.table.cluster().nodes.to(route),
+            deadline,
+        })
+    }
+
+    fn tasks<T>(
+        &self,
+        names: &[impl AsRef<[u8]>],
+        works: Vec<T>,
+    ) -> Result<Vec<Task<T>>, ClientError> {
+        if names.len() != works.len() {
+            let (found, wanted) = (works.len(), names.len());
+            let wanted = format!("one for each of {wanted} names");
+            return Err(ClientError::shape(
+                "the call",
+                format!("{found} values"),
+                wanted,
+            ));
+        }
+        let mut tasks = Vec::with_capacity(names.len());
+        for (name, work) in names.iter().zip(works) {
+            let digest = digest(&SHA256, name.as_ref());
+            let digest = digest.as_ref().try_into().expect("SHA-256 has 32 bytes");
+            let (shard, epoch) = (self.geometry.shard_of(&digest), Epoch::default());
+            tasks.push(Task {
+                digest,
+                at: ShardAt { shard, epoch },
+                work,
+                outcome: Err(Fault::Stale),
+            });
+        }
+        Ok(tasks)
+    }
+
+    /// Runs tasks at their nodes, and again with a newer map those that need one.
+    async fn run<T: Operation>(
+        &self,
+        mut tasks: Vec<Task<T>>,
+        deadline: Option<Duration>,
+    ) -> Result<Vec<Option<u64>>, ClientError> {
+        let (map, deadline) = (self.table.cached(), self.table.cluster().deadline(deadline));
+        for maps in 1..=CACHE_MAPS_MAX {
+            let regions = self.regions();
+            self.run_stale(&regions, &mut tasks, deadline).await;
+            let has = |fault| {
+                tasks
+                    .iter()
+                    .any(|task| task.outcome.as_ref().err() == Some(&fault))
+            };
+            if has(Fault::Silent) {
+                map.refresh_soon(&regions.router);
+            }
+            if !has(Fault::Stale) || maps == CACHE_MAPS_MAX {
+                break;
+            }
+            match map.refresh(&regions.router, deadline).await {
+                Ok(_) => {}
+                Err(ClientError::Refused(refusal)) if !refusal.is_transient() => {
+                    return Err(refusal.into());
+                }
+                Err(_) => break,
+            }
+        }
+        let outcome = |task: Task<T>| match task.outcome {
+            Ok(length) => Ok(length),
+            Err(Fault::Refused(refusal)) => Err(refusal.into()),
+            Err(Fault::Stale | Fault::Silent) => {
+                self.shared.failures.fetch_add(1, Ordering::Relaxed);
+                Ok(None)
+            }
+        };
+        tasks.into_iter().map(outcome).collect()
+    }
+
+    /// Runs the tasks that have no outcome yet under one map.
+    async fn run_stale<T: Operation>(
+        &self,
+        regions: &Regions,
+        tasks: &mut [Task<T>],
+        deadline: Instant,
+    ) {
+        let (router, mut by_node) = (&regions.router, BTreeMap::<u32, Vec<_>>::new());
+        for task in tasks {
+            if task.outcome == Err(Fault::Stale) {
+                (task.at, task.outcome) = (at(router, task.at.shard), Err(Fault::Silent));
+                let node = router.node_of(task.at.shard.0);
+                by_node.entry(node).or_default().push(task);
+            }
+        }
+        let mut running = Vec::new();
+        for (node, tasks) in by_node {
+            let route = router.nodes.get(node as usize);
+            if let Some(peer) = route.and_then(|route| self.peer(regions, route, deadline)) {
+                running.push(async move { protocol::run(&peer, tasks).await });
+            }
+        }
+        join_all(running).await;
+    }
+}
+
+fn at(router: &Router, shard: ShardIndex) -> ShardAt {
+    let epoch = Epoch(router.epoch(shard.0));
+    ShardAt { shard, epoch }
+}
+
+fn are_some(outcomes: &[Option<u64>]) -> Vec<bool> {
+    outcomes.iter().map(Option::is_some).collect()
+}
+
+/// The time of a get by what this client has observed: `Locate`, the pull and `Confirm`.
+fn predict_ns(link: &NodeLink, path: Transport, pieces: u64, bytes: u64) -> u64 {
+    let (cost, observed) = match (path, link.local.load_cost()) {
+        (Transport::Local, Some(cost)) => (cost, &link.local.rows),
+        (Transport::Rdma, _) => (&link.rdma.reads.cost, &link.rdma.reads.observed),
+        (Transport::Tcp | Transport::TcpClear, _) => (&link.tcp.cost, &link.tcp.observed),
+        _ => (&link.route.cost, &link.observed),
+    };
+    let [by_socket, by_quic] = link.estimate_frames(0, 0);
+    let request = match path == Transport::Local && link.local.offer().is_some() {
+        true => by_socket,
+        false => by_quic,
+    };
+    observed.expect_ns(cost, pieces, bytes) + 2 * request.call_ns
+}

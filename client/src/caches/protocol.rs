@@ -1,0 +1,382 @@
+//! The client's side of the cache protocol, for the values of one node. It does no I/O and reads no
+//! clock: a [`Peer`] carries its requests, so the simulation runs this code as it is.
+
+use futures::StreamExt;
+use mneme_proto::cache::{
+    CacheGeometry, CacheRequest, CacheResponse, Digest, FillPart, Filled, Located, Reservation,
+    Reserved, ShardAt, Ticket,
+};
+use mneme_proto::ids::{Generation, ShardIndex};
+use mneme_proto::limits::{CACHE_LOCATED_PIECES_MAX, CACHE_NAMES_MAX};
+use mneme_proto::refusal::Refusal;
+
+use super::buffers::{Read, Reads, append_range};
+use crate::limits::{CACHE_RESERVED_BYTES, FRAMES_IN_FLIGHT};
+
+/// Why a node did not say what it has.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Fault {
+    /// A newer map may help.
+    Stale,
+    /// The node gave no usable answer. For the caller that is a miss.
+    Silent,
+    /// No retry helps, and the caller must be told.
+    Refused(Refusal),
+}
+
+/// One node, as one map describes it.
+pub trait Peer {
+    /// The sizes of the cache.
+    fn geometry(&self) -> CacheGeometry;
+
+    /// The most bytes in one `Fill` frame and in one read. Both are multiples of the piece.
+    fn batch_bytes(&self) -> (usize, usize);
+
+    /// The generation of a shard's region. [`Peer::read`] reads no earlier region.
+    fn region(&self, shard: ShardIndex) -> Option<Generation>;
+
+    /// Sends a request.
+    fn ask(&self, request: CacheRequest) -> impl Future<Output = Result<CacheResponse, Fault>>;
+
+    /// Sends a `Fill` frame.
+    fn fill(
+        &self,
+        parts: Vec<FillPart>,
+        payload: Vec<u8>,
+    ) -> impl Future<Output = Result<CacheResponse, Fault>>;
+
+    /// Pulls rows of the cache's table.
+    fn read(&self, rows: &[u64], out: &mut [u8]) -> impl Future<Output = Result<(), Fault>>;
+}
+
+/// What a call wants for one name.
+#[derive(Debug)]
+pub struct Task<T> {
+    /// The name.
+    pub digest: Digest,
+    /// The name's shard under the peer's map.
+    pub at: ShardAt,
+    /// What is to be done.
+    pub work: T,
+    /// The length of the value that was stored, found or deleted (then 0), if there is one.
+    pub outcome: Result<Option<u64>, Fault>,
+}
+
+/// One of the four things that a call can do.
+pub trait Operation: Sized {
+    /// How much of a batch this takes, and how much a batch holds.
+    fn weight(&self, _geometry: &CacheGeometry) -> (u64, u64) {
+        (0, 0)
+    }
+
+    /// Sets the outcomes of a batch. They are `Ok(None)` before, and an error replaces them all.
+    fn run(
+        peer: &impl Peer,
+        tasks: &mut [&mut Task<Self>],
+    ) -> impl Future<Output = Result<(), Fault>>;
+}
+
+/// Carries out the tasks of one node, one batch after the other.
+pub async fn run<T: Operation>(peer: &impl Peer, mut tasks: Vec<&mut Task<T>>) {
+    let (geometry, mut left) = (peer.geometry(), &mut tasks[..]);
+    while !left.is_empty() {
+        let (mut count, mut sum) = (0, 0);
+        for task in left.iter_mut().take(CACHE_NAMES_MAX) {
+            let (weight, most) = task.work.weight(&geometry);
+            sum += weight;
+            if count > 0 && sum > most {
+                break;
+            }
+            (task.outcome, count) = (Ok(None), count + 1);
+        }
+        if let Err(fault) = T::run(peer, &mut left[..count]).await {
+            for task in left {
+                task.outcome = Err(fault.clone());
+            }
+            return;
+        }
+        left = &mut left[count..];
+    }
+}
+
+/// Runs transfers, a few at a time, and returns their results in any order.
+async fn transfer<F: Future>(transfers: Vec<F>) -> Vec<F::Output> {
+    let running = futures::stream::iter(transfers).buffer_unordered(FRAMES_IN_FLIGHT);
+    running.collect().await
+}
+
+/// Stores the concatenation of some buffers.
+#[derive(Debug)]
+pub struct Put<'a> {
+    id: u64,
+    length: u64,
+    buffers: &'a [&'a [u8]],
+}
+
+/// Bytes of one value in a `Fill` frame.
+struct Part {
+    task: usize,
+    ticket: Ticket,
+    offset: usize,
+    bytes: usize,
+}
+
+impl<'a> Put<'a> {
+    /// `id` must be random, and differ for each value of a call.
+    #[must_use]
+    pub fn new(id: u64, buffers: &'a [&'a [u8]]) -> Self {
+        let length = buffers.iter().map(|buffer| buffer.len() as u64).sum();
+        Self {
+            id,
+            length,
+            buffers,
+        }
+    }
+
+    pub(super) const fn length(&self) -> u64 {
+        self.length
+    }
+
+    /// Cuts the values that have tickets into frames of whole pieces.
+    fn frames(peer: &impl Peer, tickets: &[(usize, Ticket, u64)]) -> Vec<Vec<Part>> {
+        let (piece, (frame_bytes, _)) = (peer.geometry().piece_bytes(), peer.batch_bytes());
+        let (mut frames, mut frame, mut room) = (Vec::new(), Vec::new(), frame_bytes);
+        for &(task, ticket, length) in tickets {
+            let mut offset = 0;
+            loop {
+                let bytes = room.min(length as usize - offset);
+                frame.push(Part {
+                    task,
+                    ticket,
+                    offset,
+                    bytes,
+                });
+                offset += bytes;
+                room -= bytes.max(1).next_multiple_of(piece);
+                if room == 0 {
+                    frames.push(std::mem::take(&mut frame));
+                    room = frame_bytes;
+                }
+                if offset as u64 == length {
+                    break;
+                }
+            }
+        }
+        frames.extend((!frame.is_empty()).then_some(frame));
+        frames
+    }
+
+    /// Copies a frame's bytes out of the caller's buffers, and sends it.
+    async fn send(
+        peer: &impl Peer,
+        tasks: &[&mut Task<Self>],
+        frame: Vec<Part>,
+    ) -> (Vec<Part>, Result<Vec<Filled>, Fault>) {
+        let mut payload = Vec::with_capacity(frame.iter().map(|part| part.bytes).sum());
+        let (piece, mut parts) = (peer.geometry().piece_bytes(), Vec::new());
+        for part in &frame {
+            let (task, first) = (&tasks[part.task], (part.offset / piece) as u32);
+            append_range(task.work.buffers, part.offset, part.bytes, &mut payload);
+            parts.push(FillPart::new(
+                task.at,
+                part.ticket,
+                first,
+                part.bytes as u64,
+            ));
+        }
+        let filled = match peer.fill(parts, payload).await {
+            Ok(CacheResponse::Filled(all)) if all.len() == frame.len() => Ok(all),
+            other => Err(fault_of(other)),
+        };
+        (frame, filled)
+    }
+}
+
+impl Operation for Put<'_> {
+    /// A batch is reserved at once, so it is small: reservations expire, and evict values early.
+    fn weight(&self, geometry: &CacheGeometry) -> (u64, u64) {
+        let bytes = geometry.pieces_of(self.length) * geometry.piece_bytes() as u64;
+        (bytes, CACHE_RESERVED_BYTES.min(geometry.value_bytes_max()))
+    }
+
+    async fn run(peer: &impl Peer, tasks: &mut [&mut Task<Self>]) -> Result<(), Fault> {
+        let mut wanted = Vec::new();
+        for task in tasks.iter() {
+            let reservation = Reservation {
+                digest: task.digest,
+                length: task.work.length,
+                put: task.work.id,
+            };
+            wanted.push((task.at, reservation));
+        }
+        let reserved = match peer.ask(CacheRequest::Reserve(wanted)).await {
+            Ok(CacheResponse::Reserved(all)) if all.len() == tasks.len() => all,
+            other => return Err(fault_of(other)),
+        };
+        let mut tickets = Vec::new();
+        for (index, (task, reserved)) in tasks.iter_mut().zip(reserved).enumerate() {
+            match reserved {
+                Reserved::Present | Reserved::Busy => task.outcome = Ok(Some(task.work.length)),
+                Reserved::Ticket(ticket) => tickets.push((index, ticket, task.work.length)),
+                Reserved::Full => {}
+            }
+        }
+        let mut sending = Vec::new();
+        for frame in Self::frames(peer, &tickets) {
+            sending.push(Self::send(peer, tasks, frame));
+        }
+        for (frame, filled) in transfer(sending).await {
+            for (position, part) in frame.iter().enumerate() {
+                let task = &mut tasks[part.task];
+                match filled.as_ref().map(|all| all[position]) {
+                    Ok(Filled::Published) => task.outcome = Ok(Some(task.work.length)),
+                    // A frame whose answer was lost may have arrived.
+                    Err(fault) if task.outcome == Ok(None) => task.outcome = Err(fault.clone()),
+                    _ => {}
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Reads a value into the concatenation of some buffers.
+#[derive(Debug)]
+pub struct Get<'a, 'b>(pub &'a mut [&'b mut [u8]]);
+
+impl Get<'_, '_> {
+    fn room(&self) -> u64 {
+        self.0.iter().map(|buffer| buffer.len() as u64).sum()
+    }
+
+    /// Pulls the pieces of the values that were found, and returns the tasks for which that failed.
+    async fn read(
+        peer: &impl Peer,
+        tasks: &mut [&mut Task<Self>],
+        found: &[Option<Located>],
+    ) -> Vec<(Vec<usize>, Result<(), Fault>)> {
+        let (geometry, (_, read_bytes)) = (peer.geometry(), peer.batch_bytes());
+        let mut reads = Reads::new(geometry.piece_bytes(), read_bytes);
+        for (index, (task, value)) in tasks.iter_mut().zip(found).enumerate() {
+            if let Some(value) = value {
+                let shard = task.at.shard;
+                let rows = Vec::from_iter(value.pieces.iter().map(|p| geometry.row_of(shard, *p)));
+                reads.add(index, &rows, value.length as usize, task.work.0);
+            }
+        }
+        let mut reading = Vec::new();
+        for read in reads.finish() {
+            reading.push(Self::read_one(peer, read));
+        }
+        transfer(reading).await
+    }
+
+    async fn read_one(peer: &impl Peer, mut read: Read<'_>) -> (Vec<usize>, Result<(), Fault>) {
+        let (rows, out) = read.begin(peer.geometry().piece_bytes());
+        let result = peer.read(rows, out).await;
+        (read.end(), result)
+    }
+}
+
+impl Operation for Get<'_, '_> {
+    fn weight(&self, geometry: &CacheGeometry) -> (u64, u64) {
+        let longest = self.room().min(geometry.value_bytes_max());
+        (geometry.pieces_of(longest), CACHE_LOCATED_PIECES_MAX)
+    }
+
+    async fn run(peer: &impl Peer, tasks: &mut [&mut Task<Self>]) -> Result<(), Fault> {
+        let wanted = Vec::from_iter(tasks.iter().map(|t| (t.at, t.digest, t.work.room())));
+        let mut found = locate(peer, wanted).await?;
+        for (task, found) in tasks.iter_mut().zip(&mut found) {
+            let Some(value) = found.take().filter(|v| v.length <= task.work.room()) else {
+                continue;
+            };
+            // A region that the shard has left may still be mapped here, with other bytes (I-14).
+            if peer.region(task.at.shard) != Some(value.ticket.generation) {
+                task.outcome = Err(Fault::Stale);
+            } else if value.pieces.len() as u64 != peer.geometry().pieces_of(value.length) {
+                task.outcome = Err(Fault::Silent);
+            } else {
+                *found = Some(value);
+            }
+        }
+        for (owners, result) in Self::read(peer, tasks, &found).await {
+            let Err(fault) = result else { continue };
+            for index in owners {
+                (tasks[index].outcome, found[index]) = (Err(fault.clone()), None);
+            }
+        }
+        // The bytes count only if the tickets have outlived the reads (I-14).
+        let (mut tickets, mut read) = (Vec::new(), Vec::new());
+        for (task, value) in tasks.iter_mut().zip(found) {
+            if let Some(value) = value {
+                tickets.push((task.at, value.ticket));
+                read.push((task, value.length));
+            }
+        }
+        if !read.is_empty() {
+            let confirmed = existed(peer, CacheRequest::Confirm(tickets), read.len()).await?;
+            for ((task, length), exists) in read.into_iter().zip(confirmed) {
+                task.outcome = Ok(exists.then_some(length));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Finds the length of a value.
+#[derive(Debug)]
+pub struct Find;
+
+impl Operation for Find {
+    async fn run(peer: &impl Peer, tasks: &mut [&mut Task<Self>]) -> Result<(), Fault> {
+        let wanted = Vec::from_iter(tasks.iter().map(|task| (task.at, task.digest, 0)));
+        let found = locate(peer, wanted).await?;
+        for (task, value) in tasks.iter_mut().zip(found) {
+            task.outcome = Ok(value.map(|value| value.length));
+        }
+        Ok(())
+    }
+}
+
+/// Deletes a value.
+#[derive(Debug)]
+pub struct Forget;
+
+impl Operation for Forget {
+    async fn run(peer: &impl Peer, tasks: &mut [&mut Task<Self>]) -> Result<(), Fault> {
+        let names = Vec::from_iter(tasks.iter().map(|task| (task.at, task.digest)));
+        let deleted = existed(peer, CacheRequest::Forget(names), tasks.len()).await?;
+        for (task, existed) in tasks.iter_mut().zip(deleted) {
+            task.outcome = Ok(existed.then_some(0));
+        }
+        Ok(())
+    }
+}
+
+async fn locate(
+    peer: &impl Peer,
+    wanted: Vec<(ShardAt, Digest, u64)>,
+) -> Result<Vec<Option<Located>>, Fault> {
+    let count = wanted.len();
+    match peer.ask(CacheRequest::Locate(wanted)).await {
+        Ok(CacheResponse::Located(all)) if all.len() == count => Ok(all),
+        other => Err(fault_of(other)),
+    }
+}
+
+async fn existed(
+    peer: &impl Peer,
+    request: CacheRequest,
+    count: usize,
+) -> Result<Vec<bool>, Fault> {
+    match peer.ask(request).await {
+        Ok(CacheResponse::Existed(all)) if all.len() == count => Ok(all),
+        other => Err(fault_of(other)),
+    }
+}
+
+/// The fault of a request that was not answered as it should be.
+fn fault_of(answer: Result<CacheResponse, Fault>) -> Fault {
+    answer.err().unwrap_or(Fault::Silent)
+}

@@ -1,0 +1,42 @@
+//! Caches in the catalogue. Their values may be lost at any time, so a shard is never copied and
+//! never lost: it begins anew, empty, wherever it is wanted.
+
+use mneme_proto::cache;
+use mneme_proto::ids::{CopyId, NodeId};
+use mneme_proto::refusal::Refusal;
+
+use crate::state::State;
+use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
+
+impl TableRecord {
+    /// Whether the table is a cache.
+    #[must_use]
+    pub const fn is_cache(&self) -> bool {
+        self.options.cache_layout.is_some()
+    }
+
+    /// Refuses `what` for a cache.
+    pub(super) fn check_not_cache(&self, what: &str) -> Result<(), Refusal> {
+        match self.is_cache() {
+            true => Err(cache::not_for_caches(what, &self.spec.name)),
+            false => Ok(()),
+        }
+    }
+}
+
+impl State {
+    /// The set of a cache's shard that begins anew on `node`, unless that is dead.
+    ///
+    /// The old node serves until it hears of this. That breaks no promise of a cache: tickets name
+    /// their region, and a client reads only the region that its map names (I-14).
+    pub(super) fn begun_on(&self, shard: &ShardRecord, node: NodeId) -> Option<ShardRecord> {
+        let incarnation = self.node(node).filter(|n| !n.entry.dead)?.entry.incarnation;
+        let mut set = ShardRecord {
+            epoch: shard.epoch,
+            replicas: vec![ReplicaRecord::new(node, incarnation, CopyId::default())],
+            vacancy: None,
+        };
+        set.begin();
+        Some(set)
+    }
+}

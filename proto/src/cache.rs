@@ -1,0 +1,449 @@
+//! Caches: values of any size, put once by name and evicted by least recent use.
+//!
+//! A cache is a dense table of u8 rows, its *pieces*. Each shard has a private directory, which
+//! knows the pieces of each value and gives the value a [`Ticket`].
+//!
+//! * A put sends [`CacheRequest::Reserve`], and then its bytes in `Fill` frames under the ticket.
+//!   The last piece publishes the value.
+//! * A get sends [`CacheRequest::Locate`], pulls the pieces by any path, and then sends
+//!   [`CacheRequest::Confirm`]. A ticket that still exists proves that nothing has overwritten
+//!   them (I-14).
+//!
+//! ```text
+//! fill = FillHeader, FillPart x parts, the bytes of each part
+//! ```
+
+// rkyv's resolver enums repeat the fields of struct variants without their docs.
+#![allow(missing_docs)]
+
+use rkyv::{Archive, Deserialize, Serialize};
+use zerocopy::little_endian::{U32, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+
+use crate::dense::DenseLayout;
+use crate::frame::FrameError;
+use crate::grant::Level;
+use crate::ids::{Epoch, Generation, ShardIndex};
+use crate::limits::{
+    CACHE_LAYOUT_BYTES_MAX, CACHE_NAMES_MAX, CACHE_PIECE_BYTES, CACHE_VALUE_PIECES_MAX,
+    CACHE_VALUES_PER_SHARD_MIN,
+};
+use crate::refusal::Refusal;
+use crate::schema::{Dtype, Durability, Optimizer, SchemaError, TableSpec};
+use crate::table_options::TableOptions;
+use crate::views::{malformed, take};
+
+/// The SHA-256 of a value's name.
+pub type Digest = [u8; 32];
+
+/// The sizes of a cache, and the arithmetic that its clients and nodes share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CacheGeometry {
+    rows: DenseLayout,
+    shards: u32,
+    piece_bytes: u32,
+}
+
+impl CacheGeometry {
+    /// The geometry of a table, if it is a cache.
+    #[must_use]
+    pub fn of(spec: &TableSpec, options: &TableOptions) -> Option<Self> {
+        options.cache_layout.as_ref()?;
+        Some(Self::new(
+            spec.dense_layout()?,
+            spec.shards,
+            spec.row_bytes(),
+        ))
+    }
+
+    /// The geometry of a cache whose pieces lie in `shards` equal shards as `rows` says.
+    #[must_use]
+    pub const fn new(rows: DenseLayout, shards: u32, piece_bytes: u32) -> Self {
+        Self {
+            rows,
+            shards,
+            piece_bytes,
+        }
+    }
+
+    /// The size of a piece.
+    #[must_use]
+    pub const fn piece_bytes(&self) -> usize {
+        self.piece_bytes as usize
+    }
+
+    /// The pieces of one shard.
+    #[must_use]
+    pub const fn shard_pieces(&self) -> u64 {
+        self.rows.rows() / self.shards as u64
+    }
+
+    /// The room for values in all shards together.
+    #[must_use]
+    pub const fn bytes(&self) -> u64 {
+        self.rows.rows() * self.piece_bytes as u64
+    }
+
+    /// The length of the largest value.
+    #[must_use]
+    pub fn value_bytes_max(&self) -> u64 {
+        let pieces = self.shard_pieces() / CACHE_VALUES_PER_SHARD_MIN;
+        pieces.min(CACHE_VALUE_PIECES_MAX) * u64::from(self.piece_bytes)
+    }
+
+    /// The pieces that a value takes. An empty one takes one, which bounds the directory (I-12).
+    #[must_use]
+    pub fn pieces_of(&self, length: u64) -> u64 {
+        length.div_ceil(self.piece_bytes.into()).max(1)
+    }
+
+    /// The shard that holds the value of a name.
+    #[must_use]
+    pub const fn shard_of(&self, digest: &Digest) -> ShardIndex {
+        let first = u32::from_le_bytes([digest[0], digest[1], digest[2], digest[3]]);
+        ShardIndex(first & (self.shards - 1))
+    }
+
+    /// The table's row that is a shard's `piece`.
+    #[must_use]
+    pub const fn row_of(&self, shard: ShardIndex, piece: u32) -> u64 {
+        self.rows.row_of(shard.0, piece as u64)
+    }
+}
+
+/// Checks the spec and the options of a table that is a cache. Other tables pass.
+///
+/// # Errors
+/// [`SchemaError`] naming what a cache cannot have.
+pub fn validate(spec: &TableSpec, options: &TableOptions) -> Result<(), SchemaError> {
+    let Some(layout) = &options.cache_layout else {
+        return Ok(());
+    };
+    let wrong = |field: &str, why: &str| Err(SchemaError::new(field, why));
+    if layout.len() > CACHE_LAYOUT_BYTES_MAX {
+        let bytes = layout.len();
+        let why = format!("{bytes} B are over the limit of {CACHE_LAYOUT_BYTES_MAX} B");
+        return wrong("layout", &why);
+    }
+    validate_piece(spec.row_bytes().into())?;
+    if options.is_replicated() {
+        return wrong(TableOptions::REPLICAS, "a cache has one copy");
+    }
+    if spec.durability != Durability::Memory {
+        return wrong(Durability::OPTION, "a cache is in memory only");
+    }
+    let is_plain = spec.schema.dtype() == Some(Dtype::U8)
+        && spec.optimizer == Optimizer::None
+        && spec.padding_key.is_none();
+    let rows = (spec.shards > 0).then(|| spec.dense_layout()).flatten();
+    let is_even = |rows: DenseLayout| {
+        let shards = u64::from(spec.shards);
+        rows.rows().is_multiple_of(rows.block_rows() * shards)
+            && rows.rows() / shards <= u32::MAX.into()
+    };
+    match is_plain && rows.is_some_and(is_even) {
+        true => Ok(()),
+        false => wrong("cache", "it is a dense table of u8 rows in equal shards"),
+    }
+}
+
+/// Checks the size of a piece.
+///
+/// # Errors
+/// [`SchemaError`] unless it is a power of two within [`CACHE_PIECE_BYTES`].
+pub fn validate_piece(bytes: u64) -> Result<(), SchemaError> {
+    if bytes.is_power_of_two() && CACHE_PIECE_BYTES.contains(&bytes) {
+        return Ok(());
+    }
+    let why = format!("{bytes} B is none of 4KiB, 8KiB, 16KiB, 32KiB and 64KiB");
+    Err(SchemaError::new("piece", why))
+}
+
+/// The refusal of what only ordinary tables do, such as `a push`.
+#[must_use]
+pub fn not_for_caches(what: &str, table: &str) -> Refusal {
+    Refusal::Mode {
+        mode: what.into(),
+        why: format!("'{table}' is a cache, whose values are put and got by name"),
+    }
+}
+
+/// The refusal of a request about a cache that names an ordinary table.
+#[must_use]
+pub fn no_cache(table: &str) -> Refusal {
+    Refusal::Schema {
+        field: format!("table '{table}'"),
+        why: "it is not a cache: see `mneme cache list`".into(),
+    }
+}
+
+/// A shard, and its epoch in the client's map (I-3).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct ShardAt {
+    /// The shard.
+    pub shard: ShardIndex,
+    /// Its epoch.
+    pub epoch: Epoch,
+}
+
+/// Stands for one put of a value, from its reservation to its eviction. No ticket is given twice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Ticket {
+    /// The generation of the shard's region.
+    pub generation: Generation,
+    /// A number that the region's directory has not used before.
+    pub number: u64,
+}
+
+/// Asks for the pieces of a new value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Reservation {
+    /// The value's name.
+    pub digest: Digest,
+    /// The value's bytes.
+    pub length: u64,
+    /// A random number for this put. A repeat of the request gets the same ticket.
+    pub put: u64,
+}
+
+/// A request about values on one node. Each item is answered in its order.
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum CacheRequest {
+    /// Begin puts, and evict values to make room.
+    Reserve(Vec<(ShardAt, Reservation)>),
+    /// Find values, which counts as their use. The number is the bytes that the client can take:
+    /// the pieces of a longer value are not listed.
+    Locate(Vec<(ShardAt, Digest, u64)>),
+    /// Whether these values still exist.
+    Confirm(Vec<(ShardAt, Ticket)>),
+    /// Delete values, and end puts of them.
+    Forget(Vec<(ShardAt, Digest)>),
+    /// What these shards hold, and what they have done.
+    Usage(Vec<ShardAt>),
+}
+
+impl CacheRequest {
+    /// The grant that the request needs.
+    #[must_use]
+    pub const fn needs(&self) -> Level {
+        match self {
+            Self::Locate(_) | Self::Confirm(_) | Self::Usage(_) => Level::Read,
+            Self::Reserve(_) | Self::Forget(_) => Level::Write,
+        }
+    }
+
+    /// The shard of each item.
+    #[must_use]
+    pub fn shards(&self) -> Vec<ShardAt> {
+        match self {
+            Self::Reserve(items) => items.iter().map(|item| item.0).collect(),
+            Self::Locate(items) => items.iter().map(|item| item.0).collect(),
+            Self::Confirm(items) => items.iter().map(|item| item.0).collect(),
+            Self::Forget(items) => items.iter().map(|item| item.0).collect(),
+            Self::Usage(shards) => shards.clone(),
+        }
+    }
+}
+
+/// The answer to a [`Reservation`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum Reserved {
+    /// The name has a value.
+    Present,
+    /// Another put of the name is under way.
+    Busy,
+    /// Puts that are under way leave no room, or the value is too large.
+    Full,
+    /// The bytes may be sent.
+    Ticket(Ticket),
+}
+
+/// The state of a put after a part of a `Fill` frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum Filled {
+    /// Pieces are missing.
+    Partly,
+    /// The value is complete.
+    Published,
+    /// The ticket has ended, and nothing was written.
+    Gone,
+}
+
+/// Where a value is.
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Located {
+    /// The value's bytes.
+    pub length: u64,
+    /// The value's ticket.
+    pub ticket: Ticket,
+    /// Its pieces in order, if the client has room for it.
+    pub pieces: Vec<u32>,
+}
+
+/// What shards of a cache hold, and what they have done since they were made.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
+)]
+#[non_exhaustive]
+pub struct CacheUsage {
+    /// Complete values.
+    pub values: u64,
+    /// The pieces of values and of puts under way, in bytes.
+    pub used_bytes: u64,
+    /// Values that were completed.
+    pub puts: u64,
+    /// Lookups that found a value: those of gets, `exists` and `locate`.
+    pub hits: u64,
+    /// Lookups that found none.
+    pub misses: u64,
+    /// Values that were dropped to make room.
+    pub evictions: u64,
+}
+
+impl std::ops::AddAssign for CacheUsage {
+    fn add_assign(&mut self, other: Self) {
+        self.values += other.values;
+        self.used_bytes += other.used_bytes;
+        self.puts += other.puts;
+        self.hits += other.hits;
+        self.misses += other.misses;
+        self.evictions += other.evictions;
+    }
+}
+
+/// The answer to a [`CacheRequest`] or a `Fill` frame.
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum CacheResponse {
+    /// The answer to `Reserve`.
+    Reserved(Vec<Reserved>),
+    /// The answer to a `Fill` frame.
+    Filled(Vec<Filled>),
+    /// The answer to `Locate`.
+    Located(Vec<Option<Located>>),
+    /// The answer to `Confirm` and `Forget`: whether each value existed.
+    Existed(Vec<bool>),
+    /// The answer to `Usage`: the sum over the shards.
+    Usage(CacheUsage),
+}
+
+/// Start of a `Fill` body.
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[repr(C)]
+pub struct FillHeader {
+    /// The table's id.
+    pub table: U64,
+    /// Parts that follow.
+    pub parts: U32,
+    /// Reserved, 0.
+    pub reserved: [u8; 4],
+}
+
+/// Consecutive pieces of one value. All are whole, except the last one of the value.
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[repr(C)]
+pub struct FillPart {
+    /// The shard's index.
+    pub shard: U32,
+    /// The position of the first piece within its value.
+    pub first: U32,
+    /// The shard's epoch in the client's map.
+    pub epoch: U64,
+    /// [`Ticket::generation`].
+    pub generation: U64,
+    /// [`Ticket::number`].
+    pub number: U64,
+    /// The part's bytes.
+    pub bytes: U64,
+}
+
+impl FillPart {
+    /// The part of `bytes` bytes that begins with piece `first` of a value.
+    #[must_use]
+    pub fn new(at: ShardAt, ticket: Ticket, first: u32, bytes: u64) -> Self {
+        Self {
+            shard: at.shard.0.into(),
+            first: first.into(),
+            epoch: at.epoch.0.into(),
+            generation: ticket.generation.0.into(),
+            number: ticket.number.into(),
+            bytes: bytes.into(),
+        }
+    }
+
+    /// The shard that it is meant for.
+    #[must_use]
+    pub fn at(&self) -> ShardAt {
+        ShardAt {
+            shard: self.shard.get().into(),
+            epoch: self.epoch.get().into(),
+        }
+    }
+
+    /// The ticket of its value.
+    #[must_use]
+    pub fn ticket(&self) -> Ticket {
+        Ticket {
+            generation: self.generation.get().into(),
+            number: self.number.get(),
+        }
+    }
+
+    /// Splits the part's `bytes` into pieces, each with its position in the value. An empty part
+    /// is the one piece of an empty value.
+    pub fn pieces<'a>(
+        &self,
+        bytes: &'a [u8],
+        piece_bytes: usize,
+    ) -> impl Iterator<Item = (u64, &'a [u8])> + use<'a> {
+        let empty = bytes.is_empty().then_some(bytes);
+        (u64::from(self.first.get())..).zip(bytes.chunks(piece_bytes).chain(empty))
+    }
+}
+
+/// A parsed `Fill` body.
+#[derive(Debug, Clone, Copy)]
+pub struct FillView<'a> {
+    /// The fixed header.
+    pub header: &'a FillHeader,
+    /// The parts.
+    pub parts: &'a [FillPart],
+    payload: &'a [u8],
+}
+
+impl<'a> FillView<'a> {
+    /// Checks the number of parts, and that their bytes are the rest of the body.
+    ///
+    /// # Errors
+    /// [`FrameError::Malformed`].
+    pub fn parse(body: &'a [u8]) -> Result<Self, FrameError> {
+        let (header, rest) = take::<FillHeader>("fill", body)?;
+        let count = header.parts.get() as usize;
+        if count > CACHE_NAMES_MAX {
+            let why = format!("{count} parts are over the limit of {CACHE_NAMES_MAX}");
+            return Err(malformed("fill", why));
+        }
+        let (parts, payload) = <[FillPart]>::ref_from_prefix_with_elems(rest, count)
+            .map_err(|_| malformed("fill", format!("it ends within its {count} parts")))?;
+        let claimed = parts.iter().map(|part| part.bytes.get());
+        let claimed = claimed.fold(0, u64::saturating_add);
+        if claimed != payload.len() as u64 {
+            let why = format!("its parts claim {claimed} B, and {} follow", payload.len());
+            return Err(malformed("fill", why));
+        }
+        Ok(Self {
+            header,
+            parts,
+            payload,
+        })
+    }
+
+    /// Each part with its bytes.
+    pub fn contents(&self) -> impl Iterator<Item = (&'a FillPart, &'a [u8])> + use<'a> {
+        let mut rest = self.payload;
+        self.parts.iter().map(move |part| {
+            let (bytes, after) = rest.split_at(part.bytes.get() as usize);
+            rest = after;
+            (part, bytes)
+        })
+    }
+}

@@ -1,0 +1,225 @@
+//! Caches: values by name, in and out of arrays of bytes.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use mneme_admin::reports::{CacheDescription, ValuePlace};
+use mneme_client::{CacheOptions, ClientError, blocking};
+use mneme_memory::parse_size;
+use mneme_proto::refusal::Refusal;
+use numpy::PyUntypedArray;
+use pyo3::prelude::*;
+use pyo3::pybacked::PyBackedBytes;
+
+use crate::arrays::{Plain, is_writeable};
+use crate::errors;
+use crate::fork::ProcessLocal;
+use crate::link::{Link, Live, json};
+use crate::table::deadline_of;
+
+/// For each value, its buffers.
+type Values<'py> = Vec<Vec<Bound<'py, PyUntypedArray>>>;
+
+/// The cache as this process has opened it.
+type Opened = (Arc<Live>, Arc<ProcessLocal<blocking::Cache>>);
+
+/// The calls of `mneme.Cache`.
+#[pyclass(frozen, module = "mneme._mneme")]
+#[derive(Debug)]
+pub struct CacheLink {
+    link: Py<Link>,
+    name: String,
+    layout: Option<String>,
+    /// `None` until the first call. Locked in the same way as `Link::live`.
+    opened: Mutex<Option<Opened>>,
+}
+
+impl CacheLink {
+    /// Makes a call without the GIL. The cache is opened on first use, and again in a forked child.
+    fn call<T: Send>(
+        &self,
+        py: Python<'_>,
+        call: impl FnOnce(&blocking::Cache) -> Result<T, ClientError> + Send,
+    ) -> PyResult<T> {
+        let lock = || self.opened.lock().unwrap_or_else(PoisonError::into_inner);
+        let (link, name) = (self.link.get(), self.name.as_str());
+        let known = lock().clone().filter(|(live, _)| link.is_live(live));
+        let (_live, cache) = match known {
+            Some(opened) => opened,
+            None => {
+                let open = |client: &blocking::Client| client.cache(name, self.layout.as_deref());
+                let cache = ProcessLocal::new(link.call(py, Some(name), open)?);
+                let opened = (link.live(py)?, Arc::new(cache));
+                *lock() = Some(opened.clone());
+                opened
+            }
+        };
+        let Some(cache) = cache.get() else {
+            return Err(errors::plain(py, "MnemeError", "the process was forked"));
+        };
+        let done = py.detach(|| call(cache));
+        if let Err(ClientError::Refused(Refusal::UnknownTable { .. })) = &done {
+            // The next call finds a cache that is created again under this name.
+            *lock() = None;
+        }
+        done.map_err(|error| errors::of_client(py, Some(name), &error))
+    }
+}
+
+/// The memory of each buffer. `writes` says whether the call overwrites it.
+fn plain<'py>(values: &Values<'py>, writes: bool) -> PyResult<Vec<Vec<Plain<'py>>>> {
+    let of = |array: &Bound<'py, PyUntypedArray>| {
+        let plain = Plain::of(array).filter(|_| !writes || is_writeable(array));
+        let line = "a buffer must be C-contiguous, and writeable for a get";
+        plain.ok_or_else(|| errors::plain(array.py(), "InvalidError", line))
+    };
+    let of_value = |value: &Vec<_>| value.iter().map(of).collect();
+    values.iter().map(of_value).collect()
+}
+
+/// Refuses buffers that overlap: one value would overwrite another.
+fn check_disjoint(py: Python<'_>, values: &[Vec<Plain<'_>>]) -> PyResult<()> {
+    let buffers = values.iter().flatten().map(Plain::bytes);
+    let mut ranges = Vec::from_iter(buffers.map(<[u8]>::as_ptr_range));
+    ranges.retain(|range| !range.is_empty());
+    ranges.sort_unstable_by_key(|range| range.start);
+    match ranges.windows(2).any(|pair| pair[0].end > pair[1].start) {
+        true => Err(errors::plain(
+            py,
+            "InvalidError",
+            "into: two buffers overlap",
+        )),
+        false => Ok(()),
+    }
+}
+
+#[pymethods]
+impl CacheLink {
+    #[new]
+    #[pyo3(signature = (link, name, layout))]
+    const fn new(link: Py<Link>, name: String, layout: Option<String>) -> Self {
+        Self {
+            link,
+            name,
+            layout,
+            opened: Mutex::new(None),
+        }
+    }
+
+    /// The layout as JSON, and the length of the largest value.
+    fn settings(&self, py: Python<'_>) -> PyResult<(String, u64)> {
+        self.call(py, |cache| {
+            Ok((cache.layout().into(), cache.geometry().value_bytes_max()))
+        })
+    }
+
+    #[pyo3(signature = (names, values, deadline))]
+    fn put(
+        &self,
+        py: Python<'_>,
+        names: Vec<PyBackedBytes>,
+        values: Values<'_>,
+        deadline: Option<f64>,
+    ) -> PyResult<Vec<bool>> {
+        let (deadline, arrays) = (deadline_of(py, deadline)?, plain(&values, false)?);
+        let buffers = arrays.iter().map(|value| value.iter().map(Plain::bytes));
+        let buffers = Vec::from_iter(buffers.map(Vec::from_iter));
+        let values = Vec::from_iter(buffers.iter().map(Vec::as_slice));
+        self.call(py, |cache| cache.put(&names, &values, deadline))
+    }
+
+    #[pyo3(signature = (names, into, deadline))]
+    fn get(
+        &self,
+        py: Python<'_>,
+        names: Vec<PyBackedBytes>,
+        into: Values<'_>,
+        deadline: Option<f64>,
+    ) -> PyResult<Vec<Option<u64>>> {
+        let (deadline, mut arrays) = (deadline_of(py, deadline)?, plain(&into, true)?);
+        check_disjoint(py, &arrays)?;
+        let buffers = arrays.iter_mut();
+        let buffers = buffers.map(|value| Vec::from_iter(value.iter_mut().map(Plain::bytes_mut)));
+        let mut buffers = Vec::from_iter(buffers);
+        let mut into = Vec::from_iter(buffers.iter_mut().map(Vec::as_mut_slice));
+        self.call(py, |cache| cache.get(&names, &mut into, deadline))
+    }
+
+    #[pyo3(signature = (names, deadline))]
+    fn exists(
+        &self,
+        py: Python<'_>,
+        names: Vec<PyBackedBytes>,
+        deadline: Option<f64>,
+    ) -> PyResult<Vec<bool>> {
+        let deadline = deadline_of(py, deadline)?;
+        self.call(py, |cache| cache.exists(&names, deadline))
+    }
+
+    /// As the places of `mneme cache locate --json`.
+    #[pyo3(signature = (names, deadline))]
+    fn locate(
+        &self,
+        py: Python<'_>,
+        names: Vec<PyBackedBytes>,
+        deadline: Option<f64>,
+    ) -> PyResult<String> {
+        let deadline = deadline_of(py, deadline)?;
+        self.call(py, |cache| {
+            let places = cache.locate(&names, deadline)?.into_iter();
+            json(&Vec::from_iter(places.map(|p| p.map(ValuePlace::from))))
+        })
+    }
+
+    #[pyo3(signature = (names, deadline))]
+    fn delete(
+        &self,
+        py: Python<'_>,
+        names: Vec<PyBackedBytes>,
+        deadline: Option<f64>,
+    ) -> PyResult<Vec<bool>> {
+        let deadline = deadline_of(py, deadline)?;
+        self.call(py, |cache| cache.delete(&names, deadline))
+    }
+
+    fn failures(&self, py: Python<'_>) -> PyResult<u64> {
+        self.call(py, |cache| Ok(cache.failures()))
+    }
+
+    /// As `mneme cache describe --json`.
+    fn describe(&self, py: Python<'_>) -> PyResult<String> {
+        self.call(py, |cache| json(&CacheDescription::of(cache)?))
+    }
+}
+
+/// The options of a new cache.
+#[derive(Debug, FromPyObject)]
+#[pyo3(from_item_all)]
+pub struct NewCache {
+    bytes: String,
+    layout: String,
+    piece: String,
+    shards: Option<u32>,
+    tier: String,
+    exist_ok: bool,
+}
+
+/// Creates a cache.
+#[pyfunction]
+pub fn create_cache(py: Python<'_>, link: &Link, name: &str, new: NewCache) -> PyResult<()> {
+    let invalid = |line: String| errors::plain(py, "InvalidError", line);
+    let size = |field, text| parse_size(text).map_err(|why| invalid(format!("{field}: {why}")));
+    let mut options = CacheOptions::new(size("bytes", &new.bytes)?);
+    options.piece_bytes = size("piece", &new.piece)?;
+    options.tier = new.tier.parse().map_err(|e| invalid(format!("{e}")))?;
+    (options.shards, options.exist_ok) = (new.shards, new.exist_ok);
+    options.layout = new.layout;
+    link.call(py, Some(name), |client| {
+        client.create_cache(name, &options).map(drop)
+    })
+}
+
+/// As the caches of `mneme cache list --json`.
+#[pyfunction]
+pub fn list_caches(py: Python<'_>, link: &Link) -> PyResult<String> {
+    link.call(py, None, |client| json(&CacheDescription::all(client)?))
+}

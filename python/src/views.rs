@@ -1,0 +1,170 @@
+//! Views of sealed rows, the waits for their holders, and sealed tables from arrays.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use mneme_admin::limits::{LONG_STEP_DEADLINE, MOVES_POLL_INTERVAL};
+use mneme_admin::{Views, still_held};
+use mneme_client::{CreateOptions, LoadAt, LoadRows, View};
+use mneme_proto::ids::TableId;
+use mneme_proto::schema::{Dtype, RowSchema, TableKind, TableSpec};
+use numpy::PyUntypedArray;
+use pyo3::prelude::*;
+
+use crate::arrays::Plain;
+use crate::errors;
+use crate::fork::ProcessLocal;
+use crate::limits::LOADED_BYTES_AT_ONCE;
+use crate::link::{Link, json};
+use crate::table::{Table, deadline_of};
+
+/// The mapped memory of a view. It is the base of the view's arrays, so it lasts as long as they do.
+#[pyclass(frozen, module = "mneme._mneme")]
+#[derive(Debug)]
+pub struct Mapping {
+    view: Arc<View>,
+    /// A forked child reads the mapping, but must never close the connections of its parent.
+    _kept: ProcessLocal<Arc<View>>,
+}
+
+#[pymethods]
+impl Mapping {
+    #[new]
+    fn new(py: Python<'_>, table: &Table, partial: bool) -> PyResult<Self> {
+        let opened = table.opened(py)?;
+        let own = opened.table(py)?;
+        let view = py.detach(|| match partial {
+            true => own.partial_view(),
+            false => own.view(),
+        });
+        let view = Arc::new(view.map_err(|error| table.error(py, &error))?);
+        let _kept = ProcessLocal::new(Arc::clone(&view));
+        Ok(Self { view, _kept })
+    }
+
+    fn is_valid(&self) -> bool {
+        self.view.is_valid()
+    }
+
+    /// The generation, the rows, the rows of a block, and the bytes from one row to the next.
+    fn layout(&self) -> (u64, u64, u64, usize) {
+        let (view, layout) = (&self.view, self.view.layout());
+        let (rows, block_rows) = (layout.rows(), layout.block_rows());
+        (view.generation().0, rows, block_rows, view.stride_bytes())
+    }
+
+    /// For each shard its rows, and its address if it is mapped.
+    fn shards(&self) -> Vec<(u64, Option<usize>)> {
+        let shard = |shard| {
+            let address = self.view.shard(shard).map(<*const u8>::expose_provenance);
+            (self.view.layout().rows_of_shard(shard), address)
+        };
+        (0..self.view.spec().shards).map(shard).collect()
+    }
+
+    /// Name, dtype and width of each plane.
+    fn planes(&self) -> Vec<(String, String, u32)> {
+        let planes = self.view.spec().schema.planes.iter();
+        let planes = planes.map(|plane| (plane.name.clone(), plane.dtype.to_string(), plane.width));
+        planes.collect()
+    }
+}
+
+/// A table's id, and whether it is protected. `None` if it can have no views.
+#[pyfunction]
+pub fn viewable(py: Python<'_>, link: &Link, name: &str) -> PyResult<Option<(u64, bool)>> {
+    link.call(py, Some(name), |client| {
+        let table = client.table(name)?;
+        Ok(Views::are_possible(&table).then(|| (table.id().0, table.map().options.protected)))
+    })
+}
+
+/// As the views of `mneme table views --json`.
+#[pyfunction]
+pub fn view_holders(py: Python<'_>, link: &Link, name: &str, force: bool) -> PyResult<String> {
+    link.call(py, Some(name), |client| {
+        // Nodes list nothing for other clients than the table's admins.
+        client.grants(name)?;
+        json(&Views::OfTable(client.table(name)?.id()).holders(client, force)?)
+    })
+}
+
+/// Which views are waited for.
+#[derive(Debug, FromPyObject)]
+pub enum Awaited {
+    OnNode(String),
+    /// A table's id, and whether only the regions that it has left count.
+    OfTable(u64, bool),
+}
+
+/// Waits until views are closed, or with `force` ends them. `timeout` is the client's deadline by
+/// default.
+#[pyfunction]
+#[pyo3(signature = (link, views, force, timeout))]
+pub fn wait_for_views(
+    py: Python<'_>,
+    link: &Link,
+    views: Awaited,
+    force: bool,
+    timeout: Option<f64>,
+) -> PyResult<()> {
+    let views = match views {
+        Awaited::OnNode(node) => Views::OnNode(node),
+        Awaited::OfTable(id, false) => Views::OfTable(TableId(id)),
+        Awaited::OfTable(id, true) => Views::OfOldRegions(TableId(id)),
+    };
+    let (begun, timeout) = (Instant::now(), deadline_of(py, timeout)?);
+    while link.call(py, None, |client| {
+        let holders = views.holders(client, force)?;
+        let is_late = begun.elapsed() >= timeout.unwrap_or(client.config().deadline);
+        match holders.is_empty() {
+            false if is_late => Err(still_held(&holders)),
+            is_free => Ok(!is_free),
+        }
+    })? {
+        py.detach(|| std::thread::sleep(MOVES_POLL_INTERVAL));
+        py.check_signals()?;
+    }
+    Ok(())
+}
+
+/// Creates a dense table of u8 rows that waits for its first version. `shape` is rows and bytes.
+#[pyfunction]
+pub fn create_to_load(
+    py: Python<'_>,
+    link: &Link,
+    name: &str,
+    shape: (u64, u32),
+    replicas: u32,
+) -> PyResult<()> {
+    let kind = TableKind::Dense { rows: shape.0 };
+    let spec = TableSpec::new(name, kind, RowSchema::single(Dtype::U8, shape.1));
+    let options = CreateOptions::default().to_load(true).replicas(replicas);
+    link.call(py, Some(name), |client| {
+        client.create_table_with(spec, options).map(drop)
+    })
+}
+
+/// Publishes the bytes of a C-contiguous array as a version of a dense table, with as many rows as
+/// the table has.
+#[pyfunction]
+pub fn load_sealed(link: &Link, name: &str, rows: &Bound<'_, PyUntypedArray>) -> PyResult<()> {
+    let Some(plain) = Plain::of(rows) else {
+        return Err(errors::plain(
+            rows.py(),
+            "InvalidError",
+            "rows: they must be C-contiguous",
+        ));
+    };
+    let bytes = plain.bytes();
+    link.call(rows.py(), Some(name), |client| {
+        let table = client.table(name)?;
+        let row_bytes = table.spec().row_bytes() as usize;
+        let step = LOADED_BYTES_AT_ONCE.div_ceil(row_bytes);
+        let mut loader = table.load(LoadRows::Dense, Some(LONG_STEP_DEADLINE))?;
+        for (index, part) in bytes.chunks(step * row_bytes).enumerate() {
+            loader.put(LoadAt::Row((index * step) as u64), part)?;
+        }
+        loader.publish().map(drop)
+    })
+}

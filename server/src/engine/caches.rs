@@ -1,0 +1,175 @@
+//! Answers the requests about caches. The [`Directory`] of each shard decides; this module checks
+//! lease and epoch, and writes the pieces.
+//!
+//! A shard that is not in memory answers as one that is empty and full, so that it costs only its
+//! own values.
+
+use std::borrow::Cow;
+
+use mneme_proto::cache::{
+    self, CacheGeometry, CacheRequest, CacheResponse, CacheUsage, FillPart, FillView, Filled,
+    Reserved, ShardAt,
+};
+use mneme_proto::limits::{CACHE_LOCATED_PIECES_MAX, CACHE_NAMES_MAX};
+use mneme_proto::refusal::Refusal;
+
+use super::Engine;
+use crate::caches::Directory;
+use crate::log::Primary;
+use crate::tables::{MutableShard, Table};
+
+/// A shard of a cache that this node serves.
+#[derive(Clone, Copy)]
+struct CacheShard<'a> {
+    rows: &'a MutableShard,
+    geometry: CacheGeometry,
+}
+
+impl CacheShard<'_> {
+    /// Calls `work` with the directory and the rows, under the shard's lock. Returns `None` if the
+    /// shard was dropped or has moved to another region, of which this directory knows nothing.
+    fn locked<T>(self, work: impl FnOnce(&mut Directory, &mut Primary) -> T) -> Option<T> {
+        let (mut core, generation) = (self.rows.core(), self.rows.generation);
+        if core.is_replaced() || core.rows().header().generation != generation {
+            return None;
+        }
+        let mut directory = self.rows.directory();
+        let new = || Box::new(Directory::new(self.geometry, generation));
+        Some(work(directory.get_or_insert_with(new), &mut core))
+    }
+
+    /// Writes a part, one piece for each hold of the lock. The ticket is checked under each hold,
+    /// so that no piece is written after it has got another owner (I-14).
+    fn fill(self, part: &FillPart, bytes: &[u8], now_ms: u64) -> Result<Filled, Refusal> {
+        let (piece_bytes, mut filled) = (self.geometry.piece_bytes(), Filled::Gone);
+        for (position, row) in part.pieces(bytes, piece_bytes) {
+            let (piece, mut row) = ((position, row.len()), Cow::Borrowed(row));
+            if row.len() < piece_bytes {
+                row.to_mut().resize(piece_bytes, 0);
+            }
+            let written = self.locked(|directory, core| {
+                let write = |place: u32| core.unlogged().write_piece(place.into(), &row);
+                directory.fill(part.ticket(), piece, now_ms, write)
+            });
+            filled = written.transpose()?.unwrap_or(Filled::Gone);
+            if filled != Filled::Partly {
+                break;
+            }
+        }
+        Ok(filled)
+    }
+}
+
+impl Engine {
+    /// Answers a request about the values of a cache.
+    ///
+    /// # Errors
+    /// As [`Engine::cache_shards`]; [`Refusal::Limit`] if the answer may be too large.
+    pub(crate) fn about_cache(
+        &self,
+        table: &Table,
+        request: &CacheRequest,
+    ) -> Result<CacheResponse, Refusal> {
+        let shards = self.cache_shards(table, &request.shards())?;
+        let now_ms = self.moment().now_ms;
+        Ok(match request {
+            CacheRequest::Reserve(items) => {
+                let reserved = each(&shards, items, |d, (_, new)| Some(d.reserve(new, now_ms)));
+                CacheResponse::Reserved(reserved.map(|r| r.unwrap_or(Reserved::Full)).collect())
+            }
+            CacheRequest::Locate(items) => {
+                check_located(table, items.iter().map(|(_, _, room)| *room))?;
+                let located = each(&shards, items, |d, (_, name, room)| d.locate(name, *room));
+                CacheResponse::Located(located.collect())
+            }
+            CacheRequest::Confirm(items) => CacheResponse::Existed(
+                each(&shards, items, |d, (_, ticket)| d.confirm(*ticket)).collect(),
+            ),
+            CacheRequest::Forget(items) => CacheResponse::Existed(
+                each(&shards, items, |d, (_, name)| d.forget(name)).collect(),
+            ),
+            CacheRequest::Usage(items) => {
+                let mut sum = CacheUsage::default();
+                each(&shards, items, |d, _| d.usage(now_ms)).for_each(|usage| sum += usage);
+                CacheResponse::Usage(sum)
+            }
+        })
+    }
+
+    /// Answers a `Fill` frame.
+    ///
+    /// # Errors
+    /// As [`Engine::cache_shards`] and [`Directory::fill`].
+    pub(crate) fn fill(
+        &self,
+        table: &Table,
+        view: &FillView<'_>,
+    ) -> Result<CacheResponse, Refusal> {
+        let places = Vec::from_iter(view.parts.iter().map(FillPart::at));
+        let (shards, now_ms) = (self.cache_shards(table, &places)?, self.moment().now_ms);
+        let mut filled = Vec::new();
+        for (shard, (part, bytes)) in shards.into_iter().zip(view.contents()) {
+            filled.push(shard.map_or(Ok(Filled::Gone), |s| s.fill(part, bytes, now_ms))?);
+            self.metrics.pushed_bytes.inc_by(part.bytes.get());
+        }
+        Ok(CacheResponse::Filled(filled))
+    }
+
+    /// The shard of each item of a request, or `None` if it is not in memory.
+    ///
+    /// # Errors
+    /// The table is no cache, the node has no lease, or the client's map is outdated (I-3).
+    fn cache_shards<'a>(
+        &self,
+        table: &'a Table,
+        places: &[ShardAt],
+    ) -> Result<Vec<Option<CacheShard<'a>>>, Refusal> {
+        let geometry = table.rules.cache;
+        let geometry = geometry.ok_or_else(|| cache::no_cache(&table.spec.name))?;
+        check_limit("names", places.len() as u64, CACHE_NAMES_MAX as u64)?;
+        self.moment().check_lease()?;
+        let shard = |at: &ShardAt| match table.mutable(at.shard.0, at.epoch) {
+            Ok(rows) => Ok(Some(CacheShard { rows, geometry })),
+            Err(refusal) if refusal.is_transient() => Ok(None),
+            Err(refusal) => Err(refusal),
+        };
+        places.iter().map(shard).collect()
+    }
+}
+
+/// Answers each item from the directory of its shard, or else with the default.
+fn each<I, T: Default>(
+    shards: &[Option<CacheShard<'_>>],
+    items: &[I],
+    answer: impl Fn(&mut Directory, &I) -> T,
+) -> impl Iterator<Item = T> {
+    shards.iter().zip(items).map(move |(shard, item)| {
+        let answered = shard.and_then(|s| s.locked(|directory, _| answer(directory, item)));
+        answered.unwrap_or_default()
+    })
+}
+
+/// Checks that values of up to these lengths have no more pieces than an answer can list (I-12).
+fn check_located(table: &Table, rooms: impl Iterator<Item = u64>) -> Result<(), Refusal> {
+    let pieces = |room: u64| {
+        let geometry = table.rules.cache?;
+        Some(geometry.pieces_of(room.min(geometry.value_bytes_max())))
+    };
+    check_limit(
+        "pieces",
+        rooms.filter_map(pieces).sum(),
+        CACHE_LOCATED_PIECES_MAX,
+    )
+}
+
+fn check_limit(what: &str, asked: u64, limit: u64) -> Result<(), Refusal> {
+    if asked <= limit {
+        return Ok(());
+    }
+    Err(Refusal::Limit {
+        what: format!("{what} in one request to a cache"),
+        asked,
+        used: 0,
+        limit,
+    })
+}

@@ -1,0 +1,105 @@
+//! The requests of inference engines: those about caches and about views.
+
+use std::sync::Arc;
+
+use mneme_net::Principal;
+use mneme_proto::cache::{self, FillView};
+use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::grant::Level;
+use mneme_proto::ids::TableId;
+use mneme_proto::refusal::Refusal;
+use tokio::task::block_in_place;
+use tokio::time::timeout;
+
+use super::{Answer, Answered, Background, Caller, Service, control_answer, malformed};
+use crate::limits::CLIENT_LEASE;
+use crate::tables::{Table, access};
+
+/// Refuses a request that would write or copy the pieces of a cache as if they were rows.
+pub(super) fn check_not_cache(table: &Table, request: &NodeRequest) -> Result<(), Refusal> {
+    let what = match request {
+        _ if table.rules.cache.is_none() => return Ok(()),
+        NodeRequest::OpenSessions { .. } => "a push",
+        NodeRequest::BeginLoad { .. } | NodeRequest::SealShards { .. } => "a sealed version",
+        NodeRequest::Scan { .. } => "a scan or an export",
+        NodeRequest::Snapshot { .. } => "a snapshot",
+        _ => return Ok(()),
+    };
+    Err(cache::not_for_caches(what, &table.spec.name))
+}
+
+impl<B: Background> Service<B> {
+    pub(super) async fn fill(&self, peer: &Principal, body: &[u8]) -> Answered {
+        let view = FillView::parse(body).map_err(malformed)?;
+        let id = TableId(view.header.table.get());
+        let known = self.engine.tables.get(id).filter(|table| {
+            let mut parts = view.parts.iter();
+            parts.all(|part| table.knows_epoch(part.shard.get(), part.epoch.get()))
+        });
+        let table = self.permitted(peer, id, known, Level::Write).await?;
+        let filled = self.engine.fill(&table, &view)?;
+        Ok(control_answer(&NodeResponse::Cache(filled)))
+    }
+
+    /// Answers a permitted request about a cache or a view, and has the background answer others.
+    pub(super) async fn other_control(
+        &self,
+        caller: Caller<'_>,
+        table: Arc<Table>,
+        request: NodeRequest,
+    ) -> Answered {
+        let (answer, files) = match request {
+            NodeRequest::Cache { request, .. } => {
+                let answer = self.engine.about_cache(&table, &request)?;
+                (NodeResponse::Cache(answer), Vec::new())
+            }
+            NodeRequest::View {
+                generation,
+                shards,
+                process,
+                ..
+            } => {
+                let (sharing, peer) = (Arc::clone(&self.sharing), caller.local()?.clone());
+                let open =
+                    async move { sharing.open_view((&peer, process), &table, generation, &shards) };
+                self.in_background(open).await?
+            }
+            other => (self.control_in_background(caller, other).await?, Vec::new()),
+        };
+        Ok(Answer {
+            files,
+            ..control_answer(&answer)
+        })
+    }
+
+    /// Lists the views of `only` or of all tables, as far as `peer` administers them (I-13). With
+    /// `revoke` it first ends those that keep memory which the node has given up.
+    pub(super) async fn view_holders(
+        &self,
+        peer: &Principal,
+        only: Option<TableId>,
+        revoke: bool,
+    ) -> Result<NodeResponse, Refusal> {
+        let is_wanted = |viewed: &Table| {
+            let current = self.engine.tables.get(viewed.id);
+            only.is_none_or(|only| only == viewed.id)
+                && access::may(peer, current.as_deref().unwrap_or(viewed), Level::Admin)
+        };
+        let ended = match revoke {
+            true => self.sharing.revoke_views(is_wanted),
+            false => Vec::new(),
+        };
+        if !ended.is_empty() {
+            tracing::warn!(by = %peer, views = ended.len(), "views were ended by force");
+            let sharing = Arc::clone(&self.sharing);
+            let free = async move {
+                // Readers under a lease keep the memory too. It is cleared before the answer.
+                let _ = timeout(2 * CLIENT_LEASE, sharing.until_drained()).await;
+                block_in_place(|| drop(ended));
+                Ok(())
+            };
+            self.in_background(free).await?;
+        }
+        Ok(NodeResponse::Holders(self.sharing.view_holders(is_wanted)))
+    }
+}

@@ -1,0 +1,168 @@
+//! Views: sealed shards that a process on this host reads without a lease.
+//!
+//! A view has a session of its own on the local socket, with one connection. Until that connection
+//! ends, the view is an owner of its shards. They thus keep their memory, which the pool goes on
+//! counting, after the node has given them up (I-7).
+
+use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Mutex};
+
+use mneme_memory::{RegionState, SealedShard};
+use mneme_proto::control::{AttachedShard, NodeResponse};
+use mneme_proto::holders::ViewHolder;
+use mneme_proto::ids::{ShardIndex, TableGeneration};
+use mneme_proto::limits::LOCAL_FILES_MAX;
+use mneme_proto::refusal::Refusal;
+
+use super::attach::file_of;
+use super::client_leases::SessionNumber;
+use super::tickets::LocalPeer;
+use super::{Sharing, lock};
+use crate::tables::{SealedSet, Table};
+
+/// All views of a node, by their sessions.
+#[derive(Debug, Default)]
+pub(super) struct Views(Mutex<BTreeMap<SessionNumber, View>>);
+
+/// One view. Dropping it may free much memory, which takes long.
+#[derive(Debug)]
+pub(crate) struct View {
+    /// The table without its shards. It says who may end the view after the table is dropped.
+    table: Table,
+    generation: TableGeneration,
+    principal: String,
+    process: u32,
+    shards: SealedSet,
+}
+
+impl Drop for Views {
+    fn drop(&mut self) {
+        // A node that stops would clear the memory under its readers. The kernel frees it instead,
+        // when the last of them has unmapped it.
+        std::mem::forget(std::mem::take(&mut *lock(&self.0)));
+    }
+}
+
+impl View {
+    /// The shards that the node has given up.
+    fn retired(&self) -> impl Iterator<Item = &Arc<SealedShard>> {
+        let shards = self.shards.values();
+        shards.filter(|shard| shard.header().state != RegionState::Sealed)
+    }
+
+    fn holder(&self) -> ViewHolder {
+        let mut holder = ViewHolder::default();
+        holder.table.clone_from(&self.table.spec.name);
+        holder.principal.clone_from(&self.principal);
+        (holder.generation, holder.process) = (self.generation, self.process);
+        holder.bytes = self.shards.values().map(|shard| shard.bytes()).sum();
+        holder.is_retired = self.retired().next().is_some();
+        holder
+    }
+}
+
+fn refused(why: String) -> Refusal {
+    let mode = "a view".into();
+    Refusal::Mode { mode, why }
+}
+
+/// A shard that can be viewed.
+fn viewed(
+    table: &Table,
+    generation: TableGeneration,
+    shard: ShardIndex,
+) -> Result<&Arc<SealedShard>, Refusal> {
+    let name = &table.spec.name;
+    table.current_source(generation, shard)?;
+    let set = table.sealed.get(&generation);
+    let set = set.filter(|_| table.rules.dense.is_some());
+    let sealed = set.and_then(|set| set.get(&shard));
+    let sealed = sealed.ok_or_else(|| refused(format!("'{name}' is not sealed and dense")))?;
+    if sealed.pool().spec().device.is_some() {
+        return Err(refused(format!(
+            "'{name}' is in a dax: pool, whose memory is used again: pull its rows, or move it \
+             with `mneme table set {name} --tier dram`"
+        )));
+    }
+    Ok(sealed)
+}
+
+impl Sharing {
+    /// Adds shards to the view of `peer`, whose read access has been checked. Returns the answer,
+    /// and a file descriptor for each shard that has rows.
+    ///
+    /// # Errors
+    /// The refusals of a pull of these shards; [`Refusal::Mode`] if they cannot be viewed.
+    pub(crate) fn open_view(
+        &self,
+        (peer, process): (&LocalPeer, u32),
+        table: &Table,
+        generation: TableGeneration,
+        shards: &[ShardIndex],
+    ) -> Result<(NodeResponse, Vec<OwnedFd>), Refusal> {
+        if shards.len() > LOCAL_FILES_MAX {
+            return Err(refused(format!(
+                "a request has up to {LOCAL_FILES_MAX} shards"
+            )));
+        }
+        let (mut held, mut attached, mut files) = (SealedSet::new(), Vec::new(), Vec::new());
+        for &shard in shards {
+            let sealed = viewed(table, generation, shard)?;
+            let file = sealed.region().map(|region| file_of(region)).transpose()?;
+            attached.push(AttachedShard {
+                shard,
+                epoch: table.epoch_of(shard),
+                region: self.pools.describe_sealed(sealed),
+                has_file: file.is_some(),
+                entry: None,
+            });
+            files.extend(file);
+            held.insert(shard, Arc::clone(sealed));
+        }
+        let mut views = lock(&self.views.0);
+        let view = views.entry(peer.session).or_insert_with(|| View {
+            table: Table {
+                places: Vec::new(),
+                sealed: BTreeMap::new(),
+                ..table.clone()
+            },
+            generation,
+            principal: peer.certificate.principal.name.clone(),
+            process,
+            shards: SealedSet::new(),
+        });
+        if (view.table.id, view.generation) != (table.id, generation) {
+            return Err(refused("a session has one view, of one version".into()));
+        }
+        view.shards.append(&mut held);
+        let (drained, shards) = (0, attached);
+        Ok((NodeResponse::Attached { drained, shards }, files))
+    }
+
+    /// Takes the view of a session whose connection has ended.
+    pub(crate) fn close_view(&self, peer: &LocalPeer) -> Option<View> {
+        lock(&self.views.0).remove(&peer.session)
+    }
+
+    /// The views of the tables that `is_wanted`.
+    pub(crate) fn view_holders(&self, is_wanted: impl Fn(&Table) -> bool) -> Vec<ViewHolder> {
+        let views = lock(&self.views.0);
+        let wanted = views.values().filter(|view| is_wanted(&view.table));
+        wanted.map(View::holder).collect()
+    }
+
+    /// Takes the views of the tables that `is_wanted`, if they hold shards which the node has given
+    /// up. These are marked dead first, so that their readers can tell (I-6).
+    pub(crate) fn revoke_views(&self, is_wanted: impl Fn(&Table) -> bool) -> Vec<View> {
+        let mut views = lock(&self.views.0);
+        let is_due = |view: &View| is_wanted(&view.table) && view.retired().next().is_some();
+        let due = views.iter().filter(|(_, view)| is_due(view));
+        let due = Vec::from_iter(due.map(|(session, _)| *session));
+        let ended = Vec::from_iter(due.iter().filter_map(|session| views.remove(session)));
+        for shard in ended.iter().flat_map(View::retired) {
+            shard.set_state(RegionState::Dead);
+        }
+        ended
+    }
+}

@@ -1,0 +1,6 @@
+//! Caches: their protocol in a simulation, and their commands. `python/tests/test_caches.py` has
+//! the tests with several processes.
+
+mod commands;
+mod simulation;
+mod world;

@@ -1,0 +1,164 @@
+//! Clients put, get and delete a few names in a small cache, under eviction, restarts, and lost and
+//! late messages. `MNEME_CACHE_SEEDS` is the number of histories, and `MNEME_CACHE_SEED` runs one.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use mneme_client::cache_protocol::{Fault, Find, Forget, Get, Operation, Put, Task, run};
+
+use super::world::{GEOMETRY, Map, Mistake, World};
+
+const NAMES: usize = 48;
+const CLIENTS: usize = 5;
+const CALLS: usize = 30;
+const SEEDS: u64 = 200;
+
+type Outcome = Result<Option<u64>, Fault>;
+
+/// What the clients have done and seen.
+#[derive(Default)]
+struct History {
+    /// The name and the bytes of every put that was begun. Puts of one name differ.
+    puts: RefCell<Vec<(u8, Vec<u8>)>>,
+    hits: Cell<u64>,
+    wrong: RefCell<Option<String>>,
+}
+
+struct Client {
+    world: Rc<World>,
+    history: Rc<History>,
+    map: Map,
+}
+
+impl Client {
+    fn new(world: &Rc<World>, history: &Rc<History>) -> Self {
+        Self {
+            world: Rc::clone(world),
+            history: Rc::clone(history),
+            map: Map::fetch(world),
+        }
+    }
+
+    async fn call<T: Operation>(
+        &mut self,
+        names: &[u8],
+        works: impl Iterator<Item = T>,
+    ) -> Vec<Outcome> {
+        let task = |(name, work): (&u8, T)| Task {
+            digest: [*name; 32],
+            at: self.map.place(&[*name; 32]),
+            work,
+            outcome: Ok(None),
+        };
+        let mut tasks = Vec::from_iter(names.iter().zip(works).map(task));
+        run(&self.map, tasks.iter_mut().collect()).await;
+        if tasks.iter().any(|task| task.outcome == Err(Fault::Stale)) {
+            self.map = Map::fetch(&self.world);
+        }
+        tasks.into_iter().map(|task| task.outcome).collect()
+    }
+
+    async fn put(&mut self, names: &[u8]) -> Vec<Outcome> {
+        let (world, first) = (&self.world, self.history.puts.borrow().len() as u64);
+        let value = |name: &u8| {
+            let length = world.below(GEOMETRY.value_bytes_max() as usize + 1);
+            let bytes = Vec::from_iter((0..length).map(|_| world.below(256) as u8));
+            self.history.puts.borrow_mut().push((*name, bytes.clone()));
+            bytes
+        };
+        let values = Vec::from_iter(names.iter().map(value));
+        let halves = values.iter().map(|v| v.split_at(world.below(v.len() + 1)));
+        let buffers = Vec::from_iter(halves.map(<[&[u8]; 2]>::from));
+        let puts = (first..)
+            .zip(&buffers)
+            .map(|(id, value)| Put::new(id, value));
+        self.call(names, puts).await
+    }
+
+    async fn get(&mut self, names: &[u8]) -> Vec<Outcome> {
+        let room = GEOMETRY.value_bytes_max() as usize;
+        let mut values = vec![vec![0; room]; names.len()];
+        let cuts = values.iter_mut();
+        let halves = cuts.map(|value| value.split_at_mut(self.world.below(room + 1)));
+        let mut buffers = Vec::from_iter(halves.map(<[&mut [u8]; 2]>::from));
+        let outcomes = self.call(names, buffers.iter_mut().map(|b| Get(b))).await;
+        for ((name, value), outcome) in names.iter().zip(&values).zip(&outcomes) {
+            let Ok(Some(length)) = outcome else { continue };
+            let got = (*name, value[..*length as usize].to_vec());
+            self.history.hits.set(self.history.hits.get() + 1);
+            if !self.history.puts.borrow().contains(&got) {
+                let line = format!("a get returned {got:?}, which no put has stored");
+                self.history.wrong.replace(Some(line));
+            }
+        }
+        outcomes
+    }
+
+    async fn work(mut self) {
+        for _ in 0..CALLS {
+            let names = (0..=self.world.below(3)).map(|_| self.world.below(NAMES) as u8);
+            let names = Vec::from_iter(names);
+            let outcomes = match self.world.below(10) {
+                0..4 => self.put(&names).await,
+                4..8 => self.get(&names).await,
+                8 => self.call(&names, names.iter().map(|_| Find)).await,
+                _ => self.call(&names, names.iter().map(|_| Forget)).await,
+            };
+            if let Some(Err(Fault::Refused(why))) = outcomes.into_iter().find(Result::is_err) {
+                self.history.wrong.replace(Some(why.to_string()));
+            }
+        }
+    }
+
+    /// Once the faults have ended, no name is stuck and no piece is lost.
+    async fn recover(mut self) {
+        for name in 0..NAMES as u8 {
+            let (put, got) = (self.put(&[name]).await, self.get(&[name]).await);
+            if !matches!((&put[0], &got[0]), (Ok(Some(_)), Ok(Some(_)))) {
+                let line = format!("without faults, name {name} ends in {put:?} and {got:?}");
+                self.history.wrong.replace(Some(line));
+            }
+        }
+    }
+}
+
+/// The hits and evictions of a history with faults, or the rule that it has broken.
+fn simulate(seed: u64, mistake: Option<Mistake>) -> Result<(u64, u64), String> {
+    let (world, history) = (World::new(seed, mistake), Rc::<History>::default());
+    for _ in 0..CLIENTS {
+        world.spawn(Client::new(&world, &history).work());
+    }
+    world.run();
+    let counts = (history.hits.get(), world.evictions());
+    world.has_faults.set(false);
+    world.pass(10_000);
+    world.spawn(Client::new(&world, &history).recover());
+    world.run();
+    history.wrong.take().map_or(Ok(counts), Err)
+}
+
+/// I-14: a get returns all bytes of one put of its name, or a miss.
+#[test]
+fn no_seed_gets_other_bytes_than_those_of_its_name() {
+    let number = |name| std::env::var(name).ok().map(|n| n.parse().unwrap());
+    let all = 0..number("MNEME_CACHE_SEEDS").unwrap_or(SEEDS);
+    let seeds = number("MNEME_CACHE_SEED").map_or(all, |seed| seed..seed + 1);
+    let (count, mut hits, mut evictions) = (seeds.end - seeds.start, 0, 0);
+    for seed in seeds {
+        let counts = simulate(seed, None);
+        let counts = counts.unwrap_or_else(|why| panic!("MNEME_CACHE_SEED={seed}: {why}"));
+        (hits, evictions) = (hits + counts.0, evictions + counts.1);
+    }
+    println!("{count} seeds: {hits} hits, {evictions} evictions");
+    assert!(count == 1 || (hits > 10 * count && evictions > count));
+}
+
+#[test]
+fn each_planted_mistake_is_found() {
+    use Mistake::{AnyRegion, LateFillWrites, NoConfirm, SameGeneration};
+    for mistake in [NoConfirm, AnyRegion, LateFillWrites, SameGeneration] {
+        let is_wrong = |why: String| why.contains("no put has stored");
+        let found = (0..SEEDS).find(|seed| simulate(*seed, Some(mistake)).is_err_and(is_wrong));
+        assert!(found.is_some(), "{mistake:?} is not found");
+    }
+}
