@@ -19,13 +19,13 @@ DEMO_BINARY := $(if $(wildcard $(BUILT)/build/ibverbs-sys-*),$(BINARY),-p mneme-
 DEMO_TABLE := .demo/model.safetensors
 DEMO_TENSOR := embeddings.word_embeddings.weight
 
-.PHONY: help packages demo build wheel docs test test-workspace test-python test-torch test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim soak
+.PHONY: help packages demo build wheel docs test test-workspace test-python test-torch test-engines test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim soak
 
 help: ## List the targets.
 	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-8s %s\n' "$$name" "$$what"; done
 
 # What builds with all features needs cmake, libclang and the headers of libibverbs.
-build wheel test-workspace test-python test-torch test-doc vm bench lint soak: packages
+build wheel test-workspace test-python test-torch test-engines test-doc vm bench lint soak: packages
 packages:
 	@scripts/build_packages
 
@@ -62,6 +62,10 @@ test-python:
 test-torch:
 	$(CARGO) build --locked --workspace --all-features --lib --bins --examples
 	scripts/test_torch $(TARGET)
+
+test-engines: ## Test the adapters with SGLang, vLLM and LMCache themselves (installs them into the user's cache).
+	$(CARGO) build --locked --workspace --all-features --lib --bins --examples
+	scripts/test_engines $(TARGET)
 
 # Guests are emulated, so the path of a row is optimized for them.
 GUEST_BUILD := --locked --workspace --all-features $(foreach crate,net client server,--config profile.dev.package.mneme-$(crate).opt-level=1)
@@ -100,7 +104,7 @@ bench: export PATH := $(PATH):$(abspath $(TARGET))/valkey/bin
 bench: ## Measure against valkey, redis, memcached, bare loops and transfers (installs missing peers). QUICK=1: five minutes at MTU 1500.
 	for peer in redis-server memcached; do command -v $$peer >/dev/null || { echo "installing $$peer with apt"; apt-get install -y $$peer; }; done
 	command -v valkey-server >/dev/null || micromamba create --yes --prefix $(abspath $(TARGET))/valkey --override-channels --channel conda-forge "valkey-server=9"
-	$(CARGO) build --locked --profile dist --workspace --all-features --bins
+	$(CARGO) build --locked --profile dist --workspace --all-features --lib --bins
 ifdef QUICK
 	scripts/at_mtu 1500 $(TARGET)/dist/peers --only network --rounds 3 --out $(TARGET)/peers/mtu-1500
 else
@@ -111,6 +115,7 @@ else
 	$(TARGET)/dist/replicas
 	$(TARGET)/dist/moves
 	benches/snapshots.py --mneme $(TARGET)/dist/mneme
+	$$(scripts/python_env $(TARGET))/bin/python benches/caches.py --mneme $(TARGET)/dist/mneme
 	@why=$$(tests/vm/guest/fetch --check) || { echo "SKIP rdma: $$why"; exit 0; }; set -x; \
 	tests/vm/guest/boot --rdma --folder . --folder $(TARGET)/dist -- benches/rdma.py --mneme $(TARGET)/dist/mneme
 endif
@@ -141,6 +146,8 @@ soak: vm ## Long runs, not in CI: property tests with many cases, deeper loom, p
 	$(CARGO) build --locked --workspace --all-features --lib --bins --examples
 	for round in {1..20}; do $(CARGO) test --locked -p mneme-tests || exit 1; done
 	MNEME_FRAMES=2000 scripts/test_python $(TARGET) python/tests/test_columns.py
+	MNEME_SOAK=1 scripts/test_python $(TARGET) python/tests/test_caches.py
+	MNEME_CACHE_SEEDS=10000 $(CARGO) test --locked -p mneme-tests --test suites caches::
 	MNEME_SOAK=1 scripts/test_torch $(TARGET)
 	MNEME_LOG_SEEDS=200 $(CARGO) test --locked --release -p mneme-server --lib log::
 	MNEME_PUSH_SEEDS=10000 $(CARGO) test --locked --release -p mneme-client --lib dispatcher::

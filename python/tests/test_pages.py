@@ -55,7 +55,10 @@ def test_a_newcomer_can_follow(terminal: Terminal, page: str) -> None:
         follow(terminal, block)
 
 
-@pytest.mark.parametrize("page", ["docs/tables.md", "docs/engram.md", "docs/snapshots.md"])
+@pytest.mark.parametrize(
+    "page",
+    ["docs/tables.md", "docs/engram.md", "docs/snapshots.md", "docs/caches.md", "docs/views.md"],
+)
 def test_the_examples_of_a_guide_run_in_order(terminal: Terminal, page: str) -> None:
     terminal.start("mneme dev", page)
     for block in blocks(page):

@@ -13,6 +13,7 @@ class tells shapes and errors. Rows of Engram tables by the tokens of a text: `m
 from mneme import engram
 from mneme._mneme import Pushed, Registration, string_key
 from mneme._mneme import __version__ as __version__
+from mneme.caches import Cache
 from mneme.calls import Call
 from mneme.client import Client, connect
 from mneme.cluster import Cluster
@@ -39,8 +40,10 @@ from mneme.files import Exported, Imported
 from mneme.snapshots import Created, PendingSnapshot, Repositories, Snapshots
 from mneme.status import Status
 from mneme.table import Table
+from mneme.views import View
 
 __all__ = [
+    "Cache",
     "Call",
     "Client",
     "Cluster",
@@ -71,6 +74,7 @@ __all__ = [
     "TableExistsError",
     "TableStateError",
     "UnavailableError",
+    "View",
     "connect",
     "dev",
     "engram",

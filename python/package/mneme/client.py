@@ -15,7 +15,8 @@ from weakref import WeakSet
 
 import numpy.typing as npt
 
-from mneme import _mneme, many, words
+from mneme import _mneme, many, views, words
+from mneme.caches import Caches
 from mneme.calls import Call, Pushes, drain
 from mneme.cluster import Cluster
 from mneme.errors import InvalidError
@@ -76,7 +77,7 @@ def _copies(name: str, given: object) -> int:
     return count
 
 
-class Client:
+class Client(Caches):
     """A client of one cluster: `mneme.connect` makes one. Use it in a `with`, or `close` it.
 
     Make one for all threads of a process: every client costs each node a connection. A forked
@@ -482,12 +483,22 @@ class Client:
         """Repairs, drains, rebalancing and upgrades."""
         return Cluster(self._link)
 
-    def drop(self, name: str) -> None:
-        """Removes a table and its rows. Raises `NoTableError`."""
-        self._link.drop_table(name)
+    def drop(self, name: str, *, force: bool = False, timeout: Optional[float] = None) -> None:
+        """Removes a table and its rows, or a cache. Raises `NoTableError`.
+
+        It waits `timeout` seconds, or the client's deadline, for the table's views to be closed,
+        and then raises an error that names their holders. `force` makes the views read zeros.
+        """
+        views.drop(self._link, name, force, timeout)
 
     def grant(
-        self, name: str, principal: str, level: Optional[Level], *, hard: bool = False
+        self,
+        name: str,
+        principal: str,
+        level: Optional[Level],
+        *,
+        hard: bool = False,
+        force: bool = False,
     ) -> Sequence[str]:
         """Lets another client "read", "write" or "admin" a table, by the name in its certificate.
 
@@ -495,13 +506,15 @@ class Client:
         for the table's nodes as `Table.set` does, and returns those that were not reached.
 
         With `hard`, taking a grant away also moves the rows out of the regions that the former
-        reader may still have mapped, and waits for that.
+        reader may still have mapped, and waits for that. It then waits for their views, or with
+        `force` ends them, as `drop` does.
         """
         if hard and level is not None:
             raise InvalidError("hard: it goes with the level None")
         unreached = self._link.grant(name, principal, level)
         if hard:
             self.table(name).compact(wait=True)
+            views.wait_for_old_regions(self._link, name, force)
         return unreached
 
     def _abandon(self) -> None:

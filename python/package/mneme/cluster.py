@@ -18,6 +18,7 @@ class Cluster:
     """
 
     def __init__(self, link: _mneme.Link) -> None:
+        self._client_link = link
         self._link = _mneme.ClusterLink(link)
 
     def show(self) -> dict[str, Any]:
@@ -38,11 +39,16 @@ class Cluster:
                 raise InvalidError(f"{name}: {value} is not a number from 0 to 2**53")
         self._link.set(None if repair_after is None else round(repair_after * 1000), copy_bandwidth)
 
-    def drain(self, node: str, *, wait: bool = False) -> None:
-        """Moves all copies off a node, and gives it no new ones."""
+    def drain(self, node: str, *, wait: bool = False, force: bool = False) -> None:
+        """Moves all copies off a node, and gives it no new ones.
+
+        `wait` also waits for the node's views, as `Client.drop` does. `force` waits for the copies,
+        and then makes the views read zeros.
+        """
         self._link.drain(node, True)
-        if wait:
+        if wait or force:
             self._link.wait("drain", node)
+            _mneme.wait_for_views(self._client_link, node, force, None)
 
     def undrain(self, node: str) -> None:
         """Ends a drain. Copies that have moved stay where they are."""

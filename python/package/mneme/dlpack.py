@@ -38,6 +38,15 @@ def is_tensor(given: object) -> bool:
     return hasattr(given, "__dlpack__") and not isinstance(given, np.ndarray)
 
 
+def code_of(dtype: np.dtype[Any]) -> int:
+    """DLPack's type code of a dtype. Raises `BufferError` if it has none."""
+    for codes, word in ((_NARROW_FLOATS, dtype.name), (_KINDS, dtype.kind)):
+        for code, known in codes.items():
+            if known == word:
+                return code
+    raise BufferError(f"DLPack has no dtype {dtype}")
+
+
 def view(tensor: Any) -> npt.NDArray[Any]:
     """The array of a tensor's memory. Raises `TypeError` if there can be none."""
     try:

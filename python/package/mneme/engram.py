@@ -14,7 +14,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Optional
+from typing import Any, Literal, Optional
 
 import numpy as np
 import numpy.typing as npt
@@ -46,10 +46,12 @@ class Geometry:
     vocab: Optional[int] = None
     #: Lengths of the n-grams; 2, 3 and so on by default.
     orders: Optional[Sequence[int]] = None
-    #: What the multipliers are drawn from.
+    #: What the multipliers are drawn from. 0 stands for the model's default: 1234 in Qwen4-Exp.
     seed: int = 0
     #: The map that a tokenizer's ids are compressed by: see `vocabulary`.
     vocabulary: Optional[npt.ArrayLike] = None
+    #: Whose rule makes the multipliers and primes.
+    model: Literal["deepseek", "qwen4-exp"] = "deepseek"
 
     def numbers(self) -> dict[str, Any]:
         """Multipliers, primes and offsets of each layer, as `mneme engram create --json` has them.
@@ -70,7 +72,8 @@ class Geometry:
             "sizes": [int(size) for size in self.sizes],
             "layers": [int(layer) for layer in self.layers],
             "pad": int(self.pad),
-            "seed": self.seed,
+            "seed": self.seed or None,
+            "model": self.model,
         }
         text = json.dumps(asked, default=words.in_json)
         found = _mneme.engram_numbers(text, None if known is None else known.tolist())

@@ -17,6 +17,7 @@ from mneme.errors import MnemeError, OutOfRangeError, UnavailableError
 from mneme.files import Exported, Imported, export_file
 from mneme.frames import export_dataframe, import_dataframe
 from mneme.status import Status
+from mneme.views import View
 
 if TYPE_CHECKING:
     from mneme._mneme import Missing, Mode, Statuses
@@ -215,6 +216,21 @@ class Table(_mneme.Table):
             keys, ids, rows = piece
             shape = (len(keys),) if dtype.fields is not None else (len(keys), self.dim)
             yield np.array(ids, dtype=object) if ids else keys, rows.view(dtype).reshape(shape)
+
+    def view(self, *, partial: bool = False) -> View:
+        """The published version of a sealed dense table, read-only and without a copy.
+
+        Its shards must be on this host; `partial` leaves the others out. Raises `InvalidError` for
+        any other table, and for one in a `dax:` pool.
+        """
+        return View(_mneme.Mapping(self, partial))
+
+    def views(self, *, force: bool = False) -> list[dict[str, Any]]:
+        """Who holds views of the table: as `mneme table views --json`. It needs the grant `admin`.
+
+        `force` makes the views read zeros.
+        """
+        return list(json.loads(_mneme.view_holders(self._client._link, self.name, force)))
 
     def where(self, key: Union[int, str]) -> dict[str, Any]:
         """Where a key's row is, and what every path to it costs: as `mneme where --json`."""

@@ -16,6 +16,7 @@ except ModuleNotFoundError as _error:
 
 from mneme.torch.checkpoint import load, save
 from mneme.torch.collection import EmbeddingBagCollection
+from mneme.torch.engram import Engram
 from mneme.torch.modules import Embedding, EmbeddingBag, dense_state_dict
 from mneme.torch.optimizer import Optimizer
 from mneme.torch.tensors import as_tensor
@@ -24,6 +25,7 @@ __all__ = [
     "Embedding",
     "EmbeddingBag",
     "EmbeddingBagCollection",
+    "Engram",
     "Optimizer",
     "as_tensor",
     "dense_state_dict",

@@ -1,0 +1,224 @@
+"""SGLang's Engram storage, filled by a sealed dense table that outlives the engine."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import inspect
+import time
+import warnings
+import weakref
+from collections.abc import Iterator, Mapping
+from typing import Any, Optional
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from sglang.srt.mem_cache.hicache_storage import HiCacheEngramStorage
+
+from mneme import _mneme
+from mneme.client import connect
+from mneme.errors import (
+    InvalidError,
+    NoTableError,
+    OutOfRangeError,
+    TableExistsError,
+    TableStateError,
+)
+from mneme.table import Table
+
+Bytes = npt.NDArray[np.uint8]
+
+#: Without `verify`, about this many bytes are compared with the engine's own rows.
+_COMPARED_BYTES = 1 << 30
+_PULLED_BYTES = 16 << 20
+
+#: How long another engine's load of the same table is waited for, and how often it is looked at.
+_LOAD_SECONDS = 3600.0
+_POLL_SECONDS = 0.1
+
+
+def from_options(options: Mapping[str, Any]) -> EngramStorage:
+    """The storage of the JSON object of `--hi-engram-config`."""
+    known = set(inspect.signature(EngramStorage).parameters)
+    if unknown := sorted(set(options) - known):
+        raise InvalidError(f"--hi-engram-config: mneme has no {unknown}; it has {sorted(known)}")
+    return EngramStorage(**options)
+
+
+class EngramStorage(HiCacheEngramStorage):
+    """The rows of one layer on one tensor-parallel rank.
+
+    If `table` is an Engram table, it has the rows of all layers and ranks. Otherwise layer N after
+    the first has the table `TABLE.layerN`. Ranks share their layer's table if it exists; if not,
+    each makes `TABLE.rankRofN`. With `first_row`, id 0 is that row of `table` itself.
+    """
+
+    def __init__(
+        self,
+        table: str = "engram",
+        *,
+        verify: bool = False,
+        first_row: Optional[int] = None,
+        replicas: int = 1,
+        config: Optional[str] = None,
+        client: Optional[Mapping[str, Any]] = None,
+        deadline: Optional[float] = None,
+    ) -> None:
+        if first_row is not None and first_row < 0:
+            raise InvalidError(f"first_row: {first_row} is negative")
+        self._name, self._verify, self._replicas = table, verify, replicas
+        self._first_row, self._deadline = first_row, deadline
+        self._layer, self._embedding = _callers()
+        self._client = connect(config, **(client or {}))
+        #: The table, its row for id 0, and the number of ids.
+        self._rows: Optional[tuple[Table, int, int]] = None
+
+    def initialize(self, rows: torch.Tensor) -> None:
+        """Publishes `rows` unless the table has a version. That version wins, and is compared."""
+        if rows.dtype != torch.uint8 or rows.ndim != 2 or rows.device.type != "cpu":
+            found = f"{tuple(rows.shape)} of {rows.dtype} on {rows.device}"
+            raise InvalidError(f"rows are {found}: (rows, bytes) of uint8 on the CPU is wanted")
+        own = np.ascontiguousarray(rows.numpy())
+        name, first, count, is_shared = self._place()
+        is_loaded = not is_shared and self._load(name, own)
+        table = self._client.table(name)
+        count = len(table) - first if count is None else count
+        # SGLang pads a shared table's last rank with rows that no id names.
+        fits = count > 0 if is_shared else count == len(own)
+        if not fits or _row_bytes(table) != own.shape[1]:
+            raise InvalidError(
+                f"table '{name}' has {max(count, 0)} rows of {_row_bytes(table)} B for this rank, "
+                f"and the model has {len(own)} of {own.shape[1]} B"
+            )
+        if not is_loaded:
+            self._compare(table, first, own[:count])
+        self._rows = (table, first, min(count, len(own)))
+
+    def lookup(self, ids: torch.Tensor) -> torch.Tensor:
+        """The rows of `ids`, on their device; zeros for -1. A failure is an exception."""
+        if ids.dtype not in (torch.int32, torch.int64):
+            raise TypeError(f"ids have dtype {ids.dtype}: int32 or int64 is wanted")
+        if ids.is_cuda and torch.cuda.is_current_stream_capturing():
+            raise InvalidError("a lookup in mneme cannot be captured: use --disable-cuda-graph")
+        table, first, count = self._rows or self._open()
+        local = ids.cpu().numpy().reshape(-1).astype(np.int64)
+        wrong = local[(local < -1) | (local >= count)]
+        if wrong.size:
+            raise OutOfRangeError(f"id {wrong[0]} is none of the {count} rows in '{table.name}'")
+        shape = (local.size, _row_bytes(table))
+        out = torch.empty(shape, dtype=torch.uint8, device="cpu", pin_memory=ids.is_cuda)
+        rows, is_own = out.numpy(), local >= 0
+        if is_own.all():
+            into = rows if table.dtype.fields is not None else rows.view(table.dtype)
+            table.pull(local + first, into, "error", self._deadline)
+        else:
+            rows[~is_own] = 0
+            rows[is_own] = self._pull(table, local[is_own] + first)
+        return out.to(ids.device, non_blocking=True).reshape(*ids.shape, shape[1])
+
+    def close(self) -> None:
+        """Ends the connections. The table stays."""
+        self._client.close()
+
+    def _open(self) -> tuple[Table, int, int]:
+        """For a lookup without `initialize`."""
+        name, first, count, _ = self._place()
+        table = self._client.table(name)
+        self._rows = (table, first, len(table) - first if count is None else count)
+        return self._rows
+
+    def _describe(self, name: str) -> Optional[dict[str, Any]]:
+        try:
+            return self._client.describe(name)
+        except NoTableError:
+            return None
+
+    def _place(self) -> tuple[str, int, Optional[int], bool]:
+        """The table, the row of id 0, the number of ids if it ends before the table does, and
+        whether the table has other rows than this storage's."""
+        if self._first_row is not None:
+            return self._name, self._first_row, None, True
+        embedding: Any = self._embedding and self._embedding()
+        ranks = getattr(embedding, "tp_size", 1)
+        part: Any = embedding.shard_indices if ranks > 1 else None
+        start = part.org_vocab_start_index if ranks > 1 else 0
+        if numbers := (self._describe(self._name) or {}).get("engram"):
+            sizes = [layer["rows"] for layer in numbers["layers"]]
+            if self._layer >= len(sizes):
+                raise InvalidError(f"table '{self._name}' has no Engram layer {self._layer}")
+            return self._name, sum(sizes[: self._layer]) + start, sizes[self._layer] - start, True
+        name = f"{self._name}.layer{self._layer}" if self._layer else self._name
+        if ranks == 1:
+            return name, 0, None, False
+        if self._describe(name) is not None:
+            return name, start, None, True
+        rank = part.padded_org_vocab_start_index // part.num_org_elements_padded
+        return f"{name}.rank{rank}of{ranks}", 0, None, False
+
+    def _load(self, name: str, rows: Bytes) -> bool:
+        """Gives a table without a version these rows. Returns whether this call did that."""
+        link, until = self._client._link, time.monotonic() + _LOAD_SECONDS
+        if self._describe(name) is None:
+            with contextlib.suppress(TableExistsError):
+                _mneme.create_to_load(link, name, (len(rows), rows.shape[1]), self._replicas)
+        while self._client.describe(name)["state"] == "loading":
+            table = self._client.table(name)
+            if (len(table), _row_bytes(table)) != rows.shape:
+                break
+            try:
+                _mneme.load_sealed(link, name, rows)
+                return True
+            except TableStateError:
+                # Another engine loads the same rows.
+                if time.monotonic() > until:
+                    raise
+                time.sleep(_POLL_SECONDS)
+        return False
+
+    def _pull(self, table: Table, keys: npt.NDArray[np.int64]) -> Bytes:
+        rows = table.pull(keys, None, "error", self._deadline)
+        return rows.reshape(-1).view(np.uint8).reshape(len(keys), _row_bytes(table))
+
+    def _compare(self, table: Table, first: int, own: Bytes) -> None:
+        step = max(1, _PULLED_BYTES // own.shape[1])
+        skip = 1 if self._verify else max(1, own.nbytes // _COMPARED_BYTES)
+        theirs, ours = hashlib.sha256(), hashlib.sha256()
+        for start in range(0, len(own), step * skip):
+            part = own[start : start + step]
+            ours.update(part.data)
+            theirs.update(self._pull(table, np.arange(len(part)) + first + start).data)
+        if theirs.digest() == ours.digest():
+            return
+        line = (
+            f"table '{table.name}' has rows with the digest {theirs.hexdigest()[:16]}, "
+            f"and the model has {ours.hexdigest()[:16]}"
+        )
+        if self._verify:
+            raise InvalidError(line)
+        warnings.warn(f"{line}: the table's rows are used", RuntimeWarning, stacklevel=3)
+
+
+def _row_bytes(table: Table) -> int:
+    return table.dtype.itemsize * (1 if table.dtype.fields is not None else table.dim)
+
+
+def _callers() -> tuple[int, Optional[weakref.ref[Any]]]:
+    """The Engram layer and the embedding that are being built. SGLang passes neither on."""
+    layer, embedding = 0, None
+    for caller in _selves():
+        if embedding is None and hasattr(type(caller), "_embed_local_shard"):
+            embedding = weakref.ref(caller)
+        if "ple_layer_index" in getattr(caller, "__dict__", ()):
+            layer = int(caller.ple_layer_index)
+            break
+    return layer, embedding
+
+
+def _selves() -> Iterator[Any]:
+    """The objects whose constructors are running, the innermost first."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_code.co_name == "__init__":
+            yield frame.f_locals.get("self")
+        frame = frame.f_back

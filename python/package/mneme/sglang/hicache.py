@@ -1,0 +1,217 @@
+"""SGLang's HiCache storage in a cache: one value for each page of each pool."""
+
+from __future__ import annotations
+
+import ctypes
+import hashlib
+import sys
+from collections.abc import Callable, Sequence
+from typing import Any, Optional
+
+import numpy as np
+import torch
+from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolTransferResult
+
+from mneme.adapters import Buffers, Store
+from mneme.errors import InvalidError
+
+#: The entries of the extra configuration that are mneme's. SGLang keeps its own there, too.
+_OPTIONS = ("cache", "layout", "bytes", "config", "client", "deadline")
+
+#: The pool of the calls that name none.
+_KV = "kv"
+
+#: What a pool's bytes depend on, as far as it has these attributes.
+_POOL_FIELDS = ("dtype", "layout", "page_size", "layer_num", "head_num", "head_dim")
+
+_Transfer = Callable[[Sequence[str], Sequence[Buffers]], list[bool]]
+
+
+class HiCache(HiCacheStorage):
+    """The back end `dynamic` of `--hicache-storage-backend`. Pages move without a staging copy."""
+
+    def __init__(self, storage_config: Any, kwargs: Any = None) -> None:
+        config, extra = storage_config, storage_config.extra_config or {}
+        if "cache" not in extra:
+            raise InvalidError('--hicache-storage-backend-extra-config: "cache" is missing')
+        if config.unified_suffixes is not None or config.unified_pool_plans is not None:
+            raise InvalidError("mneme does not store pages by SGLang's unified key scheme")
+        # The flat pages of the older interface have another byte order, so they have other names.
+        self._layout = {
+            "engine": "sglang",
+            "interface_v1": bool(extra.get("interface_v1")),
+            "model": config.model_name,
+            "tp_size": 1 if config.is_rank_replicated else config.tp_size,
+            "pp_size": config.pp_size,
+            "cp_size": config.attn_cp_size,
+            "dcp_size": config.dcp_size,
+            "byte_order": sys.byteorder,
+        }
+        self._config = config
+        self._options = {name: extra[name] for name in _OPTIONS if name in extra}
+        self._opened: Optional[Store] = None
+        self._pools: dict[str, Any] = {}
+        self._prefixes: dict[str, str] = {}
+
+    @property
+    def _store(self) -> Store:
+        # The layout is complete only when the pool is known.
+        if self._opened is None:
+            self._opened = Store(self._layout, **self._options)
+        return self._opened
+
+    @property
+    def failures(self) -> int:
+        """The pages whose transfer failed, and became a miss."""
+        return self._store.failures
+
+    def register_mem_pool_host(self, mem_pool_host: Any) -> None:
+        """Opens the cache, whose layout must agree with the pool."""
+        super().register_mem_pool_host(mem_pool_host)
+        self.close()
+        dtype = str(getattr(mem_pool_host, "dtype", None)).replace("torch.", "")
+        self._layout.update(dtype=dtype, tokens_per_block=getattr(mem_pool_host, "page_size", None))
+        self._opened = Store(self._layout, **self._options)
+        self._add_pool(_KV, mem_pool_host)
+
+    def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: Any) -> None:
+        """Adds a pool of a hybrid model."""
+        super().register_mem_host_pool_v2(host_pool, host_pool_name)
+        if str(host_pool_name) not in self._pools or str(host_pool_name) != _KV:
+            self._add_pool(str(host_pool_name), host_pool)
+
+    def _add_pool(self, name: str, pool: Any) -> None:
+        self._pools[name] = pool
+        self._prefixes.pop(name, None)
+        memory = getattr(pool, "kv_buffer", None)
+        if isinstance(memory, torch.Tensor) and memory.is_contiguous() and memory.numel():
+            self._store.register(_bytes_of(memory)[0])
+
+    def _names(self, pool: str, keys: Sequence[str]) -> list[str]:
+        if pool not in self._prefixes:
+            config, found = self._config, self._pools.get(pool)
+            # The ranks of a replicated model still differ in their recurrent state.
+            is_shared = config.is_rank_replicated and pool != "mamba"
+            rank = "" if is_shared else f"{config.tp_rank}of{config.tp_size}"
+            shape = str([getattr(found, field, None) for field in _POOL_FIELDS]).encode()
+            ranks = f"{config.pp_rank}/{config.attn_cp_rank}/{config.dcp_rank}/{rank}"
+            self._prefixes[pool] = f"{pool}/{hashlib.sha256(shape).hexdigest()[:16]}/{ranks}/"
+        return [self._prefixes[pool] + key for key in keys]
+
+    def _has_no_bytes(self, pool: str) -> bool:
+        """Whether this is the KV pool of a hybrid model whose other pools hold all bytes."""
+        return pool == _KV and getattr(self._pools.get(_KV), "kv_buffer", True) is None
+
+    def _exists(self, pool: str, keys: Sequence[str]) -> list[bool]:
+        if self._has_no_bytes(pool):
+            return [True] * len(keys)
+        return self._store.exists(self._names(pool, keys))
+
+    def _pages(self, pool: str, keys: Sequence[str], indices: Any, move: _Transfer) -> list[bool]:
+        if not keys or self._has_no_bytes(pool):
+            return [True] * len(keys)
+        addresses, sizes = self._pools[pool].get_page_buffer_meta(indices)[:2]
+        parts, rest = divmod(len(addresses), len(keys))
+        if rest or not parts:
+            raise InvalidError(f"pool '{pool}' has {len(addresses)} buffers for {len(keys)} pages")
+        buffers = [_at(int(address), int(size)) for address, size in zip(addresses, sizes)]
+        values = [buffers[first : first + parts] for first in range(0, len(buffers), parts)]
+        return move(self._names(pool, keys), values)
+
+    def batch_exists(self, keys: Sequence[str], extra_info: Any = None) -> int:
+        """The number of leading pages that are stored."""
+        return _leading(self._exists(_KV, keys))
+
+    def batch_get_v1(self, keys: list[str], host_indices: Any, extra_info: Any = None) -> Any:
+        """Reads pages into the host pool, and says of each whether it was found."""
+        return self._pages(_KV, keys, host_indices, self._store.get)
+
+    def batch_set_v1(self, keys: list[str], host_indices: Any, extra_info: Any = None) -> Any:
+        """Stores pages of the host pool, and says of each whether it is stored."""
+        return self._pages(_KV, keys, host_indices, self._store.put)
+
+    def batch_exists_v2(
+        self, keys: Sequence[str], pool_transfers: Any = None, extra_info: Any = None
+    ) -> Any:
+        """The prefixes that can be restored, by the hit policy of each pool."""
+        pages = self.batch_exists(keys)
+        hits, restorable = {_KV: pages} if pages else {}, set(range(1, pages + 1))
+        for transfer in pool_transfers or ():
+            ends = _ends(transfer, self._exists(str(transfer.name), keys[:pages]))
+            if ends:
+                hits[transfer.name] = max(ends)
+            restorable &= set(ends)
+        return PoolTransferResult(max(restorable, default=0), hits, sorted(restorable))
+
+    def batch_get_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
+        """`batch_get_v1` for several pools."""
+        return self._transfer(transfers, self._store.get)
+
+    def batch_set_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
+        """`batch_set_v1` for several pools."""
+        return self._transfer(transfers, self._store.put)
+
+    def _transfer(self, transfers: Any, move: _Transfer) -> dict[str, list[bool]]:
+        results: dict[str, list[bool]] = {}
+        for transfer in transfers:
+            done = self._pages(str(transfer.name), transfer.keys or [], transfer.host_indices, move)
+            results.setdefault(transfer.name, []).extend(done)
+        return results
+
+    def exists(self, key: str) -> bool:
+        """Whether a page is stored."""
+        return self._exists(_KV, [key])[0]
+
+    def get(self, key: str, target_location: Any = None, target_sizes: Any = None) -> Any:
+        """Reads a page into a tensor and returns that, or None."""
+        return self.batch_get([key], [target_location])[0]
+
+    def batch_get(self, keys: Any, target_locations: Any = None, target_sizes: Any = None) -> Any:
+        """`get` for several pages."""
+        found = self._store.get(self._names(_KV, keys), [_bytes_of(t) for t in target_locations])
+        return [target if is_found else None for target, is_found in zip(target_locations, found)]
+
+    def set(
+        self, key: str, value: Any = None, target_location: Any = None, target_sizes: Any = None
+    ) -> bool:
+        """Stores a tensor as a page."""
+        return self.batch_set([key], [value])
+
+    def batch_set(
+        self, keys: Any, values: Any = None, target_locations: Any = None, target_sizes: Any = None
+    ) -> bool:
+        """`set` for several pages. Returns whether all are stored."""
+        pages = [_bytes_of(value.contiguous()) for value in values]
+        return all(self._store.put(self._names(_KV, keys), pages))
+
+    def close(self) -> None:
+        """Ends the connections. The pages stay."""
+        if self._opened is not None:
+            self._opened.close()
+
+
+def _at(address: int, size: int) -> Any:
+    return np.frombuffer(memoryview((ctypes.c_ubyte * size).from_address(address)), np.uint8)
+
+
+def _bytes_of(tensor: torch.Tensor) -> Buffers:
+    return [tensor.detach().view(-1).view(torch.uint8).numpy()]
+
+
+def _leading(found: Sequence[bool]) -> int:
+    return found.index(False) if False in found else len(found)
+
+
+def _ends(transfer: Any, found: Sequence[bool]) -> Sequence[int]:
+    """The lengths of the prefixes for which a pool has what it needs."""
+    policy = getattr(transfer.hit_policy, "value", transfer.hit_policy)
+    if policy == "all_pages":
+        return range(1, _leading(found) + 1)
+    if policy == "trailing_pages":
+        window = max(1, len(transfer.keys or ()))
+        return [end for end in range(1, len(found) + 1) if all(found[max(0, end - window) : end])]
+    if policy == "block_groups":
+        # The last page of each block has the block's key.
+        block = max(1, transfer.block_pages)
+        return range(block, _leading(found[block - 1 :: block]) * block + 1, block)
+    raise InvalidError(f"pool '{transfer.name}' has the unknown hit policy '{policy}'")

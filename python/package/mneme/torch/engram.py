@@ -1,0 +1,151 @@
+"""The rows of Engram layers as tensors."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Optional, Union
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from mneme import arrays, engram
+from mneme.table import Table
+from mneme.torch.tensors import as_tensor
+
+Array = npt.NDArray[Any]
+
+#: A scale of one byte is a power of two, and this is its exponent's bias (E8M0).
+_SCALE_BIAS = 127
+
+
+@dataclass
+class _Step:
+    """The rows of all layers for one step's tokens. Each layer takes them once."""
+
+    tokens: Array
+    last: Optional[int]
+    rows: Union[engram.Ticket, Array]
+    left: set[int]
+
+
+class Engram(torch.nn.Module):
+    """Token ids `(batch, length)` to rows `(batch, length, heads, width)`, on the ids' device.
+
+    The rows are read-only: the module has no parameters. Tokens, `layer`, `last`, `vocabulary` and
+    `compressed` are those of `mneme.engram.Engram`.
+
+    Rows with the planes `weight` and `scale` are dequantised on the device. Each scale counts for
+    an equal run of the weights, and a scale of dtype u8 is the exponent of a power of two (E8M0).
+    The result has `dtype`. With `eos`, n-grams do not reach back to or over that token, as in
+    Qwen4-Exp.
+    """
+
+    def __init__(
+        self,
+        table: Table,
+        layer: Optional[int] = None,
+        *,
+        vocabulary: Optional[npt.ArrayLike] = None,
+        compressed: bool = False,
+        dtype: torch.dtype = torch.float32,
+        eos: Optional[int] = None,
+        deadline: Optional[float] = None,
+    ) -> None:
+        super().__init__()
+        self._engram = engram.Engram(table, vocabulary, compressed)
+        self._step: Optional[_Step] = None
+        self._widths = {plane["name"]: plane["width"] for plane in table.describe()["planes"]}
+        widths = self._widths
+        is_scaled = set(widths) == {"weight", "scale"} and widths["weight"] % widths["scale"] == 0
+        if len(widths) > 1 and not is_scaled:
+            why = "one is wanted, or 'weight' and a 'scale' for equal runs of it"
+            raise arrays.invalid(f"table '{table.name}' has the planes {widths}: {why}")
+        #: The model's layers that have rows.
+        self.layers: list[int] = [found["layer"] for found in self._engram.numbers["layers"]]
+        self.layer, self.dtype, self.eos, self.deadline = layer, dtype, eos, deadline
+        self._position(layer)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**self.__dict__, "_step": None}
+
+    def extra_repr(self) -> str:
+        """The table and its layers."""
+        return f"'{self._engram.table.name}', layers={self.layers}"
+
+    def prefetch(self, tokens: torch.Tensor, last: Optional[int] = None) -> None:
+        """Begins to fetch the rows of a step's layers, and returns at once.
+
+        Each layer's next call with the same tokens and `last` takes its rows from here. Any other
+        call fetches its own. A second prefetch replaces the first.
+        """
+        ids = _host(tokens).copy()
+        texts, wanted = self._texts(ids, last)
+        ticket = self._engram.prefetch(texts, self.layer, wanted)
+        self._step = _Step(ids, last, ticket, set(self._chosen(self.layer)))
+
+    def forward(
+        self, tokens: torch.Tensor, layer: Optional[int] = None, last: Optional[int] = None
+    ) -> torch.Tensor:
+        """The rows of `layer`, or of the module's. Without either, a table's several layers are the
+        first axis. With `last`, only each text's last tokens have rows."""
+        layer, ids = self.layer if layer is None else layer, _host(tokens)
+        rows = self._prefetched(ids, layer, last)
+        if rows is None:
+            texts, wanted = self._texts(ids, last)
+            rows = self._engram.lookup(texts, None, layer, wanted, self.deadline)
+        values = self._values(rows, tokens.device if torch.is_tensor(tokens) else "cpu")
+        length = ids.shape[-1] if last is None else min(last, ids.shape[-1])
+        layers = [len(self.layers)] if len(self._chosen(layer)) > 1 else []
+        return values.reshape(*layers, *ids.shape[:-1], length, *values.shape[-2:])
+
+    def _chosen(self, layer: Optional[int]) -> list[int]:
+        return self.layers if layer is None else [layer]
+
+    def _position(self, layer: Optional[int]) -> int:
+        if layer is not None and layer not in self.layers:
+            raise arrays.invalid(f"layer {layer} has no rows: the table has {self.layers}")
+        return 0 if layer is None else self.layers.index(layer)
+
+    def _prefetched(self, ids: Array, layer: Optional[int], last: Optional[int]) -> Optional[Array]:
+        step, chosen = self._step, set(self._chosen(layer))
+        if step is None or step.last != last or not chosen <= step.left:
+            return None
+        if not np.array_equal(step.tokens, ids):
+            return None
+        self._step = None  # also if the wait fails
+        if isinstance(step.rows, engram.Ticket):
+            step.rows = step.rows.wait(timeout=self.deadline)
+        step.left -= chosen
+        self._step = step if step.left else None
+        has_axis = len(self._chosen(self.layer)) > 1 and layer is not None
+        return step.rows[self._position(layer)] if has_axis else step.rows
+
+    def _texts(self, ids: Array, last: Optional[int]) -> tuple[Array, Optional[int]]:
+        """The texts to look up. With `eos` each token is the end of a short text of its own."""
+        if self.eos is None or ids.ndim > 2 or not ids.size:
+            return ids, last
+        order = max(self._engram.numbers["orders"])
+        padded = np.pad(np.atleast_2d(ids), ((0, 0), (order - 1, 0)), constant_values=-1)
+        windows = np.lib.stride_tricks.sliding_window_view(padded, order, axis=1)
+        first = 0 if last is None else max(0, ids.shape[-1] - last)
+        texts = np.array(windows[:, first:]).reshape(-1, order)
+        texts[:, :-1][texts[:, :-1] == self.eos] = -1
+        return texts, 1
+
+    def _values(self, rows: Array, device: Any) -> torch.Tensor:
+        # The codes travel to the device, since they are smaller than the values.
+        found = as_tensor(rows)
+        if not isinstance(found, dict):
+            if len(self._widths) == 1:
+                return found.to(device).to(self.dtype)
+            found = dict(zip(self._widths, found.split(list(self._widths.values()), -1)))
+        weight, scale = found["weight"].to(device).float(), found["scale"].to(device)
+        is_exponent = scale.dtype == torch.uint8
+        scale = torch.exp2(scale.float() - _SCALE_BIAS) if is_exponent else scale.float()
+        runs = weight.unflatten(-1, (scale.shape[-1], weight.shape[-1] // scale.shape[-1]))
+        return (runs * scale.unsqueeze(-1)).flatten(-2).to(self.dtype)
+
+
+def _host(tokens: Any) -> Array:
+    return arrays.keys(tokens.cpu() if torch.is_tensor(tokens) else tokens).view(np.int64)

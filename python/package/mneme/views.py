@@ -1,0 +1,160 @@
+"""Views: the rows of a sealed dense table, where they lie in the memory of a node on this host."""
+
+from __future__ import annotations
+
+from typing import Any, Optional
+
+import numpy as np
+import numpy.typing as npt
+
+from mneme import _mneme, arrays, dlpack
+from mneme.errors import InvalidError, OutOfRangeError
+
+Array = npt.NDArray[Any]
+
+
+class _Rows(np.ndarray):
+    """An array whose DLPack export takes read-only memory, and every dtype of a table."""
+
+    def __dlpack__(
+        self,
+        *,
+        stream: Any = None,
+        max_version: Any = None,
+        dl_device: Any = None,
+        copy: Any = None,
+    ) -> Any:
+        if stream is not None or (dl_device is not None and tuple(dl_device) != (1, 0)):
+            raise BufferError("the rows are in host memory")
+        array: Any = self.copy() if copy else self
+        if array.dtype.fields is not None:
+            array = array.view(np.dtype((np.uint8, (array.dtype.itemsize,))))
+        is_versioned = max_version is not None and max_version[0] >= 1
+        return _mneme.export_dlpack(array, dlpack.code_of(array.dtype), is_versioned)
+
+    def __dlpack_device__(self) -> Any:
+        return (1, 0)
+
+
+class _Shard:
+    """The base of a shard's array, which keeps the mapping."""
+
+    def __init__(self, mapping: _mneme.Mapping, address: int, shape: tuple[int, int]) -> None:
+        self.mapping = mapping
+        self.__array_interface__ = {
+            "version": 3,
+            "data": (address, True),
+            "shape": shape,
+            "typestr": "|u1",
+        }
+
+
+class View:
+    """One version of a sealed dense table, without a copy: `Table.view` makes one.
+
+    Its arrays are read-only, and have the dtype and row shape of a pull. `torch.from_dlpack` takes
+    them, or one plane of them, as they are. torch has no read-only tensors: a write to one ends the
+    process. The nodes keep the version until the view and its last array are freed.
+
+    Row `r` is `shards[s][i]`, at `addresses[s] + i * stride_bytes`, where
+
+        b = r // block_rows
+        s = b % len(shards)
+        i = b // len(shards) * block_rows + r % block_rows
+
+    An operator can take the memory away by force. It then reads as zeros, so rows count only if
+    `valid` is still True after they were read.
+    """
+
+    def __init__(self, mapping: _mneme.Mapping) -> None:
+        generation, rows, block_rows, stride_bytes = mapping.layout()
+        self._mapping: Optional[_mneme.Mapping] = mapping
+        #: The number of the version.
+        self.generation = generation
+        #: The table's rows.
+        self.rows = rows
+        #: How many consecutive rows lie in one shard.
+        self.block_rows = block_rows
+        #: The bytes from one row to the next.
+        self.stride_bytes = stride_bytes
+        #: Name, dtype and width of each plane, in their order within a row.
+        self.planes = mapping.planes()
+        #: The address of each shard's first row. None if it is on another host, or has no rows.
+        self.addresses = [address for _, address in mapping.shards()]
+        #: The rows of each shard. None if it is on another host.
+        self.shards = [self._array(mapping, *shard) for shard in mapping.shards()]
+
+    def _array(self, mapping: _mneme.Mapping, rows: int, address: Optional[int]) -> Optional[Array]:
+        if address is None and rows:
+            return None
+        dtype, stride = arrays.row_dtype(self.planes), self.stride_bytes
+        whole: Any = (
+            b"" if address is None else np.asarray(_Shard(mapping, address, (rows, stride)))
+        )
+        if dtype.fields is not None:
+            return _Rows((rows,), dtype, whole, 0, (stride,))
+        width = sum(width for _, _, width in self.planes)
+        return _Rows((rows, width), dtype, whole, 0, (stride, dtype.itemsize))
+
+    def __enter__(self) -> View:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __repr__(self) -> str:
+        state = "" if self.valid else ", invalid"
+        return f"<mneme.View of version {self.generation}, {self.rows} rows{state}>"
+
+    def __dlpack__(self, **options: Any) -> Any:
+        return self.array.__dlpack__(**options)
+
+    def __dlpack_device__(self) -> tuple[int, int]:
+        return (1, 0)
+
+    @property
+    def valid(self) -> bool:
+        """Whether the memory still holds the version's rows. False after `close`, too."""
+        return self._mapping is not None and self._mapping.is_valid()
+
+    @property
+    def array(self) -> Array:
+        """All rows in their order. Raises `InvalidError` unless the table has one shard."""
+        if self._mapping is None:
+            raise InvalidError("the view is closed")
+        first, count = self.shards[0], len(self.shards)
+        if first is None or len(first) != self.rows:
+            raise InvalidError(f"the rows lie in {count} shards: use `shards` and `locate`")
+        return first
+
+    def locate(self, rows: npt.ArrayLike) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
+        """The shard of each row, and its index there. Raises `OutOfRangeError`."""
+        ids, count = arrays.keys(rows), len(self.shards)
+        if ids.size and (key := int(ids.max())) >= self.rows:
+            error = OutOfRangeError(f"row {key} is beyond the view's {self.rows} rows")
+            error.key, error.limit = key, self.rows
+            raise error
+        block, within = np.divmod(ids.view(np.int64), self.block_rows)
+        return block % count, block // count * self.block_rows + within
+
+    def close(self) -> None:
+        """Lets go of the memory. Arrays and tensors that were taken from the view still hold it."""
+        self._mapping = None
+        self.shards, self.addresses = [None] * len(self.shards), [None] * len(self.shards)
+
+
+def drop(link: _mneme.Link, name: str, force: bool, timeout: Optional[float]) -> None:
+    """Drops a table once its views are closed. With `force` they are ended afterwards."""
+    table, is_protected = _mneme.viewable(link, name) or (None, False)
+    # The drop of a protected table is refused, so there is nothing to wait for.
+    if table is not None and not force and not is_protected:
+        _mneme.wait_for_views(link, (table, False), False, timeout)
+    link.drop_table(name)
+    if table is not None and force:
+        _mneme.wait_for_views(link, (table, False), True, timeout)
+
+
+def wait_for_old_regions(link: _mneme.Link, name: str, force: bool) -> None:
+    """Waits until no view keeps a region that the table has left."""
+    if found := _mneme.viewable(link, name):
+        _mneme.wait_for_views(link, (found[0], True), force, None)

@@ -1,0 +1,153 @@
+"""Views: sealed rows without a copy, and what they keep in a node's memory (I-7)."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import pathlib
+import subprocess
+import sys
+import time
+from typing import Any
+
+import mneme
+import numpy as np
+import pytest
+from mneme import dlpack
+
+
+def publish(client: mneme.Client, name: str, rows: Any, **options: Any) -> mneme.Table:
+    """Publishes `rows` as the next version of the table `name`."""
+    shape = {"rows": len(rows), "dim": rows.shape[1], "dtype": rows.dtype, "optimizer": None}
+    source = client.create_table("source", "dense", durability="memory", **shape)
+    source.push(np.arange(len(rows)), rows, mode="assign")
+    if name not in [table["name"] for table in client.list()]:
+        client.create_table(name, "dense", **shape, **options).seal()
+    client.publish(name, source=source, replace_previous=True)
+    client.drop("source")
+    return client.table(name)
+
+
+def rows_of(seed: int, count: int = 1000, dim: int = 5) -> Any:
+    return np.random.default_rng(seed).random((count, dim), np.float32) + 1
+
+
+def until_no_views(table: mneme.Table) -> None:
+    end = time.monotonic() + 30
+    while table.views():
+        assert time.monotonic() < end
+
+
+def test_one_shard_is_one_read_only_array(cluster: mneme.Embedded, name: str) -> None:
+    rows = rows_of(1)
+    with publish(cluster, name, rows, shards=1).view() as view:
+        assert np.array_equal(view.array, rows) and view.valid
+        assert (view.rows, view.stride_bytes, view.planes[0][1:]) == (1000, 24, ("f32", 5))
+        assert dlpack.view(view).ctypes.data == view.array.ctypes.data == view.addresses[0]
+        assert np.array_equal(dlpack.view(view), rows)
+        with pytest.raises(ValueError, match="read-only"):
+            view.array[0, 0] = 1
+        with pytest.raises(ValueError, match="WRITEABLE"):
+            view.array.setflags(write=True)
+    assert not view.valid
+
+
+def test_the_formula_finds_every_row(cluster: mneme.Embedded, name: str) -> None:
+    rows = rows_of(2, 3000, 1001)
+    view = publish(cluster, name, rows, shards=4).view()
+    for row, shard, index in zip(range(3000), *view.locate(np.arange(3000))):
+        address = view.addresses[shard] + int(index) * view.stride_bytes
+        assert ctypes.string_at(address, 4004) == rows[row].tobytes()
+        assert view.shards[shard][index, 7] == rows[row, 7]
+    with pytest.raises(mneme.InvalidError, match="4 shards"):
+        _ = view.array
+    with pytest.raises(mneme.OutOfRangeError):
+        view.locate([3000])
+
+
+def test_only_sealed_dense_tables_have_views(cluster: mneme.Embedded, name: str) -> None:
+    hashed = cluster.create_table(name)
+    hashed.seal()
+    for table in (hashed, cluster.create_table(f"{name}.mutable", "dense", rows=10)):
+        with pytest.raises(mneme.InvalidError, match="a view is refused"):
+            table.view()
+
+
+def test_an_array_holds_its_version(cluster: mneme.Embedded, name: str) -> None:
+    table = publish(cluster, name, rows_of(3), shards=1)
+    exported = dlpack.view(table.view())
+    for seed in (4, 5, 6):
+        publish(cluster, name, rows_of(seed))
+    assert np.array_equal(table.pull(np.arange(1000)), rows_of(6))
+    assert np.array_equal(exported, rows_of(3))
+    (holder,) = table.views()
+    assert holder["process"] == os.getpid()
+    with pytest.raises(mneme.MnemeError, match=f"process {os.getpid()}"):
+        cluster.drop(name, timeout=0.01)
+    del exported
+    until_no_views(table)
+    cluster.drop(name)
+
+
+def test_force_makes_a_view_read_zeros(cluster: mneme.Embedded, name: str) -> None:
+    view = publish(cluster, name, rows_of(7), shards=1).view()
+    cluster.drop(name, force=True)
+    assert not view.valid
+    end = time.monotonic() + 30
+    while view.array.any():
+        assert time.monotonic() < end
+
+
+def test_held_memory_counts_against_the_pool(tmp_path: pathlib.Path) -> None:
+    np.save(tmp_path / "rows.npy", np.ones((10_000, 1024), np.float32))
+    with mneme.dev(memory="dram:100MiB") as client:
+        client.import_file("t", tmp_path / "rows.npy", create=True, seal=True)
+        table = client.table("t")
+        view = table.view()
+        client.import_file("t", tmp_path / "rows.npy", seal=True)
+        table.release(previous=True)
+        with pytest.raises(mneme.LimitError):
+            client.import_file("t", tmp_path / "rows.npy", seal=True)
+        assert view.valid and view.shards[0].all()
+        view.close()
+        until_no_views(table)
+        end = time.monotonic() + 30
+        while True:
+            try:
+                client.import_file("t", tmp_path / "rows.npy", seal=True)
+                break
+            except mneme.LimitError:
+                assert time.monotonic() < end
+
+
+def test_a_drop_names_the_holder_and_waits_for_it(cluster: mneme.Embedded, name: str) -> None:
+    view = publish(cluster, name, rows_of(8), shards=1).view()
+    command = [sys.executable, "-m", "mneme", "table", "drop", name, "--config", cluster.config]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE) as drop:
+        assert drop.stderr is not None
+        assert f"process {os.getpid()}" in drop.stderr.readline().decode()
+        assert np.array_equal(view.array, rows_of(8)) and drop.poll() is None
+        view.close()
+        assert drop.wait(30) == 0
+
+
+@pytest.mark.parametrize("how", ["drain", "hard"])
+def test_moves_wait_for_views_unless_they_are_forced(how: str) -> None:
+    with mneme.dev(nodes=2, memory="dram:256MiB") as client:
+        table = publish(client, "t", rows_of(9), shards=1)
+        view = table.view()
+        node = table.views()[0]["node"]
+
+        def move(mover: mneme.Client, force: bool) -> None:
+            if how == "drain":
+                mover.cluster.drain(node, wait=True, force=force)
+            else:
+                mover.grant("t", "ann", None, hard=True, force=force)
+
+        hasty = mneme.connect(client.config, deadline=1.5)
+        with hasty, pytest.raises(mneme.MnemeError, match=f"process {os.getpid()}"):
+            move(hasty, False)
+        assert view.valid and np.array_equal(view.array, rows_of(9))
+        move(client, True)
+        assert not view.valid
+        assert np.array_equal(table.view().array, rows_of(9))

@@ -1,0 +1,71 @@
+"""`mneme.torch.Engram`, and views as tensors."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+import mneme
+import mneme.torch
+import numpy as np
+import pytest
+import torch
+from mneme import engram
+
+GEOMETRY = engram.Geometry(sizes=[101, 211], heads=2, layers=[1, 5], pad=2, vocab=50)
+PLANES = [("weight", "f8e4m3", 32), ("scale", "u8", 4)]
+_numbers = itertools.count()
+
+
+def filled(cluster: mneme.Client, **options: Any) -> mneme.Table:
+    name = f"engram{next(_numbers)}"
+    return engram.create_table(cluster, name, GEOMETRY, optimizer=None, shards=1, **options)
+
+
+def test_tokens_become_the_rows_of_each_layer(cluster: mneme.Embedded) -> None:
+    table = filled(cluster, dim=8, dtype="bf16")
+    rows = torch.randn(len(table), 8).bfloat16()
+    table.push(np.arange(len(table)), rows, mode="assign")
+    tokens, module = torch.randint(0, 50, (3, 7)), mneme.torch.Engram(table)
+    wanted = rows[engram.Engram(table).row_ids(tokens).astype(np.int64)].float()
+    assert wanted.shape == (2, 3, 7, 4, 8) and torch.equal(module(tokens), wanted)
+    assert torch.equal(mneme.torch.Engram(table, 5)(tokens[0], last=2), wanted[1, 0, -2:])
+    assert module(tokens[:, :0], 1).shape == (3, 0, 4, 8)
+
+    module.prefetch(tokens)
+    assert torch.equal(module(tokens[1:], 1), wanted[0, 1:])
+    assert torch.equal(module(tokens, 1), wanted[0])
+    table.push(np.arange(len(table)), rows * 0, mode="assign")
+    assert torch.equal(module(tokens, 5), wanted[1])
+    assert not module(tokens, 5).any()
+    with pytest.raises(mneme.InvalidError, match="layer"):
+        module(tokens, 2)
+
+
+def test_fp8_is_dequantised_with_its_scales(cluster: mneme.Embedded) -> None:
+    table = filled(cluster, planes=PLANES)
+    weight = torch.randn(len(table), 32).to(torch.float8_e4m3fn)
+    scale = torch.randint(120, 135, (len(table), 4), dtype=torch.uint8)
+    table.push(np.arange(len(table)), {"weight": weight, "scale": scale}, mode="assign")
+    table.seal()
+    values = weight.float() * scale.view(torch.float8_e8m0fnu).float().repeat_interleave(8, 1)
+    tokens = torch.randint(0, 50, (2, 5))
+    wanted = values[engram.Engram(table).row_ids(tokens, 1).astype(np.int64)]
+    got = mneme.torch.Engram(table, 1, dtype=torch.bfloat16)(tokens)
+    assert torch.equal(got, wanted.bfloat16())
+
+    view = table.view()
+    codes, whole = torch.from_dlpack(view.array["weight"]), torch.from_dlpack(view)
+    assert codes.data_ptr() == whole.data_ptr() == view.addresses[0]
+    del view
+    assert torch.equal(codes.float(), weight.float()) and torch.equal(whole[:, 32:], scale)
+
+
+def test_no_n_gram_reaches_back_to_the_end_of_a_text(cluster: mneme.Embedded) -> None:
+    table = filled(cluster, dim=4, init="normal:0:1")
+    plain, module = mneme.torch.Engram(table, 1), mneme.torch.Engram(table, 1, eos=2)
+    first, second = torch.tensor([[7, 8, 2]]), torch.tensor([[9, 10, 11]])
+    both = torch.cat([first, second], 1)
+    assert torch.equal(module(both), torch.cat([plain(first), plain(second)], 1))
+    module.prefetch(both, last=3)
+    assert torch.equal(module(both, last=3), plain(second))
