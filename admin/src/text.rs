@@ -68,7 +68,12 @@ fn trimmed(table: &Table) -> String {
 #[must_use]
 pub fn tenant_note(error: &ClientError, tenant: &str) -> String {
     match error.refusal() {
-        Some(Refusal::UnknownTable { .. } | Refusal::NotPermitted { has: None, .. }) => {
+        Some(
+            Refusal::UnknownTable { table }
+            | Refusal::NotPermitted {
+                has: None, table, ..
+            },
+        ) if !table.contains('/') => {
             format!(" (in tenant '{tenant}')")
         }
         _ => String::new(),

@@ -8,7 +8,7 @@ use mneme_client::{ClientError, Span};
 
 use crate::commands::{
     Session, bench, cache, catalogue, cert, demo, dev, doctor, engram, export, grant, import, node,
-    pull, push, repository, serve, snapshot, status, table, upkeep, whereabouts,
+    pull, push, repository, serve, snapshot, status, table, tenant, upkeep, whereabouts,
 };
 use crate::failure::{FAILED, USAGE, Usage, line, usage_line};
 use crate::log;
@@ -63,6 +63,7 @@ enum Command {
     Doctor(serve::RdmaArgs),
     Table(table::TableArgs),
     Grant(grant::GrantArgs),
+    Tenant(tenant::TenantArgs),
     Push(push::PushArgs),
     Pull(pull::PullArgs),
     Where(whereabouts::WhereArgs),
@@ -104,11 +105,9 @@ pub fn run(arguments: Vec<OsString>) -> u8 {
 
 /// Names the tenant in which a table was not found.
 fn tenant_note(error: &anyhow::Error, session: &Session) -> String {
-    let note = |cause| {
-        Some(text::tenant_note(
-            cause,
-            &session.client_config().ok()?.tenant,
-        ))
+    let note = |cause: &ClientError| {
+        cause.refusal()?;
+        Some(text::tenant_note(cause, &session.tenant().ok()?))
     };
     error
         .downcast_ref::<ClientError>()
@@ -177,6 +176,7 @@ fn dispatch(command: Command, session: &Session) -> anyhow::Result<()> {
         Command::Doctor(rdma) => doctor::run(&rdma.into(), session),
         Command::Table(args) => table::run(&args, session),
         Command::Grant(args) => grant::run(&args, session),
+        Command::Tenant(args) => tenant::run(args, session),
         Command::Push(args) => push::run(&args, session),
         Command::Pull(args) => pull::run(&args, session),
         Command::Where(args) => whereabouts::run(&args, session),

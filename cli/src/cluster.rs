@@ -53,6 +53,8 @@ pub struct ClusterOptions {
     pub rdma: Rdma,
     /// What clients may use over TCP.
     pub tcp: TcpMode,
+    /// Whether nodes share their threads among active tenants by weight.
+    pub fair_service: bool,
     /// Where the catalogue serves HTTP; nodes take free ports of the same address.
     pub http: Option<SocketAddr>,
     /// Whether `/metrics` names tables and tenants.
@@ -83,7 +85,7 @@ impl ClusterOptions {
             rdma: self.rdma.clone(),
             links: LinkOptions::default(),
         });
-        settings.tcp = self.tcp;
+        (settings.tcp, settings.fair_service) = (self.tcp, self.fair_service);
         settings
     }
 }

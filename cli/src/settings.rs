@@ -223,7 +223,10 @@ pub fn with_file(command: Command, file: &ConfigFile) -> anyhow::Result<Command>
             };
             bail!("'{}': '{key}' {what}", file.path.display());
         };
-        values.push((key.clone(), words));
+        // The tenant in which a client looks names up must not get into certificates unasked.
+        if key != "tenant" {
+            values.push((key.clone(), words));
+        }
     }
     Ok(on_every_option(command, &|option, name| {
         let found = values.iter().find(|(key, _)| key == name);

@@ -11,6 +11,7 @@ use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, SchemaError, TableKind, TableSpec};
 use mneme_proto::table_options::{RowSeed, TableOptions};
+use mneme_proto::tenant::split_name;
 
 use crate::cache::CacheStats;
 use crate::cluster::{ClusterLinks, unexpected};
@@ -188,7 +189,8 @@ impl Client {
         self.0.pushers.order()
     }
 
-    /// Opens a table of the client's tenant by name.
+    /// Opens a table of the client's tenant by name. Here and in all other calls, `TENANT/TABLE`
+    /// names a table of another tenant.
     ///
     /// # Errors
     /// [`Refusal::UnknownTable`]; [`ClientError::Catalogue`].
@@ -257,6 +259,7 @@ impl Client {
         if spec.tenant.is_empty() {
             spec.tenant.clone_from(&self.0.cluster.config.tenant);
         }
+        let spec = spec.with_name_split();
         spec.validate().map_err(Refusal::from)?;
         let deadline = self.0.cluster.deadline(None) + making(&spec);
         // Every retry carries the same request id, so only one table is created.
@@ -390,8 +393,8 @@ impl Client {
     }
 
     /// Sets another client's access level for a table. `principal` is the name in that client's
-    /// certificate, and `None` revokes the grant. The call waits for the table's nodes as
-    /// [`Client::set_table`] does.
+    /// certificate, or `tenant:NAME` for all clients of a tenant. `None` revokes the grant. The
+    /// call waits for the table's nodes as [`Client::set_table`] does.
     ///
     /// # Errors
     /// [`Refusal::NotPermitted`] unless this client is an admin of the table or of the cluster;
@@ -519,8 +522,9 @@ impl Client {
     }
 
     fn named(&self, name: &str) -> TableRef {
+        let (tenant, name) = split_name(name, &self.0.cluster.config.tenant);
         TableRef::Name {
-            tenant: self.0.cluster.config.tenant.clone(),
+            tenant: tenant.into(),
             name: name.into(),
         }
     }

@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use mneme_net::{CatalogueError, CatalogueLink, Endpoint, Identity, LinkOptions};
-use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
+use mneme_proto::refusal::Refusal;
 use tokio::runtime::Handle;
 use tokio::time::timeout_at;
 
 use crate::cache::Caches;
 use crate::clock::halfway;
-use crate::config::ClientConfig;
+use crate::config::{ClientConfig, TENANT_DEFAULT};
 use crate::error::ClientError;
 use crate::limits::LAST_WORD;
 use crate::paths::frames::io_threads::Port;
@@ -43,8 +44,11 @@ impl ClusterLinks {
     /// [`ClientError::Config`], [`ClientError::Identity`], [`ClientError::Socket`].
     pub(crate) fn new(settings: ClientSettings) -> Result<Self, ClientError> {
         settings.validate()?;
-        let config = settings.config.clone();
+        let mut config = settings.config.clone();
         let identity = Identity::load(&config.identity)?;
+        if config.tenant == TENANT_DEFAULT {
+            config.tenant = identity.certificate().tenant_name().into();
+        }
         let options = LinkOptions {
             segmentation_offload: config.segmentation_offload,
             ..LinkOptions::default()
@@ -90,9 +94,35 @@ impl ClusterLinks {
     ) -> Result<CatalogueResponse, ClientError> {
         // Wait a little past the deadline: the link's own error says more than a plain timeout.
         let at_last = deadline + LAST_WORD;
-        match timeout_at(at_last.into(), self.catalogue.ask(request, deadline)).await {
-            Ok(answer) => Ok(answer?),
-            Err(_) => Err(self.silent_catalogue("the deadline passed")),
+        let full_name = self.foreign_name(&request);
+        let answer = timeout_at(at_last.into(), self.catalogue.ask(request, deadline)).await;
+        let mut answer = answer.map_err(|_| self.silent_catalogue("the deadline passed"))?;
+        if let Some(full_name) = full_name
+            && let Err(CatalogueError::Refused(
+                Refusal::UnknownTable { table } | Refusal::NotPermitted { table, .. },
+            )) = &mut answer
+        {
+            *table = full_name;
+        }
+        Ok(answer?)
+    }
+
+    /// `TENANT/TABLE`, if the request names a table of another tenant than this client's.
+    fn foreign_name(&self, request: &CatalogueRequest) -> Option<String> {
+        use CatalogueRequest as Ask;
+        let (Ask::GetMap { table }
+        | Ask::ResetTable { table }
+        | Ask::SetTable { table, .. }
+        | Ask::Grant { table, .. }
+        | Ask::Grants { table }) = request
+        else {
+            return None;
+        };
+        match table {
+            TableRef::Name { tenant, name } if *tenant != self.config.tenant => {
+                Some(format!("{tenant}/{name}"))
+            }
+            _ => None,
         }
     }
 

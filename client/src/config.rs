@@ -23,7 +23,7 @@ use crate::options::PathChoice;
 pub const CONFIG_VARIABLE: &str = "MNEME_CONFIG";
 
 /// The tenant of clients that name none.
-pub const TENANT_DEFAULT: &str = "default";
+pub const TENANT_DEFAULT: &str = mneme_proto::tenant::TENANT_DEFAULT;
 
 /// Everything that a client needs to know. In TOML:
 ///
@@ -53,7 +53,8 @@ pub struct ClientConfig {
     pub catalogue: Vec<HostPort>,
     /// Directory with `ca.pem`, `cert.pem` and `key.pem`.
     pub identity: PathBuf,
-    /// The tenant whose tables are meant by name.
+    /// The tenant whose tables are meant by a name without `TENANT/`. While it is `default`, the
+    /// tenant in the certificate takes its place.
     #[serde(default = "tenant_default")]
     pub tenant: String,
     /// Deadline of a call whose options name none.

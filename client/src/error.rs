@@ -111,6 +111,26 @@ impl ClientError {
         }
     }
 
+    /// The [`Refusal::OverQuota`] behind the error, if there is one. A push that was stopped by a
+    /// quota may have been applied in part: see [`ClientError::push_failure`].
+    #[must_use]
+    pub fn over_quota(&self) -> Option<&Refusal> {
+        let is_quota = |refusal: &&Refusal| matches!(refusal, Refusal::OverQuota { .. });
+        match self {
+            Self::Refused(refusal) => Some(refusal).filter(is_quota),
+            Self::Unavailable(all) => all.faults.iter().find_map(|f| f.why.throttled()),
+            Self::Prefetch { why, .. } => why.throttled(),
+            Self::InDoubt(failure) | Self::PartlyRefused(failure) => {
+                failure.parts.iter().find_map(|part| match &part.fate {
+                    Fate::Applied { .. } => None,
+                    Fate::Refused(refusal) => Some(refusal).filter(is_quota),
+                    Fate::NotSent(why) | Fate::InDoubt(why) => why.throttled(),
+                })
+            }
+            _ => None,
+        }
+    }
+
     /// What became of each part, if this is the error of a push that may be resumed
     /// ([`Table::resume`](crate::Table::resume)). That is any push that was not refused as a whole.
     #[must_use]
@@ -223,6 +243,14 @@ impl NodeFault {
         match self {
             Self::Unconfirmed(why) => why.is_deadline(),
             other => matches!(other, Self::Deadline(_)),
+        }
+    }
+
+    /// The refusal, if the node has refused for a rate of the client's tenant.
+    pub(crate) fn throttled(&self) -> Option<&Refusal> {
+        match self {
+            Self::Refused(refusal) => refusal.retry_after().map(|_| refusal),
+            _ => None,
         }
     }
 

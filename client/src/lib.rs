@@ -87,6 +87,7 @@ mod settings;
 mod snapshots;
 mod table;
 mod task;
+mod tenants;
 #[cfg(test)]
 mod testing;
 mod versions;
@@ -133,6 +134,7 @@ pub use mneme_proto::schema::{
 pub use mneme_proto::string_ids::{KeyType, string_key};
 pub use mneme_proto::table_limits::TableLimits;
 pub use mneme_proto::table_options::{RowSeed, TableOptions};
+pub use mneme_proto::tenant::{Quota, TenantChange, TenantLimits, TenantStatus, TenantUsage};
 pub use options::{
     ChangeReport, PartialPull, PathChoice, PathReport, PullOptions, PushOptions, PushReport,
     Transport, Values, WhereReport,

@@ -343,3 +343,7 @@ const _: () = assert!(IO_THREADS_MAX <= mneme_proto::limits::RDMA_SESSION_PAIRS_
 
 /// How long a scan pauses while a shard with one copy moves to another node.
 pub const SCAN_MOVE_PAUSE: Duration = Duration::from_millis(50);
+
+/// The longest pause for a tenant's rate. The node's share of the rate changes twice a second, so
+/// a longer wait that it has asked for may be too long by then.
+pub(crate) const RATE_PAUSE_MAX: Duration = Duration::from_millis(500);

@@ -12,8 +12,8 @@ use mneme_proto::refusal::Refusal;
 
 use crate::error::NodeFault;
 use crate::limits::{
-    PAUSE_FIRST, PAUSE_MAX, PAUSE_OVER_BUDGET, RETRIES_AFTER_FAIL_OVER, RETRY_FLOOR_PER_S,
-    RETRY_RESERVE, RETRY_SHARE, RETRY_TIME_MIN, TRIES_MAX, TRY_HALVED_ABOVE,
+    PAUSE_FIRST, PAUSE_MAX, PAUSE_OVER_BUDGET, RATE_PAUSE_MAX, RETRIES_AFTER_FAIL_OVER,
+    RETRY_FLOOR_PER_S, RETRY_RESERVE, RETRY_SHARE, RETRY_TIME_MIN, TRIES_MAX, TRY_HALVED_ABOVE,
 };
 
 /// Retries that all calls of a client share, so that an outage does not multiply its load.
@@ -159,6 +159,13 @@ pub(crate) fn retry_at(now: Instant, pause: Duration, deadline: Instant) -> Inst
     }
 }
 
+/// The pause that a refusal for a tenant's rate asks for; `None` for any other refusal. `chance` is
+/// uniform in `[0, 1)`. Such a retry needs no [`Budget`], because the node has said when it is due.
+pub(crate) fn rate_pause(refusal: &Refusal, chance: f64) -> Option<Duration> {
+    let pause = refusal.retry_after()?.min(RATE_PAUSE_MAX);
+    Some(pause.mul_f64(1.0 + chance.clamp(0.0, 1.0) / 64.0))
+}
+
 fn exponential(failures: u32) -> Duration {
     PAUSE_FIRST
         .saturating_mul(1 << failures.min(16))
@@ -170,7 +177,8 @@ fn exponential(failures: u32) -> Duration {
 pub(crate) fn more_telling(earlier: Option<NodeFault>, later: NodeFault) -> NodeFault {
     match earlier {
         Some(
-            cause @ (NodeFault::Unreachable(_) | NodeFault::Refused(Refusal::Unavailable { .. })),
+            cause @ (NodeFault::Unreachable(_)
+            | NodeFault::Refused(Refusal::Unavailable { .. } | Refusal::OverQuota { .. })),
         ) if later.is_deadline() => cause,
         _ => later,
     }

@@ -322,3 +322,23 @@ pub const REMEMBER_PARTS_MAX: u32 = 64;
 pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 const _: () = assert!(ELECTION_MAX_MS < NODE_LEASE.as_millis() as u64);
+
+/// Nodes may add rows without asking, up to one part in so many of a tenant's byte quota. Two such
+/// allowances can be in use that the leader has not heard of, so the overshoot stays below 3 %.
+pub const QUOTA_SPARE_PART: u64 = 100;
+
+/// How long the sum of a tenant's bytes is reused for heartbeats: half their interval.
+pub const TENANT_USAGE_KEPT: Duration = Duration::from_millis(250);
+
+/// How long a change of a tenant waits for nodes that are slow to confirm it: four heartbeats.
+pub const TENANT_CHANGE_WAIT: Duration = Duration::from_secs(2);
+
+/// How often a change of a tenant looks whether the nodes have confirmed it.
+pub const TENANT_CHANGE_LOOK: Duration = Duration::from_millis(20);
+
+/// The part of a tenant's rate that is spread over all nodes, whatever their use.
+pub const RATE_FLOOR_PART: f64 = 0.01;
+
+/// A node that throttles a tenant gets at least this part of an equal share of its rate, so that a
+/// node that was idle catches up within a few heartbeats.
+pub const RATE_THROTTLED_PART: f64 = 0.25;

@@ -3,6 +3,7 @@
 //! A certificate identifies a peer by one DNS name, `<name>.<role>.mneme`, and not by its address,
 //! because addresses change. Nodes and catalogue members may both accept and dial connections. The
 //! certificate of a client or an admin is valid only for dialing, so it cannot pose as a server.
+//! That of a client may have a second name, `<tenant>.tenant.mneme`.
 
 mod read;
 
@@ -12,6 +13,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use mneme_proto::schema::validate_name;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
     GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints,
@@ -35,6 +37,10 @@ pub const KEY_FILE: &str = "key.pem";
 
 /// The domain under which principals are named.
 const DOMAIN: &str = "mneme";
+
+/// The end of the DNS name that names a client's tenant. `tenant` is no role, so it names no
+/// principal, and releases without tenants pass over it.
+const TENANT_SUFFIX: &str = ".tenant.mneme";
 
 /// The role of a principal, which decides what it may do on a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -235,23 +241,39 @@ pub fn issue_between(
     not_before: SystemTime,
     not_after: SystemTime,
 ) -> Result<(), CertError> {
-    let principal = Principal {
-        role,
-        name: name.to_owned(),
-    };
-    let dns_name = principal.dns_name();
-    if Principal::from_dns_name(&dns_name).as_ref() != Some(&principal)
+    let name = name.to_owned();
+    let principal = Principal { role, name };
+    issue_in_tenant(authority, &principal, None, out, not_before, not_after)
+}
+
+/// [`issue_between`] for a principal that may belong to a tenant.
+///
+/// # Errors
+/// As [`issue`]; [`CertError::Make`] if the tenant's name does not fit a certificate, or if the
+/// principal has a tenant and is not a client.
+pub fn issue_in_tenant(
+    authority: &Path,
+    principal: &Principal,
+    tenant: Option<&str>,
+    out: &Path,
+    not_before: SystemTime,
+    not_after: SystemTime,
+) -> Result<(), CertError> {
+    let (role, dns_name) = (principal.role, principal.dns_name());
+    if Principal::from_dns_name(&dns_name).as_ref() != Some(principal)
         || DnsName::try_from(dns_name.as_str()).is_err()
     {
-        return Err(CertError::Name(name.to_owned()));
+        return Err(CertError::Name(principal.name.clone()));
     }
+    let mut names = vec![dns_name];
+    names.extend(tenant.map(|t| tenant_dns_name(role, t)).transpose()?);
     let key_path = authority.join(CA_KEY_FILE);
     let ca_pem = read_text(&authority.join(CA_FILE))?;
     let ca_key =
         KeyPair::from_pem(&read_text(&key_path)?).map_err(|e| CertError::content(&key_path, e))?;
     let issuer = Issuer::new(authority_params(&ca_key), ca_key);
 
-    let mut params = CertificateParams::new([dns_name])?;
+    let mut params = CertificateParams::new(names)?;
     params.distinguished_name = common_name(&principal.to_string());
     params.not_before = not_before.into();
     params.not_after = not_after.into();
@@ -271,6 +293,20 @@ pub fn issue_between(
     write_file(&out.join(CA_FILE), &ca_pem, 0o644)?;
     write_file(&out.join(KEY_FILE), &key.serialize_pem(), 0o600)?;
     write_file(&out.join(CERT_FILE), &cert.pem(), 0o644)
+}
+
+fn tenant_dns_name(role: Role, tenant: &str) -> Result<String, CertError> {
+    let name = format!("{tenant}{TENANT_SUFFIX}");
+    let why = match validate_name("tenant", tenant) {
+        _ if role != Role::Client => format!("only a client has a tenant, not the role {role}"),
+        Err(error) => error.to_string(),
+        Ok(()) if DnsName::try_from(name.as_str()).is_ok() => return Ok(name),
+        Ok(()) => format!(
+            "tenant '{tenant}': each part between dots has 1 to 63 characters, and no '-' at its \
+             ends"
+        ),
+    };
+    Err(CertError::Make(why))
 }
 
 /// The parameters of the authority's certificate, without the dates. The subject name contains the

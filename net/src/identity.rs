@@ -161,14 +161,17 @@ impl Reloader {
             return Reload::Unchanged;
         }
         let loaded = Identity::load_at(&current.dir, wall).and_then(|new| {
-            if new.principal() == current.principal() {
+            let (next, own) = (new.certificate(), current.certificate());
+            let why = if next.principal != own.principal {
+                format!(
+                    "names {}, this process is {}",
+                    next.principal, own.principal
+                )
+            } else if next.tenant != own.tenant {
+                "names another tenant: restart this process to use it".into()
+            } else {
                 return Ok(new);
-            }
-            let why = format!(
-                "names {}, this process is {}",
-                new.principal(),
-                current.principal()
-            );
+            };
             Err(CertError::content(&current.dir.join(CERT_FILE), why))
         });
         match loaded {

@@ -100,6 +100,39 @@ impl Request {
         self.write(kind, body).await
     }
 
+    /// Like [`Request::answer`], but hands the frame to the link in pieces of `piece_bytes`. It
+    /// awaits `pace` before each piece, which may replace the piece's chunks by equal ones.
+    ///
+    /// # Errors
+    /// As [`Request::answer`].
+    pub async fn answer_in_pieces(
+        mut self,
+        kind: FrameKind,
+        body: Vec<Bytes>,
+        piece_bytes: usize,
+        mut pace: impl AsyncFnMut(&mut [Bytes]),
+    ) -> Result<(), NetError> {
+        let (kind, body) = self.wire.answer(kind, body);
+        let (mut piece, mut room) = (Vec::new(), piece_bytes);
+        for mut part in frame_parts(self.wire.version, kind, self.id, body)? {
+            while part.len() > room {
+                piece.extend((room > 0).then(|| part.split_to(room)));
+                pace(&mut piece).await;
+                let written = self.send.write_all_chunks(&mut piece).await;
+                written.map_err(|error| self.link.write_error(&error))?;
+                piece.clear();
+                room = piece_bytes;
+            }
+            room -= part.len();
+            piece.push(part);
+        }
+        pace(&mut piece).await;
+        let written = write_frame(&mut self.send, &mut piece).await;
+        written.map_err(|error| self.link.write_error(&error))?;
+        self.answered = true;
+        Ok(())
+    }
+
     /// Refuses the whole request.
     ///
     /// # Errors

@@ -45,6 +45,7 @@ mod tests {
             name: name.into(),
         };
         Certificate {
+            tenant: None,
             principal,
             issued_ms,
             not_after: SystemTime::UNIX_EPOCH,

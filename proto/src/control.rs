@@ -24,6 +24,7 @@ use crate::repository::{Repository, RepositoryChange};
 use crate::revocation::{Revocation, Revocations};
 use crate::schema::TableSpec;
 use crate::table_options::TableOptions;
+use crate::tenant::{TenantRequest, TenantShares, TenantStatus};
 
 pub use crate::attached::{AttachedShard, PoolEntry};
 pub use crate::member::{MemberRole, MemberStatus};
@@ -291,7 +292,8 @@ pub enum CatalogueRequest {
         table: TableRef,
         options: Vec<(String, String)>,
     },
-    /// Set a client's access level for a table; no `level` removes the grant.
+    /// Set the access level of a client, or of all clients of `tenant:NAME`, for a table. No
+    /// `level` removes the grant.
     Grant {
         table: TableRef,
         principal: String,
@@ -391,6 +393,8 @@ pub enum CatalogueRequest {
         table: TableRef,
         copies: Vec<CopyRemoval>,
     },
+    /// About tenants and their quotas.
+    Tenant(TenantRequest),
 }
 
 /// A table's sealed generations.
@@ -477,6 +481,8 @@ pub enum CatalogueResponse {
         version: u32,
         /// The cluster's settings.
         settings: ClusterSettings,
+        /// The node's shares of the tenants' quotas.
+        tenants: TenantShares,
         /// Where all members are.
         members: Vec<String>,
     },
@@ -539,4 +545,8 @@ pub enum CatalogueResponse {
     StopObstacles(Vec<StopObstacle>),
     /// The answer to `ListRemovedCopies`.
     RemovedCopies(Vec<RemovedCopy>),
+    /// The answer to a `List` of tenants, ordered by name.
+    Tenants(Vec<TenantStatus>),
+    /// The answer to a `Claim`: the further rows that the node may add without another one.
+    Claimed { spare_rows: u64 },
 }

@@ -84,7 +84,7 @@ impl Level {
     serde::Deserialize,
 )]
 pub struct Grant {
-    /// The name in the client's certificate.
+    /// The name in the client's certificate, or `tenant:NAME` for all clients of a tenant.
     pub principal: String,
     /// The client's access level.
     pub level: Level,

@@ -6,6 +6,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use crate::ids::{Epoch, Revision, ShardIndex, TableId};
 use crate::maintenance::Versions;
 use crate::moves::Activity;
+use crate::tenant::TenantReport;
 
 /// The status that a node reports in addition to its pools and its disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -18,6 +19,8 @@ pub struct Vitals {
     pub counts: Option<Vec<TableCount>>,
     /// The node's copying and loading.
     pub activity: Activity,
+    /// What the tenants use of the node.
+    pub tenants: TenantReport,
     /// The versions that the process speaks. The catalogue stores them once.
     pub versions: Versions,
 }

@@ -53,6 +53,7 @@ pub mod status;
 pub mod string_ids;
 pub mod table_limits;
 pub mod table_options;
+pub mod tenant;
 pub mod translation;
 pub mod version;
 pub mod views;

@@ -49,6 +49,12 @@ pub const DENSE_ROWS_MAX: u64 = 1 << 48;
 /// Length of a table's, tenant's, plane's or node's name.
 pub const NAME_BYTES_MAX: usize = 128;
 
+/// The tenants that have a record in the catalogue. Every heartbeat's answer may list them all.
+pub const TENANTS_MAX: usize = 1024;
+
+/// The largest weight of a tenant. The smallest is 1.
+pub const TENANT_WEIGHT_MAX: u32 = 1000;
+
 /// The size limit of a dense block, which holds the largest power of two of rows that fits.
 pub const DENSE_BLOCK_BYTES: u64 = 2 << 20;
 

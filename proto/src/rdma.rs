@@ -70,14 +70,14 @@ pub enum RdmaRequest {
     Connect {
         /// The client's ends, at most `RDMA_SESSION_PAIRS_MAX`.
         pairs: Vec<PairAddress>,
-        /// If set, the pairs are for READs, in the protection domain of this table's tenant.
+        /// If set, the pairs are for READs, of this table and of others that the client may read.
         reads: Option<TableId>,
     },
     /// Get the windows of shards. The node registers their memory if it has not yet.
     Attach {
         /// A session for READs.
         session: u64,
-        /// A table of the session's tenant.
+        /// A table that the client may read.
         table: TableId,
         /// A sealed generation, or 0 for the mutable rows.
         generation: TableGeneration,

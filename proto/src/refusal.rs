@@ -4,6 +4,8 @@
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
 
+use std::time::Duration;
+
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::grant::Level;
@@ -12,6 +14,7 @@ use crate::limits::ERROR_KEYS_NAMED_MAX;
 use crate::readable::bytes;
 use crate::schema::SchemaError;
 use crate::table_limits::MAX_BYTES;
+use crate::tenant::{Quota, over_quota_line};
 
 /// Why a request was refused. A refused request, or refused part of one, changed nothing.
 #[derive(
@@ -187,6 +190,17 @@ pub enum Refusal {
     /// some rows.
     #[error("{why}")]
     Snapshot { why: String },
+    /// A tenant has reached one of its limits. The figures are those of the whole cluster.
+    #[error("{}", over_quota_line(tenant, *quota, [*asked, *used, *limit], *retry_after_ms))]
+    OverQuota {
+        tenant: String,
+        quota: Quota,
+        asked: u64,
+        used: u64,
+        limit: u64,
+        /// When a rate allows the request. `None` if waiting does not help.
+        retry_after_ms: Option<u64>,
+    },
 }
 
 impl Refusal {
@@ -229,7 +243,46 @@ impl Refusal {
     /// Whether the same request may succeed a little later.
     #[must_use]
     pub const fn is_transient(&self) -> bool {
-        matches!(self, Self::Unavailable { .. })
+        matches!(self, Self::Unavailable { .. }) || self.retry_after().is_some()
+    }
+
+    /// How long to wait before the same request, if a tenant's rate was exceeded.
+    #[must_use]
+    pub const fn retry_after(&self) -> Option<Duration> {
+        match self {
+            Self::OverQuota {
+                retry_after_ms: Some(ms),
+                ..
+            } => Some(Duration::from_millis(*ms)),
+            _ => None,
+        }
+    }
+
+    /// The refusal that stands for [`Refusal::OverQuota`] in released versions of the wire. Their
+    /// clients retry the one for a rate, and take the other as final.
+    pub(crate) fn released_quota(&self) -> Option<Self> {
+        let Self::OverQuota {
+            tenant,
+            quota,
+            asked,
+            used,
+            limit,
+            retry_after_ms,
+        } = self
+        else {
+            return None;
+        };
+        Some(match retry_after_ms {
+            Some(_) => Self::Unavailable {
+                why: self.to_string(),
+            },
+            None => Self::Limit {
+                what: format!("{} of tenant '{tenant}'", quota.word()),
+                asked: *asked,
+                used: *used,
+                limit: *limit,
+            },
+        })
     }
 
     /// Whether rows are unavailable until an operator acts, so that a call need not wait for them.

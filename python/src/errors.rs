@@ -9,7 +9,7 @@ use mneme_client::{ClientError, Interrupt, PushFailure};
 use mneme_proto::refusal::Refusal;
 use pyo3::exceptions::PyKeyboardInterrupt;
 use pyo3::prelude::*;
-use pyo3::types::PyDict;
+use pyo3::types::{PyDict, PyString};
 
 thread_local! {
     /// What a signal's handler raised while this thread waited for a call.
@@ -83,6 +83,14 @@ pub fn in_words(py: Python<'_>, table: Option<&str>, error: &ClientError, line: 
         return raised.unwrap_or_else(|| PyKeyboardInterrupt::new_err(()));
     }
     let about = About { py, table, line };
+    // A push that was applied in part stays a `PushError`, so that nobody repeats it as a whole.
+    let is_partial = matches!(
+        error,
+        ClientError::InDoubt(_) | ClientError::PartlyRefused(_)
+    );
+    if let Some(refusal) = error.over_quota().filter(|_| !is_partial) {
+        return of_refusal(&about, refusal);
+    }
     match error {
         ClientError::Config(_) | ClientError::Identity(_) => about.raise("ConfigError", &[]),
         ClientError::Refused(refusal) => of_refusal(&about, refusal),
@@ -170,6 +178,24 @@ fn of_refusal(about: &About<'_>, refusal: &Refusal) -> PyErr {
             "LimitError",
             &[("limit", *limit), ("used", *used), ("asked", *asked)],
         ),
+        Refusal::OverQuota {
+            tenant,
+            quota,
+            asked,
+            used,
+            limit,
+            ..
+        } => {
+            let text = |text: &str| Some(PyString::new(about.py, text).into_any());
+            let retry_after = refusal.retry_after().map(|wait| wait.as_secs_f64());
+            let others = [
+                ("tenant", text(tenant)),
+                ("quota", text(&quota.word().replace('-', "_"))),
+                ("retry_after", retry_after.into_pyobject(about.py).ok()),
+            ];
+            let numbers = [("limit", *limit), ("used", *used), ("asked", *asked)];
+            about.raise_with("QuotaError", &numbers, &others)
+        }
         Refusal::Unavailable { .. } | Refusal::NoNodes => about.raise("UnavailableError", &[]),
         _ => about.raise("MnemeError", &[]),
     }

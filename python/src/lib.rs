@@ -40,6 +40,7 @@ mod scan;
 mod snapshots;
 mod spec;
 mod table;
+mod tenants;
 mod views;
 
 use std::ffi::OsString;
@@ -87,6 +88,8 @@ mod _mneme {
     };
     #[pymodule_export]
     use crate::table::{Pushed, Table};
+    #[pymodule_export]
+    use crate::tenants::TenantLink;
     #[pymodule_export]
     use crate::views::{
         Mapping, create_to_load, load_sealed, view_holders, viewable, wait_for_views,

@@ -57,7 +57,7 @@ def test_a_newcomer_can_follow(terminal: Terminal, page: str) -> None:
 
 @pytest.mark.parametrize(
     "page",
-    ["docs/tables.md", "docs/engram.md", "docs/snapshots.md", "docs/caches.md", "docs/views.md"],
+    [f"docs/{name}.md" for name in ("tables", "engram", "snapshots", "caches", "views", "tenants")],
 )
 def test_the_examples_of_a_guide_run_in_order(terminal: Terminal, page: str) -> None:
     terminal.start("mneme dev", page)

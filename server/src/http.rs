@@ -51,10 +51,18 @@ impl NodeProbe {
                 damaged_regions: usage.damaged_regions,
             }
         };
+        let mut tenants = engine.tenant_figures();
+        if !names {
+            // Their traffic is added up. Limits say nothing without a name.
+            for figures in &mut tenants {
+                (figures.tenant, figures.quotas) = (String::new(), None);
+            }
+        }
         Figures {
+            tenants,
             tables: tables.iter().map(table).collect(),
             pools: self.node.pools().iter().enumerate().map(pool).collect(),
-            reply_bytes: engine.replies.used_bytes() as u64,
+            reply_bytes: engine.reply_bytes() as u64,
             endpoint: self.endpoint.stats(),
             lease_live: engine.moment().lease_live,
             sharing: self.node.sharing().figures(),

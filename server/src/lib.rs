@@ -9,7 +9,8 @@
 //! * [`caches`] has the directory of a shard of a cache, also sans-io (I-14).
 //! * [`tables`] is what a request finds: immutable views of tables, with their grants and limits.
 //! * `snapshots` has the points of the snapshots that are being taken, and gives their rows.
-//! * [`engine`] turns a frame into its answer.
+//! * `gate` shares a serving thread among tenants.
+//! * [`engine`] turns a frame into its answer, and keeps the tenants' rates and budgets.
 //! * [`sharing`] hands regions to clients on the node's host, under leases, and keeps dropped ones
 //!   until nobody can be reading them. For other hosts it keeps queue pairs and registered memory.
 //! * [`node`] is one process in its cluster: its connection to the catalogue, the shards that it
@@ -42,6 +43,7 @@ pub mod caches;
 pub mod clock;
 pub mod contention;
 pub mod engine;
+mod gate;
 mod http;
 pub mod limits;
 pub mod log;

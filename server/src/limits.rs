@@ -83,7 +83,7 @@ pub const PERSIST_WAIT: Duration = Duration::from_secs(3600);
 pub const SESSION_IDLE_MS_MIN: u64 = 30_000;
 
 /// Bytes of replies in flight, over all links (I-12). They are accounted separately from the pools,
-/// so that slow readers never take memory from rows.
+/// so that slow readers never take memory from rows. Active tenants share them by weight.
 pub const REPLY_BYTES_MAX: usize = 512 << 20;
 
 /// Answers are accounted in pieces of this size.
@@ -99,6 +99,80 @@ pub const REPLY_IDLE_BYTES_MAX: usize = 32 << 20;
 
 /// How long a pull waits for reply memory before it is refused.
 pub const REPLY_WAIT: Duration = Duration::from_secs(2);
+
+/// The piece of a large answer that is sent, or of a large push that is stored, in one turn at the
+/// gate. It is one batch of datagrams, and takes some tens of microseconds.
+pub(crate) const PIECE_BYTES: usize = 64 << 10;
+
+/// The piece of a large pull that is gathered in one turn.
+pub(crate) const GATHER_PIECE_BYTES: usize = 2 * PIECE_BYTES;
+
+/// Gathering rows costs one part in so many of what sending them costs.
+pub(crate) const GATHER_COST_PART: usize = 4;
+
+/// The fixed cost of a request, as the bytes that take as long to send.
+pub(crate) const REQUEST_COST_BYTES: usize = 8 << 10;
+
+/// The gate gives turns of this cost before the runtime polls its sockets again.
+pub(crate) const GATE_ROUND_BYTES: usize = GATHER_PIECE_BYTES / GATHER_COST_PART;
+
+/// The rounds of the runtime between two rounds of turns. A request that has arrived meanwhile
+/// takes one each to be received, answered and sent, and so waits for one piece only.
+pub(crate) const GATE_YIELDS: usize = 3;
+
+/// What a tenant of weight 1 gains in a round. It is less than a piece, so that little is left over
+/// when a round ends.
+pub(crate) const GATE_QUANTUM_BYTES: i64 = 16 << 10;
+
+/// What a tenant that does not wait may save up: some requests that pass without waiting.
+pub(crate) const GATE_BURST_BYTES: i64 = 256 << 10;
+
+/// The most that a tenant owes at the gate: the largest frame.
+pub(crate) const GATE_DEBT_BYTES_MAX: i64 = FRAME_BODY_BYTES_MAX as i64;
+
+/// The unacknowledged bytes that a gate lets its thread's links have of recent pieces. It fills
+/// 25 Gbit/s at a round trip of 300 µs.
+pub(crate) const UNSENT_THREAD_BYTES: usize = 1 << 20;
+
+/// A piece is recent for this long, which is several delays of an acknowledgement.
+pub(crate) const UNSENT_RECENT: Duration = Duration::from_millis(10);
+
+/// The unacknowledged bytes that a gate lets the links of one tenant have.
+pub(crate) const UNSENT_TENANT_BYTES: usize = 8 << 20;
+
+/// After this time a piece no longer counts, so that a paused client does not stop its tenant.
+pub(crate) const UNSENT_FORGOTTEN: Duration = Duration::from_millis(500);
+
+/// A tenant counts as active for at least this long after its last request.
+pub(crate) const TENANT_ACTIVE: Duration = Duration::from_secs(2);
+
+/// The shortest interval over which a tenant's rates are measured.
+pub(crate) const TENANT_REPORTS_APART: Duration = Duration::from_millis(250);
+
+/// The bytes of pushes that may wait for the log while several tenants are active. They share it by
+/// weight. An SSD writes this much in some milliseconds.
+pub(crate) const LOG_SHARED_BYTES: usize = 16 << 20;
+
+/// A tenant that has paused may use its rate of this much time at once.
+pub(crate) const RATE_BURST: Duration = Duration::from_millis(200);
+
+/// A request that its tenant's rate allows within this time is held. A later one is refused.
+pub(crate) const RATE_HOLD_MAX: Duration = Duration::from_millis(50);
+
+/// Refused requests are told to come back one after the other, spread over at most this time.
+pub(crate) const RATE_RETRIES_SPREAD: Duration = Duration::from_millis(400);
+
+/// A shorter hold is left out, because timers are no finer. Its debt delays the next request.
+pub(crate) const RATE_HOLD_MIN: Duration = Duration::from_millis(1);
+
+/// A node asks for this multiple of the rate that a tenant has used.
+pub(crate) const RATE_HEADROOM: f64 = 1.1;
+
+/// A node that had to throttle the tenant asks for this multiple.
+pub(crate) const RATE_GROWTH: f64 = 2.0;
+
+/// How long a claim on a byte quota may take. Other pushes to its table wait meanwhile.
+pub(crate) const CLAIM_DEADLINE: Duration = Duration::from_secs(1);
 
 /// Requests of one link that are worked on at a time; more wait in their streams.
 pub const REQUESTS_PER_LINK: usize = 256;
@@ -438,6 +512,9 @@ pub const FILES_SPARE: u64 = 64;
 /// Tables with series of their own on `/metrics`.
 pub const METRIC_TABLES_MAX: usize = 1000;
 
+/// Tenants with series of their own on `/metrics`.
+pub(crate) const METRIC_TENANTS_MAX: usize = 256;
+
 /// The machine's memory as `mneme server check` assumes it where the system does not say. The
 /// command loads one sealed shard at a time on each thread, into a pool of half that size.
 pub const CHECK_POOL_BYTES: u64 = 1 << 44;
@@ -458,6 +535,14 @@ const _: () = assert!(LOCAL_SESSION_IDLE.as_millis() > CLIENT_LEASE.as_millis())
 /// Queue pairs of all clients. Beyond a few thousand a card's cache of them thrashes; further
 /// clients use QUIC.
 pub const RDMA_PAIRS_MAX: usize = 8192;
+
+/// Protection domains for READs. Each registers the tables of its readers again. Readers with yet
+/// another set of grants use frames.
+pub(crate) const RDMA_DOMAINS_MAX: usize = 256;
+
+/// How long a protection domain without readers keeps its registrations, which may have taken tens
+/// of seconds to make.
+pub(crate) const RDMA_DOMAIN_IDLE: Duration = Duration::from_secs(600);
 
 /// An RDMA session that is not renewed for so long has lost its client.
 pub const RDMA_SESSION_IDLE: Duration = Duration::from_secs(10);

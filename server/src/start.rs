@@ -81,12 +81,18 @@ pub struct NodeSettings {
     pub options: NodeOptions,
     /// What clients may use over TCP, at the port number of `listen`.
     pub tcp: TcpMode,
+    /// Whether active tenants share the serving threads and the log by their weights. Without it,
+    /// requests are served as they arrive. Quotas hold either way.
+    pub fair_service: bool,
 }
 
 impl From<NodeOptions> for NodeSettings {
     fn from(options: NodeOptions) -> Self {
-        let tcp = TcpMode::default();
-        Self { options, tcp }
+        Self {
+            options,
+            tcp: TcpMode::default(),
+            fair_service: true,
+        }
     }
 }
 
@@ -182,6 +188,7 @@ impl Node {
             local: options.local,
             threads: options.threads,
             busy_poll: options.busy_poll,
+            fair_service: settings.fair_service,
             revoked: directory.revocations()?,
         })?;
         let bound = serving.bound()?;

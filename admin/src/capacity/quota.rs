@@ -1,7 +1,7 @@
-//! Checks that new rows stay within a table's limits, before the first row is sent.
+//! Checks new rows against a table's limits and its tenant's quota, before the first row is sent.
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientError, PullOptions};
+use mneme_client::{ClientError, PullOptions, TableKind, TableState, TableSummary};
 use mneme_files::limits::FILE_CHUNK_BYTES;
 use mneme_proto::frame::Status;
 use mneme_proto::schema::TableSpec;
@@ -25,7 +25,7 @@ pub(crate) fn within_limits(
     };
     let (mut there, mut new) = (0, rows);
     if !replaces {
-        let table = client.table(&spec.name)?;
+        let table = client.table(&spec.full_name())?;
         there = table.describe()?.rows;
         if there > 0 && there.saturating_add(new) > max.rows {
             new = missing(&table, keys)?.len() as u64;
@@ -35,6 +35,48 @@ pub(crate) fn within_limits(
         return Ok(());
     }
     Err(max.refusal(&spec.name, new, there, max.rows).into())
+}
+
+/// The bytes that `copies` copies of `rows` rows count towards a tenant's quota.
+pub(crate) fn quota_bytes(spec: &TableSpec, copies: u32, rows: u64, is_sealed: bool) -> u64 {
+    rows.saturating_mul(spec.quota_row_bytes(is_sealed) * u64::from(copies))
+}
+
+/// The bytes that a mutable table gains if `rows` rows replace all that it has.
+pub(crate) fn replacement_bytes(table: &Table, listed: &TableSummary, rows: u64) -> u64 {
+    let map = table.map();
+    let there = match (map.spec.kind, listed.state) {
+        (_, TableState::Loading) => 0,
+        (TableKind::Dense { rows }, _) => rows,
+        // The catalogue's count is a few seconds old, so it is only the fallback.
+        (TableKind::Hashed, _) => table.describe().map_or(listed.rows, |report| report.rows),
+    };
+    quota_bytes(
+        &map.spec,
+        map.options.copies(),
+        rows.saturating_sub(there),
+        false,
+    )
+}
+
+/// Checks that the keys which are new to a mutable hashed table fit its tenant's quota.
+///
+/// # Errors
+/// [`Refusal::OverQuota`](mneme_client::Refusal::OverQuota).
+pub(crate) fn keys_within_quota(
+    client: &Client,
+    table: &Table,
+    keys: &[u64],
+) -> Result<(), ClientError> {
+    let map = table.map();
+    let check = |rows: usize| {
+        let bytes = quota_bytes(&map.spec, map.options.copies(), rows as u64, false);
+        client.check_quota(&map.spec.full_name(), bytes)
+    };
+    match check(keys.len()) {
+        Err(error) if error.over_quota().is_some() => check(missing(table, keys)?.len()),
+        checked => checked,
+    }
 }
 
 /// The keys that have no row in the table, without duplicates.

@@ -11,6 +11,7 @@ use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{KeyType, TableKind, TableSpec};
 use mneme_proto::table_options::{RowSeed, TableOptions};
+use mneme_proto::tenant::split_name;
 
 use super::Import;
 use super::source::Source;
@@ -32,6 +33,8 @@ pub(super) fn fits(
             .map_err(|why| ImportError::Mismatch(format!("{file}: {why}")))?;
         let options = import.create_options().table_options();
         let copies = options.map_err(Refusal::from)?.copies();
+        let bytes = capacity::quota_bytes(&spec, copies, rows, import.seal);
+        client.check_quota(&import.name, bytes)?;
         return check_cluster(client, &file, (spec, copies), rows, import.seal, 0);
     };
     if import.dry_run {
@@ -47,6 +50,7 @@ pub(super) fn fits(
         )
         .map_err(|error| error.about(&file))?;
     }
+    fits_quota(import, client, found, source)?;
     if is_gone(found) && !import.seal {
         // A reset makes as many copies as there are nodes for, and at least one.
         return check_cluster(
@@ -76,6 +80,29 @@ pub(super) fn fits(
         Import { .. } => fits_nodes(import, client, source, &table),
     };
     fits.map_err(|error| error.about(&file))
+}
+
+/// Checks that what the import adds to an existing table fits the quota of its tenant.
+fn fits_quota(
+    import: &Import,
+    client: &Client,
+    found: &TableSummary,
+    source: &Source,
+) -> Result<(), ClientError> {
+    let (table, rows) = (client.table(&import.name)?, source.rows());
+    let bytes = match &source.keys {
+        // The nodes check a version before its first row, when a previous one has been released.
+        _ if import.seal && (!import.dry_run || import.replace_previous) => return Ok(()),
+        _ if import.seal => {
+            capacity::quota_bytes(&found.spec, table.map().options.copies(), rows, true)
+        }
+        _ if import.replace || is_gone(found) => capacity::replacement_bytes(&table, found, rows),
+        Some(keys) if found.spec.kind == TableKind::Hashed => {
+            return capacity::keys_within_quota(client, &table, &keys.numbers);
+        }
+        _ => return Ok(()),
+    };
+    client.check_quota(&import.name, bytes)
 }
 
 /// Whether a table must be reset before it accepts pushes.
@@ -150,7 +177,7 @@ pub(super) fn adopt_seed(
         return Ok(None);
     }
     match client.set_table(
-        &map.spec.name,
+        &map.spec.full_name(),
         &[(TableOptions::ROW_SEED.into(), seed.to_string())],
     ) {
         Ok(()) => Ok(None),
@@ -167,14 +194,14 @@ pub(super) fn adopt_seed(
     }
 }
 
-/// The client's table of this name, if it is there.
+/// The table of this name, if it is there and the client may read it.
 ///
 /// # Errors
 /// As [`Client::list_tables`].
 pub fn find(client: &Client, name: &str) -> Result<Option<TableSummary>, ClientError> {
-    let tenant = &client.config().tenant;
+    let (tenant, name) = split_name(name, &client.config().tenant);
     let mut tables = client.list_tables()?.into_iter();
-    Ok(tables.find(|t| t.spec.name == name && t.spec.tenant == *tenant))
+    Ok(tables.find(|t| t.spec.name == name && t.spec.tenant == tenant))
 }
 
 /// Looks up the target table. Fails if its existence or state contradicts the import's options.
@@ -184,7 +211,7 @@ pub(super) fn existing(
 ) -> Result<Option<TableSummary>, ImportError> {
     let found = find(client, &import.name)?;
     let name = &import.name;
-    let tenant = &client.config().tenant;
+    let (tenant, bare) = split_name(name, &client.config().tenant);
     match &found {
         Some(_) if import.create => {
             let line = format!("table '{name}' exists already: leave --create out, or drop it");
@@ -220,7 +247,7 @@ pub(super) fn existing(
                 (false, true) => "give --create in place of --replace, or see `mneme table list`",
                 (false, false) => "give --create, or see `mneme table list`",
             };
-            let line = format!("no table '{name}' in tenant '{tenant}': {remedy}");
+            let line = format!("no table '{bare}' in tenant '{tenant}': {remedy}");
             if import.create {
                 return Err(ImportError::Options(line));
             }
@@ -248,6 +275,7 @@ fn new_spec(import: &Import, client: &Client, source: &Source) -> TableSpec {
             source.schema(),
         )
     }
+    .with_name_split()
 }
 
 /// Refuses a dry run whose real import the catalogue would refuse: one that replaces the rows of a

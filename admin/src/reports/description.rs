@@ -131,7 +131,7 @@ impl Description {
     /// As [`Table::describe`].
     pub fn of(client: &Client, table: &Table) -> Result<Self, ClientError> {
         let report = table.describe()?;
-        let grants = match client.grants(&report.spec.name) {
+        let grants = match client.grants(&report.spec.full_name()) {
             Ok(grants) => Some(grants),
             Err(ClientError::Refused(Refusal::NotPermitted { .. })) => None,
             Err(error) => return Err(error),

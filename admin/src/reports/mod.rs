@@ -9,6 +9,7 @@ mod outage;
 mod recovery;
 mod status;
 mod tables;
+mod tenants;
 mod whereabouts;
 
 pub use caches::{CacheDescription, ValuePlace};
@@ -18,4 +19,5 @@ pub use maintenance::Upkeep;
 pub use recovery::Recovery;
 pub use status::{Status, state_word};
 pub use tables::{TableLine, kind_word, list_text};
+pub use tenants::{TenantLine, tenants_text};
 pub use whereabouts::Whereabouts;

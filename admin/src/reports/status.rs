@@ -13,6 +13,7 @@ use serde::Serialize;
 
 use super::Upkeep;
 use super::tables::{TableLine, lines, list_text};
+use super::tenants::{TenantLine, tenants_text};
 use crate::text::{bytes, columns, fields, plain};
 
 /// The cluster as it is printed.
@@ -24,6 +25,9 @@ pub struct Status {
     members: Vec<Member>,
     nodes: Vec<Node>,
     tables: Vec<TableLine>,
+    /// The tenants that the client may see; none while `default` without settings is the only one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    tenants: Vec<TenantLine>,
     /// Nodes that remember a catalogue which lost its disks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     awaiting_rebuild: Vec<Waiting>,
@@ -134,8 +138,13 @@ impl Status {
             Err(ClientError::Refused(Refusal::Version { .. })) => None,
             Err(error) => return Err(error),
         };
+        let mut tenants = TenantLine::all(client)?;
+        if tenants.iter().all(TenantLine::is_plain_default) {
+            tenants.clear();
+        }
         Ok(Self {
             upkeep,
+            tenants,
             ..Self::new(&status, lines(client, &status)?)
         })
     }
@@ -155,6 +164,7 @@ impl Status {
             members: status.members.iter().zip(ends).map(member).collect(),
             nodes: status.nodes.iter().map(Node::from).collect(),
             tables,
+            tenants: Vec::new(),
             upkeep: None,
             awaiting_rebuild: status
                 .waiting
@@ -270,12 +280,14 @@ impl Status {
         ];
         let nodes = columns(&header, nodes.chain(waiting));
         let (tables, warnings) = (list_text(&self.tables), self.warnings());
-        let moves = self
-            .upkeep
-            .iter()
-            .map(Upkeep::moves_text)
-            .filter(|m| !m.is_empty());
-        let moves: String = moves.map(|moves| format!("\n\n{moves}")).collect();
-        format!("{head}\n\n{nodes}\n\n{tables}{moves}{warnings}")
+        format!("{head}\n\n{nodes}\n\n{tables}{}{warnings}", self.sections())
+    }
+
+    /// The sections on tenants and on moves, as far as there are any.
+    fn sections(&self) -> String {
+        let tenants = (!self.tenants.is_empty()).then(|| tenants_text(&self.tenants));
+        let moves = self.upkeep.iter().map(Upkeep::moves_text);
+        let sections = tenants.into_iter().chain(moves).filter(|s| !s.is_empty());
+        sections.map(|section| format!("\n\n{section}")).collect()
     }
 }

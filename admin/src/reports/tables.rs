@@ -16,6 +16,9 @@ use crate::text::{bytes, columns, count};
 pub struct TableLine {
     name: String,
     tenant: String,
+    /// Whether the client must name the table as `TENANT/TABLE`.
+    #[serde(skip)]
+    is_foreign: bool,
     kind: &'static str,
     state: &'static str,
     rows: u64,
@@ -35,6 +38,7 @@ impl From<&TableSummary> for TableLine {
         Self {
             name: spec.name.clone(),
             tenant: spec.tenant.clone(),
+            is_foreign: false,
             kind: kind_word(&spec.kind),
             state: table.state.word(),
             rows: rows_of(&spec.kind, table.rows),
@@ -106,6 +110,7 @@ pub(super) fn lines(
     let mut asks = summaries.len() <= TABLES_COUNTED_MAX || any_fault;
     let counted = |summary: &TableSummary| {
         let mut line = TableLine::from(summary);
+        line.is_foreign = line.tenant != client.config().tenant;
         if let Ok(at) = replicated.binary_search_by_key(&summary.table, |copies| copies.table) {
             line.copies = (&replicated[at]).into();
         }
@@ -134,18 +139,17 @@ pub(super) fn lines(
     Ok(lines)
 }
 
-/// Formats tables as aligned columns. Tenants are named if there is more than one.
+/// Formats tables as aligned columns. Those of other tenants are shown as `TENANT/TABLE`.
 #[must_use]
 pub fn list_text(tables: &[TableLine]) -> String {
     if tables.is_empty() {
         return "no tables".into();
     }
-    let tenants = tables.iter().any(|t| t.tenant != tables[0].tenant);
     let header = ["name", "kind", "state", "rows", "memory", "row", "shards"];
     let rows = tables.iter().map(|table| {
         [
-            match tenants {
-                true => format!("{} (of {})", table.name, table.tenant),
+            match table.is_foreign {
+                true => format!("{}/{}", table.tenant, table.name),
                 false => table.name.clone(),
             },
             table.kind.into(),

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use mneme_net::Identity;
-use mneme_net::cert::{self, Role};
+use mneme_net::cert::{self, Principal, Role};
 use mneme_net::date::utc;
 use mneme_net::limits::CERT_BACKDATE;
 use serde::Serialize;
@@ -52,6 +52,10 @@ struct IssueArgs {
     /// `server`, or `admin`, alone or before a digit, '-', '_' or '.'; else client].
     #[arg(long, value_enum, value_name = "ROLE")]
     role: Option<RoleWord>,
+    /// The tenant that a client belongs to. It creates tables only there, and counts towards that
+    /// tenant's rates.
+    #[arg(long, value_name = "NAME")]
+    tenant: Option<String>,
     /// How many days the certificate is valid.
     #[arg(long, value_name = "N", default_value_t = CERT_DAYS,
           value_parser = clap::value_parser!(u32).range(1..=CERT_DAYS_MAX))]
@@ -88,8 +92,16 @@ impl IssueArgs {
         let Ok(there) = Identity::load(&self.out) else {
             return Ok(());
         };
-        let there = there.principal();
+        let (tenant, there) = (&there.certificate().tenant, there.principal());
         if (there.role, &there.name) == (role, &self.name) {
+            // A renewal without the option would take the client out of its tenant and its rates.
+            if let (Some(tenant), None) = (tenant, &self.tenant) {
+                bail!(
+                    "{} holds a certificate of tenant '{tenant}': give --tenant {tenant} to renew \
+                     it, or remove it first",
+                    self.out.display()
+                );
+            }
             return Ok(());
         }
         bail!(
@@ -148,6 +160,8 @@ struct Made<'a> {
     principal: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     role: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tenant: Option<&'a str>,
     /// The last day of its validity, in UTC.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires: Option<String>,
@@ -166,6 +180,7 @@ pub fn run(args: &CertArgs, session: &Session) -> anyhow::Result<()> {
                 dir,
                 principal: None,
                 role: None,
+                tenant: None,
                 expires: None,
             };
             let text = || format!("authority made in {}", dir.display());
@@ -173,21 +188,31 @@ pub fn run(args: &CertArgs, session: &Session) -> anyhow::Result<()> {
         }
         CertCommand::Issue(args) => {
             let role = args.role();
+            if args.tenant.is_some() && role != Role::Client {
+                let name = &args.name;
+                bail!(
+                    "--tenant is for clients only, and '{name}' gets the role {role}: see --role"
+                );
+            }
             args.check_free(role)?;
             let now = SystemTime::now();
             let until = now + Duration::from_secs(u64::from(args.days) * 86_400);
             let (authority, since) = (args.authority()?, now - CERT_BACKDATE);
-            cert::issue_between(authority, role, &args.name, &args.out, since, until)?;
-            let principal = format!("{role} '{}'", args.name);
+            let (name, tenant) = (args.name.clone(), args.tenant.as_deref());
+            let principal = Principal { role, name };
+            cert::issue_in_tenant(authority, &principal, tenant, &args.out, since, until)?;
+            let principal = principal.to_string();
+            let of_tenant = tenant.map_or_else(String::new, |t| format!(" of tenant '{t}'"));
             let expires = utc(until);
             let text = format!(
-                "certificate of {principal} in {}, valid until {expires}",
+                "certificate of {principal}{of_tenant} in {}, valid until {expires}",
                 args.out.display()
             );
             let made = Made {
                 dir: &args.out,
                 principal: Some(principal),
                 role: Some(role.word()),
+                tenant,
                 expires: Some(expires),
             };
             session.output.print(&made, || text)?;

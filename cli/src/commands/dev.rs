@@ -56,6 +56,10 @@ pub struct DevArgs {
     /// Turn off local sockets and reads in place: all clients use the network.
     #[arg(long)]
     no_local: bool,
+    /// Serve requests as they arrive, instead of sharing threads and log among active tenants by
+    /// their weights. Quotas hold either way.
+    #[arg(long)]
+    no_fair_service: bool,
     /// What clients may use over TCP, at the port number of UDP: `tls`, `off`, or `clear`, which
     /// also lets rows travel without encryption to clients that allow it too.
     #[arg(long, value_name = "MODE", default_value_t)]
@@ -109,6 +113,7 @@ pub fn run(args: DevArgs, session: &Session) -> anyhow::Result<()> {
             local: !args.no_local,
             rdma: args.rdma.into(),
             tcp: args.tcp,
+            fair_service: !args.no_fair_service,
             http: optional_addr(args.http.as_ref()).await?,
             metrics_names: !args.no_metrics_names,
             checkpoint_after: args.checkpoint_after,

@@ -5,20 +5,22 @@ use clap::{Args, ValueEnum};
 use mneme_admin::{Awaited, Views};
 use mneme_client::Level;
 use mneme_client::blocking::Client;
+use mneme_proto::tenant::TENANT_PREFIX;
 use serde::Serialize;
 
 use super::{Session, holders, moves, unreached};
 
-/// Grant a client access to a table, or revoke it.
+/// Grant a client or a tenant access to a table, or revoke it.
 ///
-/// Admins of the table, its creator among them, and principals with the certificate role admin may
-/// do this. The command ends when each node of the table has confirmed the change or has lost its
-/// lease, and names the nodes that were not reached. `table describe` lists a table's grants.
+/// Admins of the table, its creator among them, admins of its tenant, and principals with the
+/// certificate role admin may do this. The command ends when each node of the table has confirmed
+/// the change or has lost its lease, and names the nodes that were not reached. `table describe`
+/// lists a table's grants.
 #[derive(Debug, Args)]
 pub struct GrantArgs {
-    /// The table.
+    /// The table; TENANT/TABLE for one of another tenant.
     table: String,
-    /// The client, by the name in its certificate.
+    /// The client, by the name in its certificate, or tenant:NAME for all clients of a tenant.
     principal: String,
     /// The level of access.
     #[arg(value_enum)]
@@ -93,16 +95,14 @@ pub fn run(args: &GrantArgs, session: &Session) -> anyhow::Result<()> {
         unreached: &report.unreached,
     };
     let note = unreached::note(&report);
+    let who = match args.principal.strip_prefix(TENANT_PREFIX) {
+        Some(tenant) => format!("tenant '{tenant}'"),
+        None => format!("client '{}'", args.principal),
+    };
     session.output.print(&granted, || match level {
-        Some(level) => format!(
-            "client '{}' may {} table '{}'{note}",
-            args.principal,
-            level.verb(),
-            args.table
-        ),
+        Some(level) => format!("{who} may {} table '{}'{note}", level.verb(), args.table),
         None => format!(
-            "client '{}' has no grant on table '{}'{}{note}",
-            args.principal,
+            "{who} has no grant on table '{}'{}{note}",
             args.table,
             if is_unknown {
                 ", and had none before"

@@ -26,6 +26,7 @@ pub mod serve;
 pub mod snapshot;
 pub mod status;
 pub mod table;
+pub mod tenant;
 mod unreached;
 pub mod upkeep;
 pub mod whereabouts;
@@ -33,7 +34,7 @@ pub mod whereabouts;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use mneme_client::{ClientConfig, ClientSettings, blocking};
+use mneme_client::{ClientConfig, ClientSettings, TENANT_DEFAULT, blocking};
 use mneme_net::{CatalogueLink, Endpoint, Identity, LinkOptions};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::frame::Missing;
@@ -61,6 +62,20 @@ impl Session {
     /// No cluster is configured, or the configuration file is unreadable or invalid.
     pub fn client_config(&self) -> anyhow::Result<ClientConfig> {
         Ok(self.client_settings()?.config)
+    }
+
+    /// The tenant in which names without one are looked up, as a connected client has it.
+    ///
+    /// # Errors
+    /// As [`Session::client_config`].
+    pub fn tenant(&self) -> anyhow::Result<String> {
+        let config = self.client_config()?;
+        // An identity that cannot be used is reported when the client connects.
+        let identity = (config.tenant == TENANT_DEFAULT).then(|| Identity::load(&config.identity));
+        Ok(match identity {
+            Some(Ok(identity)) => identity.certificate().tenant_name().into(),
+            _ => config.tenant,
+        })
     }
 
     /// All settings of a client of the cluster.

@@ -121,6 +121,10 @@ pub struct ServerArgs {
     /// Turn off the local socket and reads in place: clients on this host use the network too.
     #[arg(long)]
     no_local: bool,
+    /// Serve requests as they arrive, instead of sharing threads and log among active tenants by
+    /// their weights. Quotas hold either way.
+    #[arg(long)]
+    no_fair_service: bool,
     /// What clients may use over TCP, at the port number of UDP: `tls`, `off`, or `clear`, which
     /// also lets rows travel without encryption to clients that allow it too.
     #[arg(long, value_name = "MODE", default_value_t)]
@@ -308,7 +312,7 @@ pub fn server(mut args: ServerArgs, session: &Session) -> anyhow::Result<()> {
         tokio::pin!(terminated);
         loop {
             let mut settings = NodeSettings::from(options.clone());
-            settings.tcp = args.tcp;
+            (settings.tcp, settings.fair_service) = (args.tcp, !args.no_fair_service);
             let starting = tokio::task::spawn_blocking(|| Node::start_with_settings(settings));
             let node = tokio::select! {
                 // A node that still waits for its catalogue has acknowledged nothing, so it is

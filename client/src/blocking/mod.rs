@@ -19,6 +19,7 @@ mod resume;
 mod scan;
 mod snapshots;
 mod strings;
+mod tenants;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -126,6 +126,7 @@ impl Client {
         };
         let mut spec = options.spec(name, shards).map_err(Refusal::from)?;
         spec.tenant.clone_from(&self.config().tenant);
+        let spec = spec.with_name_split();
         spec.validate().map_err(Refusal::from)?;
         cache::validate(&spec, &settings).map_err(Refusal::from)?;
         let deadline = self.cluster().deadline(None) + made_within(options.bytes);

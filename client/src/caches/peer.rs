@@ -18,7 +18,7 @@ use crate::limits::{CACHE_READ_BYTES, PUSH_FRAME_BYTES};
 use crate::options::PullOptions;
 use crate::paths::frames::control::{ControlFault, control, response};
 use crate::paths::frames::links::NodeLink;
-use crate::paths::frames::{Outgoing, exchange};
+use crate::paths::frames::{Outgoing, exchange_within_rate};
 use crate::router::Router;
 use crate::table::Table;
 
@@ -123,7 +123,7 @@ impl Peer for NodePeer<'_> {
         };
         let path = self.table.cluster().config.path;
         self.answer(response(
-            exchange(&self.link, path, send, self.deadline).await,
+            exchange_within_rate(&self.link, path, send, self.deadline).await,
         ))
     }
 

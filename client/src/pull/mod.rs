@@ -40,7 +40,7 @@ use crate::maps::CachedMap;
 use crate::options::Out;
 use crate::paths::remote::RemoteTable;
 use crate::paths::rows::{MappedTable, MappedTables};
-use crate::retry::{Backoff, Retry, more_telling, retry_at};
+use crate::retry::{Backoff, Retry, more_telling, rate_pause, retry_at};
 use crate::router::Router;
 use attempt::Attempt;
 use coalesce::lanes::Lanes;
@@ -187,7 +187,7 @@ impl Puller {
                 fresh = Box::pin(self.back_off(&router, &failed, backoff, deadline)).await?;
             }
             let Some(fresh) = fresh else {
-                return Ok(unavailable(&router, failed, cached));
+                return unavailable(&router, failed, cached, limit);
             };
             whole = fresh.generation != router.generation || failed.iter().any(is_gone);
             if router.is_replicated && fresh.epochs != router.epochs {
@@ -229,6 +229,16 @@ impl Puller {
         deadline: Instant,
     ) -> Result<Option<Arc<Router>>, Refusal> {
         let now = Instant::now();
+        // The nodes are well, so there is no reason to avoid them or to ask for a map.
+        let pause = |failed: &Failed| rate_pause(failed.why.throttled()?, rand::random());
+        let pauses: Option<Vec<_>> = failed.iter().map(pause).collect();
+        if let Some(pause) = pauses.into_iter().flatten().min() {
+            let at = retry_at(now, pause, deadline);
+            if at < deadline {
+                tokio::time::sleep_until(at.into()).await;
+            }
+            return Ok((at < deadline).then(|| self.map.router()));
+        }
         if let Some(fresh) = self.other_copies(router, failed) {
             return Ok((now < deadline).then_some(fresh));
         }
@@ -252,7 +262,7 @@ impl Puller {
         if !router.reads_any_copy() {
             return None;
         }
-        for failed in failed {
+        for failed in failed.iter().filter(|f| f.why.throttled().is_none()) {
             self.map
                 .avoid(router.nodes.get(failed.node as usize)?, &failed.why);
         }
@@ -324,15 +334,23 @@ async fn confirm_hits(
 }
 
 /// The keys that a pull gives up. Cached rows are among them if no node has confirmed them in time.
+/// A whole pull that only its tenant's rate has stopped ends with that refusal.
 fn unavailable(
     router: &Router,
     mut failed: Vec<Failed>,
     cached: Option<Lookup>,
-) -> Vec<UnavailableKeys> {
+    limit: RetryLimit,
+) -> Result<Vec<UnavailableKeys>, ClientError> {
+    if limit.waits_for_dead
+        && failed.iter().all(|failed| failed.why.throttled().is_some())
+        && let Some(refusal) = failed.iter().find_map(|failed| failed.why.throttled())
+    {
+        return Err(refusal.clone().into());
+    }
     if let Some((mut cached, first)) = cached.zip(failed.first_mut()) {
         first.positions.extend(cached.take_expired_hits());
     }
-    failed.into_iter().map(|f| named(router, f)).collect()
+    Ok(failed.into_iter().map(|f| named(router, f)).collect())
 }
 
 /// Replaces each timeout by the cause that an earlier try found at that node. `causes` has the

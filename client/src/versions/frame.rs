@@ -16,7 +16,7 @@ use super::copies::Participants;
 use crate::error::ClientError;
 use crate::maps::nodes::unexpected;
 use crate::paths::frames::control::response;
-use crate::paths::frames::{Outgoing, exchange};
+use crate::paths::frames::{Outgoing, exchange_within_rate};
 use crate::retry::Tries;
 use crate::router::NodeRoute;
 use crate::table::Table;
@@ -83,7 +83,7 @@ async fn send_to(
     cluster.budget.earn();
     loop {
         let by = tries.begin(Instant::now());
-        let exchanged = exchange(&to, cluster.config.path, frame.clone(), by).await;
+        let exchanged = exchange_within_rate(&to, cluster.config.path, frame.clone(), by).await;
         let fault = match response(exchanged) {
             Ok(NodeResponse::Done) => return Ok(()),
             Ok(other) => return Err(unexpected(route, &other)),

@@ -2,14 +2,16 @@
 //! only for itself, a client may do what it is granted, and an admin may do everything.
 //!
 //! A client without a grant gets the same answer whether or not a table exists. The one exception
-//! is that creating a table reveals whether its name is taken.
+//! is that creating a table reveals whether its name is taken, to those who may create it.
 
-use mneme_net::{Principal, Role};
+use mneme_net::Role;
 use mneme_proto::control::{CatalogueRequest, Change, TableRef};
 use mneme_proto::grant::Level;
 use mneme_proto::ids::{NodeId, TableId};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::tenant::TenantRequest;
 
+use crate::service::caller::Caller;
 use crate::state::State;
 use crate::state::record::TableRecord;
 
@@ -64,6 +66,10 @@ pub(super) fn word(request: &CatalogueRequest) -> &'static str {
         CatalogueRequest::Stoppable { .. } => "check_a_stop",
         CatalogueRequest::ListRemovedCopies { .. } => "list_removed_copies",
         CatalogueRequest::RestoreRemovedCopies { .. } => "restore_removed_copies",
+        CatalogueRequest::Tenant(TenantRequest::Edit(_)) => "change_tenants",
+        CatalogueRequest::Tenant(TenantRequest::List) => "list_tenants",
+        CatalogueRequest::Tenant(TenantRequest::CheckRoom { .. }) => "check_a_quota",
+        CatalogueRequest::Tenant(TenantRequest::Claim { .. }) => "claim_a_quota",
     }
 }
 
@@ -90,6 +96,7 @@ pub(super) const fn takes_effect_once(request: &CatalogueRequest) -> bool {
             | CatalogueRequest::RestoreRemovedCopies { .. }
             | CatalogueRequest::Revoke(_)
             | CatalogueRequest::Unrevoke { .. }
+            | CatalogueRequest::Tenant(TenantRequest::Edit(_))
     )
 }
 
@@ -97,8 +104,10 @@ pub(super) const fn takes_effect_once(request: &CatalogueRequest) -> bool {
 enum Rule<'a> {
     /// Every principal. The answer is filtered to what the principal may read.
     Anyone,
-    /// Clients and admins.
-    Clients,
+    /// Whoever may create tables in this tenant.
+    Creators(&'a str),
+    /// Whoever may create the table of this tenant and name, or may write it.
+    Writers(&'a str, &'a str),
     /// Admins.
     Admins,
     /// Admins, and all nodes.
@@ -142,7 +151,13 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         | Ask::NodeStops { node, .. }
         | Ask::TakeGenerations { node, .. }
         | Ask::NodeTables { node, .. } => Rule::Node(*node),
-        Ask::CreateTable { .. } => Rule::Clients,
+        Ask::CreateTable { spec, .. } => Rule::Creators(&spec.tenant),
+        Ask::Tenant(request) => match request {
+            TenantRequest::Edit(_) => Rule::Admins,
+            TenantRequest::List => Rule::Anyone,
+            TenantRequest::CheckRoom { tenant, table, .. } => Rule::Writers(tenant, table),
+            TenantRequest::Claim { node, .. } => Rule::Node(*node),
+        },
         Ask::Join { .. } | Ask::AnnounceMember { .. } => Rule::Members,
         Ask::AddMember { .. }
         | Ask::RemoveMember { .. }
@@ -174,26 +189,58 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
 
 /// A principal's access level for a table. Nodes and catalogue members may read; they change a
 /// table only through their reports.
-fn level(peer: &Principal, table: &TableRecord) -> Option<Level> {
+fn level(peer: &Caller, table: &TableRecord, state: &State) -> Option<Level> {
     match peer.role {
         Role::Admin => Some(Level::Admin),
         Role::Node | Role::Catalogue => Some(Level::Read),
-        Role::Client => table.grants.get(&peer.name).copied(),
+        Role::Client if administers(peer, &table.spec.tenant, state) => Some(Level::Admin),
+        Role::Client => {
+            let granted = |name: &String| table.grants.get(name).copied();
+            granted(&peer.name).max(granted(&peer.grantee))
+        }
     }
 }
 
+fn administers(peer: &Caller, tenant: &str, state: &State) -> bool {
+    state
+        .tenant(tenant)
+        .is_some_and(|t| t.has_admin(&peer.name))
+}
+
+/// A client creates tables in the tenant of its certificate. Without one, it does so in tenants
+/// that were not created explicitly, and in those that it administers.
+fn may_create(peer: &Caller, tenant: &str, state: &State) -> Result<(), Refusal> {
+    let why = match (peer.role, peer.tenant.as_deref()) {
+        (Role::Admin, _) => return Ok(()),
+        (Role::Node | Role::Catalogue, _) => return Err(denied(peer, "create_table")),
+        (Role::Client, Some(own)) if own == tenant => return state.check_tenant(own),
+        (Role::Client, Some(own)) => format!("its certificate is of tenant '{own}'"),
+        (Role::Client, None) => {
+            let is_closed = state.tenant(tenant).is_some_and(|t| t.is_closed);
+            if !is_closed || administers(peer, tenant, state) {
+                return Ok(());
+            }
+            format!("that takes a certificate from `mneme cert issue NAME --tenant {tenant}`")
+        }
+    };
+    Err(Refusal::PermissionDenied {
+        principal: peer.to_string(),
+        action: format!("create tables in tenant '{tenant}': {why}"),
+    })
+}
+
 /// Whether a principal may read a table, and so see it in lists.
-pub(super) fn may_read(peer: &Principal, table: &TableRecord) -> bool {
-    level(peer, table).is_some()
+pub(super) fn may_read(peer: &Caller, table: &TableRecord, state: &State) -> bool {
+    level(peer, table, state).is_some()
 }
 
 /// Whether a principal is told of a change. A dropped table has no grants left, so clients learn of
 /// the drop from its nodes when they ask for its rows.
-pub(super) fn may_hear(peer: &Principal, change: &Change, state: &State) -> bool {
+pub(super) fn may_hear(peer: &Caller, change: &Change, state: &State) -> bool {
     match change {
         Change::Table(id) => {
             let table = state.table(&TableRef::Id(*id));
-            table.is_ok_and(|table| may_read(peer, table))
+            table.is_ok_and(|table| may_read(peer, table, state))
         }
         Change::Dropped(_) => peer.role != Role::Client,
         Change::Node(_) => true,
@@ -208,14 +255,20 @@ pub(super) fn may_hear(peer: &Principal, change: &Change, state: &State) -> bool
 /// [`Refusal::PermissionDenied`] if the principal's role or name does not allow the request;
 /// [`Refusal::NotPermitted`] without a sufficient grant; [`Refusal::UnknownTable`].
 pub(super) fn check(
-    peer: &Principal,
+    peer: &Caller,
     request: &mut CatalogueRequest,
     state: &State,
 ) -> Result<(), Refusal> {
     let action = word(request);
     let allowed = match rule(request) {
         Rule::Anyone => true,
-        Rule::Clients => matches!(peer.role, Role::Client | Role::Admin),
+        Rule::Creators(tenant) => return may_create(peer, tenant, state),
+        Rule::Writers(tenant, _) if may_create(peer, tenant, state).is_ok() => true,
+        Rule::Writers(tenant, name) => {
+            let (tenant, name) = (tenant.into(), name.into());
+            let table = TableRef::Name { tenant, name };
+            return permitted(peer, &table, Level::Write, action, state).map(drop);
+        }
         Rule::Admins => peer.role == Role::Admin,
         Rule::AdminsAndNodes => matches!(peer.role, Role::Admin | Role::Node),
         Rule::Members => peer.role == Role::Catalogue,
@@ -244,7 +297,7 @@ pub(super) fn check(
     Err(denied(peer, action))
 }
 
-fn denied(peer: &Principal, action: &str) -> Refusal {
+fn denied(peer: &Caller, action: &str) -> Refusal {
     Refusal::PermissionDenied {
         principal: peer.to_string(),
         action: action.replace('_', " "),
@@ -253,14 +306,14 @@ fn denied(peer: &Principal, action: &str) -> Refusal {
 
 /// Returns the table's id if the principal has the level `needs` for it.
 fn permitted(
-    peer: &Principal,
+    peer: &Caller,
     table: &TableRef,
     needs: Level,
     action: &str,
     state: &State,
 ) -> Result<TableId, Refusal> {
     let found = state.table(table);
-    let has = found.as_ref().ok().and_then(|record| level(peer, record));
+    let has = found.as_ref().ok().and_then(|r| level(peer, r, state));
     match found {
         Ok(record) if has >= Some(needs) => return Ok(record.id),
         Err(unknown) if peer.role != Role::Client => return Err(unknown),
@@ -282,7 +335,7 @@ fn permitted(
 /// everybody, as a seal does, so publishing it needs admin access. So does loading it, so that
 /// nobody uploads rows that will be refused.
 fn may_replace(
-    peer: &Principal,
+    peer: &Caller,
     table: &TableRef,
     action: &str,
     state: &State,
@@ -302,7 +355,7 @@ fn may_replace(
 /// [`Refusal::NotPermitted`]; [`Refusal::Conflict`] if the request's number was used to create
 /// another table.
 pub(super) fn check_made(
-    peer: &Principal,
+    peer: &Caller,
     table: TableId,
     (tenant, name): &(String, String),
     state: &State,
@@ -330,11 +383,9 @@ mod tests {
 
     use super::*;
 
-    fn principal(role: Role, name: &str) -> Principal {
-        Principal {
-            role,
-            name: name.into(),
-        }
+    fn principal(role: Role, name: &str) -> Caller {
+        let name = name.into();
+        Caller::new(mneme_net::Principal { role, name }, None)
     }
 
     /// I-13: nobody speaks for a node but the node, and only clients change tables.
@@ -387,7 +438,7 @@ mod tests {
             let name = name[..end.unwrap_or(name.len())].to_owned();
             let who = match rule(request) {
                 Rule::Anyone => "every role; clients are shown what they are granted".into(),
-                Rule::Clients => "`client`, `admin`".into(),
+                Rule::Creators(_) | Rule::Writers(..) => "`client`, `admin`".into(),
                 Rule::Admins => "`admin`".into(),
                 Rule::AdminsAndNodes => "`admin`, `node`".into(),
                 Rule::Members => "`catalogue`".into(),

@@ -17,10 +17,11 @@ use mneme_proto::refusal::Refusal;
 use ring::digest::{Context, SHA256};
 
 use crate::raft::{DiskId, MemberNode};
-use crate::service::access;
+use crate::service::caller::Caller;
 use crate::service::maintenance::is_maintenance;
 use crate::service::member::{Declined, Member};
 use crate::service::membership::Change;
+use crate::service::{access, audit, tenants};
 use crate::state::State;
 use crate::state::command::{Command, Outcome};
 use crate::state::record::{NodeRecord, TableRecord};
@@ -36,7 +37,7 @@ pub(super) fn unexpected(outcome: &Outcome) -> Declined {
 }
 
 /// A table's map as `peer` is told it, encoded.
-fn map_for(state: &State, table: &TableRecord, peer: &Principal) -> Vec<u8> {
+fn map_for(state: &State, table: &TableRecord, peer: &Caller) -> Vec<u8> {
     let mut nodes = state.nodes().filter(|_| peer.role == Role::Node);
     let map = match nodes.find(|node| node.entry.name == peer.name) {
         Some(node) => state.map_on(table, node.entry.node),
@@ -56,7 +57,7 @@ pub(super) fn done(outcome: Outcome) -> Answer {
 /// A request's sender and identity. The identity is the same in every retry and differs from that
 /// of any other request.
 pub(super) struct Asked<'a> {
-    pub(super) peer: &'a Principal,
+    pub(super) peer: &'a Caller,
     pub(super) identity: u64,
 }
 
@@ -86,10 +87,21 @@ fn identity(number: u64, request: &CatalogueRequest) -> u64 {
 }
 
 impl Member {
-    /// Answers one request of `peer`. A repeat of it has the same `number`.
+    /// Answers one request of `peer`, whose certificate names no tenant. A repeat of it has the
+    /// same `number`.
     pub async fn answer(
         self: &Arc<Self>,
         peer: &Principal,
+        number: u64,
+        request: CatalogueRequest,
+    ) -> CatalogueResponse {
+        let peer = Caller::new(peer.clone(), None);
+        self.answer_caller(&peer, number, request).await
+    }
+
+    async fn answer_caller(
+        self: &Arc<Self>,
+        peer: &Caller,
         number: u64,
         request: CatalogueRequest,
     ) -> CatalogueResponse {
@@ -110,12 +122,12 @@ impl Member {
     /// Like `answer`, but returns the encoded response.
     pub(super) async fn answer_encoded(
         self: &Arc<Self>,
-        peer: &Principal,
+        peer: &Caller,
         number: u64,
         request: CatalogueRequest,
     ) -> Bytes {
         if !matches!(request, CatalogueRequest::GetMap { .. }) {
-            return codec::encode_bytes(&self.answer(peer, number, request).await);
+            return codec::encode_bytes(&self.answer_caller(peer, number, request).await);
         }
         let word = access::word(&request);
         match self.shared_map(peer, request).await {
@@ -132,7 +144,7 @@ impl Member {
 
     async fn shared_map(
         &self,
-        peer: &Principal,
+        peer: &Caller,
         mut request: CatalogueRequest,
     ) -> Result<Bytes, Declined> {
         self.linearizable().await?;
@@ -155,7 +167,7 @@ impl Member {
         Ok(map)
     }
 
-    async fn answering_list(&self, peer: &Principal) -> Answer {
+    async fn answering_list(&self, peer: &Caller) -> Answer {
         let mut request = CatalogueRequest::Answering;
         self.view
             .read(|state| access::check(peer, &mut request, state))?;
@@ -168,7 +180,7 @@ impl Member {
     /// was done.
     async fn lead(
         self: &Arc<Self>,
-        peer: &Principal,
+        peer: &Caller,
         number: u64,
         mut request: CatalogueRequest,
     ) -> Answer {
@@ -186,10 +198,15 @@ impl Member {
                 _ => Err(refusal),
             }
         })?;
-        match done_before {
-            Some(revision) => Ok(CatalogueResponse::Done { revision }),
-            None => self.decide(&Asked { peer, identity }, request).await,
+        if let Some(revision) = done_before {
+            return Ok(CatalogueResponse::Done { revision });
         }
+        let audited = self.view.read(|state| audit::describe(&request, state));
+        let answer = self.decide(&Asked { peer, identity }, request).await?;
+        if let Some(what) = audited {
+            audit::log(peer, &what);
+        }
+        Ok(answer)
     }
 
     async fn decide(self: &Arc<Self>, asked: &Asked<'_>, request: CatalogueRequest) -> Answer {
@@ -253,6 +270,7 @@ impl Member {
             Ask::Revoke(revocation) => self.revoke(asked, revocation).await,
             Ask::Unrevoke { name } => self.unrevoke(asked, name).await,
             Ask::Revocations => Ok(self.revocations()),
+            Ask::Tenant(request) => self.about_tenants(asked, request).await,
             request if is_maintenance(&request) => self.maintain(asked, request).await,
             change => self.change_table(asked, change).await,
         }
@@ -260,8 +278,24 @@ impl Member {
 
     /// Executes a client's change. It takes effect once, however often it is retried.
     async fn change_table(&self, asked: &Asked<'_>, request: CatalogueRequest) -> Answer {
+        let turn = self.check_growth(&request).await?;
+        let outcome = self.write(asked.once(self.command_of(request)?)).await?;
+        drop(turn);
+        match outcome {
+            Outcome::Table { table, .. } => self.until_served(asked.peer, table, false).await,
+            Outcome::Load {
+                table, generation, ..
+            } => Ok(CatalogueResponse::Load {
+                generation,
+                map: self.encoded_map(asked.peer, &TableRef::Id(table))?,
+            }),
+            outcome => done(outcome),
+        }
+    }
+
+    fn command_of(&self, request: CatalogueRequest) -> Result<Command, Refusal> {
         use CatalogueRequest as Ask;
-        let command = match request {
+        Ok(match request {
             Ask::DropTable { table } => Command::DropTable { table },
             Ask::ResetTable { table } => self.reset_command(table)?,
             Ask::BeginLoad { table, stand_ins } => {
@@ -303,19 +337,9 @@ impl Member {
             },
             other => {
                 let why = format!("{} changes no table", access::word(&other));
-                return Err(Refusal::Internal { why }.into());
+                return Err(Refusal::Internal { why });
             }
-        };
-        match self.write(asked.once(command)).await? {
-            Outcome::Table { table, .. } => self.until_served(asked.peer, table, false).await,
-            Outcome::Load {
-                table, generation, ..
-            } => Ok(CatalogueResponse::Load {
-                generation,
-                map: self.encoded_map(asked.peer, &TableRef::Id(table))?,
-            }),
-            outcome => done(outcome),
-        }
+        })
     }
 
     /// Records a node's report, or its removal of copies. A repeat changes nothing.
@@ -359,9 +383,9 @@ impl Member {
         done(outcome)
     }
 
-    fn list_copies(&self, peer: &Principal) -> CatalogueResponse {
+    fn list_copies(&self, peer: &Caller) -> CatalogueResponse {
         CatalogueResponse::Copies(self.view.read(|state| {
-            let shown = |t: &&TableRecord| t.is_replicated() && access::may_read(peer, t);
+            let shown = |t: &&TableRecord| t.is_replicated() && access::may_read(peer, t, state);
             state
                 .tables()
                 .filter(shown)
@@ -370,13 +394,12 @@ impl Member {
         }))
     }
 
-    fn list_tables(&self, peer: &Principal) -> CatalogueResponse {
-        let shown = |table: &TableRecord| access::may_read(peer, table);
+    fn list_tables(&self, peer: &Caller) -> CatalogueResponse {
         let (leases, _) = self.leases();
-        CatalogueResponse::Tables(
-            self.view
-                .read(|state| leases.counts.summaries(state, shown)),
-        )
+        CatalogueResponse::Tables(self.view.read(|state| {
+            let shown = |table: &TableRecord| access::may_read(peer, table, state);
+            leases.counts.summaries(state, shown)
+        }))
     }
 
     fn hello(&self) -> Answer {
@@ -413,7 +436,7 @@ impl Member {
     /// Waits until the nodes have created a table's shards, and returns its map.
     pub(super) async fn until_served(
         &self,
-        peer: &Principal,
+        peer: &Caller,
         table: TableId,
         created: bool,
     ) -> Answer {
@@ -422,16 +445,16 @@ impl Member {
         Ok(CatalogueResponse::Map(map))
     }
 
-    fn encoded_map(&self, peer: &Principal, table: &TableRef) -> Result<Vec<u8>, Refusal> {
+    fn encoded_map(&self, peer: &Caller, table: &TableRef) -> Result<Vec<u8>, Refusal> {
         self.view.read(|state| {
             let record = state.table(table)?;
             Ok(map_for(state, record, peer))
         })
     }
 
-    /// The cluster's status. Every principal sees the members, the nodes and their usage, but only
-    /// the tables that it may read.
-    fn status(&self, peer: &Principal) -> Answer {
+    /// The cluster's status. Every principal sees the members and the nodes, but only the tables
+    /// that it may read.
+    fn status(&self, peer: &Caller) -> Answer {
         let waiting = self.rebuild_records().waiting();
         let certs = self.transport.cert_ends();
         let (leases, now) = self.leases();
@@ -448,6 +471,8 @@ impl Member {
                     cert_not_after_s: certs.nodes.get(&node.entry.name).copied(),
                 }
             };
+            let mut nodes: Vec<_> = state.nodes().map(node_status).collect();
+            tenants::hide_others(peer, state, &mut nodes);
             let members = self.members();
             ClusterStatus {
                 cluster: state.cluster().unwrap_or_default(),
@@ -458,10 +483,10 @@ impl Member {
                     .map(|(_, at)| certs.of_member(at))
                     .collect(),
                 members,
-                nodes: state.nodes().map(node_status).collect(),
+                nodes,
                 tables: leases
                     .counts
-                    .summaries(state, |table| access::may_read(peer, table)),
+                    .summaries(state, |table| access::may_read(peer, table, state)),
                 waiting,
             }
         });

@@ -65,7 +65,7 @@ impl Counts {
     }
 
     /// A node's count for a table, unless it refers to a copy that has since been replaced or lost.
-    fn of(&self, table: &TableRecord, node: NodeId) -> Option<&TableCount> {
+    pub(super) fn of(&self, table: &TableRecord, node: NodeId) -> Option<&TableCount> {
         let counts = self.0.get(&node)?;
         let count = &counts[counts.binary_search_by_key(&table.id, |c| c.table).ok()?];
         let primary = table.shards.get(count.shard.0 as usize)?.replicas.first()?;

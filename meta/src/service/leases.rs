@@ -15,6 +15,7 @@ use crate::limits::{FAILURE_BYTES_MAX, NODE_LEASE, PROMOTED_HEARD_WITHIN};
 use crate::placement::{Target, free_bytes};
 use crate::service::counts::Counts;
 use crate::service::mover::MoveReports;
+use crate::service::tenants::Quotas;
 use crate::state::State;
 use crate::state::record::NodeRecord;
 
@@ -38,6 +39,7 @@ pub struct Leases {
     condemned: BTreeSet<NodeId>,
     pub(super) counts: Counts,
     pub(super) moves: MoveReports,
+    pub(super) quotas: Quotas,
 }
 
 impl Leases {
@@ -52,6 +54,7 @@ impl Leases {
             condemned: BTreeSet::new(),
             counts: Counts::default(),
             moves: MoveReports::default(),
+            quotas: Quotas::default(),
         }
     }
 

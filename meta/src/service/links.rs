@@ -12,6 +12,7 @@ use mneme_proto::refusal::Refusal;
 use tokio::task::JoinSet;
 
 use crate::limits::{CLIENT_LINKS_MAX, SERVER_LINKS_MAX};
+use crate::service::caller::Caller;
 use crate::service::member::Member;
 
 /// Serves links until the endpoint is closed. Dropping the future aborts all its tasks. The link
@@ -86,7 +87,7 @@ async fn serve_request(member: Arc<Member>, mut request: Request) {
     };
     let number = header.request.get();
     let given_up = request.given_up();
-    let peer = request.peer().clone();
+    let peer = Caller::from(&*request.link().certificate());
     // A command in flight may still be committed after its caller has gone. A retry is then
     // recognised by its request number, or finds the change already made.
     let response = tokio::select! {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use mneme_net::catalogue::CatalogueLink;
-use mneme_net::{Endpoint, Principal, cluster_versions};
+use mneme_net::{Endpoint, Role, cluster_versions};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::ids::{NodeId, ShardId, TableId};
 use mneme_proto::maintenance::{MaintenanceStatus, MoveGroup};
@@ -17,6 +17,7 @@ use crate::limits::{MOVES_INTERVAL, MOVES_INTERVAL_MIN, PROMOTED_HEARD_WITHIN, W
 use crate::planner::{self, Task, TaskState};
 use crate::service::access;
 use crate::service::answer::{Answer, Asked, done};
+use crate::service::caller::Caller;
 use crate::service::member::Member;
 use crate::state::State;
 use crate::state::command::Command;
@@ -160,13 +161,15 @@ impl Member {
         progress
     }
 
-    fn moves_status(&self, peer: &Principal, with_rebalance: bool) -> CatalogueResponse {
+    fn moves_status(&self, peer: &Caller, with_rebalance: bool) -> CatalogueResponse {
         let ((state, observed), progress, members) =
             (self.observe(), self.progress(), self.members());
         let (upkeep, mut status) = (state.upkeep(), MaintenanceStatus::default());
         let tasks = planner::plan(&state, &observed, with_rebalance || upkeep.is_rebalancing);
         status.moves = groups(&state, peer, tasks, &progress);
-        status.copied_bytes_per_s = progress.bytes_per_s;
+        if peer.role != Role::Client || !status.moves.is_empty() {
+            status.copied_bytes_per_s = progress.bytes_per_s;
+        }
         (status.settings, status.version) = (upkeep.settings, upkeep.version);
         status.is_rebalancing = upkeep.is_rebalancing;
         for node in state.nodes() {
@@ -209,18 +212,13 @@ pub(super) fn check_version(state: &State) -> Result<(), String> {
 }
 
 /// Sums up the tasks of the tables that `peer` may read (I-13).
-fn groups(
-    state: &State,
-    peer: &Principal,
-    tasks: Vec<Task>,
-    progress: &Progress,
-) -> Vec<MoveGroup> {
+fn groups(state: &State, peer: &Caller, tasks: Vec<Task>, progress: &Progress) -> Vec<MoveGroup> {
     let name = |node: Option<NodeId>| Some(state.node(node?)?.entry.name.clone());
     let mut groups = BTreeMap::new();
     for task in tasks {
         let (plan, id) = (task.plan, task.shard.table);
         let table = state.table(&TableRef::Id(id)).ok();
-        let Some(table) = table.filter(|table| access::may_read(peer, table)) else {
+        let Some(table) = table.filter(|table| access::may_read(peer, table, state)) else {
             continue;
         };
         let from = plan.leaver.or(plan.successor.and(task.source));

@@ -107,6 +107,7 @@ impl Member {
             self.write(returned).await?;
             tracing::info!(%node, %incarnation, "a dead node is back");
         }
+        let tenants = self.tenant_shares((node, incarnation), vitals.tenants);
         let members = self.members().into_iter().map(|(_, at)| at).collect();
         let alive = self.view.read(|state| {
             state.check_incarnation(node, incarnation)?;
@@ -119,6 +120,7 @@ impl Member {
                 members,
                 version: state.upkeep().version,
                 settings: state.upkeep().settings,
+                tenants,
             })
         });
         Ok(alive?)

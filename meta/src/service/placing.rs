@@ -1,7 +1,7 @@
 //! Commands that place shards. Which nodes are alive and how full they are is known to the leader
 //! alone, so it writes its choice into the command.
 
-use mneme_net::{Principal, Role};
+use mneme_net::Role;
 use mneme_proto::control::TableRef;
 use mneme_proto::ids::{NodeId, ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
@@ -12,6 +12,7 @@ use crate::limits::UNSIZED_NODES_MAX;
 use crate::placement::{check_tier, free_bytes, place, place_again, refill, too_few_nodes};
 use crate::service::access;
 use crate::service::answer::{Answer, unexpected};
+use crate::service::caller::Caller;
 use crate::service::member::{Declined, Member};
 use crate::state::State;
 use crate::state::command::{Command, Move, Outcome};
@@ -23,7 +24,7 @@ type Choose = fn(&State, &TableRecord) -> Vec<ShardIndex>;
 impl Member {
     pub(super) async fn create_table(
         &self,
-        peer: &Principal,
+        peer: &Caller,
         request: u64,
         (spec, mut options): (TableSpec, TableOptions),
         loading: bool,
@@ -37,6 +38,7 @@ impl Member {
         (options.replaced, options.was_replicated) = (None, false);
         options.row_seed.get_or_insert(RowSeed::of_new_table(&spec));
         let turn = self.placing.lock().await;
+        self.check_creation(&spec, &options, loading)?;
         let placed = {
             let (leases, now) = self.leases();
             self.view.read(|state| {

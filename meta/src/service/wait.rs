@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mneme_net::{Principal, Role};
+use mneme_net::Role;
 use mneme_proto::control::{CatalogueResponse, TableRef};
 use mneme_proto::ids::{Revision, TableId};
 use mneme_proto::map::TableState;
@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::limits::{SERVE_WAIT, WATCH_WAIT};
 use crate::placement::too_few_nodes;
 use crate::service::access;
+use crate::service::caller::Caller;
 use crate::service::member::{Declined, Member};
 use crate::state::State;
 use crate::state::command::Command;
@@ -117,7 +118,7 @@ impl Member {
     /// up to `wait_ms`. Fails if this member loses its leadership meanwhile.
     pub(super) async fn watch(
         &self,
-        peer: &Principal,
+        peer: &Caller,
         from: Revision,
         wait_ms: u32,
     ) -> Result<CatalogueResponse, Declined> {
@@ -128,12 +129,7 @@ impl Member {
         }
     }
 
-    async fn changes(
-        &self,
-        peer: &Principal,
-        mut from: Revision,
-        wait_ms: u32,
-    ) -> CatalogueResponse {
+    async fn changes(&self, peer: &Caller, mut from: Revision, wait_ms: u32) -> CatalogueResponse {
         let mut revisions = self.view.revisions();
         let wait = Duration::from_millis(wait_ms.into()).min(WATCH_WAIT);
         let deadline = Instant::now() + wait;

@@ -19,6 +19,7 @@ use mneme_proto::repository::RepositoryChange;
 use mneme_proto::revocation::Revocation;
 use mneme_proto::schema::TableSpec;
 use mneme_proto::table_options::TableOptions;
+use mneme_proto::tenant::TenantEdit;
 use serde::{Deserialize, Serialize};
 
 use crate::state::fail_over::Promotion;
@@ -292,6 +293,8 @@ pub enum Command {
         /// Its versions.
         versions: Versions,
     },
+    /// Creates, changes or drops a tenant.
+    EditTenant(TenantEdit),
 }
 
 /// What applying a command answers.

@@ -63,6 +63,11 @@ impl<K: Ord, V> FewMap<K, V> {
         self.0.retain_mut(|(key, value)| keep(key, value));
     }
 
+    /// The values, in the order of their keys.
+    pub fn values(&self) -> impl Iterator<Item = &V> {
+        self.0.iter().map(|(_, value)| value)
+    }
+
     /// Removes all entries.
     pub fn clear(&mut self) {
         self.0.clear();

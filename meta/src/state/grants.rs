@@ -5,21 +5,28 @@ use mneme_proto::control::{Change, TableRef};
 use mneme_proto::grant::Level;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::validate_name;
+use mneme_proto::tenant::TENANT_PREFIX;
 
 use crate::limits::GRANTS_MAX;
 use crate::state::State;
 use crate::state::command::Outcome;
 
 impl State {
-    /// Sets a client's access level, or removes it if `level` is `None`. Nodes learn of it like any
-    /// other change of the table's map.
+    /// Sets the access level of a client or a tenant, or removes it if `level` is `None`. Nodes
+    /// learn of it like any other change of the table's map.
     pub(super) fn grant(
         &mut self,
         table: &TableRef,
         principal: String,
         level: Option<Level>,
     ) -> Result<Outcome, Refusal> {
-        validate_name("principal", &principal)?;
+        match principal.strip_prefix(TENANT_PREFIX) {
+            Some(tenant) => {
+                validate_name("tenant", tenant)?;
+                level.map_or(Ok(()), |_| self.check_tenant(tenant))?;
+            }
+            None => validate_name("principal", &principal)?,
+        }
         let record = self.table(table)?;
         let had = record.grants.get(&principal).copied();
         if had == level {

@@ -31,6 +31,7 @@ mod repositories;
 mod revocations;
 mod stored_spec;
 mod tables;
+pub mod tenants;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -48,6 +49,7 @@ use crate::state::events::{Events, Since};
 use crate::state::feeds::Feeds;
 use crate::state::maintenance::Upkeep;
 use crate::state::record::{NodeRecord, TableRecord};
+use crate::state::tenants::TenantRecord;
 
 /// The last number given out of each kind (I-6).
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -98,6 +100,8 @@ pub struct State {
     repositories: Vec<Repository>,
     #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
     upkeep: Upkeep,
+    #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
+    tenants: BTreeMap<String, TenantRecord>,
     #[serde(skip)]
     feeds: Feeds,
 }
@@ -108,13 +112,14 @@ impl State {
         self.decide(command).unwrap_or_else(Outcome::Refused)
     }
 
-    /// A cheap copy with only the nodes, the tables and the settings, for planning.
+    /// A cheap copy with only the nodes, tables, tenants and settings, for planning.
     #[must_use]
     pub fn placement(&self) -> Self {
         Self {
             nodes: self.nodes.clone(),
             tables: self.tables.clone(),
             upkeep: self.upkeep.clone(),
+            tenants: self.tenants.clone(),
             ..Self::default()
         }
     }
@@ -158,6 +163,7 @@ impl State {
             Command::Revoke { revocation, now_ms } => self.revoke(revocation, now_ms),
             Command::Unrevoke { name } => self.unrevoke(&name),
             Command::ChangeRepository(change) => self.change_repository(change),
+            Command::EditTenant(edit) => self.edit_tenant(edit),
             Command::ChangeSet(change) => self.change_set(change),
             Command::Promote(promotions) => Ok(self.promote(&promotions)),
             Command::RemoveCopies { by, table, copies } => self.remove_copies(by, table, &copies),

@@ -23,6 +23,7 @@ use mneme_proto::records::{self, Fate, NodeRecords, PlannedNode, PlannedTable, R
 use mneme_proto::recovery::CopyPosition;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::revocation::{Revocation, Revocations};
+use mneme_proto::tenant::ADMIN_PREFIX;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::TERM_NUMBERS_BITS;
@@ -102,6 +103,7 @@ impl State {
             repositories: std::mem::take(&mut self.repositories),
             events: Events::from(revision),
             upkeep: std::mem::take(&mut self.upkeep),
+            tenants: std::mem::take(&mut self.tenants),
             feeds: Feeds::default(),
             term: rebuilt.term,
             revocations: Revocations {
@@ -333,6 +335,7 @@ impl<'a> Sources<'a> {
             grants: record
                 .grants
                 .iter()
+                .filter(|grant| !grant.principal.starts_with(ADMIN_PREFIX))
                 .map(|grant| (grant.principal.clone(), grant.level))
                 .collect(),
             options: record.options.clone(),

@@ -127,6 +127,7 @@ impl State {
     }
 
     fn check_room(&self, spec: &TableSpec) -> Result<(), Refusal> {
+        self.check_max_tables(&spec.tenant)?;
         let shards: usize = self.tables.values().map(|t| t.shards.len()).sum();
         let limits = [
             ("tables", 1, self.tables.len(), TABLES_MAX),

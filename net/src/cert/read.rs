@@ -1,13 +1,14 @@
-//! Reads a certificate's principal, time of issue and expiry.
+//! Reads a certificate's principal, tenant, time of issue and expiry.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use mneme_proto::tenant::TENANT_DEFAULT;
 use rcgen::SerialNumber;
 use ring::rand::{SecureRandom, SystemRandom};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
 
-use super::{CertError, Principal};
+use super::{CertError, Principal, Role, TENANT_SUFFIX};
 
 /// Prefix of serial numbers that contain the time of issue.
 const MARK: [u8; 4] = *b"mnem";
@@ -21,6 +22,8 @@ const SERIAL_BYTES: usize = 19;
 pub struct Certificate {
     /// The principal that the certificate names.
     pub principal: Principal,
+    /// The tenant that the certificate names. Only a client's may name one.
+    pub tenant: Option<String>,
     /// Time of issue in milliseconds since 1970, or the start of the validity if the serial number
     /// contains no time.
     pub issued_ms: u64,
@@ -29,6 +32,12 @@ pub struct Certificate {
 }
 
 impl Certificate {
+    /// The tenant that the principal belongs to: `default` unless the certificate names one.
+    #[must_use]
+    pub fn tenant_name(&self) -> &str {
+        self.tenant.as_deref().unwrap_or(TENANT_DEFAULT)
+    }
+
     /// The first moment at which the certificate is invalid. The second `not_after` is still valid.
     #[must_use]
     pub fn ends(&self) -> SystemTime {
@@ -41,17 +50,25 @@ impl Certificate {
         let (not_before, not_after) = validity(&cert)?;
         Some(Self {
             principal: principal_of(&cert)?,
+            tenant: tenants_of(&cert).next().map(str::to_owned),
             issued_ms: issued_ms(cert.serial()).unwrap_or(not_before.as_millis() as u64),
             not_after: UNIX_EPOCH + not_after,
         })
     }
 }
 
-/// The principal that a certificate names, if it names exactly one.
+/// The principal that a certificate names, if it names exactly one, and no more tenants than its
+/// role allows.
 pub(crate) fn principal_of(cert: &EndEntityCert<'_>) -> Option<Principal> {
     let mut found = cert.valid_dns_names().filter_map(Principal::from_dns_name);
     let first = found.next()?;
-    found.next().is_none().then_some(first)
+    let tenants_max = usize::from(first.role == Role::Client);
+    (found.next().is_none() && tenants_of(cert).count() <= tenants_max).then_some(first)
+}
+
+fn tenants_of<'a>(cert: &'a EndEntityCert<'_>) -> impl Iterator<Item = &'a str> {
+    let names = cert.valid_dns_names();
+    names.filter_map(|name| name.strip_suffix(TENANT_SUFFIX))
 }
 
 /// The start and end of a certificate's validity, as durations since 1970.

@@ -71,6 +71,7 @@ mod tests {
 
     fn certificate(name: &str) -> Certificate {
         Certificate {
+            tenant: None,
             principal: Principal {
                 role: Role::Client,
                 name: name.into(),

@@ -45,5 +45,6 @@ frozen! {
         NodeRuns { node: String, address: String },
     } else {
         Today::IdCollision { .. } | Today::Snapshot { .. } => None,
+        over @ Today::OverQuota { .. } => over.released_quota().and_then(Self::freeze),
     }
 }

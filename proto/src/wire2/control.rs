@@ -67,6 +67,7 @@ frozen! {
         Today::FinishMoves { .. } | Today::NodeStops { .. } | Today::AnnounceMember { .. } => None,
         Today::Maintain(_) | Today::ListMoves { .. } | Today::Stoppable { .. } => None,
         Today::ListRemovedCopies { .. } | Today::RestoreRemovedCopies { .. } => None,
+        Today::Tenant(_) => None,
     }
 
     enum CatalogueResponse = control::CatalogueResponse {
@@ -101,6 +102,7 @@ frozen! {
         Today::NodeState(_) | Today::Copies(_) => None,
         Today::Repositories(_) => None,
         Today::Maintenance(_) | Today::StopObstacles(_) | Today::RemovedCopies(_) => None,
+        Today::Tenants(_) | Today::Claimed { .. } => None,
     }
 
     struct TableSummary = control::TableSummary {

@@ -46,5 +46,6 @@ frozen! {
         IdCollision { stored: String, pushed: String },
     } else {
         Today::Snapshot { .. } => None,
+        over @ Today::OverQuota { .. } => over.released_quota().and_then(Self::freeze),
     }
 }

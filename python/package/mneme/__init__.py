@@ -31,6 +31,7 @@ from mneme.errors import (
     NotPermittedError,
     OutOfRangeError,
     PushError,
+    QuotaError,
     SnapshotError,
     TableExistsError,
     TableStateError,
@@ -40,6 +41,7 @@ from mneme.files import Exported, Imported
 from mneme.snapshots import Created, PendingSnapshot, Repositories, Snapshots
 from mneme.status import Status
 from mneme.table import Table
+from mneme.tenants import Tenants
 from mneme.views import View
 
 __all__ = [
@@ -65,6 +67,7 @@ __all__ = [
     "PendingSnapshot",
     "PushError",
     "Pushed",
+    "QuotaError",
     "Registration",
     "Repositories",
     "SnapshotError",
@@ -73,6 +76,7 @@ __all__ = [
     "Table",
     "TableExistsError",
     "TableStateError",
+    "Tenants",
     "UnavailableError",
     "View",
     "connect",

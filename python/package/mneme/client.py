@@ -24,6 +24,7 @@ from mneme.files import Imported, import_file
 from mneme.many import PerTable, Target
 from mneme.snapshots import Repositories, Snapshots, finish_snapshots
 from mneme.table import Table
+from mneme.tenants import Tenants
 
 C = TypeVar("C", bound="Client")
 Level = Literal["read", "write", "admin"]
@@ -483,6 +484,11 @@ class Client(Caches):
         """Repairs, drains, rebalancing and upgrades."""
         return Cluster(self._link)
 
+    @property
+    def tenants(self) -> Tenants:
+        """The cluster's tenants, with their limits and their use."""
+        return Tenants(self._link)
+
     def drop(self, name: str, *, force: bool = False, timeout: Optional[float] = None) -> None:
         """Removes a table and its rows, or a cache. Raises `NoTableError`.
 
@@ -502,8 +508,9 @@ class Client(Caches):
     ) -> Sequence[str]:
         """Lets another client "read", "write" or "admin" a table, by the name in its certificate.
 
-        `None` takes the grant away. Raises `NotPermittedError` unless this client may. It waits
-        for the table's nodes as `Table.set` does, and returns those that were not reached.
+        "tenant:NAME" stands for all clients of a tenant. `None` takes the grant away. Raises
+        `NotPermittedError` unless this client may. It waits for the table's nodes as `Table.set`
+        does, and returns those that were not reached.
 
         With `hard`, taking a grant away also moves the rows out of the regions that the former
         reader may still have mapped, and waits for that. It then waits for their views, or with

@@ -118,6 +118,17 @@ class LimitError(MnemeError):
     asked: int = 0
 
 
+class QuotaError(LimitError):
+    """A tenant is at one of its quotas. A call waits for a rate until its deadline first."""
+
+    #: The tenant whose quota it is.
+    tenant: str = ""
+    #: "max_bytes", "max_tables", "rows_per_s" or "bytes_per_s".
+    quota: str = ""
+    #: The seconds after which a rate allows the call; `None` if waiting does not help.
+    retry_after: Optional[float] = None
+
+
 class UnavailableError(MnemeError, ConnectionError):
     """Nodes or the catalogue cannot be reached."""
 

@@ -5,11 +5,14 @@
 
 pub(crate) mod backups;
 mod caches;
+mod pieces;
 pub mod pull;
 pub mod push;
+mod rates;
 pub mod replies;
 mod restore;
 mod slots;
+pub(crate) mod tenants;
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -25,6 +28,7 @@ use tokio::time::timeout;
 use zerocopy::FromBytes;
 
 use crate::clock::{Lease, Moment, now_ms};
+use crate::gate::Turns;
 use crate::limits::{DISK_RESERVE_BYTES, OPENING_WAIT, ROOM_TRIES};
 use crate::log::Log;
 use crate::metrics::Metrics;
@@ -64,7 +68,7 @@ pub(crate) enum Sent {
 pub struct Engine {
     /// The tables.
     pub tables: Tables,
-    /// The memory budget for replies in flight.
+    /// The memory budget for replies in flight to the tenant `default`.
     pub replies: Arc<Replies>,
     /// Counters.
     pub metrics: Arc<Metrics>,
@@ -78,6 +82,7 @@ pub struct Engine {
     pub(crate) pieces: backups::Pieces,
     /// The snapshots that are being taken.
     pub(crate) lanes: Lanes,
+    pub(crate) tenants: tenants::Tenants,
 }
 
 impl Engine {
@@ -208,6 +213,20 @@ impl Engine {
         place: ReplyPermit,
         scratch: &RefCell<Scratch>,
     ) -> Vec<Bytes> {
+        self.pull_in_turns(table, view, layout, place, scratch, None)
+            .await
+    }
+
+    /// Like [`Engine::pull`]. With `turns` it reads the rows in pieces.
+    pub(crate) async fn pull_in_turns(
+        &self,
+        table: &Table,
+        view: &PullView<'_>,
+        layout: Layout,
+        place: ReplyPermit,
+        scratch: &RefCell<Scratch>,
+        turns: Option<&Turns>,
+    ) -> Vec<Bytes> {
         let mut reply = scratch.borrow().replies.take(place);
         let bytes = reply.bytes_mut();
         let ask = || PullContext {
@@ -216,9 +235,15 @@ impl Engine {
             layout,
             moment: self.moment(),
         };
-        let mut pulled = self.read(ask(), &[], bytes, &mut scratch.borrow_mut());
+        let pulled = match turns {
+            Some(turns) => self.read_in_pieces(ask(), bytes, scratch, turns).await,
+            None => None,
+        };
+        let mut pulled =
+            pulled.unwrap_or_else(|| self.read(ask(), &[], bytes, &mut scratch.borrow_mut()));
         if view.missing == Missing::Init && pulled.missing > 0 {
             let made = self.insert_missing(ask(), bytes, scratch).await;
+            turns.inspect(|turns| turns.charge(pulled.missing * layout.row_bytes));
             pulled = self.read(ask(), &made, bytes, &mut scratch.borrow_mut());
         }
         let refusals = refusals_archive(&pulled.refusals);
@@ -303,13 +328,15 @@ impl Engine {
         view: &PushView<'_>,
         scratch: &RefCell<Scratch>,
     ) -> Option<Vec<Bytes>> {
-        self.push_sent(Sent::Alone, table, view, scratch).await
+        self.push_sent((Sent::Alone, None), table, view, scratch)
+            .await
     }
 
-    /// Like [`Engine::push`], for a push that may be one of several that its task works on.
+    /// Like [`Engine::push`], for a push that may be one of several that its task works on. With
+    /// turns it orders its parts in pieces.
     pub(crate) async fn push_sent(
         &self,
-        sent: Sent,
+        sent: (Sent, Option<&Turns>),
         table: &Table,
         view: &PushView<'_>,
         scratch: &RefCell<Scratch>,
@@ -335,7 +362,7 @@ impl Engine {
     /// Orders and commits the parts of a push.
     async fn order_and_commit(
         &self,
-        sent: Sent,
+        (sent, turns): (Sent, Option<&Turns>),
         table: &Table,
         view: &PushView<'_>,
         scratch: &RefCell<Scratch>,
@@ -345,14 +372,20 @@ impl Engine {
             let admission = push::admit(table, view).await;
             let check = admission.as_ref().map(drop).map_err(Refusal::clone);
             let (moment, mut commit) = (self.moment(), Commit::default());
-            let mut latest = push::order_parts(
-                table,
-                view,
-                &check,
-                moment,
-                &mut commit,
-                &mut scratch.borrow_mut(),
-            );
+            let mut latest = match (&check, turns) {
+                // A claim went unanswered. No sequence is used, so the client tries again.
+                (Err(refusal), _) if refusal.is_transient() => {
+                    vec![Err(refusal.clone()); view.parts.len()]
+                }
+                (_, Some(turns)) => {
+                    self.order_in_pieces((table, view), &check, &mut commit, scratch, turns)
+                        .await
+                }
+                (_, None) => {
+                    let scratch = &mut scratch.borrow_mut();
+                    push::order_parts(table, view, &check, moment, &mut commit, scratch)
+                }
+            };
             // The commit may wait for a map without a dead backup, and a map waits for permits.
             drop(admission);
             // A part that an earlier try has settled keeps its outcome.

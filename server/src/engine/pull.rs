@@ -4,6 +4,8 @@
 //! The hot path allocates nothing per row and clears nothing beforehand; every byte of the answer
 //! is written, those of keys without a row and of refused groups as zeros or defaults (I-5, I-13).
 
+use std::ops::Range;
+
 use mneme_memory::{BatchOutcome, KeySource, ReadError};
 use mneme_proto::frame::{
     GroupOutcome, Missing, PULL_WITH_STATE, PullGroup, PullView, PulledHeader, Status,
@@ -105,26 +107,47 @@ pub fn answer(
     reply: &mut [u8],
     scratch: &mut Scratch,
 ) -> Pulled {
+    let (mut pulled, all) = (Pulled::default(), 0..ask.view.keys.len());
+    answer_piece(ask, made, all, reply, scratch, &mut pulled);
+    pulled
+}
+
+/// Does the part of [`answer`] that concerns the keys in `piece`, and adds its outcome to `pulled`.
+/// Pieces must come in order. A group that one of them refuses is refused as a whole.
+pub(super) fn answer_piece(
+    ask: PullContext<'_>,
+    made: &[Result<(), Refusal>],
+    piece: Range<usize>,
+    reply: &mut [u8],
+    scratch: &mut Scratch,
+    pulled: &mut Pulled,
+) {
     let PullContext { view, layout, .. } = ask;
     let (head, rows) = reply.split_at_mut(layout.rows_at);
     let (head, statuses) = head.split_at_mut(layout.statuses_at);
     let keys = view.keys.len();
     statuses[keys..].fill(0);
     let outcomes = &mut head[size_of::<PulledHeader>()..];
-    let mut pulled = Pulled::default();
-    let mut at = 0;
+    let mut end = 0;
     let groups = view.groups.iter().zip(outcomes.chunks_exact_mut(8));
     for (number, (group, slot)) in groups.enumerate() {
-        let to = at + group.keys.get() as usize;
+        let first = end;
+        end += group.keys.get() as usize;
+        let (at, to) = (first.max(piece.start), end.min(piece.end));
+        let mut outcome = GroupOutcome {
+            shard: group.shard,
+            refusal: 0.into(),
+        };
+        // Groups without keys at the end belong to the last piece.
+        let begins = piece.contains(&first) || first == keys && piece.end == keys;
+        if !begins && (at >= to || slot != outcome.as_bytes()) {
+            continue;
+        }
         let part = GroupReply {
             keys: &view.keys[at..to],
             rows: &mut rows[at * layout.row_bytes..to * layout.row_bytes],
             statuses: &mut statuses[at..to],
             row_bytes: layout.row_bytes,
-        };
-        let mut outcome = GroupOutcome {
-            shard: group.shard,
-            refusal: 0.into(),
         };
         let made = made.get(number).cloned().unwrap_or(Ok(()));
         match made.and_then(|()| read_group(ask, group, part, scratch)) {
@@ -133,16 +156,14 @@ pub fn answer(
                 pulled.missing += read.missing;
             }
             Err(refusal) => {
-                statuses[at..to].fill(0);
-                rows[at * layout.row_bytes..to * layout.row_bytes].fill(0);
+                statuses[first..end].fill(0);
+                rows[first * layout.row_bytes..end * layout.row_bytes].fill(0);
                 pulled.refusals.push(refusal);
                 outcome.refusal = (pulled.refusals.len() as u32).into();
             }
         }
-        at = to;
         slot.copy_from_slice(outcome.as_bytes());
     }
-    pulled
 }
 
 /// Creates rows for the keys that `reply` marks as missing, if the table's limits allow it

@@ -4,8 +4,8 @@
 //! peer has acknowledged it the buffer comes back, with its old contents: it is not cleared
 //! again, so whoever fills one writes every byte of it.
 //!
-//! The limit applies to the whole node and takes no lock until it is reached. Each thread has its
-//! own buffers.
+//! Each tenant has one budget for all threads, which takes no lock until it is used up. Each thread
+//! has its own buffers.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,11 +18,11 @@ use crate::limits::{
     REPLY_BYTES_MAX, REPLY_IDLE_BYTES_MAX, REPLY_OFFSET_BYTES, REPLY_UNIT_BYTES, REPLY_WAIT,
 };
 
-/// The node's memory budget for replies in flight.
+/// A memory budget for replies in flight.
 #[derive(Debug)]
 pub struct Replies {
     used_bytes: AtomicUsize,
-    limit_bytes: usize,
+    limit_bytes: AtomicUsize,
     /// The number of pulls that wait for budget. New pulls queue behind them, so that large replies
     /// do not starve.
     waiting: AtomicUsize,
@@ -78,10 +78,17 @@ impl Replies {
     pub fn with_limit(limit_bytes: usize) -> Self {
         Self {
             used_bytes: AtomicUsize::new(0),
-            limit_bytes,
+            limit_bytes: AtomicUsize::new(limit_bytes),
             waiting: AtomicUsize::new(0),
             first: tokio::sync::Mutex::default(),
             freed: Notify::new(),
+        }
+    }
+
+    /// Changes the limit. Reservations that exceed it stay.
+    pub(crate) fn set_limit(&self, limit_bytes: usize) {
+        if self.limit_bytes.swap(limit_bytes, Ordering::Relaxed) < limit_bytes {
+            self.freed.notify_one();
         }
     }
 
@@ -121,7 +128,9 @@ impl Replies {
 
     fn reserve(self: &Arc<Self>, bytes: usize) -> Option<ReplyPermit> {
         let counted = bytes.next_multiple_of(REPLY_UNIT_BYTES);
-        let more = |used| Some(used + counted).filter(|used| *used <= self.limit_bytes);
+        let limit_bytes = self.limit_bytes.load(Ordering::Relaxed);
+        // A small share still lets one reply of any size through.
+        let more = |used| (used == 0 || used + counted <= limit_bytes).then_some(used + counted);
         let reserved = self
             .used_bytes
             .fetch_update(Ordering::SeqCst, Ordering::SeqCst, more);
@@ -141,7 +150,7 @@ impl Replies {
         let why = format!(
             "{} B of answers are under way to slow readers, {} are allowed: try again",
             self.used_bytes(),
-            self.limit_bytes
+            self.limit_bytes.load(Ordering::Relaxed)
         );
         Refusal::Unavailable { why }
     }

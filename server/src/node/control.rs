@@ -7,6 +7,7 @@ use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::map::Descriptor;
 use mneme_proto::recovery::{Inspection, ShardOutage};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::snapshot::SnapshotRequest;
 
 use super::Node;
 use crate::tables::{LocalShard, Outage, Table};
@@ -17,6 +18,22 @@ impl Node {
     /// # Errors
     /// The request's refusal.
     pub(crate) async fn answer_control(
+        &self,
+        peer: &Principal,
+        request: NodeRequest,
+    ) -> Result<NodeResponse, Refusal> {
+        let table = request
+            .needs()
+            .and_then(|(id, _)| self.engine().tables.get(id));
+        let audited = audited(&request).zip(table.map(|table| table.spec.full_name()));
+        let answer = self.work_on(peer, request).await?;
+        if let Some((what, table)) = audited {
+            tracing::info!(target: "mneme::audit", "{peer} {what} table {table}");
+        }
+        Ok(answer)
+    }
+
+    async fn work_on(
         &self,
         peer: &Principal,
         request: NodeRequest,
@@ -131,4 +148,24 @@ impl Node {
         let sealed = sealed.map(|(shard, sealed)| (*shard, pools.describe_sealed(sealed)));
         mutable.chain(sealed).collect()
     }
+}
+
+/// Describes a request for the audit log, if it makes or gives up rows outside of pushes.
+fn audited(request: &NodeRequest) -> Option<String> {
+    Some(match request {
+        NodeRequest::FinishLoad { generation, .. } => format!("loaded version {generation} of"),
+        NodeRequest::SealShards { generation, .. } => format!("sealed version {generation} of"),
+        NodeRequest::AbandonLoad { generation, .. } => format!("gave up version {generation} of"),
+        NodeRequest::Salvage { apply: true, .. } => "salvaged shards of".into(),
+        NodeRequest::Snapshot {
+            request:
+                SnapshotRequest::Restore {
+                    repository,
+                    first_chunk: 0,
+                    ..
+                },
+            ..
+        } => format!("restored rows from repository {repository} into"),
+        _ => return None,
+    })
 }

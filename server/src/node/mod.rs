@@ -191,6 +191,7 @@ impl Node {
         let of_registered: [Pin<Box<dyn Future<Output = ()> + Send>>; _] = [
             Box::pin(Arc::clone(&self.catalogue).heartbeats()),
             Box::pin(Arc::clone(&self.catalogue).deliver_reports()),
+            Box::pin(Arc::clone(&self.catalogue).deliver_claims()),
             Box::pin(Arc::clone(self).watch()),
             Box::pin(Arc::clone(&self.recovery).run()),
             Box::pin(Arc::clone(&self.positions).run()),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mneme_net::Principal;
+use mneme_net::Certificate;
 use mneme_proto::cache::{self, FillView};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::grant::Level;
@@ -11,7 +11,7 @@ use mneme_proto::refusal::Refusal;
 use tokio::task::block_in_place;
 use tokio::time::timeout;
 
-use super::{Answer, Answered, Background, Caller, Service, control_answer, malformed};
+use super::{Answer, Answered, Asker, Background, Service, control_answer, malformed};
 use crate::limits::CLIENT_LEASE;
 use crate::tables::{Table, access};
 
@@ -29,14 +29,21 @@ pub(super) fn check_not_cache(table: &Table, request: &NodeRequest) -> Result<()
 }
 
 impl<B: Background> Service<B> {
-    pub(super) async fn fill(&self, peer: &Principal, body: &[u8]) -> Answered {
+    pub(super) async fn fill(&self, asker: &Asker<'_>, body: &[u8]) -> Answered {
         let view = FillView::parse(body).map_err(malformed)?;
         let id = TableId(view.header.table.get());
         let known = self.engine.tables.get(id).filter(|table| {
             let mut parts = view.parts.iter();
             parts.all(|part| table.knows_epoch(part.shard.get(), part.epoch.get()))
         });
-        let table = self.permitted(peer, id, known, Level::Write).await?;
+        let table = self
+            .permitted(asker.caller, id, known, Level::Write)
+            .await?;
+        // A piece is a row, as it is when a get pulls it.
+        let pieces = body.len() / table.spec.row_bytes().max(1) as usize;
+        let asked = [pieces.max(view.parts.len()), body.len()];
+        self.admit(asker, &self.tenant_of(asker), asked, body.len())
+            .await?;
         let filled = self.engine.fill(&table, &view)?;
         Ok(control_answer(&NodeResponse::Cache(filled)))
     }
@@ -44,7 +51,7 @@ impl<B: Background> Service<B> {
     /// Answers a permitted request about a cache or a view, and has the background answer others.
     pub(super) async fn other_control(
         &self,
-        caller: Caller<'_>,
+        asker: &Asker<'_>,
         table: Arc<Table>,
         request: NodeRequest,
     ) -> Answered {
@@ -59,12 +66,12 @@ impl<B: Background> Service<B> {
                 process,
                 ..
             } => {
-                let (sharing, peer) = (Arc::clone(&self.sharing), caller.local()?.clone());
+                let (sharing, peer) = (Arc::clone(&self.sharing), asker.caller.local()?.clone());
                 let open =
                     async move { sharing.open_view((&peer, process), &table, generation, &shards) };
                 self.in_background(open).await?
             }
-            other => (self.control_in_background(caller, other).await?, Vec::new()),
+            other => (self.control_with_rows(asker, other).await?, Vec::new()),
         };
         Ok(Answer {
             files,
@@ -76,7 +83,7 @@ impl<B: Background> Service<B> {
     /// `revoke` it first ends those that keep memory which the node has given up.
     pub(super) async fn view_holders(
         &self,
-        peer: &Principal,
+        peer: &Certificate,
         only: Option<TableId>,
         revoke: bool,
     ) -> Result<NodeResponse, Refusal> {
@@ -90,7 +97,7 @@ impl<B: Background> Service<B> {
             false => Vec::new(),
         };
         if !ended.is_empty() {
-            tracing::warn!(by = %peer, views = ended.len(), "views were ended by force");
+            tracing::warn!(by = %peer.principal, views = ended.len(), "views were ended by force");
             let sharing = Arc::clone(&self.sharing);
             let free = async move {
                 // Readers under a lease keep the memory too. It is cleared before the answer.

@@ -3,6 +3,7 @@
 //! [`Service::answer`] returns. Slow work runs on the background runtime, so that pulls do not wait
 //! behind it.
 
+mod admission;
 mod background;
 mod backups;
 mod batch;
@@ -13,7 +14,7 @@ mod rdma;
 mod tcp;
 mod threads;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -25,19 +26,22 @@ use mneme_net::tcp::{TcpArrival, TcpTickets};
 use mneme_net::{BusyPoll, Certificate, Endpoint, FairSemaphore, Principal, Role};
 use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
-use mneme_proto::frame::{FrameKind, PullView, PushView};
+use mneme_proto::frame::{FrameKind, LoadHeader, PullView, PushView};
 use mneme_proto::grant::Level;
 use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration, TableId};
 use mneme_proto::rdma::RdmaRequest;
 use mneme_proto::refusal::Refusal;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
+use zerocopy::FromBytes;
 
 use crate::engine::pull;
 use crate::engine::push;
 use crate::engine::{Engine, Scratch, Sent, load_of};
+use crate::gate::Turns;
 use crate::limits::{
-    LOCAL_CONNECTIONS_MAX, LOCAL_STRANGERS_MAX, LOCAL_STRANGERS_WAITING_MAX, links_max,
+    GATHER_COST_PART, GATHER_PIECE_BYTES, LOCAL_CONNECTIONS_MAX, LOCAL_STRANGERS_MAX,
+    LOCAL_STRANGERS_WAITING_MAX, PIECE_BYTES, links_max,
 };
 use crate::metrics::ThreadMetrics;
 use crate::resources::tcp_connections_max;
@@ -46,6 +50,7 @@ use crate::sharing::{Reader, Sharing};
 use crate::tables::Table;
 use crate::tables::access;
 
+use admission::{Admissions, Asker};
 pub(crate) use background::Background;
 pub(crate) use threads::{Bound, Listen, Threads};
 
@@ -99,6 +104,7 @@ struct Listeners {
     tcp_tickets: Option<Arc<TcpTickets>>,
     limits: ConnectionLimits,
     busy_poll: Duration,
+    fair_service: bool,
 }
 
 /// The state that all tasks of a serving thread share.
@@ -114,6 +120,7 @@ struct Service<B> {
     /// `None` unless the node allows TCP in the clear.
     tcp_tickets: Option<Arc<TcpTickets>>,
     metrics: ThreadMetrics,
+    admissions: Admissions,
 }
 
 /// The authenticated sender of a request.
@@ -147,6 +154,7 @@ async fn serve<B: Background>(listeners: Listeners, resources: Resources<B>) {
         background: resources.background,
         runtime: resources.runtime,
         scratch: RefCell::default(),
+        admissions: Admissions::start(listeners.fair_service),
         busy,
     });
     tokio::select! {
@@ -161,12 +169,32 @@ impl<B: Background> Service<B> {
     /// Answers or refuses a request. `None` means that the request must end without an answer,
     /// because a push is in doubt.
     async fn answer(&self, caller: Caller<'_>, kind: FrameKind, body: Bytes) -> Option<Answer> {
+        let (answer, turns) = self.answer_in_turns(caller, kind, body).await?;
+        turns.inspect(|turns| turns.charge(answer.bytes()));
+        Some(answer)
+    }
+
+    /// Like [`Service::answer`], for a transport that can send a large answer in pieces. It returns
+    /// the turns for them, unless the answer is small or bypasses the gate.
+    async fn answer_in_turns(
+        &self,
+        caller: Caller<'_>,
+        kind: FrameKind,
+        body: Bytes,
+    ) -> Option<(Answer, Option<Turns>)> {
         self.busy.end();
         self.engine.metrics.requests.enter();
-        let answered = self.work(caller, kind, body).await;
+        let turns = OnceCell::new();
+        let mut asker = Asker { caller, turns };
+        let answered = self.work(&asker, kind, body).await;
         self.engine.metrics.requests.leave();
         self.metrics.answered();
-        answered.unwrap_or_else(|refusal| Some(self.refuse(&refusal)))
+        let answer = answered.unwrap_or_else(|refusal| Some(self.refuse(&refusal)))?;
+        let mut turns = asker.turns.take();
+        if let Some(turns) = turns.take_if(|_| answer.bytes() <= PIECE_BYTES) {
+            turns.charge(answer.bytes());
+        }
+        Some((answer, turns))
     }
 
     fn refuse(&self, refusal: &Refusal) -> Answer {
@@ -177,22 +205,22 @@ impl<B: Background> Service<B> {
     /// Every request of a client asks [`Service::permitted`] for its table before it does anything.
     async fn work(
         &self,
-        caller: Caller<'_>,
+        asker: &Asker<'_>,
         kind: FrameKind,
         body: Bytes,
     ) -> Result<Option<Answer>, Refusal> {
-        let peer = caller.principal();
+        let peer = asker.caller.principal();
         if (peer.role, kind) == (Role::Node, FrameKind::Member) {
             return self.replicate(&peer.name, &body).await.map(Some);
         }
         access::check_role(peer, kind_word(kind))?;
         let answered = match kind {
-            FrameKind::Pull => self.pull(peer, &body, None).await,
-            FrameKind::Push => return self.push(peer, &body, Sent::Alone).await,
-            FrameKind::Batch => self.batch(peer, &body).await,
-            FrameKind::Load => self.load(peer, body).await,
-            FrameKind::Fill => self.fill(peer, &body).await,
-            FrameKind::Control => self.control(caller, &body).await,
+            FrameKind::Pull => self.pull(asker, &body, None).await,
+            FrameKind::Push => return self.push(asker, &body, Sent::Alone).await,
+            FrameKind::Batch => self.batch(asker, &body).await,
+            FrameKind::Load => self.load(asker, body).await,
+            FrameKind::Fill => self.fill(asker, &body).await,
+            FrameKind::Control => self.control(asker, &body).await,
             FrameKind::Pulled | FrameKind::Pushed | FrameKind::Refused => Err(Refusal::Malformed {
                 why: format!("{kind:?} is an answer, not a request"),
             }),
@@ -206,7 +234,7 @@ impl<B: Background> Service<B> {
     /// `bytes_left` is the room in the answer of the pull's batch, if it came in one.
     async fn pull(
         &self,
-        peer: &Principal,
+        asker: &Asker<'_>,
         body: &[u8],
         bytes_left: Option<&Cell<usize>>,
     ) -> Answered {
@@ -216,34 +244,46 @@ impl<B: Background> Service<B> {
             self.engine.table_of_pull(&view),
             Level::of_pull(view.missing),
         );
-        let table = self.permitted(peer, id, known, needs).await?;
+        let table = self.permitted(asker.caller, id, known, needs).await?;
         let layout = pull::layout(&table, &view)?;
         if let Some(bytes_left) = bytes_left {
             batch::reserve(bytes_left, layout.bytes)?;
         }
+        let (own, rows) = (self.tenant_of(asker), view.keys.len());
+        let cost_bytes = layout.bytes.min(GATHER_PIECE_BYTES) / GATHER_COST_PART;
+        self.admit(asker, &own, [rows, rows * layout.row_bytes], cost_bytes)
+            .await?;
         let shards = view.groups.iter().map(|group| group.shard.get());
         self.engine.until_open(&table, shards).await;
-        let place = match self.engine.replies.try_place(layout.bytes) {
+        let place = match own.tenant.replies.try_place(layout.bytes) {
             Ok(place) => place,
-            Err(_) => self.engine.replies.place(layout.bytes).await?,
+            Err(_) => own.tenant.replies.place(layout.bytes).await?,
         };
+        let turns = asker.turns.get();
         let pulling = self
             .engine
-            .pull(&table, &view, layout, place, &self.scratch);
+            .pull_in_turns(&table, &view, layout, place, &self.scratch, turns);
         let body = pulling.await;
         Ok(Answer::new(FrameKind::Pulled, body))
     }
 
     async fn push(
         &self,
-        peer: &Principal,
+        asker: &Asker<'_>,
         body: &[u8],
         sent: Sent,
     ) -> Result<Option<Answer>, Refusal> {
         let view = PushView::parse(body).map_err(malformed)?;
         let id = TableId(view.header.table.get());
         let known = self.engine.table_of_push(&view);
-        let table = self.permitted(peer, id, known, Level::Write).await?;
+        let table = self
+            .permitted(asker.caller, id, known, Level::Write)
+            .await?;
+        let own = self.tenant_of(asker);
+        let _in_log = self.share_of_log(&own.tenant, &table, body.len()).await?;
+        let asked = [view.keys.len(), view.payload.len()];
+        self.admit(asker, &own, asked, body.len().min(PIECE_BYTES))
+            .await?;
         let untouched = push::untouched(&table, &view);
         if !untouched.is_empty() {
             let (background, table) = (Arc::clone(&self.background), Arc::clone(&table));
@@ -254,22 +294,29 @@ impl<B: Background> Service<B> {
         self.engine.until_open(&table, shards).await;
         let body = self
             .engine
-            .push_sent(sent, &table, &view, &self.scratch)
+            .push_sent((sent, asker.turns.get()), &table, &view, &self.scratch)
             .await;
         Ok(body.map(|body| Answer::new(FrameKind::Pushed, body)))
     }
 
-    async fn load(&self, peer: &Principal, body: Bytes) -> Answered {
+    async fn load(&self, asker: &Asker<'_>, body: Bytes) -> Answered {
         let id = load_of(&body)?.0;
         let known = self.engine.tables.get(id);
-        self.permitted(peer, id, known, Level::Write).await?;
+        self.permitted(asker.caller, id, known, Level::Write)
+            .await?;
+        let rows = LoadHeader::ref_from_prefix(&body).map_or(0, |(head, _)| head.rows.get());
+        // The frame is parsed later, so its count is not trusted beyond its size.
+        let asked = [(rows as usize).min(body.len()), body.len()];
+        self.admit(asker, &self.tenant_of(asker), asked, body.len())
+            .await?;
         let background = Arc::clone(&self.background);
         self.in_background(async move { background.load_rows(body).await })
             .await?;
         Ok(control_answer(&NodeResponse::Done))
     }
 
-    async fn control(&self, caller: Caller<'_>, body: &[u8]) -> Answered {
+    async fn control(&self, asker: &Asker<'_>, body: &[u8]) -> Answered {
+        let caller = asker.caller;
         let request: NodeRequest = codec::decode(body).map_err(malformed)?;
         let Some((id, needs)) = request.needs() else {
             return self.about_no_table(caller, request).await;
@@ -279,7 +326,7 @@ impl<B: Background> Service<B> {
             .tables
             .get(id)
             .filter(|table| knows_map(table, &request));
-        let table = self.permitted(caller.principal(), id, known, needs).await?;
+        let table = self.permitted(caller, id, known, needs).await?;
         engines::check_not_cache(&table, &request)?;
         let shards = shards_of(&request).into_iter();
         self.engine.until_open(&table, shards).await;
@@ -329,7 +376,7 @@ impl<B: Background> Service<B> {
             NodeRequest::Rdma(request) => {
                 NodeResponse::Rdma(self.about_rdma(caller, request, Some(table)).await?)
             }
-            other => return self.other_control(caller, table, other).await,
+            other => return self.other_control(asker, table, other).await,
         };
         Ok(control_answer(&answer))
     }
@@ -350,7 +397,7 @@ impl<B: Background> Service<B> {
         let renew = |session, applied| {
             let may_read = |table| {
                 let table = self.engine.tables.get(table);
-                table.is_some_and(|table| access::may(caller.principal(), &table, Level::Read))
+                table.is_some_and(|table| access::may(caller.certificate, &table, Level::Read))
             };
             sharing.renew(session, applied, self.engine.lease_left_ms(), may_read)
         };
@@ -360,7 +407,7 @@ impl<B: Background> Service<B> {
             }
             NodeRequest::TcpTicket => self.tcp_ticket(caller)?,
             NodeRequest::Holders { table, revoke } => {
-                self.view_holders(caller.principal(), table, revoke).await?
+                self.view_holders(caller.certificate, table, revoke).await?
             }
             NodeRequest::Repository { .. } => self.control_in_background(caller, request).await?,
             NodeRequest::LocalAccess => sharing.access(caller.certificate)?,
@@ -401,11 +448,12 @@ impl<B: Background> Service<B> {
     /// if the grant is unknown (it may be very recent), the catalogue is queried once.
     async fn permitted(
         &self,
-        peer: &Principal,
+        caller: Caller<'_>,
         id: TableId,
         known: Option<Arc<Table>>,
         needs: Level,
     ) -> Result<Arc<Table>, Refusal> {
+        let peer = caller.certificate;
         if let Some(table) = known.filter(|table| access::may(peer, table, needs)) {
             return Ok(table);
         }
@@ -459,6 +507,10 @@ impl Answer {
     fn new(kind: FrameKind, body: Vec<Bytes>) -> Self {
         let files = Vec::new();
         Self { kind, body, files }
+    }
+
+    fn bytes(&self) -> usize {
+        self.body.iter().map(Bytes::len).sum()
     }
 }
 

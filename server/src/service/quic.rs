@@ -4,11 +4,12 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use mneme_net::{Endpoint, Link, NetError, Party, Request};
 use tokio::sync::Semaphore;
 
 use super::{Background, Caller, Service};
-use crate::limits::REQUESTS_PER_LINK;
+use crate::limits::{PIECE_BYTES, REQUESTS_PER_LINK};
 
 /// Accepts a thread's links until the endpoint is closed. The limit on links is shared fairly among
 /// hosts and principals (I-13). The endpoint checks only the host, because it does not know the
@@ -66,11 +67,21 @@ async fn serve_request<B: Background>(
         certificate: &certificate,
         local: None,
     };
-    let answer = service.answer(caller, kind, body.into_contiguous()).await;
+    let body = body.into_contiguous();
+    let answered = service.answer_in_turns(caller, kind, body).await;
     service.engine.metrics.by_quic.inc();
     // Dropping the request resets its stream.
-    let Some(answer) = answer else { return Ok(()) };
-    let sent = request.answer(answer.kind, answer.body).await;
+    let Some((answer, turns)) = answered else {
+        return Ok(());
+    };
+    let sent = match turns {
+        None => request.answer(answer.kind, answer.body).await,
+        Some(turns) => {
+            let pace = async |piece: &mut [Bytes]| turns.send(piece).await;
+            let sending = request.answer_in_pieces(answer.kind, answer.body, PIECE_BYTES, pace);
+            sending.await
+        }
+    };
     service.busy.begin();
     sent
 }

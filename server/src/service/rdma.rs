@@ -78,8 +78,10 @@ impl<B: Background> Service<B> {
                 Ok(rdma.renew((&peer.principal, session), &engine.tables, &engine.lease))
             }
             RdmaRequest::Connect { pairs, .. } => {
+                let engine = Arc::clone(&self.engine);
                 self.in_device(DeviceWork::Pairs, move |rdma| {
-                    rdma.connect(peer, pairs, table.as_deref())
+                    let reads = table.map(|table| (table.id, &engine.tables));
+                    rdma.connect(peer, pairs, reads)
                 })
                 .await
             }

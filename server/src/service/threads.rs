@@ -36,6 +36,8 @@ pub(crate) struct Listen {
     pub(crate) threads: usize,
     /// How long each thread polls for the next request before it sleeps.
     pub(crate) busy_poll: Duration,
+    /// Whether active tenants share each thread, and the log, by their weights.
+    pub(crate) fair_service: bool,
     /// The revoked certificates, which must be refused from the first link on.
     pub(crate) revoked: Revocations,
 }
@@ -198,6 +200,7 @@ async fn run<B: Background>(
             tcp_tickets: tcp_tickets.clone(),
             limits: limits.clone(),
             busy_poll: listen.busy_poll,
+            fair_service: listen.fair_service,
         };
         // The thread runs for as long as this sender is there.
         let _ = serving.work.send((listeners, resources.clone())).await;

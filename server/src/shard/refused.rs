@@ -2,6 +2,7 @@
 //! repeated push gets the same refusal from it as the first attempt did.
 
 use mneme_proto::refusal::Refusal;
+use mneme_proto::tenant::Quota;
 
 use crate::limits::REFUSED_TEXT_BYTES_MAX;
 
@@ -80,6 +81,14 @@ impl Refused {
                 stored: word(0)?,
                 pushed: word(1)?,
             },
+            10 => Refusal::OverQuota {
+                asked: number(0)?,
+                used: number(1)?,
+                limit: number(2)?,
+                tenant: word(3)?,
+                quota: Quota::Bytes,
+                retry_after_ms: None,
+            },
             _ => return None,
         })
     }
@@ -120,6 +129,14 @@ impl From<&Refusal> for Refused {
                 };
                 Self::new(9, &[&short(stored), &short(pushed)])
             }
+            Refusal::OverQuota {
+                tenant,
+                quota: Quota::Bytes,
+                asked,
+                used,
+                limit,
+                ..
+            } => Self::new(10, &[asked, used, limit, tenant]),
             other => Self::new(0, &[other]),
         }
     }

@@ -162,6 +162,7 @@ mod tests {
             name: name.into(),
         };
         Certificate {
+            tenant: None,
             principal,
             issued_ms: 0,
             not_after: SystemTime::UNIX_EPOCH,

@@ -3,49 +3,59 @@
 
 use std::sync::Arc;
 
-use mneme_net::{Principal, Role};
+use mneme_net::{Certificate, Principal, Role};
 use mneme_proto::grant::{Grant, Level};
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::tenant::{ADMIN_PREFIX, TENANT_PREFIX};
 use rustc_hash::FxHashMap;
 
 use crate::tables::Table;
 
 /// The grants of one table. A lookup does not allocate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Grants(FxHashMap<Box<str>, Level>);
+pub struct Grants {
+    clients: FxHashMap<Box<str>, Level>,
+    tenants: FxHashMap<Box<str>, Level>,
+}
 
 impl Grants {
     /// Indexes the grants from a table's map.
     #[must_use]
     pub fn new(grants: &[Grant]) -> Self {
-        let grants = grants.iter();
-        Self(
-            grants
-                .map(|g| (g.principal.as_str().into(), g.level))
-                .collect(),
-        )
+        let mut all = Self::default();
+        for Grant { principal, level } in grants {
+            let client = principal.strip_prefix(ADMIN_PREFIX).unwrap_or(principal);
+            let entry = match principal.strip_prefix(TENANT_PREFIX) {
+                Some(tenant) => all.tenants.entry(tenant.into()),
+                None => all.clients.entry(client.into()),
+            };
+            let known = entry.or_insert(*level);
+            *known = (*known).max(*level);
+        }
+        all
     }
 
-    /// The access level of a client, if it has a grant.
+    /// The access level of a client, if it or its tenant has a grant.
     #[must_use]
-    pub fn level(&self, client: &str) -> Option<Level> {
-        self.0.get(client).copied()
+    pub fn level(&self, client: &Certificate) -> Option<Level> {
+        let own = self.clients.get(client.principal.name.as_str());
+        own.max(self.tenants.get(client.tenant_name())).copied()
     }
 }
 
 /// A principal's access level for a table. Nodes and catalogue members have no access to rows.
-fn level(peer: &Principal, table: &Table) -> Option<Level> {
-    match peer.role {
+fn level(peer: &Certificate, table: &Table) -> Option<Level> {
+    match peer.principal.role {
         Role::Admin => Some(Level::Admin),
-        Role::Client => table.grants.level(&peer.name),
+        Role::Client => table.grants.level(peer),
         Role::Node | Role::Catalogue => None,
     }
 }
 
 /// Whether a principal has at least the level `needs` for a table.
 #[must_use]
-pub fn may(peer: &Principal, table: &Table, needs: Level) -> bool {
+pub fn may(peer: &Certificate, table: &Table, needs: Level) -> bool {
     level(peer, table) >= Some(needs)
 }
 
@@ -70,7 +80,7 @@ pub fn check_role(peer: &Principal, asked: &str) -> Result<(), Refusal> {
 /// [`Refusal::NotPermitted`]; [`Refusal::UnknownTable`] for admins only; any other error of the
 /// lookup, such as an unreachable catalogue.
 pub fn permitted(
-    peer: &Principal,
+    peer: &Certificate,
     id: TableId,
     found: Result<Arc<Table>, Refusal>,
     needs: Level,
@@ -81,14 +91,21 @@ pub fn permitted(
             if has >= Some(needs) {
                 return Ok(table);
             }
-            let named = has.is_some().then(|| table.spec.name.clone());
-            (named, has)
+            let is_foreign = peer
+                .tenant
+                .as_ref()
+                .is_some_and(|t| *t != table.spec.tenant);
+            let name = match is_foreign {
+                true => table.spec.full_name(),
+                false => table.spec.name.clone(),
+            };
+            (has.map(|_| name), has)
         }
-        Err(Refusal::UnknownTable { .. }) if peer.role != Role::Admin => (None, None),
+        Err(Refusal::UnknownTable { .. }) if peer.principal.role != Role::Admin => (None, None),
         Err(other) => return Err(other),
     };
     Err(Refusal::NotPermitted {
-        principal: peer.name.clone(),
+        principal: peer.principal.name.clone(),
         table: table.unwrap_or_else(|| format!("#{id}")),
         needs,
         has,
@@ -100,11 +117,18 @@ mod tests {
     use super::*;
     use crate::testing::{spec, table};
 
-    fn client(name: &str) -> Principal {
-        Principal {
-            role: Role::Client,
-            name: name.into(),
+    fn peer(role: Role, name: &str) -> Certificate {
+        let name = name.into();
+        Certificate {
+            principal: Principal { role, name },
+            tenant: None,
+            issued_ms: 0,
+            not_after: std::time::UNIX_EPOCH,
         }
+    }
+
+    fn client(name: &str) -> Certificate {
+        peer(Role::Client, name)
     }
 
     fn granted(levels: &[(&str, Level)]) -> Arc<Table> {
@@ -137,8 +161,7 @@ mod tests {
             (Role::Node, false),
             (Role::Catalogue, false),
         ] {
-            let name = "ann".into();
-            assert_eq!(may(&Principal { role, name }, &table, Level::Read), allowed);
+            assert_eq!(may(&peer(role, "ann"), &table, Level::Read), allowed);
         }
     }
 
@@ -159,10 +182,7 @@ mod tests {
             "permission denied: client 'ann' may read table 't', not write it: an admin of it can \
              run `mneme grant t ann write`"
         );
-        let admin = Principal {
-            role: Role::Admin,
-            name: "ops".into(),
-        };
+        let admin = peer(Role::Admin, "ops");
         let told = permitted(&admin, id, Err(unknown()), Level::Read).unwrap_err();
         assert_eq!(told, unknown());
     }

@@ -6,6 +6,7 @@
 pub mod access;
 mod commit;
 mod mutable_shard;
+pub(crate) mod quota;
 pub mod row_limit;
 mod table;
 

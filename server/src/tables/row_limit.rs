@@ -8,15 +8,23 @@
 //! A frame is admitted as a whole, before any of its parts changes a row (I-12). It holds its
 //! permit until its parts are ordered; their new rows are counted from then on. Only primaries
 //! enforce the limit, and a backup takes whatever its primary has admitted.
+//!
+//! The byte quota of the table's tenant works the same way, with a share that the catalogue raises
+//! on request. The claim is made while inserts are blocked, so its count is exact.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
+use mneme_proto::ids::TableGeneration;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::table_limits::RowsMax;
+use mneme_proto::tenant::{Claim, RowCount};
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use zerocopy::little_endian::U64;
 
+use crate::contention::lock;
 use crate::tables::Table;
+use crate::tables::quota::ByteQuota;
 
 /// Keys of one shard that may be new.
 pub type ShardKeys<'a> = (u32, &'a [U64]);
@@ -43,6 +51,21 @@ pub struct Allowance {
     share: RwLock<u64>,
     /// How many more rows may be admitted without counting.
     credit: AtomicU64,
+    /// The byte quota of the table's tenant; `None` for a table without a node.
+    quota: Option<Arc<ByteQuota>>,
+    /// The quota's limit when the credit was computed. Another limit makes the credit void.
+    credit_limit: AtomicU64,
+    granted: Mutex<Granted>,
+}
+
+/// What the catalogue has granted of the tenant's byte quota.
+#[derive(Debug, Default)]
+struct Granted {
+    /// The most rows on this node.
+    rows: u64,
+    /// The quota's limit at the latest count, and that count's sequence.
+    limit: u64,
+    sequence: u64,
 }
 
 impl Default for Allowance {
@@ -50,6 +73,9 @@ impl Default for Allowance {
         Self {
             share: RwLock::new(u64::MAX),
             credit: AtomicU64::new(0),
+            quota: None,
+            credit_limit: AtomicU64::new(u64::MAX),
+            granted: Mutex::default(),
         }
     }
 }
@@ -66,6 +92,14 @@ pub enum Admission<'a> {
 }
 
 impl Allowance {
+    /// The allowance of a table whose tenant has this quota.
+    pub(crate) fn within(quota: Arc<ByteQuota>) -> Self {
+        Self {
+            quota: Some(quota),
+            ..Self::default()
+        }
+    }
+
     /// Sets this node's share of the limit. Pushes admitted under the old share finish first.
     pub async fn set(&self, share: u64) {
         let mut held = self.share.write().await;
@@ -75,45 +109,135 @@ impl Allowance {
         }
     }
 
-    /// Makes the next insert count the rows, because the node may have become the primary of more.
+    /// Makes the next insert count the rows, because the node may have become the primary of more,
+    /// or the table may have been emptied.
     pub fn recount(&self) {
+        lock(&self.granted).rows = 0;
         self.credit.store(0, Ordering::Relaxed);
     }
 
     /// Lets a frame insert rows for those of its keys that have none.
     ///
     /// # Errors
-    /// [`Refusal::TableLimit`]; the table stays as it is.
+    /// [`Refusal::TableLimit`] or [`Refusal::OverQuota`]; [`Refusal::Unavailable`] if the catalogue
+    /// does not answer a claim. The table stays as it is.
     pub async fn admit<'k, K>(&self, table: &Table, keys: K) -> Result<Admission<'_>, Refusal>
     where
         K: Iterator<Item = ShardKeys<'k>> + Clone,
     {
-        let Some(max) = table
-            .spec
-            .rows_max()
-            .filter(|_| table.rules.dense.is_none())
-        else {
+        let (max, quota) = (table.spec.rows_max(), self.limited_quota());
+        if table.rules.dense.is_some() || max.is_none() && quota.is_none() {
             return Ok(Admission::Free);
-        };
+        }
         let all = keys.clone().map(|(_, keys)| keys.len() as u64).sum();
+        let limit = quota.map_or(u64::MAX, |(_, limit)| limit);
         let shared = self.share.read().await;
         // If a key that was counted as present is deleted, the deletion frees the quota for
         // inserting it again.
-        if self.spend(all) || self.spend(new_keys(table, keys.clone())) {
+        if self.credit_limit.load(Ordering::Relaxed) == limit
+            && (self.spend(all) || self.spend(new_keys(table, keys.clone())))
+        {
             return Ok(Admission::Shared(shared));
         }
         drop(shared);
         let alone = self.share.write().await;
-        // Count uncommitted rows too: their requests have dropped their permits.
-        let cores = table.primaries().map(|(_, shard)| shard.core());
-        let rows = cores.map(|c| c.rows().len() + c.rows_promised()).sum();
-        self.credit
-            .store(alone.saturating_sub(rows), Ordering::Relaxed);
-        let new = new_keys(table, keys);
-        if self.spend(new) {
-            return Ok(Admission::Alone(alone));
+        let (rows, new) = (count_rows(table), new_keys(table, keys));
+        self.credit.store(0, Ordering::Relaxed);
+        self.credit_limit.store(limit, Ordering::Relaxed);
+        if let Some(max) = max.filter(|_| new > alone.saturating_sub(rows)) {
+            return Err(max.refusal(&table.spec.name, new, rows, *alone));
         }
-        Err(max.refusal(&table.spec.name, new, rows, *alone))
+        let granted = match quota {
+            Some(quota) => self.claim_rows(quota, table, rows, new).await?,
+            None => u64::MAX,
+        };
+        let credit = granted.min(*alone).saturating_sub(rows + new);
+        self.credit.store(credit, Ordering::Relaxed);
+        Ok(Admission::Alone(alone))
+    }
+
+    /// The tenant's quota with its limit, if it has one.
+    fn limited_quota(&self) -> Option<(&ByteQuota, u64)> {
+        let quota = self.quota.as_deref()?;
+        Some((quota, quota.limit()?))
+    }
+
+    /// Claims room for `more` rows unless it was granted before. Returns the most rows that the
+    /// node may then have. The caller holds `share` exclusively.
+    async fn claim_rows(
+        &self,
+        (quota, limit): (&ByteQuota, u64),
+        table: &Table,
+        rows: u64,
+        more: u64,
+    ) -> Result<u64, Refusal> {
+        let granted = lock(&self.granted).under(limit).rows;
+        if more <= granted.saturating_sub(rows) {
+            return Ok(granted);
+        }
+        // Without a primary here, every part is refused anyway.
+        let Some(count) = self.numbered((quota, limit), table, rows) else {
+            return Ok(0);
+        };
+        // The catalogue takes this count in place of all that it has granted before.
+        lock(&self.granted).rows = 0;
+        let spare = quota.claim(Claim::Rows { count, more }).await?;
+        let granted = (rows + more).saturating_add(spare);
+        lock(&self.granted).rows = granted;
+        Ok(granted)
+    }
+
+    /// A count for the catalogue, which supersedes all earlier ones.
+    fn numbered(&self, quota: (&ByteQuota, u64), table: &Table, rows: u64) -> Option<RowCount> {
+        let (shard, first) = table.primaries().next()?;
+        let sequence = quota.0.next_sequence();
+        lock(&self.granted).under(quota.1).sequence = sequence;
+        Some(RowCount {
+            table: table.id,
+            shard,
+            began: first.began,
+            rows,
+            sequence,
+        })
+    }
+
+    /// The count for a heartbeat, if the table counts towards a quota. There is none during a
+    /// claim, which reports the rows itself.
+    pub(crate) fn quota_count(&self, table: &Table) -> Option<RowCount> {
+        let grows = table.is_mutable() && table.rules.dense.is_none();
+        let quota = self.limited_quota().filter(|_| grows)?;
+        let _no_claim = self.share.try_read().ok()?;
+        self.numbered(quota, table, count_rows(table))
+    }
+
+    /// Takes in the answer to a heartbeat's `count`, unless a later count has superseded it.
+    pub(crate) fn allow_spare(&self, count: &RowCount, spare_rows: u64) {
+        let mut granted = lock(&self.granted);
+        if granted.sequence == count.sequence {
+            granted.rows = count.rows.saturating_add(spare_rows);
+            self.credit.store(0, Ordering::Relaxed);
+        }
+    }
+
+    /// Claims the room for this node's `rows` of a sealed version, if the tenant has a byte quota.
+    ///
+    /// # Errors
+    /// [`Refusal::OverQuota`]; [`Refusal::Unavailable`] if the catalogue does not answer.
+    pub(crate) async fn claim_version(
+        &self,
+        table: &Table,
+        generation: TableGeneration,
+        rows: u64,
+    ) -> Result<(), Refusal> {
+        let Some((quota, _)) = self.limited_quota() else {
+            return Ok(());
+        };
+        let claim = Claim::Version {
+            table: table.id,
+            generation,
+            rows,
+        };
+        quota.claim(claim).await.map(drop)
     }
 
     fn spend(&self, rows: u64) -> bool {
@@ -122,6 +246,26 @@ impl Allowance {
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, left)
             .is_ok()
     }
+}
+
+impl Granted {
+    /// Forgets what was granted under another limit.
+    fn under(&mut self, limit: u64) -> &mut Self {
+        if self.limit != limit {
+            *self = Self {
+                limit,
+                ..Self::default()
+            };
+        }
+        self
+    }
+}
+
+/// The rows of the node's primaries. Uncommitted ones count too: their requests have dropped their
+/// permits.
+fn count_rows(table: &Table) -> u64 {
+    let cores = table.primaries().map(|(_, shard)| shard.core());
+    cores.map(|c| c.rows().len() + c.rows_promised()).sum()
 }
 
 /// Checks that a sealed generation of `rows` rows on this node keeps to the table's limit.

@@ -28,6 +28,7 @@ use mneme_proto::repository::RepositoryChange;
 use mneme_proto::revocation::Revocation;
 use mneme_proto::schema::TableSpec;
 use mneme_proto::snapshot::{PlaceRequest, SnapshotRequest};
+use mneme_proto::tenant::{TenantEdit, TenantRequest};
 use mneme_tests::Trio;
 use mneme_tests::rows::{Rows, hashed, sgd};
 
@@ -167,10 +168,7 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
         revoked: vec![],
         roster: Default::default(),
     }),
-    CatalogueRequest::Rebuild { .. } => CatalogueRequest::Rebuild {
-        dry_run: false,
-        sure: true,
-    },
+    CatalogueRequest::Rebuild { .. } => CatalogueRequest::Rebuild { dry_run: false, sure: true },
     CatalogueRequest::Revoke(_) => CatalogueRequest::Revoke(Revocation {
         name: "admin".into(),
         role: None,
@@ -226,6 +224,9 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
         table: of.table.clone(),
         copies: vec![],
     },
+    CatalogueRequest::Tenant(_) => CatalogueRequest::Tenant(TenantRequest::Edit(TenantEdit::Drop {
+        name: of.spec.tenant.clone(),
+    })),
 });
 
 every!(node_requests(of: &Target) -> NodeRequest {

@@ -3,8 +3,7 @@
 
 use mneme_client::blocking::Client;
 use mneme_client::{
-    ClientConfig, ClientError, Level, Missing, Optimizer, PathChoice, PullOptions, Refusal,
-    ShardIndex, TableSpec,
+    ClientError, Level, Missing, Optimizer, PathChoice, Refusal, ShardIndex, TableSpec,
 };
 use mneme_net::rdma::fake::Faults;
 use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse, Window};
@@ -216,21 +215,11 @@ fn a_lost_grant_and_a_tables_ban_end_reads() {
     );
 }
 
-/// I-13: a session cannot attach another tenant's table, and another principal cannot use it.
+/// I-13: another principal cannot use a session.
 #[test]
-fn a_session_is_of_one_principal_and_one_tenant() {
+fn a_session_is_of_one_principal() {
     let rig = Rig::new(1);
-    let own = rig.fill(small("t"), 100, true);
-    let of_b = Client::connect(ClientConfig {
-        tenant: "b".into(),
-        ..rig.config("admin", PathChoice::Quic)
-    })
-    .unwrap();
-    let (foreign, session) = (impostor(&of_b), session(&rig, "admin", &own));
-    assert!(matches!(
-        rig.ask("admin", attach(session, &foreign)),
-        Err(Refusal::Mode { .. })
-    ));
+    let session = session(&rig, "admin", &rig.fill(small("t"), 100, true));
     for request in [
         RdmaRequest::Renew { session },
         RdmaRequest::Close { session },
@@ -241,14 +230,41 @@ fn a_session_is_of_one_principal_and_one_tenant() {
         rig.ask("admin", RdmaRequest::Renew { session }),
         Ok(RdmaResponse::Lease { .. })
     ));
+}
 
-    let client = rig.client(PathChoice::Rdma);
-    let table = client.table_by_id(foreign.table.id()).unwrap();
-    table
-        .pull(&[1], &mut [0; 16], &PullOptions::default())
-        .unwrap();
+/// I-13: readers share a protection domain, and so its keys, only while they have the same grants.
+#[test]
+fn a_domain_holds_only_what_all_its_readers_may_read() {
+    let rig = Rig::new(1);
+    let admin = rig.client(PathChoice::Quic);
+    let [shared, own] = ["shared", "red/own"].map(|name| rig.fill(small(name), 100, true));
+    let key = |name, session| match rig.ask(name, attach(session, &shared)) {
+        Ok(RdmaResponse::Attached { shards, .. }) => shards[0].windows[0].rkey,
+        other => panic!("{other:?}"),
+    };
+    let [of_ann, of_bob] = ["ann", "bob"].map(|name| {
+        admin.grant("shared", name, Some(Level::Read)).unwrap();
+        session(&rig, name, &shared)
+    });
+    assert_eq!(key("ann", of_ann), key("bob", of_bob));
+
+    admin.grant("red/own", "ann", Some(Level::Read)).unwrap();
     assert_eq!(
-        (client.rdma_stats().frames, rig.fabric.usage().windows),
-        (1, 0)
+        rig.ask("ann", attach(of_ann, &own)),
+        Ok(RdmaResponse::Closed)
     );
+    assert_eq!(rig.fabric.usage().windows, 1);
+    let of_ann = session(&rig, "ann", &shared);
+    assert_ne!(key("ann", of_ann), key("bob", of_bob));
+
+    // One session READs the tables of two tenants.
+    let ann = Client::connect(rig.config("ann", PathChoice::Rdma)).unwrap();
+    for name in ["shared", "red/own"] {
+        assert_eq!(rig.read(&Rows::open(&ann, name), &[1]), values(&[1], 4));
+    }
+    // The session that attached only the other table could reach this one too.
+    admin.grant("red/own", "ann", None).unwrap();
+    wait_until(PATIENCE / 6, "her sessions end", || {
+        rig.ask("ann", RdmaRequest::Renew { session: of_ann }) == Ok(RdmaResponse::Closed)
+    });
 }

@@ -133,6 +133,7 @@ impl Restore {
         let manifest = snapshots.manifest(self.from.name.as_deref(), &needed)?;
         let snapshot = snapshots.reference(&manifest.name);
         let mut targets = self.targets(client, &manifest)?;
+        target::check_quotas(client, &targets)?;
         target::check_memory(client, &snapshot, &targets)?;
         // No rows are given up for a snapshot that is damaged, or is deleted meanwhile.
         let losing = targets.iter().filter(|target| target.loses_rows());
@@ -149,7 +150,7 @@ impl Restore {
             let table = target.open(client)?;
             filler.fill(target, &table, progress)?;
             Ok(RestoredTable {
-                table: target.spec.name.clone(),
+                table: target.name.clone(),
                 rows: target.stored.rows(),
                 shards: target.spec.shards,
                 state: if target.is_sealed {
@@ -213,7 +214,7 @@ impl Restore {
             let mut names = self.names.iter();
             let renamed = names.find(|(old, _)| old.as_ref().is_none_or(|old| old == own));
             let name = renamed.map_or(own, |(_, new)| new);
-            if targets.iter().any(|target| target.spec.name == *name) {
+            if targets.iter().any(|target| target.name == *name) {
                 return refuse(format!("two tables would both be restored as '{name}'"));
             }
             targets.push(Target::plan(self, client, stored, name, &existing)?);

@@ -1,5 +1,6 @@
 //! The table that one table of a snapshot is restored into: checked, and then created or emptied.
 
+use std::collections::BTreeMap;
 use std::thread;
 use std::time::Instant;
 
@@ -38,6 +39,10 @@ pub(super) struct Target<'a> {
     replace_previous: bool,
     /// Whether the restore may have created or emptied the table, or has begun its new version.
     is_touched: bool,
+    /// The name that the user knows it by, which may be `TENANT/TABLE`.
+    pub(super) name: String,
+    /// What the restore adds to the use of its tenant's quota.
+    quota_bytes: u64,
 }
 
 impl<'a> Target<'a> {
@@ -55,7 +60,8 @@ impl<'a> Target<'a> {
             shards: restore.shards.map_or(stored.spec.shards, Into::into),
             tier: restore.tier.unwrap_or(stored.spec.tier),
             ..stored.spec.clone()
-        };
+        }
+        .with_name_split();
         spec.validate().map_err(Refusal::from)?;
         let (is_sealed, copies) = (
             restore.seal || stored.sealed,
@@ -74,6 +80,8 @@ impl<'a> Target<'a> {
         let found = tables.iter().find(is_named);
         let mut target = Self {
             stored,
+            name: name.to_owned(),
+            quota_bytes: capacity::quota_bytes(&spec, copies, stored.rows(), is_sealed),
             spec,
             is_sealed,
             existing: None,
@@ -97,7 +105,7 @@ impl<'a> Target<'a> {
     fn raise_limits(&mut self) {
         let rows = self.stored.rows();
         while let Some(max) = self.spec.rows_max().filter(|max| max.rows < rows) {
-            let name = &self.spec.name;
+            let name = &self.name;
             // The refusal names the tighter limit, and the rows in that limit's unit.
             let Refusal::TableLimit { option, asked, .. } = max.refusal(name, rows, 0, 0) else {
                 break;
@@ -125,6 +133,13 @@ impl<'a> Target<'a> {
         if !self.is_sealed || self.replace_previous {
             self.reused_bytes = found.bytes;
         }
+        let rows = self.stored.rows();
+        self.quota_bytes = match (self.is_sealed, self.replace_previous) {
+            (false, _) => capacity::replacement_bytes(&table, found, rows),
+            (true, false) => capacity::quota_bytes(&self.spec, self.copies, rows, true),
+            // The nodes check it before its first row, when the previous version may be released.
+            (true, true) => 0,
+        };
         self.check_existing(client, &table)?;
         self.existing = Some(table);
         Ok(())
@@ -156,7 +171,7 @@ impl<'a> Target<'a> {
         client: &Client,
         found: &TableSummary,
     ) -> Result<Table, SnapshotError> {
-        let name = &self.spec.name;
+        let name = &self.name;
         if !restore.replace {
             if let Ok(table) = client.table(name) {
                 table.check_restored()?;
@@ -286,7 +301,7 @@ impl<'a> Target<'a> {
 
     /// Creates or empties the table, so that it can take the rows.
     pub(super) fn open(&mut self, client: &Client) -> Result<Table, SnapshotError> {
-        let name = &self.spec.name;
+        let name = &self.name;
         let table = match &self.existing {
             None => {
                 let created = client.create_table_with(self.spec.clone(), self.options);
@@ -338,7 +353,7 @@ impl<'a> Target<'a> {
         }
         let mut own = self.created.iter().chain(&self.existing);
         own.try_for_each(|table| check_name(client, table))?;
-        Ok(client.set_table(&self.spec.name, &options)?)
+        Ok(client.set_table(&self.name, &options)?)
     }
 
     /// The least memory that all copies of the table take beyond what they have.
@@ -365,7 +380,7 @@ fn flag(name: &str, value: bool) -> (String, String) {
 /// Checks that a table still has its name, so that a change by that name affects no other table.
 fn check_name(client: &Client, table: &Table) -> Result<(), SnapshotError> {
     let name = &table.spec().name;
-    if client.table(name)?.id() == table.id() {
+    if client.table(&table.spec().full_name())?.id() == table.id() {
         return Ok(());
     }
     let what = format!("table '{name}'");
@@ -378,6 +393,18 @@ fn first_of(checks: &[(&'static str, bool)]) -> Option<&'static str> {
         .iter()
         .find(|(_, holds)| *holds)
         .map(|(what, _)| *what)
+}
+
+/// Checks that the quota of each tenant has room for all its tables together.
+pub(super) fn check_quotas(client: &Client, targets: &[Target<'_>]) -> Result<(), ClientError> {
+    let mut tenants = BTreeMap::<&str, (&str, u64)>::new();
+    for target in targets {
+        let (_, bytes) = tenants
+            .entry(&target.spec.tenant)
+            .or_insert((&target.name, 0));
+        *bytes = bytes.saturating_add(target.quota_bytes);
+    }
+    (tenants.into_values()).try_for_each(|(table, bytes)| client.check_quota(table, bytes))
 }
 
 /// Checks that the cluster has room for each new table, and for all tables together.
@@ -432,16 +459,16 @@ pub(super) fn check_memory(
 
 /// Drops the tables that a failed restore has created. Returns words on what is left.
 pub(super) fn undo(client: &Client, targets: &[Target<'_>]) -> String {
-    let is_left = |target: &&Target<'_>| match (&target.created, client.table(&target.spec.name)) {
+    let is_left = |target: &&Target<'_>| match (&target.created, client.table(&target.name)) {
         (Some(own), Ok(found)) => {
-            own.id() == found.id() && client.drop_table(&target.spec.name).is_err()
+            own.id() == found.id() && client.drop_table(&target.name).is_err()
         }
         (_, Err(ClientError::Refused(Refusal::UnknownTable { .. }))) => false,
         _ => true,
     };
     let touched = targets.iter().filter(|target| target.is_touched);
     let left = Vec::from_iter(touched.filter(is_left));
-    let names = left.iter().map(|target| target.spec.name.as_str());
+    let names = left.iter().map(|target| target.name.as_str());
     let names = Vec::from_iter(names).join("', '");
     match &left[..] {
         [] => "nothing was restored".into(),

@@ -141,6 +141,7 @@ pub fn run(args: &DemoArgs, session: &Session) -> anyhow::Result<()> {
             local: matches!(path, PathChoice::Auto | PathChoice::Local),
             rdma,
             tcp: TcpMode::default(),
+            fair_service: true,
             http: None,
             metrics_names: true,
             checkpoint_after: None,

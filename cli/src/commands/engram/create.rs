@@ -74,7 +74,7 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
         bail!("shards: 0 is not a power of two");
     }
     let spec = TableSpec {
-        tenant: session.client_config()?.tenant,
+        tenant: session.tenant()?,
         shards: args.shards.unwrap_or(0),
         tier: args.tier,
         engram: Some(Box::new(numbers.clone())),
@@ -83,7 +83,8 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
             TableKind::Dense { rows },
             row_schema(args.dtype.zip(args.dim), &args.plane)?,
         )
-    };
+    }
+    .with_name_split();
     spec.validate()?;
     let copies = args.copies.copies()?;
     let made = Made {

@@ -109,7 +109,8 @@ pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
                 TableKind::Dense { rows },
                 schema(layers[0].columns(), args.one_plane),
             )
-        },
+        }
+        .with_name_split(),
     };
     spec.validate()
         .with_context(|| args.file.display().to_string())?;

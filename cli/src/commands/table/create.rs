@@ -211,7 +211,8 @@ impl CreateArgs {
                 max_rows: self.max_rows,
                 max_bytes: self.max_bytes,
             },
-        };
+        }
+        .with_name_split();
         if self.shards == Some(0) {
             bail!("shards: 0 is not a power of two");
         }
@@ -225,7 +226,7 @@ impl CreateArgs {
 /// # Errors
 /// The options do not describe a valid table, or the catalogue is unreachable or refuses.
 pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
-    let tenant = session.client_config()?.tenant;
+    let tenant = session.tenant()?;
     let spec = args.spec(&tenant)?;
     let copies = args.copies.copies()?;
     let client = session.client()?;

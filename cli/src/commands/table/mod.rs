@@ -111,7 +111,7 @@ struct SetArgs {
 
 /// A new limit, or that there shall be none.
 #[derive(Debug, Clone, Copy)]
-struct Limit(Option<u64>);
+pub(super) struct Limit(pub(super) Option<u64>);
 
 fn rows_or_none(text: &str) -> Result<Limit, String> {
     match text {
@@ -123,7 +123,7 @@ fn rows_or_none(text: &str) -> Result<Limit, String> {
     }
 }
 
-fn bytes_or_none(text: &str) -> Result<Limit, String> {
+pub(super) fn bytes_or_none(text: &str) -> Result<Limit, String> {
     match text {
         "none" => Ok(Limit(None)),
         size => parse_size(size).map(|size| Limit(Some(size))),

@@ -8,7 +8,7 @@ use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::refusal::Refusal;
 
 use super::links::NodeLink;
-use super::{Exchanged, Outgoing, exchange};
+use super::{Exchanged, Outgoing, exchange_within_rate};
 use crate::error::NodeFault;
 use crate::options::PathChoice;
 
@@ -48,7 +48,7 @@ pub(crate) async fn control(
     deadline: Instant,
 ) -> Result<NodeResponse, ControlFault> {
     let send = Outgoing::control(request);
-    response(exchange(to, path, send, deadline).await)
+    response(exchange_within_rate(to, path, send, deadline).await)
 }
 
 /// Decodes the result of an exchange as the response to a control request.

@@ -43,6 +43,7 @@ use crate::error::NodeFault;
 use crate::options::{PathChoice, Transport};
 use crate::paths::choice::PathEstimate;
 use crate::paths::cost::{Observed, SOCKET_COST};
+use crate::retry::{rate_pause, retry_at};
 use links::NodeLink;
 
 /// A frame to be sent.
@@ -163,6 +164,27 @@ impl NodeLink {
                 setup_ns: dial_ns,
             },
         ]
+    }
+}
+
+/// Like [`exchange`], but waits while the node refuses the frame for a rate of the client's tenant.
+/// It is for calls that try only a few times; pulls and pushes wait in their own retries.
+pub(crate) async fn exchange_within_rate(
+    to: &Arc<NodeLink>,
+    path: PathChoice,
+    send: Outgoing,
+    deadline: Instant,
+) -> Exchanged {
+    loop {
+        let exchanged = exchange(to, path, send.clone(), deadline).await;
+        let pause = match &exchanged {
+            Exchanged::Refused(refusal) => rate_pause(refusal, rand::random()),
+            _ => None,
+        };
+        match pause.map(|pause| retry_at(Instant::now(), pause, deadline)) {
+            Some(at) if at < deadline => tokio::time::sleep_until(at.into()).await,
+            _ => return exchanged,
+        }
     }
 }
 

@@ -102,7 +102,7 @@ async fn connect<P: Pair>(
 }
 
 impl<P: Pair> RdmaSession<P> {
-    /// Opens a session. If `reads` names a table, the session is for READs of that table's tenant.
+    /// Opens a session. If `reads` names a table, the session is for READs.
     pub(super) async fn open(
         to: &Arc<NodeLink>,
         make: MakePairs<P>,

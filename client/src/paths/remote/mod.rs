@@ -42,11 +42,10 @@ pub(crate) struct RemoteShards {
 }
 
 impl RemoteTable {
-    /// Whether this client may READ the table. Its queue pairs reach only its own tenant's memory.
+    /// Whether this client may READ the table.
     pub(crate) fn is_readable(router: &Router, config: &ClientConfig) -> bool {
         router.offers_rdma
             && router.spec.rdma_reads
-            && router.spec.tenant == config.tenant
             && (router.dense().is_some() || config.rdma_hints > 0)
     }
 

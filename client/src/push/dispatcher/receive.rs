@@ -11,7 +11,7 @@ use crate::options::PathChoice;
 use crate::push::part::Applied;
 use crate::push::request::Reply;
 use crate::push::window::Window;
-use crate::retry::{Retry, more_telling, retry_at, wants_new_map};
+use crate::retry::{Retry, more_telling, rate_pause, retry_at, wants_new_map};
 
 impl Dispatcher {
     /// Takes in how a request ended.
@@ -131,6 +131,7 @@ impl Dispatcher {
         if !state.backoff.failed(retry) || self.is_closed {
             return self.fail(number, fault, cx);
         }
+        let rate_pause = fault.throttled().and_then(|why| rate_pause(why, cx.chance));
         let needs_map = wants_new_map(&fault) || self.router.node(shard).is_none();
         if state.is_voiding {
             let shard = self.shards.entry(shard).or_default();
@@ -142,6 +143,12 @@ impl Dispatcher {
             state.fault = Some(more_telling(state.fault.take(), fault));
             if cx.now >= state.deadline {
                 return self.give_up(number, cx);
+            }
+            if let Some(pause) = rate_pause {
+                let at = retry_at(cx.now, pause, state.deadline);
+                state.stage = Stage::Delayed(at);
+                self.delayed.insert((at, number));
+                return;
             }
         }
         if needs_map {

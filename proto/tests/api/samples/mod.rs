@@ -1,8 +1,7 @@
 //! One message of every kind that crosses a wire, with values that differ in every byte that
 //! matters. Their encodings are the golden files; a field that moves shows there.
 
-// Each test binary uses its part of it.
-#![allow(dead_code, unused_imports)]
+#![allow(dead_code, unused_imports, reason = "each test binary uses a part")]
 
 pub mod frames;
 mod moves;
@@ -10,6 +9,7 @@ mod nodes;
 mod recovery;
 mod refusals;
 mod specs;
+mod tenants;
 
 pub use nodes::{node_requests, node_responses};
 pub use refusals::refusals;
@@ -397,7 +397,7 @@ pub fn catalogue_requests() -> Vec<CatalogueRequest> {
     ]
     .into_iter()
     .chain(requests_about_copies())
-    .chain(moves::requests())
+    .chain(moves::requests().into_iter().chain(tenants::requests()))
     .collect()
 }
 
@@ -544,6 +544,7 @@ pub fn catalogue_responses() -> Vec<CatalogueResponse> {
             roster: None,
             version: 1,
             settings: Default::default(),
+            tenants: Default::default(),
         },
         CatalogueResponse::Done { revision: REVISION },
         CatalogueResponse::Generations {
@@ -594,6 +595,6 @@ pub fn catalogue_responses() -> Vec<CatalogueResponse> {
         CatalogueResponse::Repositories(Vec::new()),
     ]
     .into_iter()
-    .chain(moves::responses())
+    .chain(moves::responses().into_iter().chain(tenants::responses()))
     .collect()
 }

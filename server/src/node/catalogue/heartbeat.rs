@@ -72,6 +72,7 @@ impl CatalogueConnection {
                 roster: self.roster.try_lock().map_or(0, |roster| roster.digest),
                 counts: self.counts().take(),
                 activity: self.activity.report(self.engine.pacer.take_received()),
+                tenants: self.engine.tenant_report(),
                 versions: cluster_versions(),
             },
         };
@@ -90,8 +91,10 @@ impl CatalogueConnection {
                 roster,
                 version,
                 settings,
+                tenants,
                 ..
             }) => {
+                self.engine.follow_tenants(tenants);
                 self.engine.pacer.set_rate(settings.copy_bytes_per_s);
                 if (1..version).contains(&self.version.fetch_max(version, Ordering::Relaxed)) {
                     tracing::info!(version, "the cluster version has risen");

@@ -4,6 +4,7 @@
 
 mod activity;
 mod certificates;
+mod claims;
 mod heartbeat;
 mod lease_renewal;
 mod number_block;

@@ -21,7 +21,7 @@ use crate::node::error::internal;
 use crate::node::storage::{Failures, HeldTable};
 use crate::shard::rules::{TableRules, check_spec};
 use crate::tables::access::Grants;
-use crate::tables::row_limit::share;
+use crate::tables::row_limit::{Allowance, share};
 use crate::tables::{LocalShard, Outage, Table};
 
 impl Holdings {
@@ -113,6 +113,8 @@ impl Holdings {
         let places = self.catalogue.registration.places_of(map)?;
         let before = self.engine.tables.get(map.table);
         let allowance = before.as_ref().map(|table| Arc::clone(&table.allowance));
+        let quota = || self.engine.byte_quota(&map.spec.tenant);
+        let new_allowance = || Arc::new(Allowance::within(quota()));
         let seed = map.options.row_seed_of(map.table, &map.spec);
         let rules = match before {
             Some(table) if *table.spec == map.spec && table.rules.seed == seed => {
@@ -125,7 +127,7 @@ impl Holdings {
             spec: Arc::new(map.spec.clone()),
             rules,
             grants: Arc::new(Grants::new(&map.grants)),
-            allowance: allowance.unwrap_or_default(),
+            allowance: allowance.unwrap_or_else(new_allowance),
             generation: map.generation,
             loading: map.state == TableState::Loading,
             previous: map.previous,

@@ -7,9 +7,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mneme_memory::SealedBuilder;
-use mneme_net::{FairPermit, FairSemaphore, Party, Principal};
+use mneme_net::{FairPermit, FairSemaphore, Party, Principal, Role};
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::tenant::{TENANT_DEFAULT, TENANT_PREFIX};
 
 use crate::clock::now_ms;
 use crate::limits::{LOAD_IDLE, LOADS_MAX, SEAL_IDLE};
@@ -29,7 +30,7 @@ pub(crate) type LoadKey = (TableId, TableGeneration);
 /// The loads of a node, and the seals that wait to be published.
 #[derive(Debug)]
 pub(crate) struct OpenLoads {
-    /// Limits the concurrent loads and shares them fairly among principals (I-13).
+    /// Limits the concurrent loads and shares them fairly among tenants and principals (I-13).
     places: FairSemaphore,
     open: Mutex<BTreeMap<LoadKey, Arc<OpenLoad>>>,
     /// The seals that block pushes until they are published or aborted, each with the time since
@@ -101,7 +102,7 @@ impl Default for OpenLoads {
 }
 
 impl OpenLoads {
-    /// A permit for a load of `loader`. A load that begins anew keeps its permit.
+    /// A permit for a load of `loader` into a table of `tenant`. A load that begins anew keeps it.
     ///
     /// # Errors
     /// [`Refusal::Limit`] if the node is at its limit of concurrent loads.
@@ -109,11 +110,18 @@ impl OpenLoads {
         &self,
         key: LoadKey,
         loader: &Principal,
+        tenant: &str,
     ) -> Result<Arc<FairPermit>, Refusal> {
         if let Some(load) = lock(&self.open).get(&key) {
             return Ok(Arc::clone(&load.place));
         }
-        let place = self.places.try_take(vec![Party::Principal(loader.clone())]);
+        let mut parties = vec![Party::Principal(loader.clone())];
+        // The principals of `default` are no team, so each has a share of its own.
+        if tenant != TENANT_DEFAULT {
+            let (role, name) = (Role::Client, format!("{TENANT_PREFIX}{tenant}"));
+            parties.push(Party::Principal(Principal { role, name }));
+        }
+        let place = self.places.try_take(parties);
         place.map(Arc::new).ok_or_else(|| Refusal::Limit {
             what: "loads under way on the node".into(),
             asked: 1,
@@ -290,7 +298,7 @@ mod tests {
         let (ann, bob) = (client("ann"), client("bob"));
         let key = |table| (TableId(table), TableGeneration(1));
         let begin = |table, loader| {
-            let place = loads.permit(key(table), loader)?;
+            let place = loads.permit(key(table), loader, TENANT_DEFAULT)?;
             loads.insert(key(table), OpenLoad::new(4, BTreeMap::new(), place));
             Ok::<_, Refusal>(())
         };

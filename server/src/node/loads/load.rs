@@ -38,7 +38,7 @@ impl Loads {
         }
         self.check_resources(shards.len())?;
         self.check_load(&table, generation)?;
-        let permit = self.open.permit((table.id, generation), loader)?;
+        let permit = (self.open).permit((table.id, generation), loader, &table.spec.tenant)?;
         let maker = self.storage.shard_maker(&table.spec, &table.rules);
         for (shard, rows) in &shards {
             if !table
@@ -52,6 +52,7 @@ impl Loads {
         }
         let rows: u64 = shards.iter().map(|(_, rows)| *rows).sum();
         check_load(&table, rows)?;
+        (table.allowance.claim_version(&table, generation, rows)).await?;
         let bytes = rows.saturating_mul(table.rules.row_bytes as u64);
         self.storage.wait_for_memory(&table, bytes).await;
         let mut numbers = self.catalogue.numbers(shards.len() as u64).await?;

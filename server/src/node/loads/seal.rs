@@ -49,6 +49,8 @@ impl Loads {
             }
         }
         self.check_resources(table.shards().count())?;
+        let rows = table.shards().map(|(_, shard)| shard.reader.rows()).sum();
+        (table.allowance.claim_version(&table, generation, rows)).await?;
         self.storage.wait_for_memory(&table, table.bytes()).await;
         let mut numbers = self.catalogue.numbers(table.places.len() as u64).await?;
         let copying = self.open.copying((table.id, generation));

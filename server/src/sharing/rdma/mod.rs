@@ -6,6 +6,7 @@
 //! valid only under the client's lease, which for mutable rows ends before the node's own (I-3,
 //! I-7).
 
+mod domains;
 mod ports;
 mod sessions;
 mod windows;
@@ -31,10 +32,10 @@ use crate::limits::{
     CLIENT_LEASE, RDMA_CALLS_AT_ONCE, RDMA_PAIRS_MAX, RDMA_TENDED_EVERY, RDMA_WARNINGS_APART,
 };
 use crate::tables::{Source, Table, Tables, access};
+use domains::{Domains, ReadDomain};
 pub use ports::FrameThread;
 use ports::Ports;
 use sessions::{Pairs, RdmaSession, Sessions};
-use windows::Windows;
 
 /// A node's side of RDMA.
 #[derive(Debug)]
@@ -45,7 +46,7 @@ pub struct RdmaSharing {
     /// Permits for queue pairs, shared fairly among principals.
     places: FairSemaphore,
     ports: Ports,
-    windows: Windows,
+    domains: Domains,
     /// Bounds the concurrent blocking calls of each [`DeviceWork`].
     turns: [Semaphore; 2],
     failures: AtomicU64,
@@ -69,6 +70,8 @@ pub struct RdmaFigures {
     pub is_offered: bool,
     /// Queue pairs of clients.
     pub pairs: u64,
+    /// Protection domains for READs.
+    pub domains: u64,
     /// Memory regions that hold rows.
     pub windows: u64,
     /// All memory that is pinned.
@@ -82,7 +85,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Whether the table exists and `peer` may not READ it.
-fn is_forbidden(tables: &Tables, peer: &Principal, table: TableId) -> bool {
+fn is_forbidden(tables: &Tables, peer: &Certificate, table: TableId) -> bool {
     tables
         .get(table)
         .is_some_and(|table| !table.spec.rdma_reads || !access::may(peer, &table, Level::Read))
@@ -125,7 +128,7 @@ impl RdmaSharing {
             sessions: Mutex::default(),
             places: FairSemaphore::new(RDMA_PAIRS_MAX, 0),
             ports: Ports::default(),
-            windows: Windows::default(),
+            domains: Domains::default(),
             turns: [RDMA_CALLS_AT_ONCE; 2].map(Semaphore::new),
             failures: AtomicU64::new(0),
             quiet_ms: AtomicU64::new(0),
@@ -174,7 +177,7 @@ impl RdmaSharing {
         &self,
         certificate: Arc<Certificate>,
         mut pairs: Vec<PairAddress>,
-        reads: Option<&Table>,
+        reads: Option<(TableId, &Tables)>,
     ) -> Result<RdmaResponse, Refusal> {
         check_count("queue pairs", pairs.len(), RDMA_SESSION_PAIRS_MAX)?;
         let made = self
@@ -200,7 +203,7 @@ impl RdmaSharing {
         device: &Device,
         certificate: Arc<Certificate>,
         addresses: &mut [PairAddress],
-        reads: Option<&Table>,
+        reads: Option<(TableId, &Tables)>,
     ) -> Result<RdmaSession, RdmaError> {
         let place = |_| {
             self.places
@@ -212,23 +215,24 @@ impl RdmaSharing {
             asked: (self.places.taken() + addresses.len()) as u64,
             limit: RDMA_PAIRS_MAX as u64,
         })?;
-        let pairs = match reads.map(|table| table.spec.tenant.clone()) {
-            Some(tenant) => {
-                let targets = self.ports.of_tenant(device, &tenant)?;
+        let pairs = match reads {
+            Some((_, tables)) => {
+                let reader = self.domains.join(device, &certificate, tables, now_ms())?;
                 Pairs::Reads {
-                    tenant,
-                    _targets: connect_all(addresses, || targets.pair())?,
+                    _targets: connect_all(addresses, || reader.domain.targets.pair())?,
+                    reader,
                 }
             }
             None => Pairs::Frames(connect_all(addresses, || {
                 self.ports.frame_pair(device, Arc::clone(&certificate))
             })?),
         };
-        let tables = reads.iter().map(|table| table.id).collect();
+        let tables = reads.iter().map(|(table, _)| *table).collect();
         Ok(RdmaSession {
             certificate,
             pairs,
             tables,
+            has_outgrown_domain: false,
             renewed_ms: now_ms(),
             _places: places,
         })
@@ -237,7 +241,7 @@ impl RdmaSharing {
     /// The windows of shards of a table that `peer` may read. Blocks while they are registered.
     ///
     /// # Errors
-    /// As a pull of these shards; [`Refusal::Mode`] for a table that is not for this session.
+    /// As a pull of these shards; [`Refusal::Mode`] if the table or the session allows no READs.
     pub fn attach(
         &self,
         (peer, session): (&Principal, u64),
@@ -247,22 +251,24 @@ impl RdmaSharing {
     ) -> Result<RdmaResponse, Refusal> {
         check_count("shards", wanted.len(), RDMA_ATTACH_SHARDS_MAX)?;
         let mut sessions = lock(&self.sessions);
-        let (Ok(device), Some(session)) = (&self.device, sessions.of(peer, session)) else {
+        let Some(session) = sessions.of(peer, session) else {
             return Ok(RdmaResponse::Closed);
         };
-        let is_of_tenant =
-            matches!(&session.pairs, Pairs::Reads { tenant, .. } if *tenant == table.spec.tenant);
-        if !is_of_tenant || !table.spec.rdma_reads {
-            let why = "the table forbids them, or the session is not for READs of its tenant";
+        let Some(reader) = session.reader().filter(|_| table.spec.rdma_reads).cloned() else {
             return Err(Refusal::Mode {
                 mode: "RDMA READs".into(),
-                why: why.into(),
+                why: "the table forbids them, or the session is not for READs".into(),
             });
+        };
+        if !reader.add_table(table) {
+            session.has_outgrown_domain = true;
+            return Ok(RdmaResponse::Closed);
         }
         session.tables.insert(table.id);
         drop(sessions);
-        let targets = self.ports.of_tenant(device, &table.spec.tenant);
-        let targets = targets.expect("the session's pairs were made by it");
+        let ReadDomain {
+            targets, windows, ..
+        } = &*reader.domain;
         let (mut shards, mut fault) = (Vec::new(), None);
         for &(shard, epoch) in wanted {
             let slab = match table.source(generation, shard.0, epoch)? {
@@ -271,7 +277,7 @@ impl RdmaSharing {
             };
             if slab.can_be_pinned() {
                 let generation = slab.header().generation;
-                let (windows, registered) = self.windows.register(targets.domain(), slab);
+                let (windows, registered) = windows.register(targets.domain(), slab);
                 shards.push(ShardWindows {
                     shard,
                     generation,
@@ -296,7 +302,7 @@ impl RdmaSharing {
         // that lease is renewed.
         let now_ms = now_ms();
         let own_ms = own.left_ms(now_ms);
-        let forbidden = |peer: &Principal, table| is_forbidden(tables, peer, table);
+        let forbidden = |peer: &Certificate, table| is_forbidden(tables, peer, table);
         let mut sessions = lock(&self.sessions);
         let Some(session) = sessions
             .of(peer, session)
@@ -306,10 +312,10 @@ impl RdmaSharing {
         };
         session.renewed_ms = now_ms;
         let lease_ms = CLIENT_LEASE.as_millis() as u64;
-        let is_stale = session
-            .tables
-            .iter()
-            .any(|table| self.windows.has_stale_rows(*table));
+        let is_stale = session.reader().is_some_and(|reader| {
+            let mut tables = session.tables.iter();
+            tables.any(|table| reader.domain.windows.has_stale_rows(*table))
+        });
         RdmaResponse::Lease {
             sealed_ms: lease_ms as u32,
             mutable_ms: if is_stale {
@@ -340,30 +346,39 @@ impl RdmaSharing {
 
     /// Deregisters a closed region. Blocks until no READ of it can succeed.
     pub fn deregister(&self, table: TableId, region: RegionId) {
-        let fence = || drop(self.close_where(|session| session.tables.contains(&table)));
-        self.windows.deregister(table, region, fence);
+        for domain in self.domains.all() {
+            self.deregister_in(&domain, table, region);
+        }
     }
 
-    /// Periodically closes expired sessions and deregisters regions that may not be READ. Runs
-    /// until the node stops.
+    fn deregister_in(&self, domain: &ReadDomain, table: TableId, region: RegionId) {
+        let fence = || drop(self.close_where(|session| session.tables.contains(&table)));
+        domain.windows.deregister(table, region, fence);
+    }
+
+    /// Periodically closes expired sessions and those that reach more than they may, and
+    /// deregisters regions that may not be READ. Runs until the node stops.
     pub async fn tend(&self, tables: &Tables) {
         while self.device.is_ok() {
             tokio::time::sleep(RDMA_TENDED_EVERY).await;
-            let (now_ms, forbidden) = (now_ms(), |peer: &Principal, table| {
-                is_forbidden(tables, peer, table)
-            });
-            let ended = self.close_where(|session| session.is_over(now_ms, forbidden));
-            let readable = |table| tables.get(table).is_some_and(|table| table.spec.rdma_reads);
-            let unwanted = self.windows.unwanted(readable);
-            if !ended.is_empty() || !unwanted.is_empty() {
-                block_in_place(|| {
-                    drop(ended);
-                    unwanted
-                        .into_iter()
-                        .for_each(|(table, region)| self.deregister(table, region));
-                });
+            block_in_place(|| self.tend_once(tables, now_ms()));
+        }
+    }
+
+    fn tend_once(&self, tables: &Tables, now_ms: u64) {
+        let forbidden = |peer: &Certificate, table| is_forbidden(tables, peer, table);
+        drop(self.close_where(|session| {
+            session.is_over(now_ms, forbidden)
+                || session.reader().is_some_and(|r| r.reaches_too_much(tables))
+        }));
+        for domain in self.domains.all() {
+            let is_kept = !domain.is_retired();
+            let readable = |id| is_kept && tables.get(id).is_some_and(|t| t.spec.rdma_reads);
+            for (table, region) in domain.windows.unwanted(readable) {
+                self.deregister_in(&domain, table, region);
             }
         }
+        drop(self.domains.tend(tables, now_ms));
     }
 
     /// Counts a failure, logs the first of a series, and returns what the client is told.
@@ -383,10 +398,12 @@ impl RdmaSharing {
     /// Figures for `/metrics`.
     #[must_use]
     pub fn figures(&self) -> RdmaFigures {
+        let domains = self.domains.all();
         RdmaFigures {
+            domains: domains.len() as u64,
             is_offered: self.device.is_ok(),
             pairs: self.places.taken() as u64,
-            windows: self.windows.count(),
+            windows: domains.iter().map(|domain| domain.windows.count()).sum(),
             registered_bytes: self.device.as_ref().map_or(0, Device::registered_bytes),
             failures: self.failures.load(Ordering::Relaxed),
         }

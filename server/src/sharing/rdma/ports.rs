@@ -1,15 +1,12 @@
-//! Creates a node's queue pairs: those for frames on the ports of its serving threads, and those
-//! for READs in each tenant's protection domain. Ports and domains are created on first use.
+//! Creates a node's queue pairs for frames, on the ports of its serving threads. Ports are created
+//! on first use.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mneme_net::Certificate;
-use mneme_net::rdma::{
-    Device, FramePair, FramePort, IncomingFrame, RdmaError, ReadTargets, Unconnected,
-};
-use rustc_hash::FxHashMap;
+use mneme_net::rdma::{Device, FramePair, FramePort, IncomingFrame, RdmaError, Unconnected};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -31,7 +28,6 @@ pub struct FrameThread {
 pub(super) struct Ports {
     threads: Mutex<Vec<(FrameThread, Option<Arc<FramePort>>)>>,
     turn: AtomicUsize,
-    tenants: Mutex<FxHashMap<String, ReadTargets>>,
 }
 
 impl Ports {
@@ -66,18 +62,5 @@ impl Ports {
         drop(threads);
         // The send fails only when the node is stopping.
         port.serving_pair(move |frame| drop(requests.send((Arc::clone(&peer), frame))))
-    }
-
-    /// The READ targets of a tenant. Each tenant's rows have their own protection domain (I-13).
-    pub(super) fn of_tenant(
-        &self,
-        device: &Device,
-        tenant: &str,
-    ) -> Result<ReadTargets, RdmaError> {
-        let mut tenants = lock(&self.tenants);
-        if !tenants.contains_key(tenant) {
-            tenants.insert(tenant.into(), ReadTargets::new(device.domain()?)?);
-        }
-        Ok(tenants[tenant].clone())
     }
 }

@@ -8,6 +8,7 @@ use mneme_net::rdma::{FramePair, Pair, ReadTarget};
 use mneme_net::{Certificate, FairPermit, Principal};
 use mneme_proto::ids::TableId;
 
+use super::domains::Reader;
 use crate::limits::RDMA_SESSION_IDLE;
 
 /// A session's queue pairs.
@@ -15,8 +16,9 @@ use crate::limits::RDMA_SESSION_IDLE;
 pub(super) enum Pairs {
     Frames(Vec<FramePair>),
     Reads {
-        tenant: String,
         _targets: Vec<ReadTarget>,
+        /// Declared last, so that it is dropped after the pairs.
+        reader: Reader,
     },
 }
 
@@ -26,26 +28,38 @@ pub(super) struct RdmaSession {
     pub(super) pairs: Pairs,
     /// The tables that the session READs.
     pub(super) tables: BTreeSet<TableId>,
+    /// Whether it has asked for a table that other readers of its domain may not read. It ends, and
+    /// its client opens a session in another domain.
+    pub(super) has_outgrown_domain: bool,
     pub(super) renewed_ms: u64,
     /// One permit for each queue pair.
     pub(super) _places: Vec<FairPermit>,
 }
 
 impl RdmaSession {
+    /// The session's place in a protection domain, if it is for READs.
+    pub(super) const fn reader(&self) -> Option<&Reader> {
+        match &self.pairs {
+            Pairs::Reads { reader, .. } => Some(reader),
+            Pairs::Frames(_) => None,
+        }
+    }
+
     /// Whether the session must end: it was not renewed in time, a pair has failed, or it holds
     /// remote keys of a table that is `forbidden` to it (I-13).
     pub(super) fn is_over(
         &self,
         now_ms: u64,
-        forbidden: impl Fn(&Principal, TableId) -> bool,
+        forbidden: impl Fn(&Certificate, TableId) -> bool,
     ) -> bool {
         let has_failed = |pair: &FramePair| pair.health().broken().is_some();
         now_ms > self.renewed_ms + RDMA_SESSION_IDLE.as_millis() as u64
+            || self.has_outgrown_domain
             || matches!(&self.pairs, Pairs::Frames(pairs) if pairs.iter().any(has_failed))
             || self
                 .tables
                 .iter()
-                .any(|table| forbidden(&self.certificate.principal, *table))
+                .any(|table| forbidden(&self.certificate, *table))
     }
 }
 

@@ -13,7 +13,7 @@ use rustc_hash::FxHashMap;
 use super::lock;
 use crate::limits::{RDMA_GROWTH_SHARE, RDMA_SMALL_WINDOWS_MAX};
 
-/// All registered regions. Registering and deregistering block, for seconds if a shard is large,
+/// The regions of one domain. Registering and deregistering block, for seconds if a shard is large,
 /// but delay only other calls on the same region.
 #[derive(Debug, Default)]
 pub(super) struct Windows {
@@ -155,6 +155,11 @@ impl Windows {
             unwanted.extend(found.map(|(id, _)| (*table, *id)));
         }
         unwanted
+    }
+
+    /// Whether any region of the table is listed.
+    pub(super) fn has_table(&self, table: TableId) -> bool {
+        lock(&self.tables).contains_key(&table)
     }
 
     pub(super) fn count(&self) -> u64 {

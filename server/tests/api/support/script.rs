@@ -154,6 +154,7 @@ impl Script {
                 roster: None,
                 version: 1,
                 settings: Default::default(),
+                tenants: Default::default(),
             },
             Ask::Report { shards, .. } => {
                 self.reports.extend(shards);

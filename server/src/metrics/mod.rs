@@ -1,6 +1,8 @@
 //! The node's counters and gauges. Each node has its own registry, so that several nodes can run in
-//! one process. Labels have bounded cardinality: kinds of refusals, tables up to a limit, and
-//! pools; never a key or a client.
+//! one process. Labels have bounded cardinality: kinds of refusals, tables and tenants up to
+//! limits, and pools; never a key or a client.
+
+mod tenants;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -19,6 +21,8 @@ use crate::limits::METRIC_TABLES_MAX;
 use crate::log::LogFigures;
 use crate::sharing::client_leases::LeaseFigures;
 use crate::sharing::rdma::RdmaFigures;
+pub use tenants::TenantFigures;
+use tenants::TenantMetrics;
 
 /// Label of a refusal counter.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -80,6 +84,8 @@ pub struct PoolFigures {
 pub struct Figures {
     /// All tables.
     pub tables: Vec<TableFigures>,
+    /// The tenants that have limits or have sent requests.
+    pub tenants: Vec<TenantFigures>,
     /// All pools.
     pub pools: Vec<PoolFigures>,
     /// Bytes of answers under way.
@@ -244,6 +250,7 @@ pub struct Metrics {
     draining_regions: Gauge,
     disk: DiskMetrics,
     rdma: RdmaMetrics,
+    tenants: TenantMetrics,
 }
 
 /// RDMA metrics. A node does not see RDMA READs, so clients count those.
@@ -251,6 +258,7 @@ pub struct Metrics {
 struct RdmaMetrics {
     transport: Family<[(&'static str, &'static str); 1], Gauge>,
     pairs: Gauge,
+    domains: Gauge,
     windows: Gauge,
     registered_bytes: Gauge,
     failures: Counter,
@@ -261,6 +269,7 @@ impl RdmaMetrics {
         Self {
             transport: family(r, "transport", "The best path for other hosts", None),
             pairs: gauge(r, "rdma_queue_pairs", "Queue pairs of clients"),
+            domains: gauge(r, "rdma_domains", "Protection domains for READs"),
             windows: gauge(r, "rdma_memory_regions", "Memory regions that hold rows"),
             registered_bytes: gauge(r, "rdma_registered_bytes", "Memory pinned for the device"),
             failures: counter(r, "rdma_failures", "Sessions and registrations that failed"),
@@ -271,6 +280,7 @@ impl RdmaMetrics {
         let best = if rdma.is_offered { "rdma" } else { "quic" };
         self.transport.get_or_create(&[("transport", best)]).set(1);
         self.pairs.set(rdma.pairs as i64);
+        self.domains.set(rdma.domains as i64);
         self.windows.set(rdma.windows as i64);
         self.registered_bytes.set(rdma.registered_bytes as i64);
         self.failures
@@ -390,6 +400,7 @@ impl Metrics {
             ),
             disk: DiskMetrics::new(r),
             rdma: RdmaMetrics::new(r),
+            tenants: TenantMetrics::new(r),
             registry,
         }
     }
@@ -463,6 +474,7 @@ impl Metrics {
         self.draining_regions.set(figures.sharing.draining as i64);
         self.disk.set(figures);
         self.rdma.set(&figures.rdma);
+        self.tenants.set(&figures.tenants);
         let mut text = String::new();
         encode(&mut text, &self.registry).expect("writing to a string cannot fail");
         text
@@ -523,6 +535,7 @@ const fn kind_of(refusal: &Refusal) -> &'static str {
         Refusal::UnknownSession { .. } => "unknown_session",
         Refusal::Sequence { .. } => "sequence",
         Refusal::Limit { .. } | Refusal::TableLimit { .. } => "limit",
+        Refusal::OverQuota { .. } => "over_quota",
         Refusal::Unavailable { .. } => "unavailable",
         Refusal::Internal { .. } => "internal",
         _ => "other",

@@ -1,0 +1,121 @@
+//! Tenants: creating and changing them, and their use against their limits.
+
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::tenant::{TenantChange, TenantEdit, TenantRequest, TenantStatus, split_name};
+
+use crate::client::Client;
+use crate::cluster::unexpected;
+use crate::error::ClientError;
+
+impl Client {
+    /// The tenants with their limits and their use, in order of their names. A principal with the
+    /// role `admin` is shown all. A client is shown its own tenant and those that it administers.
+    ///
+    /// # Errors
+    /// [`ClientError::Catalogue`].
+    pub async fn tenants(&self) -> Result<Vec<TenantStatus>, ClientError> {
+        match self.ask_about_tenants(TenantRequest::List).await {
+            Ok(CatalogueResponse::Tenants(tenants)) => Ok(tenants),
+            Ok(other) => Err(unexpected(&other)),
+            // A cluster of release 0.2.0 or older keeps no records of tenants.
+            Err(ClientError::Refused(Refusal::Version { .. })) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// One of [`Client::tenants`].
+    ///
+    /// # Errors
+    /// [`Refusal::Schema`] if there is none of this name that this client may see;
+    /// [`ClientError::Catalogue`].
+    pub async fn tenant(&self, name: &str) -> Result<TenantStatus, ClientError> {
+        let mut all = self.tenants().await?.into_iter();
+        all.find(|tenant| tenant.name == name).ok_or_else(|| {
+            let field = format!("tenant '{name}'");
+            let why = "there is none that this client may see: see `mneme tenant list`".into();
+            Refusal::Schema { field, why }.into()
+        })
+    }
+
+    /// Creates a tenant. From then on, only its own principals and its admins create tables in it.
+    /// It needs the role `admin`.
+    ///
+    /// ```no_run
+    /// # async fn create(client: mneme_client::Client) -> Result<(), mneme_client::ClientError> {
+    /// use mneme_client::{Quota, TenantChange};
+    ///
+    /// let settings = TenantChange::default().limit(Quota::Bytes, 8 << 30).admin("ann");
+    /// client.create_tenant("red", settings).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Refusal::Schema`] if it exists, or for a value that is out of range;
+    /// [`Refusal::PermissionDenied`]; [`ClientError::Catalogue`].
+    pub async fn create_tenant(
+        &self,
+        name: &str,
+        settings: TenantChange,
+    ) -> Result<(), ClientError> {
+        let (name, change) = (name.into(), settings);
+        self.edit_tenant(TenantEdit::Create { name, change }).await
+    }
+
+    /// Changes a tenant's limits, weight or admins. It returns when the nodes that answer have the
+    /// change, which takes up to a second. A limit below the present use deletes nothing. It needs
+    /// the role `admin`.
+    ///
+    /// # Errors
+    /// [`Refusal::Schema`] if there is no such tenant, or for a value that is out of range;
+    /// [`Refusal::PermissionDenied`]; [`ClientError::Catalogue`].
+    pub async fn set_tenant(&self, name: &str, change: TenantChange) -> Result<(), ClientError> {
+        let name = name.into();
+        self.edit_tenant(TenantEdit::Set { name, change }).await
+    }
+
+    /// Removes a tenant that has no tables, and all grants to it. It needs the role `admin`.
+    ///
+    /// # Errors
+    /// [`Refusal::Schema`] if there is no such tenant, or if it has tables;
+    /// [`Refusal::PermissionDenied`]; [`ClientError::Catalogue`].
+    pub async fn drop_tenant(&self, name: &str) -> Result<(), ClientError> {
+        self.edit_tenant(TenantEdit::Drop { name: name.into() })
+            .await
+    }
+
+    /// Checks that `bytes` more fit the byte quota of a table's tenant, before a long write begins.
+    /// The table need not exist. Nothing is reserved.
+    ///
+    /// # Errors
+    /// [`Refusal::OverQuota`]; [`Refusal::NotPermitted`] unless this client may write or create the
+    /// table; [`ClientError::Catalogue`].
+    pub async fn check_quota(&self, table: &str, bytes: u64) -> Result<(), ClientError> {
+        let (tenant, table) = split_name(table, &self.config().tenant);
+        let request = TenantRequest::CheckRoom {
+            tenant: tenant.into(),
+            table: table.into(),
+            bytes,
+        };
+        match self.ask_about_tenants(request).await {
+            Ok(_) | Err(ClientError::Refused(Refusal::Version { .. })) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn edit_tenant(&self, edit: TenantEdit) -> Result<(), ClientError> {
+        match self.ask_about_tenants(TenantRequest::Edit(edit)).await? {
+            CatalogueResponse::Done { .. } => Ok(()),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn ask_about_tenants(
+        &self,
+        request: TenantRequest,
+    ) -> Result<CatalogueResponse, ClientError> {
+        let (cluster, request) = (self.cluster(), CatalogueRequest::Tenant(request));
+        cluster.ask(request, cluster.deadline(None)).await
+    }
+}

@@ -1,0 +1,243 @@
+//! The bytes that tenants use, and the decisions on their byte quotas (I-12). There is no I/O and
+//! no clock.
+//!
+//! Dense tables and sealed versions are counted from the catalogue's state, so their room is free
+//! the moment that they are gone. The rows of mutable hashed tables, and versions that are being
+//! loaded, are counted from what nodes report and claim. The leader keeps that in memory only.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mneme_proto::control::TableRef;
+use mneme_proto::ids::{Incarnation, NodeId, TableGeneration, TableId};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::TableKind;
+use mneme_proto::tenant::{Quota, RowCount};
+
+use crate::limits::QUOTA_SPARE_PART;
+use crate::service::counts::Counts;
+use crate::state::State;
+use crate::state::record::{ShardRecord, TableRecord};
+
+/// A running node.
+pub(super) type Process = (NodeId, Incarnation);
+
+/// What nodes have reported and claimed.
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    rows: BTreeMap<NodeId, BTreeMap<TableId, (Incarnation, RowCount)>>,
+    loads: BTreeMap<(TableId, TableGeneration), Load>,
+}
+
+/// A version that is being loaded.
+#[derive(Debug, Default)]
+struct Load {
+    /// The bytes that each node has claimed.
+    claimed: BTreeMap<Process, u64>,
+    /// The bytes that are kept for it until all its nodes have claimed theirs. Loads that begin
+    /// together would otherwise each get room on one node, and all fail on another.
+    kept_bytes: u64,
+}
+
+/// What a tenant's tables take.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Stored {
+    pub(super) bytes: u64,
+    pub(super) tables: u64,
+    /// The pairs of a mutable hashed table and a node that adds rows to it.
+    growing: u64,
+}
+
+impl Stored {
+    /// The rows that one node may add to a table without a claim. All nodes and tables together get
+    /// at most one part in [`QUOTA_SPARE_PART`] of the limit, which bounds the overshoot.
+    pub(super) fn spare_rows(self, limit: u64, table: &TableRecord) -> u64 {
+        let spare = limit
+            .saturating_sub(self.bytes)
+            .min(limit / QUOTA_SPARE_PART);
+        spare / self.growing.max(1) / row_bytes(table, false)
+    }
+}
+
+/// The byte quota of a tenant, if it has one.
+pub(super) fn max_bytes(state: &State, tenant: &str) -> Option<u64> {
+    state.tenant(tenant)?.limits.max_bytes
+}
+
+/// Refuses `asked` more bytes that do not fit the quota.
+pub(super) fn check(tenant: &str, asked: u64, used: u64, limit: u64) -> Result<(), Refusal> {
+    if used.saturating_add(asked) <= limit {
+        return Ok(());
+    }
+    Err(Refusal::OverQuota {
+        tenant: tenant.into(),
+        quota: Quota::Bytes,
+        asked,
+        used,
+        limit,
+        retry_after_ms: None,
+    })
+}
+
+/// The bytes of all copies of one row.
+pub(super) fn row_bytes(table: &TableRecord, is_sealed: bool) -> u64 {
+    table.spec.quota_row_bytes(is_sealed).max(1) * u64::from(table.options.copies())
+}
+
+/// The bytes of a sealed version, as far as its nodes have reported it.
+fn version_bytes(table: &TableRecord, version: TableGeneration) -> u64 {
+    let rows = |shard: &ShardRecord| {
+        let regions = shard.replicas.iter().filter_map(|r| r.region(version));
+        regions.map(|region| region.rows).max()
+    };
+    sum(table.shards.iter().filter_map(rows)).saturating_mul(row_bytes(table, true))
+}
+
+fn sum(numbers: impl Iterator<Item = u64>) -> u64 {
+    numbers.fold(0, u64::saturating_add)
+}
+
+fn primary_nodes(table: &TableRecord) -> BTreeSet<NodeId> {
+    let primaries = table.shards.iter().filter_map(|s| s.replicas.first());
+    primaries.map(|primary| primary.node).collect()
+}
+
+impl Ledger {
+    /// Takes in the counts of a heartbeat, and forgets those that no quota needs any more.
+    pub(super) fn hear(&mut self, state: &State, process: Process, counts: &[RowCount]) {
+        counts.iter().for_each(|count| self.count(process, *count));
+        let table = |id: &TableId| state.table(&TableRef::Id(*id)).ok();
+        if let Some(rows) = self.rows.get_mut(&process.0) {
+            let is_limited = |table: &TableRecord| max_bytes(state, &table.spec.tenant).is_some();
+            rows.retain(|id, _| table(id).is_some_and(is_limited));
+        }
+        self.loads
+            .retain(|(id, version), _| table(id).is_some_and(|t| t.loads.contains(version)));
+    }
+
+    fn count(&mut self, (node, incarnation): Process, count: RowCount) {
+        let rows = self.rows.entry(node).or_default();
+        let known = rows.entry(count.table).or_insert((incarnation, count));
+        if (known.0, known.1.sequence) <= (incarnation, count.sequence) {
+            *known = (incarnation, count);
+        }
+    }
+
+    /// What all tables of a tenant take.
+    pub(super) fn stored(&self, state: &State, counts: &Counts, tenant: &str) -> Stored {
+        let mut stored = Stored::default();
+        for table in state.tables_of(tenant) {
+            stored.tables += 1;
+            stored.bytes = (stored.bytes).saturating_add(self.table_bytes(state, counts, table));
+            if table.takes_pushes() && table.spec.kind == TableKind::Hashed {
+                stored.growing += primary_nodes(table).len() as u64;
+            }
+        }
+        stored
+    }
+
+    /// The bytes of all copies and versions of a table.
+    pub(super) fn table_bytes(&self, state: &State, counts: &Counts, table: &TableRecord) -> u64 {
+        let rows = match table.spec.kind {
+            _ if !table.takes_pushes() => 0,
+            TableKind::Dense { rows } => rows,
+            TableKind::Hashed => {
+                let nodes = primary_nodes(table).into_iter();
+                sum(nodes.map(|node| self.rows_on(counts, table, node)))
+            }
+        };
+        let mut versions = table.loads.clone();
+        versions.extend([table.generation, table.previous]);
+        versions.remove(&TableGeneration(0));
+        let sealed = versions
+            .into_iter()
+            .map(|v| self.sealed_bytes(state, table, v));
+        (rows.saturating_mul(row_bytes(table, false))).saturating_add(sum(sealed))
+    }
+
+    /// The mutable rows of a node's primaries, by the freshest source that knows these copies.
+    fn rows_on(&self, counts: &Counts, table: &TableRecord, node: NodeId) -> u64 {
+        let primaries = || table.shards.iter().map(|shard| shard.replicas.first());
+        let is_current = |count: &&RowCount| {
+            let primary = primaries().nth(count.shard.0 as usize).flatten();
+            primary.is_some_and(|p| p.node == node && p.copy.0 == count.began.0 && !p.gone)
+        };
+        let claimed = self.rows.get(&node).and_then(|rows| rows.get(&table.id));
+        let claimed = claimed.map(|(_, count)| count).filter(is_current);
+        let counted = || counts.of(table, node).map(|count| count.rows);
+        let reported = || {
+            let own = primaries().flatten().filter(|primary| primary.node == node);
+            sum(own.filter_map(|p| Some(p.region(table.generation)?.rows)))
+        };
+        let rows = claimed.map(|count| count.rows);
+        rows.or_else(counted).unwrap_or_else(reported)
+    }
+
+    /// The bytes of a version, or those that are claimed for it while it is loaded.
+    fn sealed_bytes(&self, state: &State, table: &TableRecord, version: TableGeneration) -> u64 {
+        let reported = version_bytes(table, version);
+        let runs = |(node, incarnation): &Process| {
+            let record = state.check_incarnation(*node, *incarnation);
+            record.is_ok_and(|record| !record.entry.dead)
+        };
+        let load = self.loads.get(&(table.id, version));
+        let load = load.filter(|l| table.loads.contains(&version) && l.claimed.keys().any(runs));
+        let claimed = load.map(|load| sum(load.claimed.values().copied()).max(load.kept_bytes));
+        reported.max(claimed.unwrap_or(0))
+    }
+
+    /// Lets a node add `more` rows to a mutable table. Returns the rows that it may add after them.
+    pub(super) fn claim_rows(
+        &mut self,
+        (state, counts): (&State, &Counts),
+        process: Process,
+        mut count: RowCount,
+        more: u64,
+    ) -> Result<u64, Refusal> {
+        let table = state.table(&TableRef::Id(count.table))?;
+        let tenant = &table.spec.tenant;
+        let Some(limit) = max_bytes(state, tenant) else {
+            return Ok(0);
+        };
+        self.count(process, count);
+        let mut stored = self.stored(state, counts, tenant);
+        let asked = more.saturating_mul(row_bytes(table, false));
+        check(tenant, asked, stored.bytes, limit)?;
+        count.rows = count.rows.saturating_add(more);
+        self.count(process, count);
+        stored.bytes += asked;
+        Ok(stored.spare_rows(limit, table))
+    }
+
+    /// Lets a node make its part of a sealed version, which has `rows` rows.
+    pub(super) fn claim_version(
+        &mut self,
+        (state, counts): (&State, &Counts),
+        process: Process,
+        (id, version): (TableId, TableGeneration),
+        rows: u64,
+    ) -> Result<(), Refusal> {
+        let table = state.table(&TableRef::Id(id))?;
+        let tenant = &table.spec.tenant;
+        let Some(limit) = max_bytes(state, tenant) else {
+            return Ok(());
+        };
+        let all = self.stored(state, counts, tenant).bytes;
+        let others = all.saturating_sub(self.sealed_bytes(state, table, version));
+        let own = rows.saturating_mul(table.spec.quota_row_bytes(true));
+        let mut load = self.loads.remove(&(id, version)).unwrap_or_default();
+        if load.claimed.is_empty() {
+            let here = table.replicas().filter(|r| r.node == process.0).count();
+            let whole = (own / here.max(1) as u64).saturating_mul(table.tally.replicas.into());
+            load.kept_bytes = whole.min(limit.saturating_sub(others));
+        }
+        load.claimed.insert(process, own);
+        // A refused load is abandoned, so what was claimed for it stays removed.
+        check(tenant, sum(load.claimed.values().copied()), others, limit)?;
+        let live = table.nodes().into_iter().filter(|n| !state.is_dead(*n));
+        if load.claimed.len() >= live.count() {
+            load.kept_bytes = 0;
+        }
+        self.loads.insert((id, version), load);
+        Ok(())
+    }
+}

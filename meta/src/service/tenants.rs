@@ -1,0 +1,343 @@
+//! Requests about tenants, the checks of byte quotas, and the tenants' part of heartbeats.
+//!
+//! Every decision that takes a part of a byte quota is made under `Member::placing`. A request that
+//! changes the state holds that lock until its command is applied, so no two get the same room.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use mneme_net::Role;
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse, NodeStatus, TableRef};
+use mneme_proto::ids::{NodeId, Revision};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::{TableKind, TableSpec};
+use mneme_proto::table_options::TableOptions;
+use mneme_proto::tenant::{
+    Claim, Quota, RowCount, TENANT_DEFAULT, TenantChange, TenantEdit, TenantLimits, TenantReport,
+    TenantRequest, TenantShare, TenantShares, TenantStatus, TenantUsage,
+};
+use tokio::sync::MutexGuard;
+use tokio::time::{Instant, sleep};
+
+use crate::limits::{NODE_LEASE, TENANT_CHANGE_LOOK, TENANT_CHANGE_WAIT, TENANT_USAGE_KEPT};
+use crate::service::access;
+use crate::service::answer::{Answer, Asked, done};
+use crate::service::caller::Caller;
+use crate::service::leases::Leases;
+use crate::service::ledger::{self, Ledger, Process, Stored, max_bytes};
+use crate::service::member::Member;
+use crate::service::rates::Rates;
+use crate::state::State;
+use crate::state::command::{Command, Outcome};
+use crate::state::record::TableRecord;
+
+/// What the leader knows of the tenants' use.
+#[derive(Debug, Default)]
+pub(super) struct Quotas {
+    ledger: Ledger,
+    rates: Rates,
+    /// The revision whose limits each node enforces.
+    applied: BTreeMap<NodeId, Revision>,
+    /// Recent sums with their times, so that not every heartbeat walks all shards.
+    recent: BTreeMap<String, (Duration, Stored)>,
+}
+
+impl Leases {
+    /// The nodes that hold a lease, sorted.
+    fn live_nodes(&self, state: &State, now: Duration) -> Vec<NodeId> {
+        let nodes = state.nodes().filter(|node| !node.entry.dead);
+        let nodes = nodes.map(|node| node.entry.node);
+        nodes.filter(|node| self.is_alive(*node, now)).collect()
+    }
+
+    fn stored(&self, state: &State, tenant: &str) -> Stored {
+        self.quotas.ledger.stored(state, &self.counts, tenant)
+    }
+
+    fn recently_stored(&mut self, state: &State, tenant: &str, now: Duration) -> Stored {
+        match self.quotas.recent.get(tenant) {
+            Some((at, stored)) if now < *at + TENANT_USAGE_KEPT => *stored,
+            _ => {
+                let stored = self.stored(state, tenant);
+                self.quotas.recent.insert(tenant.into(), (now, stored));
+                stored
+            }
+        }
+    }
+
+    fn usage(&self, tenant: &str, stored: Stored, live: &[NodeId]) -> TenantUsage {
+        let mut usage = TenantUsage::default();
+        (usage.bytes, usage.tables) = (stored.bytes, stored.tables);
+        self.quotas.rates.add_usage(tenant, live, &mut usage);
+        usage
+    }
+
+    /// A new leader knows the use of a byte quota only when the nodes have reported to it.
+    fn check_heard(&self, state: &State, now: Duration) -> Result<(), Refusal> {
+        let is_heard = |node: &NodeId| self.quotas.applied.contains_key(node);
+        if self.led_for(now) >= NODE_LEASE || self.live_nodes(state, now).iter().all(is_heard) {
+            return Ok(());
+        }
+        let why = "the catalogue's new leader is counting the tenants' bytes".into();
+        Err(Refusal::Unavailable { why })
+    }
+
+    /// Takes in a heartbeat's report, and returns the node's shares.
+    fn exchange(
+        &mut self,
+        (state, now): (&State, Duration),
+        process: Process,
+        report: TenantReport,
+    ) -> TenantShares {
+        let node = process.0;
+        self.quotas.applied.insert(node, report.applied);
+        self.quotas.rates.hear(node, report.traffic);
+        self.quotas.ledger.hear(state, process, &report.counts);
+        let mut shares = TenantShares {
+            revision: state.revision(),
+            ..TenantShares::default()
+        };
+        if state.tenants().next().is_none() {
+            return shares;
+        }
+        let live = self.live_nodes(state, now);
+        for (name, tenant) in state.tenants() {
+            if tenant.limits == TenantLimits::default() {
+                continue;
+            }
+            let stored = self.recently_stored(state, name, now);
+            let share = |rate: usize| {
+                let limit = tenant.limits.of(Quota::RATES[rate])?;
+                Some(self.quotas.rates.share((name, rate), limit, node, &live))
+            };
+            shares.tenants.push(TenantShare {
+                name: name.clone(),
+                limits: tenant.limits,
+                usage: self.usage(name, stored, &live),
+                rates: [0, 1].map(share),
+            });
+        }
+        if self.check_heard(state, now).is_ok() {
+            let spare = |count: RowCount| {
+                let table = state.table(&TableRef::Id(count.table)).ok()?;
+                let limit = max_bytes(state, &table.spec.tenant)?;
+                let stored = self.recently_stored(state, &table.spec.tenant, now);
+                Some((count, stored.spare_rows(limit, table)))
+            };
+            shares.spare_rows = report.counts.into_iter().filter_map(spare).collect();
+        }
+        shares
+    }
+}
+
+/// The bytes of a mutable table when it is made: all rows of a dense one, and none of a hashed one.
+fn initial_bytes(spec: &TableSpec, options: &TableOptions) -> u64 {
+    let TableKind::Dense { rows } = spec.kind else {
+        return 0;
+    };
+    rows.saturating_mul(spec.quota_row_bytes(false) * u64::from(options.copies()))
+}
+
+/// The tenants that `peer` may see (I-13).
+fn visible<'a>(peer: &'a Caller, state: &'a State) -> BTreeSet<&'a str> {
+    let recorded = state.tenants().filter(|(name, tenant)| {
+        peer.role != Role::Client || *name == peer.tenant_name() || tenant.has_admin(&peer.name)
+    });
+    let mut names: BTreeSet<&str> = recorded.map(|(name, _)| name.as_str()).collect();
+    if peer.role != Role::Client {
+        names.extend(state.tables().map(|table| table.spec.tenant.as_str()));
+        names.insert(TENANT_DEFAULT);
+    }
+    names
+}
+
+/// Leaves only what the tables that `peer` may read take of the nodes, so that their figures say
+/// nothing of other tables (I-13). A cluster without created tenants shows its figures to all.
+pub(super) fn hide_others(peer: &Caller, state: &State, nodes: &mut [NodeStatus]) {
+    let has_tenants = peer.tenant.is_some() || state.tenants().any(|(_, t)| t.is_closed);
+    if peer.role != Role::Client || !has_tenants {
+        return;
+    }
+    let mut own = BTreeMap::<NodeId, (u32, u64)>::new();
+    let tables = state.tables().filter(|t| access::may_read(peer, t, state));
+    for replica in tables.flat_map(TableRecord::replicas) {
+        let (shards, bytes) = own.entry(replica.node).or_default();
+        *shards += 1;
+        let regions = replica.contents.values().filter_map(|c| c.region.as_ref());
+        *bytes = regions.fold(*bytes, |sum, region| sum.saturating_add(region.bytes));
+    }
+    for node in nodes {
+        let (shards, mut bytes) = own.get(&node.entry.node).copied().unwrap_or_default();
+        node.shards = shards;
+        for pool in &mut node.pools {
+            (pool.used_bytes, pool.damaged_regions) = (pool.used_bytes.min(bytes), 0);
+            bytes -= pool.used_bytes;
+        }
+        if let Some(disk) = &mut node.disk {
+            (disk.log_bytes, disk.checkpoint_bytes) = (0, 0);
+            (disk.free_bytes, disk.recovering_shards) = (0, 0);
+        }
+    }
+}
+
+impl Member {
+    /// Answers a request whose access has been checked.
+    pub(super) async fn about_tenants(&self, asked: &Asked<'_>, request: TenantRequest) -> Answer {
+        match request {
+            TenantRequest::Edit(edit) => self.edit_tenant(asked, edit).await,
+            TenantRequest::List => Ok(CatalogueResponse::Tenants(self.list_tenants(asked.peer))),
+            TenantRequest::CheckRoom { tenant, bytes, .. } => {
+                self.check_room(&tenant, bytes)?;
+                let revision = self.view.revision();
+                Ok(CatalogueResponse::Done { revision })
+            }
+            TenantRequest::Claim {
+                node,
+                incarnation,
+                claim,
+            } => {
+                let _turn = self.placing.lock().await;
+                let spare_rows = self.claim((node, incarnation), claim)?;
+                Ok(CatalogueResponse::Claimed { spare_rows })
+            }
+        }
+    }
+
+    /// Stores a change, and waits until the live nodes have it and have reported the tenant's rows.
+    async fn edit_tenant(&self, asked: &Asked<'_>, edit: TenantEdit) -> Answer {
+        let concerns_nodes = match &edit {
+            TenantEdit::Create { change, .. } => *change != TenantChange::default(),
+            TenantEdit::Set { .. } | TenantEdit::Drop { .. } => true,
+        };
+        let outcome = self.write(asked.once(Command::EditTenant(edit))).await?;
+        self.leases().0.quotas.recent.clear();
+        if let (true, Outcome::Done { revision }) = (concerns_nodes, &outcome) {
+            let until = Instant::now() + TENANT_CHANGE_WAIT;
+            while !self.nodes_have(*revision) && Instant::now() < until {
+                sleep(TENANT_CHANGE_LOOK).await;
+            }
+        }
+        done(outcome)
+    }
+
+    fn nodes_have(&self, revision: Revision) -> bool {
+        let (leases, now) = self.leases();
+        let live = self.view.read(|state| leases.live_nodes(state, now));
+        live.iter()
+            .all(|node| leases.quotas.applied.get(node) >= Some(&revision))
+    }
+
+    fn list_tenants(&self, peer: &Caller) -> Vec<TenantStatus> {
+        let (leases, now) = self.leases();
+        self.view.read(|state| {
+            let live = leases.live_nodes(state, now);
+            let status = |name: &str| {
+                let record = state.tenant(name).cloned().unwrap_or_default();
+                let mut status = TenantStatus::default();
+                (status.name, status.is_open) = (name.into(), !record.is_closed);
+                (status.admins, status.limits) = (record.admins, record.limits);
+                status.usage = leases.usage(name, leases.stored(state, name), &live);
+                status
+            };
+            visible(peer, state).into_iter().map(status).collect()
+        })
+    }
+
+    fn claim(&self, process: Process, claim: Claim) -> Result<u64, Refusal> {
+        let (mut leases, now) = self.leases();
+        let leases = &mut *leases;
+        self.view.read(|state| {
+            state.check_incarnation(process.0, process.1)?;
+            leases.check_heard(state, now)?;
+            let (ledger, known) = (&mut leases.quotas.ledger, (state, &leases.counts));
+            match claim {
+                Claim::Rows { count, more } => ledger.claim_rows(known, process, count, more),
+                Claim::Version {
+                    table,
+                    generation,
+                    rows,
+                } => {
+                    let claimed = ledger.claim_version(known, process, (table, generation), rows);
+                    claimed.map(|()| 0)
+                }
+            }
+        })
+    }
+
+    /// Refuses `bytes` more that do not fit the tenant's quota.
+    fn check_room(&self, tenant: &str, bytes: u64) -> Result<(), Refusal> {
+        let (leases, now) = self.leases();
+        self.view.read(|state| {
+            let Some(limit) = max_bytes(state, tenant).filter(|_| bytes > 0) else {
+                return Ok(());
+            };
+            leases.check_heard(state, now)?;
+            ledger::check(tenant, bytes, leases.stored(state, tenant).bytes, limit)
+        })
+    }
+
+    /// Refuses a new table for which its tenant has no room. An empty one needs room for a row. The
+    /// caller holds `placing`.
+    pub(super) fn check_creation(
+        &self,
+        spec: &TableSpec,
+        options: &TableOptions,
+        loading: bool,
+    ) -> Result<(), Refusal> {
+        let (tenant, name) = (spec.tenant.clone(), spec.name.clone());
+        let table = TableRef::Name { tenant, name };
+        // The request is a retry, or it is refused because the name is taken.
+        if self.view.read(|state| state.table(&table).is_ok()) {
+            return Ok(());
+        }
+        let bytes = if loading {
+            0
+        } else {
+            initial_bytes(spec, options)
+        };
+        self.check_room(&spec.tenant, bytes.max(spec.quota_row_bytes(loading)))
+    }
+
+    /// Refuses a reset or a change of replicas for which the table's tenant has no room. The caller
+    /// keeps the returned lock until it has written the command.
+    pub(super) async fn check_growth(
+        &self,
+        request: &CatalogueRequest,
+    ) -> Result<Option<MutexGuard<'_, ()>>, Refusal> {
+        let (table, replicas) = match request {
+            CatalogueRequest::ResetTable { table } => (table, None),
+            CatalogueRequest::SetTable { table, options } => {
+                let given = options.iter().rfind(|(o, _)| o == TableOptions::REPLICAS);
+                match given.and_then(|(_, replicas)| replicas.parse::<u32>().ok()) {
+                    Some(replicas) => (table, Some(u64::from(replicas))),
+                    None => return Ok(None),
+                }
+            }
+            _ => return Ok(None),
+        };
+        let turn = self.placing.lock().await;
+        let (tenant, more) = {
+            let (leases, _) = self.leases();
+            self.view.read(|state| {
+                let table = state.table(table)?;
+                let now = (leases.quotas.ledger).table_bytes(state, &leases.counts, table);
+                let then = match replicas {
+                    Some(replicas) => {
+                        (now / u64::from(table.options.copies())).saturating_mul(replicas)
+                    }
+                    None => initial_bytes(&table.spec, &table.options),
+                };
+                Ok::<_, Refusal>((table.spec.tenant.clone(), then.saturating_sub(now)))
+            })?
+        };
+        self.check_room(&tenant, more)?;
+        Ok(Some(turn))
+    }
+
+    /// Takes in a heartbeat's report, and returns the node's shares.
+    pub(super) fn tenant_shares(&self, process: Process, report: TenantReport) -> TenantShares {
+        let (mut leases, now) = self.leases();
+        self.view
+            .read(|state| leases.exchange((state, now), process, report))
+    }
+}

@@ -1,0 +1,187 @@
+//! Tenants in the catalogue's state: their limits and their admins. A tenant without a record has
+//! no limits, and is only a name that tables carry.
+
+use mneme_proto::control::Change;
+use mneme_proto::grant::{Grant, Level};
+use mneme_proto::limits::TENANTS_MAX;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::validate_name;
+use mneme_proto::tenant::{
+    ADMIN_PREFIX, Quota, TENANT_DEFAULT, TENANT_PREFIX, TenantChange, TenantEdit, TenantLimits,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::limits::GRANTS_MAX;
+use crate::state::State;
+use crate::state::command::Outcome;
+use crate::state::record::TableRecord;
+
+/// A tenant.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TenantRecord {
+    /// Whether it was created explicitly. Only its principals and admins then create tables in it.
+    pub is_closed: bool,
+    /// Its limits.
+    pub limits: TenantLimits,
+    /// The clients that administer all its tables, sorted.
+    pub admins: Vec<String>,
+}
+
+impl TenantRecord {
+    /// Whether the record lists this client as an admin.
+    #[must_use]
+    pub fn has_admin(&self, client: &str) -> bool {
+        self.admins.iter().any(|admin| admin == client)
+    }
+}
+
+fn refused(name: &str, why: impl Into<String>) -> Refusal {
+    let (field, why) = (format!("tenant '{name}'"), why.into());
+    Refusal::Schema { field, why }
+}
+
+fn unknown(name: &str) -> Refusal {
+    let why = format!("there is none: an admin can run `mneme tenant create {name}`");
+    refused(name, why)
+}
+
+fn check_count(what: &str, count: usize, limit: usize) -> Result<(), Refusal> {
+    if count <= limit {
+        return Ok(());
+    }
+    Err(Refusal::Limit {
+        what: what.into(),
+        asked: 1,
+        used: limit as u64,
+        limit: limit as u64,
+    })
+}
+
+impl State {
+    /// The tenants that have a record, ordered by name.
+    pub fn tenants(&self) -> impl Iterator<Item = (&String, &TenantRecord)> {
+        self.tenants.iter()
+    }
+
+    /// A tenant's record, if it has one.
+    #[must_use]
+    pub fn tenant(&self, name: &str) -> Option<&TenantRecord> {
+        self.tenants.get(name)
+    }
+
+    /// The tables of a tenant, ordered by name.
+    pub fn tables_of<'a>(&'a self, tenant: &'a str) -> impl Iterator<Item = &'a TableRecord> {
+        let from = self.names.range((tenant.to_owned(), String::new())..);
+        let own = from.take_while(move |((of, _), _)| of == tenant);
+        own.filter_map(|(_, id)| self.tables.get(id).map(|table| &**table))
+    }
+
+    /// Refuses a tenant that principals cannot belong to, so that a mistyped name gives nobody a
+    /// tenant without limits.
+    ///
+    /// # Errors
+    /// [`Refusal::Schema`] unless the tenant has a record or is `default`.
+    pub fn check_tenant(&self, name: &str) -> Result<(), Refusal> {
+        match name == TENANT_DEFAULT || self.tenants.contains_key(name) {
+            true => Ok(()),
+            false => Err(unknown(name)),
+        }
+    }
+
+    /// The grants that a table's nodes enforce: its own, and one for each admin of its tenant.
+    pub(super) fn enforced_grants(&self, table: &TableRecord) -> Vec<Grant> {
+        let tenant = self.tenant(&table.spec.tenant);
+        let admins = tenant.into_iter().flat_map(|tenant| &tenant.admins);
+        let admins = admins.map(|admin| Grant {
+            principal: format!("{ADMIN_PREFIX}{admin}"),
+            level: Level::Admin,
+        });
+        table.grants().into_iter().chain(admins).collect()
+    }
+
+    /// Refuses another table of a tenant that has as many as it may (I-12).
+    pub(super) fn check_max_tables(&self, tenant: &str) -> Result<(), Refusal> {
+        let Some(limit) = self.tenant(tenant).and_then(|t| t.limits.max_tables) else {
+            return Ok(());
+        };
+        let used = self.tables_of(tenant).count() as u64;
+        if used < limit {
+            return Ok(());
+        }
+        Err(Refusal::OverQuota {
+            tenant: tenant.into(),
+            quota: Quota::Tables,
+            asked: 1,
+            used,
+            limit,
+            retry_after_ms: None,
+        })
+    }
+
+    pub(super) fn edit_tenant(&mut self, edit: TenantEdit) -> Result<Outcome, Refusal> {
+        match edit {
+            TenantEdit::Create { name, change } => {
+                validate_name("tenant", &name)?;
+                if self.tenant(&name).is_some_and(|tenant| tenant.is_closed) {
+                    let why = "it exists already: `mneme tenant set` changes it";
+                    return Err(refused(&name, why));
+                }
+                self.set_tenant(name, &change, true)
+            }
+            TenantEdit::Set { name, change } => {
+                if self.tables_of(&name).next().is_none() {
+                    self.check_tenant(&name)?;
+                }
+                self.set_tenant(name, &change, false)
+            }
+            TenantEdit::Drop { name } => self.drop_tenant(&name),
+        }
+    }
+
+    fn set_tenant(
+        &mut self,
+        name: String,
+        change: &TenantChange,
+        closes: bool,
+    ) -> Result<Outcome, Refusal> {
+        let before = self.tenant(&name).cloned();
+        let mut record = before.clone().unwrap_or_default();
+        record.is_closed |= closes;
+        change.apply(&mut record.limits, &mut record.admins)?;
+        check_count("admins of a tenant", record.admins.len(), GRANTS_MAX)?;
+        let tenants = self.tenants.len() + usize::from(before.is_none());
+        check_count("tenants", tenants, TENANTS_MAX)?;
+        if before.as_ref() == Some(&record) {
+            return Ok(self.done());
+        }
+        self.advance();
+        if before.unwrap_or_default().admins != record.admins {
+            let tables: Vec<_> = self.tables_of(&name).map(|table| table.id).collect();
+            for table in tables {
+                self.note(Change::Table(table));
+            }
+        }
+        self.tenants.insert(name, record);
+        Ok(self.done())
+    }
+
+    /// The grants to a tenant go with it, so that a later tenant of its name inherits none.
+    fn drop_tenant(&mut self, name: &str) -> Result<Outcome, Refusal> {
+        if let tables @ 1.. = self.tables_of(name).count() {
+            let why = format!("drop its tables first, it has {tables}: see `mneme table list`");
+            return Err(refused(name, why));
+        }
+        if self.tenants.remove(name).is_none() {
+            return Err(refused(name, "none was created: see `mneme tenant list`"));
+        }
+        self.advance();
+        let grantee = format!("{TENANT_PREFIX}{name}");
+        let granted = self.tables().filter(|t| t.grants.contains_key(&grantee));
+        for id in granted.map(|table| table.id).collect::<Vec<_>>() {
+            let table = self.tables.get_mut(&id).expect("it was found above");
+            table.grants.remove(&grantee);
+            self.note(Change::Table(id));
+        }
+        Ok(self.done())
+    }
+}

@@ -1,0 +1,457 @@
+//! Tenants: their limits and their use, as users see them, and what the catalogue and the nodes
+//! tell each other to enforce the limits (I-12, I-13).
+
+// rkyv's resolver enums repeat the fields of struct variants without their docs.
+#![allow(missing_docs)]
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use crate::ids::{Epoch, Incarnation, NodeId, Revision, ShardIndex, TableGeneration, TableId};
+use crate::limits::{DENSE_ROW_OVERHEAD_BYTES, HASHED_ROW_OVERHEAD_BYTES, TENANT_WEIGHT_MAX};
+use crate::readable::bytes;
+use crate::schema::{SchemaError, TableKind, TableSpec, validate_name};
+
+/// The tenant of principals whose certificates name none.
+pub const TENANT_DEFAULT: &str = "default";
+
+/// A grant to `tenant:NAME` is for every principal of that tenant. No principal's name has a colon.
+pub const TENANT_PREFIX: &str = "tenant:";
+
+/// The maps of nodes list the admins of a table's tenant as grants to `admin:NAME`, so that a
+/// rebuild of the catalogue can tell them from the table's own grants.
+pub const ADMIN_PREFIX: &str = "admin:";
+
+/// Splits `TENANT/TABLE` into its parts. A name without a slash is in the tenant `own`.
+#[must_use]
+pub fn split_name<'a>(name: &'a str, own: &'a str) -> (&'a str, &'a str) {
+    name.split_once('/').unwrap_or((own, name))
+}
+
+impl TableSpec {
+    /// `TENANT/TABLE`, which names the table for a client of any tenant.
+    #[must_use]
+    pub fn full_name(&self) -> String {
+        format!("{}/{}", self.tenant, self.name)
+    }
+
+    /// Moves the tenant of a name of the form `TENANT/TABLE` into [`TableSpec::tenant`].
+    #[must_use]
+    pub fn with_name_split(self) -> Self {
+        let (tenant, name) = split_name(&self.name, &self.tenant);
+        let (tenant, name) = (tenant.to_owned(), name.to_owned());
+        Self {
+            tenant,
+            name,
+            ..self
+        }
+    }
+
+    /// The bytes that one copy of a row counts towards its tenant's `max-bytes`.
+    #[must_use]
+    pub fn quota_row_bytes(&self, is_sealed: bool) -> u64 {
+        let (row, state) = (u64::from(self.row_bytes()), u64::from(self.state_bytes()));
+        match (self.kind, is_sealed) {
+            (TableKind::Hashed, false) => row + state + HASHED_ROW_OVERHEAD_BYTES,
+            (TableKind::Hashed, true) => row + HASHED_ROW_OVERHEAD_BYTES,
+            (TableKind::Dense { .. }, false) => row + state + DENSE_ROW_OVERHEAD_BYTES,
+            (TableKind::Dense { .. }, true) => row,
+        }
+    }
+}
+
+/// What a tenant's limit is about.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+#[non_exhaustive]
+pub enum Quota {
+    /// The bytes of the tenant's own tables, with all replicas and versions.
+    Bytes,
+    /// The number of the tenant's own tables.
+    Tables,
+    /// The rows that its principals ask of all nodes in a second, of any table.
+    RowsPerS,
+    /// The bytes of these rows in a second.
+    BytesPerS,
+}
+
+impl Quota {
+    /// All quotas.
+    pub const ALL: [Self; 4] = [Self::Bytes, Self::Tables, Self::RowsPerS, Self::BytesPerS];
+
+    /// The quotas that are rates. Arrays of two figures are in this order.
+    pub const RATES: [Self; 2] = [Self::RowsPerS, Self::BytesPerS];
+
+    /// The name of the quota's option, without the dashes in front.
+    #[must_use]
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Bytes => "max-bytes",
+            Self::Tables => "max-tables",
+            Self::RowsPerS => "rows-per-s",
+            Self::BytesPerS => "bytes-per-s",
+        }
+    }
+}
+
+/// A tenant's limits. `None` means no limit.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+#[non_exhaustive]
+pub struct TenantLimits {
+    /// The limit of [`Quota::Bytes`].
+    pub max_bytes: Option<u64>,
+    /// The limit of [`Quota::Tables`].
+    pub max_tables: Option<u64>,
+    /// The limit of [`Quota::RowsPerS`].
+    pub rows_per_s: Option<u64>,
+    /// The limit of [`Quota::BytesPerS`].
+    pub bytes_per_s: Option<u64>,
+    /// The tenant's share of a busy node, relative to the weights of the other active tenants.
+    pub weight: u32,
+}
+
+impl Default for TenantLimits {
+    fn default() -> Self {
+        Self {
+            max_bytes: None,
+            max_tables: None,
+            rows_per_s: None,
+            bytes_per_s: None,
+            weight: 1,
+        }
+    }
+}
+
+impl TenantLimits {
+    /// The limit of one quota.
+    #[must_use]
+    pub const fn of(&self, quota: Quota) -> Option<u64> {
+        match quota {
+            Quota::Bytes => self.max_bytes,
+            Quota::Tables => self.max_tables,
+            Quota::RowsPerS => self.rows_per_s,
+            Quota::BytesPerS => self.bytes_per_s,
+        }
+    }
+}
+
+/// The settings of a tenant that a call changes. All others stay as they are.
+///
+/// ```
+/// use mneme_proto::tenant::{Quota, TenantChange};
+///
+/// let change = TenantChange::default().limit(Quota::Bytes, 8 << 30).weight(3).admin("ann");
+/// ```
+#[derive(
+    Debug,
+    Clone,
+    Default,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+#[must_use]
+pub struct TenantChange {
+    limits: Vec<(Quota, Option<u64>)>,
+    weight: Option<u32>,
+    /// Principals, and whether each becomes an admin or stops being one.
+    admins: Vec<(String, bool)>,
+}
+
+impl TenantChange {
+    /// Sets a limit.
+    pub fn limit(mut self, quota: Quota, limit: u64) -> Self {
+        self.limits.push((quota, Some(limit)));
+        self
+    }
+
+    /// Removes a limit.
+    pub fn no_limit(mut self, quota: Quota) -> Self {
+        self.limits.push((quota, None));
+        self
+    }
+
+    /// Sets the weight, from 1 to 1000.
+    pub fn weight(mut self, weight: u32) -> Self {
+        self.weight = Some(weight);
+        self
+    }
+
+    /// Makes a client an admin of the tenant, by the name in its certificate.
+    pub fn admin(mut self, principal: impl Into<String>) -> Self {
+        self.admins.push((principal.into(), true));
+        self
+    }
+
+    /// Takes a client off the list of the tenant's admins.
+    pub fn remove_admin(mut self, principal: impl Into<String>) -> Self {
+        self.admins.push((principal.into(), false));
+        self
+    }
+
+    /// Applies the change to a tenant's limits and to its sorted list of admins.
+    ///
+    /// # Errors
+    /// [`SchemaError`] for a value that is out of range, or for the removal of a principal that is
+    /// no admin. Both arguments may be partly changed then.
+    pub fn apply(
+        &self,
+        limits: &mut TenantLimits,
+        admins: &mut Vec<String>,
+    ) -> Result<(), SchemaError> {
+        for &(quota, limit) in &self.limits {
+            if limit == Some(0) && Quota::RATES.contains(&quota) {
+                let why = "it must be at least 1; `none` removes the limit";
+                return Err(SchemaError::new(quota.word(), why));
+            }
+            *match quota {
+                Quota::Bytes => &mut limits.max_bytes,
+                Quota::Tables => &mut limits.max_tables,
+                Quota::RowsPerS => &mut limits.rows_per_s,
+                Quota::BytesPerS => &mut limits.bytes_per_s,
+            } = limit;
+        }
+        limits.weight = self.weight.unwrap_or(limits.weight);
+        if !(1..=TENANT_WEIGHT_MAX).contains(&limits.weight) {
+            let why = format!("{} is not from 1 to {TENANT_WEIGHT_MAX}", limits.weight);
+            return Err(SchemaError::new("weight", why));
+        }
+        for (principal, is_admin) in &self.admins {
+            validate_name("admin", principal)?;
+            match (admins.binary_search(principal), is_admin) {
+                (Ok(_), true) => {}
+                (Err(at), true) => admins.insert(at, principal.clone()),
+                (Ok(at), false) => drop(admins.remove(at)),
+                // A mistyped name must not look like a revocation.
+                (Err(_), false) => {
+                    let why = format!("'{principal}' is none: see `mneme tenant describe`");
+                    return Err(SchemaError::new("admin", why));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// What a tenant uses of the whole cluster.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct TenantUsage {
+    /// The bytes that count towards [`Quota::Bytes`].
+    pub bytes: u64,
+    /// The number of its tables.
+    pub tables: u64,
+    /// The rows in a second that nodes served to its principals, as of their last heartbeats.
+    pub rows_per_s: u64,
+    /// The bytes of these rows in a second.
+    pub bytes_per_s: u64,
+    /// The total time for which its requests waited for their turns, since the live nodes started.
+    pub queued_us: u64,
+    /// The requests that were delayed or refused for a rate, since the live nodes started.
+    pub throttled: u64,
+}
+
+impl TenantUsage {
+    /// The use that counts towards one quota.
+    #[must_use]
+    pub const fn of(&self, quota: Quota) -> u64 {
+        match quota {
+            Quota::Bytes => self.bytes,
+            Quota::Tables => self.tables,
+            Quota::RowsPerS => self.rows_per_s,
+            Quota::BytesPerS => self.bytes_per_s,
+        }
+    }
+}
+
+/// A tenant with its limits and its use.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct TenantStatus {
+    /// The tenant's name.
+    pub name: String,
+    /// Whether clients whose certificates name no tenant may create tables in it. That is so until
+    /// the tenant is created explicitly.
+    pub is_open: bool,
+    /// The clients that administer all its tables, in order of their names.
+    pub admins: Vec<String>,
+    /// Its limits.
+    pub limits: TenantLimits,
+    /// Its use.
+    pub usage: TenantUsage,
+}
+
+/// A change of the catalogue's list of tenants.
+#[derive(
+    Debug,
+    Clone,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub enum TenantEdit {
+    /// Create a tenant. Tables that have its name as their tenant become its tables.
+    Create { name: String, change: TenantChange },
+    /// Change a tenant.
+    Set { name: String, change: TenantChange },
+    /// Remove a tenant that has no tables, and the grants to it.
+    Drop { name: String },
+}
+
+/// A request to the catalogue about tenants.
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum TenantRequest {
+    /// The answer is `Done`, when the live nodes have the change.
+    Edit(TenantEdit),
+    /// The tenants that the principal may see.
+    List,
+    /// Whether `bytes` more fit the quota of a table's tenant. The table need not exist. Nothing is
+    /// reserved. The answer is `Done`.
+    CheckRoom {
+        tenant: String,
+        table: String,
+        bytes: u64,
+    },
+    /// Node only: take a part of a tenant's byte quota. The answer is `Claimed`.
+    Claim {
+        node: NodeId,
+        incarnation: Incarnation,
+        claim: Claim,
+    },
+}
+
+/// The rows of a hashed table's mutable primaries on one node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct RowCount {
+    /// The table.
+    pub table: TableId,
+    /// One of the shards that were counted.
+    pub shard: ShardIndex,
+    /// The id of that shard's copy. A reset changes the id, which invalidates the count.
+    pub began: Epoch,
+    /// The rows, including those that are ordered and not yet applied.
+    pub rows: u64,
+    /// Orders the counts of one process, which may overtake each other.
+    pub sequence: u64,
+}
+
+/// Rows that a node is about to store for a tenant with a byte quota.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum Claim {
+    /// `more` new rows of a mutable table.
+    Rows { count: RowCount, more: u64 },
+    /// The node's part of a sealed version. A repeat replaces the earlier claim.
+    Version {
+        table: TableId,
+        generation: TableGeneration,
+        rows: u64,
+    },
+}
+
+/// A node's figures for one rate of one tenant, since its last heartbeat.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct RateUse {
+    /// What the node served in a second.
+    pub used: u64,
+    /// The part of the tenant's limit that the node asks for.
+    pub wanted: u64,
+    /// Whether the node delayed or refused a request for this rate.
+    pub is_throttled: bool,
+}
+
+/// What a tenant's principals ask of one node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Traffic {
+    /// Rows and bytes.
+    pub rates: [RateUse; 2],
+    /// The node's part of [`TenantUsage::queued_us`].
+    pub queued_us: u64,
+    /// The node's part of [`TenantUsage::throttled`].
+    pub throttled: u64,
+}
+
+/// The part of a heartbeat that is about tenants.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct TenantReport {
+    /// The node enforces the limits that the catalogue had at this revision.
+    pub applied: Revision,
+    /// By tenant.
+    pub traffic: Vec<(String, Traffic)>,
+    /// The counts of tables whose tenants have a byte quota.
+    pub counts: Vec<RowCount>,
+}
+
+/// A tenant's limits, as one node enforces them.
+#[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
+pub struct TenantShare {
+    /// The tenant's name.
+    pub name: String,
+    /// Its limits for the whole cluster.
+    pub limits: TenantLimits,
+    /// Its use of the whole cluster.
+    pub usage: TenantUsage,
+    /// The node's part of the rows and of the bytes in a second, where they are limited.
+    pub rates: [Option<f64>; 2],
+}
+
+/// The part of a heartbeat's answer that is about tenants.
+#[derive(Debug, Clone, Default, PartialEq, Archive, Serialize, Deserialize)]
+pub struct TenantShares {
+    /// The catalogue's revision. Answers may overtake each other.
+    pub revision: Revision,
+    /// The tenants that have a limit or a weight.
+    pub tenants: Vec<TenantShare>,
+    /// For counts of the heartbeat: the rows that the node may add without a [`Claim`].
+    pub spare_rows: Vec<(RowCount, u64)>,
+}
+
+/// The message of [`Refusal::OverQuota`](crate::refusal::Refusal::OverQuota).
+pub(crate) fn over_quota_line(
+    tenant: &str,
+    quota: Quota,
+    [asked, used, limit]: [u64; 3],
+    retry_after_ms: Option<u64>,
+) -> String {
+    let option = quota.word();
+    let mut line = format!(
+        "tenant '{tenant}' is at its quota: {used} used, {asked} more asked, {option} is {limit}"
+    );
+    if matches!(quota, Quota::Bytes | Quota::BytesPerS) {
+        let [asked, used, limit] = [asked, used, limit].map(bytes);
+        line += &format!(" ({used} of {limit} used, {asked} asked)");
+    }
+    let remedy = match (retry_after_ms, quota) {
+        (Some(ms), _) => format!("try again in {ms} ms"),
+        (None, Quota::Tables) => "drop a table".into(),
+        (None, _) => "delete rows, drop a table or release a version".into(),
+    };
+    format!("{line}: {remedy}, or have an admin run `mneme tenant set {tenant} --{option} N`")
+}

@@ -1,0 +1,32 @@
+"""Tenants and their quotas through `Client.tenants`."""
+
+import mneme
+import numpy as np
+import pytest
+
+
+def test_a_tenant_is_created_limited_and_dropped(own_cluster: mneme.Embedded) -> None:
+    tenants = own_cluster.tenants
+    tenants.create("red", max_bytes=6400, weight=3, admins=["ann"])
+    table = own_cluster.create_table("red/t", dim=4)
+    table.push(np.arange(100), np.ones((100, 4), np.float32), mode="assign")
+    with pytest.raises(mneme.QuotaError) as raised:
+        table.push([100], np.ones((1, 4), np.float32), mode="assign")
+    error = raised.value
+    assert (error.tenant, error.quota, error.retry_after) == ("red", "max_bytes", None)
+    assert (error.asked, error.used, error.limit) == (64, 6400, 6400)
+    red = tenants.describe("red")
+    assert (red["used"]["bytes"], red["limits"]["weight"], red["admins"]) == (6400, 3, ["ann"])
+    assert [tenant["name"] for tenant in tenants.list()] == ["default", "red"]
+    with pytest.raises(mneme.InvalidError, match="max_tables"):
+        tenants.set("red", max_tables=-1)
+
+    tenants.set("default", rows_per_s=10)
+    table.pull(np.arange(100))
+    with pytest.raises(mneme.QuotaError) as raised:
+        table.pull([1], deadline=0.5)
+    assert raised.value.quota == "rows_per_s" and raised.value.retry_after > 1
+    own_cluster.drop("red/t")
+    tenants.drop("red")
+    with pytest.raises(mneme.InvalidError, match="tenant 'red'"):
+        tenants.describe("red")

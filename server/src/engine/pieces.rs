@@ -1,0 +1,89 @@
+//! Pulls and pushes that do their work in pieces, with a turn at the thread's gate before each. The
+//! request has had its first turn already.
+
+use std::cell::RefCell;
+
+use mneme_proto::frame::PushView;
+use mneme_proto::refusal::Refusal;
+
+use super::pull::{self, PullContext, Pulled};
+use super::{Engine, Scratch, push};
+use crate::gate::Turns;
+use crate::limits::{GATHER_COST_PART, GATHER_PIECE_BYTES, PIECE_BYTES};
+use crate::shard::session::Outcome;
+use crate::tables::{Commit, Table};
+
+impl Engine {
+    /// Reads the rows of a pull. Returns `None` if the node's lease was over at any piece: the
+    /// caller then reads all rows at once, which refuses the mutable ones (I-3).
+    pub(super) async fn read_in_pieces(
+        &self,
+        mut ask: PullContext<'_>,
+        reply: &mut [u8],
+        scratch: &RefCell<Scratch>,
+        turns: &Turns,
+    ) -> Option<Pulled> {
+        let (keys, row_bytes) = (ask.view.keys.len(), ask.layout.row_bytes.max(1));
+        let (mut pulled, step) = (Pulled::default(), GATHER_PIECE_BYTES.div_ceil(row_bytes));
+        for from in (0..keys.max(1)).step_by(step) {
+            let piece = from..keys.min(from + step);
+            if from > 0 {
+                turns
+                    .resume(piece.len() * row_bytes / GATHER_COST_PART)
+                    .await;
+                ask.moment = self.moment();
+            }
+            let scratch = &mut scratch.borrow_mut();
+            pull::answer_piece(ask, &[], piece, reply, scratch, &mut pulled);
+            if !(ask.moment.lease_live && self.moment().lease_live) {
+                return None;
+            }
+        }
+        Some(pulled)
+    }
+
+    /// Orders the parts of a push, as [`push::order_parts`] does.
+    pub(super) async fn order_in_pieces<'t>(
+        &self,
+        (table, view): (&'t Table, &PushView<'_>),
+        check: &Result<(), Refusal>,
+        commit: &mut Commit<'t>,
+        scratch: &RefCell<Scratch>,
+        turns: &Turns,
+    ) -> Vec<Result<Outcome, Refusal>> {
+        let (mut rest, mut settled) = (*view, Vec::with_capacity(view.parts.len()));
+        while !rest.parts.is_empty() {
+            let piece = split_off_piece(&mut rest);
+            let bytes = piece.payload.len() + size_of_val(piece.keys);
+            match settled.is_empty() {
+                true => turns.charge(bytes.saturating_sub(PIECE_BYTES)),
+                false => turns.resume(bytes).await,
+            }
+            let (moment, scratch) = (self.moment(), &mut scratch.borrow_mut());
+            settled.extend(push::order_parts(
+                table, &piece, check, moment, commit, scratch,
+            ));
+        }
+        settled
+    }
+}
+
+/// Takes the first parts off a push: at least one, and about [`PIECE_BYTES`]. Parts of one shard
+/// that follow each other stay together, because the refusal of one applies to the next.
+fn split_off_piece<'a>(rest: &mut PushView<'a>) -> PushView<'a> {
+    let value_bytes = rest.header.value_bytes.get() as usize;
+    let (mut parts, mut keys) = (0, 0);
+    for run in rest.parts.chunk_by(|a, b| a.shard == b.shard) {
+        let more: usize = run.iter().map(|part| part.keys.get() as usize).sum();
+        if parts > 0 && (keys + more) * (value_bytes + size_of::<u64>()) > PIECE_BYTES {
+            break;
+        }
+        (parts, keys) = (parts + run.len(), keys + more);
+    }
+    let mut piece = *rest;
+    (piece.parts, rest.parts) = rest.parts.split_at(parts);
+    (piece.keys, rest.keys) = rest.keys.split_at(keys);
+    (piece.payload, rest.payload) = rest.payload.split_at(keys * value_bytes);
+    piece.ids = rest.ids.split_off_first(keys);
+    piece
+}

@@ -1,0 +1,317 @@
+//! The tenants as a node sees them: what their principals ask of it, their shares of its budgets,
+//! and its share of their rates (I-12, I-13). Heartbeats report the use and bring the limits.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use mneme_proto::ids::Revision;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::tenant::{
+    Quota, RateUse, TENANT_DEFAULT, TenantLimits, TenantReport, TenantShare, TenantShares,
+    TenantUsage, Traffic,
+};
+use prometheus_client::metrics::counter::Atomic;
+
+use super::Engine;
+use super::rates::TokenBucket;
+use super::replies::Replies;
+use crate::contention::{Striped, lock};
+use crate::gate::Share;
+use crate::limits::{
+    LOG_SHARED_BYTES, RATE_HOLD_MAX, REPLY_BYTES_MAX, TENANT_ACTIVE, TENANT_REPORTS_APART,
+};
+use crate::metrics::TenantFigures;
+use crate::tables::quota::{ByteQuota, Claims};
+
+/// The requests of one tenant's principals on this node.
+#[derive(Debug)]
+pub(crate) struct Tenant {
+    name: String,
+    pub(crate) share: Arc<Share>,
+    /// Its share of the memory for replies.
+    pub(crate) replies: Arc<Replies>,
+    /// Its share of the pushes that wait for the log, which counts while it `has_neighbours`.
+    pub(crate) log: Arc<Replies>,
+    /// Whether another tenant is active on the node.
+    pub(crate) has_neighbours: AtomicBool,
+    /// Rows and bytes that were admitted.
+    served: [Striped; 2],
+    throttled: AtomicU64,
+    /// Whether `rates` has a bucket. Requests take no lock while it has none.
+    is_limited: AtomicBool,
+    rates: Mutex<Rates>,
+}
+
+#[derive(Debug, Default)]
+struct Rates {
+    buckets: [Option<TokenBucket>; 2],
+    limits: TenantLimits,
+    usage: TenantUsage,
+    /// `served` at the last report.
+    reported: [u64; 2],
+    /// When the tenant was last seen to be active.
+    active_at: Option<Instant>,
+}
+
+/// All tenants of a node.
+#[derive(Debug, Default)]
+pub(crate) struct Tenants {
+    known: Mutex<Known>,
+    /// The claims on byte quotas that wait to be sent to the catalogue.
+    pub(crate) claims: Arc<Claims>,
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    /// The tenants that have limits or have sent requests. Admins and the cluster's authority make
+    /// their names, which bounds their number.
+    tenants: BTreeMap<String, Arc<Tenant>>,
+    /// The byte quotas of the tenants that have tables here.
+    quotas: BTreeMap<String, Arc<ByteQuota>>,
+    shares: BTreeMap<String, TenantShare>,
+    applied: Revision,
+    /// The last report on traffic, and its time.
+    traffic: Vec<(String, Traffic)>,
+    reported_at: Option<Instant>,
+}
+
+impl Tenant {
+    /// Counts a request of `asked` rows and bytes. Returns how long it must be held first.
+    ///
+    /// # Errors
+    /// [`Refusal::OverQuota`] if it would have to wait longer than [`RATE_HOLD_MAX`].
+    pub(crate) fn admit(&self, asked: [u64; 2]) -> Result<Duration, Refusal> {
+        let hold = match self.is_limited.load(Ordering::Relaxed) {
+            true => self.take_tokens(asked, Instant::now())?,
+            false => Duration::ZERO,
+        };
+        self.count(asked);
+        Ok(hold)
+    }
+
+    /// Counts rows and bytes that an admitted request has turned out to take.
+    pub(crate) fn charge(&self, taken: [u64; 2]) {
+        lock(&self.rates).take(taken);
+        self.count(taken);
+    }
+
+    fn count(&self, [rows, bytes]: [u64; 2]) {
+        self.served[0].inc_by(rows);
+        self.served[1].inc_by(bytes);
+    }
+
+    fn take_tokens(&self, asked: [u64; 2], now: Instant) -> Result<Duration, Refusal> {
+        let mut rates = lock(&self.rates);
+        let buckets = rates.buckets.iter_mut().enumerate();
+        let waits = buckets.filter_map(|(at, bucket)| Some((bucket.as_mut()?.wait(now), at)));
+        let (wait, at) = waits.max().unwrap_or_default();
+        if !wait.is_zero() {
+            self.throttled.fetch_add(1, Ordering::Relaxed);
+        }
+        if wait <= RATE_HOLD_MAX {
+            rates.take(asked);
+            return Ok(wait);
+        }
+        let (quota, bucket) = (Quota::RATES[at], rates.buckets[at].as_mut());
+        let after = bucket.map_or(wait, |bucket| bucket.retry_after(asked[at], now));
+        // The catalogue's figure is a heartbeat behind.
+        let here = self.served[at].get().saturating_sub(rates.reported[at]);
+        let limit = rates.limits.of(quota).unwrap_or_default();
+        Err(Refusal::OverQuota {
+            tenant: self.name.clone(),
+            quota,
+            asked: asked[at],
+            used: rates.usage.of(quota).max(here),
+            limit,
+            retry_after_ms: Some((after.as_millis() + 1).try_into().unwrap_or(u64::MAX)),
+        })
+    }
+
+    /// Takes over the limits from a heartbeat's answer. A tenant that it does not list has none.
+    fn follow(&self, share: Option<&TenantShare>, now: Instant) {
+        let mut rates = lock(&self.rates);
+        (rates.limits, rates.usage) = share.map(|s| (s.limits, s.usage)).unwrap_or_default();
+        let per_s = share.map(|share| share.rates).unwrap_or_default();
+        for (bucket, per_s) in rates.buckets.iter_mut().zip(per_s) {
+            match (bucket.as_mut(), per_s) {
+                (Some(bucket), Some(per_s)) => bucket.set_rate(per_s, now),
+                _ => *bucket = per_s.map(|per_s| TokenBucket::new(per_s, now)),
+            }
+        }
+        let is_limited = rates.buckets.iter().any(Option::is_some);
+        self.is_limited.store(is_limited, Ordering::Relaxed);
+        (self.share.weight).store(rates.limits.weight, Ordering::Relaxed);
+    }
+
+    fn report(&self, interval: Duration, now: Instant) -> Traffic {
+        let mut rates = lock(&self.rates);
+        let served = [0, 1].map(|at| self.served[at].get());
+        let before = std::mem::replace(&mut rates.reported, served);
+        if served != before || self.replies.used_bytes() > 0 {
+            rates.active_at = Some(now);
+        }
+        let rate = |at: usize| {
+            let used = served[at].saturating_sub(before[at]);
+            let bucket = rates.buckets[at].as_mut();
+            let wanted = bucket.map(|bucket| bucket.report(used, interval, now));
+            let (wanted, is_throttled) = wanted.unwrap_or_default();
+            RateUse {
+                used: (used as f64 / interval.as_secs_f64()) as u64,
+                wanted,
+                is_throttled,
+            }
+        };
+        Traffic {
+            rates: [0, 1].map(rate),
+            queued_us: self.share.queued_ns.load(Ordering::Relaxed) / 1000,
+            throttled: self.throttled.load(Ordering::Relaxed),
+        }
+    }
+}
+
+impl Rates {
+    fn take(&mut self, amounts: [u64; 2]) {
+        let buckets = self.buckets.iter_mut().zip(amounts);
+        buckets.for_each(|(bucket, amount)| bucket.iter_mut().for_each(|b| b.take(amount)));
+    }
+}
+
+impl Known {
+    /// The tenant of this name. `default` has the budget `replies`.
+    fn tenant(&mut self, name: &str, replies: &Arc<Replies>, now: Instant) -> Arc<Tenant> {
+        if let Some(tenant) = self.tenants.get(name) {
+            return Arc::clone(tenant);
+        }
+        let tenant = Arc::new(Tenant {
+            name: name.into(),
+            share: Arc::default(),
+            replies: match name {
+                TENANT_DEFAULT => Arc::clone(replies),
+                _ => Arc::default(),
+            },
+            log: Arc::default(),
+            has_neighbours: AtomicBool::new(false),
+            served: Default::default(),
+            throttled: AtomicU64::new(0),
+            is_limited: AtomicBool::new(false),
+            rates: Mutex::default(),
+        });
+        tenant.follow(self.shares.get(name), now);
+        self.tenants.insert(name.into(), Arc::clone(&tenant));
+        tenant
+    }
+
+    /// Divides the node's budgets among the active tenants. Each of the others has the share that
+    /// it would get by becoming active, so its first request waits for nobody.
+    fn share_budgets(&self, now: Instant) {
+        let weight = |tenant: &Tenant| tenant.share.weight.load(Ordering::Relaxed) as usize;
+        let active_weight = |tenant: &Tenant| {
+            let active_at = lock(&tenant.rates).active_at;
+            usize::from(active_at.is_some_and(|at| now < at + TENANT_ACTIVE)) * weight(tenant)
+        };
+        let all: usize = self.tenants.values().map(|t| active_weight(t)).sum();
+        for tenant in self.tenants.values() {
+            let (own, others) = (weight(tenant), all - active_weight(tenant));
+            let part = |bytes: usize| bytes * own / (own + others);
+            tenant.replies.set_limit(part(REPLY_BYTES_MAX));
+            tenant.log.set_limit(part(LOG_SHARED_BYTES));
+            tenant.has_neighbours.store(others > 0, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Engine {
+    /// The tenant of this name. Serving threads keep the result.
+    pub(crate) fn tenant(&self, name: &str) -> Arc<Tenant> {
+        let (mut known, now) = (lock(&self.tenants.known), Instant::now());
+        let tenant = known.tenant(name, &self.replies, now);
+        known.share_budgets(now);
+        tenant
+    }
+
+    /// The byte quota of the tables of this tenant.
+    pub(crate) fn byte_quota(&self, tenant: &str) -> Arc<ByteQuota> {
+        let mut known = lock(&self.tenants.known);
+        let limit = known.shares.get(tenant).and_then(|s| s.limits.max_bytes);
+        let new = || Arc::new(ByteQuota::new(limit, Arc::clone(&self.tenants.claims)));
+        Arc::clone(known.quotas.entry(tenant.into()).or_insert_with(new))
+    }
+
+    /// The tenants' part of a heartbeat.
+    pub(crate) fn tenant_report(&self) -> TenantReport {
+        let (mut known, now) = (lock(&self.tenants.known), Instant::now());
+        let interval = now - *known.reported_at.get_or_insert(now);
+        // Heartbeats that were held up may follow each other too closely to measure a rate.
+        if interval >= TENANT_REPORTS_APART {
+            let tenants = known.tenants.iter();
+            let reports = tenants.map(|(name, t)| (name.clone(), t.report(interval, now)));
+            let used = reports.filter(|(_, traffic)| *traffic != Traffic::default());
+            known.traffic = used.collect();
+            known.reported_at = Some(now);
+            known.share_budgets(now);
+        }
+        let (applied, traffic) = (known.applied, known.traffic.clone());
+        let has_quotas = known.quotas.values().any(|quota| quota.limit().is_some());
+        drop(known);
+        let tables = match has_quotas {
+            true => self.tables.all(),
+            false => Vec::new(),
+        };
+        let counts = tables.iter().filter_map(|t| t.allowance.quota_count(t));
+        TenantReport {
+            applied,
+            traffic,
+            counts: counts.collect(),
+        }
+    }
+
+    /// Takes over the limits in a heartbeat's answer, unless a later answer has come before it.
+    pub(crate) fn follow_tenants(&self, shares: TenantShares) {
+        let (mut known, now) = (lock(&self.tenants.known), Instant::now());
+        if shares.revision < known.applied {
+            return;
+        }
+        known.applied = shares.revision;
+        for share in &shares.tenants {
+            known.tenant(&share.name, &self.replies, now);
+        }
+        let by_name = shares.tenants.into_iter().map(|s| (s.name.clone(), s));
+        known.shares = by_name.collect();
+        known.quotas.retain(|_, quota| Arc::strong_count(quota) > 1);
+        for (name, quota) in &known.quotas {
+            quota.set_limit(known.shares.get(name).and_then(|s| s.limits.max_bytes));
+        }
+        for (name, tenant) in &known.tenants {
+            tenant.follow(known.shares.get(name), now);
+        }
+        known.share_budgets(now);
+        drop(known);
+        for (count, spare_rows) in shares.spare_rows {
+            if let Some(table) = self.tables.get(count.table) {
+                table.allowance.allow_spare(&count, spare_rows);
+            }
+        }
+    }
+
+    /// The bytes of all tenants' answers that are under way.
+    pub(crate) fn reply_bytes(&self) -> usize {
+        let known = lock(&self.tenants.known);
+        known.tenants.values().map(|t| t.replies.used_bytes()).sum()
+    }
+
+    /// The tenants' figures for `/metrics`, ordered by name.
+    pub(crate) fn tenant_figures(&self) -> Vec<TenantFigures> {
+        let known = lock(&self.tenants.known);
+        let figures = |tenant: &Arc<Tenant>| TenantFigures {
+            tenant: tenant.name.clone(),
+            rows: tenant.served[0].get(),
+            bytes: tenant.served[1].get(),
+            queued: Duration::from_nanos(tenant.share.queued_ns.load(Ordering::Relaxed)),
+            throttled: tenant.throttled.load(Ordering::Relaxed),
+            quotas: known.shares.get(&tenant.name).map(|s| (s.limits, s.usage)),
+        };
+        known.tenants.values().map(figures).collect()
+    }
+}

@@ -1,0 +1,188 @@
+//! The gate of one serving thread, which shares the thread among tenants by their weights (I-13).
+//!
+//! While only one tenant is active, its requests bypass the gate: [`Gate::enter`] then compares two
+//! numbers. Otherwise requests do their work in pieces, and take a turn for each. The gate gives
+//! out about one piece's worth of turns, and then lets the runtime poll its sockets. So a small
+//! request waits for a piece of a large one, not for all of it.
+//!
+//! Costs are in bytes: a piece that is sent or stored counts in full, and one that is gathered for
+//! an answer counts a quarter.
+
+mod deficits;
+mod unsent;
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::time::Instant;
+
+use bytes::Bytes;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout;
+
+use crate::limits::{GATE_ROUND_BYTES, GATE_YIELDS, TENANT_ACTIVE, UNSENT_RECENT};
+use deficits::{Deficits, Waiting};
+use unsent::Unsent;
+
+/// What all gates of a node share of one tenant.
+#[derive(Debug, Default)]
+pub(crate) struct Share {
+    pub(crate) weight: AtomicU32,
+    /// The total time for which its requests have waited for turns.
+    pub(crate) queued_ns: AtomicU64,
+}
+
+/// A tenant's queue at one gate.
+#[derive(Debug, Clone)]
+pub(crate) struct Queue {
+    index: usize,
+    share: Arc<Share>,
+}
+
+/// A serving thread's gate.
+#[derive(Debug, Default)]
+pub(crate) struct Gate {
+    deficits: RefCell<Deficits<oneshot::Sender<()>>>,
+    unsent: RefCell<Unsent>,
+    /// The queue of the latest request.
+    latest: Cell<Option<usize>>,
+    /// Whether several tenants have been active lately.
+    is_contended: Cell<bool>,
+    /// Whether that was seen again since [`Gate::run`] last looked.
+    was_contended: Cell<bool>,
+    wake: Arc<Notify>,
+}
+
+/// The means by which one request takes its turns.
+#[derive(Debug)]
+pub(crate) struct Turns {
+    gate: Rc<Gate>,
+    queue: Queue,
+}
+
+impl Gate {
+    /// Adds the queue of a tenant.
+    pub(crate) fn add_queue(&self, share: Arc<Share>) -> Queue {
+        let index = self.deficits.borrow_mut().add_queue();
+        Queue { index, share }
+    }
+
+    /// Notes a request of a tenant. Returns `None` if it bypasses the gate.
+    pub(crate) fn enter(self: &Rc<Self>, queue: &Queue) -> Option<Turns> {
+        let latest = self.latest.replace(Some(queue.index));
+        if latest.is_some_and(|latest| latest != queue.index) {
+            self.was_contended.set(true);
+            if !self.is_contended.replace(true) {
+                self.wake.notify_one();
+            }
+        }
+        if !self.is_contended.get() {
+            return None;
+        }
+        let weight = queue.share.weight.load(Ordering::Relaxed);
+        self.deficits.borrow_mut().set_weight(queue.index, weight);
+        Some(Turns {
+            gate: Rc::clone(self),
+            queue: queue.clone(),
+        })
+    }
+
+    /// Gives out the turns. Spawn it on the gate's thread; it never returns.
+    pub(crate) async fn run(self: Rc<Self>) {
+        let mut looked = Instant::now();
+        loop {
+            let now = Instant::now();
+            if now >= looked + TENANT_ACTIVE {
+                self.is_contended.set(self.was_contended.take());
+                looked = now;
+            }
+            if self.give_turns(now) {
+                for _ in 0..GATE_YIELDS {
+                    tokio::task::yield_now().await;
+                }
+                continue;
+            }
+            let is_idle = self.deficits.borrow().is_empty();
+            let woken = self.wake.notified();
+            match (is_idle, self.is_contended.get()) {
+                (true, false) => woken.await,
+                (true, true) => drop(timeout(TENANT_ACTIVE, woken).await),
+                // Sends wait for room, which pieces also give by ageing.
+                (false, _) => drop(timeout(UNSENT_RECENT / 2, woken).await),
+            }
+        }
+    }
+
+    /// Gives the turns of one round of the runtime. Returns whether there were any.
+    fn give_turns(&self, now: Instant) -> bool {
+        let (mut deficits, mut unsent) = (self.deficits.borrow_mut(), self.unsent.borrow_mut());
+        unsent.forget(now);
+        let mut given_bytes = 0;
+        while given_bytes < GATE_ROUND_BYTES
+            && let Some(next) = deficits.pop(|queue| unsent.has_room(queue, now))
+        {
+            given_bytes += next.cost_bytes.max(1);
+            // The request may have ended with its link.
+            let _ = next.item.send(());
+        }
+        given_bytes > 0
+    }
+}
+
+impl Turns {
+    /// Waits for a request's first turn.
+    pub(crate) async fn begin(&self, cost_bytes: usize) {
+        let passes = (self.gate.deficits.borrow_mut()).try_pass(self.queue.index, cost_bytes);
+        if !passes {
+            self.wait(cost_bytes, false, false).await;
+        }
+    }
+
+    /// Waits for the turn of a further piece of work.
+    pub(crate) async fn resume(&self, cost_bytes: usize) {
+        self.wait(cost_bytes, false, true).await;
+    }
+
+    /// Waits for the turn of a piece of the answer, and for room among the unsent ones.
+    pub(crate) async fn send(&self, piece: &mut [Bytes]) {
+        let bytes = piece.iter().map(Bytes::len).sum();
+        self.wait(bytes, true, true).await;
+        let mut unsent = self.gate.unsent.borrow_mut();
+        unsent.track(self.queue.index, piece, Instant::now(), &self.gate.wake);
+    }
+
+    /// Charges work that does not wait. The tenant's next turn is later by as much.
+    pub(crate) fn charge(&self, cost_bytes: usize) {
+        let mut deficits = self.gate.deficits.borrow_mut();
+        deficits.charge(self.queue.index, cost_bytes);
+    }
+
+    async fn wait(&self, cost_bytes: usize, is_send: bool, has_begun: bool) {
+        let ((item, turn), since) = (oneshot::channel(), Instant::now());
+        let waiting = Waiting {
+            cost_bytes,
+            is_send,
+            item,
+        };
+        (self.gate.deficits.borrow_mut()).push(self.queue.index, waiting, has_begun);
+        self.gate.wake.notify_one();
+        // The sender is dropped unused only with the thread.
+        let _ = turn.await;
+        let waited_ns = since.elapsed().as_nanos() as u64;
+        (self.queue.share.queued_ns).fetch_add(waited_ns, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_tenant_bypasses_the_gate() {
+        let gate = Rc::new(Gate::default());
+        let [red, blue] = [(); 2].map(|()| gate.add_queue(Arc::default()));
+        assert!((0..3).all(|_| gate.enter(&red).is_none()));
+        assert!(gate.enter(&blue).is_some() && gate.enter(&red).is_some());
+    }
+}

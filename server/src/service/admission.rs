@@ -1,0 +1,145 @@
+//! Admits a request for rows on behalf of its sender's tenant: the tenant's rates, its share of the
+//! log's queue, and the request's first turn at the thread's gate (I-12, I-13). Replication and
+//! requests that move no rows never come here.
+
+use std::cell::{OnceCell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::Durability;
+use mneme_proto::snapshot::{SnapshotRequest, SnapshotResponse};
+use rustc_hash::FxHashMap;
+
+use super::{Background, Caller, Service};
+use crate::engine::replies::ReplyPermit;
+use crate::engine::tenants::Tenant;
+use crate::gate::{Gate, Queue, Turns};
+use crate::limits::{RATE_HOLD_MIN, REQUEST_COST_BYTES};
+use crate::tables::Table;
+
+/// A tenant on one serving thread.
+pub(super) struct ThreadTenant {
+    pub(super) tenant: Arc<Tenant>,
+    queue: Queue,
+}
+
+/// A serving thread's gate, and the tenants that the thread has served.
+pub(super) struct Admissions {
+    gate: Rc<Gate>,
+    /// Whether the node shares its threads and its log fairly.
+    is_fair: bool,
+    tenants: RefCell<FxHashMap<String, Rc<ThreadTenant>>>,
+}
+
+/// A request's sender, and the request's turns once it has had to take one.
+pub(super) struct Asker<'a> {
+    pub(super) caller: Caller<'a>,
+    pub(super) turns: OnceCell<Turns>,
+}
+
+impl Admissions {
+    /// Must be called within the thread's `LocalSet`.
+    pub(super) fn start(is_fair: bool) -> Self {
+        let gate = Rc::new(Gate::default());
+        tokio::task::spawn_local(Rc::clone(&gate).run());
+        Self {
+            gate,
+            is_fair,
+            tenants: RefCell::default(),
+        }
+    }
+}
+
+impl<B: Background> Service<B> {
+    pub(super) fn tenant_of(&self, asker: &Asker<'_>) -> Rc<ThreadTenant> {
+        let name = asker.caller.certificate.tenant_name();
+        let mut tenants = self.admissions.tenants.borrow_mut();
+        if let Some(known) = tenants.get(name) {
+            return Rc::clone(known);
+        }
+        let tenant = self.engine.tenant(name);
+        let queue = self.admissions.gate.add_queue(Arc::clone(&tenant.share));
+        let new = Rc::new(ThreadTenant { tenant, queue });
+        tenants.insert(name.into(), Rc::clone(&new));
+        new
+    }
+
+    /// Waits until a request for these rows and bytes may begin. `cost_bytes` is the cost of what
+    /// it does in its first turn.
+    ///
+    /// # Errors
+    /// [`Refusal::OverQuota`], which says when to try again.
+    pub(super) async fn admit(
+        &self,
+        asker: &Asker<'_>,
+        own: &ThreadTenant,
+        asked: [usize; 2],
+        cost_bytes: usize,
+    ) -> Result<(), Refusal> {
+        let hold = own.tenant.admit(asked.map(|amount| amount as u64))?;
+        if hold >= RATE_HOLD_MIN {
+            tokio::time::sleep(hold).await;
+        }
+        let Admissions { gate, is_fair, .. } = &self.admissions;
+        if let Some(turns) = is_fair.then(|| gate.enter(&own.queue)).flatten() {
+            // The items of a batch share the turns of the first.
+            let turns = asker.turns.get_or_init(|| turns);
+            turns.begin(REQUEST_COST_BYTES + cost_bytes).await;
+        }
+        Ok(())
+    }
+
+    /// Waits for room in the tenant's share of the pushes that wait for the disk, so that the push
+    /// of another tenant has few bytes before it. A tenant that is alone needs none.
+    ///
+    /// # Errors
+    /// [`Refusal::Unavailable`] if that takes too long.
+    pub(super) async fn share_of_log(
+        &self,
+        tenant: &Tenant,
+        table: &Table,
+        bytes: usize,
+    ) -> Result<Option<ReplyPermit>, Refusal> {
+        let is_shared = self.admissions.is_fair && tenant.has_neighbours.load(Ordering::Relaxed);
+        if !is_shared || table.spec.durability != Durability::Disk {
+            return Ok(None);
+        }
+        let full = |_| Refusal::Unavailable {
+            why: "this tenant's share of the node's log is in use: try again".into(),
+        };
+        tenant.log.place(bytes).await.map(Some).map_err(full)
+    }
+
+    /// Answers a control request in the background. Scans and the pieces of a snapshot are admitted
+    /// like pulls, and counted when their size is known.
+    pub(super) async fn control_with_rows(
+        &self,
+        asker: &Asker<'_>,
+        request: NodeRequest,
+    ) -> Result<NodeResponse, Refusal> {
+        let reads_rows = match &request {
+            NodeRequest::Snapshot { request, .. } => {
+                matches!(request, SnapshotRequest::Read { .. })
+            }
+            other => matches!(other, NodeRequest::Scan { .. }),
+        };
+        if !reads_rows {
+            return self.control_in_background(asker.caller, request).await;
+        }
+        let own = self.tenant_of(asker);
+        self.admit(asker, &own, [0, 0], 0).await?;
+        let answer = self.control_in_background(asker.caller, request).await?;
+        let taken = match &answer {
+            NodeResponse::Rows { keys, rows, .. } => [keys.len(), rows.len()],
+            NodeResponse::Snapshot(SnapshotResponse::Piece(Some(piece))) => {
+                [piece.rows.keys.len(), piece.rows.bytes()]
+            }
+            _ => [0, 0],
+        };
+        own.tenant.charge(taken.map(|amount| amount as u64));
+        Ok(answer)
+    }
+}

@@ -1,0 +1,302 @@
+//! Tenants as teams use them: who may do what, quotas, and the sharing of a node (I-12, I-13).
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use mneme_client::blocking::Client;
+use mneme_client::{
+    ClientConfig, ClientError, Level, Missing, Optimizer, PathChoice, PushMode, PushOptions, Quota,
+    Refusal, TenantChange,
+};
+use mneme_tests::files::{Tensor, write_safetensors};
+use mneme_tests::rows::{Rows, dense, hashed, in_memory};
+use mneme_tests::{Dev, Mneme, http, limits, wait_until};
+use serde_json::json;
+
+/// What a row of four f32 counts in a hashed table without an optimizer.
+const ROW_BYTES: u64 = 16 + 48;
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+/// Issues a client's certificate, and returns its configuration. That keeps `tenant = "default"`.
+fn member(dev: &Dev, name: &str, tenant: Option<&str>) -> PathBuf {
+    let option = tenant.map_or_else(String::new, |tenant| format!(" --tenant {tenant}"));
+    let issue = format!("cert issue {name} --authority certs/authority --out certs/{name}{option}");
+    dev.mneme().in_folder(dev.data()).ok(&words(&issue));
+    let text = std::fs::read_to_string(dev.config()).unwrap();
+    let config = dev.data().join(format!("{name}.toml"));
+    std::fs::write(
+        &config,
+        text.replace("certs/client", &format!("certs/{name}")),
+    )
+    .unwrap();
+    config
+}
+
+fn connect(config: &std::path::Path) -> Client {
+    let mut config = ClientConfig::load(config).unwrap();
+    (config.path, config.deadline) = (PathChoice::Quic, limits::SOON);
+    Client::connect(config).unwrap()
+}
+
+fn assign(rows: &Rows, keys: impl IntoIterator<Item = u64>) -> Result<(), ClientError> {
+    let keys = Vec::from_iter(keys);
+    let (values, options) = (vec![1.0; keys.len() * 4], PushOptions::default());
+    let pushed = rows
+        .table
+        .push(PushMode::Assign, &keys, &values[..], &options);
+    pushed.map(drop)
+}
+
+fn quota_of(error: &ClientError) -> (Quota, u64, u64) {
+    match error.over_quota() {
+        Some(Refusal::OverQuota {
+            quota, used, limit, ..
+        }) => (*quota, *used, *limit),
+        _ => panic!("not over a quota: {error}"),
+    }
+}
+
+/// I-13: a table is its tenant's, and others learn nothing of it without a grant.
+#[test]
+fn two_teams_share_one_table_and_nothing_else() {
+    let mut dev = Dev::start_with(&["--nodes", "2", "--log", "mneme::audit=info"]);
+    let admin = dev.mneme().in_folder(dev.data());
+    admin.ok(&words("tenant create red"));
+    admin.ok(&words("tenant create blue"));
+    admin.refused(1, &words("tenant create red"), &["exists already"]);
+    let node = "cert issue n9 --role node --tenant red --authority certs/authority --out n9";
+    admin.refused(1, &words(node), &["clients only"]);
+    let team = [
+        ("ann", Some("red")),
+        ("bob", Some("blue")),
+        ("eve", None),
+        ("tim", Some("rde")),
+    ];
+    let [ann, bob, eve, tim] = team.map(|(name, tenant)| Mneme::on(member(&dev, name, tenant)));
+    let create = |name: &str| format!("table create {name} --kind hashed --dtype f32 --dim 1");
+    let seen = || {
+        let (status, tenants) = (bob.json(&["status"]), bob.json(&words("tenant list")));
+        let nodes = status["nodes"].as_array().unwrap().iter();
+        let nodes = Vec::from_iter(nodes.map(|n| json!([n["shards"], n["pools"], n["disk"]])));
+        let errors = [
+            "pull red/items --keys 7".into(),
+            "table describe red/items".into(),
+            "table drop red/items".into(),
+            "tenant describe red".into(),
+            create("red/items"),
+        ];
+        let errors = errors.map(|line| bob.refused(1, &words(&line), &[]).stderr);
+        json!([status["tables"], status["tenants"], tenants, nodes, errors])
+    };
+    let before = seen();
+    assert_eq!(ann.json(&words(&create("items")))["tenant"], "red");
+    ann.ok(&words("push items --mode assign --keys 7 --values [[5]]"));
+    assert_eq!(seen(), before);
+    eve.refused(
+        1,
+        &words(&create("red/more")),
+        &["may not create tables in tenant 'red'"],
+    );
+    ann.refused(1, &words(&create("default/more")), &["is of tenant 'red'"]);
+    tim.refused(1, &words(&create("more")), &["mneme tenant create rde"]);
+    ann.refused(
+        1,
+        &words("tenant set red --weight 9"),
+        &["permission denied"],
+    );
+    eve.ok(&words(&create("items")));
+
+    let pull = words("pull red/items --keys 7");
+    ann.refused(
+        1,
+        &words("grant items tenant:bleu read"),
+        &["tenant 'bleu'"],
+    );
+    ann.ok(&words("grant items tenant:blue read"));
+    assert_eq!(bob.json(&pull)["rows"][0]["values"], json!([5.0]));
+    assert!(bob.ok(&words("table list")).stdout.contains("red/items"));
+    let push = words("push red/items --mode assign --keys 7 --values [[6]]");
+    bob.refused(1, &push, &["may read table 'red/items', not write it"]);
+
+    // An admin of the tenant needs no grant, until it is taken off the list.
+    admin.ok(&words("tenant set red --admin eve --max-tables 2"));
+    eve.ok(&push);
+    eve.ok(&words(&create("red/more")));
+    ann.refused(
+        1,
+        &words(&create("third")),
+        &["2 used, 1 more asked, max-tables is 2"],
+    );
+    admin.ok(&words("tenant set red --remove-admin eve"));
+    eve.refused(1, &push, &["permission denied"]);
+
+    admin.refused(1, &words("tenant drop red"), &["drop its tables first"]);
+    admin.ok(&words("tenant drop blue"));
+    admin.ok(&words("tenant create blue"));
+    bob.refused(1, &pull, &["no table 'red/items'"]);
+    let log = dev.process().stderr();
+    for line in [
+        "client 'ann' of tenant red created table red/items",
+        "client 'ann' of tenant red granted read on table red/items to tenant:blue",
+        "dropped tenant blue",
+    ] {
+        assert!(log.contains(line), "{line}: {log}");
+    }
+    dev.stop();
+    dev.restart();
+    let red = dev.mneme().json(&words("tenant describe red"));
+    assert_eq!(
+        [&red["limits"]["max_tables"], &red["used"]["tables"]],
+        [2, 2]
+    );
+}
+
+/// I-12: eight clients fill a quota on two nodes, and then nothing adds rows.
+#[test]
+fn nothing_grows_at_the_byte_quota() {
+    let dev = Dev::start();
+    let (admin, limit) = (dev.client(), 20_000 * ROW_BYTES);
+    let settings = TenantChange::default().limit(Quota::Bytes, limit);
+    admin.create_tenant("red", settings).unwrap();
+    let config = member(&dev, "ann", Some("red"));
+    let (client, ann) = (connect(&config), Mneme::on(&config).in_folder(dev.data()));
+    let rows = Rows::create(&client, in_memory(hashed("t", 4, Optimizer::None)));
+    let other = Rows::create(&client, in_memory(hashed("other", 4, Optimizer::None)));
+    assign(&rows, 0..100).unwrap();
+    std::thread::scope(|scope| {
+        for writer in 1..=8 {
+            let config = &config;
+            scope.spawn(move || {
+                let (own, first) = (Rows::open(&connect(config), "t"), writer << 32);
+                let batch = |at: u64| assign(&own, first + at * 50..first + at * 50 + 50);
+                let error = (0..1000).find_map(|at| batch(at).err()).expect("a refusal");
+                assert_eq!(quota_of(&error).2, limit);
+            });
+        }
+    });
+    let count = rows.count();
+    assert!((19_900..=20_600).contains(&count), "{count}");
+    let full = TenantChange::default().limit(Quota::Bytes, count * ROW_BYTES);
+    admin.set_tenant("red", full).unwrap();
+    let at_quota = (Quota::Bytes, count * ROW_BYTES, count * ROW_BYTES);
+    assert_eq!(quota_of(&assign(&other, [1]).unwrap_err()), at_quota);
+    assert_eq!(
+        quota_of(&rows.pull_with(&[777], Missing::Init).unwrap_err()),
+        at_quota
+    );
+    assert_eq!(quota_of(&rows.table.seal(None).unwrap_err()), at_quota);
+    assign(&rows, 0..100).unwrap();
+
+    let keys = Tensor {
+        name: "keys".into(),
+        dtype: "U64".into(),
+        shape: vec![2],
+        bytes: [7_u64, 778].map(u64::to_le_bytes).concat(),
+    };
+    let tensors = [keys, Tensor::f32("values", &[2, 4], [9.0; 8])];
+    write_safetensors(&dev.data().join("rows.safetensors"), &tensors);
+    ann.ok(&words("snapshot create t --to ./saved"));
+    for line in [
+        "table create new --kind hashed --dtype f32 --dim 4",
+        "table set t --replicas 2",
+        "import t rows.safetensors",
+        "import other rows.safetensors --seal",
+        "import new rows.safetensors --create --seal",
+        "snapshot restore ./saved --as new",
+    ] {
+        let figures = format!("{} used", count * ROW_BYTES);
+        ann.refused(1, &words(line), &["tenant 'red' is at its quota", &figures]);
+    }
+    assert_eq!((rows.count(), rows.lane(7)), (count, 1.0));
+    assert_eq!(client.tenant("red").unwrap().usage.tables, 2);
+
+    client.drop_table("t").unwrap();
+    assign(&other, 0..1000).unwrap();
+    ann.ok(&words("import red/new rows.safetensors --create --seal"));
+    ann.ok(&words(
+        "table create two --kind dense --rows 100 --dtype f32 --dim 4 --replicas 2",
+    ));
+    wait_until(limits::SOON, "all rows are counted", || {
+        client.tenant("red").unwrap().usage.bytes == 1002 * ROW_BYTES + 2 * 100 * (16 + 24)
+    });
+}
+
+/// I-12: the rate is the asker's, whoever owns the table, and holds for both nodes together.
+#[test]
+fn a_rate_holds_over_two_nodes() {
+    let mut dev = Dev::start_with(&["--nodes", "2", "--no-local"]);
+    let admin = dev.client();
+    let settings = TenantChange::default().limit(Quota::RowsPerS, 4000);
+    admin.create_tenant("blue", settings).unwrap();
+    let table = Rows::create(&admin, in_memory(hashed("t", 4, Optimizer::None)));
+    admin.grant("t", "tenant:blue", Some(Level::Write)).unwrap();
+    let config = member(&dev, "bob", Some("blue"));
+    let rows = Rows::open(&connect(&config), "default/t");
+    let keys = Vec::from_iter(0..200);
+    let rate = |seconds| {
+        let (start, mut asked) = (Instant::now(), 0.0);
+        while start.elapsed() < Duration::from_secs(seconds) {
+            assert_eq!(rows.pull(&keys).len(), 800);
+            assign(&rows, 0..200).unwrap();
+            asked += 400.0;
+        }
+        asked / start.elapsed().as_secs_f64()
+    };
+    rate(1);
+    let measured = rate(4);
+    // A busy host may fall short of the limit by more than it may exceed it.
+    assert!((3000.0..4400.0).contains(&measured), "{measured}");
+    assert_eq!(table.count(), 200);
+    assert!(admin.tenant("blue").unwrap().usage.throttled > 0);
+    let metrics = dev.process().metrics();
+    let limit = "mneme_tenant_quota_limit{tenant=\"blue\",quota=\"rows-per-s\"}";
+    assert_eq!(http::series(&metrics, limit), Some(4000.0));
+
+    assert_eq!(rows.pull(&Vec::from_iter(0..60_000))[0], 1.0);
+    let pull = words("pull default/t --keys 1 --deadline 1s");
+    Mneme::on(config).refused(
+        1,
+        &pull,
+        &["tenant 'blue'", "rows-per-s is 4000", "try again in"],
+    );
+    let lifted = TenantChange::default().no_limit(Quota::RowsPerS);
+    admin.set_tenant("blue", lifted).unwrap();
+    assert_eq!(rows.pull(&keys), [1.0; 800]);
+}
+
+/// I-5, I-13: frames that take turns at the gate move the same rows as whole ones.
+#[test]
+fn rows_are_right_while_tenants_take_turns() {
+    let dev = Dev::start_with(&["--threads", "1"]);
+    let admin = dev.client();
+    admin.create_tenant("red", TenantChange::default()).unwrap();
+    let red = connect(&member(&dev, "ann", Some("red")));
+    let small = Rows::create(
+        &dev.client_by(PathChoice::Quic),
+        dense("t", 48, 4, Optimizer::None),
+    );
+    let large = Rows::create(&red, hashed("t", 66, Optimizer::None));
+    let pulls = AtomicU64::new(0);
+    let keys = Vec::from_iter(0..16_384);
+    std::thread::scope(|scope| {
+        let flood = scope.spawn(|| {
+            wait_until(limits::SOON, "a pull", || pulls.load(Ordering::Relaxed) > 0);
+            for round in 0..3 {
+                let values = Vec::from_iter((0..keys.len() * 66).map(|at| (at + round) as f32));
+                large.assign(&keys, &values);
+                assert!(large.pull(&keys) == values);
+            }
+        });
+        while !flood.is_finished() {
+            assert_eq!(small.pull(&keys[..48]), [0.0; 48 * 4]);
+            pulls.fetch_add(1, Ordering::Relaxed);
+        }
+    });
+    wait_until(limits::SOON, "the waits are reported", || {
+        admin.tenant("red").unwrap().usage.queued_us > 0
+    });
+}
