@@ -3,7 +3,9 @@
 use std::fmt::Display;
 
 use mneme_client::ClientError;
+use mneme_client::blocking::Table;
 use mneme_files::{FileError, KeysError};
+use mneme_proto::cache::not_for_caches;
 use mneme_proto::refusal::Refusal;
 
 /// A refusal that the import predicted without asking the cluster, with a message about the import.
@@ -118,4 +120,12 @@ pub enum ExportError {
     /// The table got another version, or lost rows, while it was read.
     #[error("{0}")]
     Changed(String),
+}
+
+/// Refuses `what` for a cache. Its nodes cannot, since they see only ordinary pulls.
+pub(crate) fn check_not_cache(table: &Table, what: &str) -> Result<(), ClientError> {
+    match table.map().options.cache_layout {
+        Some(_) => Err(not_for_caches(what, &table.spec().name).into()),
+        None => Ok(()),
+    }
 }

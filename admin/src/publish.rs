@@ -16,6 +16,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableKind, TableSpec};
 use serde::Serialize;
 
+use crate::error::check_not_cache;
 use crate::export::sorted_keys;
 use crate::import::{elements, find};
 use crate::limits::LONG_STEP_DEADLINE;
@@ -152,6 +153,7 @@ impl Publish {
     ) -> Result<Published, ImportError> {
         let table = client.table(&self.source)?;
         table.check_restored()?;
+        check_not_cache(&table, "a sealed version")?;
         let begun = table.map();
         let spec = self.wanted_spec(&begun.spec)?;
         let existing = find(client, &self.name)?.map(|found| client.table_by_id(found.table));

@@ -20,6 +20,10 @@ pub const fn made_within(bytes: u64) -> Duration {
     Duration::from_secs(bytes / MADE_BYTES_PER_S)
 }
 
+/// A cache may take this many times [`made_within`]. It is often most of a node's memory, which the
+/// kernel must first take back from the page cache.
+pub(crate) const CACHE_MADE_FACTOR: u32 = 4;
+
 /// How long one attempt to reach a node may take. A handshake is a few round trips, so a node that
 /// is silent for this long is unreachable.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -99,7 +99,7 @@ pub const ENGRAM_HEADS_MAX: u32 = 2048;
 /// the multipliers are drawn above 32 bits.
 pub const ENGRAM_VOCAB_MAX: u64 = 1 << 28;
 
-/// The sizes of a cache's pieces. A smaller one would cost more in requests than it saves in memory.
+/// The sizes of a cache's pieces. A smaller one costs more in requests than it saves in memory.
 pub const CACHE_PIECE_BYTES: std::ops::RangeInclusive<u64> = 4 << 10..=ROW_BYTES_MAX as u64;
 
 /// A shard of a cache holds at least this many of its largest values, so that one put evicts only a

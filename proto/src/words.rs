@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use crate::engram::EngramModel;
 use crate::frame::{Missing, PushMode, Status};
 use crate::grant::Level;
 use crate::map::{Coherence, PathKind, TableState, TierChoice};
@@ -42,6 +43,7 @@ macro_rules! words {
 
 words! {
     Coherence, "coherence": Host | MultiHost | SealedOnly;
+    EngramModel, "model": DeepSeek | Qwen4Exp;
     KeyType, "key-type": U64 | String;
     Level, "level": Read | Write | Admin;
     Missing, "missing": Default | Error | Init;

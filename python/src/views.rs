@@ -18,7 +18,7 @@ use crate::limits::LOADED_BYTES_AT_ONCE;
 use crate::link::{Link, json};
 use crate::table::{Table, deadline_of};
 
-/// The mapped memory of a view. It is the base of the view's arrays, so it lasts as long as they do.
+/// The memory of a view. It is the base of the view's arrays, and lasts as long as they do.
 #[pyclass(frozen, module = "mneme._mneme")]
 #[derive(Debug)]
 pub struct Mapping {

@@ -18,6 +18,7 @@ use mneme_proto::map::TableMap;
 use mneme_proto::schema::{TableKind, TableSpec};
 use serde::Serialize;
 
+use crate::error::check_not_cache;
 use crate::limits::LONG_STEP_DEADLINE;
 use crate::missing::{missing_line, missing_shards};
 use crate::s3::LocalCopy;
@@ -130,6 +131,7 @@ impl Export {
         table: &Table,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Exported, ExportError> {
+        check_not_cache(table, "an export")?;
         self.through_copy(|export| export.write_all(table, progress))
     }
 

@@ -19,7 +19,7 @@ use serde_json::{Map, Value};
 use super::Cache;
 use crate::client::Client;
 use crate::error::ClientError;
-use crate::limits::{CACHE_SHARD_BYTES, made_within};
+use crate::limits::{CACHE_MADE_FACTOR, CACHE_SHARD_BYTES, made_within};
 use crate::table::Table;
 
 /// The name of a cache's only plane. Lists of tables have specs only, and find caches by it.
@@ -129,7 +129,8 @@ impl Client {
         let spec = spec.with_name_split();
         spec.validate().map_err(Refusal::from)?;
         cache::validate(&spec, &settings).map_err(Refusal::from)?;
-        let deadline = self.cluster().deadline(None) + made_within(options.bytes);
+        let deadline =
+            self.cluster().deadline(None) + CACHE_MADE_FACTOR * made_within(options.bytes);
         let request = CatalogueRequest::CreateTable {
             request: rand::random(),
             spec,

@@ -1,8 +1,6 @@
 //! Derives the Engram hash parameters from a model's configuration, exactly as its trainer does.
 
 use std::collections::BTreeSet;
-use std::fmt;
-use std::str::FromStr;
 
 use super::pcg64::Pcg64;
 use super::{EngramLayer, EngramSpec, VocabularyDigest};
@@ -24,6 +22,15 @@ pub enum EngramModel {
 }
 
 impl EngramModel {
+    /// The model's name on the command line and in JSON.
+    #[must_use]
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::DeepSeek => "deepseek",
+            Self::Qwen4Exp => "qwen4-exp",
+        }
+    }
+
     /// The seed of a model whose configuration has none.
     #[must_use]
     pub const fn default_seed(self) -> u64 {
@@ -31,23 +38,6 @@ impl EngramModel {
             Self::DeepSeek => 0,
             Self::Qwen4Exp => 1234,
         }
-    }
-}
-
-impl fmt::Display for EngramModel {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::DeepSeek => "deepseek",
-            Self::Qwen4Exp => "qwen4-exp",
-        })
-    }
-}
-
-impl FromStr for EngramModel {
-    type Err = SchemaError;
-
-    fn from_str(word: &str) -> Result<Self, SchemaError> {
-        crate::words::parse("model", word, &[Self::DeepSeek, Self::Qwen4Exp])
     }
 }
 
