@@ -5,7 +5,7 @@ use std::fmt;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::ids::TableGeneration;
+use crate::ids::{TableGeneration, TableId};
 use crate::readable::bytes;
 
 /// One view, at one node.
@@ -43,4 +43,19 @@ impl fmt::Display for ViewHolder {
             self.generation
         )
     }
+}
+
+/// What the views at one node hold of one version, in the bytes of a tenant's quota.
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Viewed {
+    /// The table's tenant. It is known also after the table is dropped.
+    pub tenant: String,
+    /// The table.
+    pub table: TableId,
+    /// The version.
+    pub generation: TableGeneration,
+    /// All shards that are held.
+    pub bytes: u64,
+    /// Those of them that the node has given up.
+    pub retired_bytes: u64,
 }

@@ -6,6 +6,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use crate::holders::Viewed;
 use crate::ids::{Epoch, Incarnation, NodeId, Revision, ShardIndex, TableGeneration, TableId};
 use crate::limits::{DENSE_ROW_OVERHEAD_BYTES, HASHED_ROW_OVERHEAD_BYTES, TENANT_WEIGHT_MAX};
 use crate::readable::bytes;
@@ -407,6 +408,8 @@ pub struct TenantReport {
     pub traffic: Vec<(String, Traffic)>,
     /// The counts of tables whose tenants have a byte quota.
     pub counts: Vec<RowCount>,
+    /// The versions that have views.
+    pub viewed: Vec<Viewed>,
 }
 
 /// A tenant's limits, as one node enforces them.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import json
 import os
 import pathlib
 import subprocess
@@ -118,6 +119,32 @@ def test_held_memory_counts_against_the_pool(tmp_path: pathlib.Path) -> None:
                 break
             except mneme.LimitError:
                 assert time.monotonic() < end
+
+
+def test_held_memory_counts_against_the_quota(
+    cluster: mneme.Embedded, tmp_path: pathlib.Path
+) -> None:
+    def tenant(*words: str) -> Any:
+        command = [sys.executable, "-m", "mneme", "tenant", *words, "--config", cluster.config]
+        return json.loads(subprocess.check_output([*command, "--json"]))
+
+    def comes_to(used: int) -> None:
+        end = time.monotonic() + 30
+        while f'"bytes": {used},' not in json.dumps(tenant("describe", "viewers")):
+            assert time.monotonic() < end, tenant("describe", "viewers")
+
+    tenant("create", "viewers", "--max-bytes", "50000")
+    np.save(tmp_path / "rows.npy", rows_of(10))
+    cluster.import_file("viewers/t", tmp_path / "rows.npy", create=True, seal=True)
+    table = cluster.table("viewers/t")
+    views = [table.view(), table.view()]
+    cluster.import_file("viewers/t", tmp_path / "rows.npy", seal=True)
+    table.release(previous=True)
+    comes_to(40_000)
+    with pytest.raises(mneme.LimitError, match="viewers"):
+        cluster.import_file("viewers/t", tmp_path / "rows.npy", seal=True)
+    views.clear()
+    comes_to(20_000)
 
 
 def test_a_drop_names_the_holder_and_waits_for_it(cluster: mneme.Embedded, name: str) -> None:

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mneme_proto::control::TableRef;
+use mneme_proto::holders::Viewed;
 use mneme_proto::ids::{Incarnation, NodeId, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableKind;
@@ -26,6 +27,8 @@ pub(super) type Process = (NodeId, Incarnation);
 pub(super) struct Ledger {
     rows: BTreeMap<NodeId, BTreeMap<TableId, (Incarnation, RowCount)>>,
     loads: BTreeMap<(TableId, TableGeneration), Load>,
+    /// What views hold, at the nodes that have any.
+    viewed: BTreeMap<NodeId, Vec<Viewed>>,
 }
 
 /// A version that is being loaded.
@@ -114,6 +117,27 @@ impl Ledger {
             .retain(|(id, version), _| table(id).is_some_and(|t| t.loads.contains(version)));
     }
 
+    /// Takes in what a heartbeat says of a node's views.
+    pub(super) fn hear_views(&mut self, node: NodeId, viewed: Vec<Viewed>) {
+        self.viewed.insert(node, viewed);
+        self.viewed.retain(|_, viewed| !viewed.is_empty());
+    }
+
+    /// The bytes of a tenant that only views keep in memory.
+    fn viewed_bytes(&self, state: &State, tenant: &str) -> u64 {
+        let extra = |viewed: &Viewed| {
+            let is_kept = |t: &TableRecord| [t.generation, t.previous].contains(&viewed.generation);
+            match state.table(&TableRef::Id(viewed.table)).is_ok_and(is_kept) {
+                true => viewed.retired_bytes,
+                false => viewed.bytes,
+            }
+        };
+        let is_live = |node: &NodeId| state.node(*node).is_some_and(|node| !node.entry.dead);
+        let live = self.viewed.iter().filter(|(node, _)| is_live(node));
+        let all = live.flat_map(|(_, viewed)| viewed);
+        sum(all.filter(|viewed| viewed.tenant == tenant).map(extra))
+    }
+
     fn count(&mut self, (node, incarnation): Process, count: RowCount) {
         let rows = self.rows.entry(node).or_default();
         let known = rows.entry(count.table).or_insert((incarnation, count));
@@ -124,7 +148,10 @@ impl Ledger {
 
     /// What all tables of a tenant take.
     pub(super) fn stored(&self, state: &State, counts: &Counts, tenant: &str) -> Stored {
-        let mut stored = Stored::default();
+        let mut stored = Stored {
+            bytes: self.viewed_bytes(state, tenant),
+            ..Stored::default()
+        };
         for table in state.tables_of(tenant) {
             stored.tables += 1;
             stored.bytes = (stored.bytes).saturating_add(self.table_bytes(state, counts, table));

@@ -93,6 +93,7 @@ impl Leases {
         self.quotas.applied.insert(node, report.applied);
         self.quotas.rates.hear(node, report.traffic);
         self.quotas.ledger.hear(state, process, &report.counts);
+        self.quotas.ledger.hear_views(node, report.viewed);
         let mut shares = TenantShares {
             revision: state.revision(),
             ..TenantShares::default()

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use mneme_proto::holders::Viewed;
 use mneme_proto::ids::Revision;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::tenant::{
@@ -240,7 +241,7 @@ impl Engine {
     }
 
     /// The tenants' part of a heartbeat.
-    pub(crate) fn tenant_report(&self) -> TenantReport {
+    pub(crate) fn tenant_report(&self, viewed: Vec<Viewed>) -> TenantReport {
         let (mut known, now) = (lock(&self.tenants.known), Instant::now());
         let interval = now - *known.reported_at.get_or_insert(now);
         // Heartbeats that were held up may follow each other too closely to measure a rate.
@@ -264,6 +265,7 @@ impl Engine {
             applied,
             traffic,
             counts: counts.collect(),
+            viewed,
         }
     }
 

@@ -4,13 +4,13 @@
 //! ends, the view is an owner of its shards. They thus keep their memory, which the pool goes on
 //! counting, after the node has given them up (I-7).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 
 use mneme_memory::{RegionState, SealedShard};
 use mneme_proto::control::{AttachedShard, NodeResponse};
-use mneme_proto::holders::ViewHolder;
+use mneme_proto::holders::{ViewHolder, Viewed};
 use mneme_proto::ids::{ShardIndex, TableGeneration};
 use mneme_proto::limits::LOCAL_FILES_MAX;
 use mneme_proto::refusal::Refusal;
@@ -47,8 +47,7 @@ impl Drop for Views {
 impl View {
     /// The shards that the node has given up.
     fn retired(&self) -> impl Iterator<Item = &Arc<SealedShard>> {
-        let shards = self.shards.values();
-        shards.filter(|shard| shard.header().state != RegionState::Sealed)
+        self.shards.values().filter(|shard| is_retired(shard))
     }
 
     fn holder(&self) -> ViewHolder {
@@ -60,6 +59,10 @@ impl View {
         holder.is_retired = self.retired().next().is_some();
         holder
     }
+}
+
+fn is_retired(shard: &SealedShard) -> bool {
+    shard.header().state != RegionState::Sealed
 }
 
 fn refused(why: String) -> Refusal {
@@ -150,6 +153,29 @@ impl Sharing {
         let views = lock(&self.views.0);
         let wanted = views.values().filter(|view| is_wanted(&view.table));
         wanted.map(View::holder).collect()
+    }
+
+    /// What views hold of each version. A shard counts once, however many views it has.
+    pub(crate) fn viewed(&self) -> Vec<Viewed> {
+        let (mut versions, mut counted) = (BTreeMap::new(), BTreeSet::new());
+        for view in lock(&self.views.0).values() {
+            let (table, generation, spec) = (view.table.id, view.generation, &view.table.spec);
+            let version = versions.entry((table, generation));
+            let version = version.or_insert_with(|| Viewed {
+                tenant: spec.tenant.clone(),
+                table,
+                generation,
+                bytes: 0,
+                retired_bytes: 0,
+            });
+            let shards = view.shards.values();
+            for shard in shards.filter(|shard| counted.insert(Arc::as_ptr(shard))) {
+                let bytes = shard.rows() * spec.quota_row_bytes(true);
+                version.bytes += bytes;
+                version.retired_bytes += if is_retired(shard) { bytes } else { 0 };
+            }
+        }
+        versions.into_values().collect()
     }
 
     /// Takes the views of the tables that `is_wanted`, if they hold shards which the node has given

@@ -72,7 +72,7 @@ impl CatalogueConnection {
                 roster: self.roster.try_lock().map_or(0, |roster| roster.digest),
                 counts: self.counts().take(),
                 activity: self.activity.report(self.engine.pacer.take_received()),
-                tenants: self.engine.tenant_report(),
+                tenants: self.engine.tenant_report(self.sharing.viewed()),
                 versions: cluster_versions(),
             },
         };
