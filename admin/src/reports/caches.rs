@@ -81,16 +81,19 @@ impl CacheDescription {
         fields(lines)
     }
 
-    /// One line for each cache.
+    /// One line for each cache. Those of other tenants than `own` are shown as `TENANT/CACHE`.
     #[must_use]
-    pub fn list_text(all: &[Self]) -> String {
+    pub fn list_text(all: &[Self], own: &str) -> String {
         if all.is_empty() {
             return "no caches".into();
         }
         let line = |cache: &Self| {
             let usage = &cache.usage;
             [
-                cache.name.clone(),
+                match cache.tenant == own {
+                    true => cache.name.clone(),
+                    false => format!("{}/{}", cache.tenant, cache.name),
+                },
                 bytes(cache.bytes),
                 bytes(usage.used_bytes),
                 count(usage.values),

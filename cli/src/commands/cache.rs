@@ -118,7 +118,8 @@ pub fn run(args: &CacheArgs, session: &Session) -> anyhow::Result<()> {
         Command::Describe { cache } => describe(&open(cache)?)?,
         Command::List => {
             let all = CacheDescription::all(&client)?;
-            (json!({ "caches": all }), CacheDescription::list_text(&all))
+            let text = CacheDescription::list_text(&all, &client.config().tenant);
+            (json!({ "caches": all }), text)
         }
         Command::Put(args) => put(&open(&args.cache)?, args)?,
         Command::Get(args) => get(&open(&args.cache)?, args)?,

@@ -16,6 +16,7 @@ use mneme_proto::schema::{Dtype, RowSchema, TableKind, TableSpec};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
+use super::caller::Caller;
 use super::{Catalogue, CatalogueOptions, Clock, Member};
 use crate::limits::EVENTS_KEPT;
 use crate::state::command::{Candidate, Command, Outcome};
@@ -99,6 +100,7 @@ async fn ask(member: &Arc<Member>, name: &str, request: CatalogueRequest) -> Byt
         role: Role::Admin,
         name: name.into(),
     };
+    let peer = Caller::new(peer, None);
     member.answer_encoded(&peer, 1, request).await
 }
 

@@ -300,3 +300,30 @@ fn rows_are_right_while_tenants_take_turns() {
         admin.tenant("red").unwrap().usage.queued_us > 0
     });
 }
+
+/// I-12, I-13: a cache counts towards its tenant's bytes, and a put towards its sender's rates.
+#[test]
+fn a_cache_is_its_tenants_like_a_table() {
+    let mut dev = Dev::start();
+    let admin = dev.mneme().in_folder(dev.data());
+    admin.ok(&words("tenant create red --max-bytes 12MiB"));
+    admin.ok(&words("tenant create blue"));
+    let [ann, bob] = [("ann", "red"), ("bob", "blue")]
+        .map(|(name, tenant)| Mneme::on(member(&dev, name, Some(tenant))).in_folder(dev.data()));
+    admin.ok(&words("cache create red/kv --bytes 8MiB"));
+    ann.refused(1, &words("cache create more --bytes 8MiB"), &["max-bytes"]);
+    std::fs::write(dev.data().join("value"), vec![7; 200_000]).unwrap();
+    let put = words("cache put red/kv first value");
+    bob.refused(1, &put, &["no table 'red/kv'"]);
+    admin.ok(&words("grant red/kv tenant:blue write"));
+    admin.ok(&words("tenant set blue --bytes-per-s 1MiB"));
+    bob.ok(&put);
+    assert!(bob.ok(&words("cache list")).stdout.contains("red/kv"));
+    let (metrics, served) = (
+        dev.process().metrics(),
+        "mneme_tenant_bytes_total{tenant=\"blue\"}",
+    );
+    assert!(http::series(&metrics, served) >= Some(200_000.0));
+    admin.ok(&words("cache drop red/kv"));
+    ann.ok(&words("cache create more --bytes 8MiB"));
+}
