@@ -67,6 +67,23 @@ def test_pages_are_stored_found_and_loaded(
     assert reader.failures > 0
 
 
+class MHATokenToKVPoolHost(Pool):
+    """Stands for SGLang's pool of this name, whose heads are split among the ranks."""
+
+
+def test_replicated_ranks_share_only_equal_pages(cluster: mneme.Embedded, name: str) -> None:
+    cluster.create_cache(name, "16MiB")
+    ranks = [create(name, Pool(), rank, is_mla=True) for rank in (0, 1)]
+    pools = {"indexer": Pool(), "mamba": Pool(), "draft": MHATokenToKVPoolHost()}
+    for backend in ranks:
+        for pool_name, pool in pools.items():
+            backend.register_mem_host_pool_v2(pool, pool_name)
+    transfers = [PoolTransfer(pool, host_indices=ALL[:4], keys=["a"]) for pool in pools]
+    ranks[0].batch_set_v2(transfers)
+    found = ranks[1].batch_get_v2(transfers)
+    assert found == {"indexer": [True], "mamba": [False], "draft": [False]}
+
+
 def test_each_pool_has_its_hit_policy(cluster: mneme.Embedded, name: str) -> None:
     cluster.create_cache(name, "16MiB")
     backend, state = create(name, Pool()), Pool()

@@ -74,6 +74,22 @@ def test_only_sealed_dense_tables_have_views(cluster: mneme.Embedded, name: str)
             table.view()
 
 
+def test_a_dax_pool_has_no_views(tmp_path: pathlib.Path) -> None:
+    with open(tmp_path / "device", "wb") as device:
+        device.truncate(64 << 20)
+    with mneme.dev(memory=f"dax:{device.name}") as client:
+        table = client.create_table("t", "dense", rows=10, shards=1)
+        table.seal()
+        with pytest.raises(mneme.InvalidError, match="dax: pool"):
+            table.view()
+
+
+def test_a_view_outlasts_its_node() -> None:
+    with mneme.dev() as client:
+        view = publish(client, "t", rows_of(11), shards=1).view()
+    assert np.array_equal(view.array, rows_of(11)) and view.valid
+
+
 def test_an_array_holds_its_version(cluster: mneme.Embedded, name: str) -> None:
     table = publish(cluster, name, rows_of(3), shards=1)
     exported = dlpack.view(table.view())

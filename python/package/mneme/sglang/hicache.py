@@ -30,6 +30,9 @@ _Transfer = Callable[[Sequence[str], Sequence[Buffers]], list[bool]]
 class HiCache(HiCacheStorage):
     """The back end `dynamic` of `--hicache-storage-backend`. Pages move without a staging copy."""
 
+    #: Has every rank store the pages of such a draft model: see `_differs_by_rank`.
+    rank_keyed_mha_drafts = True
+
     def __init__(self, storage_config: Any, kwargs: Any = None) -> None:
         config, extra = storage_config, storage_config.extra_config or {}
         if "cache" not in extra:
@@ -90,8 +93,7 @@ class HiCache(HiCacheStorage):
     def _names(self, pool: str, keys: Sequence[str]) -> list[str]:
         if pool not in self._prefixes:
             config, found = self._config, self._pools.get(pool)
-            # The ranks of a replicated model still differ in their recurrent state.
-            is_shared = config.is_rank_replicated and pool != "mamba"
+            is_shared = config.is_rank_replicated and not _differs_by_rank(pool, found)
             rank = "" if is_shared else f"{config.tp_rank}of{config.tp_size}"
             shape = str([getattr(found, field, None) for field in _POOL_FIELDS]).encode()
             ranks = f"{config.pp_rank}/{config.attn_cp_rank}/{config.dcp_rank}/{rank}"
@@ -188,6 +190,12 @@ class HiCache(HiCacheStorage):
         """Ends the connections. The pages stay."""
         if self._opened is not None:
             self._opened.close()
+
+
+def _differs_by_rank(name: str, pool: Any) -> bool:
+    """Whether the ranks of a model with replicated KV pages still have their own in this pool."""
+    has_heads = any(base.__name__ == "MHATokenToKVPoolHost" for base in type(pool).__mro__)
+    return name == "mamba" or (name in ("draft", "draft_swa") and has_heads)
 
 
 def _at(address: int, size: int) -> Any:
