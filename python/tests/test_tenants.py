@@ -8,7 +8,7 @@ import pytest
 def test_a_tenant_is_created_limited_and_dropped(own_cluster: mneme.Embedded) -> None:
     tenants = own_cluster.tenants
     tenants.create("red", max_bytes=6400, weight=3, admins=["ann"])
-    table = own_cluster.create_table("red/t", dim=4)
+    table = own_cluster.create_table("red/t", dim=4, optimizer="none")
     table.push(np.arange(100), np.ones((100, 4), np.float32), mode="assign")
     with pytest.raises(mneme.QuotaError) as raised:
         table.push([100], np.ones((1, 4), np.float32), mode="assign")

@@ -180,6 +180,9 @@ fn nothing_grows_at_the_byte_quota() {
     });
     let count = rows.count();
     assert!((19_900..=20_600).contains(&count), "{count}");
+    // The count may be the limit itself, and only a changed limit voids the nodes' allowances.
+    let none = TenantChange::default().limit(Quota::Bytes, 1);
+    admin.set_tenant("red", none).unwrap();
     let full = TenantChange::default().limit(Quota::Bytes, count * ROW_BYTES);
     admin.set_tenant("red", full).unwrap();
     let at_quota = (Quota::Bytes, count * ROW_BYTES, count * ROW_BYTES);
