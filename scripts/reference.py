@@ -155,7 +155,7 @@ def metrics(exposition: str, old: str) -> str:
     rows = []
     for name, text, kind in re.findall(r"# HELP (\S+) (.*)\n# TYPE \S+ (\w+)", exposition):
         series = f"{name}_total" if kind == "counter" else name
-        sample = re.search(rf"^{series}{{(.*)}} ", exposition, re.MULTILINE)
+        sample = re.search(rf"^{series}(?:_count)?{{(.*)}} ", exposition, re.MULTILINE)
         labels = re.findall(r'(\w+)="', sample[1]) if sample else []
         rows.append((f"`{series}`", kind, ", ".join(f"`{label}`" for label in labels), text))
     return annotated_table(("metric", "type", "labels", "meaning"), sorted(rows), old)

@@ -101,6 +101,34 @@ pub fn count(number: u64) -> String {
     out
 }
 
+/// Three significant digits in the first of `units` that keeps the number below 1000. Each unit is
+/// a thousand times the one before.
+fn scaled(mut value: f64, units: &[&str]) -> String {
+    let mut unit = 0;
+    while value >= 999.5 && unit + 1 < units.len() {
+        (value, unit) = (value / 1000.0, unit + 1);
+    }
+    let decimals = match value {
+        _ if unit == 0 && (value >= 9.95 || value.fract() == 0.0) => 0,
+        ..9.995 => 2,
+        ..99.95 => 1,
+        _ => 0,
+    };
+    format!("{value:.decimals$}{}", units[unit])
+}
+
+/// A rate that changes while it is read: `950`, `12.3k`, `4.56M`.
+#[must_use]
+pub fn rate(per_s: f64) -> String {
+    scaled(per_s, &["", "k", "M", "G"])
+}
+
+/// A latency: `250 ns`, `12.3 us`, `4.56 ms`.
+#[must_use]
+pub fn latency(microseconds: f64) -> String {
+    scaled(microseconds * 1000.0, &[" ns", " us", " ms", " s"])
+}
+
 /// A number for people: the shortest decimal that reads back to the same bits.
 #[must_use]
 pub fn number(value: f32) -> String {
@@ -140,6 +168,9 @@ mod tests {
 
     #[test]
     fn numbers_for_people() {
+        let rates = [0.0, 0.5, 950.2, 999.7, 12_340.0, 4.56e6].map(rate);
+        assert_eq!(rates, ["0", "0.50", "950", "1.00k", "12.3k", "4.56M"]);
+        assert_eq!([0.25, 4560.0].map(latency), ["250 ns", "4.56 ms"]);
         assert_eq!(bytes(17), "17 B");
         assert_eq!(bytes(1536), "1.5 KiB");
         assert_eq!(bytes(3 << 30), "3.0 GiB");

@@ -7,8 +7,9 @@ use mneme_admin::text;
 use mneme_client::{ClientError, Span};
 
 use crate::commands::{
-    Session, bench, cache, catalogue, cert, demo, dev, doctor, engram, export, grant, import, node,
-    pull, push, repository, serve, snapshot, status, table, tenant, upkeep, whereabouts,
+    Session, bench, cache, catalogue, cert, console, demo, dev, doctor, engram, export, grant,
+    import, manual, node, pull, push, repository, serve, snapshot, status, table, tenant, upkeep,
+    whereabouts,
 };
 use crate::failure::{FAILED, USAGE, Usage, line, usage_line};
 use crate::log;
@@ -59,6 +60,8 @@ enum Command {
     Cluster(upkeep::ClusterArgs),
     /// Show the cluster: members, nodes, tables.
     Status,
+    Top(console::TopArgs),
+    Console(console::ConsoleArgs),
     /// Check this host's limits, kernel settings and devices; needs no cluster.
     Doctor(serve::RdmaArgs),
     Table(table::TableArgs),
@@ -75,6 +78,8 @@ enum Command {
     Cache(cache::CacheArgs),
     Bench(bench::BenchArgs),
     Demo(demo::DemoArgs),
+    Completions(manual::CompletionsArgs),
+    Man(manual::ManArgs),
 }
 
 /// Runs a command line, whose first element is the program's name, and returns its exit code. It
@@ -173,6 +178,8 @@ fn dispatch(command: Command, session: &Session) -> anyhow::Result<()> {
         Command::Node(args) => node::run(&args, session),
         Command::Cluster(args) => upkeep::run(&args, session),
         Command::Status => status::run(session),
+        Command::Top(args) => console::top(&args, session),
+        Command::Console(args) => console::console(args, session),
         Command::Doctor(rdma) => doctor::run(&rdma.into(), session),
         Command::Table(args) => table::run(&args, session),
         Command::Grant(args) => grant::run(&args, session),
@@ -188,6 +195,8 @@ fn dispatch(command: Command, session: &Session) -> anyhow::Result<()> {
         Command::Cache(args) => cache::run(&args, session),
         Command::Bench(args) => bench::run(&args, session),
         Command::Demo(args) => demo::run(&args, session),
+        Command::Completions(args) => manual::completions(&args, Cli::command(), session),
+        Command::Man(args) => manual::man(&args, Cli::command(), session),
     }
 }
 

@@ -176,6 +176,13 @@ impl Cluster {
         &self.config
     }
 
+    /// The configuration of the cluster's admin, without the user's own settings in `client.toml`.
+    #[must_use]
+    pub fn admin_config(&self) -> ClientConfig {
+        let identity = self.config.with_file_name(CLIENT_IDENTITY);
+        ClientConfig::new(self.catalogue.addresses(), identity)
+    }
+
     /// Where each part serves HTTP: names and addresses.
     pub fn http(&self) -> impl Iterator<Item = (String, SocketAddr)> {
         let nodes = self.nodes.iter();
@@ -191,10 +198,7 @@ impl Cluster {
         while !self.nodes.iter().all(|(_, node)| node.ready()) {
             tokio::time::sleep(READY_POLL).await;
         }
-        // Do not use `client.toml`, which may hold the user's own settings.
-        let identity = self.config.with_file_name(CLIENT_IDENTITY);
-        let client =
-            Client::connect(ClientConfig::new(self.catalogue.addresses(), identity)).await?;
+        let client = Client::connect(self.admin_config()).await?;
         while !all_served(&client, self.nodes.len()).await? {
             tokio::time::sleep(READY_POLL).await;
         }

@@ -17,7 +17,7 @@ use crate::cache::CacheStats;
 use crate::cluster::{ClusterLinks, unexpected};
 use crate::config::ClientConfig;
 use crate::error::ClientError;
-use crate::limits::made_within;
+use crate::limits::{LAST_REPORT_WITHIN, made_within};
 use crate::options::ChangeReport;
 use crate::push::PushOrder;
 use crate::settings::ClientSettings;
@@ -517,6 +517,7 @@ impl Client {
     /// Closes all links and notifies the peers. Calls in flight fail.
     pub async fn close(self) {
         self.0.stop_watching();
+        (self.0.report_reads(Instant::now() + LAST_REPORT_WITHIN)).await;
         let deadline = Instant::now() + Duration::from_secs(1);
         self.0.cluster.close(deadline).await;
     }

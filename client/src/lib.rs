@@ -76,6 +76,7 @@ pub mod limits;
 mod maintenance;
 mod many;
 mod maps;
+mod observe;
 mod options;
 mod paths;
 mod pull;
@@ -111,8 +112,8 @@ pub use mneme_net::tcp::TcpMode;
 pub use mneme_net::{CatalogueError, CertError, HostPort, NetError};
 pub use mneme_proto::cache::{CacheGeometry, CacheUsage};
 pub use mneme_proto::control::{
-    ClusterStatus, NodeStatus, PoolReport, SealedReplica, SealedVersion, TableCopies, TableSummary,
-    TableVersions,
+    ClusterStatus, MemberRole, MemberStatus, NodeStatus, PoolReport, SealedReplica, SealedVersion,
+    TableCopies, TableSummary, TableVersions,
 };
 pub use mneme_proto::engram::{
     EngramGeometry, EngramLayer, EngramModel, EngramSpec, VocabularyDigest,
@@ -135,6 +136,7 @@ pub use mneme_proto::string_ids::{KeyType, string_key};
 pub use mneme_proto::table_limits::TableLimits;
 pub use mneme_proto::table_options::{RowSeed, TableOptions};
 pub use mneme_proto::tenant::{Quota, TenantChange, TenantLimits, TenantStatus, TenantUsage};
+pub use mneme_proto::traffic::TableTraffic;
 pub use options::{
     ChangeReport, PartialPull, PathChoice, PathReport, PullOptions, PushOptions, PushReport,
     Transport, Values, WhereReport,

@@ -343,6 +343,18 @@ pub(crate) const RDMA_ATTACHES_APART: Duration = Duration::from_secs(1);
 /// Slot hints of one table where the configuration names no number: 34 MiB when all are used.
 pub(crate) const RDMA_HINTS_DEFAULT: usize = 1_500_000;
 
+/// Sets of counters for the reads of a table that no node sees. More threads share them.
+pub(crate) const READ_COUNT_STRIPES: usize = 16;
+
+/// One of this many keys of such a read is attributed to its shard, and stands for the others.
+pub(crate) const READ_SAMPLE_KEYS: usize = 32;
+
+/// How long a report of these reads may take. A timeout makes the link suspect, so it is generous.
+pub(crate) const READS_REPORTED_WITHIN: Duration = Duration::from_secs(5);
+
+/// How long a closing client waits for its last report.
+pub(crate) const LAST_REPORT_WITHIN: Duration = Duration::from_millis(100);
+
 const _: () = assert!(IO_THREADS_MAX <= mneme_proto::limits::RDMA_SESSION_PAIRS_MAX);
 
 /// How long a scan pauses while a shard with one copy moves to another node.

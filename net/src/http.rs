@@ -40,6 +40,15 @@ pub trait Probe: Send + Sync + 'static {
     /// A one-line reason why the process is not serving.
     fn health(&self) -> Result<(), String>;
 
+    /// The check for rolling restarts, for `/readyz/copies`: the process is ready, and no replica
+    /// set waits for it.
+    ///
+    /// # Errors
+    /// A one-line reason why no other process should be stopped yet.
+    fn copies(&self) -> Result<(), String> {
+        self.health()
+    }
+
     /// The OpenMetrics text.
     fn metrics(&self) -> String;
 }
@@ -71,6 +80,7 @@ impl HttpServer {
         let mut router = Router::new()
             .route("/livez", get(life))
             .route("/readyz", get(health))
+            .route("/readyz/copies", get(copies))
             .route("/healthz", get(health))
             .route("/metrics", get(metrics))
             .with_state(probe);
@@ -135,6 +145,10 @@ async fn life(State(probe): State<Arc<dyn Probe>>) -> impl IntoResponse {
 
 async fn health(State(probe): State<Arc<dyn Probe>>) -> impl IntoResponse {
     status(probe.health())
+}
+
+async fn copies(State(probe): State<Arc<dyn Probe>>) -> impl IntoResponse {
+    status(probe.copies())
 }
 
 fn status(well: Result<(), String>) -> (StatusCode, String) {

@@ -132,6 +132,8 @@ impl NodeRequest {
             Self::Holders { .. } => return None,
             // The node checks the grant on the repository.
             Self::Repository { .. } => return None,
+            // The node passes over the tables that the principal may not read.
+            Self::Traffic(_) => return None,
             Self::LocalAccess | Self::LocalHello { .. } | Self::Renew { .. } => return None,
             Self::PoolAccess | Self::PoolRenew { .. } | Self::TcpTicket => return None,
         };

@@ -54,6 +54,7 @@ pub mod string_ids;
 pub mod table_limits;
 pub mod table_options;
 pub mod tenant;
+pub mod traffic;
 pub mod translation;
 pub mod version;
 pub mod views;

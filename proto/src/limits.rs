@@ -121,6 +121,15 @@ pub const CACHE_LAYOUT_BYTES_MAX: usize = 16 << 10;
 /// Keys that an error message names before it says "and N more".
 pub const ERROR_KEYS_NAMED_MAX: usize = 10;
 
+/// Buckets of a latency histogram. With two for each power of two they reach from 64 ns to 17 s.
+pub const LATENCY_BUCKETS: usize = 58;
+
+/// How often a client reports the rows that it has read in place or by RDMA READ.
+pub const READS_REPORTED_EVERY_MS: u64 = 1000;
+
+/// The time over which a node averages its rates. A viewer that asks every second misses nothing.
+pub const TRAFFIC_WINDOW_MS: u64 = 2000;
+
 // A full pull answer of the largest rows must be splittable: one row always fits a frame.
 /// Each term of the catalogue has its own range of 2^40 ids, generations, epochs and revisions.
 /// That leaves room for 2^24 rebuilds.

@@ -17,6 +17,7 @@ use crate::recovery::{CopyDigest, Inspection, Salvaged};
 use crate::refusal::Refusal;
 use crate::snapshot::{PlaceRequest, PlaceResponse, SnapshotRequest, SnapshotResponse};
 use crate::table_options::ReplacedShard;
+use crate::traffic::{TableTraffic, TrafficRequest};
 
 /// A request to a node. Pulls, pushes and loads travel in data frames instead.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
@@ -154,6 +155,8 @@ pub enum NodeRequest {
         table: Option<TableId>,
         revoke: bool,
     },
+    /// Report or ask for counts of pulls and pushes.
+    Traffic(TrafficRequest),
 }
 
 /// A response from a node.
@@ -225,4 +228,6 @@ pub enum NodeResponse {
     Cache(CacheResponse),
     /// The answer to `Holders`, without the node's name.
     Holders(Vec<ViewHolder>),
+    /// The answer to `TrafficRequest::Rates`, the busiest table first.
+    Traffic(Vec<TableTraffic>),
 }

@@ -1,7 +1,7 @@
 //! The upkeep of a cluster. Reports travel as the JSON that the command line prints.
 
 use mneme_admin::limits::MOVES_POLL_INTERVAL;
-use mneme_admin::reports::Upkeep;
+use mneme_admin::reports::{Traffic, Upkeep};
 use mneme_admin::{Awaited, MoveWait};
 use mneme_client::Maintenance;
 use pyo3::prelude::*;
@@ -35,6 +35,11 @@ impl ClusterLink {
                 false => client.maintenance_status()?,
             }))
         })
+    }
+
+    fn traffic(&self, py: Python<'_>) -> PyResult<String> {
+        let link = self.0.get();
+        link.call(py, None, |client| json(&Traffic::of(client)?))
     }
 
     fn drain(&self, py: Python<'_>, node: String, drains: bool) -> PyResult<String> {

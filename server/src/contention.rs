@@ -18,6 +18,11 @@ thread_local! {
     static WAITS: Cell<(u64, Duration)> = const { Cell::new((0, Duration::ZERO)) };
 }
 
+/// The calling thread's stripe, below [`COUNTER_STRIPES`].
+pub(crate) fn stripe() -> usize {
+    STRIPE.with(|stripe| *stripe)
+}
+
 /// A sum to which each thread adds in a cache line of its own.
 #[derive(Debug)]
 pub struct Striped([Stripe; COUNTER_STRIPES]);
@@ -45,7 +50,7 @@ impl Striped {
     }
 
     fn own(&self) -> &AtomicU64 {
-        &self.0[STRIPE.with(|stripe| *stripe)].0
+        &self.0[stripe()].0
     }
 }
 

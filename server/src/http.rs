@@ -6,6 +6,7 @@ use mneme_memory::Pool;
 use mneme_net::Endpoint;
 use mneme_net::http::Probe;
 
+use crate::limits::METRIC_TABLES_MAX;
 use crate::metrics::{Figures, PoolFigures, TableFigures};
 use crate::node::Node;
 use crate::tables::Table;
@@ -19,17 +20,19 @@ pub(crate) struct NodeProbe {
 }
 
 impl NodeProbe {
-    /// Samples the gauges.
-    fn figures(&self) -> Figures {
-        let (engine, names) = (self.node.engine(), self.names);
-        let mut tables = engine.tables.all();
-        tables.sort_unstable_by_key(|table| table.id);
-        let name = |table: &Table| match names {
+    /// The labels `tenant` and `table` of a table's series.
+    fn labels(&self, table: &Table) -> (String, String) {
+        match self.names {
             true => (table.spec.tenant.clone(), table.spec.name.clone()),
             false => (String::new(), format!("#{}", table.id)),
-        };
+        }
+    }
+
+    /// Samples the gauges.
+    fn figures(&self, tables: &[Arc<Table>]) -> Figures {
+        let engine = self.node.engine();
         let table = |table: &Arc<Table>| {
-            let (tenant, name) = name(table);
+            let (tenant, name) = self.labels(table);
             TableFigures {
                 tenant,
                 table: name,
@@ -52,7 +55,7 @@ impl NodeProbe {
             }
         };
         let mut tenants = engine.tenant_figures();
-        if !names {
+        if !self.names {
             // Their traffic is added up. Limits say nothing without a name.
             for figures in &mut tenants {
                 (figures.tenant, figures.quotas) = (String::new(), None);
@@ -86,8 +89,25 @@ impl Probe for NodeProbe {
         self.node.health()
     }
 
+    fn copies(&self) -> Result<(), String> {
+        self.health()?;
+        let tables = self.node.engine().tables.all();
+        match tables.iter().map(|t| t.awaited_copies()).sum::<usize>() {
+            0 => Ok(()),
+            copies => Err(format!(
+                "not ready: {copies} of its copies are not back in their replica sets: see `mneme \
+                 status`"
+            )),
+        }
+    }
+
     fn metrics(&self) -> String {
-        self.node.engine().metrics.text(&self.figures())
+        let engine = self.node.engine();
+        let mut tables = engine.tables.all();
+        tables.sort_unstable_by_key(|table| table.id);
+        let labelled = tables.iter().take(METRIC_TABLES_MAX);
+        let labelled: Vec<_> = labelled.map(|t| (t.id, self.labels(t))).collect();
+        engine.traffic.text(&labelled) + &engine.metrics.text(&self.figures(&tables))
     }
 }
 
@@ -106,6 +126,10 @@ impl Probe for StartupProbe {
             .get()
             .ok_or("not ready: it waits for the catalogue")?
             .health()
+    }
+
+    fn copies(&self) -> Result<(), String> {
+        self.0.get().map_or_else(|| self.health(), Probe::copies)
     }
 
     fn metrics(&self) -> String {

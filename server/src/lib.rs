@@ -61,6 +61,7 @@ mod start;
 pub mod tables;
 #[cfg(test)]
 mod testing;
+mod traffic;
 
 pub use clock::Moment;
 pub use engine::{Engine, Scratch};

@@ -515,6 +515,13 @@ pub const METRIC_TABLES_MAX: usize = 1000;
 /// Tenants with series of their own on `/metrics`.
 pub(crate) const METRIC_TENANTS_MAX: usize = 256;
 
+/// Recent counts that are kept for rates: one for each table of each reporting client and second.
+/// Further ones count in the totals only.
+pub const TRAFFIC_SLICES_MAX: usize = 1 << 16;
+
+/// Tables in one answer about traffic, so that it fits a control frame.
+pub const TRAFFIC_TABLES_MAX: usize = 2048;
+
 /// The machine's memory as `mneme server check` assumes it where the system does not say. The
 /// command loads one sealed shard at a time on each thread, into a pool of half that size.
 pub const CHECK_POOL_BYTES: u64 = 1 << 44;

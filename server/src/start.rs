@@ -84,6 +84,9 @@ pub struct NodeSettings {
     /// Whether active tenants share the serving threads and the log by their weights. Without it,
     /// requests are served as they arrive. Quotas hold either way.
     pub fair_service: bool,
+    /// A directory for the local socket, which clients in other containers mount at the same path.
+    /// Without it the socket is abstract, and only the node's network namespace sees it.
+    pub socket_dir: Option<PathBuf>,
 }
 
 impl From<NodeOptions> for NodeSettings {
@@ -92,6 +95,7 @@ impl From<NodeOptions> for NodeSettings {
             options,
             tcp: TcpMode::default(),
             fair_service: true,
+            socket_dir: None,
         }
     }
 }
@@ -186,6 +190,7 @@ impl Node {
             links: options.links.clone(),
             tcp,
             local: options.local,
+            socket_dir: settings.socket_dir,
             threads: options.threads,
             busy_poll: options.busy_poll,
             fair_service: settings.fair_service,

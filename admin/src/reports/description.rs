@@ -250,9 +250,9 @@ impl Description {
         lines
     }
 
-    /// The description as human-readable text, with the shards summed up per node.
+    /// The table's settings and condition, each as a label and a text.
     #[must_use]
-    pub fn text(&self) -> String {
+    pub fn lines(&self) -> Vec<(&'static str, String)> {
         let planes: Vec<String> = self
             .planes
             .iter()
@@ -311,7 +311,13 @@ impl Description {
             lines.push(("grants", grants.join(" ")));
         }
         lines.extend(self.missing_lines());
-        let head = fields(lines);
+        lines
+    }
+
+    /// The description as human-readable text, with the shards summed up per node.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let head = fields(self.lines());
         if self.placement.is_empty() {
             return head;
         }

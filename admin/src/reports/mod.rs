@@ -10,6 +10,7 @@ mod recovery;
 mod status;
 mod tables;
 mod tenants;
+mod traffic;
 mod whereabouts;
 
 pub use caches::{CacheDescription, ValuePlace};
@@ -20,4 +21,5 @@ pub use recovery::Recovery;
 pub use status::{Status, state_word};
 pub use tables::{TableLine, kind_word, list_text};
 pub use tenants::{TenantLine, tenants_text};
+pub use traffic::{NamedRates, Rates, TableRates, Traffic};
 pub use whereabouts::Whereabouts;

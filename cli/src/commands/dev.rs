@@ -1,9 +1,12 @@
 //! `mneme dev`: a whole cluster in one process.
 
+use std::io::Write;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::Args;
+use mneme_console::{Console, ConsoleSettings};
 use mneme_memory::{PoolSpec, parse_size};
 use mneme_net::HostPort;
 use mneme_net::tcp::TcpMode;
@@ -20,7 +23,7 @@ use crate::settings::{data_dir, remember_dev};
 /// Prints `ready config=DIR/client.toml` when every shard serves that can; commands without
 /// --config use that file from then on. After a restart over the same DIR, tables and their rows
 /// are back; mutable tables of `--durability memory` are shown as lost. Settings in client.toml
-/// stay, except `catalogue` and `identity`.
+/// stay, except `catalogue` and `identity`. The address of the web console is printed to stderr.
 #[derive(Debug, Args)]
 pub struct DevArgs {
     /// Directory of certificates, catalogue and nodes [default: mneme/dev in the user's data
@@ -50,6 +53,12 @@ pub struct DevArgs {
     /// addresses are printed before `ready`.
     #[arg(long, value_name = "HOST:PORT")]
     http: Option<HostPort>,
+    /// The loopback address of the web console. Port 0 takes a free one.
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:0")]
+    console: HostPort,
+    /// Start no web console.
+    #[arg(long)]
+    no_console: bool,
     /// Hide the names of tables and tenants in /metrics: tables are labelled by id.
     #[arg(long)]
     no_metrics_names: bool,
@@ -84,6 +93,8 @@ struct Ready {
     config: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     http: Vec<HttpLine>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    console: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -118,6 +129,7 @@ pub fn run(args: DevArgs, session: &Session) -> anyhow::Result<()> {
             metrics_names: !args.no_metrics_names,
             checkpoint_after: args.checkpoint_after,
         };
+        let console = optional_addr(Some(&args.console).filter(|_| !args.no_console)).await?;
         let terminated = terminated()?;
         tokio::pin!(terminated);
         let cluster = tokio::select! {
@@ -126,7 +138,7 @@ pub fn run(args: DevArgs, session: &Session) -> anyhow::Result<()> {
         };
         let why = tokio::select! {
             () = terminated => None,
-            error = announce(&cluster, session) => Some(error),
+            error = announce(&cluster, console, session) => Some(error),
             why = cluster.failed() => Some(anyhow::Error::msg(why)),
         };
         cluster.shutdown().await;
@@ -140,14 +152,31 @@ pub fn run(args: DevArgs, session: &Session) -> anyhow::Result<()> {
 }
 
 /// Prints `ready` once the whole cluster serves, then waits for ever. It returns only on an error.
-async fn announce(cluster: &Cluster, session: &Session) -> anyhow::Error {
-    match try_announce(cluster, session).await {
+async fn announce(
+    cluster: &Cluster,
+    console: Option<SocketAddr>,
+    session: &Session,
+) -> anyhow::Error {
+    let start = |listen| {
+        let mut settings = ConsoleSettings::new(cluster.admin_config().into(), listen);
+        settings.on_demand = true;
+        Console::start(settings)
+    };
+    let console = match console.map(start).transpose() {
+        Ok(console) => console,
+        Err(error) => return error.into(),
+    };
+    match try_announce(cluster, console.as_ref().map(Console::url), session).await {
         Ok(()) => std::future::pending().await,
         Err(error) => error,
     }
 }
 
-async fn try_announce(cluster: &Cluster, session: &Session) -> anyhow::Result<()> {
+async fn try_announce(
+    cluster: &Cluster,
+    console: Option<&str>,
+    session: &Session,
+) -> anyhow::Result<()> {
     cluster.served().await?;
     if let Err(error) = remember_dev(cluster.config()) {
         tracing::warn!("later commands need --config: {error:#}");
@@ -160,7 +189,12 @@ async fn try_announce(cluster: &Cluster, session: &Session) -> anyhow::Result<()
         ready: true,
         config: cluster.config().display().to_string(),
         http: http.collect(),
+        console: console.map(str::to_owned),
     };
+    if let Some(url) = console.filter(|_| !session.output.json) {
+        // Not to stdout, where programs expect `ready` first. A closed stderr is not an error.
+        let _ = writeln!(std::io::stderr(), "console {url}");
+    }
     session.output.print(&ready, || {
         let http = ready.http.iter();
         let mut lines: Vec<String> = http

@@ -19,6 +19,7 @@ use tokio::time::timeout;
 
 use super::members::{self, MembersCommand};
 use super::{Session, check, runtime};
+use crate::failure::Usage;
 use crate::limits::{CLOSE_WAIT, READY_POLL, SHUTDOWN_WAIT};
 
 /// Run a member of the catalogue, or list, add and remove members.
@@ -65,6 +66,11 @@ struct MemberArgs {
     /// Join the cluster at these addresses if the data directory holds none.
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     join: Vec<HostPort>,
+    /// Let all members start with the same command, whose --join lists them all as they advertise
+    /// themselves. Member 1 founds a cluster if its data directory holds none and each other member
+    /// answers that it has none either.
+    #[arg(long, conflicts_with = "init")]
+    bootstrap: bool,
     /// The address that serves /livez, /readyz and /metrics.
     #[arg(long, value_name = "HOST:PORT")]
     http: Option<HostPort>,
@@ -125,6 +131,10 @@ pub struct ServerArgs {
     /// their weights. Quotas hold either way.
     #[arg(long)]
     no_fair_service: bool,
+    /// Put the local socket into this directory, for clients in other containers that mount it at
+    /// the same path [default: an abstract socket, which only this network namespace sees].
+    #[arg(long, value_name = "DIR", conflicts_with = "no_local")]
+    socket_dir: Option<PathBuf>,
     /// What clients may use over TCP, at the port number of UDP: `tls`, `off`, or `clear`, which
     /// also lets rows travel without encryption to clients that allow it too.
     #[arg(long, value_name = "MODE", default_value_t)]
@@ -218,7 +228,26 @@ pub fn meta(args: MetaArgs, session: &Session) -> anyhow::Result<()> {
     }
 }
 
-fn serve_member(args: MemberArgs, session: &Session) -> anyhow::Result<()> {
+impl MemberArgs {
+    /// Carries `--bootstrap` out as far as other options can say it. Returns whether this member
+    /// founds the cluster if all others are new.
+    fn resolve_bootstrap(&mut self) -> Result<bool, Usage> {
+        if !self.bootstrap {
+            return Ok(false);
+        }
+        if self.join.is_empty() {
+            return Err(Usage("--bootstrap needs --join with all members".into()));
+        }
+        let (own, founds) = (self.advertise.as_ref(), self.id == Some(1));
+        let own = own.or(self.listen.as_ref());
+        self.join.retain(|member| Some(member) != own);
+        self.init = founds && self.join.is_empty();
+        Ok(founds)
+    }
+}
+
+fn serve_member(mut args: MemberArgs, session: &Session) -> anyhow::Result<()> {
+    let founds = args.resolve_bootstrap()?;
     let (Some(id), Some(listen), Some(data), Some(cert)) =
         (args.id, args.listen, args.data, args.cert)
     else {
@@ -243,7 +272,10 @@ fn serve_member(args: MemberArgs, session: &Session) -> anyhow::Result<()> {
         tokio::pin!(terminated);
         let catalogue = Catalogue::start(options).await?;
         let ready = async {
-            catalogue.ready().await?;
+            match founds {
+                true => catalogue.ready_or_found().await?,
+                false => catalogue.ready().await?,
+            }
             Ready::print(session, catalogue.local_addr(), catalogue.http_addr())
         };
         // A member may wait long for the rest of its group, so signals must end the wait.
@@ -313,6 +345,7 @@ pub fn server(mut args: ServerArgs, session: &Session) -> anyhow::Result<()> {
         loop {
             let mut settings = NodeSettings::from(options.clone());
             (settings.tcp, settings.fair_service) = (args.tcp, !args.no_fair_service);
+            settings.socket_dir.clone_from(&args.socket_dir);
             let starting = tokio::task::spawn_blocking(|| Node::start_with_settings(settings));
             let node = tokio::select! {
                 // A node that still waits for its catalogue has acknowledged nothing, so it is

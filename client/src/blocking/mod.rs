@@ -14,6 +14,7 @@ mod drive;
 mod engram;
 mod maintenance;
 mod many;
+mod observe;
 mod recover;
 mod resume;
 mod scan;

@@ -76,12 +76,23 @@ impl Puller {
         }
         if rest.is_empty() {
             mapped.observe(keys.len(), row_bytes, ended_ns - begun_ns);
+            self.count_in_place(&mapped.router, keys, &[], ended_ns - begun_ns);
             return FastPull::Done(check_missing(keys, statuses, ask.missing), ended_ns);
         }
         if mapped.is_partial {
             return FastPull::Miss; // more of the table may be worth mapping
         }
+        self.count_in_place(&mapped.router, keys, &rest, ended_ns - begun_ns);
         FastPull::Begun((mapped.router.clone(), Some(rest)))
+    }
+
+    /// Counts a read of `keys`, without those at the ascending positions `rest`.
+    #[inline]
+    fn count_in_place(&self, router: &Router, keys: &[u64], rest: &[u32], took_ns: u64) {
+        if rest.len() < keys.len() {
+            let key_at = |at: usize| rest.binary_search(&(at as u32)).is_err().then(|| keys[at]);
+            (self.read_in_place).count(router, keys.len(), key_at, took_ns);
+        }
     }
 
     /// Reads the mapped rows of a pull, and first maps the table if that pays off. Returns the
@@ -108,6 +119,7 @@ impl Puller {
                 if rest.len() < keys.len() {
                     mapped.observe(keys.len(), out.row_bytes, ended_ns - begun_ns);
                 }
+                self.count_in_place(router, keys, &rest, ended_ns - begun_ns);
                 return Ok(Some(rest));
             }
         }

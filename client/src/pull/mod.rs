@@ -9,6 +9,7 @@
 //! * [`coalesce`]: lets small pulls share a frame.
 //! * [`scatter`]: from an answer into the caller's buffer.
 //! * [`widen`]: rows as f32.
+//! * [`counts`]: counts the reads that no node sees.
 //!
 //! A pull of a sealed table uses one generation for all its frames and attempts. If that generation
 //! is gone, or the map names another, the whole pull starts over (I-8). A pull contacts the
@@ -16,6 +17,7 @@
 
 mod attempt;
 mod coalesce;
+mod counts;
 pub(crate) mod in_place;
 mod one_sided;
 pub(crate) mod plan;
@@ -44,6 +46,7 @@ use crate::retry::{Backoff, Retry, more_telling, rate_pause, retry_at};
 use crate::router::Router;
 use attempt::Attempt;
 use coalesce::lanes::Lanes;
+use counts::ReadCounts;
 use in_place::can_read;
 use plan::{FrameOptions, PlanPool};
 use scatter::Failed;
@@ -57,6 +60,8 @@ pub(crate) struct Puller {
     pub(crate) mapped: Arc<MappedTable>,
     /// The table's shards that are read by RDMA READ.
     pub(crate) remote: RemoteTable,
+    pub(crate) read_in_place: ReadCounts,
+    pub(crate) read_by_rdma: ReadCounts,
     cache: TableCache,
     /// The coalescer's state for small pulls in flight.
     lanes: Lanes,
@@ -115,6 +120,8 @@ impl Puller {
             map: map.clone(),
             mapped: MappedTable::new(all, map.cluster.config.devices.clone()),
             remote: RemoteTable::default(),
+            read_in_place: ReadCounts::default(),
+            read_by_rdma: ReadCounts::default(),
             cache: TableCache::new(&map.cluster.caches),
             lanes: Lanes::new(map.router()),
             plans: plans.clone(),

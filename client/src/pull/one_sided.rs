@@ -86,10 +86,16 @@ impl Puller {
         sources.retain(|source| !source.reads.is_empty());
         if !reads.is_empty() {
             mark_unread(router, &plan, out);
+            let begun_ns = now_ns();
             if self
                 .fetch(shards, &sources, &reads, keys, out, halfway(by))
                 .await
             {
+                let key_at = |read: usize| {
+                    let at = reads[read].position as usize;
+                    (out.statuses[at] == Status::Found).then(|| keys[at])
+                };
+                (self.read_by_rdma).count(router, reads.len(), key_at, now_ns() - begun_ns);
                 fill_duplicates(&plan.duplicates, out);
                 let all = plan
                     .positions

@@ -9,6 +9,7 @@ pub(crate) mod missing;
 pub(crate) mod open;
 mod persist;
 pub(crate) mod recover;
+mod reports;
 pub(crate) mod scan;
 pub(crate) mod strings;
 pub(crate) mod verify;

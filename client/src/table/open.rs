@@ -11,6 +11,7 @@ use mneme_proto::ids::{Revision, TableId};
 use tokio::task::AbortHandle;
 
 use super::Table;
+use super::reports::keep_reporting;
 use crate::cluster::ClusterLinks;
 use crate::error::ClientError;
 use crate::maps::CachedMap;
@@ -71,6 +72,8 @@ impl Tables {
         let watching = watch(tables.cluster.catalogue.clone(), revision, announce);
         let watching = tables.cluster.runtime.spawn(boxed(watching));
         *tables.watching() = Some(watching.abort_handle());
+        let reporting = keep_reporting(Arc::downgrade(&tables));
+        tables.cluster.runtime.spawn(boxed(reporting));
         tables
     }
 
@@ -126,7 +129,7 @@ impl Tables {
         }
     }
 
-    fn in_use(&self) -> Vec<Arc<TableShared>> {
+    pub(super) fn in_use(&self) -> Vec<Arc<TableShared>> {
         self.pushers.prune();
         self.by_id.retain(|_, table| table.strong_count() > 0);
         let tables = self.by_id.iter();

@@ -555,6 +555,7 @@ impl State {
             NodeRequest::Inspect { .. }
             | NodeRequest::Salvage { .. }
             | NodeRequest::TcpTicket
+            | NodeRequest::Traffic(_)
             | NodeRequest::Snapshot { .. }
             | NodeRequest::Repository { .. }
             | NodeRequest::RemovedRows { .. }

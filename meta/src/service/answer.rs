@@ -407,7 +407,10 @@ impl Member {
             .view
             .read(|s| (s.cluster(), s.revision(), s.term(), s.is_young()));
         let cluster = cluster.ok_or_else(|| Refusal::Unavailable {
-            why: "the catalogue is not founded yet".into(),
+            why: match self.members().is_empty() {
+                true => super::founding::NOT_FOUNDED.into(),
+                false => "the member has not applied its log yet".into(),
+            },
         })?;
         Ok(CatalogueResponse::Hello {
             cluster,

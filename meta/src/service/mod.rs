@@ -9,6 +9,7 @@ mod caller;
 mod clock;
 mod controller;
 mod counts;
+mod founding;
 mod inbox;
 mod leases;
 mod ledger;

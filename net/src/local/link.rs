@@ -15,7 +15,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::translation::Translation;
 use mneme_proto::version::WIRE_VERSION;
 use rustix::io::Errno;
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, connect, socket_with};
 use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
 
@@ -48,8 +48,8 @@ struct Inner {
 }
 
 impl LocalLink {
-    /// Connects to the socket with this abstract name, and opens a session with a `ticket` from its
-    /// node.
+    /// Connects to the socket with this abstract name or absolute path, and opens a session with a
+    /// `ticket` from its node.
     ///
     /// # Errors
     /// [`NetError::Local`] if this host has no such socket or the ticket is refused;
@@ -247,7 +247,7 @@ async fn open(
 
 /// Connects without blocking the thread, even if a paused node's backlog is full.
 async fn dial(name: &str, buffers: &Arc<Buffers>) -> io::Result<FrameStream> {
-    let addr = SocketAddrUnix::new_abstract_name(name.as_bytes())?;
+    let addr = super::file::address_of(name)?;
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
     while let Err(error) = connect(&socket, &addr) {

@@ -4,6 +4,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener as StdListener, UnixStream};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use tokio::net::UnixListener;
 use tokio::time::timeout;
 
+use super::file::{NAME_PREFIX, SocketFile};
 use super::stream::{Arriving, Fault, FrameStream, Received};
 use crate::buffers::Buffers;
 use crate::cert::Role;
@@ -33,6 +35,7 @@ pub struct LocalListener {
     socket: UnixListener,
     name: String,
     buffers: LocalBuffers,
+    _file: Option<SocketFile>,
 }
 
 /// An accepted connection that is not yet registered with a runtime.
@@ -66,21 +69,32 @@ impl LocalListener {
     /// # Errors
     /// The operating system's error if no random name can be made or the socket cannot be bound.
     pub fn bind() -> io::Result<Self> {
-        let mut random = [0; 16];
-        SystemRandom::new()
-            .fill(&mut random)
-            .map_err(|_| io::Error::other("the system gives no random numbers"))?;
-        let name = format!("mneme-{:032x}", u128::from_le_bytes(random));
+        let name = random_name()?;
         let socket = StdListener::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
+        Self::new(socket, name, None)
+    }
+
+    /// Listens at a file with a random name in `directory`. Any user who can reach the file may
+    /// connect, as with an abstract name. Must be called within a runtime.
+    ///
+    /// # Errors
+    /// The operating system's error if the directory cannot be written or its path is too long.
+    pub fn bind_in(directory: &Path) -> io::Result<Self> {
+        let (socket, file) = SocketFile::bind(directory, &random_name()?)?;
+        Self::new(socket, file.path().to_owned(), Some(file))
+    }
+
+    fn new(socket: StdListener, name: String, file: Option<SocketFile>) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
         Ok(Self {
             socket: UnixListener::from_std(socket)?,
             name,
             buffers: LocalBuffers::default(),
+            _file: file,
         })
     }
 
-    /// The abstract name, for [`super::LocalLink::connect`].
+    /// The abstract name or the absolute path, for [`super::LocalLink::connect`].
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
@@ -105,6 +119,14 @@ impl LocalListener {
             socket: socket.into_std()?,
         })
     }
+}
+
+fn random_name() -> io::Result<String> {
+    let mut random = [0; 16];
+    SystemRandom::new()
+        .fill(&mut random)
+        .map_err(|_| io::Error::other("the system gives no random numbers"))?;
+    Ok(format!("{NAME_PREFIX}{:032x}", u128::from_le_bytes(random)))
 }
 
 impl LocalArrival {

@@ -7,8 +7,10 @@
 //! copy and no task that demultiplexes them. A link keeps several connections.
 //!
 //! The socket has a random name in the abstract namespace. It needs no directory, disappears with
-//! its node, and is visible only in the node's network namespace.
+//! its node, and is visible only in the node's network namespace. For clients in other containers
+//! it can be a file in a directory that they share.
 
+mod file;
 mod link;
 mod listener;
 mod stream;

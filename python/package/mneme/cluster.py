@@ -26,6 +26,11 @@ class Cluster:
         found: dict[str, Any] = json.loads(self._link.show(False))
         return found
 
+    def traffic(self) -> dict[str, Any]:
+        """Rows per second and latency by table, path, tenant and node: as `mneme top --json`."""
+        found: dict[str, Any] = json.loads(self._link.traffic())
+        return found
+
     def set(
         self, *, repair_after: Optional[float] = None, copy_bandwidth: Optional[int] = None
     ) -> None:

@@ -76,7 +76,7 @@ class Embedded(Client):
 
     def _start(self, nodes: int, memory: str) -> subprocess.Popen[bytes]:
         arguments = ["dev", "--data", str(self._data), "--listen", "127.0.0.1:0"]
-        arguments += ["--nodes", str(nodes), "--memory", memory]
+        arguments += ["--nodes", str(nodes), "--memory", memory, "--no-console"]
         environment = {k: v for k, v in os.environ.items() if not k.startswith("MNEME_")}
         # The child finds this very package, and does not become the user's last `mneme dev`.
         package = str(pathlib.Path(__file__).parent.parent)

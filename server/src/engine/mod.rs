@@ -83,6 +83,8 @@ pub struct Engine {
     /// The snapshots that are being taken.
     pub(crate) lanes: Lanes,
     pub(crate) tenants: tenants::Tenants,
+    /// Counts of pulls and pushes by table, path and shard.
+    pub(crate) traffic: crate::traffic::Traffic,
 }
 
 impl Engine {

@@ -94,6 +94,7 @@ impl Node {
             | NodeRequest::Cache { .. }
             | NodeRequest::View { .. }
             | NodeRequest::Holders { .. }
+            | NodeRequest::Traffic(_)
             | NodeRequest::LocalAccess
             | NodeRequest::LocalHello { .. }
             | NodeRequest::Renew { .. }

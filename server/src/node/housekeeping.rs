@@ -66,6 +66,8 @@ impl Node {
             self.holdings.release_unclaimed();
             let tables = self.engine().tables.all();
             block_in_place(|| {
+                let engine = self.engine();
+                engine.traffic.tick(|id| engine.tables.get(id).is_some());
                 let counts = tables.iter().filter_map(|table| count(table)).collect();
                 *self.catalogue.counts() = Some(counts);
                 tables.iter().for_each(|table| maintain_memory(table));

@@ -45,6 +45,7 @@ impl<B: Background> Service<B> {
         self.admit(asker, &self.tenant_of(asker), asked, body.len())
             .await?;
         let filled = self.engine.fill(&table, &view)?;
+        self.count_fill(asker.caller.arrival, &table, &view);
         Ok(control_answer(&NodeResponse::Cache(filled)))
     }
 

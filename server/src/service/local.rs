@@ -9,9 +9,10 @@ use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::FrameKind;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::traffic::TrafficPath;
 use tokio::sync::mpsc;
 
-use super::{Background, Caller, Service, malformed};
+use super::{Arrival, Background, Caller, Service, malformed};
 use crate::limits::RETRY_PAUSE;
 use crate::sharing::tickets::LocalPeer;
 
@@ -140,10 +141,6 @@ async fn serve_connection<B: Background>(
     peer: &LocalPeer,
     requests: &mut LocalRequests,
 ) -> Result<(), NetError> {
-    let caller = Caller {
-        certificate: &peer.certificate,
-        local: Some(peer),
-    };
     let mut ended = std::pin::pin!(peer.ended());
     loop {
         let request = tokio::select! {
@@ -157,6 +154,11 @@ async fn serve_connection<B: Background>(
         };
         // Yield regularly, so that a client that never pauses cannot starve the others.
         tokio::task::consume_budget().await;
+        let caller = Caller {
+            certificate: &peer.certificate,
+            local: Some(peer),
+            arrival: Arrival::by(TrafficPath::Local),
+        };
         let answer = service.answer(caller, kind, body).await;
         service.engine.metrics.by_local.inc();
         // A connection carries one call at a time, so closing it ends only this one.

@@ -13,6 +13,7 @@ mod quic;
 mod rdma;
 mod tcp;
 mod threads;
+mod traffic;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::os::fd::OwnedFd;
@@ -53,6 +54,7 @@ use crate::tables::access;
 use admission::{Admissions, Asker};
 pub(crate) use background::Background;
 pub(crate) use threads::{Bound, Listen, Threads};
+use traffic::Arrival;
 
 /// The parts of a node that serving threads need to answer requests.
 pub(crate) struct Resources<B> {
@@ -129,6 +131,7 @@ struct Caller<'a> {
     certificate: &'a Certificate,
     /// The caller's session, if the request came over the local socket.
     local: Option<&'a LocalPeer>,
+    arrival: Arrival,
 }
 
 /// An answer's kind and body, and the file descriptors to pass with it.
@@ -264,6 +267,7 @@ impl<B: Background> Service<B> {
             .engine
             .pull_in_turns(&table, &view, layout, place, &self.scratch, turns);
         let body = pulling.await;
+        self.count_pull(asker.caller.arrival, &table, &view);
         Ok(Answer::new(FrameKind::Pulled, body))
     }
 
@@ -296,6 +300,7 @@ impl<B: Background> Service<B> {
             .engine
             .push_sent((sent, asker.turns.get()), &table, &view, &self.scratch)
             .await;
+        self.count_push(asker.caller.arrival, &table, &view);
         Ok(body.map(|body| Answer::new(FrameKind::Pushed, body)))
     }
 
@@ -409,6 +414,7 @@ impl<B: Background> Service<B> {
             NodeRequest::Holders { table, revoke } => {
                 self.view_holders(caller.certificate, table, revoke).await?
             }
+            NodeRequest::Traffic(asked) => self.about_traffic(caller.certificate, asked).await?,
             NodeRequest::Repository { .. } => self.control_in_background(caller, request).await?,
             NodeRequest::LocalAccess => sharing.access(caller.certificate)?,
             NodeRequest::Renew { applied } => renew(caller.local()?.session, applied),

@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mneme_net::{Endpoint, Link, NetError, Party, Request};
+use mneme_proto::traffic::TrafficPath;
 use tokio::sync::Semaphore;
 
-use super::{Background, Caller, Service};
+use super::{Arrival, Background, Caller, Service};
 use crate::limits::{PIECE_BYTES, REQUESTS_PER_LINK};
 
 /// Accepts a thread's links until the endpoint is closed. The limit on links is shared fairly among
@@ -66,6 +67,7 @@ async fn serve_request<B: Background>(
     let caller = Caller {
         certificate: &certificate,
         local: None,
+        arrival: Arrival::by(TrafficPath::Quic),
     };
     let body = body.into_contiguous();
     let answered = service.answer_in_turns(caller, kind, body).await;

@@ -11,11 +11,12 @@ use mneme_proto::codec;
 use mneme_proto::frame::FrameKind;
 use mneme_proto::rdma::{RdmaRequest, RdmaResponse};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::traffic::TrafficPath;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::task::block_in_place;
 
-use super::{Background, Caller, Service};
+use super::{Arrival, Background, Caller, Service};
 use crate::sharing::rdma::{DeviceWork, FrameThread, RdmaSharing};
 use crate::tables::Table;
 
@@ -53,6 +54,7 @@ async fn serve_request<B: Background>(
     let caller = Caller {
         certificate: &certificate,
         local: None,
+        arrival: Arrival::by(TrafficPath::Rdma),
     };
     let answer = service.answer(caller, frame.kind, frame.body.clone()).await;
     service.engine.metrics.by_rdma.inc();

@@ -9,9 +9,10 @@ use mneme_net::{Certificate, NetError, Party};
 use mneme_proto::control::NodeResponse;
 use mneme_proto::frame::FrameKind;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::traffic::TrafficPath;
 use tokio::sync::mpsc;
 
-use super::{Background, Caller, Service};
+use super::{Arrival, Background, Caller, Service};
 
 /// Serves the connections that are assigned to this thread.
 pub(super) async fn serve<B: Background>(
@@ -64,13 +65,9 @@ async fn serve_connection<B: Background>(
     certificate: &Certificate,
     requests: &mut TcpRequests,
 ) -> Result<(), NetError> {
-    let caller = Caller {
-        certificate,
-        local: None,
-    };
-    let answered = match requests.is_encrypted() {
-        true => &service.engine.metrics.by_tcp,
-        false => &service.engine.metrics.by_tcp_clear,
+    let (path, answered) = match requests.is_encrypted() {
+        true => (TrafficPath::Tcp, &service.engine.metrics.by_tcp),
+        false => (TrafficPath::TcpClear, &service.engine.metrics.by_tcp_clear),
     };
     requests.greet().await?;
     while let Some((kind, body)) = requests.next().await? {
@@ -83,6 +80,11 @@ async fn serve_connection<B: Background>(
             requests.refuse(&refusal).await?;
             continue;
         }
+        let caller = Caller {
+            certificate,
+            local: None,
+            arrival: Arrival::by(path),
+        };
         let answer = service.answer(caller, kind, body).await;
         answered.inc();
         // A connection carries one call at a time, so closing it ends only this one.

@@ -7,6 +7,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -32,6 +33,8 @@ pub(crate) struct Listen {
     pub(crate) tcp: TcpMode,
     /// Whether to offer a Unix socket to clients on this host.
     pub(crate) local: bool,
+    /// The directory for that socket, if it is not to be abstract.
+    pub(crate) socket_dir: Option<PathBuf>,
     /// Serving threads, at least one.
     pub(crate) threads: usize,
     /// How long each thread polls for the next request before it sleeps.
@@ -170,7 +173,7 @@ async fn run<B: Background>(
         }
     };
     endpoint.guard().revoke(&listen.revoked.list);
-    let socket = local_listener(listen.local);
+    let socket = local_listener(listen.local, listen.socket_dir.as_deref());
     let _ = bound.send(Ok(Bound {
         endpoint: endpoint.clone(),
         socket: socket.as_ref().map(|socket| socket.name().to_owned()),
@@ -251,9 +254,11 @@ fn bind(
 }
 
 /// Binds the socket for clients on this host. If that fails, the node serves without it.
-fn local_listener(wanted: bool) -> Option<LocalListener> {
-    let listener = wanted.then(LocalListener::bind)?;
-    listener
-        .inspect_err(|error| tracing::warn!(%error, "no local socket: clients here use quic"))
-        .ok()
+fn local_listener(wanted: bool, directory: Option<&Path>) -> Option<LocalListener> {
+    let bind = || directory.map_or_else(LocalListener::bind, LocalListener::bind_in);
+    let warn = |error: &io::Error| {
+        let directory = directory.map(|path| tracing::field::display(path.display()));
+        tracing::warn!(%error, directory, "no local socket: clients here use quic");
+    };
+    wanted.then(bind)?.inspect_err(warn).ok()
 }

@@ -385,6 +385,20 @@ impl Table {
         }
     }
 
+    /// The copies that this node had, and that their replica sets lack: lost, out of service or
+    /// removed ones. A lost table has none, because no repair brings it back.
+    #[must_use]
+    pub fn awaited_copies(&self) -> usize {
+        let is_awaited = |place: &&LocalShard| match place.mine {
+            true => place.lost || place.outage.is_some(),
+            false => place.kept.is_some(),
+        };
+        match self.is_replicated && !self.is_lost {
+            true => self.places.iter().filter(is_awaited).count(),
+            false => 0,
+        }
+    }
+
     /// Rows that this node serves. Those of mutable backups are not counted.
     #[must_use]
     pub fn rows(&self) -> u64 {

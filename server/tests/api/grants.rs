@@ -135,6 +135,7 @@ const fn name_of(request: &NodeRequest) -> &'static str {
         NodeRequest::View { .. } => "open a view",
         NodeRequest::Holders { .. } => "ask for the holders of views",
         NodeRequest::Salvage { .. } => "salvage",
+        NodeRequest::Traffic(_) => "report or ask for traffic",
         NodeRequest::TcpTicket => "ask for a TCP ticket",
         NodeRequest::Snapshot { .. } => "take or restore a snapshot",
         NodeRequest::Repository { .. } => "use a repository",

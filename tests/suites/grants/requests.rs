@@ -294,6 +294,7 @@ with_state: false,
     NodeRequest::Digests { .. } => NodeRequest::Digests { table: of.id },
     NodeRequest::Salvage { .. } => NodeRequest::Salvage { table: of.id, apply: true, only: None },
     NodeRequest::TcpTicket => NodeRequest::TcpTicket,
+    NodeRequest::Traffic(_) => NodeRequest::Traffic(mneme_proto::traffic::TrafficRequest::Rates),
     NodeRequest::Snapshot { .. } => NodeRequest::Snapshot {
         table: of.id,
         request: SnapshotRequest::Begin { lane: 1, generation: 0.into(), shards: vec![SHARD] },

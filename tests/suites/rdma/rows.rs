@@ -172,3 +172,18 @@ fn pages_of_a_disk_are_not_registered() {
         (0, 1)
     );
 }
+
+/// A node sees no READ, so the client reports them.
+#[test]
+fn rows_by_read_are_counted() {
+    let rig = Rig::new(1);
+    rig.fill(dense("t", 100, 4, Optimizer::None), 100, true);
+    let client = rig.client(PathChoice::Rdma);
+    let (table, keys) = (Rows::open(&client, "t"), scattered(50, 100));
+    mneme_tests::wait_until(mneme_tests::limits::SOON, "a report", || {
+        table.pull(&keys);
+        let traffic = mneme_admin::reports::Traffic::of(&client).unwrap();
+        let mut paths = traffic.paths.iter();
+        paths.any(|path| path.name == "rdma-read" && path.rates.pulled_rows_per_s > 0.0)
+    });
+}

@@ -8,6 +8,7 @@ use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{PlaceRequest, PlaceResponse, SnapshotRequest, SnapshotResponse};
 use mneme_proto::table_options::ReplacedShard;
+use mneme_proto::traffic::{TableTraffic, TrafficRequest};
 
 use super::{EPOCH, GENERATION, SHARD, TABLE, descriptor, sealed, text};
 
@@ -118,6 +119,7 @@ pub fn node_requests() -> Vec<NodeRequest> {
             table: Some(TABLE),
             revoke: true,
         },
+        NodeRequest::Traffic(TrafficRequest::Rates),
     ]
 }
 
@@ -175,6 +177,7 @@ pub fn node_responses() -> Vec<NodeResponse> {
         NodeResponse::RemovedRows(Vec::new()),
         NodeResponse::Cache(CacheResponse::Existed(vec![true])),
         NodeResponse::Holders(vec![ViewHolder::default()]),
+        NodeResponse::Traffic(vec![TableTraffic::default()]),
     ]
 }
 

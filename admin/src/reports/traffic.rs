@@ -1,0 +1,263 @@
+//! The cluster's pulls and pushes of the last seconds, as `mneme top --once` prints them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mneme_client::blocking::Client;
+use mneme_client::{ClientError, ClusterStatus, TableId, TableTraffic};
+use mneme_proto::traffic::{Flows, Operation, Tally, TrafficPath};
+use serde::Serialize;
+
+use crate::text::{bytes, columns, latency, rate};
+
+/// Rates and latencies. A request's latency is its time at the node. That of a read in place or by
+/// RDMA READ is its time at the client. It is `None` where there was no request.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct Rates {
+    /// Keys pulled in a second.
+    pub pulled_rows_per_s: f64,
+    /// Keys pushed in a second.
+    pub pushed_rows_per_s: f64,
+    /// Bytes of rows and gradients in a second.
+    pub bytes_per_s: f64,
+    /// Pull requests and direct reads in a second. One call of a client may make several.
+    pub pulls_per_s: f64,
+    /// Push requests in a second.
+    pub pushes_per_s: f64,
+    /// The median latency of pulls.
+    pub pull_p50_us: Option<f64>,
+    /// The 99th percentile of pulls.
+    pub pull_p99_us: Option<f64>,
+    /// The median latency of pushes.
+    pub push_p50_us: Option<f64>,
+    /// The 99th percentile of pushes.
+    pub push_p99_us: Option<f64>,
+}
+
+impl Rates {
+    /// The titles of [`Rates::cells`].
+    pub const HEADER: [&str; 7] = [
+        "pulled/s", "pushed/s", "bytes/s", "pull p50", "pull p99", "push p50", "push p99",
+    ];
+
+    /// The rates of one path, or of all.
+    fn of(flows: &Flows, only: Option<TrafficPath>) -> Self {
+        let (mut pulls, mut pushes) = (Tally::default(), Tally::default());
+        for (operation, path, tally) in &flows.0 {
+            match operation {
+                _ if only.is_some_and(|only| only != *path) => {}
+                Operation::Pull => pulls.add(tally, 1.0),
+                Operation::Push => pushes.add(tally, 1.0),
+            }
+        }
+        let round = |value: f64| (value * 1000.0).round() / 1000.0;
+        let us = |tally: &Tally, fraction| Some(round(tally.quantile_ns(fraction)? / 1000.0));
+        Self {
+            pulled_rows_per_s: round(pulls.rows),
+            pushed_rows_per_s: round(pushes.rows),
+            bytes_per_s: round(pulls.bytes + pushes.bytes),
+            pulls_per_s: round(pulls.requests()),
+            pushes_per_s: round(pushes.requests()),
+            pull_p50_us: us(&pulls, 0.5),
+            pull_p99_us: us(&pulls, 0.99),
+            push_p50_us: us(&pushes, 0.5),
+            push_p99_us: us(&pushes, 0.99),
+        }
+    }
+
+    /// Keys pulled and pushed in a second.
+    #[must_use]
+    pub fn rows_per_s(&self) -> f64 {
+        self.pulled_rows_per_s + self.pushed_rows_per_s
+    }
+
+    /// The figures as text.
+    #[must_use]
+    pub fn cells(&self) -> [String; 7] {
+        let time = |us: Option<f64>| us.map_or_else(|| "-".into(), latency);
+        [
+            rate(self.pulled_rows_per_s),
+            rate(self.pushed_rows_per_s),
+            bytes(self.bytes_per_s as u64),
+            time(self.pull_p50_us),
+            time(self.pull_p99_us),
+            time(self.push_p50_us),
+            time(self.push_p99_us),
+        ]
+    }
+}
+
+/// The rates of a path, a tenant or a node.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct NamedRates {
+    /// Whose they are.
+    pub name: String,
+    /// The rates.
+    #[serde(flatten)]
+    pub rates: Rates,
+}
+
+/// The rates of a table.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct TableRates {
+    /// The table's id.
+    pub id: TableId,
+    /// The table's name.
+    pub name: String,
+    /// The tenant that owns it.
+    pub tenant: String,
+    /// Its rates on all paths.
+    #[serde(flatten)]
+    pub rates: Rates,
+    /// Its rates on each path.
+    pub paths: Vec<NamedRates>,
+    /// The keys in a second of each shard that had any.
+    #[serde(skip)]
+    pub shards: BTreeMap<u32, f64>,
+}
+
+/// The traffic of the tables that a client may read. Each list has what was not idle, the busiest
+/// first.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct Traffic {
+    /// All of it.
+    pub total: Rates,
+    /// By table.
+    pub tables: Vec<TableRates>,
+    /// By path.
+    pub paths: Vec<NamedRates>,
+    /// By the tenant that owns the table.
+    pub tenants: Vec<NamedRates>,
+    /// By node.
+    pub nodes: Vec<NamedRates>,
+    /// The nodes that are not dead and have not answered. Their traffic is missing.
+    pub unanswered: Vec<String>,
+}
+
+fn busiest_first<'a>(all: impl Iterator<Item = (&'a str, Rates)>) -> Vec<NamedRates> {
+    let named = |(name, rates): (&str, _)| NamedRates {
+        name: name.into(),
+        rates,
+    };
+    let mut all: Vec<_> = all.map(named).collect();
+    all.sort_by(|a, b| b.rates.rows_per_s().total_cmp(&a.rates.rows_per_s()));
+    all
+}
+
+fn by_path(flows: &Flows) -> Vec<NamedRates> {
+    let mut paths: Vec<_> = flows.0.iter().map(|(_, path, _)| *path).collect();
+    paths.sort_unstable();
+    paths.dedup();
+    let rates = |path: TrafficPath| (path.word(), Rates::of(flows, Some(path)));
+    busiest_first(paths.into_iter().map(rates))
+}
+
+fn by_name(all: &BTreeMap<&str, Flows>) -> Vec<NamedRates> {
+    busiest_first(all.iter().map(|(name, f)| (*name, Rates::of(f, None))))
+}
+
+impl Traffic {
+    /// Asks all nodes, and waits for them until the client's deadline.
+    ///
+    /// # Errors
+    /// As [`Client::status`].
+    pub fn of(client: &Client) -> Result<Self, ClientError> {
+        Self::within(client, &client.status()?, client.config().deadline)
+    }
+
+    /// Asks the nodes of `status`, and waits for them for this `time`.
+    ///
+    /// # Errors
+    /// [`ClientError::Interrupted`].
+    pub fn within(
+        client: &Client,
+        status: &ClusterStatus,
+        time: Duration,
+    ) -> Result<Self, ClientError> {
+        Ok(Self::sum(status, &client.traffic(&status.nodes, time)?))
+    }
+
+    /// Sums up the answers of the nodes of `status`, in their order.
+    fn sum(status: &ClusterStatus, answers: &[Option<Vec<TableTraffic>>]) -> Self {
+        let specs: BTreeMap<_, _> = status.tables.iter().map(|t| (t.table, &t.spec)).collect();
+        let (mut total, mut unanswered) = (Flows::default(), Vec::new());
+        let (mut tenants, mut nodes) = (BTreeMap::<&str, Flows>::new(), BTreeMap::new());
+        let mut tables = BTreeMap::<TableId, (Flows, BTreeMap<u32, f64>)>::new();
+        for (node, answer) in status.nodes.iter().map(|node| &node.entry).zip(answers) {
+            unanswered.extend((answer.is_none() && !node.dead).then(|| node.name.clone()));
+            for counts in answer.iter().flatten() {
+                let Some(spec) = specs.get(&counts.table) else {
+                    continue;
+                };
+                let (flows, shards) = tables.entry(counts.table).or_default();
+                for (shard, rows) in &counts.shards {
+                    *shards.entry(shard.0).or_default() += rows;
+                }
+                let tenant = tenants.entry(&spec.tenant).or_default();
+                let node = nodes.entry(node.name.as_str()).or_default();
+                for sum in [&mut total, flows, tenant, node] {
+                    sum.add(&counts.flows, 1.0);
+                }
+            }
+        }
+        let table = |(id, (flows, shards)): (TableId, (Flows, _))| TableRates {
+            id,
+            name: specs[&id].name.clone(),
+            tenant: specs[&id].tenant.clone(),
+            rates: Rates::of(&flows, None),
+            paths: by_path(&flows),
+            shards,
+        };
+        let mut tables: Vec<_> = tables.into_iter().map(table).collect();
+        tables.sort_by(|a, b| b.rates.rows_per_s().total_cmp(&a.rates.rows_per_s()));
+        Self {
+            total: Rates::of(&total, None),
+            tables,
+            paths: by_path(&total),
+            tenants: by_name(&tenants),
+            nodes: by_name(&nodes),
+            unanswered,
+        }
+    }
+
+    /// The report as human-readable text.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let list = |title, lines: Vec<(String, &Rates)>| {
+            let line = |(name, rates): (String, &Rates)| [name].into_iter().chain(rates.cells());
+            let header = [&[title][..], &Rates::HEADER].concat();
+            columns(&header, lines.into_iter().map(line))
+        };
+        let name = |table: &TableRates| match self.tenants.len() {
+            1 => table.name.clone(),
+            _ => format!("{}/{}", table.tenant, table.name),
+        };
+        let mut parts = vec![match self.tables.is_empty() {
+            true => "no pulls or pushes in the last seconds".into(),
+            false => list(
+                "table",
+                Vec::from_iter(self.tables.iter().map(|t| (name(t), &t.rates))),
+            ),
+        }];
+        let groups = [
+            ("path", &self.paths),
+            ("tenant", &self.tenants),
+            ("node", &self.nodes),
+        ];
+        for (title, all) in groups.into_iter().filter(|(_, all)| !all.is_empty()) {
+            let lines = all.iter().map(|line| (line.name.clone(), &line.rates));
+            parts.push(list(title, lines.collect()));
+        }
+        if !self.unanswered.is_empty() {
+            let names = mneme_files::listed(self.unanswered.iter().map(String::as_str));
+            parts.push(format!(
+                "not included, because they did not answer: {names}"
+            ));
+        }
+        parts.join("\n\n")
+    }
+}

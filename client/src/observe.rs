@@ -1,0 +1,55 @@
+//! Questions for monitoring: the members of the catalogue, and the traffic at the nodes.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use mneme_proto::control::{
+    CatalogueRequest, CatalogueResponse, MemberStatus, NodeRequest, NodeResponse, NodeStatus,
+};
+use mneme_proto::traffic::{TableTraffic, TrafficRequest};
+
+use crate::client::Client;
+use crate::cluster::unexpected;
+use crate::error::ClientError;
+use crate::options::PathChoice;
+use crate::paths::frames::control::control;
+use crate::router::NodeRoute;
+
+impl Client {
+    /// The members of the catalogue, and whether each answers its leader. It needs the role
+    /// `admin`.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] for any other role; [`ClientError::Catalogue`].
+    pub async fn members(&self) -> Result<Vec<MemberStatus>, ClientError> {
+        let (cluster, request) = (self.cluster(), CatalogueRequest::Members);
+        match cluster.ask(request, cluster.deadline(None)).await? {
+            CatalogueResponse::Members(members) => Ok(members),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Asks `nodes` for the recent traffic of the tables that this client may read, in a second.
+    /// There is one result for each node: `None` if it is dead or has not answered `within` this
+    /// time. `mneme_admin::reports::Traffic` sums the results up.
+    pub async fn traffic(
+        &self,
+        nodes: &[NodeStatus],
+        within: Duration,
+    ) -> Vec<Option<Vec<TableTraffic>>> {
+        let request = &NodeRequest::Traffic(TrafficRequest::Rates);
+        let (deadline, mut asking) = (Instant::now() + within, Vec::new());
+        for NodeStatus { entry, .. } in nodes {
+            let route = Arc::new(NodeRoute::of(entry, entry.media.first(), Vec::new()));
+            let link = (!entry.dead).then(|| self.cluster().nodes.to(&route));
+            asking.push(async move {
+                match control(&link?, PathChoice::Quic, request, deadline).await {
+                    Ok(NodeResponse::Traffic(tables)) => Some(tables),
+                    _ => None,
+                }
+            });
+        }
+        join_all(asking).await
+    }
+}

@@ -1,0 +1,77 @@
+//! Tells nodes what this client has read in place or by RDMA READ, so that their figures include
+//! those rows. A report is sent once; one that is lost only makes a figure too low.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use mneme_proto::control::NodeRequest;
+use mneme_proto::ids::NodeId;
+use mneme_proto::limits::READS_REPORTED_EVERY_MS;
+use mneme_proto::traffic::{DirectReads, TrafficRequest};
+use tokio::time::{MissedTickBehavior, interval_at};
+
+use super::open::Tables;
+use crate::cluster::ClusterLinks;
+use crate::limits::READS_REPORTED_WITHIN;
+use crate::options::PathChoice;
+use crate::paths::frames::control::control;
+use crate::router::NodeRoute;
+
+/// The reports that are due, by node.
+type Due = BTreeMap<NodeId, (Arc<NodeRoute>, Vec<DirectReads>)>;
+
+/// Reports at every interval until the client is closed or dropped.
+pub(super) async fn keep_reporting(tables: Weak<Tables>) {
+    let period = Duration::from_millis(READS_REPORTED_EVERY_MS);
+    let mut tick = interval_at((Instant::now() + period).into(), period);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tick.tick().await;
+        let open = tables.upgrade().filter(|own| !own.cluster.is_closed());
+        let Some((cluster, due)) = open.map(|own| (own.cluster.clone(), take_due(&own))) else {
+            return;
+        };
+        send(&cluster, due, Instant::now() + READS_REPORTED_WITHIN).await;
+    }
+}
+
+impl Tables {
+    /// Reports what has been read since the last report.
+    pub(crate) async fn report_reads(&self, deadline: Instant) {
+        send(&self.cluster, take_due(self), deadline).await;
+    }
+}
+
+fn take_due(tables: &Tables) -> Due {
+    let mut due = Due::new();
+    for table in tables.in_use() {
+        let (router, puller) = (table.map.router(), &table.puller);
+        let in_place = puller.read_in_place.take(&router, false);
+        let by_rdma = puller.read_by_rdma.take(&router, true);
+        for (node, reads) in in_place.into_iter().chain(by_rdma) {
+            if let Some(route) = router.nodes.get(node as usize).filter(|node| !node.dead) {
+                let empty = || (route.clone(), Vec::new());
+                due.entry(route.id).or_insert_with(empty).1.push(reads);
+            }
+        }
+    }
+    due
+}
+
+async fn send(cluster: &ClusterLinks, due: Due, deadline: Instant) {
+    let report = |(route, reads): (Arc<NodeRoute>, Vec<DirectReads>)| async move {
+        let link = cluster.nodes.to(&route);
+        let path = match link.local.is_connected() {
+            true => PathChoice::Local,
+            false => PathChoice::Quic,
+        };
+        let request = NodeRequest::Traffic(TrafficRequest::Report(reads));
+        // A node of release 0.2.0 or older has no such request, so nothing is sent to it.
+        if let Err(fault) = control(&link, path, &request, deadline).await {
+            tracing::debug!(node = %route.name, ?fault, "reads were not reported");
+        }
+    };
+    join_all(due.into_values().map(report)).await;
+}

@@ -1,0 +1,234 @@
+//! The thread that asks the cluster once a second, and keeps the latest overview and the history.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
+
+use mneme_admin::reports::Traffic;
+use mneme_client::blocking::Client;
+use mneme_client::{ClientError, ClientSettings, ClusterStatus, Refusal, TableId};
+use mneme_net::{Identity, Role};
+use tokio::sync::watch;
+
+use crate::limits::{OUTAGE_SEARCH, SAMPLE_INTERVAL, TRAFFIC_WAIT, UNWATCHED_AFTER};
+use crate::state::{Chart, Grouping, History, Observation, Overview, Viewer};
+
+/// What the thread shares with those who show its results.
+#[derive(Debug)]
+pub(crate) struct Monitor {
+    settings: ClientSettings,
+    client: Mutex<Option<Client>>,
+    overview: watch::Sender<Arc<Overview>>,
+    history: Mutex<History>,
+    demand: Mutex<Demand>,
+    changed: Condvar,
+}
+
+/// For how long samples are wanted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Demand {
+    Always,
+    Until(Instant),
+    Stopped,
+}
+
+/// Stops the thread when it is dropped, without waiting for the round under way.
+#[derive(Debug)]
+pub(crate) struct Running(pub(crate) Arc<Monitor>);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        *lock(&self.0.demand) = Demand::Stopped;
+        self.0.changed.notify_all();
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Milliseconds since 1970.
+pub(crate) fn now_ms() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    since.map_or(0, |since| since.as_millis() as u64)
+}
+
+impl Monitor {
+    /// Starts the thread. With `on_demand` it connects and asks only after [`Monitor::want`].
+    pub(crate) fn start(mut settings: ClientSettings, on_demand: bool) -> io::Result<Running> {
+        // The console is in no hurry, and the rows that it shows should come from their nodes.
+        (settings.config.busy_poll_us, settings.config.io_threads) = (0, 0);
+        settings.cache_bytes = 0;
+        let identity = Identity::load(&settings.config.identity).map_err(io::Error::other)?;
+        let first = Overview {
+            viewer: Viewer {
+                principal: identity.principal().to_string(),
+                is_admin: identity.principal().role == Role::Admin,
+                tenant: settings.config.tenant.clone(),
+            },
+            ..Overview::default()
+        };
+        let monitor = Arc::new(Self {
+            settings,
+            client: Mutex::default(),
+            overview: watch::Sender::new(Arc::new(first)),
+            history: Mutex::default(),
+            demand: Mutex::new(match on_demand {
+                true => Demand::Until(Instant::now()),
+                false => Demand::Always,
+            }),
+            changed: Condvar::new(),
+        });
+        let (own, thread) = (monitor.clone(), std::thread::Builder::new());
+        thread
+            .name("mneme-monitor".into())
+            .spawn(move || own.run())?;
+        Ok(Running(monitor))
+    }
+
+    /// Notes that somebody is looking.
+    pub(crate) fn want(&self) {
+        if let Demand::Until(until) = &mut *lock(&self.demand) {
+            *until = Instant::now() + UNWATCHED_AFTER;
+            self.changed.notify_all();
+        }
+    }
+
+    /// The latest overview, and those to come.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<Overview>> {
+        self.overview.subscribe()
+    }
+
+    pub(crate) fn latest(&self) -> Arc<Overview> {
+        self.overview.borrow().clone()
+    }
+
+    pub(crate) fn chart(&self, grouping: Grouping) -> Chart {
+        lock(&self.history).chart(grouping)
+    }
+
+    /// The client, which is connected first if need be. It blocks.
+    pub(crate) fn client(&self) -> Result<Client, ClientError> {
+        let mut kept = lock(&self.client);
+        if let Some(client) = &*kept {
+            return Ok(client.clone());
+        }
+        let client = Client::connect_with_settings(self.settings.clone())?;
+        Ok(kept.insert(client).clone())
+    }
+
+    fn run(&self) {
+        let (mut sampler, mut due) = (Sampler::default(), Instant::now());
+        while self.wait(due) {
+            due = Instant::now() + SAMPLE_INTERVAL;
+            let last = self.latest();
+            let seen = (self.client()).and_then(|client| sampler.sample(&client, &last.viewer));
+            let next = match seen {
+                Ok(seen) => {
+                    let next = last.next(seen, now_ms());
+                    lock(&self.history).add(&next);
+                    next
+                }
+                Err(error) => last.unanswered(&error.to_string(), now_ms()),
+            };
+            self.overview.send_replace(Arc::new(next));
+        }
+        // A client must not be dropped within a runtime, where the last owner may be.
+        lock(&self.client).take();
+    }
+
+    /// Waits until `due` has come and a sample is wanted. Returns false when the monitor stops.
+    fn wait(&self, due: Instant) -> bool {
+        let mut demand = lock(&self.demand);
+        loop {
+            let now = Instant::now();
+            let pause = match *demand {
+                Demand::Stopped => return false,
+                Demand::Until(until) if until <= now => UNWATCHED_AFTER,
+                _ if due <= now => return true,
+                _ => due - now,
+            };
+            let waited = self.changed.wait_timeout(demand, pause);
+            demand = waited.unwrap_or_else(PoisonError::into_inner).0;
+        }
+    }
+}
+
+/// What one round passes on to the next.
+#[derive(Default)]
+struct Sampler {
+    status: Option<ClusterStatus>,
+    outages: BTreeMap<TableId, u32>,
+    /// The last table whose map was read.
+    searched: TableId,
+}
+
+/// The default in place of what a principal may not ask, or an older cluster cannot answer.
+fn optional<T: Default>(answer: Result<T, ClientError>) -> Result<T, ClientError> {
+    match answer {
+        Err(ClientError::Refused(Refusal::Version { .. } | Refusal::PermissionDenied { .. })) => {
+            Ok(T::default())
+        }
+        answer => answer,
+    }
+}
+
+impl Sampler {
+    fn sample(&mut self, client: &Client, viewer: &Viewer) -> Result<Observation, ClientError> {
+        // These questions wait for processes that have just died. They come first, so that the
+        // status is new when it is shown.
+        let known = self.status.take().map_or_else(|| client.status(), Ok)?;
+        let (traffic, members) = std::thread::scope(|scope| {
+            let members = viewer.is_admin.then(|| scope.spawn(|| client.members()));
+            let traffic = Traffic::within(client, &known, TRAFFIC_WAIT);
+            (traffic, members.and_then(|asking| asking.join().ok()))
+        });
+        let (traffic, members) = (traffic?, optional(members.unwrap_or(Ok(Vec::new())))?);
+        let status = client.status()?;
+        let (upkeep, copies) = (
+            optional(client.maintenance_status())?,
+            client.list_copies()?,
+        );
+        self.search_outages(client, &status)?;
+        self.status = Some(status.clone());
+        Ok(Observation {
+            status,
+            upkeep,
+            copies,
+            members,
+            outages: self.outages.clone(),
+            traffic,
+        })
+    }
+
+    /// Finds the shards without a live copy. Only maps show them, so thousands of tables take some
+    /// rounds, each of which goes on where the last has stopped.
+    fn search_outages(&mut self, client: &Client, now: &ClusterStatus) -> Result<(), ClientError> {
+        if !now.nodes.iter().any(|n| n.entry.dead && n.shards > 0) {
+            self.outages.clear();
+            return Ok(());
+        }
+        let ids = now.tables.iter().map(|table| table.table);
+        let (done, due): (Vec<_>, Vec<_>) = ids.partition(|id| *id <= self.searched);
+        let until = Instant::now() + OUTAGE_SEARCH;
+        for id in due.into_iter().chain(done) {
+            let shards = match client.table_by_id(id) {
+                Ok(table) => {
+                    let map = table.map();
+                    let sets = map.shards.iter();
+                    sets.filter(|set| map.live_copies(set).count() == 0).count()
+                }
+                // The table was dropped meanwhile.
+                Err(ClientError::Refused(_)) => 0,
+                Err(error) => return Err(error),
+            };
+            self.outages.insert(id, shards as u32);
+            self.searched = id;
+            if Instant::now() > until {
+                break;
+            }
+        }
+        Ok(())
+    }
+}

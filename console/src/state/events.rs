@@ -1,0 +1,113 @@
+//! What has changed between two overviews. A short repair leaves no other trace.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mneme_client::TableState;
+use serde::Serialize;
+
+use super::{Node, Overview, Severity, Subject, Table};
+
+/// A change that the console has seen.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct Event {
+    pub(crate) time_ms: u64,
+    /// `None` for good or ordinary news.
+    pub(crate) severity: Option<Severity>,
+    pub(crate) text: String,
+}
+
+#[derive(Default)]
+struct Changes(Vec<(Option<Severity>, String)>);
+
+impl Changes {
+    fn add(&mut self, severity: Option<Severity>, subject: Option<Subject<'_>>, verb: [&str; 2]) {
+        let said = subject.map(|subject| (severity, subject.says(verb[0], verb[1])));
+        self.0.extend(said);
+    }
+}
+
+/// The changes, the one that probably came first at the start.
+pub(super) fn between(before: &Overview, now: &Overview) -> Vec<(Option<Severity>, String)> {
+    let mut changes = Changes::default();
+    if before.answered_ms != before.time_ms {
+        changes.0.push((None, "The catalogue answers.".into()));
+    }
+    if before.answered_ms == 0 {
+        return changes.0;
+    }
+    let leader = |of: &Overview| {
+        let leader = of.members.iter().find(|member| member.role == "leader");
+        leader.map(|member| member.name.clone())
+    };
+    if let Some(new) = leader(now).filter(|_| leader(now) != leader(before)) {
+        let text = format!("Member {new} became the leader.");
+        changes.0.push((None, text));
+    }
+    of_nodes(before, now, &mut changes);
+    of_tables(before, now, &mut changes);
+    of_moves(before, now, &mut changes);
+    changes.0
+}
+
+fn of_nodes(before: &Overview, now: &Overview, changes: &mut Changes) {
+    let earlier: BTreeMap<_, _> = before.nodes.iter().map(|n| (&n.name, n)).collect();
+    let that = |has_changed: fn(Option<&Node>, &Node) -> bool| {
+        let nodes = now.nodes.iter();
+        let nodes = nodes.filter(|node| has_changed(earlier.get(&node.name).copied(), node));
+        Subject::new("Node", nodes.map(|node| &node.name))
+    };
+    let died = that(|was, is| was.is_some_and(|was| was.state != "dead") && is.state == "dead");
+    changes.add(Some(Severity::Critical), died, ["died"; 2]);
+    let back = that(|was, is| was.is_some_and(|was| was.state == "dead") && is.state != "dead");
+    changes.add(None, back, ["is back", "are back"]);
+    let restarted = that(|was, is| {
+        was.is_some_and(|was| was.state != "dead" && was.incarnation != is.incarnation)
+    });
+    changes.add(None, restarted, ["restarted"; 2]);
+    changes.add(None, that(|was, _| was.is_none()), ["joined"; 2]);
+}
+
+fn of_tables(before: &Overview, now: &Overview, changes: &mut Changes) {
+    let that = |has_changed: fn(&Table, &Table) -> bool| {
+        let has_changed = |is: &&Table| before.table(is.id).is_some_and(|was| has_changed(was, is));
+        let tables = now.tables.iter().filter(has_changed);
+        Subject::new("Table", tables.map(|table| &table.label))
+    };
+    let lost = that(|was, is| was.state != is.state && is.state == TableState::Lost);
+    changes.add(Some(Severity::Critical), lost, ["lost rows"; 2]);
+    let short = that(|was, is| was.under_replicated_shards == 0 && is.under_replicated_shards > 0);
+    changes.add(
+        Some(Severity::Warning),
+        short,
+        ["lacks copies", "lack copies"],
+    );
+    let repaired = that(|was, is| was.under_replicated_shards > 0 && !is.is_troubled());
+    let verb = [
+        "is repaired: it has all its copies again",
+        "are repaired: they have all their copies again",
+    ];
+    changes.add(None, repaired, verb);
+    let published = that(|was, is| was.generation != is.generation);
+    changes.add(
+        None,
+        published,
+        ["changed its version", "changed their versions"],
+    );
+    // A grant has the same effect on a principal's list as a creation.
+    for (of, other, verb) in [(now, before, "appeared"), (before, now, "disappeared")] {
+        let only = of.tables.iter().filter(|t| other.table(t.id).is_none());
+        let only = Subject::new("Table", only.map(|table| &table.label));
+        changes.add(None, only, [verb; 2]);
+    }
+}
+
+fn of_moves(before: &Overview, now: &Overview, changes: &mut Changes) {
+    let causes = |of: &Overview| BTreeSet::from_iter(of.moves.iter().map(|group| group.cause));
+    let (was, is) = (causes(before), causes(now));
+    for (of, other, verb) in [(&is, &was, "are planned"), (&was, &is, "have ended")] {
+        for cause in of.difference(other) {
+            let text = format!("Moves of copies {verb}: {}.", cause.word());
+            changes.0.push((None, text));
+        }
+    }
+}

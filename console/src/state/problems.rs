@@ -1,0 +1,275 @@
+//! What is wrong with a cluster, in words, each with its remedy. Commands stand in backticks.
+
+use mneme_admin::text::of;
+use mneme_client::{MemberRole, MoveCause, PoolReport, TableState};
+use mneme_net::limits::CERT_WARNINGS;
+use serde::Serialize;
+
+use super::{Move, Node, Observation, Overview, Subject, Table};
+use crate::limits::{POOL_FULL_PERCENT, PROBLEMS_OF_A_KIND_MAX};
+
+/// How bad something is. The worse one is less.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Severity {
+    /// Calls fail, or a process with rows is gone.
+    Critical,
+    /// Calls may fail later.
+    Warning,
+}
+
+/// Something that an operator should look at.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct Problem {
+    pub(crate) severity: Severity,
+    pub(crate) what: String,
+    pub(crate) remedy: String,
+}
+
+#[derive(Default)]
+struct Found(Vec<Problem>);
+
+impl Found {
+    fn add(&mut self, severity: Severity, what: String, remedy: impl Into<String>) {
+        self.0.push(Problem {
+            severity,
+            what,
+            remedy: remedy.into(),
+        });
+    }
+}
+
+/// The only problem that is known while the catalogue does not answer.
+pub(super) fn no_catalogue(why: &str) -> Problem {
+    Problem {
+        severity: Severity::Critical,
+        what: format!("The console gets no answer: {why}."),
+        remedy: "`mneme meta list` shows which members run. Start more than half of them: without \
+                 a catalogue, mutable tables stop serving."
+            .into(),
+    }
+}
+
+/// All problems, the worst first. Among equally bad ones, causes come before their effects.
+pub(super) fn find(now: &Overview, seen: &Observation) -> Vec<Problem> {
+    let mut found = Found::default();
+    of_catalogue(now, seen, &mut found);
+    of_processes(now, &mut found);
+    of_storage(now, &mut found);
+    of_tables(now, &mut found);
+    of_copies(now, &mut found);
+    of_certificates(now, &mut found);
+    found.0.sort_by_key(|problem| problem.severity);
+    found.0
+}
+
+fn nodes(now: &Overview, is_one: impl Fn(&Node) -> bool) -> Option<Subject<'_>> {
+    let nodes = now.nodes.iter().filter(|node| is_one(node));
+    Subject::new("Node", nodes.map(|node| &node.name))
+}
+
+fn tables(now: &Overview, is_one: impl Fn(&Table) -> bool) -> Option<Subject<'_>> {
+    let tables = now.tables.iter().filter(|table| is_one(table));
+    Subject::new("Table", tables.map(|table| &table.label))
+}
+
+fn of_catalogue(now: &Overview, seen: &Observation, found: &mut Found) {
+    if let Some(waiting) = Subject::new("Node", seen.status.waiting.iter().map(|node| &node.0)) {
+        let what = "a catalogue that has lost its disks";
+        found.add(
+            Severity::Critical,
+            waiting.says(&format!("remembers {what}"), &format!("remember {what}")),
+            "Check `mneme catalogue rebuild --dry-run`, then run it without the option. Create no \
+             table before.",
+        );
+    } else if now.nodes.is_empty() {
+        let what = "The cluster has no storage node.".into();
+        found.add(Severity::Warning, what, "Start one with `mneme server`.");
+    }
+    let absent = now.members.iter().filter(|m| m.answers == Some(false));
+    if let Some(absent) = Subject::new("Member", absent.map(|member| &member.name)) {
+        found.add(
+            Severity::Warning,
+            absent.says("does not answer", "do not answer"),
+            "Start the process again. The catalogue stops unless more than half of its members \
+             run.",
+        );
+    }
+    for member in seen
+        .members
+        .iter()
+        .filter(|m| m.role == MemberRole::Waiting)
+    {
+        let id = member.member;
+        found.add(
+            Severity::Warning,
+            format!("Member {id} waits to be admitted with a new disk."),
+            format!("If its old disk is gone for ever, run `mneme meta add {id}`."),
+        );
+    }
+}
+
+fn of_processes(now: &Overview, found: &mut Found) {
+    if let Some(dead) = nodes(now, |node| node.state == "dead") {
+        let has_shards = nodes(now, |node| node.state == "dead" && node.shards > 0).is_some();
+        let name = dead.argument();
+        let (severity, remedy) = match has_shards {
+            true => (
+                Severity::Critical,
+                format!(
+                    "Start the process again, or check its network. If it is gone for ever, `mneme \
+                     node drain {name}` makes its copies again at once."
+                ),
+            ),
+            false => (
+                Severity::Warning,
+                format!(
+                    "No shard is listed there any more. Start the process again, or forget it \
+                     with `mneme node remove {name}`."
+                ),
+            ),
+        };
+        found.add(severity, dead.says("is dead", "are dead"), remedy);
+    }
+    if let Some(silent) = nodes(now, |node| node.state == "silent") {
+        found.add(
+            Severity::Warning,
+            silent.says(
+                "has stopped sending heartbeats",
+                "have stopped sending heartbeats",
+            ),
+            "Check the process, its host's load and the network. A node is dead when its lease \
+             ends.",
+        );
+    }
+}
+
+fn of_storage(now: &Overview, found: &mut Found) {
+    let live = now.nodes.iter().filter(|node| node.state != "dead");
+    let faults = live.filter_map(|node| Some((&node.name, node.disk.fault.as_ref()?)));
+    for (name, fault) in faults.take(PROBLEMS_OF_A_KIND_MAX) {
+        found.add(
+            Severity::Critical,
+            format!("Node {name} has a disk fault: {fault}."),
+            "Check its data directory and its log. `mneme table list` marks the tables with \
+             shards out of service.",
+        );
+    }
+    let with_pool = |is_one: fn(&PoolReport) -> bool| {
+        nodes(now, |n| n.state != "dead" && n.pools.iter().any(is_one))
+    };
+    let is_full = |pool: &PoolReport| pool.used_bytes > pool.limit_bytes / 100 * POOL_FULL_PERCENT;
+    if let Some(full) = with_pool(is_full) {
+        let what = format!("used over {POOL_FULL_PERCENT} % of a memory pool");
+        found.add(
+            Severity::Warning,
+            full.says(&format!("has {what}"), &format!("have {what}")),
+            "A full pool refuses new rows. Add a node and run `mneme node rebalance`, or free \
+             memory with `mneme table release`, `compact` or `drop`.",
+        );
+    }
+    if let Some(damaged) = with_pool(|pool| pool.damaged_regions > 0) {
+        let what = "found damaged regions in a pool";
+        found.add(
+            Severity::Warning,
+            damaged.says(&format!("has {what}"), &format!("have {what}")),
+            "They are not served. Check the memory or the device, and read the node's log.",
+        );
+    }
+    if let Some(starting) = nodes(now, |n| n.state != "dead" && n.disk.recovering_shards > 0) {
+        let what = "recovering shards from disk";
+        found.add(
+            Severity::Warning,
+            starting.says(&format!("is {what}"), &format!("are {what}")),
+            "Wait: each table serves as soon as its shards are read.",
+        );
+    }
+}
+
+fn of_tables(now: &Overview, found: &mut Found) {
+    if let Some(lost) = tables(now, |table| table.state == TableState::Lost) {
+        let name = lost.argument();
+        found.add(
+            Severity::Critical,
+            lost.says(
+                "has lost rows and serves nothing",
+                "have lost rows and serve nothing",
+            ),
+            format!(
+                "Start the node that has the rows, or see what `mneme table recover {name}` can \
+                 save. Otherwise restore a snapshot, import the rows, or reset the table."
+            ),
+        );
+    }
+    if let Some(cut_off) = tables(now, |table| table.unavailable_shards > 0) {
+        let shards = now.tables.iter().map(|t| u64::from(t.unavailable_shards));
+        let what = format!("{} that no node serves", of(shards.sum(), "shard"));
+        found.add(
+            Severity::Critical,
+            cut_off.says(&format!("has {what}"), &format!("have {what}")),
+            format!(
+                "Start the dead nodes. Afterwards `mneme table set {} --replicas 2` lets a table \
+                 outlast such a loss.",
+                cut_off.argument()
+            ),
+        );
+    }
+    if let Some(short) = tables(now, |t| t.below_min_shards > t.unavailable_shards) {
+        let why = "pushes to shards with fewer copies than min-replicas";
+        found.add(
+            Severity::Critical,
+            short.says(&format!("refuses {why}"), &format!("refuse {why}")),
+            format!(
+                "Start the missing nodes, wait for the repair, or accept the risk with `mneme \
+                 table set {} --min-replicas 1`.",
+                short.argument()
+            ),
+        );
+    }
+}
+
+fn of_copies(now: &Overview, found: &mut Found) {
+    let is_repair = |group: &&Move| group.cause == MoveCause::Repair;
+    if let Some(short) = tables(now, |table| table.under_replicated_shards > 0) {
+        let shards = now.tables.iter().map(|t| t.under_replicated_shards);
+        let what = format!("copies of {}", of(shards.map(u64::from).sum(), "shard"));
+        let repairs = || now.moves.iter().filter(is_repair);
+        let remedy = match repairs().find_map(|group| group.waits_for.as_ref()) {
+            _ if repairs().any(|group| group.running > 0) => "The repair is under way.".into(),
+            Some(why) => format!("The repair waits: {why}."),
+            None => "The cluster makes them again by itself while another copy is alive.".into(),
+        };
+        let what = short.says(&format!("lacks {what}"), &format!("lack {what}"));
+        found.add(Severity::Warning, what, remedy);
+    }
+    let others = now.moves.iter().filter(|m| !is_repair(m) && m.running == 0);
+    let blocked = others.filter_map(|group| Some((group, group.waits_for.as_ref()?)));
+    for (group, why) in blocked.take(PROBLEMS_OF_A_KIND_MAX) {
+        let (table, cause) = (&group.table, group.cause.word());
+        found.add(
+            Severity::Warning,
+            format!("Copies of table {table} cannot move ({cause}): {why}."),
+            "The move goes on by itself when the obstacle is gone.",
+        );
+    }
+}
+
+fn of_certificates(now: &Overview, found: &mut Found) {
+    let soon_s = now.time_ms / 1000 + CERT_WARNINGS[0].as_secs();
+    let expires = |end: Option<u64>| end.is_some_and(|end| end < soon_s);
+    let members = now.members.iter().filter(|m| expires(m.cert_not_after_s));
+    let members = Subject::new("Member", members.map(|member| &member.name));
+    let nodes = nodes(now, |node| expires(node.cert_not_after_s));
+    let within = format!("within {} days", CERT_WARNINGS[0].as_secs() / 86_400);
+    for subject in members.into_iter().chain(nodes) {
+        found.add(
+            Severity::Warning,
+            subject.says(
+                &format!("has a certificate that expires {within}"),
+                &format!("have certificates that expire {within}"),
+            ),
+            "Issue a new one into the same directory with `mneme cert issue`. No restart is \
+             needed.",
+        );
+    }
+}

@@ -1,0 +1,140 @@
+//! The JSON routes. Those about the cluster answer from the monitor's last sample. Those about one
+//! table ask the cluster, which checks the grant anew.
+
+use std::sync::Arc;
+
+use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use axum::{Json, Router};
+use mneme_client::{ClientError, Refusal, TableId};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::details::{self, Failure};
+use crate::limits::{NEXT_SAMPLE_WAIT, SAMPLE_FRESH_MS, TABLES_PER_PAGE};
+use crate::monitor::{Monitor, now_ms};
+use crate::state::{Grouping, Overview, Table};
+
+type Shared = State<Arc<Monitor>>;
+
+pub(super) fn routes(monitor: Arc<Monitor>) -> Router {
+    Router::new()
+        .route("/api/overview", get(overview))
+        .route("/api/history", get(history))
+        .route("/api/tables", get(tables))
+        .route("/api/tables/{id}/{part}", get(table))
+        .with_state(monitor)
+}
+
+/// The parameters of all routes.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Asked {
+    /// The time of the overview that the page has.
+    after: u64,
+    by: Option<Grouping>,
+    table: Option<u64>,
+    /// A part of the names of tables.
+    filter: String,
+    tenant: Option<String>,
+    sort: Order,
+    page: usize,
+    key: String,
+}
+
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Order {
+    #[default]
+    Name,
+    /// Tables that need attention first.
+    State,
+    Rows,
+    Bytes,
+    Pulled,
+    Pushed,
+}
+
+/// Waits for a recent overview other than the one of `after_ms`, or else returns the last.
+async fn fresh(monitor: &Monitor, after_ms: u64) -> Arc<Overview> {
+    monitor.want();
+    let (mut overviews, since_ms) = (monitor.subscribe(), now_ms() - SAMPLE_FRESH_MS);
+    let is_new = |overview: &Arc<Overview>| {
+        let is_outage = overview.time_ms != overview.answered_ms;
+        overview.time_ms != after_ms && (overview.time_ms > since_ms || is_outage)
+    };
+    drop(timeout(NEXT_SAMPLE_WAIT, overviews.wait_for(is_new)).await);
+    monitor.latest()
+}
+
+async fn overview(State(monitor): Shared, Query(asked): Query<Asked>) -> Response {
+    Json(&*fresh(&monitor, asked.after).await).into_response()
+}
+
+async fn history(State(monitor): Shared, Query(asked): Query<Asked>) -> Response {
+    let grouping = asked.table.map(Grouping::PathOf).or(asked.by);
+    Json(monitor.chart(grouping.unwrap_or(Grouping::Total))).into_response()
+}
+
+async fn tables(State(monitor): Shared, Query(asked): Query<Asked>) -> Json<Value> {
+    let (overview, filter) = (fresh(&monitor, 0).await, asked.filter.to_lowercase());
+    let is_wanted = |table: &&Table| {
+        let of_tenant = asked.tenant.as_ref().is_none_or(|t| *t == table.tenant);
+        of_tenant && table.label.to_lowercase().contains(filter.trim())
+    };
+    let mut tables: Vec<_> = overview.tables.iter().filter(is_wanted).collect();
+    let weight = |table: &Table| match asked.sort {
+        Order::Name => 0.0,
+        Order::State => f64::from(u8::from(table.is_troubled())),
+        Order::Rows => table.rows as f64,
+        Order::Bytes => table.bytes as f64,
+        Order::Pulled => table.rates.pulled_rows_per_s,
+        Order::Pushed => table.rates.pushed_rows_per_s,
+    };
+    tables.sort_by(|a, b| weight(b).total_cmp(&weight(a)).then(a.label.cmp(&b.label)));
+    let pages = tables.len().div_ceil(TABLES_PER_PAGE).max(1);
+    let page = asked.page.min(pages - 1);
+    let shown = tables.chunks(TABLES_PER_PAGE).nth(page).unwrap_or_default();
+    Json(json!({ "tables": shown, "matching": tables.len(), "page": page, "pages": pages }))
+}
+
+async fn table(
+    State(monitor): Shared,
+    Path((id, part)): Path<(u64, String)>,
+    Query(asked): Query<Asked>,
+) -> Response {
+    let overview = fresh(&monitor, 0).await;
+    let ask = move || {
+        let client = monitor.client()?;
+        let table = client.table_by_id(TableId(id))?;
+        match part.as_str() {
+            "shards" => Ok(details::shards(&table, &overview)),
+            "settings" => details::settings(&client, &table),
+            "snapshots" => details::snapshots(&client, &table),
+            "keys" => details::example_keys(&table, &overview),
+            "row" => details::row(&client, &table, &asked.key),
+            _ => Err(Failure::NoPage),
+        }
+    };
+    let (status, why) = match tokio::task::spawn_blocking(ask).await {
+        Ok(Ok(answer)) => return Json(answer).into_response(),
+        Ok(Err(Failure::NoPage)) => (StatusCode::NOT_FOUND, "there is no such page".into()),
+        Ok(Err(Failure::Key(why))) => (StatusCode::BAD_REQUEST, why),
+        Ok(Err(Failure::Cluster(error))) => (status_of(&error), error.to_string()),
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+    };
+    (status, Json(json!({ "error": why }))).into_response()
+}
+
+const fn status_of(error: &ClientError) -> StatusCode {
+    match error {
+        ClientError::Refused(Refusal::UnknownTable { .. } | Refusal::NotPermitted { .. }) => {
+            StatusCode::NOT_FOUND
+        }
+        ClientError::Refused(Refusal::RowOutOfRange { .. }) => StatusCode::BAD_REQUEST,
+        _ => StatusCode::BAD_GATEWAY,
+    }
+}

@@ -1,0 +1,61 @@
+//! The totals of a node's traffic as Prometheus text.
+
+use std::fmt::{self, Write};
+
+use mneme_proto::ids::TableId;
+use mneme_proto::limits::LATENCY_BUCKETS;
+use mneme_proto::traffic::{Flows, Tally, latency_bound_ns};
+
+use super::ledger::Ledger;
+
+/// The metric families, without the line that ends an exposition. Names of tenants and tables hold
+/// no character that a label would have to escape.
+pub(super) fn text(ledger: &Ledger, tables: &[(TableId, (String, String))]) -> String {
+    let mut text = String::new();
+    write(&mut text, ledger, tables).expect("writing to a string cannot fail");
+    text
+}
+
+fn labelled(flows: &Flows) -> impl Iterator<Item = (String, &Tally)> {
+    flows.0.iter().map(|(operation, path, tally)| {
+        let (operation, path) = (operation.word(), path.word());
+        (format!(r#"operation="{operation}",path="{path}""#), tally)
+    })
+}
+
+fn write(out: &mut String, ledger: &Ledger, tables: &[(TableId, (String, String))]) -> fmt::Result {
+    let name = "mneme_traffic_rows";
+    writeln!(out, "# HELP {name} Keys pulled and pushed, by path.")?;
+    writeln!(out, "# TYPE {name} counter")?;
+    for (labels, tally) in labelled(&ledger.of_node) {
+        writeln!(out, "{name}_total{{{labels}}} {}", tally.rows)?;
+    }
+    let name = "mneme_table_traffic_rows";
+    writeln!(out, "# HELP {name} Keys pulled and pushed, by table.")?;
+    writeln!(out, "# TYPE {name} counter")?;
+    for (id, (tenant, table)) in tables {
+        for (labels, tally) in ledger.of_tables.get(id).into_iter().flat_map(labelled) {
+            let labels = format!(r#"tenant="{tenant}",table="{table}",{labels}"#);
+            writeln!(out, "{name}_total{{{labels}}} {}", tally.rows)?;
+        }
+    }
+    let name = "mneme_traffic_latency_seconds";
+    writeln!(out, "# HELP {name} Latency of pulls and pushes, by path.")?;
+    writeln!(out, "# TYPE {name} histogram")?;
+    for (labels, tally) in labelled(&ledger.of_node) {
+        let mut below = 0.0;
+        for bucket in 0..LATENCY_BUCKETS - 1 {
+            below += tally.latencies.get(bucket).unwrap_or(&0.0);
+            // Only powers of two are bounds here, which halves the number of series.
+            if bucket % 2 == 0 {
+                let bound = latency_bound_ns(bucket) as f64 / 1e9;
+                writeln!(out, r#"{name}_bucket{{{labels},le="{bound}"}} {below}"#)?;
+            }
+        }
+        let all = tally.requests();
+        writeln!(out, r#"{name}_bucket{{{labels},le="+Inf"}} {all}"#)?;
+        writeln!(out, "{name}_count{{{labels}}} {all}")?;
+        writeln!(out, "{name}_sum{{{labels}}} {}", tally.seconds)?;
+    }
+    Ok(())
+}

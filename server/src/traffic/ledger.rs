@@ -1,0 +1,162 @@
+//! The totals and the last seconds of a node's traffic. The caller passes the time.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use mneme_proto::ids::{ShardIndex, TableId};
+use mneme_proto::limits::{READS_REPORTED_EVERY_MS, TRAFFIC_WINDOW_MS};
+use mneme_proto::traffic::{Flows, TableTraffic};
+use rustc_hash::FxHashMap;
+
+use crate::limits::{TRAFFIC_SLICES_MAX, TRAFFIC_TABLES_MAX};
+
+/// Counts that are taken to be spread evenly over a time.
+#[derive(Debug)]
+struct Slice {
+    during_ms: Range<u64>,
+    counts: TableTraffic,
+}
+
+/// A node's traffic since its start, and in slices for the time over which rates are taken.
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    pub(super) of_node: Flows,
+    pub(super) of_tables: FxHashMap<TableId, Flows>,
+    recent: Vec<Slice>,
+    collected_ms: u64,
+}
+
+impl Ledger {
+    pub(super) fn new(now_ms: u64) -> Self {
+        Self {
+            collected_ms: now_ms,
+            ..Self::default()
+        }
+    }
+
+    /// Adds what the node has served since the last call.
+    pub(super) fn add_served(&mut self, all: Vec<TableTraffic>, now_ms: u64) {
+        let since_ms = self.collected_ms.min(now_ms.saturating_sub(1));
+        self.collected_ms = now_ms;
+        (self.recent).retain(|slice| slice.during_ms.end + TRAFFIC_WINDOW_MS > now_ms);
+        for counts in all {
+            self.add(counts, since_ms..now_ms);
+        }
+    }
+
+    /// Adds a client's report. It is spread over the time until the next report, so that a steady
+    /// reader has a steady rate whenever it is asked for.
+    pub(super) fn add_reported(&mut self, counts: TableTraffic, now_ms: u64) {
+        self.add(counts, now_ms..now_ms + READS_REPORTED_EVERY_MS);
+    }
+
+    fn add(&mut self, counts: TableTraffic, during_ms: Range<u64>) {
+        self.of_node.add(&counts.flows, 1.0);
+        let total = self.of_tables.entry(counts.table).or_default();
+        total.add(&counts.flows, 1.0);
+        if self.recent.len() < TRAFFIC_SLICES_MAX {
+            self.recent.push(Slice { during_ms, counts });
+        }
+    }
+
+    /// Forgets the totals of all other tables.
+    pub(super) fn retain(&mut self, keeps: impl Fn(TableId) -> bool) {
+        self.of_tables.retain(|table, _| keeps(*table));
+    }
+
+    /// The traffic in a second of the window that ends with the last collection. Of too many tables
+    /// the busiest are returned.
+    pub(super) fn rates(&self, shown: impl Fn(TableId) -> bool) -> Vec<TableTraffic> {
+        let window = self.collected_ms.saturating_sub(TRAFFIC_WINDOW_MS)..self.collected_ms;
+        let mut sums = FxHashMap::<TableId, (Flows, BTreeMap<ShardIndex, f64>)>::default();
+        for Slice { during_ms, counts } in &self.recent {
+            let (from, to) = (during_ms.start, during_ms.end);
+            let inside_ms = to.min(window.end).saturating_sub(from.max(window.start));
+            if inside_ms == 0 || !shown(counts.table) {
+                continue;
+            }
+            let weight = inside_ms as f64 * 1000.0 / ((to - from) * TRAFFIC_WINDOW_MS) as f64;
+            let (flows, shards) = sums.entry(counts.table).or_default();
+            flows.add(&counts.flows, weight);
+            for (shard, rows) in &counts.shards {
+                *shards.entry(*shard).or_default() += weight * rows;
+            }
+        }
+        let mut rates = Vec::with_capacity(sums.len());
+        for (table, (flows, shards)) in sums {
+            let shards = shards.into_iter().collect();
+            rates.push(TableTraffic {
+                table,
+                flows,
+                shards,
+            });
+        }
+        let rows = |of: &TableTraffic| of.flows.0.iter().map(|flow| flow.2.rows).sum::<f64>();
+        rates.sort_unstable_by(|a, b| rows(b).total_cmp(&rows(a)));
+        rates.truncate(TRAFFIC_TABLES_MAX);
+        rates
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mneme_proto::traffic::{Operation, TrafficPath};
+
+    use super::*;
+
+    const START_MS: u64 = 50_000;
+
+    fn counts(table: u64, rows: usize) -> TableTraffic {
+        let mut flows = Flows::default();
+        (flows.of(Operation::Pull, TrafficPath::Tcp)).count(rows, 8 * rows, 1000);
+        TableTraffic {
+            table: TableId(table),
+            flows,
+            shards: vec![(ShardIndex(3), rows as f64)],
+        }
+    }
+
+    fn rate(ledger: &Ledger) -> u64 {
+        let rates = ledger.rates(|_| true);
+        let rows = rates.iter().map(|table| table.flows.0[0].2.rows);
+        rows.sum::<f64>().round() as u64
+    }
+
+    #[test]
+    fn a_steady_reader_has_a_steady_rate_whenever_it_is_asked_for() {
+        let mut ledger = Ledger::new(START_MS);
+        for now_ms in (START_MS..START_MS + 20_000).step_by(10) {
+            if now_ms % READS_REPORTED_EVERY_MS == 0 {
+                ledger.add_reported(counts(1, 5000), now_ms);
+            }
+            if now_ms % 370 == 0 {
+                ledger.add_served(Vec::new(), now_ms);
+                assert!(now_ms < START_MS + TRAFFIC_WINDOW_MS || rate(&ledger) == 5000);
+            }
+        }
+        assert!(ledger.recent.len() <= 5);
+    }
+
+    #[test]
+    fn rates_fade_and_totals_stay() {
+        let mut ledger = Ledger::new(START_MS);
+        ledger.add_served(vec![counts(1, 4000)], START_MS + 1000);
+        assert_eq!(rate(&ledger), 2000);
+        assert_eq!(ledger.rates(|_| true)[0].shards, [(ShardIndex(3), 2000.0)]);
+        ledger.add_served(Vec::new(), START_MS + 2500);
+        assert_eq!(rate(&ledger), 1000);
+        ledger.add_served(Vec::new(), START_MS + 3000);
+        assert_eq!(ledger.rates(|_| true), []);
+        ledger.retain(|_| false);
+        assert_eq!(ledger.of_node.0[0].2.rows, 4000.0);
+    }
+
+    /// I-13: a principal is told nothing of the traffic of other tables.
+    #[test]
+    fn only_shown_tables_have_rates() {
+        let mut ledger = Ledger::new(START_MS);
+        ledger.add_served(vec![counts(1, 10), counts(2, 20)], START_MS + 100);
+        let rates = ledger.rates(|table| table == TableId(1));
+        assert_eq!(Vec::from_iter(rates.iter().map(|r| r.table.0)), [1]);
+    }
+}

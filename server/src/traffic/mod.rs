@@ -1,0 +1,141 @@
+//! The node's counts of pulls and pushes by table, path and shard.
+//!
+//! Each serving thread counts under a lock that it shares with no other. These counts are collected
+//! into a [`Ledger`] at every tick and whenever somebody asks. Clients report the rows that they
+//! read in place or by READ, which the node never sees.
+
+mod exposition;
+mod ledger;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use mneme_proto::ids::{ShardIndex, TableId};
+use mneme_proto::limits::LATENCY_BUCKETS;
+use mneme_proto::traffic::{DirectReads, Flows, Operation, TableTraffic, TrafficPath};
+use rustc_hash::FxHashMap;
+
+use crate::clock::now_ms;
+use crate::contention::stripe;
+use crate::limits::COUNTER_STRIPES;
+use crate::tables::Table;
+use ledger::Ledger;
+
+/// A pull or push that was answered.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Served {
+    pub(crate) operation: Operation,
+    pub(crate) path: TrafficPath,
+    pub(crate) bytes: usize,
+    pub(crate) took_ns: u64,
+}
+
+/// What one thread has counted of one table since the last collection.
+#[derive(Debug, Default)]
+struct Pending {
+    flows: Flows,
+    /// Rows by shard index.
+    shards: Vec<u64>,
+}
+
+/// One thread's counts, in cache lines of their own.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+struct Stripe(Mutex<FxHashMap<TableId, Pending>>);
+
+/// The traffic of a node.
+#[derive(Debug)]
+pub(crate) struct Traffic {
+    stripes: Box<[Stripe]>,
+    ledger: Mutex<Ledger>,
+}
+
+impl Default for Traffic {
+    fn default() -> Self {
+        Self {
+            stripes: (0..COUNTER_STRIPES).map(|_| Stripe::default()).collect(),
+            ledger: Mutex::new(Ledger::new(now_ms())),
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Traffic {
+    /// Counts a request. `groups` has each of its shards with the number of keys.
+    pub(crate) fn count(
+        &self,
+        table: &Table,
+        served: Served,
+        groups: impl Iterator<Item = (u32, u32)>,
+    ) {
+        let mut own = lock(&self.stripes[stripe()].0);
+        let (pending, mut rows) = (own.entry(table.id).or_default(), 0);
+        pending.shards.resize(table.places.len(), 0);
+        for (shard, keys) in groups {
+            if let Some(count) = pending.shards.get_mut(shard as usize) {
+                *count += u64::from(keys);
+                rows += keys as usize;
+            }
+        }
+        let tally = pending.flows.of(served.operation, served.path);
+        tally.count(rows, served.bytes, served.took_ns);
+    }
+
+    /// Counts what a client says that it has read of a table.
+    pub(crate) fn report(&self, table: &Table, reads: &DirectReads) {
+        let exists = |(shard, _): &&(ShardIndex, u64)| (shard.0 as usize) < table.places.len();
+        let shards = reads.shards.iter().take(table.places.len()).filter(exists);
+        let mut counts = TableTraffic {
+            table: table.id,
+            flows: Flows::default(),
+            shards: shards.map(|(at, rows)| (*at, *rows as f64)).collect(),
+        };
+        let path = match reads.by_rdma {
+            true => TrafficPath::RdmaRead,
+            false => TrafficPath::InPlace,
+        };
+        let tally = counts.flows.of(Operation::Pull, path);
+        tally.rows = counts.shards.iter().map(|(_, rows)| rows).sum();
+        tally.bytes = tally.rows * table.rules.row_bytes as f64;
+        tally.seconds = reads.total_ns as f64 * 1e-9;
+        let latencies = reads.latencies.iter().take(LATENCY_BUCKETS);
+        tally.latencies = latencies.map(|count| *count as f64).collect();
+        lock(&self.ledger).add_reported(counts, now_ms());
+    }
+
+    /// Moves the threads' counts into the ledger, and returns that.
+    fn collect(&self) -> MutexGuard<'_, Ledger> {
+        let (mut ledger, mut all) = (lock(&self.ledger), Vec::new());
+        for stripe in &self.stripes {
+            let taken = std::mem::take(&mut *lock(&stripe.0));
+            all.extend(taken.into_iter().map(|(table, pending)| {
+                let used = (0..).zip(pending.shards).filter(|(_, rows)| *rows > 0);
+                TableTraffic {
+                    table,
+                    flows: pending.flows,
+                    shards: (used.map(|(at, rows)| (ShardIndex(at), rows as f64))).collect(),
+                }
+            }));
+        }
+        ledger.add_served(all, now_ms());
+        ledger
+    }
+
+    /// Collects the threads' counts, and forgets the tables that the node no longer `has`.
+    pub(crate) fn tick(&self, has: impl Fn(TableId) -> bool) {
+        self.collect().retain(has);
+    }
+
+    /// The recent traffic in a second, of the tables that are `shown`.
+    pub(crate) fn rates(&self, shown: impl Fn(TableId) -> bool) -> Vec<TableTraffic> {
+        self.collect().rates(shown)
+    }
+
+    /// The totals as Prometheus text. `tables` get series of their own, with the labels tenant and
+    /// table.
+    pub(crate) fn text(&self, tables: &[(TableId, (String, String))]) -> String {
+        exposition::text(&self.collect(), tables)
+    }
+}

@@ -1,0 +1,241 @@
+//! The console's HTTP side, `mneme top`, and the options that deployments rely on. `tests/deploy`
+//! has the tests that need a browser, Helm or Prometheus.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+
+use mneme_client::PathChoice;
+use mneme_tests::fleet::{Fleet, NodeSetup};
+use mneme_tests::limits::SOON;
+use mneme_tests::rows::{Rows, hashed, sgd};
+use mneme_tests::trio::free_port;
+use mneme_tests::wait::wait_for;
+use mneme_tests::{Dev, Mneme, Process, Trio, http, wait_until};
+use serde_json::{Value, json};
+
+/// The port and the token of a console.
+struct Page(u16, String);
+
+impl Page {
+    fn at(url: &str) -> Self {
+        let (origin, token) = url.trim().split_once("/?token=").expect(url);
+        let port = origin.strip_prefix("http://127.0.0.1:").expect(url);
+        Self(port.parse().unwrap(), token.into())
+    }
+
+    fn of(config: &Path) -> (Process, Self) {
+        let config = config.to_str().unwrap();
+        let line = ["console", "--listen", "127.0.0.1:0", "--config", config];
+        let mut process = Process::start("mneme console", line);
+        let page = Self::at(&process.line("ready url="));
+        (process, page)
+    }
+
+    /// `path` ends with `?` or `&`.
+    fn get(&self, path: &str) -> http::Response {
+        http::get(self.0, &format!("{path}token={}", self.1)).unwrap()
+    }
+
+    fn json(&self, path: &str) -> Value {
+        let answer = self.get(path);
+        assert!(answer.head.contains("application/json"), "{answer:?}");
+        serde_json::from_str(&answer.body).unwrap()
+    }
+
+    /// The status of a request that begins with these lines.
+    fn status(&self, line: &str, header: &str) -> String {
+        let (mut stream, mut text) = (TcpStream::connect(("127.0.0.1", self.0)).unwrap(), vec![]);
+        let request = format!("{line} HTTP/1.1\r\n{header}\r\nConnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).unwrap();
+        stream.read_to_end(&mut text).unwrap();
+        String::from_utf8_lossy(&text[9..12]).into()
+    }
+}
+
+#[test]
+fn the_console_of_dev_wants_its_token_and_keeps_ids_as_text() {
+    let mut dev = Dev::start_with(&[]);
+    let said = dev.process().stderr();
+    let url = said.lines().find_map(|line| line.strip_prefix("console "));
+    let page = Page::at(url.expect(&said));
+    let front = page.get("/?");
+    assert!(front.head.contains("script-src 'self';"), "{front:?}");
+    let mut head = front.head.lines();
+    let cookie = head.find_map(|line| line.strip_prefix("set-cookie: "));
+    let cookie = format!("Cookie: {}", cookie.unwrap().split(';').next().unwrap());
+    let bearer = format!("Authorization: Bearer {}", page.1);
+    for (line, header, status) in [
+        ("GET /", "Host: localhost", "403"),
+        ("GET /main.js", "Host: localhost", "403"),
+        ("GET /api/overview?token=", "Host: localhost", "403"),
+        ("GET /api/overview", &bearer[..bearer.len() - 1], "403"),
+        ("GET /api/overview", &cookie, "403"),
+        ("GET /main.js", &cookie, "200"),
+        ("GET /api/history", &bearer, "200"),
+        ("GET /api/history?by=colour", &bearer, "400"),
+        ("GET /../Cargo.toml", &bearer, "404"),
+        ("DELETE /api/tables/1/row", &bearer, "405"),
+    ] {
+        assert_eq!(page.status(line, header), status, "{line} with {header}");
+    }
+
+    let (mneme, id) = (dev.mneme(), "<script>\"&");
+    let line = "table create t --kind hashed --dtype f32 --dim 1 --key-type string";
+    let table = mneme.json(&Vec::from_iter(line.split(' ')))["id"].clone();
+    mneme.ok(&["push", "t", "--mode=assign", "--keys", id, "--values=[[2]]"]);
+    let keys = page.json(&format!("/api/tables/{table}/keys?"));
+    assert_eq!(keys["keys"], json!([id]));
+    let row = page.json(&format!("/api/tables/{table}/row?key=%3Cscript%3E%22%26&"));
+    assert_eq!((&row["key"], &row["values"]), (&json!(id), &json!(["2"])));
+    // Looking a key up creates no row.
+    let absent = page.json(&format!("/api/tables/{table}/row?key=x&"));
+    assert_eq!(absent["status"], "default");
+    assert_eq!(mneme.json(&["table", "describe", "t"])["rows"], 1);
+
+    mneme.refused(1, &["console", "--listen", "0.0.0.0:0"], &["--tls-cert"]);
+    mneme.refused(2, &["console", "--tls-cert", "x"], &["--tls-key"]);
+    let taken = format!("127.0.0.1:{}", page.0);
+    mneme.refused(1, &["console", "--listen", &taken], &[&taken, "in use"]);
+}
+
+/// I-13: neither the console nor `top` shows a client anything of a table without a grant.
+#[test]
+fn a_client_sees_its_tables_and_their_reads_in_place() {
+    let mut trio = Trio::start();
+    let (client, ann) = (trio.client_by(PathChoice::Local), trio.principal("ann"));
+    let [shown, secret] =
+        ["shown", "secret"].map(|name| Rows::create(&client, hashed(name, 2, sgd(1.0))));
+    let keys: Vec<u64> = (0..100).collect();
+    shown.assign(&keys, &[1.0; 200]);
+    secret.assign(&keys, &[2.0; 200]);
+    trio.mneme().ok(&["grant", "shown", "ann", "read"]);
+    let (_console, page) = Page::of(&ann);
+    let top = wait_for(SOON, "reads in place", || {
+        shown.pull(&keys);
+        secret.pull(&keys);
+        let top = Mneme::on(&ann).json(&["top"]);
+        (top["paths"][0]["name"] == "in-place").then_some(top)
+    });
+    let [table] = &top["tables"].as_array().unwrap()[..] else {
+        panic!("{top}");
+    };
+    assert_eq!(table["name"], "shown");
+    assert_eq!(
+        table["pulled_rows_per_s"],
+        top["total"]["pulled_rows_per_s"]
+    );
+    for route in ["overview?", "tables?", "history?by=table&"] {
+        wait_until(SOON, route, || {
+            shown.pull(&keys);
+            secret.pull(&keys);
+            let body = page.get(&format!("/api/{route}")).body;
+            assert!(!body.contains("secret"), "{body}");
+            body.contains("shown")
+        });
+    }
+    for part in ["shards", "settings", "snapshots", "keys", "row"] {
+        let of = |rows: &Rows| page.get(&format!("/api/tables/{}/{part}?key=1&", rows.table.id()));
+        let (own, other) = (of(&shown), of(&secret));
+        assert_eq!((own.status, other.status), (200, 404), "{own:?} {other:?}");
+        assert!(!own.body.contains("\"ann\"") && !other.body.contains("secret"));
+    }
+
+    trio.servers[0].kill();
+    wait_until(SOON, "the news", || {
+        let problems = page.json("/api/overview?")["problems"].to_string();
+        problems.contains("is dead") && problems.contains("Table shown has")
+    });
+}
+
+/// The status of a node's route, once the node listens.
+fn probe(node: &Process, path: &str) -> Option<u16> {
+    let mut ports = node.tcp_ports().into_iter();
+    Some(ports.find_map(|port| http::get(port, path))?.status)
+}
+
+#[test]
+fn a_node_is_ready_for_the_next_restart_when_its_copies_are_back() {
+    let mut fleet = Fleet::start(&[64]);
+    let sockets = fleet.path("sockets");
+    let setup = NodeSetup {
+        mib: 64,
+        before: Some(format!("export MNEME_SOCKET_DIR='{}'", sockets.display())),
+        ..NodeSetup::default()
+    };
+    fleet.add(setup).line("ready");
+    fleet.ok(
+        "table create t --kind dense --rows 16384 --dtype f32 --dim 64 --shards 2 --replicas 2",
+    );
+    assert_eq!(probe(&fleet.nodes[1], "/readyz/copies"), Some(200));
+    fleet.ok("cluster set --copy-bandwidth 64KiB");
+    fleet.lose(1);
+    let keys: Vec<u64> = (0..16384).step_by(127).collect();
+    let ones = vec![1.0; 64 * keys.len()];
+    Rows::open(&fleet.client(), "t").assign(&keys, &ones);
+    fleet.start_again(1).line("ready");
+    assert_eq!(probe(&fleet.nodes[1], "/readyz"), Some(200));
+    assert_eq!(probe(&fleet.nodes[1], "/readyz/copies"), Some(503));
+    fleet.ok("cluster set --copy-bandwidth 1GiB");
+    wait_until(SOON, "the node's copies", || {
+        probe(&fleet.nodes[1], "/readyz/copies") == Some(200)
+    });
+    fleet.stop(0);
+    // The killed process has left a socket, which its successor has deleted.
+    assert_eq!(sockets.read_dir().unwrap().count(), 1);
+    let in_place = Rows::open(&fleet.client_by(PathChoice::Local), "t");
+    assert_eq!(in_place.pull(&keys), ones);
+}
+
+#[test]
+fn members_with_one_command_found_one_cluster_once() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mneme, path) = (
+        Mneme::new().in_folder(folder.path()),
+        folder.path().display(),
+    );
+    mneme.ok(&["cert", "init", "."]);
+    mneme.ok(&["cert", "issue", "meta", "--out", "meta"]);
+    let all = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
+    let start = |id: usize, data: &str| {
+        let (own, all) = (&all[id - 1], all.join(","));
+        let line = format!(
+            "meta --bootstrap --id {id} --listen {own} --advertise {own} --join {all} \
+             --cert {path}/meta --data {path}/{data}{id}"
+        );
+        Process::start("mneme meta", line.split(' '))
+    };
+    let mut members = [1, 2, 3].map(|id| start(id, "disk"));
+    for member in &mut members {
+        member.line("ready");
+    }
+    assert!(members[0].stderr().contains("founds it"));
+    members[0].kill();
+    let blank = start(1, "blank");
+    wait_until(SOON, "its request to be let in", || {
+        blank.stderr().contains("mneme meta add 1")
+    });
+    assert!(!blank.stderr().contains("founds it") && blank.stdout().is_empty());
+    let alone = [
+        "meta",
+        "--bootstrap",
+        "--id=1",
+        "--listen=127.0.0.1:0",
+        "--data=d",
+        "--cert=meta",
+    ];
+    mneme.refused(2, &alone, &["--join"]);
+}
+
+#[test]
+fn completions_and_man_pages_need_no_cluster() {
+    let folder = tempfile::tempdir().unwrap();
+    let mneme = Mneme::new().in_folder(folder.path());
+    for shell in ["bash", "zsh", "fish"] {
+        let script = mneme.ok(&["completions", shell]).stdout;
+        assert!(script.contains("token-file"), "{shell}");
+    }
+    mneme.ok(&["man", "pages"]);
+    let page = std::fs::read_to_string(folder.path().join("pages/mneme-node-drain.1"));
+    assert!(page.unwrap().contains("Move all copies off a node"));
+}
