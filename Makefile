@@ -19,13 +19,13 @@ DEMO_BINARY := $(if $(wildcard $(BUILT)/build/ibverbs-sys-*),$(BINARY),-p mneme-
 DEMO_TABLE := .demo/model.safetensors
 DEMO_TENSOR := embeddings.word_embeddings.weight
 
-.PHONY: help packages demo build wheel docs test test-workspace test-python test-torch test-engines test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim soak
+.PHONY: help packages demo build wheel dist docs test test-deploy test-workspace test-python test-torch test-engines test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim soak
 
 help: ## List the targets.
-	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-8s %s\n' "$$name" "$$what"; done
+	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-12s %s\n' "$$name" "$$what"; done
 
 # What builds with all features needs cmake, libclang and the headers of libibverbs.
-build wheel test-workspace test-python test-torch test-engines test-doc vm bench lint soak: packages
+build wheel dist test-deploy test-workspace test-python test-torch test-engines test-doc vm bench lint soak: packages
 packages:
 	@scripts/build_packages
 
@@ -40,6 +40,15 @@ build: ## Build the `mneme` binary: release, all features.
 
 wheel: ## Build the manylinux wheel into target/wheels (needs pip).
 	MATURIN_PEP517_ARGS="--compatibility pypi --features rdma,s3 --profile $(PROFILE)" python3 -m pip wheel --no-deps --wheel-dir $(TARGET)/wheels ./python
+
+# `make dist PROFILE=dev` packs the binary that the tests have built.
+ifeq ($(origin PROFILE),file)
+dist: PROFILE := dist
+dist: BUILT := $(TARGET)/dist
+endif
+dist: ## Make a tarball and a .deb in target/packages: binary, units, completions, man pages.
+	$(CARGO) build --locked --profile $(PROFILE) $(BINARY)
+	scripts/make_packages $(BUILT)/mneme $(TARGET)/packages
 
 docs: ## Build the documentation site into target/docs/site (installs mdbook there if missing).
 	scripts/build_docs $(TARGET)
@@ -66,6 +75,10 @@ test-torch:
 test-engines: ## Test the adapters with SGLang, vLLM and LMCache themselves (installs them into the user's cache).
 	$(CARGO) build --locked --workspace --all-features --lib --bins --examples
 	scripts/test_engines $(TARGET)
+
+test-deploy: ## Test the console in Chromium, the Helm chart, compose, alerts and packages (as root; not in CI).
+	$(CARGO) build --locked --workspace --all-features --lib --bins --examples
+	scripts/test_deploy $(TARGET)
 
 # Guests are emulated, so the path of a row is optimized for them.
 GUEST_BUILD := --locked --workspace --all-features $(foreach crate,net client server,--config profile.dev.package.mneme-$(crate).opt-level=1)

@@ -1,0 +1,149 @@
+{{/* The prefix of all names. It leaves room for suffixes within the 63 characters of a label. */}}
+{{- define "mneme.name" -}}
+{{- $name := contains "mneme" .Release.Name | ternary .Release.Name (printf "%s-mneme" .Release.Name) -}}
+{{- if gt (len $name) 44 }}{{ fail "the name of the release is too long: give at most 38 characters" }}{{ end -}}
+{{- $name -}}
+{{- end }}
+
+{{/* The labels that select a component's pods. Takes (list $ COMPONENT). */}}
+{{- define "mneme.selector" -}}
+app.kubernetes.io/name: mneme
+app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
+app.kubernetes.io/component: {{ last . }}
+{{- end }}
+
+{{/* The labels of a component's objects. Takes (list $ COMPONENT). */}}
+{{- define "mneme.labels" -}}
+{{ include "mneme.selector" . }}
+app.kubernetes.io/managed-by: {{ (first .).Release.Service }}
+{{- end }}
+
+{{/* The domain under which a component's pods have their names. Takes (list $ COMPONENT). */}}
+{{- define "mneme.domain" -}}
+{{- $ := first . -}}
+{{ include "mneme.name" $ }}-{{ last . }}.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}
+{{- end }}
+
+{{/* The addresses of all members, joined by commas. */}}
+{{- define "mneme.catalogue" -}}
+{{- range $at := until (int .Values.members.replicas) -}}
+{{ if $at }},{{ end }}{{ include "mneme.name" $ }}-meta-{{ $at }}.{{ include "mneme.domain" (list $ "meta") }}:7400
+{{- end -}}
+{{- end }}
+
+{{/* A size such as 4Gi, in MiB. */}}
+{{- define "mneme.mebibytes" -}}
+{{ mul (regexFind "^[0-9]+" .) (get (dict "Mi" 1 "Gi" 1024 "Ti" 1048576) (regexFind "[A-Za-z]+$" .)) }}
+{{- end }}
+
+{{/* Everybody who needs a certificate, as SECRET:ROLE:NAME, joined by spaces. */}}
+{{- define "mneme.principals" -}}
+{{- $name := include "mneme.name" . -}}
+{{- $all := list (printf "%s-admin:admin:admin" $name) -}}
+{{- range $at := until (int .Values.members.replicas) -}}
+{{- $all = append $all (printf "%s-meta-%d:catalogue:%s-meta-%d" $name $at $name $at) -}}
+{{- end -}}
+{{- range $at := until (int .Values.nodes.replicas) -}}
+{{- $all = append $all (printf "%s-node-%d:node:%s-node-%d" $name $at $name $at) -}}
+{{- end -}}
+{{- range concat .Values.certificates.clients (.Values.resp.enabled | ternary (list "resp") list) | uniq -}}
+{{- $all = append $all (printf "%s-client-%s:client:%s" $name . .) -}}
+{{- end -}}
+{{ join " " $all }}
+{{- end }}
+
+{{/* The files of a certificate's secret, under mneme's names. Takes the prefix of their paths. */}}
+{{- define "mneme.certificateItems" -}}
+[{key: ca.crt, path: {{ . }}ca.pem}, {key: tls.crt, path: {{ . }}cert.pem}, {key: tls.key, path: {{ . }}key.pem}]
+{{- end }}
+
+{{/*
+The volume with a directory for each pod's certificate. A StatefulSet gives all its pods the same
+volumes, so each pod picks its own. Takes (list $ COUNT COMPONENT).
+*/}}
+{{- define "mneme.podCertificates" -}}
+- name: certificates
+  projected:
+    defaultMode: 0400
+    sources:
+      {{- range $at := until (int (index . 1)) }}
+      {{- $pod := printf "%s-%s-%d" (include "mneme.name" (first $)) (last $) $at }}
+      - secret: {name: {{ $pod }}, optional: true, items: {{ include "mneme.certificateItems" (printf "%s/" $pod) }}}
+      {{- end }}
+{{- end }}
+
+{{/* The start of a pod's script. */}}
+{{- define "mneme.awaitCertificate" -}}
+cert=/etc/mneme/certs/$POD_NAME
+[ -e "$cert/key.pem" ] || echo "waiting for the secret $POD_NAME" >&2
+until [ -e "$cert/key.pem" ]; do sleep 1; done
+{{- end }}
+
+{{/* The volumes of a pod that is a client. Takes (list $ SECRET_SUFFIX). */}}
+{{- define "mneme.clientVolume" -}}
+{{- $name := include "mneme.name" (first .) -}}
+- name: client
+  projected:
+    defaultMode: 0400
+    sources:
+      - configMap: {name: {{ $name }}-client}
+      - secret: {name: {{ $name }}-{{ last . }}, items: {{ include "mneme.certificateItems" "identity/" }}}
+{{- end }}
+
+{{/* What all pods have. */}}
+{{- define "mneme.pod" -}}
+# Variables such as MNEME_META_PORT would be taken for options.
+enableServiceLinks: false
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 7400
+  runAsGroup: 7400
+  fsGroup: 7400
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{- define "mneme.image" -}}
+image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{- end }}
+
+{{/* What all unprivileged containers have. */}}
+{{- define "mneme.container" -}}
+{{ include "mneme.image" . }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* Spreads a component's pods over zones and hosts. Takes (list $ VALUES COMPONENT). */}}
+{{- define "mneme.placement" -}}
+{{- $selector := include "mneme.selector" (list (first .) (last .)) | fromYaml -}}
+topologySpreadConstraints:
+  {{- range list (first .).Values.zoneLabel "kubernetes.io/hostname" | compact | uniq }}
+  - topologyKey: {{ . }}
+    maxSkew: 1
+    whenUnsatisfiable: ScheduleAnyway
+    labelSelector: {matchLabels: {{ toJson $selector }}}
+  {{- end }}
+{{- range $key, $value := pick (index . 1) "nodeSelector" "tolerations" "priorityClassName" }}
+{{- if $value }}
+{{ $key }}: {{ toJson $value }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The claim of a pod's data volume. Takes the values `storage`. */}}
+{{- define "mneme.dataClaim" -}}
+- metadata: {name: data}
+  spec:
+    accessModes: [ReadWriteOnce]
+    resources: {requests: {storage: {{ .size }}}}
+    {{- with .className }}
+    storageClassName: {{ . | quote }}
+    {{- end }}
+{{- end }}

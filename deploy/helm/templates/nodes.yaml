@@ -1,0 +1,210 @@
+{{- $name := printf "%s-node" (include "mneme.name" .) -}}
+{{- $component := list . "node" -}}
+{{- $nodes := .Values.nodes -}}
+{{- $pool := include "mneme.mebibytes" $nodes.memory | int -}}
+{{- /* mneme keeps 1/64 of a limit free of rows, for page tables. */ -}}
+{{- $overhead := include "mneme.mebibytes" $nodes.overhead | int | max (add1 (div $pool 63)) -}}
+{{- $limits := dict "memory" (printf "%dMi" (add $pool $overhead)) -}}
+{{- if $nodes.hugePages -}}
+{{- $limits = dict "memory" (printf "%dMi" $overhead) "hugepages-2Mi" $nodes.memory -}}
+{{- end -}}
+{{- if $nodes.rdma.enabled -}}
+{{- $limits = merge $limits $nodes.rdma.resources -}}
+{{- end -}}
+{{- if gt (int $nodes.replicas) (int .Values.certificates.maxNodes) -}}
+{{- fail "nodes.replicas is above certificates.maxNodes: raise that too, which restarts the nodes one by one" -}}
+{{- end -}}
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}
+  labels: {{- include "mneme.labels" $component | nindent 4 }}
+spec:
+  clusterIP: None
+  # A node serves, and receives its copies, before it is ready.
+  publishNotReadyAddresses: true
+  selector: {{- include "mneme.selector" $component | nindent 4 }}
+  ports:
+    - {name: quic, port: 7401, protocol: UDP}
+    - {name: tcp, port: 7401}
+    - {name: http, port: 7481}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}
+  labels: {{- include "mneme.labels" $component | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- include "mneme.selector" $component | nindent 6 }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $name }}
+  labels: {{- include "mneme.labels" $component | nindent 4 }}
+automountServiceAccountToken: false
+{{- if .Values.zoneLabel }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $name }}.{{ .Release.Namespace }}
+  labels: {{- include "mneme.labels" $component | nindent 4 }}
+rules:
+  - {apiGroups: [""], resources: [nodes], verbs: [get]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $name }}.{{ .Release.Namespace }}
+  labels: {{- include "mneme.labels" $component | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $name }}.{{ .Release.Namespace }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace | quote }}}
+{{- end }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  labels: {{- include "mneme.labels" $component | nindent 4 }}
+spec:
+  serviceName: {{ $name }}
+  replicas: {{ $nodes.replicas }}
+  # A node may need the others to become ready. Updates still replace one pod at a time.
+  podManagementPolicy: Parallel
+  # A primary may still remove the copy of a node that has only just come back.
+  minReadySeconds: 10
+  selector:
+    matchLabels: {{- include "mneme.selector" $component | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "mneme.labels" $component | nindent 8 }}
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "7481"}
+    spec:
+      {{- include "mneme.pod" . | nindent 6 }}
+      {{- include "mneme.placement" (list . $nodes "node") | nindent 6 }}
+      serviceAccountName: {{ $name }}
+      {{- if $nodes.hostNetwork }}
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
+      {{- end }}
+      {{- if not $nodes.shareHosts }}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {{- include "mneme.selector" $component | nindent 18 }}
+      {{- end }}
+      {{- if or .Values.zoneLabel $nodes.socketDir }}
+      initContainers:
+        {{- with .Values.zoneLabel }}
+        - name: domain
+          {{- include "mneme.container" $ | nindent 10 }}
+          command:
+            - /bin/sh
+            - -euc
+            - | {{- $.Files.Get "files/domain.sh" | trim | nindent 14 }}
+          env:
+            - {name: ZONE_LABEL, value: {{ quote . }}}
+            - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+          volumeMounts:
+            - {name: work, mountPath: /run/mneme-work}
+            - {name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+        {{- end }}
+        {{- with $nodes.socketDir }}
+        # Kubernetes makes a host's directory for root alone.
+        - name: socket-dir
+          {{- include "mneme.image" $ | nindent 10 }}
+          command: [chown, "7400:7400", {{ quote . }}]
+          securityContext: {runAsNonRoot: false, runAsUser: 0, capabilities: {drop: [ALL], add: [CHOWN]}}
+          volumeMounts:
+            - {name: socket, mountPath: {{ quote . }}}
+        {{- end }}
+      {{- end }}
+      containers:
+        - name: node
+          {{- if $nodes.rdma.enabled }}
+          {{- include "mneme.image" . | nindent 10 }}
+          # Registered memory counts as locked, and only root is given a container's capabilities.
+          securityContext:
+            runAsNonRoot: false
+            runAsUser: 0
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL], add: [IPC_LOCK, DAC_OVERRIDE, FOWNER]}
+          {{- else }}
+          {{- include "mneme.container" . | nindent 10 }}
+          {{- end }}
+          command:
+            - /bin/sh
+            - -euc
+            - |
+              {{- include "mneme.awaitCertificate" . | nindent 14 }}
+              {{- if .Values.zoneLabel }}
+              read -r domain </run/mneme-work/domain
+              {{- else }}
+              domain=$NODE_NAME
+              {{- end }}
+              exec mneme server --cert "$cert" --domain "$domain" "$@"
+            - start
+          args:
+            - --catalogue={{ include "mneme.catalogue" . }}
+            - --listen=0.0.0.0:7401
+            # A new address reaches clients with the map at once; a name would wait for DNS caches.
+            - --advertise=$(POD_IP):7401
+            - --http=0.0.0.0:7481
+            - --data=/var/lib/mneme/server
+            - --memory=dram:{{ $pool }}MiB{{ if $nodes.hugePages }},huge=2M{{ end }}
+            - --threads={{ $nodes.cores }}
+            - {{ $nodes.rdma.enabled | ternary (printf "--rdma=%s" $nodes.rdma.device) "--no-rdma" | quote }}
+            {{- if $nodes.socketDir }}
+            - --socket-dir={{ $nodes.socketDir }}
+            {{- else if not $nodes.hostNetwork }}
+            # No other pod could reach an abstract socket.
+            - --no-local
+            {{- end }}
+            {{- range $nodes.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          env:
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            {{- range $nodes.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
+          ports:
+            - {name: quic, containerPort: 7401, protocol: UDP}
+            - {name: tcp, containerPort: 7401}
+            - {name: http, containerPort: 7481}
+          startupProbe: {httpGet: {path: /livez, port: http}, periodSeconds: 2, failureThreshold: 900}
+          livenessProbe: {httpGet: {path: /livez, port: http}, timeoutSeconds: 5, failureThreshold: 6}
+          readinessProbe: {httpGet: {path: /readyz/copies, port: http}, periodSeconds: 2, timeoutSeconds: 2, failureThreshold: 1}
+          resources:
+            requests: {cpu: {{ quote $nodes.cores }}, memory: {{ $limits.memory }}}
+            limits: {{ toJson $limits }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/mneme}
+            - {name: certificates, mountPath: /etc/mneme/certs, readOnly: true}
+            - {name: work, mountPath: /run/mneme-work, readOnly: true}
+            {{- with $nodes.socketDir }}
+            - {name: socket, mountPath: {{ quote . }}}
+            {{- end }}
+      volumes:
+        {{- include "mneme.podCertificates" (list . .Values.certificates.maxNodes "node") | nindent 8 }}
+        - {name: work, emptyDir: {}}
+        {{- if .Values.zoneLabel }}
+        - name: account
+          projected:
+            sources:
+              - serviceAccountToken: {path: token}
+              - configMap: {name: kube-root-ca.crt}
+        {{- end }}
+        {{- with $nodes.socketDir }}
+        - {name: socket, hostPath: {path: {{ quote . }}, type: DirectoryOrCreate}}
+        {{- end }}
+  volumeClaimTemplates: {{- include "mneme.dataClaim" $nodes.storage | nindent 4 }}

@@ -1,0 +1,216 @@
+# For `promtool test rules`. Each alert is silent at one time, and fires at a later one.
+rule_files: [../../deploy/monitoring/alerts.yml]
+evaluation_interval: 30s
+tests:
+  - name: MnemeProcessDown
+    interval: 1m
+    input_series:
+      - {series: 'up{job="mneme",instance="n1"}', values: 1x9 0x20}
+      - {series: 'up{job="other",instance="x"}', values: 0x30}
+    alert_rule_test:
+      - {alertname: MnemeProcessDown, eval_time: 9m}
+      - alertname: MnemeProcessDown
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: mneme, instance: n1, severity: warning}
+            exp_annotations:
+              summary: "n1 does not answer scrapes"
+              runbook_url: docs/runbook.md#mnemeprocessdown
+  - name: MnemeCatalogueHasNoLeader
+    interval: 1m
+    input_series:
+      - {series: 'mneme_catalogue_leads{job="mneme",instance="m1"}', values: 1x9 0x20}
+      - {series: 'mneme_catalogue_leads{job="mneme",instance="m2"}', values: 0x30}
+    alert_rule_test:
+      - {alertname: MnemeCatalogueHasNoLeader, eval_time: 9m}
+      - alertname: MnemeCatalogueHasNoLeader
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: mneme, severity: critical}
+            exp_annotations:
+              summary: "The catalogue has no leader, so mutable tables do not serve"
+              runbook_url: docs/runbook.md#mnemecataloguehasnoleader
+  - name: MnemeCatalogueElections
+    interval: 1m
+    input_series:
+      - {series: 'mneme_catalogue_raft_term{job="mneme",instance="m1"}', values: 1+1x20}
+    alert_rule_test:
+      - {alertname: MnemeCatalogueElections, eval_time: 4m}
+      - alertname: MnemeCatalogueElections
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {job: mneme, severity: warning}
+            exp_annotations:
+              summary: "The catalogue keeps electing new leaders"
+              runbook_url: docs/runbook.md#mnemecatalogueelections
+  - name: MnemeNodeDead
+    interval: 1m
+    input_series:
+      - {series: 'mneme_catalogue_leads{job="mneme",instance="m1"}', values: 1x60}
+      - {series: 'mneme_catalogue_leads{job="mneme",instance="m2"}', values: 0x60}
+      - {series: 'mneme_catalogue_nodes{job="mneme",instance="m1",state="suspect"}', values: 0x9 1x20}
+      - {series: 'mneme_catalogue_nodes{job="mneme",instance="m2",state="suspect"}', values: 3x30}
+    alert_rule_test:
+      - {alertname: MnemeNodeDead, eval_time: 9m}
+      - alertname: MnemeNodeDead
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: mneme, severity: critical}
+            exp_annotations:
+              summary: "Storage nodes are dead: 1"
+              runbook_url: docs/runbook.md#mnemenodedead
+  - name: MnemeNodeWithoutLease
+    interval: 1m
+    input_series:
+      - {series: 'mneme_lease_live{job="mneme",instance="n1"}', values: 1x9 0x20}
+    alert_rule_test:
+      - {alertname: MnemeNodeWithoutLease, eval_time: 10m}
+      - alertname: MnemeNodeWithoutLease
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: mneme, instance: n1, severity: critical}
+            exp_annotations:
+              summary: "n1 runs, but has no lease from the catalogue"
+              runbook_url: docs/runbook.md#mnemenodewithoutlease
+  - name: MnemeTableLost
+    interval: 1m
+    input_series:
+      - {series: 'mneme_catalogue_leads{job="mneme",instance="m1"}', values: 1x60}
+      - {series: 'mneme_catalogue_leads{job="mneme",instance="m2"}', values: 0x60}
+      - {series: 'mneme_catalogue_tables{job="mneme",instance="m1",state="lost"}', values: 0x9 2x20}
+    alert_rule_test:
+      - {alertname: MnemeTableLost, eval_time: 9m}
+      - alertname: MnemeTableLost
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: mneme, severity: critical}
+            exp_annotations:
+              summary: "Tables have lost rows and serve nothing: 2"
+              runbook_url: docs/runbook.md#mnemetablelost
+  - name: MnemeShardsWithoutPrimary
+    interval: 1m
+    input_series:
+      - {series: 'mneme_catalogue_leads{job="mneme",instance="m1"}', values: 1x60}
+      - {series: 'mneme_catalogue_leads{job="mneme",instance="m2"}', values: 0x60}
+      - {series: 'mneme_catalogue_shards_without_primary{job="mneme",instance="m1"}', values: 0 4 0x7 4x20}
+    alert_rule_test:
+      - {alertname: MnemeShardsWithoutPrimary, eval_time: 2m}
+      - alertname: MnemeShardsWithoutPrimary
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: mneme, severity: critical}
+            exp_annotations:
+              summary: "Shards wait for a primary: 4"
+              runbook_url: docs/runbook.md#mnemeshardswithoutprimary
+  - name: MnemeUnderReplicated
+    interval: 1m
+    input_series:
+      - {series: 'mneme_catalogue_leads{job="mneme",instance="m1"}', values: 1x60}
+      - {series: 'mneme_catalogue_leads{job="mneme",instance="m2"}', values: 0x60}
+      - {series: 'mneme_catalogue_under_replicated_shards{job="mneme",instance="m1"}', values: 0 8x40}
+    alert_rule_test:
+      - {alertname: MnemeUnderReplicated, eval_time: 10m}
+      - alertname: MnemeUnderReplicated
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {job: mneme, severity: warning}
+            exp_annotations:
+              summary: "Shards lack copies: 8"
+              runbook_url: docs/runbook.md#mnemeunderreplicated
+  - name: MnemeDiskFault
+    interval: 1m
+    input_series:
+      - {series: 'mneme_disk_fault{job="mneme",instance="n1"}', values: 0x9 1x20}
+    alert_rule_test:
+      - {alertname: MnemeDiskFault, eval_time: 9m}
+      - alertname: MnemeDiskFault
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {job: mneme, instance: n1, severity: critical}
+            exp_annotations:
+              summary: "The disk of n1 is full, has failed, or has damaged files"
+              runbook_url: docs/runbook.md#mnemediskfault
+  - name: MnemeDiskFillingUp
+    interval: 1m
+    input_series:
+      - {series: 'mneme_disk_free_bytes{job="mneme",instance="n1"}', values: 2000x60 2000-10x120}
+      - {series: 'mneme_log_bytes{job="mneme",instance="n1"}', values: 500x180}
+      - {series: 'mneme_checkpoint_bytes{job="mneme",instance="n1"}', values: 1000x180}
+    alert_rule_test:
+      - {alertname: MnemeDiskFillingUp, eval_time: 60m}
+      - alertname: MnemeDiskFillingUp
+        eval_time: 160m
+        exp_alerts:
+          - exp_labels: {job: mneme, instance: n1, severity: warning}
+            exp_annotations:
+              summary: "The disk of n1 will be full within four hours"
+              runbook_url: docs/runbook.md#mnemediskfillingup
+  - name: MnemeMemoryNearlyFull
+    interval: 1m
+    input_series:
+      - {series: 'mneme_pool_used_bytes{job="mneme",instance="n1",pool="0:dram"}', values: 80x9 95x20}
+      - {series: 'mneme_pool_limit_bytes{job="mneme",instance="n1",pool="0:dram"}', values: 100x30}
+    alert_rule_test:
+      - {alertname: MnemeMemoryNearlyFull, eval_time: 15m}
+      - alertname: MnemeMemoryNearlyFull
+        eval_time: 21m
+        exp_alerts:
+          - exp_labels: {job: mneme, instance: n1, pool: "0:dram", severity: warning}
+            exp_annotations:
+              summary: "Pool 0:dram of n1 is over 90 % full"
+              runbook_url: docs/runbook.md#mnemememorynearlyfull
+  - name: MnemeTenantNearQuota
+    interval: 1m
+    input_series:
+      - {series: 'mneme_tenant_quota_used{job="mneme",instance="n1",tenant="red",quota="max-bytes"}', values: 80x9 95x20}
+      - {series: 'mneme_tenant_quota_limit{job="mneme",instance="n1",tenant="red",quota="max-bytes"}', values: 100x30}
+    alert_rule_test:
+      - {alertname: MnemeTenantNearQuota, eval_time: 20m}
+      - alertname: MnemeTenantNearQuota
+        eval_time: 26m
+        exp_alerts:
+          - exp_labels: {job: mneme, tenant: red, quota: max-bytes, severity: warning}
+            exp_annotations:
+              summary: "Tenant red uses over 90 % of max-bytes"
+              runbook_url: docs/runbook.md#mnemetenantnearquota
+  - name: MnemeCertificateExpiring
+    interval: 1m
+    input_series:
+      - {series: 'mneme_cert_not_after_seconds{job="mneme",instance="n1"}', values: 2592600x40}
+      - {series: 'mneme_catalogue_cert_not_after_seconds{job="mneme",instance="m1"}', values: 34000000x40}
+    alert_rule_test:
+      - {alertname: MnemeCertificateExpiring, eval_time: 10m}
+      - alertname: MnemeCertificateExpiring
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {job: mneme, instance: n1, severity: warning}
+            exp_annotations:
+              summary: "The certificate of n1 expires within 30 days"
+              runbook_url: docs/runbook.md#mnemecertificateexpiring
+  - name: MnemeNonFinitePushes
+    interval: 1m
+    input_series:
+      - {series: 'mneme_push_rejected_nonfinite_total{job="mneme",instance="n1"}', values: 0x9 1x20}
+    alert_rule_test:
+      - {alertname: MnemeNonFinitePushes, eval_time: 9m}
+      - alertname: MnemeNonFinitePushes
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: mneme, instance: n1, severity: warning}
+            exp_annotations:
+              summary: "n1 has refused pushes with NaN or infinity"
+              runbook_url: docs/runbook.md#mnemenonfinitepushes
+  - name: no member is scraped at all
+    interval: 1m
+    input_series:
+      - {series: 'mneme_catalogue_leads{job="mneme",instance="m1"}', values: 1x9 stale}
+      - {series: 'mneme_lease_live{job="mneme",instance="n1"}', values: 1x9 0x20}
+    alert_rule_test:
+      - {alertname: MnemeCatalogueHasNoLeader, eval_time: 9m}
+      - alertname: MnemeCatalogueHasNoLeader
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: mneme, severity: critical}
+            exp_annotations:
+              summary: "The catalogue has no leader, so mutable tables do not serve"
+              runbook_url: docs/runbook.md#mnemecataloguehasnoleader

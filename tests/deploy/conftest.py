@@ -1,0 +1,31 @@
+"""Fixtures of the deployment tests. `scripts/test_deploy` runs them in a network of their own."""
+
+from __future__ import annotations
+
+import os
+import pathlib
+from collections.abc import Iterator
+
+import pytest
+from containers import Network
+from support import Processes
+
+
+@pytest.fixture(scope="session", autouse=True)
+def private_home(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """No program reads or writes the user's own settings, or asks a proxy."""
+    for name in list(os.environ):
+        if name.startswith(("MNEME_", "XDG_", "KUBE")) or name.lower().endswith("_proxy"):
+            del os.environ[name]
+    os.environ["HOME"] = str(tmp_path_factory.mktemp("home"))
+
+
+@pytest.fixture
+def processes(tmp_path: pathlib.Path) -> Iterator[Processes]:
+    with Processes(tmp_path) as started:
+        yield started
+
+
+@pytest.fixture(scope="session")
+def network(tmp_path_factory: pytest.TempPathFactory) -> Network:
+    return Network(tmp_path_factory.mktemp("network"))

@@ -1,0 +1,192 @@
+"""The console in headless Chromium, and `mneme top` in tmux, against a cluster under load.
+
+Screenshots of every page, wide and narrow, light and dark, stay in pytest's temporary directory.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from playwright.sync_api import Browser, Page, Route, expect, sync_playwright
+from shop import HOSTILE_ID, Shop
+from support import MNEME, Processes, get, get_json, run, wait_for
+
+WIDE, NARROW = {"width": 1280, "height": 800}, {"width": 390, "height": 800}
+expect.set_options(timeout=20_000)
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+    with Processes(tmp_path_factory.mktemp("shop")) as processes:
+        yield Shop(processes)
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(executable_path=shutil.which("chromium"))
+
+
+@pytest.fixture
+def page(browser: Browser, shop: Shop) -> Iterator[Page]:
+    """The first page. No script may fail, break the page's policy, or ask another server."""
+    with browser.new_context(viewport=WIDE) as context:
+        page, faults, origin = context.new_page(), [], shop.url.split("/?")[0]
+        page.on("pageerror", lambda error: faults.append(error))
+        page.on("console", lambda said: "Policy" in said.text and faults.append(said.text))
+        page.on("request", lambda asked: asked.url.startswith(origin) or faults.append(asked.url))
+        page.goto(shop.url)
+        yield page
+        assert faults == []
+
+
+def api(shop: Shop, path: str) -> Any:
+    return get_json(shop.url.replace("/?", f"/api/{path}?"))
+
+
+def id_of(shop: Shop, label: str) -> int:
+    [table] = [table for table in api(shop, "tables")["tables"] if table["label"] == label]
+    return table["id"]
+
+
+def photograph(page: Page, shop: Shop, name: str) -> None:
+    expect(page.get_by_text("Loading…")).to_have_count(0)
+    for size, scheme in ((NARROW, "dark"), (WIDE, "dark"), (NARROW, "light"), (WIDE, "light")):
+        page.set_viewport_size(size)
+        page.emulate_media(color_scheme=scheme)
+        page.screenshot(path=shop.folder / f"{name}-{size['width']}-{scheme}.png", full_page=True)
+        assert page.evaluate("document.documentElement.scrollWidth") <= size["width"], name
+
+
+def test_nothing_is_answered_without_the_token(shop: Shop) -> None:
+    origin = shop.url.split("/?")[0]
+    for path in ("/", "/main.js", "/api/overview", "/?token=", "/api/tables?token=" + "0" * 32):
+        assert get(origin + path)[0] == 403, path
+
+
+def test_every_page_shows_the_cluster(page: Page, shop: Shop) -> None:
+    expect(page.get_by_text("Nothing is wrong.")).to_be_visible()
+    items = id_of(shop, "items")
+    for name, address, texts in (
+        ("cluster", "", ["node-4", "Member 3", "DRAM", "ngrams"]),
+        ("tables", "tables", ["search/queries", "sealed"]),
+        ("table", f"tables/{items}", ["backups@step-1000", "trainer", "adagrad", "in-place"]),
+        ("traffic", "traffic?by=path", ["in-place", "quic", "tcp"]),
+        ("tenants", "tenants", ["search", "1 of 4", "of 1 MiB"]),
+        ("key", f"key/{items}?key=7", ["found", "chosen", "primary"]),
+    ):
+        page.goto(f"{shop.url}#/{address}")
+        for text in texts:
+            expect(page.locator("main")).to_contain_text(text)
+        photograph(page, shop, name)
+
+
+def test_an_id_with_markup_stays_text(page: Page, shop: Shop) -> None:
+    page.goto(f"{shop.url}#/key/{id_of(shop, 'search/queries')}")
+    for typed, shown in ((HOSTILE_ID, HOSTILE_ID), ("\u202egnp.exe", r"\u{202e}gnp.exe")):
+        page.get_by_label("Key").fill(typed)
+        page.keyboard.press("Enter")
+        expect(page.get_by_role("heading", name="Row of")).to_have_text(f"Row of {shown}")
+        expect(page.get_by_text("found", exact=True)).to_be_visible()
+        assert page.locator("main script, main img").count() == 0
+    assert page.evaluate("window.hacked") is None
+
+
+def test_the_keyboard_reaches_a_shard_and_keeps_its_focus(page: Page) -> None:
+    expect(page.get_by_text("Nodes alive")).to_be_visible()
+    page.keyboard.press("2")
+    expect(page.get_by_text("4 tables")).to_be_visible()
+    page.keyboard.press("/")
+    page.keyboard.type("user", delay=400)
+    expect(page.get_by_text("1 table", exact=True)).to_be_visible()
+    while page.evaluate("document.activeElement.textContent") != "users":
+        page.keyboard.press("Tab")
+    page.keyboard.press("Enter")
+    expect(page.locator(".shards")).to_be_visible()
+    for key in ("Tab", "Tab", "Tab", "ArrowRight", "ArrowRight"):
+        page.keyboard.press(key)
+    expect(page.get_by_text(re.compile("Shard 1: .* primary on node"))).to_be_visible()
+
+
+def test_a_large_cluster_is_drawn_quickly(page: Page, shop: Shop) -> None:
+    """The answers of the small cluster are enlarged to 200 nodes and 4096 shards of 3 copies."""
+
+    def enlarge(route: Route) -> None:
+        answer = route.fetch().json()
+        answer["nodes"] = [{**answer["nodes"][0], "name": f"node-{n}"} for n in range(200)]
+        if "shards" in answer:
+            roles = list(enumerate(("primary", "backup", "backup")))
+            answer["shards"] = [
+                {
+                    "rows_per_s": n * n % 997,
+                    "copies": [[(n + 67 * at) % 200, role] for at, role in roles],
+                }
+                for n in range(4096)
+            ]
+        route.fulfill(json=answer)
+
+    page.route(re.compile("/api/overview|/shards"), enlarge)
+    draw = """async () => {
+        const [{ redraw }, began] = [await import("./api.js"), performance.now()];
+        redraw();
+        await new Promise((done) => requestAnimationFrame(() => setTimeout(done)));
+        return performance.now() - began;
+    }"""
+    for name, address, parts in (
+        ("nodes", "?nodes=all", "td .meter"),
+        ("shards", f"tables/{id_of(shop, 'items')}", ".shards svg"),
+    ):
+        page.goto(f"{shop.url}#/{address}")
+        expect(page.locator(parts)).to_have_count(200)
+        assert min(page.evaluate(draw) for _ in range(5)) < 300, address
+        page.screenshot(path=shop.folder / f"large-{name}.png")
+    page.unroute_all(behavior="ignoreErrors")
+
+
+def test_top_shows_reads_in_place_and_gives_the_terminal_back(shop: Shop) -> None:
+    tmux = ["tmux", "-S", shop.folder / "tmux"]
+    line = f"{MNEME} top --config {shop.config}; echo ended with $?; read line"
+    run(*tmux, "new-session", "-d", "-x", "110", "-y", "30", line)
+    try:
+        for key, pattern in (
+            ("1", r"ngrams +sealed +[\d.]+k"),
+            ("3", "in-place"),
+            ("2", "node-4 +alive"),
+            ("q", "ended with 0"),
+        ):
+            run(*tmux, "send-keys", key)
+            screen = wait_for(
+                pattern, lambda p=pattern: re.search(p, run(*tmux, "capture-pane", "-p")), 30
+            )
+            (shop.folder / f"top-{key}.txt").write_text(screen.string)
+    finally:
+        run(*tmux, "kill-server")
+
+
+def test_a_killed_node_is_told_within_5_s_and_then_its_repair(page: Page, shop: Shop) -> None:
+    shop.mneme("cluster set --repair-after 3s --copy-bandwidth 1MiB")
+    expect(page.get_by_text("Nothing is wrong.")).to_be_visible()
+    shop.nodes["node-2"].stop()
+    killed = time.monotonic()
+    expect(page.get_by_text("Node node-2 is dead.")).to_be_visible()
+    assert time.monotonic() - killed < 5
+    expect(
+        page.get_by_text("Table search/queries has 1 shard that no node serves.")
+    ).to_be_visible()
+    expect(page.get_by_text("The repair is under way.")).to_be_visible()
+    expect(page.get_by_text(re.compile(r"[1-9]\d % · \d+ shards?")).first).to_be_visible()
+    photograph(page, shop, "repair")
+    shop.mneme("cluster set --copy-bandwidth 256MiB")
+    expect(page.get_by_text(re.compile("items.* repaired"))).to_be_visible(timeout=60_000)
+    shop.start_node(2)
+    expect(page.get_by_text("Nothing is wrong.")).to_be_visible(timeout=60_000)
+
+    for member in shop.members[1:]:
+        member.stop()
+    expect(page.get_by_role("alert")).to_contain_text("The catalogue does not answer.")
+    photograph(page, shop, "no-catalogue")
