@@ -41,6 +41,9 @@ pub const SILENT_AFTER_MS: u64 = 1500;
 /// A pool that is fuller than this is a problem.
 pub const POOL_FULL_PERCENT: u64 = 90;
 
+/// A tenant that uses more than this of its `max-bytes` is a problem.
+pub const QUOTA_FULL_PERCENT: u64 = 90;
+
 /// Values of a row that are shown.
 pub const VALUES_SHOWN_MAX: usize = 1024;
 

@@ -9,6 +9,7 @@ use mneme_admin::reports::Traffic;
 use mneme_client::blocking::Client;
 use mneme_client::{ClientError, ClientSettings, ClusterStatus, Refusal, TableId};
 use mneme_net::{Identity, Role};
+use mneme_proto::tenant::TENANT_DEFAULT;
 use tokio::sync::watch;
 
 use crate::limits::{OUTAGE_SEARCH, SAMPLE_INTERVAL, TRAFFIC_WAIT, UNWATCHED_AFTER};
@@ -61,11 +62,15 @@ impl Monitor {
         (settings.config.busy_poll_us, settings.config.io_threads) = (0, 0);
         settings.cache_bytes = 0;
         let identity = Identity::load(&settings.config.identity).map_err(io::Error::other)?;
+        let tenant = match settings.config.tenant.as_str() {
+            TENANT_DEFAULT => identity.certificate().tenant_name(),
+            named => named,
+        };
         let first = Overview {
             viewer: Viewer {
                 principal: identity.principal().to_string(),
                 is_admin: identity.principal().role == Role::Admin,
-                tenant: settings.config.tenant.clone(),
+                tenant: tenant.into(),
             },
             ..Overview::default()
         };
@@ -197,6 +202,7 @@ impl Sampler {
             upkeep,
             copies,
             members,
+            tenants: optional(client.tenants())?,
             outages: self.outages.clone(),
             traffic,
         })

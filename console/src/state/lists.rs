@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use mneme_admin::reports::{Rates, kind_word, state_word};
 use mneme_client::{
-    ClusterStatus, MaintenanceStatus, MoveCause, NodeStatus, PoolReport, TableId, TableKind,
-    TableState, TableSummary, Tier,
+    ClusterStatus, MaintenanceStatus, MoveCause, NodeStatus, PoolReport, Quota, TableId, TableKind,
+    TableState, TableSummary, TenantStatus, Tier,
 };
 use mneme_proto::control::DiskReport;
 use serde::Serialize;
@@ -248,6 +248,42 @@ pub(crate) struct Tenant {
     pub(crate) tables: usize,
     pub(crate) bytes: u64,
     pub(crate) rates: Rates,
+    /// `None` if the principal only has grants on some of its tables.
+    pub(crate) account: Option<Account>,
+}
+
+/// A tenant's settings and its use of the cluster.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct Account {
+    quotas: [QuotaUse; Quota::ALL.len()],
+    weight: u32,
+    admins: Vec<String>,
+    queued_us: u64,
+    throttled: u64,
+}
+
+#[derive(Debug, Clone, Serialize)]
+struct QuotaUse {
+    name: &'static str,
+    used: u64,
+    limit: Option<u64>,
+}
+
+impl From<&TenantStatus> for Account {
+    fn from(status: &TenantStatus) -> Self {
+        let (limits, usage) = (status.limits, status.usage);
+        Self {
+            quotas: Quota::ALL.map(|quota| QuotaUse {
+                name: quota.word(),
+                used: usage.of(quota),
+                limit: limits.of(quota),
+            }),
+            weight: limits.weight,
+            admins: status.admins.clone(),
+            queued_us: usage.queued_us,
+            throttled: usage.throttled,
+        }
+    }
 }
 
 pub(super) fn tenants(seen: &Observation, tables: &[Table]) -> Vec<Tenant> {
@@ -259,6 +295,9 @@ pub(super) fn tenants(seen: &Observation, tables: &[Table]) -> Vec<Tenant> {
     }
     for busy in &seen.traffic.tenants {
         all.entry(&busy.name).or_default().rates = busy.rates;
+    }
+    for status in &seen.tenants {
+        all.entry(&status.name).or_default().account = Some(status.into());
     }
     let named = |(name, tenant): (&str, Tenant)| Tenant {
         name: name.into(),

@@ -10,7 +10,9 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 
 use mneme_admin::reports::{NamedRates, Rates, Traffic, Upkeep};
-use mneme_client::{ClusterStatus, MaintenanceStatus, MemberStatus, TableCopies, TableId};
+use mneme_client::{
+    ClusterStatus, MaintenanceStatus, MemberStatus, TableCopies, TableId, TenantStatus,
+};
 use serde::Serialize;
 
 use crate::limits::{CHART_SERIES_MAX, EVENTS_MAX, NAMES_LISTED_MAX};
@@ -27,6 +29,8 @@ pub(crate) struct Observation {
     pub(crate) copies: Vec<TableCopies>,
     /// Empty unless the principal is an admin.
     pub(crate) members: Vec<MemberStatus>,
+    /// Those whose quotas the principal may see.
+    pub(crate) tenants: Vec<TenantStatus>,
     /// The number of shards without a live copy, of the tables that are known to have any.
     pub(crate) outages: BTreeMap<TableId, u32>,
     pub(crate) traffic: Traffic,

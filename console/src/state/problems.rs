@@ -1,12 +1,12 @@
 //! What is wrong with a cluster, in words, each with its remedy. Commands stand in backticks.
 
 use mneme_admin::text::of;
-use mneme_client::{MemberRole, MoveCause, PoolReport, TableState};
+use mneme_client::{MemberRole, MoveCause, PoolReport, TableState, TenantStatus};
 use mneme_net::limits::CERT_WARNINGS;
 use serde::Serialize;
 
 use super::{Move, Node, Observation, Overview, Subject, Table};
-use crate::limits::{POOL_FULL_PERCENT, PROBLEMS_OF_A_KIND_MAX};
+use crate::limits::{POOL_FULL_PERCENT, PROBLEMS_OF_A_KIND_MAX, QUOTA_FULL_PERCENT};
 
 /// How bad something is. The worse one is less.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -58,6 +58,7 @@ pub(super) fn find(now: &Overview, seen: &Observation) -> Vec<Problem> {
     of_storage(now, &mut found);
     of_tables(now, &mut found);
     of_copies(now, &mut found);
+    of_tenants(seen, &mut found);
     of_certificates(now, &mut found);
     found.0.sort_by_key(|problem| problem.severity);
     found.0
@@ -250,6 +251,26 @@ fn of_copies(now: &Overview, found: &mut Found) {
             Severity::Warning,
             format!("Copies of table {table} cannot move ({cause}): {why}."),
             "The move goes on by itself when the obstacle is gone.",
+        );
+    }
+}
+
+fn of_tenants(seen: &Observation, found: &mut Found) {
+    let is_full = |tenant: &&TenantStatus| {
+        let limit = tenant.limits.max_bytes;
+        limit.is_some_and(|limit| tenant.usage.bytes > limit / 100 * QUOTA_FULL_PERCENT)
+    };
+    let names = seen.tenants.iter().filter(is_full).map(|t| &t.name);
+    if let Some(full) = Subject::new("Tenant", names) {
+        let what = format!("used over {QUOTA_FULL_PERCENT} % of max-bytes");
+        found.add(
+            Severity::Warning,
+            full.says(&format!("has {what}"), &format!("have {what}")),
+            format!(
+                "New rows are refused at the limit. Drop tables, or raise it with `mneme tenant \
+                 set {} --max-bytes SIZE`.",
+                full.argument()
+            ),
         );
     }
 }

@@ -64,6 +64,7 @@ fn healthy(nodes: u64, tables: u64) -> Observation {
         upkeep: MaintenanceStatus::default(),
         copies: Vec::new(),
         members: Vec::new(),
+        tenants: Vec::new(),
         outages: BTreeMap::new(),
         traffic: Traffic::default(),
     }
@@ -158,4 +159,16 @@ fn history_is_bounded() {
         (kept, kept)
     );
     assert!(history.chart(Grouping::Table).series.is_empty());
+}
+
+#[test]
+fn a_tenant_without_tables_is_listed_and_one_near_its_quota_is_a_problem() {
+    let (mut seen, mut red) = (healthy(1, 1), TenantStatus::default());
+    (red.name, red.limits.max_bytes, red.usage.bytes) = ("red".into(), Some(1000), 901);
+    seen.tenants = vec![red];
+    let now = Overview::default().next(seen, NOW_MS);
+    let listed = now.tenants.iter().map(|t| (&*t.name, t.account.is_some()));
+    assert!(listed.eq([("default", false), ("red", true)]));
+    assert_eq!(now.problems.len(), 1);
+    assert!(now.problems[0].remedy.contains("mneme tenant set red"));
 }
