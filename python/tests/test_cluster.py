@@ -1,5 +1,7 @@
 """Repairs, drains and compaction through `Client.cluster`."""
 
+import time
+
 import mneme
 import numpy as np
 import pytest
@@ -33,3 +35,12 @@ def test_a_table_is_copied_drained_rebalanced_and_compacted():
         assert cluster.finalize() == 1
         with pytest.raises(mneme.InvalidError, match="no-such"):
             cluster.drain("no-such")
+
+
+def test_traffic_names_the_table_that_is_pulled():
+    with mneme.dev() as client:
+        table, deadline = client.create_table("t", dim=4), time.monotonic() + 20
+        while not (traffic := client.cluster.traffic())["total"]["pulled_rows_per_s"]:
+            assert time.monotonic() < deadline
+            table.pull(np.arange(100))
+        assert [busy["name"] for busy in traffic["tables"]] == ["t"]
