@@ -170,12 +170,8 @@ impl Node {
     pub fn start_with_settings(settings: NodeSettings) -> Result<NodeHandle, NodeError> {
         let (tcp, options) = (settings.usable_tcp(), settings.options);
         options.validate()?;
-        let pools = options
-            .pools
-            .iter()
-            .cloned()
-            .map(Pool::open)
-            .collect::<Result<Vec<_>, _>>()?;
+        let pools = options.pools.iter().cloned().map(Pool::open);
+        let pools = pools.collect::<Result<Vec<_>, _>>()?;
         let directory = DataDir::open(&options.data)?;
         let background = Builder::new_multi_thread()
             .worker_threads(

@@ -11,10 +11,8 @@ use mneme_proto::frame::{
     FrameKind, GroupOutcome, LoadView, Missing, PartOutcome, PullView, PulledHeader, PushMode,
     PushView, PushedHeader, Status,
 };
-use mneme_proto::ids::{
-    Epoch, Generation, Incarnation, NodeId, RegionId, SessionId, ShardIndex, TableGeneration,
-    TableId,
-};
+use mneme_proto::ids::{Epoch, Generation, Incarnation, NodeId, RegionId, SessionId};
+use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::limits::SESSION_WINDOW;
 use mneme_proto::map::{Descriptor, RegionState, TableMap};
 use mneme_proto::mix64::shard_of_key;
