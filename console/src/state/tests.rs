@@ -166,9 +166,10 @@ fn a_tenant_without_tables_is_listed_and_one_near_its_quota_is_a_problem() {
     let (mut seen, mut red) = (healthy(1, 1), TenantStatus::default());
     (red.name, red.limits.max_bytes, red.usage.bytes) = ("red".into(), Some(1000), 901);
     seen.tenants = vec![red];
+    seen.status.tables[0].spec.tenant = "blue".into();
     let now = Overview::default().next(seen, NOW_MS);
     let listed = now.tenants.iter().map(|t| (&*t.name, t.account.is_some()));
-    assert!(listed.eq([("default", false), ("red", true)]));
+    assert!(listed.eq([("blue", false), ("red", true)]));
     assert_eq!(now.problems.len(), 1);
     assert!(now.problems[0].remedy.contains("mneme tenant set red"));
 }

@@ -112,8 +112,8 @@ fn a_client_sees_its_tables_and_their_reads_in_place() {
     trio.mneme().ok(&["grant", "shown", "ann", "read"]);
     let (_console, page) = Page::of(&ann);
     let top = wait_for(SOON, "reads in place", || {
-        shown.pull(&keys);
-        secret.pull(&keys);
+        assert_eq!(shown.pull(&keys), [1.0; 200]);
+        assert_eq!(secret.pull(&keys), [2.0; 200]);
         let top = Mneme::on(&ann).json(&["top"]);
         (top["paths"][0]["name"] == "in-place").then_some(top)
     });
@@ -127,8 +127,8 @@ fn a_client_sees_its_tables_and_their_reads_in_place() {
     );
     for route in ["overview?", "tables?", "history?by=table&"] {
         wait_until(SOON, route, || {
-            shown.pull(&keys);
-            secret.pull(&keys);
+            assert_eq!(shown.pull(&keys), [1.0; 200]);
+            assert_eq!(secret.pull(&keys), [2.0; 200]);
             let body = page.get(&format!("/api/{route}")).body;
             assert!(!body.contains("secret"), "{body}");
             body.contains("shown")

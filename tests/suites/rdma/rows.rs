@@ -181,7 +181,7 @@ fn rows_by_read_are_counted() {
     let client = rig.client(PathChoice::Rdma);
     let (table, keys) = (Rows::open(&client, "t"), scattered(50, 100));
     mneme_tests::wait_until(mneme_tests::limits::SOON, "a report", || {
-        table.pull(&keys);
+        assert_eq!(table.pull(&keys).len(), 4 * keys.len());
         let traffic = mneme_admin::reports::Traffic::of(&client).unwrap();
         let mut paths = traffic.paths.iter();
         paths.any(|path| path.name == "rdma-read" && path.rates.pulled_rows_per_s > 0.0)
