@@ -19,13 +19,13 @@ DEMO_BINARY := $(if $(wildcard $(BUILT)/build/ibverbs-sys-*),$(BINARY),-p mneme-
 DEMO_TABLE := .demo/model.safetensors
 DEMO_TENSOR := embeddings.word_embeddings.weight
 
-.PHONY: help packages demo build wheel dist docs test test-deploy test-workspace test-python test-torch test-engines test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim soak
+.PHONY: help packages demo build wheel dist docs test test-deploy test-workspace test-python test-torch test-redis test-engines test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim soak
 
 help: ## List the targets.
 	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-12s %s\n' "$$name" "$$what"; done
 
 # What builds with all features needs cmake, libclang and the headers of libibverbs.
-build wheel dist test-deploy test-workspace test-python test-torch test-engines test-doc vm bench lint soak: packages
+build wheel dist test-deploy test-workspace test-python test-torch test-redis test-engines test-doc vm bench lint soak: packages
 packages:
 	@scripts/build_packages
 
@@ -54,7 +54,7 @@ docs: ## Build the documentation site into target/docs/site (installs mdbook the
 	scripts/build_docs $(TARGET)
 
 # `make test SKIP=test-guests` leaves parts out.
-TESTS := test-loom test-address test-miri test-doc test-simulation test-workspace test-python test-torch test-guests
+TESTS := test-loom test-address test-miri test-doc test-simulation test-workspace test-python test-torch test-redis test-guests
 test: $(filter-out $(SKIP),$(TESTS)) ## Run all tests, the long ones in their short forms.
 
 # The process tests run the real binary, so it is built first, in the tests' profile.
@@ -71,6 +71,11 @@ test-python:
 test-torch:
 	$(CARGO) build --locked --workspace --all-features --lib --bins --examples
 	scripts/test_torch $(TARGET)
+
+# The gateway with real Redis clients. `make test-redis FEAST=1` installs Feast and tests its store too.
+test-redis:
+	$(CARGO) build --locked --workspace --all-features --lib --bins --examples
+	scripts/test_redis $(TARGET)
 
 test-engines: ## Test the adapters with SGLang, vLLM and LMCache themselves (installs them into the user's cache).
 	$(CARGO) build --locked --workspace --all-features --lib --bins --examples
@@ -163,6 +168,7 @@ soak: vm ## Long runs, not in CI: property tests with many cases, deeper loom, p
 	MNEME_SOAK=1 scripts/test_python $(TARGET) python/tests/test_caches.py
 	MNEME_CACHE_SEEDS=10000 $(CARGO) test --locked -p mneme-tests --test suites caches::
 	MNEME_SOAK=1 scripts/test_torch $(TARGET)
+	MNEME_SOAK=1 FEAST=1 scripts/test_redis $(TARGET)
 	MNEME_LOG_SEEDS=200 $(CARGO) test --locked --release -p mneme-server --lib log::
 	MNEME_PUSH_SEEDS=10000 $(CARGO) test --locked --release -p mneme-client --lib dispatcher::
 	MNEME_RDMA_CLIENTS=10000 $(CARGO) test --locked -p mneme-tests --test suites rdma::

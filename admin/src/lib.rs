@@ -40,6 +40,7 @@ mod publish;
 pub mod reports;
 mod s3;
 pub mod snapshots;
+mod spool;
 pub mod text;
 
 pub use error::{ExportError, ImportError, Refused};

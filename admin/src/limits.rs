@@ -61,3 +61,10 @@ pub const MOVES_BLOCKED_MAX: Duration = Duration::from_secs(8);
 /// How often the nodes of a version are told to keep its load open. A node forgets a load that has
 /// been idle for two minutes, and it may get no rows for longer while other nodes get theirs.
 pub const LOAD_RENEWED_EVERY: Duration = Duration::from_secs(30);
+
+/// How long an import waits for Redis to accept its connection.
+pub const REDIS_CONNECT_WITHIN: Duration = Duration::from_secs(10);
+
+/// The keys that an import asks Redis for at a time. Redis serves nobody else for the millisecond
+/// that this takes.
+pub const REDIS_KEYS_AT_ONCE: u32 = 1000;

@@ -3,9 +3,10 @@
 use std::time::{Duration, Instant};
 
 use mneme_client::blocking::{Client, Loader, Table};
-use mneme_client::{ClientError, LoadAt, PushMode, PushOptions, Values};
+use mneme_client::{ClientError, LoadAt, PushMode, PushOptions, PushSettings, Values};
 use mneme_proto::control::NodeRequest;
 use mneme_proto::dense::DenseLayout;
+use mneme_proto::retention::AgeClock;
 use mneme_proto::snapshot::SnapshotRequest;
 use mneme_snapshot::{Row, runs};
 
@@ -28,10 +29,12 @@ fn ids<'a>(rows: &[Row<'a>]) -> Option<Vec<&'a str>> {
     rows.iter().map(|row| row.id).collect()
 }
 
-/// Assigns rows, and their optimizer state if the records have any.
+/// Assigns rows, and their optimizer state if the records have any. `clock` is that of their shard
+/// if they have their usage.
 pub(crate) fn assign(
     table: &Table,
     rows: &[Row<'_>],
+    clock: Option<AgeClock>,
     deadline: Duration,
 ) -> Result<(), ClientError> {
     let Some(bytes) = rows.first().map(|row| row.record.len()) else {
@@ -42,11 +45,17 @@ pub(crate) fn assign(
         deadline: Some(deadline),
         ..PushOptions::default()
     };
-    let records = gather(rows, bytes);
+    let (mut settings, mut records) = (
+        PushSettings::from(options),
+        Vec::with_capacity(rows.len() * bytes),
+    );
+    settings.with_usage = clock.is_some();
+    rows.iter()
+        .for_each(|row| row.append_to(&mut records, clock));
     let (mode, values) = (PushMode::Assign, Values::Rows(&records));
     match ids(rows) {
-        Some(ids) => table.push_strings(mode, &ids, values, &options),
-        None => table.push(mode, &keys(rows), values, &options),
+        Some(ids) => table.push_strings_with_settings(mode, &ids, values, &settings),
+        None => table.push_with_settings(mode, &keys(rows), values, &settings),
     }
     .map(drop)
 }

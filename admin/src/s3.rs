@@ -21,12 +21,17 @@ fn failed(path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> FileError 
     }
 }
 
+fn temporary_folder() -> Result<TempDir, FileError> {
+    let folder = tempfile::Builder::new().prefix("mneme-copy-").tempdir();
+    folder.map_err(failed(std::env::temp_dir()))
+}
+
 /// The local copy of an object or a prefix. It is removed when this is dropped.
 #[derive(Debug)]
 pub(crate) struct LocalCopy {
     folder: TempDir,
-    /// The URL without its last part, which the copy has as its name.
-    parent: String,
+    /// A path in the folder, and the URL that it stands for.
+    stands_for: (PathBuf, String),
     pub(crate) path: PathBuf,
 }
 
@@ -38,13 +43,23 @@ impl LocalCopy {
         else {
             return Ok(None);
         };
-        let folder = tempfile::Builder::new().prefix("mneme-s3-").tempdir();
-        let folder = folder.map_err(failed(std::env::temp_dir()))?;
+        let folder = temporary_folder()?;
         Ok(Some(Self {
             path: folder.path().join(name),
-            parent: parent.to_owned(),
+            stands_for: (folder.path().to_owned(), parent.to_owned()),
             folder,
         }))
+    }
+
+    /// Makes room for a file of this name that holds what is at `url`.
+    pub(crate) fn named(name: &str, url: String) -> Result<Self, FileError> {
+        let folder = temporary_folder()?;
+        let path = folder.path().join(name);
+        Ok(Self {
+            stands_for: (path.clone(), url),
+            path,
+            folder,
+        })
     }
 
     /// Downloads `path`, if that is a URL.
@@ -69,7 +84,7 @@ impl LocalCopy {
 
     /// Replaces the folder's path in a text by the URL that it stands for.
     pub(crate) fn in_words(&self, text: &str) -> String {
-        text.replace(&*self.folder.path().to_string_lossy(), &self.parent)
+        text.replace(&*self.stands_for.0.to_string_lossy(), &self.stands_for.1)
     }
 
     /// Makes an error name the URL instead of the copy.

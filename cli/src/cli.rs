@@ -8,8 +8,8 @@ use mneme_client::{ClientError, Span};
 
 use crate::commands::{
     Session, bench, cache, catalogue, cert, console, demo, dev, doctor, engram, export, grant,
-    import, manual, node, pull, push, repository, serve, snapshot, status, table, tenant, upkeep,
-    whereabouts,
+    import, manual, node, pull, push, repository, resp, serve, snapshot, status, table, tenant,
+    upkeep, whereabouts,
 };
 use crate::failure::{FAILED, USAGE, Usage, line, usage_line};
 use crate::log;
@@ -54,6 +54,7 @@ enum Command {
     Dev(dev::DevArgs),
     Meta(serve::MetaArgs),
     Server(serve::ServerArgs),
+    Resp(resp::RespArgs),
     Catalogue(catalogue::CatalogueArgs),
     Cert(cert::CertArgs),
     Node(node::NodeArgs),
@@ -173,6 +174,7 @@ fn dispatch(command: Command, session: &Session) -> anyhow::Result<()> {
         Command::Dev(args) => dev::run(args, session),
         Command::Meta(args) => serve::meta(args, session),
         Command::Server(args) => serve::server(args, session),
+        Command::Resp(args) => resp::run(args, session),
         Command::Catalogue(args) => catalogue::run(&args, session),
         Command::Cert(args) => cert::run(&args, session),
         Command::Node(args) => node::run(&args, session),

@@ -9,6 +9,7 @@ use mneme_proto::control::{
 use mneme_proto::grant::{Grant, Level};
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::retention::Retention;
 use mneme_proto::schema::{Durability, SchemaError, TableKind, TableSpec};
 use mneme_proto::table_options::{RowSeed, TableOptions};
 use mneme_proto::tenant::split_name;
@@ -36,6 +37,7 @@ pub struct CreateOptions {
     row_seed: Option<RowSeed>,
     replicas: Option<u32>,
     min_replicas: Option<u32>,
+    retention: Retention,
 }
 
 impl CreateOptions {
@@ -102,6 +104,13 @@ impl CreateOptions {
         self
     }
 
+    /// Sets which keys of a hashed table get a row, and which rows it removes.
+    #[must_use]
+    pub const fn retention(mut self, retention: Retention) -> Self {
+        self.retention = retention;
+        self
+    }
+
     /// The settings that a table created with these options has beside its spec.
     ///
     /// # Errors
@@ -115,7 +124,7 @@ impl CreateOptions {
         };
         let mut options = TableOptions::default();
         (options.protected, options.row_seed) = (self.protected, self.row_seed);
-        options.restoring = self.restoring;
+        (options.restoring, options.retention) = (self.restoring, self.retention);
         options.replicas = copies(TableOptions::REPLICAS, self.replicas)?;
         options.min_replicas = copies(TableOptions::MIN_REPLICAS, self.min_replicas)?;
         options.validate()?;
@@ -336,6 +345,9 @@ impl Client {
     /// Changes a table's options while pushes continue: the optimizer's `lr`, `min_replicas`,
     /// `max-rows` and `max-bytes`. The value `none` removes a limit.
     ///
+    /// `admit-after`, `sketch-bytes`, `ttl` and `evict` set its [`Retention`]. A change that would
+    /// remove rows is refused with their number, unless the option `yes` is `true`.
+    ///
     /// It returns when each node of the table has confirmed the change or has lost its lease, so
     /// every later push uses the new options. Nodes that were not reached are logged as a warning;
     /// [`Client::set_table_with_report`] returns them.
@@ -369,7 +381,7 @@ impl Client {
     ) -> Result<ChangeReport, ClientError> {
         let request = CatalogueRequest::SetTable {
             table: self.named(name),
-            options: options.to_vec(),
+            options: self.confirmed(name, options).await?,
         };
         let deadline = self.0.cluster.deadline(None);
         self.store_change(request, deadline).await?;

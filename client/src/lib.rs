@@ -82,6 +82,7 @@ mod paths;
 mod pull;
 mod push;
 mod registered;
+mod retention;
 mod retry;
 mod router;
 mod settings;
@@ -128,6 +129,7 @@ pub use mneme_proto::maintenance::{
 pub use mneme_proto::map::{PathKind, TableMap, TableState, Tier, TierChoice};
 pub use mneme_proto::refusal::Refusal;
 pub use mneme_proto::repository::{Repository, RepositoryChange};
+pub use mneme_proto::retention::{Eviction, Retention, RetentionCounts, RetentionReport};
 pub use mneme_proto::schema::{
     Adam, Decay, Dtype, EpsForm, Initializer, Optimizer, Plane, Rounding, RowSchema, SchemaError,
     StatePart, StepBy, TableKind, TableSpec,

@@ -199,7 +199,7 @@ pub(crate) struct Out<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct PushReport {
-    /// Rows changed, inserted or removed.
+    /// Rows changed, inserted or removed. Keys that are not admitted yet are not among them.
     pub rows: u64,
     /// Keys ignored: the padding key.
     pub ignored: u64,

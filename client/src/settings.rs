@@ -153,6 +153,9 @@ pub struct PushSettings {
     /// The learning rate of this gradient, in place of the table's. A node of release 0.2.0 or
     /// earlier gets no such push, which fails with [`crate::Refusal::Version`].
     pub lr: Option<f64>,
+    /// For a restore: each row and its state are followed by the row's age and count.
+    #[doc(hidden)]
+    pub with_usage: bool,
 }
 
 impl PushSettings {
@@ -166,7 +169,10 @@ impl PushSettings {
 
 impl From<PushOptions> for PushSettings {
     fn from(options: PushOptions) -> Self {
-        Self { options, lr: None }
+        Self {
+            options,
+            ..Self::default()
+        }
     }
 }
 

@@ -1,1 +1,49 @@
-//! A gateway that serves rows to Redis clients.
+//! A gateway that serves rows to Redis clients, by RESP2 and RESP3.
+//!
+//! ```no_run
+//! use mneme_client::ClientConfig;
+//! use mneme_gateway::{Gateway, GatewayOptions};
+//!
+//! # async fn serve() -> Result<(), Box<dyn std::error::Error>> {
+//! let mut options = GatewayOptions::new("127.0.0.1:6379".parse()?);
+//! options.mappings.push("item:=items".parse()?);
+//! let gateway = Gateway::start(options, ClientConfig::discover()?.into()).await?;
+//! gateway.check_tables().await?;
+//! println!("redis://{}", gateway.address());
+//! gateway.shutdown().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! The command line calls this crate. The gateway is an ordinary client of the cluster and keeps no
+//! rows. What it promises:
+//!
+//! * The commands of a connection take effect in their order. Reads that arrive together are one
+//!   pull for each table, and writes one push.
+//! * A reply is nil only if the table has no such row. Any failure is an error.
+//! * Memory is taken for bytes that have arrived, never for a length that is claimed, and within
+//!   [`limits`] (I-12).
+//!
+//! Without I/O: `request` parses, `reply` encodes, `command` names the commands, and `keys` maps
+//! keys to tables. `session` answers the commands of a connection, with a `batch` for those that
+//! share a call to the `tables`. `connection` moves the bytes, and `server` has the threads.
+
+#![forbid(unsafe_code)]
+
+mod batch;
+mod command;
+mod connection;
+mod keys;
+pub mod limits;
+mod options;
+mod reply;
+mod request;
+mod server;
+mod session;
+mod tables;
+
+pub use keys::Mapping;
+pub use options::{GatewayError, GatewayOptions};
+#[doc(hidden)]
+pub use request::fuzz;
+pub use server::Gateway;

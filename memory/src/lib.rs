@@ -44,6 +44,7 @@ mod mapped {
     pub use crate::mutable::{
         BatchOutcome, Gone, MutableKind, MutableReader, MutableSpec, MutableWriter, ReadError, Slot,
     };
+    pub use crate::pool::charge::Charge;
     pub use crate::pool::folder::Damaged;
     pub use crate::pool::huge::SmallPages;
     pub use crate::pool::region;

@@ -92,6 +92,9 @@ pub const ATTACHED_POPULATE_BYTES: u64 = 1 << 30;
 /// affects whole zones rather than single pages.
 pub const PLACEMENT_SAMPLES: usize = 16;
 
+/// The slots whose usages are allocated together: 32 KiB, which is less than the smallest slab.
+pub const USAGES_PER_CHUNK: usize = 4096;
+
 /// The smallest pool on a device: an extent for its directory, and one for rows.
 pub const DEVICE_BYTES_MIN: u64 = 2 * EXTENT_BYTES;
 

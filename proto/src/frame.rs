@@ -329,7 +329,8 @@ pub enum Assigned {
     /// Rows only. Their optimizer state is kept.
     #[default]
     Rows = 0,
-    /// Each row followed by its optimizer state.
+    /// Each row followed by its optimizer state. In a restore, 8 B more may follow: the row's
+    /// [portable usage](crate::retention::AgeClock::portable).
     RowsAndState = 1,
     /// No payload: keys without a row get their initial row. This implements `missing = init` for
     /// string ids, because pull frames do not carry the ids.

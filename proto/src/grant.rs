@@ -114,6 +114,7 @@ impl NodeRequest {
             | Self::Persist { table }
             | Self::RefreshTable { table }
             | Self::RemovedRows { table }
+            | Self::CountIdleRows { table, .. }
             | Self::Salvage { table, .. } => (table, Level::Admin),
             Self::Rdma(
                 RdmaRequest::Connect {

@@ -44,6 +44,7 @@ pub mod recovery;
 pub mod refusal;
 pub mod released;
 pub mod repository;
+pub mod retention;
 pub mod revocation;
 pub mod schema;
 mod schema_error;

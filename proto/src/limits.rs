@@ -135,6 +135,25 @@ pub const TRAFFIC_WINDOW_MS: u64 = 2000;
 /// That leaves room for 2^24 rebuilds.
 pub const TERM_NUMBERS_BITS: u32 = 40;
 
+/// The most pushes that a key may need to get a row: the sketch counts them in one byte.
+pub const ADMIT_AFTER_MAX: u32 = u8::MAX as u32;
+
+/// The memory in which a table counts the pushes of keys without a row: 4 million keys.
+pub const SKETCH_BYTES_DEFAULT: u64 = 16 << 20;
+
+/// The sizes that may be chosen instead.
+pub const SKETCH_BYTES: std::ops::RangeInclusive<u64> = 4096..=1 << 40;
+
+/// Times to live: from the precision of expiry to ten years, which stamps hold with room to spare.
+pub const TTL: std::ops::RangeInclusive<std::time::Duration> =
+    std::time::Duration::from_secs(1)..=std::time::Duration::from_secs(3650 * 86_400);
+
+/// Eviction keeps one in so many rows of the limit free, so that pushes seldom wait for it.
+pub const EVICTED_AHEAD_ONE_IN: u64 = 100;
+
+/// The largest such margin, which lasts the fastest pushes for tens of milliseconds.
+pub const EVICTED_AHEAD_ROWS_MAX: u64 = 1 << 18;
+
 const _: () = assert!(ROW_BYTES_MAX < FRAME_BODY_BYTES_MAX / 4);
 // Keys of a full frame fit its body.
 const _: () = assert!((FRAME_KEYS_MAX as u64) * 8 < FRAME_BODY_BYTES_MAX as u64);

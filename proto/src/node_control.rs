@@ -58,7 +58,7 @@ pub enum NodeRequest {
     },
     /// Rows of one shard from `cursor` on, for export: keys and rows in slot order.
     /// `cursor` is 0, or `next` of the last answer. `with_state` puts the optimizer state behind
-    /// each mutable row.
+    /// each mutable row. Mutable rows with fewer than `min_count` pushes are left out.
     Scan {
         table: TableId,
         shard: ShardIndex,
@@ -66,6 +66,7 @@ pub enum NodeRequest {
         cursor: u64,
         rows_max: u32,
         with_state: bool,
+        min_count: u32,
     },
     /// Rows and bytes of the table's shards on this node, now.
     Describe { table: TableId },
@@ -157,6 +158,8 @@ pub enum NodeRequest {
     },
     /// Report or ask for counts of pulls and pushes.
     Traffic(TrafficRequest),
+    /// How many rows of the table's primaries were not pushed to for `ms`.
+    CountIdleRows { table: TableId, ms: u64 },
 }
 
 /// A response from a node.
@@ -230,4 +233,6 @@ pub enum NodeResponse {
     Holders(Vec<ViewHolder>),
     /// The answer to `TrafficRequest::Rates`, the busiest table first.
     Traffic(Vec<TableTraffic>),
+    /// The answer to `CountIdleRows`.
+    IdleRows(u64),
 }

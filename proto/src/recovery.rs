@@ -4,6 +4,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::ids::{Epoch, LogIndex, Revision, ShardId, ShardIndex, TableGeneration, TableId};
 use crate::map::Descriptor;
+use crate::retention::RetentionReport;
 
 /// How far a copy of a mutable shard has come.
 #[derive(
@@ -57,7 +58,7 @@ pub struct CopyDigest {
     pub position: LogPosition,
     /// The copy's rows.
     pub rows: u64,
-    /// A digest of keys, rows, optimizer state and string ids that does not depend on their order.
+    /// A digest of keys, rows, optimizer state, usages and string ids, whatever their order.
     /// `None` if the copy changed while it was read.
     pub digest: Option<u64>,
 }
@@ -86,6 +87,8 @@ pub struct Inspection {
     pub out_of_service: Vec<ShardOutage>,
     /// Whether all rows of the served shards are on disk.
     pub is_on_disk: bool,
+    /// What the served shards have admitted and removed.
+    pub retention: RetentionReport,
 }
 
 /// A shard that its node does not serve.

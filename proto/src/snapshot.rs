@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::grant::Level;
 use crate::ids::{LogIndex, ShardIndex, TableGeneration};
 use crate::limits::{FRAME_KEYS_MAX, SNAPSHOT_CHUNK_BYTES};
+use crate::retention::{AgeClock, Usage};
 use crate::schema::{KeyType, TableSpec};
 use crate::string_ids;
 
@@ -90,6 +91,9 @@ stored! {
         /// The file that holds the shard's index, and the index's chunk in it.
         pub file: FileId,
         pub index: ChunkRef,
+        /// The shard's time at its point, if the rows have their usage.
+        #[serde(default)]
+        pub clock: AgeClock,
     }
 
     /// The sizes of the parts of a snapshot's rows.
@@ -99,6 +103,8 @@ stored! {
         pub state_bytes: u32,
         /// Whether each row has a string id.
         pub has_ids: bool,
+        /// Whether each record ends with the row's [`Usage`].
+        pub has_usage: bool,
     }
 
     /// A snapshot as a list shows it.
@@ -152,13 +158,21 @@ impl RowShape {
             row_bytes: spec.row_bytes(),
             state_bytes: if is_sealed { 0 } else { spec.state_bytes() },
             has_ids: spec.key_type == KeyType::String,
+            has_usage: false,
         }
     }
 
-    /// The size of a *record*: a row followed by its optimizer state.
+    /// The same shape, with or without the rows' usage.
+    #[must_use]
+    pub const fn with_usage(self, has_usage: bool) -> Self {
+        Self { has_usage, ..self }
+    }
+
+    /// The size of a *record*: a row followed by its optimizer state and its usage.
     #[must_use]
     pub const fn record_bytes(self) -> usize {
-        self.row_bytes as usize + self.state_bytes as usize
+        let usage = if self.has_usage { Usage::BYTES } else { 0 };
+        self.row_bytes as usize + self.state_bytes as usize + usage
     }
 }
 
@@ -183,7 +197,7 @@ pub fn state_hash(key: u64, state: &[u8]) -> u64 {
 pub struct RowBatch {
     /// The keys, which are row ids in a dense table.
     pub keys: Vec<u64>,
-    /// Each key's row, followed by its optimizer state.
+    /// Each key's record: see [`RowShape::record_bytes`].
     pub records: Vec<u8>,
     /// The string ids as an `IdList`; empty where keys are integers.
     pub ids: Vec<u8>,
@@ -198,6 +212,11 @@ impl RowBatch {
         if let Some(id) = id {
             string_ids::append(&mut self.ids, id);
         }
+    }
+
+    /// Appends a usage to the last row's record.
+    pub fn push_usage(&mut self, usage: Usage) {
+        self.records.extend_from_slice(&usage.0.to_le_bytes());
     }
 
     /// The size of keys, records and ids.
@@ -229,7 +248,11 @@ pub enum PieceKind {
     /// They were read from the shard's slots. One shard is walked after the other.
     Walked,
     /// The piece has no rows, and ends its shard. It says what the shard's point was.
-    End { rows: u64, log_index: LogIndex },
+    End {
+        rows: u64,
+        log_index: LogIndex,
+        clock: AgeClock,
+    },
 }
 
 /// What a lane has written.
@@ -250,6 +273,7 @@ pub enum SnapshotRequest {
         lane: u64,
         generation: TableGeneration,
         shards: Vec<ShardIndex>,
+        with_usage: bool,
     },
     /// Take the lane's next piece.
     Read { lane: u64 },

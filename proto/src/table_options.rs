@@ -12,6 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::ids::TableId;
 use crate::limits::REPLICAS_MAX;
+use crate::retention::Retention;
 use crate::schema::{SchemaError, TableKind, TableSpec};
 
 /// The settings of a table beside its [`TableSpec`].
@@ -52,6 +53,11 @@ pub struct TableOptions {
     /// Present if the table is a [cache](crate::cache): a JSON object that says what its values
     /// mean. It is fixed at creation.
     pub cache_layout: Option<String>,
+    /// Which keys get a row, and which rows are removed.
+    pub retention: Retention,
+    /// How often the ages of all rows were set to zero, because an option of `retention` was
+    /// switched on. Only the catalogue sets it.
+    pub age_resets: u32,
 }
 
 impl TableOptions {
@@ -140,7 +146,7 @@ impl TableOptions {
                 self.was_replicated = self.is_replicated() && replicas == 1;
                 self.replicas = replicas;
             }
-            _ => return Ok(false),
+            _ => return self.retention.set(name, value),
         }
         Ok(true)
     }

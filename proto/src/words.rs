@@ -7,6 +7,7 @@ use crate::engram::EngramModel;
 use crate::frame::{Missing, PushMode, Status};
 use crate::grant::Level;
 use crate::map::{Coherence, PathKind, TableState, TierChoice};
+use crate::retention::Eviction;
 use crate::schema::{KeyType, Rounding, SchemaError};
 
 /// Returns the element of `all` that is displayed as `word`.
@@ -44,6 +45,7 @@ macro_rules! words {
 words! {
     Coherence, "coherence": Host | MultiHost | SealedOnly;
     EngramModel, "model": DeepSeek | Qwen4Exp;
+    Eviction, "evict": Lru | Lfu;
     KeyType, "key-type": U64 | String;
     Level, "level": Read | Write | Admin;
     Missing, "missing": Default | Error | Init;

@@ -50,6 +50,12 @@ pub struct Options {
     dry_run: bool,
     #[pyo3(item)]
     delta: bool,
+    #[pyo3(item("match"))]
+    pattern: Option<String>,
+    #[pyo3(item)]
+    prefix: Option<String>,
+    #[pyo3(item)]
+    padded: bool,
     #[pyo3(item)]
     deadline: Option<f64>,
 }
@@ -79,13 +85,14 @@ pub fn import_file(
 
 /// Writes the rows of a table to a file. Returns what `mneme export --json` prints.
 #[pyfunction]
-#[pyo3(signature = (link, name, path, state, deadline))]
+#[pyo3(signature = (link, name, path, state, min_count, deadline))]
 pub fn export_file(
     py: Python<'_>,
     link: &Link,
     name: &str,
     path: PathBuf,
     state: bool,
+    min_count: u32,
     deadline: Option<f64>,
 ) -> PyResult<String> {
     let deadline = deadline_of(py, deadline)?;
@@ -97,6 +104,7 @@ pub fn export_file(
         let table = links.client.table(name)?;
         Export::new(path)
             .state(state)
+            .min_count(min_count)
             .deadline(deadline)
             .run(&table)
     });
@@ -155,6 +163,9 @@ impl Options {
             .replace(self.replace)
             .dry_run(self.dry_run)
             .delta(self.delta)
+            .matching(self.pattern)
+            .prefix(self.prefix)
+            .padded(self.padded)
             .state(self.state)
             .create(self.create)
             .replicas(self.replicas)

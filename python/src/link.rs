@@ -245,13 +245,16 @@ impl Link {
         exist_ok: bool,
     ) -> PyResult<()> {
         let wanted = Wanted::from_json(wanted).and_then(Wanted::into_spec);
-        let spec = wanted.map_err(|error| errors::of_client(py, None, &error.into()))?;
+        let (spec, retention) =
+            wanted.map_err(|error| errors::of_client(py, None, &error.into()))?;
         let name = spec.name.clone();
         self.call(py, Some(&name), |client| {
             let options = mneme_client::CreateOptions::default().protected(protect);
             let options = options.replicas(copies.0).min_replicas(copies.1);
             let options = options.expected_rows(expected_rows).exist_ok(exist_ok);
-            client.create_table_with(spec, options).map(drop)
+            client
+                .create_table_with(spec, options.retention(retention))
+                .map(drop)
         })
     }
 

@@ -2,6 +2,7 @@
 
 use mneme_proto::engram::EngramSpec;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::retention::Retention;
 use mneme_proto::schema::{
     Dtype, Initializer, KeyType, Optimizer, Plane, Rounding, RowSchema, SchemaError, TableKind,
     TableSpec,
@@ -32,6 +33,7 @@ pub struct Wanted {
     rdma_reads: bool,
     max_rows: Option<u64>,
     max_bytes: Option<u64>,
+    retention: Vec<(String, String)>,
     engram: Option<EngramSpec>,
 }
 
@@ -47,7 +49,7 @@ impl Wanted {
 
     /// # Errors
     /// An argument is invalid. The refusal names the first such argument.
-    pub fn into_spec(self) -> Result<TableSpec, Refusal> {
+    pub fn into_spec(self) -> Result<(TableSpec, Retention), Refusal> {
         let kind = match (self.kind.as_str(), self.rows) {
             ("hashed", None) => TableKind::Hashed,
             ("dense", Some(rows)) if rows > 0 => TableKind::Dense { rows },
@@ -90,7 +92,7 @@ impl Wanted {
             max_bytes: self.max_bytes,
         };
         spec.engram = self.engram.map(Into::into);
-        Ok(spec)
+        Ok((spec, Retention::of_options(self.retention)?))
     }
 }
 

@@ -56,10 +56,10 @@ def test_a_newcomer_can_follow(terminal: Terminal, page: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "page",
-    [f"docs/{name}.md" for name in ("tables", "engram", "snapshots", "caches", "views", "tenants")],
+    "page", ["tables", "retention", "engram", "snapshots", "caches", "views", "tenants"]
 )
 def test_the_examples_of_a_guide_run_in_order(terminal: Terminal, page: str) -> None:
+    page = f"docs/{page}.md"
     terminal.start("mneme dev", page)
     for block in blocks(page):
         follow(terminal, block)

@@ -265,3 +265,17 @@ def test_a_language_model_gives_the_same_logits(create):
         wanted = model(**tokens).logits
         model.set_input_embeddings(mneme.torch.Embedding.from_pretrained(weights, table))
         assert torch.equal(model(**tokens).logits, wanted)
+
+
+def test_a_module_gives_its_table_the_options_of_admission(create):
+    table = create(init="zeros")
+    module = mneme.torch.Embedding(table, admit_after=2, ttl="7d")
+    optimizer = mneme.torch.Optimizer(module, lr=1)
+    for ids, rows in [([7, 8, 8], 0), ([7, 9], 1)]:
+        module(torch.tensor(ids)).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        assert len(table) == rows
+    assert table.pull([7, 8]).tolist() == [[-1] * 4, [0] * 4]
+    with pytest.raises(TypeError, match="admit"):
+        mneme.torch.Embedding(table, admit=2)

@@ -42,6 +42,11 @@ impl NodeProbe {
                     .shards()
                     .map(|(_, shard)| shard.core().sessions().bytes())
                     .sum(),
+                retention: table
+                    .rules
+                    .retention
+                    .keeps_usage()
+                    .then(|| table.retention_report()),
             }
         };
         let pool = |(at, pool): (usize, &Arc<Pool>)| {

@@ -444,6 +444,40 @@ pub const POOL_SETS_RECORDED: usize = 4;
 /// How often a node checks that it still owns its devices, by reading one cache line of each.
 pub const CLAIM_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How often primaries look for rows to remove, and let their rows age.
+pub const RETENTION_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The most that rows age between two such looks. A longer gap is a pause or an outage.
+pub const AGEING_GAP_MS_MAX: u64 = 4 * RETENTION_INTERVAL.as_millis() as u64;
+
+/// How often a shard is swept for expired rows within one time to live.
+pub const EXPIRY_SWEEPS_PER_TTL: u64 = 100;
+
+/// The longest time between two such sweeps. One reads 8 B of each row.
+pub const EXPIRY_SWEEP_MS_MAX: u64 = 60_000;
+
+/// The least and the most time after which an idle shard with a time to live logs its time. A
+/// restart or a fail-over makes its rows younger by up to that much.
+pub const TIME_LOGGED_EVERY_MS: [u64; 2] = [500, 60_000];
+
+/// The slots whose usages are read, and the rows that are removed, under one hold of a shard's
+/// lock. Each takes about as long as a push of as many rows.
+pub const SWEPT_SLOTS_AT_ONCE: u64 = 16_384;
+/// See [`SWEPT_SLOTS_AT_ONCE`].
+pub const REMOVED_ROWS_AT_ONCE: u64 = 512;
+
+/// The removals that may wait for their commit in one shard.
+pub const REMOVALS_WAITING_MAX: u64 = 1 << 17;
+
+/// The rows whose ranks decide which rows are evicted.
+pub const EVICTION_SAMPLE_ROWS: u64 = 1024;
+
+/// Evicted rows are among the lowest one in so many. A sweep reads this many usages for each.
+pub const EVICTED_AMONG_ONE_IN: u64 = 32;
+
+/// The rows of a table that are evicted ahead of need before other tables have their turn.
+pub const EVICTED_ROWS_PER_TURN: u64 = 8192;
+
 /// How often rows are counted and idle loads looked for.
 pub const TICK_INTERVAL: Duration = Duration::from_secs(2);
 

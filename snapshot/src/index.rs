@@ -3,6 +3,7 @@
 //! An index names chunks directly, also those that earlier snapshots wrote. A snapshot therefore
 //! depends on no other manifest or index, and each of its keys is in exactly one of its chunks.
 
+use mneme_proto::retention::Usage;
 use mneme_proto::snapshot::{
     ChunkRef, FileId, RowShape, StoredFile, StoredShard, row_hash, state_hash,
 };
@@ -24,6 +25,8 @@ pub struct RowHashes {
     pub row: u64,
     /// The hash of the optimizer state; 0 if there is none.
     pub state: u64,
+    /// The row's usage itself; 0 if there is none. It is no part of digests.
+    pub usage: Usage,
 }
 
 impl RowHashes {
@@ -35,6 +38,16 @@ impl RowHashes {
             key,
             row: row_hash(key, row),
             state: state_hash(key, state),
+            usage: Usage(0),
+        }
+    }
+
+    /// Hashes a record of a snapshot.
+    pub(crate) fn of_shape(key: u64, record: &[u8], shape: RowShape) -> Self {
+        let (record, usage) = record.split_at(shape.with_usage(false).record_bytes());
+        Self {
+            usage: Usage::at_end_of(usage),
+            ..Self::of(key, record, shape.row_bytes)
         }
     }
 
@@ -47,7 +60,11 @@ impl RowHashes {
 
     /// The number of words that are stored for each row.
     const fn words(shape: RowShape) -> usize {
-        if shape.state_bytes == 0 { 2 } else { 3 }
+        match (shape.has_usage, shape.state_bytes) {
+            (true, _) => 4,
+            (false, 0) => 2,
+            (false, _) => 3,
+        }
     }
 }
 
@@ -132,6 +149,7 @@ impl Index {
                 key: words[0].get(),
                 row: words[1].get(),
                 state: words.get(2).map_or(0, |hash| hash.get()),
+                usage: Usage(words.get(3).map_or(0, |usage| usage.get())),
             }));
             Ok(())
         })?;
@@ -152,7 +170,7 @@ impl Index {
         loop {
             words.clear();
             for row in hashes.by_ref().take(HASHES_PER_CHUNK) {
-                let all = [row.key, row.row, row.state].map(U64::new);
+                let all = [row.key, row.row, row.state, row.usage.0].map(U64::new);
                 words.extend_from_slice(&all[..RowHashes::words(shape)]);
             }
             if words.is_empty() {

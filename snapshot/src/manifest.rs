@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mneme_proto::map::TableMap;
+use mneme_proto::retention::Retention;
 use mneme_proto::schema::{Optimizer, TableKind, TableSpec, validate_name};
 use mneme_proto::snapshot::{
     RowShape, SnapshotId, SnapshotInfo, SnapshotState, StoredFile, StoredShard,
@@ -52,6 +53,9 @@ pub struct StoredTable {
     pub replicas: u32,
     /// The copies that a shard needed to take pushes.
     pub min_replicas: u32,
+    /// Which keys got a row, and which rows were removed.
+    #[serde(default)]
+    pub retention: Retention,
     /// All shards, in order.
     pub shards: Vec<StoredShard>,
 }
@@ -79,6 +83,7 @@ impl StoredTable {
             protected: map.options.protected,
             replicas: map.options.copies(),
             min_replicas: map.options.min_copies(),
+            retention: map.options.retention,
             shards: Vec::new(),
         }
     }
@@ -87,6 +92,7 @@ impl StoredTable {
     #[must_use]
     pub fn shape(&self) -> RowShape {
         RowShape::of(&self.spec, self.sealed)
+            .with_usage(!self.sealed && self.retention.keeps_usage())
     }
 
     /// The rows of all shards.

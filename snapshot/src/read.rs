@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use mneme_proto::dense::DenseLayout;
 use mneme_proto::limits::FRAME_KEYS_MAX;
+use mneme_proto::retention::{AgeClock, Usage};
 use mneme_proto::snapshot::{ChunkRef, RowShape, StoredFile, StoredShard};
 use mneme_proto::string_ids::IdList;
 use zerocopy::FromBytes;
@@ -74,10 +75,23 @@ impl Files for Store {
 pub struct Row<'a> {
     /// The key, which is a row id in a dense table.
     pub key: u64,
-    /// The row, followed by its optimizer state.
+    /// The row, followed by its optimizer state and its usage, as far as the snapshot has them.
     pub record: &'a [u8],
     /// The string id, if the table has them.
     pub id: Option<&'a str>,
+}
+
+impl Row<'_> {
+    /// Appends the record as a push assigns it. `clock` is that of its shard if it has a usage.
+    pub fn append_to(&self, payload: &mut Vec<u8>, clock: Option<AgeClock>) {
+        payload.extend_from_slice(self.record);
+        if let Some((clock, usage)) = clock.zip(payload.last_chunk_mut()) {
+            *usage = clock
+                .portable(Usage::at_end_of(self.record))
+                .0
+                .to_le_bytes();
+        }
+    }
 }
 
 /// Calls `each` with the position in `chunks` and the checked payload of each chunk of a file.
@@ -176,7 +190,7 @@ pub(crate) fn verify(store: &Store, shard: &StoredShard, shape: RowShape) -> Res
     let index = Index::read(store, shard)?;
     let mut hashes = index.read_hashes(store, shard, shape)?.into_iter();
     read_rows(store, &index, shape, 0..index.chunks(), |rows| {
-        let found = |row: &Row<'_>| RowHashes::of(row.key, row.record, shape.row_bytes);
+        let found = |row: &Row<'_>| RowHashes::of_shape(row.key, row.record, shape);
         match rows.iter().all(|row| hashes.next() == Some(found(row))) {
             true => Ok(()),
             false => Err(store.invalid(&StoredFile::Index(shard.file), shard.index)),

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mneme_proto::ids::{LogIndex, ShardIndex};
+use mneme_proto::retention::AgeClock;
 use mneme_proto::snapshot::{
     FileId, Piece, PieceKind, RowBatch, RowShape, SnapshotId, StoredFile, StoredShard, Written,
 };
@@ -122,7 +123,7 @@ impl OpenShard {
         let records = rows.records.chunks_exact(shape.record_bytes());
         let mut ids = IdList(&rows.ids);
         for (key, record) in rows.keys.iter().zip(records) {
-            let (hashes, id) = (RowHashes::of(*key, record, shape.row_bytes), ids.next());
+            let (hashes, id) = (RowHashes::of_shape(*key, record, shape), ids.next());
             let Some(base) = &mut self.base else {
                 self.hashes.push(hashes);
                 continue;
@@ -178,8 +179,13 @@ impl<'a> LaneWriter<'a> {
         if rows.records.len() != rows.keys.len() * self.shape.record_bytes() {
             return Err(Error::Refused("a node sent rows of another size".into()));
         }
-        if let PieceKind::End { rows, log_index } = piece.kind {
-            return self.end(piece.shard, rows, log_index);
+        if let PieceKind::End {
+            rows,
+            log_index,
+            clock,
+        } = piece.kind
+        {
+            return self.end(piece.shard, rows, (log_index, clock));
         }
         let shard = self.open.entry(piece.shard).or_default();
         if piece.kind == PieceKind::Walked && shard.base.is_none() {
@@ -190,7 +196,12 @@ impl<'a> LaneWriter<'a> {
         shard.add(rows, self.shape, &mut self.rows)
     }
 
-    fn end(&mut self, shard: ShardIndex, rows: u64, log_index: LogIndex) -> Result<(), Error> {
+    fn end(
+        &mut self,
+        shard: ShardIndex,
+        rows: u64,
+        (log_index, clock): (LogIndex, AgeClock),
+    ) -> Result<(), Error> {
         let mut open = self.open.remove(&shard).unwrap_or_default();
         open.append_changed(&mut self.rows)?;
         let (mut layers, mut kept) = (Vec::new(), Vec::new());
@@ -222,6 +233,7 @@ impl<'a> LaneWriter<'a> {
             written_rows,
             id_bytes: open.id_bytes,
             log_index,
+            clock,
             file: self.file,
             index: Index::write(layers, hashes, self.shape, &mut self.indexes)?,
         });

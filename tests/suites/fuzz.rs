@@ -148,3 +148,9 @@ fn frames_and_control_messages() {
 fn directories_of_devices() {
     run("device", mneme_memory::device::fuzz::directory);
 }
+
+/// I-12: the commands of Redis clients, too.
+#[test]
+fn redis_commands() {
+    run("resp", mneme_gateway::fuzz);
+}

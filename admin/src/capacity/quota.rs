@@ -9,7 +9,8 @@ use mneme_proto::schema::TableSpec;
 use crate::ImportError;
 
 /// Checks that `rows` rows with these keys stay within a hashed table's limit. With `replaces` they
-/// replace all existing rows. Otherwise keys that have no row yet add to the existing ones.
+/// replace all existing rows. Otherwise keys that have no row yet add to the existing ones, unless
+/// the table evicts these.
 ///
 /// # Errors
 /// [`ImportError::Refused`] with the rows that the table holds and may hold.
@@ -26,7 +27,9 @@ pub(crate) fn within_limits(
     let (mut there, mut new) = (0, rows);
     if !replaces {
         let table = client.table(&spec.full_name())?;
-        there = table.describe()?.rows;
+        if table.map().options.retention.evict.is_none() {
+            there = table.describe()?.rows;
+        }
         if there > 0 && there.saturating_add(new) > max.rows {
             new = missing(&table, keys)?.len() as u64;
         }

@@ -5,6 +5,7 @@
 //! was read.
 
 mod partial;
+mod scanned;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use mneme_files::limits::FILE_CHUNK_BYTES;
 use mneme_files::{Column, Form, Format, KeyColumn, RowKeys, RowWriter};
 use mneme_proto::frame::Missing;
 use mneme_proto::map::TableMap;
+use mneme_proto::retention::Usage;
 use mneme_proto::schema::{TableKind, TableSpec};
 use serde::Serialize;
 
@@ -32,6 +34,7 @@ pub struct Export {
     file: PathBuf,
     state: bool,
     partial: bool,
+    min_count: u32,
     deadline: Option<Duration>,
 }
 
@@ -92,6 +95,7 @@ impl Export {
             file: file.into(),
             state: false,
             partial: false,
+            min_count: 0,
             deadline: Some(LONG_STEP_DEADLINE),
         }
     }
@@ -104,6 +108,29 @@ impl Export {
     /// If shards are out of service, writes the rows of the others with their keys.
     pub fn partial(self, partial: bool) -> Self {
         Self { partial, ..self }
+    }
+
+    /// Leaves out the rows that were pushed to fewer than `min_count` times. Only a mutable table
+    /// with a [`Retention`](mneme_client::Retention) counts them.
+    pub fn min_count(self, min_count: u32) -> Self {
+        Self { min_count, ..self }
+    }
+
+    /// Refuses a minimum count that the table cannot compare.
+    fn check_min_count(&self, map: &TableMap) -> Result<(), ExportError> {
+        let (name, most) = (&map.spec.name, Usage::COUNT_MAX);
+        Err(ExportError::Options(match self.min_count {
+            0 | 1 => return Ok(()),
+            _ if map.generation.0 != 0 => {
+                format!("table '{name}' is sealed and has no counts: leave --min-count out")
+            }
+            _ if !map.options.retention.keeps_usage() => format!(
+                "table '{name}' does not count pushes: --min-count needs a table with \
+                 --admit-after, --ttl or --evict"
+            ),
+            count if count > most => format!("--min-count: pushes are counted up to {most}"),
+            _ => return Ok(()),
+        }))
     }
 
     /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].
@@ -171,9 +198,14 @@ impl Export {
                 spec.name
             )));
         }
+        self.check_min_count(&begun)?;
+        let is_scanned = self.min_count > 1 || begun.options.retention.removes_rows() && !is_sealed;
         match missing_line(spec, &missing) {
-            Some(_) if self.partial => return partial::export_rest(self, table, &missing),
-            Some(line) => return Err(ExportError::MissingShards(line)),
+            Some(line) if !self.partial => return Err(ExportError::MissingShards(line)),
+            _ if is_scanned => {
+                return scanned::export_scanned(self, (table, &begun), &missing, progress);
+            }
+            Some(_) => return partial::export_rest(self, table, &missing),
             None => {}
         }
         let keys = (spec.kind == TableKind::Hashed)
@@ -208,7 +240,7 @@ impl Export {
     }
 }
 
-fn columns_of(spec: &TableSpec) -> Vec<Column> {
+pub(crate) fn columns_of(spec: &TableSpec) -> Vec<Column> {
     let column = |plane: &Plane| Column {
         name: plane.name.clone(),
         dtype: plane.dtype,

@@ -257,7 +257,7 @@ impl Delta {
             for batch in self.batches() {
                 report(progress, batch.start as u64, count as u64)?;
                 let rows = Vec::from_iter(batch.filter_map(|at| self.row(at)));
-                loading::assign(table, &rows, self.deadline)?;
+                loading::assign(table, &rows, None, self.deadline)?;
             }
             Ok::<_, ImportError>(())
         };

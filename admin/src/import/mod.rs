@@ -6,6 +6,7 @@
 mod delta;
 mod finite;
 mod options;
+mod redis;
 mod report;
 mod source;
 mod store;
@@ -34,6 +35,8 @@ pub struct CheckedImport<'a> {
     import: Import,
     copies: Vec<LocalCopy>,
     client: &'a Client,
+    /// The keys of Redis that are not in the copy.
+    skipped: redis::Skipped,
     existing: Option<TableSummary>,
     contents: Contents,
 }
@@ -79,6 +82,7 @@ impl Import {
     /// [`ImportError`] if the options, the file or its keys do not fit the table.
     pub fn check<'a>(&'a self, client: &'a Client) -> Result<CheckedImport<'a>, ImportError> {
         self.validate()?;
+        self.validate_redis()?;
         let existing = target::existing(self, client)?;
         let (mut import, mut copies) = (self.clone(), Vec::new());
         for path in [&mut import.file].into_iter().chain(&mut import.keys) {
@@ -87,11 +91,19 @@ impl Import {
                 copies.push(copy);
             }
         }
+        let mut skipped = redis::Skipped::default();
+        if let Some((copy, keys)) =
+            self.copy_from_redis(existing.as_ref().map(|table| &table.spec))?
+        {
+            (import.file, import.dtype, skipped) = (copy.path.clone(), None, keys);
+            copies.push(copy);
+        }
         let contents = Contents::open(&import, existing.as_ref());
         Ok(CheckedImport {
             contents: contents.map_err(|error| explain(&copies, error))?,
             import,
             copies,
+            skipped,
             client,
             existing,
         })
@@ -116,6 +128,14 @@ impl CheckedImport<'_> {
             Contents::Delta(delta) => delta.apply(import, client, progress),
         };
         let mut report = stored.map_err(|error| explain(&self.copies, error))?;
+        report.skipped_rows += self.skipped.bad.0;
+        report.first_skipped = report.first_skipped.take().or(self.skipped.bad.1);
+        if self.skipped.others > 0 {
+            let keys = crate::text::of(self.skipped.others, "key");
+            report.warnings.push(format!(
+                "left out {keys} that held no string or vanished meanwhile"
+            ));
+        }
         for copy in &self.copies {
             for file in report.files.iter_mut().chain(&mut report.left_out_files) {
                 *file = copy.in_words(&file.to_string_lossy()).into();

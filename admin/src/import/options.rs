@@ -8,6 +8,7 @@ use mneme_client::CreateOptions;
 use mneme_files::OnDuplicate;
 use mneme_proto::schema::{Dtype, KeyType, TierChoice};
 
+use super::redis::RedisOptions;
 use crate::ImportError;
 use crate::limits::LONG_STEP_DEADLINE;
 
@@ -38,12 +39,14 @@ pub struct Import {
     pub(super) replace: bool,
     pub(super) dry_run: bool,
     pub(super) delta: bool,
+    pub(super) redis: RedisOptions,
     pub(super) deadline: Option<Duration>,
 }
 
 impl Import {
     /// An import of `file` into the table `name` of the client's tenant. `file` may be an `s3://`
-    /// URL, which is read with the credentials in this process's environment.
+    /// URL, which is read with the credentials in this process's environment, or a `redis://` URL:
+    /// see [`Import::matching`].
     pub fn new(name: impl Into<String>, file: impl Into<PathBuf>) -> Self {
         Self {
             name: name.into(),
@@ -69,6 +72,7 @@ impl Import {
             replace: false,
             dry_run: false,
             delta: false,
+            redis: RedisOptions::default(),
             deadline: Some(LONG_STEP_DEADLINE),
         }
     }
@@ -218,6 +222,25 @@ impl Import {
     /// earlier snapshot.
     pub fn delta(self, delta: bool) -> Self {
         Self { delta, ..self }
+    }
+
+    /// The pattern of the keys to import from Redis, such as `item:*`. What stands before its first
+    /// wildcard is cut off each key, and the rest is the row's key. A value is one row.
+    pub fn matching(mut self, pattern: impl Into<Option<String>>) -> Self {
+        self.redis.pattern = pattern.into();
+        self
+    }
+
+    /// What is cut off each Redis key instead.
+    pub fn prefix(mut self, prefix: impl Into<Option<String>>) -> Self {
+        self.redis.prefix = prefix.into();
+        self
+    }
+
+    /// Stores each Redis value behind its length, as the gateway does in a padded table.
+    pub fn padded(mut self, padded: bool) -> Self {
+        self.redis.is_padded = padded;
+        self
     }
 
     /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].

@@ -13,6 +13,7 @@ use serde::Serialize;
 
 use super::copies::{Copies, SetLine};
 use super::outage::Outage;
+use super::retention::RetentionLines;
 use super::tables::{kind_word, rows_of};
 use crate::text::{bytes, columns, count, fields, number, plain, shards_text};
 
@@ -55,6 +56,8 @@ pub struct Description {
     padding_key: Option<String>,
     max_rows: Option<u64>,
     max_bytes: Option<u64>,
+    #[serde(flatten)]
+    retention: Option<RetentionLines>,
     rounding: Rounding,
     master: Option<&'static str>,
     engram: Option<Box<EngramSpec>>,
@@ -185,6 +188,7 @@ impl Description {
             padding_key: spec.padding_key.map(|key| key.to_string()),
             max_rows: spec.limits.max_rows,
             max_bytes: spec.limits.max_bytes,
+            retention: RetentionLines::of(&map.options.retention, &report.retention),
             rounding: spec.rounding,
             master: spec.master.then_some("f32"),
             engram: spec.engram.clone(),
@@ -297,6 +301,7 @@ impl Description {
             lines.push(("replicas", self.copies.replicas.to_string()));
             lines.push(("min replicas", self.copies.min_replicas.to_string()));
         }
+        lines.extend(self.retention.iter().flat_map(RetentionLines::lines));
         lines.extend(self.protected.then(|| ("protected", "yes".into())));
         let incomplete = "under way or interrupted, so rows may be missing";
         lines.extend(self.restoring.then(|| ("restore", incomplete.into())));

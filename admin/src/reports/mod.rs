@@ -7,6 +7,7 @@ mod description;
 mod maintenance;
 mod outage;
 mod recovery;
+mod retention;
 mod status;
 mod tables;
 mod tenants;

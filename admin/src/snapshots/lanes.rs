@@ -13,7 +13,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{
     FileId, RowShape, SnapshotId, SnapshotRequest, SnapshotResponse, StoredShard, Written,
 };
-use mneme_snapshot::{Files, LaneWriter, Store};
+use mneme_snapshot::{Files, LaneWriter, Store, StoredTable};
 
 use super::parallel::Tally;
 use super::{SnapshotError, Snapshots};
@@ -70,6 +70,7 @@ impl Lanes {
         each: usize,
         bases: &[StoredShard],
     ) {
+        let shape = StoredTable::of(map).shape();
         for node in nodes {
             for shards in node.shards().chunks(node.shards().len().div_ceil(each)) {
                 let base = |shard: &ShardIndex| bases.get(shard.0 as usize).cloned();
@@ -77,7 +78,7 @@ impl Lanes {
                     position,
                     table: (map.table, map.spec.name.clone()),
                     generation: map.generation,
-                    shape: RowShape::of(&map.spec, map.generation.0 != 0),
+                    shape,
                     node: node.clone(),
                     shards: shards.to_vec(),
                     bases: shards.iter().filter_map(base).collect(),
@@ -125,6 +126,7 @@ impl Lanes {
             lane: lane.number,
             generation: lane.generation,
             shards: lane.shards.clone(),
+            with_usage: lane.shape.has_usage,
         };
         let answers = self.ask(&self.lanes, self.client.config().deadline, begin)?;
         let rows = answers.iter().map(|answer| match answer {

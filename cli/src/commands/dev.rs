@@ -7,11 +7,13 @@ use std::path::PathBuf;
 use anyhow::Context;
 use clap::Args;
 use mneme_console::{Console, ConsoleSettings};
+use mneme_gateway::Gateway;
 use mneme_memory::{PoolSpec, parse_size};
 use mneme_net::HostPort;
 use mneme_net::tcp::TcpMode;
 use serde::Serialize;
 
+use super::resp::DevGatewayArgs;
 use super::serve::{RdmaArgs, optional_addr, serving_threads, socket_addr, terminated};
 use super::{Session, runtime};
 use crate::cluster::{Cluster, ClusterOptions};
@@ -79,6 +81,8 @@ pub struct DevArgs {
     /// and costs disk bandwidth [default: the size of a node's tables on disk, at least 256MiB].
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     checkpoint_after: Option<u64>,
+    #[command(flatten)]
+    resp: DevGatewayArgs,
 }
 
 fn odd_members(text: &str) -> Result<u32, String> {
@@ -95,6 +99,8 @@ struct Ready {
     http: Vec<HttpLine>,
     #[serde(skip_serializing_if = "Option::is_none")]
     console: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    resp: Option<SocketAddr>,
 }
 
 #[derive(Serialize)]
@@ -136,9 +142,10 @@ pub fn run(args: DevArgs, session: &Session) -> anyhow::Result<()> {
             () = &mut terminated => return Ok(()),
             started = Cluster::start(options) => started?,
         };
+        let gateway = args.resp.start(cluster.config());
         let why = tokio::select! {
             () = terminated => None,
-            error = announce(&cluster, console, session) => Some(error),
+            error = announce(&cluster, console, gateway, session) => Some(error),
             why = cluster.failed() => Some(anyhow::Error::msg(why)),
         };
         cluster.shutdown().await;
@@ -155,8 +162,13 @@ pub fn run(args: DevArgs, session: &Session) -> anyhow::Result<()> {
 async fn announce(
     cluster: &Cluster,
     console: Option<SocketAddr>,
+    gateway: impl Future<Output = anyhow::Result<Option<Gateway>>>,
     session: &Session,
 ) -> anyhow::Error {
+    let gateway = match gateway.await {
+        Ok(gateway) => gateway,
+        Err(error) => return error,
+    };
     let start = |listen| {
         let mut settings = ConsoleSettings::new(cluster.admin_config().into(), listen);
         settings.on_demand = true;
@@ -166,7 +178,8 @@ async fn announce(
         Ok(console) => console,
         Err(error) => return error.into(),
     };
-    match try_announce(cluster, console.as_ref().map(Console::url), session).await {
+    let resp = gateway.as_ref().map(Gateway::address);
+    match try_announce(cluster, console.as_ref().map(Console::url), resp, session).await {
         Ok(()) => std::future::pending().await,
         Err(error) => error,
     }
@@ -175,6 +188,7 @@ async fn announce(
 async fn try_announce(
     cluster: &Cluster,
     console: Option<&str>,
+    resp: Option<SocketAddr>,
     session: &Session,
 ) -> anyhow::Result<()> {
     cluster.served().await?;
@@ -190,6 +204,7 @@ async fn try_announce(
         config: cluster.config().display().to_string(),
         http: http.collect(),
         console: console.map(str::to_owned),
+        resp,
     };
     if let Some(url) = console.filter(|_| !session.output.json) {
         // Not to stdout, where programs expect `ready` first. A closed stderr is not an error.
@@ -200,6 +215,7 @@ async fn try_announce(
         let mut lines: Vec<String> = http
             .map(|h| format!("http {}={}", h.name, h.address))
             .collect();
+        lines.extend(resp.map(|address| format!("resp {address}")));
         lines.push(format!("ready config={}", ready.config));
         lines.join("\n")
     })?;

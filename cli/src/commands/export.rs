@@ -27,6 +27,10 @@ pub struct ExportArgs {
     /// their keys.
     #[arg(long)]
     partial: bool,
+    /// Leave out the rows that were pushed to fewer than N times. The table must have
+    /// --admit-after, --ttl or --evict.
+    #[arg(long, value_name = "N", conflicts_with = "since")]
+    min_count: Option<u32>,
     /// Write a delta for `import --delta`: the rows that differ between this snapshot (PLACE@NAME)
     /// and that of --until. The table itself is not read.
     #[arg(
@@ -56,6 +60,7 @@ pub fn run(args: &ExportArgs, session: &Session) -> anyhow::Result<()> {
     let export = Export::new(&args.file)
         .state(args.state)
         .partial(args.partial)
+        .min_count(args.min_count.unwrap_or(0))
         .deadline(session.deadline);
     let exported = with_progress(session, |show| export.run_with(&table, show))?;
     client.close();

@@ -14,7 +14,7 @@ use super::Session;
 use super::copies::CopyArgs;
 use crate::interrupt::Interrupt;
 
-/// Bring the rows of a file into a table.
+/// Bring the rows of a file, or of Redis, into a table.
 ///
 /// FILE is .safetensors, .npy, .npz, .parquet, .csv, .tsv, word vectors (.txt, .vec, .bin), a
 /// .safetensors.index.json, or a manifest .json of raw rows; or a folder that holds parquet files,
@@ -51,6 +51,17 @@ pub struct ImportCommand {
     /// one. The table must hold the rows of the delta's earlier snapshot.
     #[arg(long)]
     delta: bool,
+    /// The keys to import from a redis:// or rediss:// URL, such as 'item:*'. Each value is one
+    /// row. A password may be given in REDISCLI_AUTH.
+    #[arg(long = "match", value_name = "PATTERN")]
+    pattern: Option<String>,
+    /// What is cut off each Redis key to give the row's key [default: what --match has before its
+    /// first wildcard].
+    #[arg(long, value_name = "TEXT")]
+    prefix: Option<String>,
+    /// Store each Redis value behind its length, for `mneme resp --padded`.
+    #[arg(long)]
+    padded: bool,
     #[command(flatten)]
     copies: CopyArgs,
 }
@@ -60,7 +71,8 @@ pub struct ImportCommand {
 pub struct ImportArgs {
     /// The table.
     pub name: String,
-    /// The file or folder, or its s3:// URL: a 2-D array, a row of it a row of the table.
+    /// The file or folder, or its s3:// URL: a 2-D array, a row of it a row of the table. Or a
+    /// redis:// URL, with --match.
     pub file: PathBuf,
     /// The tensor or column that holds the rows, where there are several, or a prefix of its name.
     #[arg(long, value_name = "T")]
@@ -175,6 +187,9 @@ pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
         .min_replicas(command.copies.min_replicas)
         .dry_run(command.dry_run)
         .delta(command.delta)
+        .matching(command.pattern.clone())
+        .prefix(command.prefix.clone())
+        .padded(command.padded)
         .deadline(session.deadline);
     let checked = import.check(&client)?;
     // Until here a signal ends the process at once, because there is nothing to undo.

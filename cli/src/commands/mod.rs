@@ -23,6 +23,7 @@ pub mod node;
 pub mod pull;
 pub mod push;
 pub mod repository;
+pub mod resp;
 pub mod revoke;
 pub mod serve;
 pub mod snapshot;

@@ -72,6 +72,15 @@ impl Scan {
         }
     }
 
+    /// See [`crate::Scan::min_count`].
+    #[must_use]
+    pub fn min_count(self, min_count: u32) -> Self {
+        Self {
+            inner: self.inner.min_count(min_count),
+            ..self
+        }
+    }
+
     /// See [`crate::Scan::missing`].
     #[must_use]
     pub fn missing(&self) -> &[MissingShard] {

@@ -13,6 +13,7 @@ use mneme_proto::map::TableState;
 use mneme_proto::numeric::{all_finite, widen};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Dtype, KeyType, Optimizer, RowSchema, TableSpec};
+use mneme_proto::snapshot::RowShape;
 use mneme_proto::string_ids::{self, listed_bytes};
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::U64;
@@ -66,6 +67,7 @@ pub(crate) struct Extras<'a> {
     pub(crate) step: u64,
     pub(crate) lr: Option<f64>,
     pub(crate) assigned: Assigned,
+    pub(crate) with_usage: bool,
     /// The string ids that the keys were made of, their lengths checked.
     pub(crate) ids: Option<&'a [&'a str]>,
 }
@@ -84,6 +86,7 @@ pub(crate) fn merge(
         step,
         lr,
         assigned,
+        with_usage,
         ids,
     }: Extras<'_>,
 ) -> Result<Merged, ClientError> {
@@ -92,7 +95,7 @@ pub(crate) fn merge(
     check_lr(spec, mode, lr)?;
     spec.key_type
         .check(ids.map_or(KeyType::U64, |_| KeyType::String))?;
-    let (value_bytes, bytes) = payload(spec, mode, assigned, keys.len(), values)?;
+    let (value_bytes, bytes) = payload(spec, mode, (assigned, with_usage), keys.len(), values)?;
     let id_bytes = ids.and_then(|ids| ids.iter().copied().map(listed_bytes).max());
     let key_bytes = 8 + value_bytes + id_bytes.unwrap_or(0);
     let bytes = &*bytes;
@@ -306,7 +309,7 @@ fn check_lr(spec: &TableSpec, mode: PushMode, lr: Option<f64>) -> Result<(), Ref
 fn payload<'a>(
     spec: &TableSpec,
     mode: PushMode,
-    assigned: Assigned,
+    (assigned, with_usage): (Assigned, bool),
     keys: usize,
     values: Values<'a>,
 ) -> Result<(usize, Cow<'a, [u8]>), ClientError> {
@@ -314,7 +317,9 @@ fn payload<'a>(
         (Assigned::Rows, ..) => Ok((value_bytes(spec, mode), bytes_of(spec, mode, keys, values)?)),
         (Assigned::Initial, ..) => Ok((0, Cow::Borrowed(&[]))),
         (Assigned::RowsAndState, PushMode::Assign, Values::Rows(rows)) => {
-            let stride = (spec.row_bytes() + spec.state_bytes()) as usize;
+            let stride = RowShape::of(spec, false)
+                .with_usage(with_usage)
+                .record_bytes();
             if keys > CALL_KEYS_MAX || rows.len() != keys * stride {
                 let wanted = format!("{keys} x {stride} B of rows with their state");
                 return Err(ClientError::shape(

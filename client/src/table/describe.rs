@@ -2,6 +2,7 @@
 
 use mneme_proto::ids::{NodeId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::{Descriptor, TableState, Tier};
+use mneme_proto::retention::RetentionReport;
 use mneme_proto::schema::{Durability, TableSpec};
 
 use super::Table;
@@ -38,6 +39,8 @@ pub struct TableReport {
     /// Whether all rows in `shards` are on disk. After a change to durability `disk` it is false
     /// until the nodes have written them.
     pub is_on_disk: bool,
+    /// What the shards in `shards` have admitted and removed.
+    pub retention: RetentionReport,
 }
 
 /// A shard with its node, region and memory tier.
@@ -71,6 +74,8 @@ impl Table {
             _ => self.inspect_all(deadline).await?,
         };
         let map = router.map();
+        let found = inspected.iter().filter_map(|(.., found)| found.as_ref());
+        let retention = found.map(|found| found.retention).sum();
         let (mut shards, mut dead) = (Vec::new(), Vec::new());
         let (mut out_of_service, mut is_on_disk) = (
             Vec::new(),
@@ -112,6 +117,7 @@ impl Table {
             lost,
             out_of_service,
             is_on_disk,
+            retention,
         })
     }
 }

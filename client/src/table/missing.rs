@@ -177,8 +177,8 @@ impl Table {
             NodeResponse::Inspected(inspection) => Ok(inspection),
             NodeResponse::Shards(served) => Ok(Inspection {
                 served,
-                out_of_service: Vec::new(),
                 is_on_disk: true,
+                ..Inspection::default()
             }),
             other => Err(unexpected(route, &other)),
         }

@@ -449,6 +449,7 @@ fn extras<'a>(settings: &PushSettings, ids: Option<&'a [&'a str]>) -> Extras<'a>
         step: settings.options.step,
         lr: settings.lr,
         assigned,
+        with_usage: settings.with_usage,
         ids,
     }
 }

@@ -36,6 +36,7 @@ pub struct Scan {
     /// Shards that are passed over, in order.
     missing: Vec<MissingShard>,
     with_state: bool,
+    min_count: u32,
 }
 
 /// Some rows of one shard.
@@ -79,6 +80,7 @@ impl Table {
             cursor: 0,
             missing: Vec::new(),
             with_state: false,
+            min_count: 0,
         })
     }
 
@@ -110,6 +112,7 @@ impl Table {
             cursor: 0,
             missing: Vec::new(),
             with_state: false,
+            min_count: 0,
         }
     }
 }
@@ -120,6 +123,13 @@ impl Scan {
     #[must_use]
     pub fn with_state(self, with_state: bool) -> Self {
         Self { with_state, ..self }
+    }
+
+    /// Leaves out the mutable rows that were pushed to fewer than `min_count` times. A row counts 1
+    /// if its table has no [`Retention`](crate::Retention), or had none at its last push.
+    #[must_use]
+    pub fn min_count(self, min_count: u32) -> Self {
+        Self { min_count, ..self }
     }
 
     /// The shards that a partial scan leaves out.
@@ -195,6 +205,7 @@ impl Scan {
             cursor: self.cursor,
             rows_max: rows_max.clamp(1, fitting),
             with_state: self.with_state,
+            min_count: self.min_count,
         };
         cluster.budget.earn();
         let deadline = cluster.deadline(self.deadline);

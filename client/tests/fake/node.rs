@@ -560,6 +560,7 @@ impl State {
             | NodeRequest::Cache { .. }
             | NodeRequest::View { .. }
             | NodeRequest::Holders { .. }
+            | NodeRequest::CountIdleRows { .. }
             | NodeRequest::Digests { .. } => NodeResponse::Refused(too_new),
             NodeRequest::LocalAccess if self.local.get().is_some() => NodeResponse::LocalAccess {
                 socket: self.local.get().expect("it has one").name.clone(),

@@ -7,6 +7,7 @@
 
 mod capacity;
 mod reader;
+mod usage;
 mod writer;
 
 use std::sync::Arc;

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use mneme_proto::ids::Epoch;
+use mneme_proto::retention::Usage;
 
+use super::usage::UsageColumn;
 use super::{MutableKind, MutableReader, Shared, Slot};
 use crate::ids::StringIds;
 use crate::index::growth::IndexWriter;
@@ -46,6 +48,7 @@ pub struct MutableWriter {
     pub(super) pool: Arc<Pool>,
     pub(super) shared: Arc<Shared>,
     pub(super) state: Option<StateSlab>,
+    pub(super) usages: UsageColumn,
     pub(super) index: IndexWriter,
     /// Slots with memory in both slabs.
     pub(super) slots: u64,
@@ -72,6 +75,7 @@ impl MutableWriter {
             pool,
             shared,
             state,
+            usages: UsageColumn::default(),
             index,
             slots: 0,
             high: 0,
@@ -401,6 +405,7 @@ impl MutableWriter {
             // SAFETY: as in `store`.
             unsafe { std::ptr::write_bytes(state.slab.address(slot), 0, state.bytes) };
         }
+        self.usages.set(slot, Usage(0));
         self.free_first = Some(slot);
         self.free += 1;
         self.shared.len.store(self.index.len(), Ordering::Release);

@@ -3,6 +3,7 @@
 //! The limit is a limit on real memory: every byte is counted before it is populated, and what
 //! would go over is refused before anything has changed (I-12).
 
+pub(crate) mod charge;
 pub(crate) mod folder;
 pub(crate) mod huge;
 pub mod region;

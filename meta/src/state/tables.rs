@@ -8,6 +8,7 @@ use mneme_proto::grant::Level;
 use mneme_proto::ids::{Generation, NodeId, TableGeneration, TableId};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::retention::{Retention, Tightening};
 use mneme_proto::schema::{Durability, SchemaError, TableSpec};
 use mneme_proto::table_options::TableOptions;
 
@@ -42,6 +43,7 @@ impl State {
         if loading && options.cache_layout.is_some() {
             return Err(cache::not_for_caches("a sealed version", &spec.name));
         }
+        options.retention.validate(&spec)?;
         let copies = options.copies() as usize;
         let name = (spec.tenant.clone(), spec.name.clone());
         if self.names.contains_key(&name) {
@@ -238,7 +240,7 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
         let (mut spec, mut settings) = (record.spec.clone(), record.options.clone());
-        let mut regions_from = record.changes.regions_from;
+        let (mut regions_from, mut is_confirmed) = (record.changes.regions_from, false);
         for (name, value) in options {
             let flag = || mneme_proto::words::parse(name, &value.to_lowercase(), &[true, false]);
             match name.as_str() {
@@ -247,6 +249,7 @@ impl State {
                 TableOptions::RELOCATE => {
                     regions_from = Generation(u64::from(flag()?) * (self.given.generation.0 + 1));
                 }
+                Retention::YES => is_confirmed = flag()?,
                 "rdma_reads" => spec.rdma_reads = flag()?,
                 _ if spec.limits.set(name, value)? || settings.set(name, value)? => {}
                 _ => {
@@ -261,6 +264,7 @@ impl State {
         spec.validate()?;
         settings.validate()?;
         cache::validate(&spec, &settings)?;
+        record.follow_retention(&spec, &mut settings, is_confirmed)?;
         // A joiner is made for one durability and one tier.
         let ends_moves = (spec.durability, spec.tier, settings.copies())
             != (
@@ -331,5 +335,25 @@ impl State {
             generation,
             revision,
         })
+    }
+}
+
+impl TableRecord {
+    /// Checks the admission and removal of rows under new settings, and notes in these whether ages
+    /// start again. Clients count the rows that a change removes, and confirm it if there are none.
+    fn follow_retention(
+        &self,
+        spec: &TableSpec,
+        settings: &mut TableOptions,
+        is_confirmed: bool,
+    ) -> Result<(), SchemaError> {
+        let (before, after) = (&self.options.retention, &settings.retention);
+        after.validate(spec)?;
+        if !is_confirmed && Tightening::of((&self.spec, before), (spec, after)).is_some() {
+            let why = "it may remove rows: confirm it with --yes, which clients after 0.2.0 have";
+            return Err(SchemaError::new("the change", why));
+        }
+        settings.age_resets += u32::from(after.restarts_ages(before));
+        Ok(())
     }
 }

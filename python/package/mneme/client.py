@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import datetime
 import json
 import os
 import sys
@@ -269,6 +270,10 @@ class Client(Caches):
         min_replicas: int = 1,
         expected_rows: Optional[int] = None,
         exist_ok: bool = False,
+        admit_after: Optional[int] = None,
+        sketch_bytes: Optional[int] = None,
+        ttl: Union[float, str, datetime.timedelta, None] = None,
+        evict: Optional[Literal["lru", "lfu"]] = None,
     ) -> Table:
         """Makes a table and opens it.
 
@@ -295,6 +300,11 @@ class Client(Caches):
         the table loses no acknowledged push and is served while any one node fails. A shard refuses
         pushes while it has fewer than `min_replicas` copies.
 
+        With `admit_after=N` a key gets its row at its Nth gradient or add push, counted in
+        `sketch_bytes` of memory. `ttl` removes rows that were not pushed to for so long: seconds, a
+        `timedelta`, or a text such as "7d". With `evict` the table removes the rows that were
+        pushed to least recently ("lru") or least often ("lfu") instead of refusing new ones.
+
         `expected_rows` is the size that a hashed table will reach. It decides the table's nodes and
         shards, and is no limit. With `exist_ok=True` a table of this name is opened if it has these
         settings, so that every worker can make the same call. What `Table.set` can change is not
@@ -307,6 +317,7 @@ class Client(Caches):
         whole = any(word in ("i8", "u8") for _, word, _ in columns)
         if isinstance(optimizer, _Unsaid) and whole and not options:
             optimizer = None
+        rules = dict(admit_after=admit_after, sketch_bytes=sketch_bytes, ttl=ttl, evict=evict)
         wanted = {
             "name": name,
             "kind": kind,
@@ -328,6 +339,7 @@ class Client(Caches):
             "engram": engram,
             "max_rows": max_rows,
             "max_bytes": max_bytes,
+            "retention": words.table_options(rules),
         }
         plain = {key: words.number(value) for key, value in wanted.items()}
         copies = (_copies("replicas", replicas), _copies("min_replicas", min_replicas))
@@ -390,6 +402,9 @@ class Client(Caches):
         replicas: Optional[int] = None,
         min_replicas: Optional[int] = None,
         delta: bool = False,
+        match: Optional[str] = None,
+        prefix: Optional[str] = None,
+        padded: bool = False,
         deadline: Optional[float] = None,
     ) -> Imported:
         """Brings the rows of a file or folder into a table, as `mneme import` does.
@@ -416,7 +431,8 @@ class Client(Caches):
         make a table of string ids, unless `key_type` says otherwise. `state` sets the optimizer
         state too, from a file of `Table.export_file(state=True)`.
 
-        `delta` applies a file of `Snapshots.export_delta`. `path` may be an "s3://" URL.
+        `delta` applies a file of `Snapshots.export_delta`. `path` may be an "s3://" URL, or a
+        "redis://" URL with `match`, the pattern of its keys; `prefix` and `padded` go with that.
 
         Raises `InvalidError` for a file that the table does not take, `FileError`, `NoTableError`,
         `TableExistsError`, `TableStateError`, `OutOfRangeError`, `LimitError`. A file that is
@@ -441,6 +457,9 @@ class Client(Caches):
             "replace": replace,
             "dry_run": dry_run,
             "delta": delta,
+            "match": match,
+            "prefix": prefix,
+            "padded": padded,
             "deadline": deadline,
         }
         return import_file(self._link, name, path, options)

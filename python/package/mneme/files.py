@@ -108,7 +108,9 @@ def export_file(
     name: str,
     path: Union[str, os.PathLike[str]],
     state: bool,
+    min_count: int,
     deadline: Optional[float],
 ) -> Exported:
     """See `Table.export_file`."""
-    return Exported(**json.loads(_mneme.export_file(link, name, os.fspath(path), state, deadline)))
+    report = _mneme.export_file(link, name, os.fspath(path), state, min_count, deadline)
+    return Exported(**json.loads(report))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import datetime
 import json
 import os
 from collections.abc import Iterator, Sequence
@@ -243,7 +244,7 @@ class Table(_mneme.Table):
         """Everything effective about the table: see `Client.describe`."""
         return self._client.describe(self.name)
 
-    def set(self, **options: Union[float, str, None]) -> list[str]:
+    def set(self, **options: Union[float, str, datetime.timedelta, None]) -> list[str]:
         """Changes the learning rate or limits while pushes run: `table.set(lr=0.01)`.
 
         `max_rows` and `max_bytes` (of memory) refuse pushes that would add more; `None` lifts them.
@@ -253,15 +254,14 @@ class Table(_mneme.Table):
         fewer than `min_replicas` copies. Copies are made, removed or moved in the background for
         another number of `replicas` or another `tier`; `Client.cluster.wait` waits for that.
 
+        `admit_after`, `sketch_bytes`, `ttl` and `evict` are those of `Client.create_table`; `None`
+        switches one off. A change that would remove rows raises `InvalidError` with their number,
+        unless `yes=True` confirms it.
+
         It returns when each node has confirmed the change or has lost its lease, so every later
         push uses it. The result names the nodes that were not reached; usually it is empty.
         """
-        limits = {"max_rows": "max-rows", "max_bytes": "max-bytes"}
-        wanted = [
-            (limits.get(name, name), "none" if value is None else str(words.number(value)))
-            for name, value in options.items()
-        ]
-        return self._client._link.set_table(self.name, wanted)
+        return self._client._link.set_table(self.name, words.table_options(options))
 
     def compact(self, *, wait: bool = False) -> None:
         """Gives back the memory of deleted rows, while pulls and pushes go on.
@@ -277,16 +277,18 @@ class Table(_mneme.Table):
         path: Union[str, os.PathLike[str]],
         *,
         state: bool = False,
+        min_count: int = 0,
         deadline: Optional[float] = None,
     ) -> Exported:
         """Writes the rows to a .safetensors, .npy, .npz or .parquet file, as `mneme export` does.
 
         `Client.import_file` reads it back. A file that is there is replaced once the new one is
-        complete. `state` adds the optimizer state.
+        complete. `state` adds the optimizer state. `min_count` leaves out the rows that were pushed
+        to fewer times; the table must have `admit_after`, `ttl` or `evict`.
 
         `deadline` is that of each step, in seconds. Raises `FileError`.
         """
-        return export_file(self._client._link, self.name, path, state, deadline)
+        return export_file(self._client._link, self.name, path, state, min_count, deadline)
 
     def import_dataframe(
         self,

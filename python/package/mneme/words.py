@@ -5,7 +5,9 @@ It imports nothing of the package, as errors are made with it.
 
 from __future__ import annotations
 
+import datetime
 import re
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -27,7 +29,7 @@ _ADVICE = re.compile(
     r"|(?P<quote>`?)(?:mneme )?import(?P<flags>(?: --(?:seal|no-publish))+)(?P=quote)"
     r"|(?P<command>`(?:mneme|export) [^`]*`|--(?:data|memory|cert)\b)"  # these stay as they are
     r"|(?<![^\s(`])--(?P<option>[a-z][a-z-]*)"
-    r"|(?<!')\bmax-(?P<name>rows|bytes)\b"
+    r"|(?<!')\b(?P<name>max-rows|max-bytes|admit-after|sketch-bytes)\b"
 )
 
 
@@ -44,9 +46,11 @@ def _in_python(found: re.Match[str]) -> str:
         return f"`import_file({', '.join(f'{flag}=True' for flag in flags)})`"
     if found["option"] == "as":
         return "rename"
+    if found["option"] == "yes":
+        return "yes=True"
     if found["option"]:
         return found["option"].replace("-", "_")
-    return found["command"] or f"max_{found['name']}"
+    return found["command"] or found["name"].replace("-", "_")
 
 
 def dtype(given: Any) -> str:
@@ -71,6 +75,18 @@ def number(given: Any) -> Any:
     # numpy 1 makes a float of `np.uint64(5) + 1`.
     whole = isinstance(plain, float) and plain.is_integer() and abs(plain) < 2**53
     return int(plain) if whole else plain
+
+
+def table_options(options: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Options of a table under the cluster's names, as text. `ttl` may be in seconds."""
+    dashed = ("max_rows", "max_bytes", "admit_after", "sketch_bytes")
+
+    def text(name: str, value: Any) -> str:
+        value = value.total_seconds() if isinstance(value, datetime.timedelta) else number(value)
+        unit = "s" if name == "ttl" and isinstance(value, (int, float)) else ""
+        return "none" if value is None else f"{value}{unit}"
+
+    return [(k.replace("_", "-") if k in dashed else k, text(k, v)) for k, v in options.items()]
 
 
 def in_json(given: Any) -> Any:

@@ -11,6 +11,7 @@ pub mod push;
 mod rates;
 pub mod replies;
 mod restore;
+mod retention;
 mod slots;
 pub(crate) mod tenants;
 
@@ -20,10 +21,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mneme_memory::Slot;
 use mneme_proto::control::{DiskReport, NodeResponse};
-use mneme_proto::frame::{LoadHeader, Missing, PULL_WITH_SLOTS, PullView, PushView};
+use mneme_proto::frame::{LoadHeader, Missing, PULL_WITH_SLOTS, PullView, PushMode, PushView};
 use mneme_proto::ids::{Epoch, SessionId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::{OUT_OF_SERVICE, Refusal};
 use mneme_proto::schema::Durability;
+use tokio::sync::Notify;
 use tokio::time::timeout;
 use zerocopy::FromBytes;
 
@@ -85,6 +87,8 @@ pub struct Engine {
     pub(crate) tenants: tenants::Tenants,
     /// Counts of pulls and pushes by table, path and shard.
     pub(crate) traffic: crate::traffic::Traffic,
+    /// Notified when a table is to evict rows ahead of need.
+    pub(crate) eviction_due: Notify,
 }
 
 impl Engine {
@@ -243,7 +247,16 @@ impl Engine {
         };
         let mut pulled =
             pulled.unwrap_or_else(|| self.read(ask(), &[], bytes, &mut scratch.borrow_mut()));
-        if view.missing == Missing::Init && pulled.missing > 0 {
+        // A row may be evicted or expire before it is read again.
+        let mut tries = 0..if table.rules.retention.removes_rows() {
+            ROOM_TRIES
+        } else {
+            1
+        };
+        while pull::missing(&table.rules, view) == Missing::Init
+            && pulled.missing > 0
+            && tries.next().is_some()
+        {
             let made = self.insert_missing(ask(), bytes, scratch).await;
             turns.inspect(|turns| turns.charge(pulled.missing * layout.row_bytes));
             pulled = self.read(ask(), &made, bytes, &mut scratch.borrow_mut());
@@ -277,7 +290,12 @@ impl Engine {
             let groups = view.groups.iter().map(|g| (g.shard.get(), g.keys.get()));
             let keys = keys_by_shard(groups, view.keys);
             let may_insert = match self.room_in_log(table).await {
-                Ok(()) => table.allowance.admit(table, keys).await,
+                Ok(()) => {
+                    self.admitted(table, || {
+                        table.allowance.admit(table, PushMode::Assign, keys.clone())
+                    })
+                    .await
+                }
                 Err(refusal) => Err(refusal),
             };
             let mut commit = Commit::default();
@@ -345,6 +363,11 @@ impl Engine {
     ) -> Option<Vec<Bytes>> {
         self.lanes.until_room(table.id).await;
         let settled = match self.room_in_log(table).await {
+            Ok(()) if retention::overfills(table, view) => {
+                Box::pin(self.push_part_by_part(sent, table, view, scratch))
+                    .await
+                    .ok()?
+            }
             Ok(()) => self
                 .order_and_commit(sent, table, view, scratch)
                 .await
@@ -371,11 +394,11 @@ impl Engine {
     ) -> Result<Vec<Result<Outcome, Refusal>>, InDoubt> {
         let mut settled = Vec::new();
         for _ in 0..ROOM_TRIES {
-            let admission = push::admit(table, view).await;
+            let admission = self.admitted(table, || push::admit(table, view)).await;
             let check = admission.as_ref().map(drop).map_err(Refusal::clone);
             let (moment, mut commit) = (self.moment(), Commit::default());
             let mut latest = match (&check, turns) {
-                // A claim went unanswered. No sequence is used, so the client tries again.
+                // No room yet, or a claim went unanswered. No sequence is used, so the client retries.
                 (Err(refusal), _) if refusal.is_transient() => {
                     vec![Err(refusal.clone()); view.parts.len()]
                 }

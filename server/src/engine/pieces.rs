@@ -80,8 +80,18 @@ fn split_off_piece<'a>(rest: &mut PushView<'a>) -> PushView<'a> {
         }
         (parts, keys) = (parts + run.len(), keys + more);
     }
-    let mut piece = *rest;
+    split_off_parts(rest, parts)
+}
+
+/// Takes so many parts off the start of a push.
+pub(super) fn split_off_parts<'a>(rest: &mut PushView<'a>, parts: usize) -> PushView<'a> {
+    let (mut piece, value_bytes) = (*rest, rest.header.value_bytes.get() as usize);
     (piece.parts, rest.parts) = rest.parts.split_at(parts);
+    let keys = piece
+        .parts
+        .iter()
+        .map(|part| part.keys.get() as usize)
+        .sum();
     (piece.keys, rest.keys) = rest.keys.split_at(keys);
     (piece.payload, rest.payload) = rest.payload.split_at(keys * value_bytes);
     piece.ids = rest.ids.split_off_first(keys);

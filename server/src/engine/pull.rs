@@ -81,6 +81,15 @@ pub fn layout(table: &Table, view: &PullView<'_>) -> Result<Layout, Refusal> {
     })
 }
 
+/// What a pull does with keys without a row. Where keys are admitted by their pushes, it creates
+/// none.
+pub(super) fn missing(rules: &TableRules, view: &PullView<'_>) -> Missing {
+    match view.missing {
+        Missing::Init if rules.retention.filters_keys() => Missing::Default,
+        missing => missing,
+    }
+}
+
 #[doc(hidden)]
 pub use self::PullContext as Ask;
 
@@ -270,7 +279,7 @@ fn read_group(
         }
     };
     if read.missing > 0 {
-        fill_missing(rules, view.missing, &mut part);
+        fill_missing(rules, missing(rules, view), &mut part);
     }
     if let Some(padding) = rules.padding_key {
         read = pad(padding, &mut part, read);

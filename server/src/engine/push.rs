@@ -1,7 +1,7 @@
 //! Answers pushes: each part to its shard, in the order of the frame; one outcome per part.
 
 use mneme_proto::codec;
-use mneme_proto::frame::{PartOutcome, PushMode, PushPart, PushView, PushedHeader};
+use mneme_proto::frame::{Assigned, PartOutcome, PushMode, PushPart, PushView, PushedHeader};
 use mneme_proto::ids::{Epoch, ShardIndex};
 use mneme_proto::refusal::Refusal;
 use zerocopy::IntoBytes;
@@ -46,11 +46,20 @@ pub async fn admit<'t>(table: &'t Table, view: &PushView<'_>) -> Result<Admissio
     table.rules.check_frame(view)?;
     match view.mode {
         // A delete needs no quota, but must not remove rows while another thread counts them.
-        PushMode::Delete => table.allowance.admit(table, std::iter::empty()).await,
+        PushMode::Delete => {
+            table
+                .allowance
+                .admit(table, view.mode, std::iter::empty())
+                .await
+        }
+        // A table that admits keys by their pushes makes no initial rows.
+        _ if view.assigned == Assigned::Initial && table.rules.retention.filters_keys() => {
+            Ok(Admission::Free)
+        }
         _ => {
             let parts = view.parts.iter().map(|p| (p.shard.get(), p.keys.get()));
             let keys = keys_by_shard(parts, view.keys);
-            table.allowance.admit(table, keys).await
+            table.allowance.admit(table, view.mode, keys).await
         }
     }
 }

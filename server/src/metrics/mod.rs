@@ -4,11 +4,14 @@
 
 mod tenants;
 
+mod retention;
+
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mneme_net::EndpointStats;
 use mneme_proto::control::DiskReport;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::retention::RetentionReport;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::{Atomic, Counter};
@@ -62,6 +65,8 @@ pub struct TableFigures {
     pub bytes: u64,
     /// Memory of the table's push sessions, which is allocated outside the pools.
     pub session_bytes: u64,
+    /// What it has admitted and removed, if it has such rules.
+    pub retention: Option<RetentionReport>,
 }
 
 /// Figures of one pool.
@@ -238,6 +243,7 @@ pub struct Metrics {
     table_rows: BytesGauge<TableLabel>,
     table_bytes: BytesGauge<TableLabel>,
     session_bytes: BytesGauge<TableLabel>,
+    retention: retention::RetentionMetrics,
     pool_limit: BytesGauge<PoolLabel>,
     pool_used: BytesGauge<PoolLabel>,
     pool_resident: BytesGauge<PoolLabel>,
@@ -374,6 +380,7 @@ impl Metrics {
             table_rows: family(r, "table_rows", "Rows held of a table", None),
             table_bytes: family(r, "table", "Memory held of a table", Some(Unit::Bytes)),
             session_bytes: family(r, "push_sessions", "Memory of sessions", Some(Unit::Bytes)),
+            retention: retention::RetentionMetrics::new(r),
             pool_limit: family(r, "pool_limit", "What a pool may hold", Some(Unit::Bytes)),
             pool_used: family(r, "pool_used", "What regions have taken", Some(Unit::Bytes)),
             pool_resident: family(
@@ -434,6 +441,7 @@ impl Metrics {
         self.table_rows.clear();
         self.table_bytes.clear();
         self.session_bytes.clear();
+        self.retention.clear();
         for (at, t) in figures.tables.iter().enumerate() {
             let label = if at < METRIC_TABLES_MAX {
                 TableLabel {
@@ -451,6 +459,7 @@ impl Metrics {
             self.session_bytes
                 .get_or_create(&label)
                 .inc_by(t.session_bytes);
+            t.retention.inspect(|own| self.retention.add(&label, own));
         }
         for p in &figures.pools {
             let label = PoolLabel {
@@ -560,6 +569,7 @@ mod tests {
             rows: 1,
             bytes: 10,
             session_bytes: 0,
+            retention: None,
         };
         let tables = (0..METRIC_TABLES_MAX + 500).map(table).collect();
         let text = metrics.text(&Figures {

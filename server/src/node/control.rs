@@ -60,9 +60,16 @@ impl Node {
                 cursor,
                 rows_max,
                 with_state,
+                min_count,
             } => {
-                self.scan(table, shard, generation, (cursor, rows_max), with_state)
-                    .await
+                self.scan(
+                    table,
+                    shard,
+                    generation,
+                    (cursor, rows_max),
+                    (with_state, min_count),
+                )
+                .await
             }
             NodeRequest::Describe { table } => self.describe(table).await,
             NodeRequest::Replaced { table } => self.holdings.describe_replaced(table).await,
@@ -73,6 +80,7 @@ impl Node {
             }
             NodeRequest::Digests { table } => self.digests(table).await,
             NodeRequest::RemovedRows { table } => self.holdings.removed_rows(table).await,
+            NodeRequest::CountIdleRows { table, ms } => self.count_idle_rows(table, ms).await,
             NodeRequest::Persist { table } => self.holdings.persist(table).await,
             NodeRequest::Snapshot { table, request } => {
                 let answer = self.snapshots.answer(peer, table, request).await;
@@ -116,6 +124,10 @@ impl Node {
 
     async fn inspect(&self, table: TableId) -> Result<NodeResponse, Refusal> {
         let table = self.holdings.table(table).await?;
+        if table.rules.retention.removes_rows() {
+            // No request waits for removals, so they may be committed and not applied yet.
+            table.primaries().for_each(|(_, shard)| shard.commit());
+        }
         let places = (0..).zip(&table.places);
         let out_of_service = places.filter_map(|(shard, place)| {
             let outage = place.outage.as_ref()?;
@@ -132,6 +144,7 @@ impl Node {
             served: self.served(&table),
             out_of_service: out_of_service.collect(),
             is_on_disk: journals.iter().all(is_based),
+            retention: table.retention_report(),
         }))
     }
 

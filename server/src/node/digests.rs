@@ -42,7 +42,11 @@ fn digest(table: TableId, index: ShardIndex, shard: &MutableShard) -> CopyDigest
         cursor = store.each_from(from, ROWS_PER_COPY, &mut |place, row, state| {
             let id = store.ids.get(place).unwrap_or_default();
             let crc = crc32c_append(crc32c_append(crc32c(row), state), id.as_bytes());
-            sum = sum.wrapping_add(mix64(mix64(place) ^ u64::from(crc)));
+            let slot = (store.usage_bytes() > 0)
+                .then(|| store.locate(place))
+                .flatten();
+            let usage = slot.map_or(0, |slot| store.usage(slot).0);
+            sum = sum.wrapping_add(mix64(mix64(place).wrapping_add(usage) ^ u64::from(crc)));
             rows += 1;
         });
     }

@@ -49,6 +49,11 @@ impl Node {
         }
     }
 
+    /// Removes the rows that are too old or too many for their tables.
+    pub(crate) async fn remove_rows(self: Arc<Self>) {
+        self.engine().remove_rows().await;
+    }
+
     /// At each tick: ends idle loads, counts rows for the catalogue, and maintains memory.
     pub(crate) async fn housekeeping(self: Arc<Self>) {
         let mut tick = tokio::time::interval(TICK_INTERVAL);

@@ -197,6 +197,7 @@ impl Node {
             Box::pin(Arc::clone(&self.positions).run()),
             Box::pin(Arc::clone(self).housekeeping()),
             Box::pin(Arc::clone(self).free_memory()),
+            Box::pin(Arc::clone(self).remove_rows()),
             Box::pin(Arc::clone(&self.holdings).relocate()),
             Box::pin(Arc::clone(self).watch_for_rebuild()),
         ];

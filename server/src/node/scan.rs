@@ -1,6 +1,6 @@
-//! Scans: the rows of one shard, a page at a time.
+//! Scans: the rows of one shard, a page at a time, and the number of rows above an age.
 
-use mneme_memory::SealedShard;
+use mneme_memory::{SealedShard, Slot};
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::mix64::mix64;
@@ -8,6 +8,7 @@ use mneme_proto::refusal::Refusal;
 use tokio::task::block_in_place;
 
 use super::Node;
+use crate::clock::now_ms;
 use crate::limits::{CURSOR_SLOT_BITS, SCAN_BYTES_MAX};
 use crate::shard::rules::TableRules;
 use crate::tables::{MutableShard, Source};
@@ -22,19 +23,23 @@ struct Page {
 }
 
 impl Page {
-    /// Takes up to `rows_max` rows from `found`. Each item has the next slot, the key, and the row
-    /// with its state.
-    fn fill<'a>(found: impl Iterator<Item = (u64, u64, [&'a [u8]; 2])>, rows_max: usize) -> Self {
+    /// Takes the next `rows_max` items of `found`. Each has the next slot, the key, and the row
+    /// with its state unless it is left out.
+    fn fill<'a>(
+        found: impl Iterator<Item = (u64, u64, Option<[&'a [u8]; 2]>)>,
+        rows_max: usize,
+    ) -> Self {
         let mut page = Self::default();
         let mut cursor = 0;
-        for (next, key, row) in found {
-            if page.keys.len() == rows_max {
+        for (at, (next, key, row)) in found.enumerate() {
+            if at == rows_max {
                 page.next = Some(cursor);
                 break;
             }
             cursor = next;
-            page.keys.push(key);
+            page.keys.extend(row.map(|_| key));
             row.iter()
+                .flatten()
                 .for_each(|part| page.rows.extend_from_slice(part));
         }
         page
@@ -42,13 +47,33 @@ impl Page {
 }
 
 impl Node {
+    /// Answers `NodeRequest::CountIdleRows`. A shard is locked for a piece at a time.
+    pub(super) async fn count_idle_rows(
+        &self,
+        table: TableId,
+        ms: u64,
+    ) -> Result<NodeResponse, Refusal> {
+        let table = self.holdings.refresh(table).await?;
+        table.check_in_service()?;
+        let count = |shard: &MutableShard| {
+            let (mut rows, mut cursor) = (0, Some(0));
+            while let Some(from) = cursor {
+                let (more, next) = shard.core().unlogged().count_idle(from, ms, now_ms());
+                (rows, cursor) = (rows + more, next);
+            }
+            rows
+        };
+        let rows = block_in_place(|| table.primaries().map(|(_, shard)| count(shard)).sum());
+        Ok(NodeResponse::IdleRows(rows))
+    }
+
     pub(super) async fn scan(
         &self,
         table: TableId,
         shard: ShardIndex,
         generation: TableGeneration,
         (cursor, rows_max): (u64, u32),
-        with_state: bool,
+        (with_state, min_count): (bool, u32),
     ) -> Result<NodeResponse, Refusal> {
         let known = self
             .engine()
@@ -73,7 +98,13 @@ impl Node {
             Source::Mutable(mutable) => {
                 moment.check_lease()?;
                 block_in_place(|| {
-                    scan_mutable(rules, shard, mutable, (cursor, rows_max), state_bytes)
+                    scan_mutable(
+                        rules,
+                        shard,
+                        mutable,
+                        (cursor, rows_max),
+                        (state_bytes, min_count),
+                    )
                 })?
             }
             Source::Sealed(sealed) => scan_sealed(rules, shard, sealed, cursor, rows_max),
@@ -97,7 +128,7 @@ fn scan_mutable(
     shard: ShardIndex,
     mutable: &MutableShard,
     (cursor, rows_max): (u64, usize),
-    state_bytes: usize,
+    (state_bytes, min_count): (usize, u32),
 ) -> Result<Page, Refusal> {
     // Hashed rows have other slots in another copy and after a recovery from disk, so a cursor also
     // identifies the region that it belongs to.
@@ -117,7 +148,13 @@ fn scan_mutable(
     let mut found = core.rows().iter_from(slot);
     let next = std::iter::from_fn(|| {
         let (place, row, state) = found.next()?;
-        let row = [row, &state[..state_bytes]];
+        // A row without a usage has had at least the push that made it.
+        let count = core
+            .rows()
+            .usage(Slot::hint(found.next_slot() - 1))
+            .count()
+            .max(1);
+        let row = (count >= min_count).then(|| [row, &state[..state_bytes]]);
         Some((mark | found.next_slot(), rules.key_of(shard.0, place), row))
     });
     let mut page = Page::fill(next, rows_max);
@@ -133,7 +170,8 @@ fn scan_sealed(
     rows_max: usize,
 ) -> Page {
     let found = sealed.iter_from(cursor).zip(cursor + 1..);
-    let found = found.map(|((place, row), next)| (next, rules.key_of(shard.0, place), [row, &[]]));
+    let found =
+        found.map(|((place, row), next)| (next, rules.key_of(shard.0, place), Some([row, &[]])));
     let mut page = Page::fill(found, rows_max);
     sealed.ids().list(&page.keys, &mut page.ids);
     page

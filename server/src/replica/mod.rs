@@ -14,6 +14,7 @@
 //!
 //! `primary` has the primary's side, `backup` the backup's, and `progress` what a primary knows of
 //! one backup. `moves` fills joiners and hands over, and `pace` limits the bandwidth of that.
+//! `retention` removes rows that are too old or too many.
 
 mod backup;
 mod message;
@@ -21,6 +22,7 @@ mod moves;
 mod pace;
 mod primary;
 mod progress;
+mod retention;
 
 use std::convert::Infallible;
 use std::ops::Deref;
@@ -42,6 +44,7 @@ pub use message::{Append, CopyPart, Reply, Stage, Verdict};
 pub use pace::Pacer;
 pub use primary::Member;
 pub use progress::Removal;
+pub use retention::evict;
 
 /// Where a replica's entries become durable. No method blocks: the store writes in the background.
 pub trait LogStore<R> {
@@ -346,6 +349,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         work: &mut Work,
     ) -> Result<Outcome, Refusal> {
         self.prepare(work)?;
+        self.reset_ages(now_ms, work);
         let ordered = self.shard.order_push(part, check, data, now_ms, work)?;
         if ordered == Ordered::Entry {
             self.check_copies()?;
@@ -355,6 +359,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         }
         let outcome = self.shard.outcome_of(&ordered, work, data.keys);
         if ordered == Ordered::Entry {
+            self.shard.count_keys(work);
             self.propose(work);
         }
         Ok(outcome)
@@ -435,6 +440,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         work: &mut Work,
     ) -> Result<(), Refusal> {
         self.prepare(work)?;
+        self.reset_ages(now_ms, work);
         if self.shard.order_init(epoch, keys, now_ms, work)? {
             self.check_copies()?;
             self.check_room(work, now_ms)??;

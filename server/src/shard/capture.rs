@@ -25,9 +25,18 @@ pub(crate) struct SavedRows {
     batches: Mutex<BTreeMap<u32, Vec<RowBatch>>>,
     bytes: AtomicUsize,
     is_closed: AtomicBool,
+    /// Whether the rows of the captures come with their usage.
+    with_usage: bool,
 }
 
 impl SavedRows {
+    pub(crate) fn new(with_usage: bool) -> Self {
+        Self {
+            with_usage,
+            ..Self::default()
+        }
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
     }
@@ -123,6 +132,9 @@ impl<R: Rows> Shard<R> {
                 let (before, id) = (batch.bytes(), self.rows.ids().get(*place));
                 self.rows.read(slot, &mut row, &mut state);
                 batch.push(rules.key_of(shard, *place), &row, &state, id);
+                if saved.with_usage {
+                    batch.push_usage(self.rows.usage(slot));
+                }
                 let added = batch.bytes() - before;
                 saved.bytes.fetch_add(added, Ordering::Relaxed);
             }
@@ -167,6 +179,9 @@ impl Shard<MutableWriter> {
             if capture.claim(rows.next_slot() - 1) {
                 let key = self.rules.key_of(self.shard, place);
                 batch.push(key, row, state, self.rows.ids.get(place));
+                if saved.with_usage {
+                    batch.push_usage(self.rows.usage(Slot::hint(rows.next_slot() - 1)));
+                }
             }
             capture.cursor = rows.next_slot();
         }

@@ -15,6 +15,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use super::entry::Body;
 use super::record::{self, FormatError, Prefix};
 use super::refused::Refused;
+use super::retention::Retained;
 use super::rows::Rows;
 use super::rules::TableRules;
 use super::session::{Session, Sessions, Settled};
@@ -22,8 +23,11 @@ use super::work::Work;
 use super::{Applied, Shard, Unfit};
 use crate::limits::REFUSED_TEXT_BYTES_MAX;
 
-/// The version of a head's bytes.
-pub const COPY_VERSION: u16 = 1;
+/// The newest version of a head's bytes.
+pub const COPY_VERSION: u16 = 2;
+
+/// The version that a shard writes which has never admitted or removed rows by itself.
+const VERSION_WITHOUT_RETENTION: u16 = 1;
 
 const WHAT: &str = "copy of a shard";
 
@@ -61,13 +65,48 @@ struct NoteRecord {
     zero: [u8; 7],
 }
 
+/// What follows the `Head` in version 2.
+#[derive(Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+struct RetentionRecord {
+    age_resets: U32,
+    zero: U32,
+    since: U64,
+    counts: [U64; 4],
+}
+
+impl From<&Retained> for RetentionRecord {
+    fn from(retained: &Retained) -> Self {
+        Self {
+            age_resets: retained.age_resets.into(),
+            zero: 0.into(),
+            since: retained.since.into(),
+            counts: retained.counts.named().map(|(_, count)| count.into()),
+        }
+    }
+}
+
+impl From<&RetentionRecord> for Retained {
+    fn from(record: &RetentionRecord) -> Self {
+        Self {
+            age_resets: record.age_resets.get(),
+            since: record.since.get(),
+            counts: record.counts.map(U64::get).into(),
+        }
+    }
+}
+
 impl Applied {
     /// Appends the encoded state to `out`. Equal states give equal bytes.
     fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
         let (sessions, notes) = self.sessions.parts();
+        let version = match self.retained == Retained::default() {
+            true => VERSION_WITHOUT_RETENTION,
+            false => COPY_VERSION,
+        };
         let head = Head {
-            prefix: Prefix::new(COPY_VERSION, 0),
+            prefix: Prefix::new(version, 0),
             epoch: self.epoch.0.into(),
             index: self.index.0.into(),
             time_ms: self.time_ms.into(),
@@ -77,6 +116,9 @@ impl Applied {
             zero: 0.into(),
         };
         out.extend_from_slice(head.as_bytes());
+        if version != VERSION_WITHOUT_RETENTION {
+            out.extend_from_slice(RetentionRecord::from(&self.retained).as_bytes());
+        }
         out.extend(self.seals.iter().flat_map(|load| load.0.to_le_bytes()));
         for (id, session) in sessions {
             let record = SessionRecord {
@@ -114,7 +156,12 @@ impl Applied {
         record::check(WHAT, COPY_VERSION, bytes)?;
         let damaged = |why: &str| FormatError::damaged(WHAT, why);
         let short = || damaged("it is cut off");
-        let (head, rest) = Head::ref_from_prefix(bytes).map_err(|_| short())?;
+        let (head, mut rest) = Head::ref_from_prefix(bytes).map_err(|_| short())?;
+        let mut retained = Retained::default();
+        if head.prefix.version != VERSION_WITHOUT_RETENTION {
+            let (record, more) = RetentionRecord::ref_from_prefix(rest).map_err(|_| short())?;
+            (retained, rest) = (record.into(), more);
+        }
         // The slices are borrowed, not copied, so a false count allocates nothing (I-12).
         let (seals, rest) = <[U64]>::ref_from_prefix_with_elems(rest, head.seals.get() as usize)
             .map_err(|_| short())?;
@@ -156,6 +203,7 @@ impl Applied {
                 .map(|load| TableGeneration(load.get()))
                 .collect(),
             sessions: Sessions::of_parts(sessions.iter().map(session), notes),
+            retained,
         })
     }
 }
@@ -172,12 +220,14 @@ impl<R: Rows> Shard<R> {
             epoch,
             index,
             time_ms,
+            retained,
             ..
         } = self.applied;
         Applied {
             epoch,
             index,
             time_ms,
+            retained,
             ..Applied::default()
         }
         .encode(out);
@@ -193,12 +243,20 @@ impl<R: Rows> Shard<R> {
         entry.time_ms = self.applied.time_ms;
         entry.body = Body::Rows;
         let effects = &mut entry.effects;
-        self.rows.each_from(cursor, most, &mut |place, row, state| {
+        let next = self.rows.each_from(cursor, most, &mut |place, row, state| {
             effects.push(place, row, state);
             if let Some(id) = self.rows.ids().get(place) {
                 effects.push_id(id);
             }
-        })
+        });
+        if self.rows.usage_bytes() > 0 {
+            let mut slots = Vec::new();
+            self.rows.locate_each(&effects.places, &mut slots);
+            effects
+                .usages
+                .extend(slots.iter().flatten().map(|slot| self.rows.usage(*slot)));
+        }
+        next
     }
 
     /// Creates a shard from a copy's head. `rows` must be empty, or hold a dense shard's initial
@@ -258,6 +316,8 @@ impl<R: Rows> Shard<R> {
     /// that is salvaged from damaged files; sessions and seals are left out.
     pub(crate) fn take_effects(&mut self, work: &mut Work) -> Result<(), Unfit> {
         self.admit(work)?;
+        // The rows' stamps must not lie in the future.
+        self.applied.time_ms = self.applied.time_ms.max(work.entry.time_ms);
         work.entry.effects.apply(&mut self.rows);
         Ok(())
     }

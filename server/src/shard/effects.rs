@@ -2,6 +2,7 @@
 //! same effects twice gives the same result as applying them once.
 
 use mneme_memory::{Slot, StringIds};
+use mneme_proto::retention::Usage;
 use mneme_proto::string_ids::{self, IdList};
 use zerocopy::IntoBytes;
 
@@ -31,6 +32,12 @@ pub struct Effects {
     ids: Vec<u8>,
     /// The offset of each id in `ids`.
     id_starts: Vec<u32>,
+    /// The usage of each place that is set; empty where the table keeps none.
+    pub(super) usages: Vec<Usage>,
+    /// The keys that get their row because they were pushed often enough.
+    pub(super) admitted: u32,
+    /// The keys of the push that were not pushed often enough, and have no effect.
+    pub(super) refused: u32,
 }
 
 impl Effects {
@@ -58,6 +65,7 @@ impl Effects {
         size_of::<Self>()
             + self.places.capacity() * place
             + self.ids.capacity()
+            + self.usages.capacity() * Usage::BYTES
             + self.words.capacity() * size_of::<f32>()
     }
 
@@ -67,7 +75,8 @@ impl Effects {
         self.slots.clear();
         self.ids.clear();
         self.id_starts.clear();
-        self.removes = false;
+        self.usages.clear();
+        (self.admitted, self.refused, self.removes) = (0, 0, false);
         self.row_bytes = row_bytes;
         self.state_bytes = state_bytes;
         self.row_words = row_bytes.div_ceil(4);
@@ -151,10 +160,14 @@ impl Effects {
         for (id, place) in IdList(&self.ids).zip(&self.places) {
             rows.ids_mut().set(*place, id);
         }
+        let has_usages = !self.usages.is_empty() || rows.usage_bytes() > 0;
         for (at, place) in self.places.iter().enumerate() {
             let hint = self.slots.get(at).copied().flatten();
             let (row, state) = self.get(at);
-            rows.set(*place, hint, row, state);
+            let slot = rows.set(*place, hint, row, state);
+            if has_usages {
+                rows.set_usage(slot, self.usages.get(at).copied().unwrap_or_default());
+            }
         }
     }
 
@@ -165,10 +178,10 @@ impl Effects {
         } else {
             self.row_bytes + self.state_bytes
         };
-        self.places.len() * (8 + row) + self.ids.len()
+        self.places.len() * (8 + row) + self.usages.len() * Usage::BYTES + self.ids.len()
     }
 
-    /// Writes places, then row and state of each without padding, then string ids.
+    /// Writes places, then row and state of each without padding, then usages and string ids.
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         out.extend(self.places.iter().flat_map(|place| place.to_le_bytes()));
         if self.removes {
@@ -184,6 +197,7 @@ impl Effects {
                 out.extend_from_slice(state);
             }
         }
+        out.extend(self.usages.iter().flat_map(|usage| usage.0.to_le_bytes()));
         out.extend_from_slice(&self.ids);
     }
 

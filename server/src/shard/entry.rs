@@ -7,9 +7,10 @@
 
 use mneme_proto::ids::{Epoch, LogIndex, SessionId, TableGeneration};
 use mneme_proto::limits::{FRAME_KEYS_MAX, ROW_BYTES_MAX};
+use mneme_proto::retention::Usage;
 use mneme_proto::string_ids::IdList;
 use zerocopy::little_endian::{U16, U32, U64};
-use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::effects::Effects;
 use super::record::{self, FormatError, Prefix};
@@ -19,10 +20,13 @@ use crate::limits::REFUSED_TEXT_BYTES_MAX;
 
 /// The newest version of an entry's bytes. A change of them raises it, and what was written before
 /// stays readable.
-pub const ENTRY_VERSION: u16 = 2;
+pub const ENTRY_VERSION: u16 = 3;
 
 /// The version of entries without a commit point, which shards with one copy write.
 const VERSION_WITHOUT_COMMIT: u16 = 1;
+
+/// The version of other entries, unless their table admits or removes rows by itself.
+const VERSION_WITH_COMMIT: u16 = 2;
 
 const WHAT: &str = "log entry";
 
@@ -58,7 +62,7 @@ pub struct Entry {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Body {
     /// Nothing else: the entry inserts initial rows for keys that had none. Without rows it is the
-    /// opening entry of a new primary.
+    /// opening entry of a new primary, or records the time of an idle shard.
     #[default]
     Init,
     /// Settles a sequence of a session: the effects are those of a push part.
@@ -84,6 +88,17 @@ pub enum Body {
     /// A piece of a shard's copy: rows as they are when the log is applied up to the index. It
     /// carries the index of the last applied entry and is not itself part of the log.
     Rows,
+    /// Removes rows that have outlived their time to live.
+    ExpireRows,
+    /// Removes rows because the table is at its limit.
+    EvictRows,
+    /// Gives all rows age zero.
+    ResetAges {
+        /// The table's number of such resets.
+        resets: u32,
+        /// The stamp from which ages count; 0 if the shard has no rows.
+        since: u64,
+    },
 }
 
 impl Body {
@@ -118,7 +133,34 @@ struct Head {
     zero: [u8; 2],
 }
 
+/// What follows the header in version 3.
+#[derive(Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+struct Extension {
+    /// The commit point, or `u64::MAX` without one.
+    committed: U64,
+    admitted: U32,
+    refused: U32,
+    /// The number of usages: that of the rows, or 0.
+    usages: U32,
+}
+
 impl Entry {
+    /// The oldest version that can hold the entry.
+    fn version(&self) -> u16 {
+        let effects = &self.effects;
+        let is_retention = matches!(
+            self.body,
+            Body::ExpireRows | Body::EvictRows | Body::ResetAges { .. }
+        );
+        match self.committed {
+            _ if is_retention || !effects.usages.is_empty() => ENTRY_VERSION,
+            _ if effects.admitted > 0 || effects.refused > 0 => ENTRY_VERSION,
+            Some(_) => VERSION_WITH_COMMIT,
+            None => VERSION_WITHOUT_COMMIT,
+        }
+    }
+
     /// The entry's epoch and index.
     #[must_use]
     pub const fn id(&self) -> EntryId {
@@ -128,11 +170,7 @@ impl Entry {
 
     /// Appends the encoded entry to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let start = out.len();
-        let version = match self.committed {
-            Some(_) => ENTRY_VERSION,
-            None => VERSION_WITHOUT_COMMIT,
-        };
+        let (start, version) = (out.len(), self.version());
         let mut head = Head {
             prefix: Prefix::new(version, 0),
             epoch: self.epoch.0.into(),
@@ -148,13 +186,15 @@ impl Entry {
             head.state_bytes = (state_bytes as u32).into();
         }
         let text = head.put_body(&self.body);
-        out.reserve(size_of::<(Head, U64)>() + text.len() + self.effects.encoded_bytes());
+        out.reserve(size_of::<(Head, Extension)>() + text.len() + self.effects.encoded_bytes());
         out.extend_from_slice(head.as_bytes());
-        out.extend(
-            self.committed
-                .iter()
-                .flat_map(|index| index.0.to_le_bytes()),
-        );
+        let extension = Extension {
+            committed: self.committed.map_or(u64::MAX, |index| index.0).into(),
+            admitted: self.effects.admitted.into(),
+            refused: self.effects.refused.into(),
+            usages: (self.effects.usages.len() as u32).into(),
+        };
+        out.extend_from_slice(&extension.as_bytes()[..Extension::bytes_in(version)]);
         out.extend_from_slice(text.as_bytes());
         self.effects.write(out);
         record::seal(&mut out[start..]);
@@ -168,12 +208,10 @@ impl Entry {
         record::check(WHAT, ENTRY_VERSION, bytes)?;
         let damaged = |why: &str| FormatError::damaged(WHAT, why);
         let short = || damaged("it is cut off");
-        let (head, mut rest) = Head::ref_from_prefix(bytes).map_err(|_| short())?;
-        self.committed = None;
-        if head.prefix.version != VERSION_WITHOUT_COMMIT {
-            let (committed, behind) = U64::read_from_prefix(rest).map_err(|_| short())?;
-            (self.committed, rest) = (Some(LogIndex(committed.get())), behind);
-        }
+        let (head, rest) = Head::ref_from_prefix(bytes).map_err(|_| short())?;
+        let (extension, rest) =
+            Extension::read(head.prefix.version.get(), rest).ok_or_else(short)?;
+        self.committed = Some(LogIndex(extension.committed.get())).filter(|at| at.0 != u64::MAX);
         let (text_bytes, rows) = (head.text_bytes.get() as usize, head.rows.get() as usize);
         let (row_bytes, state_bytes) = (head.row_bytes.get(), head.state_bytes.get());
         if rows > FRAME_KEYS_MAX as usize || row_bytes > ROW_BYTES_MAX {
@@ -194,6 +232,11 @@ impl Entry {
         let misfit = || damaged("its length is not that of its rows");
         let ids_at = text_bytes + rows * (8 + row as usize);
         let (rest, ids) = rest.split_at_checked(ids_at).ok_or_else(misfit)?;
+        let usages = extension.usages.get() as usize;
+        let (usages, ids) = <[U64]>::ref_from_prefix_with_elems(ids, usages)
+            .ok()
+            .filter(|_| usages == 0 || usages == rows && !removes)
+            .ok_or_else(misfit)?;
         let (text, effects) = rest.split_at(text_bytes);
         let text = std::str::from_utf8(text).map_err(|_| damaged("its text is none"))?;
         self.body = head.body(text).ok_or_else(|| damaged("its kind is none"))?;
@@ -203,6 +246,11 @@ impl Entry {
         self.effects
             .begin((row_bytes as usize, state_bytes as usize));
         self.effects.read(rows, removes, effects);
+        self.effects
+            .usages
+            .extend(usages.iter().map(|usage| Usage(usage.get())));
+        self.effects.admitted = extension.admitted.get();
+        self.effects.refused = extension.refused.get();
         if !ids.is_empty() {
             let ids = IdList::of_keys(ids, self.effects.places.iter().copied());
             ids.filter(|_| !removes)
@@ -210,6 +258,28 @@ impl Entry {
                 .for_each(|id| self.effects.push_id(id));
         }
         Ok(())
+    }
+}
+
+impl Extension {
+    /// How much of it an entry of this version has.
+    const fn bytes_in(version: u16) -> usize {
+        match version {
+            VERSION_WITHOUT_COMMIT => 0,
+            VERSION_WITH_COMMIT => size_of::<U64>(),
+            _ => size_of::<Self>(),
+        }
+    }
+
+    /// Reads it from the start of `bytes`, and returns the bytes behind it.
+    fn read(version: u16, bytes: &[u8]) -> Option<(Self, &[u8])> {
+        let (own, rest) = bytes.split_at_checked(Self::bytes_in(version))?;
+        let mut extension = Self {
+            committed: U64::MAX_VALUE,
+            ..Self::new_zeroed()
+        };
+        extension.as_mut_bytes()[..own.len()].copy_from_slice(own);
+        Some((extension, rest))
     }
 }
 
@@ -229,6 +299,12 @@ impl Head {
             Body::Seal(load) => (5, load.0),
             Body::Reopen(load) => (6, load.0),
             Body::Rows => (7, 0),
+            Body::ExpireRows => (8, 0),
+            Body::EvictRows => (9, 0),
+            Body::ResetAges { resets, since } => {
+                self.sequence = u64::from(*resets).into();
+                (10, *since)
+            }
         };
         self.prefix.kind = kind;
         self.subject = subject.into();
@@ -265,6 +341,12 @@ impl Head {
             5 => Body::Seal(TableGeneration(subject)),
             6 => Body::Reopen(TableGeneration(subject)),
             7 => Body::Rows,
+            8 => Body::ExpireRows,
+            9 => Body::EvictRows,
+            10 => Body::ResetAges {
+                resets: self.sequence.get().try_into().ok()?,
+                since: subject,
+            },
             _ => return None,
         })
     }

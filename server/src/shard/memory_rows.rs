@@ -1,8 +1,10 @@
 //! The shard engine over `memory`'s mutable store.
 
-use mneme_memory::{MutableWriter, PoolError, RegionState, Slot, SmallPages, StringIds};
+use mneme_memory::{Charge, MutableWriter, PoolError, RegionState, Slot, SmallPages, StringIds};
 use mneme_proto::ids::Epoch;
+use mneme_proto::mix64::mix64;
 use mneme_proto::refusal::{POOL_BYTES, Refusal};
+use mneme_proto::retention::Usage;
 
 use super::Shard;
 use super::rows::{Rows, TakeRow};
@@ -45,7 +47,7 @@ impl Shard<MutableWriter> {
     /// The approximate size of the rows in a copy of the shard.
     pub fn copy_bytes(&self) -> u64 {
         let row = size_of::<u64>() + self.rules.row_bytes + self.rules.state_bytes;
-        self.rows.len() * row as u64 + self.rows.ids.used_bytes()
+        self.rows.len() * row as u64 + self.rows.ids.used_bytes() + self.rows.usage_bytes()
     }
 
     /// Reserves memory for `rows` rows before a copy is loaded, so that the index need not grow.
@@ -87,8 +89,8 @@ impl Rows for MutableWriter {
         &mut self.ids
     }
 
-    fn is_empty(&self) -> bool {
-        Self::is_empty(self)
+    fn len(&self) -> u64 {
+        Self::len(self)
     }
 
     fn locate_each(&self, places: &[u64], slots: &mut Vec<Option<Slot>>) {
@@ -109,8 +111,53 @@ impl Rows for MutableWriter {
     }
 
     #[inline]
-    fn set(&mut self, place: u64, hint: Option<Slot>, row: &[u8], state: &[u8]) {
-        Self::set(self, place, hint, row, state).expect("memory was reserved when it was ordered");
+    fn set(&mut self, place: u64, hint: Option<Slot>, row: &[u8], state: &[u8]) -> Slot {
+        Self::set(self, place, hint, row, state).expect("memory was reserved when it was ordered")
+    }
+
+    #[inline]
+    fn usage(&self, slot: Slot) -> Usage {
+        Self::usage(self, slot)
+    }
+
+    #[inline]
+    fn set_usage(&mut self, slot: Slot, usage: Usage) {
+        Self::set_usage(self, slot, usage);
+    }
+
+    fn usage_bytes(&self) -> u64 {
+        Self::usage_bytes(self)
+    }
+
+    fn each_by_usage(
+        &self,
+        cursor: u64,
+        slots: u64,
+        is_wanted: impl Fn(Usage) -> bool,
+        mut give: impl FnMut(u64) -> bool,
+    ) -> Option<u64> {
+        let end = self.used_slots().min(cursor.saturating_add(slots));
+        for slot in (cursor..end).map(Slot::hint) {
+            if is_wanted(self.usage(slot)) && self.key_in(slot).is_some_and(|key| !give(key)) {
+                return Some(slot.number() + 1);
+            }
+        }
+        (end < self.used_slots()).then_some(end)
+    }
+
+    fn sample(&self, rows: u64, seed: u64, mut give: impl FnMut(u64, Usage)) {
+        // One slot is drawn from each stretch, so that none is drawn twice.
+        let stretch = (Self::len(self) / rows.max(1)).max(1);
+        for first in (0..self.used_slots()).step_by(stretch as usize) {
+            let slot = Slot::hint(first + mix64(first ^ seed) % stretch);
+            if let Some(key) = self.key_in(slot) {
+                give(key, self.usage(slot));
+            }
+        }
+    }
+
+    fn charge(&self, bytes: u64) -> Result<Charge, Refusal> {
+        Charge::new(self.pool(), bytes).map_err(|error| refusal_of(&error))
     }
 
     fn remove(&mut self, place: u64) {

@@ -22,9 +22,11 @@ mod plain_rows;
 pub mod record;
 pub mod refused;
 mod relocation;
+pub mod retention;
 pub mod rows;
 pub mod rules;
 pub mod session;
+mod sketch;
 mod tail;
 mod time;
 mod waiting;
@@ -43,6 +45,7 @@ use zerocopy::little_endian::U64;
 use capture::Capture;
 use entry::{Body, Entry};
 use narrow::Salt;
+use retention::{Retained, Upkeep};
 use rows::Rows;
 use rules::TableRules;
 use session::{Outcome, Sessions, Settled, Standing};
@@ -99,6 +102,7 @@ struct Applied {
     /// The loads of the seals that are neither published nor aborted.
     seals: Vec<TableGeneration>,
     sessions: Sessions,
+    retained: Retained,
 }
 
 /// One shard: the uncommitted tail of its log, its push sessions and its rows.
@@ -117,6 +121,7 @@ pub struct Shard<R> {
     /// moved, or the unchanged epoch if the shard was dropped or sealed.
     replaced: Option<Epoch>,
     time: ShardTime,
+    upkeep: Upkeep,
     applied: Applied,
     waiting: Waiting,
     /// The snapshots that have yet to take some rows.
@@ -134,6 +139,7 @@ impl<R: Rows> Shard<R> {
             epoch,
             replaced: None,
             time: ShardTime::default(),
+            upkeep: Upkeep::default(),
             applied: Applied::default(),
             waiting: Waiting::default(),
             captures: Vec::new(),
@@ -169,6 +175,7 @@ impl<R: Rows> Shard<R> {
 
     /// Replaces the table's rules, starting with the next push.
     pub fn set_rules(&mut self, rules: Arc<TableRules>) {
+        self.upkeep.follow(&self.rules, &rules);
         self.rules = rules;
     }
 
@@ -192,6 +199,7 @@ impl<R: Rows> Shard<R> {
     pub(crate) fn set_served(&mut self, is_served: bool) {
         // A copy that stops serving ends its snapshots.
         self.captures.retain(|_| is_served);
+        self.upkeep.sketch.take_if(|_| !is_served);
         self.rows.set_served(is_served.then_some(self.epoch));
     }
 
@@ -253,6 +261,7 @@ impl<R: Rows> Shard<R> {
             0 => Salt(session.0, sequence),
             step => Salt(0, step),
         };
+        self.advance_stamp(now_ms);
         let worked = check.and_then(|()| work.of_push(&mut self.view(), data, salt));
         let settled = match worked {
             Ok(missing) => Settled::Applied { missing },
@@ -278,7 +287,7 @@ impl<R: Rows> Shard<R> {
         }
     }
 
-    /// Orders the entry without effects with which a new primary begins its epoch.
+    /// Orders an entry without effects: a new primary begins its epoch with one.
     pub(crate) fn order_opening(&mut self, now_ms: u64, work: &mut Work) {
         self.order(work, now_ms, Body::Init);
     }
@@ -312,7 +321,7 @@ impl<R: Rows> Shard<R> {
     /// # Errors
     /// [`Refusal::Limit`] when no session is idle.
     pub fn order_eviction(&mut self, now_ms: u64, work: &mut Work) -> Result<bool, Refusal> {
-        let time_ms = self.time.at(now_ms, self.last_ms());
+        let time_ms = self.time_at(now_ms);
         let Some(until_ms) = self.applied.sessions.to_expire(time_ms)? else {
             return Ok(false);
         };
@@ -322,7 +331,7 @@ impl<R: Rows> Shard<R> {
 
     /// Orders the expiry of all sessions that have been idle for `idle_ms`.
     pub fn order_expire(&mut self, idle_ms: u64, now_ms: u64, work: &mut Work) {
-        let time_ms = self.time.at(now_ms, self.last_ms());
+        let time_ms = self.time_at(now_ms);
         // A session that waits for an outcome is in use.
         let first_ms = self.waiting.first().map_or(u64::MAX, |e| e.time_ms);
         let until_ms = time_ms
@@ -365,6 +374,7 @@ impl<R: Rows> Shard<R> {
     ) -> Result<bool, Refusal> {
         self.check_open(epoch)?;
         self.waiting.map();
+        self.advance_stamp(now_ms);
         work.of_init(&mut self.view(), keys)?;
         if work.entry.effects.is_empty() {
             return Ok(false);
@@ -407,10 +417,16 @@ impl<R: Rows> Shard<R> {
             time_ms,
             seals,
             sessions,
+            retained,
         } = &mut self.applied;
         (*epoch, *index, *time_ms) = (entry.epoch, entry.index, entry.time_ms);
+        retained.apply(entry);
         match &entry.body {
-            Body::Init | Body::Rows => {}
+            Body::Init
+            | Body::Rows
+            | Body::ExpireRows
+            | Body::EvictRows
+            | Body::ResetAges { .. } => {}
             Body::Settle {
                 session,
                 sequence,
@@ -453,6 +469,8 @@ impl<R: Rows> Shard<R> {
             shard: self.shard,
             rows: &mut self.rows,
             waiting: &self.waiting,
+            sketch: &mut self.upkeep.sketch,
+            stamp: self.upkeep.stamp,
         }
     }
 
@@ -461,7 +479,7 @@ impl<R: Rows> Shard<R> {
         let entry = &mut work.entry;
         entry.epoch = self.epoch;
         entry.index = self.next();
-        entry.time_ms = self.time.at(now_ms, self.last_ms());
+        entry.time_ms = self.time_at(now_ms);
         entry.body = body;
     }
 

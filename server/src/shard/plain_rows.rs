@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use mneme_memory::{Slot, StringIds};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::retention::Usage;
 
 use super::rows::{Rows, TakeRow};
 
@@ -13,6 +14,7 @@ use super::rows::{Rows, TakeRow};
 pub struct PlainRows {
     ids: StringIds,
     slots: BTreeMap<u64, (Vec<u8>, Vec<u8>)>,
+    usages: BTreeMap<u64, Usage>,
     /// The maximum number of rows, or `None` for no limit.
     pub room: Option<u64>,
 }
@@ -34,6 +36,12 @@ impl PlainRows {
     pub fn all(&self) -> &BTreeMap<u64, (Vec<u8>, Vec<u8>)> {
         &self.slots
     }
+
+    /// The usages of the keys that have one.
+    #[must_use]
+    pub fn usages(&self) -> &BTreeMap<u64, Usage> {
+        &self.usages
+    }
 }
 
 impl Rows for PlainRows {
@@ -45,8 +53,8 @@ impl Rows for PlainRows {
         &mut self.ids
     }
 
-    fn is_empty(&self) -> bool {
-        self.slots.is_empty()
+    fn len(&self) -> u64 {
+        self.slots.len() as u64
     }
 
     fn locate_each(&self, places: &[u64], slots: &mut Vec<Option<Slot>>) {
@@ -76,16 +84,55 @@ impl Rows for PlainRows {
         }
     }
 
-    fn set(&mut self, place: u64, _hint: Option<Slot>, row: &[u8], state: &[u8]) {
+    fn set(&mut self, place: u64, _hint: Option<Slot>, row: &[u8], state: &[u8]) -> Slot {
         self.slots.insert(place, (row.to_vec(), state.to_vec()));
         let used = self.slots.len() as u64;
         assert!(
             self.room.is_none_or(|limit| used <= limit),
             "memory was reserved when the row was ordered"
         );
+        Slot::hint(place)
+    }
+
+    fn usage(&self, slot: Slot) -> Usage {
+        self.usages.get(&slot.number()).copied().unwrap_or_default()
+    }
+
+    fn set_usage(&mut self, slot: Slot, usage: Usage) {
+        match usage {
+            Usage(0) => self.usages.remove(&slot.number()),
+            usage => self.usages.insert(slot.number(), usage),
+        };
+    }
+
+    fn usage_bytes(&self) -> u64 {
+        (self.usages.len() * Usage::BYTES) as u64
+    }
+
+    fn each_by_usage(
+        &self,
+        cursor: u64,
+        slots: u64,
+        is_wanted: impl Fn(Usage) -> bool,
+        mut give: impl FnMut(u64) -> bool,
+    ) -> Option<u64> {
+        let mut places = self.slots.range(cursor..).map(|(place, _)| *place);
+        for place in places.by_ref().take(slots as usize) {
+            if is_wanted(self.usage(Slot::hint(place))) && !give(place) {
+                break;
+            }
+        }
+        places.next()
+    }
+
+    fn sample(&self, _rows: u64, _seed: u64, mut give: impl FnMut(u64, Usage)) {
+        self.slots
+            .keys()
+            .for_each(|place| give(*place, self.usage(Slot::hint(*place))));
     }
 
     fn remove(&mut self, place: u64) {
+        self.usages.remove(&place);
         self.slots.remove(&place);
     }
 

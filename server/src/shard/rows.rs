@@ -1,9 +1,10 @@
 //! The interface between the shard engine and its row store. Nodes use the mutable store of
 //! `memory`; simulations and property tests use a plain map.
 
-use mneme_memory::{Slot, StringIds};
+use mneme_memory::{Charge, Slot, StringIds};
 use mneme_proto::ids::Epoch;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::retention::Usage;
 
 /// Memory for new rows of one shard. A row's share of the index is part of it.
 #[derive(
@@ -67,8 +68,13 @@ pub trait Rows {
     /// The string ids, mutably, so that they can be changed with the rows.
     fn ids_mut(&mut self) -> &mut StringIds;
 
+    /// The number of rows.
+    fn len(&self) -> u64;
+
     /// Whether there is no row.
-    fn is_empty(&self) -> bool;
+    fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
 
     /// The slot of each place, in order; `slots` is cleared first.
     fn locate_each(&self, places: &[u64], slots: &mut Vec<Option<Slot>>);
@@ -87,8 +93,39 @@ pub trait Rows {
     fn reserve(&mut self, rows: u64) -> Result<(), Refusal>;
 
     /// Sets a place's row and state, atomically for readers (I-5). `hint` is the slot in which the
-    /// row was last found. Memory for a new row must have been reserved.
-    fn set(&mut self, place: u64, hint: Option<Slot>, row: &[u8], state: &[u8]);
+    /// row was last found. Memory for a new row must have been reserved. Returns its slot.
+    fn set(&mut self, place: u64, hint: Option<Slot>, row: &[u8], state: &[u8]) -> Slot;
+
+    /// The usage of a slot's row; 0 if none was set.
+    fn usage(&self, slot: Slot) -> Usage;
+
+    /// Sets the usage of a slot's row. Removing the row clears it.
+    fn set_usage(&mut self, slot: Slot, usage: Usage);
+
+    /// The memory of the usages; 0 if no row has ever had one.
+    fn usage_bytes(&self) -> u64;
+
+    /// Calls `give` with the place of each row whose usage `is_wanted`, from `cursor` on, until it
+    /// returns false or `slots` slots were looked at. Cursors are those of [`Rows::each_from`].
+    fn each_by_usage(
+        &self,
+        cursor: u64,
+        slots: u64,
+        is_wanted: impl Fn(Usage) -> bool,
+        give: impl FnMut(u64) -> bool,
+    ) -> Option<u64>;
+
+    /// Calls `give` with the place and usage of about `rows` rows, which `seed` picks at random, or
+    /// of all rows if there are no more.
+    fn sample(&self, rows: u64, seed: u64, give: impl FnMut(u64, Usage));
+
+    /// Counts `bytes` of ordinary memory against the store's pool.
+    ///
+    /// # Errors
+    /// [`Refusal::Limit`] with the pool's figures.
+    fn charge(&self, _bytes: u64) -> Result<Charge, Refusal> {
+        Ok(Charge::default())
+    }
 
     /// Removes the row at `place`, if there is one. A dense shard keeps the row.
     fn remove(&mut self, place: u64);

@@ -7,6 +7,7 @@ use mneme_proto::ids::{ShardId, ShardIndex, TableId};
 use mneme_proto::limits::ID_BYTES_MAX;
 use mneme_proto::mix64::shard_of_key;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::retention::{Retention, Usage};
 use mneme_proto::schema::{KeyType, Optimizer, RowSchema, TableSpec};
 use mneme_proto::table_options::{RowSeed, TableOptions};
 use zerocopy::IntoBytes;
@@ -48,6 +49,12 @@ pub struct TableRules {
     pub dense: Option<DenseLayout>,
     /// The sizes of a table that is a cache.
     pub cache: Option<CacheGeometry>,
+    /// Which keys get a row, and which rows are removed.
+    pub retention: Retention,
+    /// How often the ages of all rows were set to zero.
+    pub age_resets: u32,
+    /// Whether a restore is filling the table. No row is removed meanwhile.
+    pub is_restoring: bool,
     optimizer: Optimizer,
     key_type: KeyType,
 }
@@ -80,9 +87,26 @@ impl TableRules {
             shards: spec.shards,
             dense: spec.dense_layout(),
             cache: CacheGeometry::of(spec, options),
+            retention: options.retention,
+            age_resets: options.age_resets,
+            is_restoring: options.restoring,
             optimizer: spec.optimizer,
             key_type: spec.key_type,
         }
+    }
+
+    /// Whether these are the rules of the same spec with `options`.
+    #[must_use]
+    pub fn are_those_of(&self, spec: &TableSpec, options: &TableOptions) -> bool {
+        self.seed == options.row_seed_of(self.table, spec)
+            && (self.retention, self.age_resets) == (options.retention, options.age_resets)
+            && self.is_restoring == options.restoring
+    }
+
+    /// Whether a key without a row must have been pushed before to get one from a push of `mode`.
+    #[must_use]
+    pub const fn filters(&self, mode: PushMode) -> bool {
+        self.retention.filters_keys() && matches!(mode, PushMode::Gradient | PushMode::Add)
     }
 
     /// The id of one of its shards.
@@ -166,7 +190,9 @@ impl TableRules {
         match view.assigned {
             Assigned::Rows => self.check_push(view.mode, value_bytes, step),
             Assigned::RowsAndState => {
-                check_payload(view.mode, value_bytes, self.row_bytes + self.state_bytes)
+                let record = self.row_bytes + self.state_bytes;
+                check_payload(view.mode, value_bytes, record + Usage::BYTES)
+                    .or_else(|_| check_payload(view.mode, value_bytes, record))
             }
             Assigned::Initial => check_payload(view.mode, value_bytes, 0),
         }

@@ -1,10 +1,12 @@
 //! The uncommitted tail of a shard's log: how entries join it, and how they are committed.
 
+use mneme_proto::frame::PushMode;
 use mneme_proto::ids::{LogIndex, TableGeneration};
 use mneme_proto::refusal::Refusal;
 
 use super::entry::{Body, Entry, EntryId};
 use super::rows::{Room, Rows};
+use super::sketch::is_admitted;
 use super::waiting::{Earlier, Waiting};
 use super::work::Work;
 use super::{Shard, Unfit, refusal_of};
@@ -56,15 +58,24 @@ impl<R: Rows> Shard<R> {
         seals
     }
 
-    /// How many of `places` have no row, and get none from an uncommitted entry.
-    pub(crate) fn count_new(&mut self, places: &[u64]) -> u64 {
+    /// The number of rows once all entries are committed.
+    pub fn pending_rows(&self) -> u64 {
+        (self.rows.len() + self.waiting.promised()).saturating_sub(self.waiting.removals())
+    }
+
+    /// How many of `places` would get a row from a push of `mode` that is ordered next.
+    pub(crate) fn count_new(&mut self, places: &[u64], mode: PushMode) -> u64 {
         let mut slots = Vec::new();
         self.rows.locate_each(places, &mut slots);
         self.waiting.map();
-        let is_set = |place: u64| matches!(self.waiting.row(place), Earlier::Set { .. });
-        let found = places.iter().zip(slots);
-        let new = found.filter(|(place, slot)| slot.is_none() && !is_set(**place));
-        new.count() as u64
+        let is_new = |(place, slot): &(&u64, Option<_>)| match self.waiting.row(**place) {
+            Earlier::Untouched => slot.is_none(),
+            earlier => earlier == Earlier::Removed,
+        };
+        let new = places.iter().zip(slots).filter(is_new);
+        let sketch = self.upkeep.sketch.as_ref();
+        new.filter(|(key, _)| !self.rules.filters(mode) || is_admitted(&self.rules, sketch, **key))
+            .count() as u64
     }
 
     /// The memory that the uncommitted entries after `index` take.

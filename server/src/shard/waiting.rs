@@ -49,6 +49,7 @@ pub(super) struct Waiting {
     expires_ms: Option<u64>,
     promised: u64,
     promised_id_bytes: u64,
+    removals: u64,
     seals: usize,
 }
 
@@ -74,6 +75,11 @@ impl Waiting {
         self.promised
     }
 
+    /// Rows that the entries remove.
+    pub(super) fn removals(&self) -> u64 {
+        self.removals
+    }
+
     /// Bytes that were reserved for the string ids of new rows.
     pub(super) fn promised_id_bytes(&self) -> u64 {
         self.promised_id_bytes
@@ -87,6 +93,7 @@ impl Waiting {
     /// Adds the next entry, which reserved memory for `inserts` new rows.
     pub(super) fn push(&mut self, entry: Entry, inserts: u64) {
         self.promised += inserts;
+        self.removals += removals(&entry);
         self.promised_id_bytes += entry.effects.new_id_bytes();
         self.seals += usize::from(entry.body.is_seal());
         self.held.push_back(Held { entry, inserts });
@@ -126,6 +133,7 @@ impl Waiting {
 
     fn forget(&mut self, entry: &Entry, inserts: u64) {
         self.promised -= inserts;
+        self.removals -= removals(entry);
         self.promised_id_bytes -= entry.effects.new_id_bytes();
         self.seals -= usize::from(entry.body.is_seal());
     }
@@ -212,6 +220,10 @@ impl Waiting {
     pub(super) fn ends(&self, used_ms: u64) -> bool {
         self.expires_ms.is_some_and(|until_ms| used_ms <= until_ms)
     }
+}
+
+fn removals(entry: &Entry) -> u64 {
+    u64::from(entry.effects.removes) * entry.effects.len() as u64
 }
 
 fn in_flight(entry: &Entry) -> Option<(u64, u64)> {

@@ -1,6 +1,8 @@
 //! Computes the effects of a push. All of them are computed before any is written, so that a part
 //! is applied whole or not at all. The buffers are reused.
 
+mod usage;
+
 use mneme_proto::frame::{Assigned, PushMode};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::string_ids::IdList;
@@ -11,6 +13,7 @@ use super::entry::Entry;
 use super::narrow::Salt;
 use super::rows::{Room, Rows};
 use super::rules::TableRules;
+use super::sketch::Sketch;
 use super::waiting::{Earlier, Waiting};
 use super::{Shard, refusal_of};
 use crate::limits::{EFFECTS_AHEAD, SPARE_ENTRIES_BYTES};
@@ -49,6 +52,9 @@ pub(super) struct ShardView<'a, R> {
     pub(super) shard: u32,
     pub(super) rows: &'a mut R,
     pub(super) waiting: &'a Waiting,
+    pub(super) sketch: &'a mut Option<Sketch>,
+    /// The stamp that pushed rows get, if the table keeps their usage.
+    pub(super) stamp: u64,
 }
 
 /// The entry under construction and the scratch buffers for building it. There is one per serving
@@ -66,6 +72,8 @@ pub struct Work {
     sources: Vec<u32>,
     /// What the uncommitted entries do to each row; empty if there are none.
     earlier: Vec<Earlier>,
+    /// The keys that were dropped because they are not admitted yet.
+    refused: Vec<u64>,
     /// One row as f32, and its state, while it is worked on.
     values: Vec<f32>,
     /// Applied entries whose buffers can be reused.
@@ -111,11 +119,13 @@ impl Work {
         self.inserts = 0;
         self.keys.clear();
         self.sources.clear();
+        self.refused.clear();
         self.earlier.clear();
     }
 
     /// Computes the effects of a push part and reserves memory for them, without changing any row.
-    /// Returns how many keys of a delete had no row.
+    /// Returns how many keys have no effect: those of a delete without a row, and those that are
+    /// not admitted.
     ///
     /// # Errors
     /// The part's refusal: its keys are not strictly ascending or not this shard's, a gradient
@@ -130,17 +140,21 @@ impl Work {
         self.locate(view, part.keys)?;
         self.check_ids(view, part.extras.ids)?;
         let asked = self.entry.effects.len();
+        if view.rules.filters(part.mode) {
+            self.filter(view)?;
+        }
         match part.mode {
             PushMode::Gradient => self.step(view, part, salt)?,
             PushMode::Add => self.add(view, part, salt)?,
             PushMode::Assign => match part.extras.assigned {
                 Assigned::Rows => self.assign(view, part.payload),
-                Assigned::RowsAndState => self.restore(view.rules, part.payload),
+                Assigned::RowsAndState => self.restore(view.rules, part),
                 Assigned::Initial => self.initialize(view.rules),
             },
             PushMode::Delete => self.delete(view.rules),
         }
         self.keep_ids(part);
+        self.stamp(view, Some(part));
         self.reserve(view)?;
         Ok((asked - self.entry.effects.len()) as u32)
     }
@@ -169,12 +183,14 @@ impl Work {
         places.dedup();
         self.look_up(view);
         self.initialize(rules);
+        self.stamp(view, None);
         self.reserve(view)
     }
 
-    /// Keeps the places without a row, and gives each its initial one.
+    /// Keeps the places without a row, and gives each its initial one. A table that admits keys
+    /// by their pushes makes no such rows.
     fn initialize(&mut self, rules: &TableRules) {
-        self.keep_where(false);
+        self.retain(|work, at| !work.has_row(at) && !rules.retention.filters_keys());
         self.entry.effects.make_words();
         for at in 0..self.entry.effects.len() {
             self.fresh(rules, at);
@@ -182,14 +198,14 @@ impl Work {
     }
 
     /// Sets rows and their state as they come, bit for bit.
-    fn restore(&mut self, rules: &TableRules, payload: &[u8]) {
+    fn restore(&mut self, rules: &TableRules, part: PartData<'_>) {
         self.entry.effects.make_words();
-        let stride = rules.row_bytes + rules.state_bytes;
+        let stride = part.payload.len() / part.keys.len().max(1);
         for (at, source) in self.sources.iter().enumerate() {
-            let given = &payload[*source as usize * stride..][..stride];
+            let given = &part.payload[*source as usize * stride..][..stride];
             let (row, state) = self.entry.effects.get_mut(at);
             row.copy_from_slice(&given[..rules.row_bytes]);
-            state.copy_from_slice(&given[rules.row_bytes..]);
+            state.copy_from_slice(&given[rules.row_bytes..][..rules.state_bytes]);
         }
     }
 
@@ -230,8 +246,18 @@ impl Work {
         let effects = &mut self.entry.effects;
         view.rows.locate_each(&effects.places, &mut effects.slots);
         if !view.waiting.is_empty() {
-            let earlier = |place: &u64| view.waiting.row(*place);
-            self.earlier.extend(effects.places.iter().map(earlier));
+            self.look_up_in(view.waiting);
+        }
+    }
+
+    /// Looks the places up in the uncommitted entries. A row that one of them removes loses its
+    /// slot here, because it needs memory again.
+    fn look_up_in(&mut self, waiting: &Waiting) {
+        let effects = &mut self.entry.effects;
+        for (place, slot) in effects.places.iter().zip(&mut effects.slots) {
+            let earlier = waiting.row(*place);
+            slot.take_if(|_| earlier == Earlier::Removed);
+            self.earlier.push(earlier);
         }
     }
 
@@ -245,11 +271,11 @@ impl Work {
         self.earlier.clear();
         let effects = &mut self.entry.effects;
         shard.rows.locate_each(&effects.places, &mut effects.slots);
-        if !shard.waiting.is_empty() && effects.slots.contains(&None) {
+        let may_insert = effects.slots.contains(&None) || shard.waiting.removals() > 0;
+        if !shard.waiting.is_empty() && may_insert {
             // A new row that several uncommitted entries set must count once, as at the primary.
             shard.waiting.map();
-            let earlier = |place: &u64| shard.waiting.row(*place);
-            self.earlier.extend(effects.places.iter().map(earlier));
+            self.look_up_in(&shard.waiting);
         }
         self.reserve(&mut shard.view())
     }
@@ -263,11 +289,11 @@ impl Work {
         }
     }
 
-    /// Keeps the places of a hashed shard that have a row, or those that have none.
-    fn keep_where(&mut self, has_row: bool) {
+    /// Keeps the places of a hashed shard for which `is_kept` holds, before they have values.
+    fn retain(&mut self, mut is_kept: impl FnMut(&mut Self, usize) -> bool) {
         let mut kept = 0;
         for at in 0..self.entry.effects.len() {
-            if self.has_row(at) != has_row {
+            if !is_kept(self, at) {
                 continue;
             }
             let effects = &mut self.entry.effects;
@@ -276,8 +302,12 @@ impl Work {
             if let Some(earlier) = self.earlier.get(at).copied() {
                 self.earlier[kept] = earlier;
             }
+            if let Some(source) = self.sources.get(at).copied() {
+                self.sources[kept] = source;
+            }
             kept += 1;
         }
+        self.sources.truncate(kept);
         self.entry.effects.places.truncate(kept);
         self.entry.effects.slots.truncate(kept);
         self.earlier.truncate(kept);
@@ -446,7 +476,7 @@ impl Work {
             return;
         }
         self.entry.effects.removes = true;
-        self.keep_where(true);
+        self.retain(|work, at| work.has_row(at));
     }
 
     /// Reserves memory for the new rows, on top of the reservations of uncommitted entries. A row

@@ -8,6 +8,7 @@ use std::time::Duration;
 use mneme_proto::ids::{LogIndex, ShardIndex, TableGeneration, TableId};
 use mneme_proto::limits::SNAPSHOT_CHUNK_BYTES;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::retention::AgeClock;
 use mneme_proto::snapshot::{Piece, PieceKind, RowBatch, RowShape, SnapshotResponse, Written};
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -41,6 +42,7 @@ struct Point {
     shard: ShardIndex,
     rows: u64,
     log_index: LogIndex,
+    clock: AgeClock,
     /// The next slot of a sealed shard. A mutable shard keeps its own cursor.
     cursor: u64,
     is_walked: bool,
@@ -61,28 +63,29 @@ impl Lane {
     /// Fixes the point of each shard, one after the other, under the shard's lock (I-11).
     pub(super) fn begin(
         table: &Table,
-        generation: TableGeneration,
+        (generation, with_usage): (TableGeneration, bool),
         shards: &[ShardIndex],
     ) -> Result<Self, Refusal> {
         if !shards.is_sorted_by(|a, b| a < b) {
             let why = "the shards of a lane must ascend strictly".into();
             return Err(Refusal::Malformed { why });
         }
+        let with_usage = with_usage && generation.0 == 0;
         let mut lane = Self {
             table: table.id,
             generation,
-            shape: RowShape::of(&table.spec, generation.0 != 0),
+            shape: RowShape::of(&table.spec, generation.0 != 0).with_usage(with_usage),
             rows: 0,
             taken_rows: AtomicU64::new(0),
-            saved: Arc::default(),
+            saved: SavedRows::new(with_usage).into(),
             points: Mutex::default(),
             status: Mutex::default(),
             changed: Notify::new(),
         };
         lane.note_request();
         for &shard in shards {
-            let (rows, log_index) = match table.current_source(generation, shard)? {
-                Source::Sealed(sealed) => (sealed.rows(), LogIndex(0)),
+            let (rows, log_index, clock) = match table.current_source(generation, shard)? {
+                Source::Sealed(sealed) => (sealed.rows(), LogIndex(0), AgeClock::default()),
                 Source::Mutable(mutable) => {
                     let mut core = mutable.core();
                     core.commit(&mut Work::default());
@@ -90,7 +93,8 @@ impl Lane {
                         return Err(Refusal::NotServed { shard });
                     }
                     core.unlogged().capture(&lane.saved);
-                    (core.rows().len(), core.last())
+                    let clock = with_usage.then(|| core.unlogged().age_clock_at(now_ms()));
+                    (core.rows().len(), core.last(), clock.unwrap_or_default())
                 }
             };
             lane.rows += rows;
@@ -98,6 +102,7 @@ impl Lane {
                 shard,
                 rows,
                 log_index,
+                clock,
                 cursor: 0,
                 is_walked: false,
             });
@@ -153,12 +158,16 @@ impl Lane {
             })?;
             return piece(shard, rows, PieceKind::Walked);
         }
-        let (rows, log_index) = (point.rows, point.log_index);
+        let (rows, log_index, clock) = (point.rows, point.log_index, point.clock);
         points.pop_front();
         piece(
             shard,
             RowBatch::default(),
-            PieceKind::End { rows, log_index },
+            PieceKind::End {
+                rows,
+                log_index,
+                clock,
+            },
         )
     }
 

@@ -39,14 +39,14 @@ impl Lanes {
     pub(crate) fn begin(
         &self,
         (table, peer, number): (&Table, &Principal, u64),
-        generation: TableGeneration,
+        (generation, with_usage): (TableGeneration, bool),
         shards: &[ShardIndex],
     ) -> Result<Arc<Lane>, Refusal> {
         let key = (table.id, peer.to_string(), number);
         if let Some(lane) = lock(&self.open).get(&key) {
             return Ok(Arc::clone(lane));
         }
-        let lane = Arc::new(Lane::begin(table, generation, shards)?);
+        let lane = Arc::new(Lane::begin(table, (generation, with_usage), shards)?);
         let mut open = lock(&self.open);
         let of_table = open.keys().filter(|(of, ..)| *of == table.id).count();
         for (what, used, limit) in [

@@ -75,7 +75,9 @@ impl Rig {
 
     fn begin(&self, number: u64) -> Result<Arc<Lane>, Refusal> {
         let key = (&*self.table, &self.peer, number);
-        self.engine.lanes.begin(key, TableGeneration(0), &SHARDS)
+        self.engine
+            .lanes
+            .begin(key, (TableGeneration(0), false), &SHARDS)
     }
 
     /// Adds the lane's next piece to `taken`. Returns false after the last.

@@ -5,6 +5,7 @@
 
 pub mod access;
 mod commit;
+pub(crate) mod eviction;
 mod mutable_shard;
 pub(crate) mod quota;
 pub mod row_limit;

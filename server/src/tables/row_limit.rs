@@ -11,20 +11,26 @@
 //!
 //! The byte quota of the table's tenant works the same way, with a share that the catalogue raises
 //! on request. The claim is made while inserts are blocked, so its count is exact.
+//!
+//! A table that evicts has rows removed ahead of need, and a frame that finds no room all the same
+//! evicts as many rows as it inserts.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use mneme_proto::frame::PushMode;
 use mneme_proto::ids::TableGeneration;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::retention::rows_to_evict;
 use mneme_proto::table_limits::RowsMax;
 use mneme_proto::tenant::{Claim, RowCount};
+use rustc_hash::FxHashSet;
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use zerocopy::little_endian::U64;
 
 use crate::contention::lock;
-use crate::tables::Table;
 use crate::tables::quota::ByteQuota;
+use crate::tables::{Table, eviction};
 
 /// Keys of one shard that may be new.
 pub type ShardKeys<'a> = (u32, &'a [U64]);
@@ -56,6 +62,8 @@ pub struct Allowance {
     /// The quota's limit when the credit was computed. Another limit makes the credit void.
     credit_limit: AtomicU64,
     granted: Mutex<Granted>,
+    /// Whether the last count has found rows to evict ahead of need.
+    is_tight: AtomicBool,
 }
 
 /// What the catalogue has granted of the tenant's byte quota.
@@ -76,6 +84,7 @@ impl Default for Allowance {
             quota: None,
             credit_limit: AtomicU64::new(u64::MAX),
             granted: Mutex::default(),
+            is_tight: AtomicBool::new(false),
         }
     }
 }
@@ -116,12 +125,23 @@ impl Allowance {
         self.credit.store(0, Ordering::Relaxed);
     }
 
-    /// Lets a frame insert rows for those of its keys that have none.
+    /// Returns whether eviction has become due since the last call.
+    #[inline]
+    pub(crate) fn take_eviction_due(&self) -> bool {
+        self.is_tight.load(Ordering::Relaxed) && self.is_tight.swap(false, Ordering::Relaxed)
+    }
+
+    /// Lets a frame of `mode` insert rows for those of its keys that have none.
     ///
     /// # Errors
     /// [`Refusal::TableLimit`] or [`Refusal::OverQuota`]; [`Refusal::Unavailable`] if the catalogue
-    /// does not answer a claim. The table stays as it is.
-    pub async fn admit<'k, K>(&self, table: &Table, keys: K) -> Result<Admission<'_>, Refusal>
+    /// does not answer a claim, or if rows can be evicted only after their pushes are committed.
+    pub async fn admit<'k, K>(
+        &self,
+        table: &Table,
+        mode: PushMode,
+        keys: K,
+    ) -> Result<Admission<'_>, Refusal>
     where
         K: Iterator<Item = ShardKeys<'k>> + Clone,
     {
@@ -133,27 +153,54 @@ impl Allowance {
         let limit = quota.map_or(u64::MAX, |(_, limit)| limit);
         let shared = self.share.read().await;
         // If a key that was counted as present is deleted, the deletion frees the quota for
-        // inserting it again.
+        // inserting it again. Where keys are filtered, a count holds only while no push runs. Where
+        // rows are evicted, counting them is cheaper and finds new room.
+        let is_plain = !table.rules.filters(mode) && table.rules.retention.evict.is_none();
         if self.credit_limit.load(Ordering::Relaxed) == limit
-            && (self.spend(all) || self.spend(new_keys(table, keys.clone())))
+            && (self.spend(all) || is_plain && self.spend(new_keys(table, mode, keys.clone())))
         {
             return Ok(Admission::Shared(shared));
         }
         drop(shared);
         let alone = self.share.write().await;
-        let (rows, new) = (count_rows(table), new_keys(table, keys));
+        let mut rows = count_rows(table);
+        let evicts_at = eviction::limit(table, table.primaries().count());
+        let is_tight = evicts_at.is_some_and(|limit| rows_to_evict(rows + all, limit) > 0);
+        self.is_tight.store(is_tight, Ordering::Relaxed);
+        let all_fit = !is_plain && quota.is_none() && all <= alone.saturating_sub(rows);
+        let new = if all_fit {
+            all
+        } else {
+            new_keys(table, mode, keys.clone())
+        };
         self.credit.store(0, Ordering::Relaxed);
         self.credit_limit.store(limit, Ordering::Relaxed);
         if let Some(max) = max.filter(|_| new > alone.saturating_sub(rows)) {
-            return Err(max.refusal(&table.spec.name, new, rows, *alone));
+            let own = || {
+                keys.flat_map(|(_, keys)| keys)
+                    .map(|key| key.get())
+                    .collect()
+            };
+            let evicted = evict_for(table, max, (rows, new), own)?;
+            rows -= evicted.ok_or_else(|| max.refusal(&table.spec.name, new, rows, *alone))?;
         }
         let granted = match quota {
             Some(quota) => self.claim_rows(quota, table, rows, new).await?,
             None => u64::MAX,
         };
         let credit = granted.min(*alone).saturating_sub(rows + new);
+        // Half of the room at a time, so that eviction is found due before the room is used up.
+        let credit = if evicts_at.is_some() {
+            credit / 2
+        } else {
+            credit
+        };
         self.credit.store(credit, Ordering::Relaxed);
-        Ok(Admission::Alone(alone))
+        Ok(if all_fit {
+            Admission::Shared(alone.downgrade())
+        } else {
+            Admission::Alone(alone)
+        })
     }
 
     /// The tenant's quota with its limit, if it has one.
@@ -264,8 +311,30 @@ impl Granted {
 /// The rows of the node's primaries. Uncommitted ones count too: their requests have dropped their
 /// permits.
 fn count_rows(table: &Table) -> u64 {
-    let cores = table.primaries().map(|(_, shard)| shard.core());
-    cores.map(|c| c.rows().len() + c.rows_promised()).sum()
+    table
+        .primaries()
+        .map(|(_, shard)| shard.core().pending_rows())
+        .sum()
+}
+
+/// Evicts rows so that `new` ones fit beside `rows`, but none of the frame's `own` keys. Returns how
+/// many; `None` if the table does not evict, or if the frame has more keys than the node's share.
+fn evict_for(
+    table: &Table,
+    max: RowsMax,
+    (rows, new): (u64, u64),
+    own: impl FnOnce() -> FxHashSet<u64>,
+) -> Result<Option<u64>, Refusal> {
+    let Some(policy) = eviction::policy(table) else {
+        return Ok(None);
+    };
+    // The allowance's share may be of a newer map than the shards whose rows were counted.
+    let (share, own) = (share(table, max), own());
+    if own.len() as u64 > share {
+        return Ok(None);
+    }
+    let excess = (rows + new).saturating_sub(share).min(new);
+    eviction::make_room(table, (policy, excess), &own).map(|()| Some(excess))
 }
 
 /// Checks that a sealed generation of `rows` rows on this node keeps to the table's limit.
@@ -291,7 +360,7 @@ pub fn share(table: &Table, max: RowsMax) -> u64 {
 }
 
 /// How many of the keys neither have a row nor are about to get one, each counted once.
-fn new_keys<'k>(table: &Table, keys: impl Iterator<Item = ShardKeys<'k>>) -> u64 {
+fn new_keys<'k>(table: &Table, mode: PushMode, keys: impl Iterator<Item = ShardKeys<'k>>) -> u64 {
     let new = |(shard, keys): ShardKeys<'k>| {
         let mut keys: Vec<u64> = keys.iter().map(|key| key.get()).collect();
         keys.retain(|key| table.rules.padding_key != Some(*key));
@@ -302,7 +371,7 @@ fn new_keys<'k>(table: &Table, keys: impl Iterator<Item = ShardKeys<'k>>) -> u64
         let Some(mutable) = place.and_then(|place| place.mutable.as_ref()) else {
             return 0;
         };
-        mutable.core().unlogged().count_new(&keys)
+        mutable.core().unlogged().count_new(&keys, mode)
     };
     keys.map(new).sum()
 }

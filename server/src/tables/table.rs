@@ -9,6 +9,7 @@ use mneme_proto::ids::{Epoch, Generation, Incarnation, ShardIndex, TableGenerati
 use mneme_proto::map::{LOADING_REMEDY, TableState};
 use mneme_proto::readable::bytes;
 use mneme_proto::refusal::{POOL_BYTES, Refusal};
+use mneme_proto::retention::RetentionReport;
 use mneme_proto::schema::TableSpec;
 
 use super::access::Grants;
@@ -414,6 +415,14 @@ impl Table {
         let sealed = self.sealed.values().flat_map(|set| set.values());
         let mutable = self.shards().map(|(_, m)| m.core().rows().bytes());
         sealed.map(|s| s.bytes()).sum::<u64>() + mutable.sum::<u64>()
+    }
+
+    /// What the primaries on this node have admitted and removed.
+    #[must_use]
+    pub fn retention_report(&self) -> RetentionReport {
+        self.primaries()
+            .map(|(_, shard)| shard.core().retention_report())
+            .sum()
     }
 
     /// Mutable shards whose primary is here.

@@ -89,6 +89,7 @@ fn pushes_are_applied_once_and_pulled() {
         cursor: 0,
         rows_max: 1,
         with_state: false,
+        min_count: 0,
     });
     let Ok(NodeResponse::Rows {
         keys,
@@ -106,6 +107,7 @@ fn pushes_are_applied_once_and_pulled() {
         cursor: next,
         rows_max: 10,
         with_state: false,
+        min_count: 0,
     });
     let Ok(NodeResponse::Rows {
         keys,

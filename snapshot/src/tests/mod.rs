@@ -75,7 +75,11 @@ fn pieces(model: &Model) -> Vec<Piece> {
         pieces.push(Piece {
             shard,
             rows: RowBatch::default(),
-            kind: PieceKind::End { rows, log_index },
+            kind: PieceKind::End {
+                rows,
+                log_index,
+                clock: Default::default(),
+            },
         });
     }
     pieces

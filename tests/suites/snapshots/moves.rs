@@ -33,6 +33,7 @@ impl Lane {
             taken: Contents::new(),
         };
         let begin = SnapshotRequest::Begin {
+            with_usage: false,
             lane: 1,
             generation: map.generation,
             shards: lane.node.shards().to_vec(),

@@ -48,8 +48,9 @@ impl Filler<'_> {
         let is_local = self.snapshots.directory().is_some();
         if !target.is_sealed {
             match is_local {
-                true => self.read_here(target, progress, |rows| {
-                    Ok(loading::assign(table, rows, self.deadline)?)
+                true => self.read_here(target, progress, |shard, rows| {
+                    let clock = target.stored.shape().has_usage.then_some(shard.clock);
+                    Ok(loading::assign(table, rows, clock, self.deadline)?)
                 }),
                 false => {
                     let nodes = table.serving_nodes()?.1;
@@ -67,7 +68,7 @@ impl Filler<'_> {
         };
         let (loader, spec) = (Mutex::new(loader), &target.spec);
         let filled = match is_local {
-            true => self.read_here(target, progress, |rows| {
+            true => self.read_here(target, progress, |_, rows| {
                 let mut loader = loader.lock().expect("no thread panics");
                 Ok(loading::put(
                     &mut loader,
@@ -110,7 +111,7 @@ impl Filler<'_> {
         &self,
         target: &Target<'_>,
         progress: OnProgress<'_>,
-        store: impl Fn(&mut [Row<'_>]) -> Result<(), SnapshotError> + Sync,
+        store: impl Fn(&StoredShard, &mut [Row<'_>]) -> Result<(), SnapshotError> + Sync,
     ) -> Result<(), SnapshotError> {
         let (stored, tally) = (target.stored, &self.tally);
         let tasks = (&stored.shards[..], SNAPSHOT_REQUESTS_PER_NODE);
@@ -122,7 +123,7 @@ impl Filler<'_> {
                 stored.shape(),
                 0..index.chunks(),
                 |rows| {
-                    store(rows)?;
+                    store(shard, rows)?;
                     tally.add(rows.len() as u64)
                 },
             )

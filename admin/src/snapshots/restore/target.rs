@@ -72,6 +72,11 @@ impl<'a> Target<'a> {
             .to_load(is_sealed)
             .restoring(true)
             .row_seed(Some(stored.row_seed))
+            .retention(if is_sealed {
+                Default::default()
+            } else {
+                stored.retention
+            })
             .replicas(copies)
             .min_replicas(stored.min_replicas.min(copies));
         options.table_options().map_err(Refusal::from)?;

@@ -13,6 +13,7 @@ use mneme_proto::schema::{
 use mneme_proto::table_limits::TableLimits;
 
 use super::plan::Plan;
+use super::retention::RetentionArgs;
 use crate::commands::copies::CopyArgs;
 use crate::commands::{Session, parse_assignment, parse_key};
 
@@ -93,13 +94,15 @@ pub struct CreateArgs {
     /// A key that always reads as zeros and ignores pushes.
     #[arg(long, value_name = "K", value_parser = parse_key, allow_negative_numbers = true)]
     padding_key: Option<u64>,
-    /// The maximum number of rows. Pushes that would add more are refused.
+    /// The maximum number of rows. Pushes that would add more are refused, unless the table evicts.
     #[arg(long, value_name = "N")]
     max_rows: Option<u64>,
     /// The maximum memory, such as 500MiB. A row counts with its state and 48 B of overhead
     /// (24 B in a dense table).
     #[arg(long, value_name = "B", value_parser = parse_size)]
     max_bytes: Option<u64>,
+    #[command(flatten)]
+    retention: RetentionArgs,
     /// The memory that the rows lie in. auto: any.
     #[arg(long, value_name = "dram|cxl|auto", default_value_t)]
     tier: TierChoice,
@@ -217,6 +220,7 @@ impl CreateArgs {
             bail!("shards: 0 is not a power of two");
         }
         spec.validate()?;
+        self.retention.retention()?.validate(&spec)?;
         Ok(spec)
     }
 }
@@ -244,6 +248,7 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
         .options()
         .expected_rows(args.expected_rows)
         .exist_ok(args.exist_ok)
+        .retention(args.retention.retention()?)
         .protected(args.protect);
     let table = client.create_table_with(spec, options)?;
     let made = Description::of(&client, &table)?;

@@ -6,6 +6,7 @@ pub mod describe;
 pub mod plan;
 mod publish;
 mod recover;
+mod retention;
 mod scan;
 mod versions;
 mod views;
@@ -17,12 +18,14 @@ use mneme_admin::limits::VERIFY_DEADLINE;
 use mneme_admin::reports::{TableLine, Verification, list_text};
 use mneme_client::ChangeReport;
 use mneme_memory::parse_size;
+use mneme_proto::retention::Retention;
 use mneme_proto::schema::{Durability, TierChoice};
 use mneme_proto::table_limits::TableLimits;
 use mneme_proto::table_options::TableOptions;
 use serde::Serialize;
 
 use super::{Session, moves, parse_assignment};
+use retention::RetentionArgs;
 
 /// Create, show, reset, seal, publish and drop tables.
 #[derive(Debug, Args)]
@@ -33,7 +36,7 @@ pub struct TableArgs {
 
 #[derive(Debug, Subcommand)]
 enum TableCommand {
-    Create(create::CreateArgs),
+    Create(Box<create::CreateArgs>),
     /// List the tables that you may read.
     List,
     /// Show all effective settings of a table, its rows and bytes.
@@ -64,10 +67,10 @@ struct Named {
     name: String,
 }
 
-/// Change a table's learning rate, limits, durability, copies, tier, RDMA READs or protection
-/// while pushes run.
+/// Change a table's learning rate, limits, admission, time to live, eviction, durability, copies,
+/// tier, RDMA READs or protection while pushes run.
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("change").required(true).multiple(true))]
+#[command(group = ArgGroup::new("change").required(true).multiple(true).args(RetentionArgs::IDS))]
 struct SetArgs {
     /// The table.
     name: String,
@@ -75,12 +78,18 @@ struct SetArgs {
     #[arg(long, value_name = "K=V", num_args = 1.., value_parser = parse_assignment,
           group = "change")]
     opt: Vec<(String, String)>,
-    /// The maximum number of rows, or none. Existing rows stay, even above it.
+    /// The maximum number of rows, or none. Existing rows stay, even above it, unless the table
+    /// evicts.
     #[arg(long, value_name = "N", value_parser = rows_or_none, group = "change")]
     max_rows: Option<Limit>,
     /// The maximum memory, such as 500MiB, or none.
     #[arg(long, value_name = "B", value_parser = bytes_or_none, group = "change")]
     max_bytes: Option<Limit>,
+    #[command(flatten)]
+    retention: RetentionArgs,
+    /// Confirm a change that removes rows. Without it such a change is refused with their number.
+    #[arg(long)]
+    yes: bool,
     /// What an acknowledged push survives. With disk, the command ends when all rows are on disk.
     #[arg(long, value_name = "memory|disk", group = "change")]
     durability: Option<Durability>,
@@ -158,6 +167,8 @@ impl SetArgs {
                 self.tier
                     .map(|tier| (TableOptions::TIER.into(), tier.to_string())),
             )
+            .chain(self.retention.options())
+            .chain(self.yes.then(|| (Retention::YES.into(), true.to_string())))
             .chain(reads)
             .chain(protect);
         Ok(self.opt.iter().cloned().chain(others).collect())

@@ -49,6 +49,7 @@ pub fn node_requests() -> Vec<NodeRequest> {
             cursor: 21,
             rows_max: 22,
             with_state: false,
+            min_count: 0,
         },
         NodeRequest::Describe { table: TABLE },
         NodeRequest::LocalAccess,
@@ -98,6 +99,7 @@ pub fn node_requests() -> Vec<NodeRequest> {
                 lane: 77,
                 generation: GENERATION,
                 shards: vec![SHARD],
+                with_usage: true,
             },
         },
         NodeRequest::Repository {
@@ -120,6 +122,10 @@ pub fn node_requests() -> Vec<NodeRequest> {
             revoke: true,
         },
         NodeRequest::Traffic(TrafficRequest::Rates),
+        NodeRequest::CountIdleRows {
+            table: TABLE,
+            ms: 78,
+        },
     ]
 }
 
@@ -178,6 +184,7 @@ pub fn node_responses() -> Vec<NodeResponse> {
         NodeResponse::Cache(CacheResponse::Existed(vec![true])),
         NodeResponse::Holders(vec![ViewHolder::default()]),
         NodeResponse::Traffic(vec![TableTraffic::default()]),
+        NodeResponse::IdleRows(79),
     ]
 }
 

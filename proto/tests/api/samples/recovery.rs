@@ -54,6 +54,7 @@ pub(super) fn inspected() -> NodeResponse {
             is_recovering: false,
         }],
         is_on_disk: true,
+        retention: Default::default(),
     })
 }
 

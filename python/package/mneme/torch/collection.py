@@ -11,7 +11,7 @@ import torch
 from mneme.table import Table
 from mneme.torch.gradients import Keys
 from mneme.torch.lookup import Source
-from mneme.torch.modules import TableModule
+from mneme.torch.modules import TableModule, set_retention
 from mneme.torch.pooling import checked_mode, pool
 from mneme.torch.tensors import to_host
 
@@ -40,6 +40,7 @@ class EmbeddingBagCollection(TableModule):
         freeze: bool = False,
         device: Union[torch.device, str, None] = None,
         dtype: Optional[torch.dtype] = None,
+        **retention: Any,
     ) -> None:
         modes = mode if isinstance(mode, Mapping) else dict.fromkeys(tables, mode)
         if set(modes) != set(tables):
@@ -49,7 +50,8 @@ class EmbeddingBagCollection(TableModule):
         for feature, table in tables.items():
             source = Source(table, padding_idx)
             features[feature] = shared.setdefault(source.identity, source)
-        super().__init__(list(shared.values()), freeze, device, dtype)
+        sources = [set_retention(source, retention) for source in shared.values()]
+        super().__init__(sources, freeze, device, dtype)
         self._source_of = features
         #: The features of each table by mode. Those of one list are pooled in one operation.
         self._groups: dict[Source, dict[str, list[str]]] = {source: {} for source in self.sources}

@@ -21,6 +21,9 @@ F = TypeVar("F", bound=Callable[..., None])
 #: `from_pretrained` assigns this many elements in one push.
 ASSIGNED_AT_ONCE = 1 << 22
 
+#: The options of a table that its module takes too.
+RETENTION = ("admit_after", "sketch_bytes", "ttl", "evict", "max_rows", "max_bytes")
+
 _wants_dense_only = contextvars.ContextVar("wants_dense_only", default=False)
 
 
@@ -94,6 +97,15 @@ class TableModule(torch.nn.Module):
 def table_modules(model: torch.nn.Module) -> Iterator[tuple[str, TableModule]]:
     """The modules of tables in a model, with their names."""
     return ((name, own) for name, own in model.named_modules() if isinstance(own, TableModule))
+
+
+def set_retention(source: Source, options: Mapping[str, Any]) -> Source:
+    """Gives a table the options for admitting and removing rows that its module was given."""
+    if unknown := [name for name in options if name not in RETENTION]:
+        raise TypeError(f"unexpected keyword argument '{unknown[0]}'")
+    if options:
+        source.table.set(**options)
+    return source
 
 
 def _refuses_sizes(init: F) -> F:
@@ -185,6 +197,9 @@ class Embedding(_OneTable):
     sealed table it changes nothing, and an id without a row reads as the table's default row.
     `padding_idx` reads as zeros and is not trained; by default it is the table's `padding_key`.
     `device` and `dtype` are those of the output.
+
+    `admit_after`, `sketch_bytes`, `ttl`, `evict`, `max_rows` and `max_bytes` are passed to
+    `table.set`, which refuses them if they would remove rows.
     """
 
     @_refuses_sizes
@@ -196,8 +211,10 @@ class Embedding(_OneTable):
         freeze: bool = False,
         device: Union[torch.device, str, None] = None,
         dtype: Optional[torch.dtype] = None,
+        **retention: Any,
     ) -> None:
-        super().__init__([Source(table, padding_idx)], freeze, device, dtype)
+        source = set_retention(Source(table, padding_idx), retention)
+        super().__init__([source], freeze, device, dtype)
 
     @torch.compiler.disable
     def forward(self, input: Ids) -> torch.Tensor:
@@ -225,8 +242,10 @@ class EmbeddingBag(_OneTable):
         freeze: bool = False,
         device: Union[torch.device, str, None] = None,
         dtype: Optional[torch.dtype] = None,
+        **retention: Any,
     ) -> None:
-        super().__init__([Source(table, padding_idx)], freeze, device, dtype)
+        source = set_retention(Source(table, padding_idx), retention)
+        super().__init__([source], freeze, device, dtype)
         self.mode = checked_mode(mode)
         self.include_last_offset = include_last_offset
 

@@ -115,9 +115,10 @@ impl Holdings {
         let allowance = before.as_ref().map(|table| Arc::clone(&table.allowance));
         let quota = || self.engine.byte_quota(&map.spec.tenant);
         let new_allowance = || Arc::new(Allowance::within(quota()));
-        let seed = map.options.row_seed_of(map.table, &map.spec);
         let rules = match before {
-            Some(table) if *table.spec == map.spec && table.rules.seed == seed => {
+            Some(table)
+                if *table.spec == map.spec && table.rules.are_those_of(&map.spec, &map.options) =>
+            {
                 Arc::clone(&table.rules)
             }
             _ => Arc::new(TableRules::with_options(map.table, &map.spec, &map.options)),

@@ -61,8 +61,10 @@ impl Snapshots {
                 lane,
                 generation,
                 shards,
+                with_usage,
             } => {
-                let begun = block_in_place(|| engine.lanes.begin(own(lane), generation, &shards))?;
+                let what = (generation, with_usage);
+                let begun = block_in_place(|| engine.lanes.begin(own(lane), what, &shards))?;
                 // Checked afterwards: a node that was paused may have a successor by now (I-3).
                 if let (0, Err(refusal)) = (generation.0, engine.moment().check_lease()) {
                     engine.lanes.end(own(lane));

@@ -8,6 +8,7 @@ use mneme_proto::frame::{Assigned, LoadHeader, PushHeader, PushMode, PushPart, P
 use mneme_proto::ids::{Epoch, SessionId, ShardIndex, TableGeneration};
 use mneme_proto::mix64::shard_of_key;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::retention::AgeClock;
 use mneme_proto::snapshot::{RowShape, SnapshotResponse, StoredFile, StoredShard};
 use mneme_proto::string_ids;
 use mneme_snapshot::{Files, Index, Row, Store, read_rows, runs};
@@ -29,6 +30,8 @@ pub(super) struct Restore {
     /// The load that takes the rows; 0 if they are assigned.
     generation: TableGeneration,
     targets: Vec<Target>,
+    /// The clock of the snapshot's shard, if its rows have their usage.
+    clock: Option<AgeClock>,
     runtime: Handle,
 }
 
@@ -104,6 +107,7 @@ impl Restore {
             table,
             generation,
             targets,
+            clock: None,
             runtime: Handle::current(),
         })
     }
@@ -116,7 +120,8 @@ impl Restore {
         shape: RowShape,
         first_chunk: u64,
     ) -> Result<SnapshotResponse, Refusal> {
-        let wanted = RowShape::of(&self.table.spec, false);
+        let wanted = RowShape::of(&self.table.spec, false).with_usage(shape.has_usage);
+        self.clock = shape.has_usage.then_some(source.clock);
         let state_bytes = match self.generation.0 {
             0 => wanted.state_bytes,
             _ => shape.state_bytes,
@@ -200,7 +205,9 @@ impl Restore {
             sequence: to.sequence.into(),
         };
         let head = [header.as_bytes(), part.as_bytes()].concat();
-        let body = frame(head, rows, true, value_bytes);
+        let body = frame(head, rows, true, |row, body| {
+            row.append_to(body, self.clock)
+        });
         let view = PushView::parse(&body).map_err(internal)?;
         let assigning = self.engine.assign(&self.table, &view, scratch);
         self.runtime.block_on(assigning)
@@ -218,19 +225,35 @@ impl Restore {
             reserved: [0; 7],
         };
         let row_bytes = self.table.rules.row_bytes;
-        let body = frame(header.as_bytes().to_vec(), rows, local.is_none(), row_bytes);
+        let body = frame(
+            header.as_bytes().to_vec(),
+            rows,
+            local.is_none(),
+            |row, body| {
+                body.extend_from_slice(&row.record[..row_bytes]);
+            },
+        );
         self.runtime.block_on(self.loads.load_rows(body.into()))
     }
 }
 
-/// Appends to the head of a frame the keys, the first `value_bytes` of each record, and the ids.
-fn frame(mut body: Vec<u8>, rows: &[Row<'_>], has_keys: bool, value_bytes: usize) -> Vec<u8> {
-    body.reserve(rows.len() * (size_of::<u64>() + value_bytes));
+/// Appends to the head of a frame the keys, what `append` writes of each record, and the ids.
+fn frame(
+    mut body: Vec<u8>,
+    rows: &[Row<'_>],
+    has_keys: bool,
+    append: impl Fn(&Row<'_>, &mut Vec<u8>),
+) -> Vec<u8> {
+    body.reserve(
+        rows.iter()
+            .map(|row| size_of::<u64>() + row.record.len())
+            .sum(),
+    );
     for row in rows.iter().filter(|_| has_keys) {
         body.extend_from_slice(&row.key.to_le_bytes());
     }
     for row in rows {
-        body.extend_from_slice(&row.record[..value_bytes]);
+        append(row, &mut body);
     }
     for id in rows.iter().filter_map(|row| row.id) {
         string_ids::append(&mut body, id);

@@ -1,5 +1,6 @@
 //! When a replica commits, over a store that the test makes durable.
 
+mod retention;
 mod sets;
 
 use std::sync::Arc;

@@ -108,7 +108,7 @@ fn an_entry_of_a_shard_with_backups_carries_the_commit_point() {
 #[test]
 fn copies_begin_as_the_release_began_them() {
     let head = head();
-    check_golden(&format!("copy_v{}.bin", copy::COPY_VERSION), &head);
+    check_golden("copy_v1.bin", &head);
     let rules = Arc::new(TableRules::new(TableId(7), &table(1, sgd(1.0))));
     let joined = Shard::of_copy(rules, 0, &head, PlainRows::default()).expect("a head");
     let mut again = Vec::new();

@@ -5,7 +5,8 @@
 //! The copies are the [`Replica`](mneme_server::replica::Replica) that a node runs, and the
 //! catalogue is the real state machine with the real leases and controller. Raft is left to the
 //! other simulation, so a history takes milliseconds. In half of the histories the real planner
-//! repairs the set, and an operator drains and stops nodes.
+//! repairs the set, and an operator drains and stops nodes. In a third, the table admits keys
+//! at their second push, and removes rows by age and at a limit.
 //!
 //! * `catalogue`, `node`, `client`: the actors.
 //! * `moves`: a node's part in joins and hand-overs.
@@ -26,9 +27,12 @@ mod node;
 mod rules;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mneme_proto::ids::{Epoch, NodeId, TableId};
+use mneme_proto::retention::{Eviction, Retention};
 use mneme_proto::schema::{Dtype, Durability, RowSchema, TableKind, TableSpec};
+use mneme_proto::table_options::TableOptions;
 use mneme_server::shard::rules::TableRules;
 use rand::Rng;
 
@@ -48,6 +52,10 @@ const RECOVERY_MS: u64 = 30_000;
 
 /// Every actor acts at this interval.
 const TICK_MS: u64 = 50;
+
+/// The rows of a table that evicts, and their time to live.
+const ROWS_MAX: u64 = 12;
+const TTL: Duration = Duration::from_secs(1);
 
 /// The only table.
 const TABLE: TableId = TableId(1);
@@ -71,6 +79,10 @@ pub struct Summary {
     pub joins_with_pushes: u64,
     /// Primaries that handed over in a move.
     pub hand_overs: u64,
+    /// Rows that were removed for their age.
+    pub expired: u64,
+    /// Rows that were removed at the limit.
+    pub evicted: u64,
 }
 
 impl std::ops::AddAssign for Summary {
@@ -83,6 +95,8 @@ impl std::ops::AddAssign for Summary {
         self.joins += other.joins;
         self.joins_with_pushes += other.joins_with_pushes;
         self.hand_overs += other.hand_overs;
+        self.expired += other.expired;
+        self.evicted += other.evicted;
     }
 }
 
@@ -154,10 +168,16 @@ impl History {
         let copies = network.rng.random_range(2 - u64::from(heals)..=3);
         let is_patient = !heals && network.rng.random();
         let has_scene = copies == 3 && is_patient && network.rng.random_bool(0.25);
+        let mut options = TableOptions::default();
+        if loose.is_none() && seed % 3 == 2 {
+            let policy = if heals { Eviction::Lfu } else { Eviction::Lru };
+            let admission = Retention::default().with_admit_after(2).with_sketch_bytes(4096);
+            options.retention = admission.with_ttl(TTL).with_eviction(policy);
+        }
         let mut world = World {
             network,
             rules: Rules::default(),
-            table: Arc::new(TableRules::new(TABLE, &spec)),
+            table: Arc::new(TableRules::with_options(TABLE, &spec, &options)),
             durability,
             is_patient,
             has_scene,
@@ -212,6 +232,7 @@ impl History {
             }
             self.check_step()?;
             if self.has_ended()? {
+                self.count_removals();
                 return Ok(());
             }
         }

@@ -1,5 +1,6 @@
 //! A node with one copy: its process, its lease, and what it does with each message.
 
+use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use mneme_proto::map::{ReplicaEntry, TableMap};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
 use mneme_server::limits::{CLIENT_LEASE, HEARTBEAT_INTERVAL, NODE_LEASE_HELD};
-use mneme_server::replica::{Append, Fate, Member, Replica, Reply, Stage, Ticket, Verdict};
+use mneme_server::replica::{Append, Fate, Member, Replica, Reply, Stage, Ticket, Verdict, evict};
 use mneme_server::shard::session::Outcome;
 use mneme_server::shard::work::{PartData, Work};
 use mneme_server::shard::{PlainRows, Shard};
@@ -25,7 +26,7 @@ use super::client::SHARED_KEY;
 use super::files::Files;
 use super::moves;
 use super::network::{Host, Message};
-use super::{Loose, TABLE, World, loose};
+use super::{Loose, ROWS_MAX, TABLE, World, loose};
 use crate::pushes::Push;
 
 /// A message to a backup is sent again after this time.
@@ -250,10 +251,27 @@ impl Node {
         {
             loose::write_checkpoint(world, files, copy);
         }
+        self.remove_rows(world);
         self.look_at_backups(world);
         self.settle_joiner(world);
         self.advance_move(world);
         self.advance(world);
+    }
+
+    /// Lets rows expire and evicts some, until the faults are over.
+    fn remove_rows(&mut self, world: &World) {
+        let serves = |p: &&mut Process| p.is_readable(world) && p.view.is_some();
+        let copy = self.process.as_mut().filter(serves).and_then(|p| p.copy.as_mut());
+        let (Some(copy), Some(policy)) = (copy, world.table.retention.evict) else {
+            return;
+        };
+        if !world.is_calm() {
+            let (now_ms, work) = (world.now_ms(), &mut Work::default());
+            copy.expire_rows(now_ms, work);
+            let (excess, copy) = (copy.pending_rows().saturating_sub(ROWS_MAX), RefCell::new(copy));
+            let lock = |_| RefMut::map(copy.borrow_mut(), |copy| &mut **copy);
+            evict((1, lock), (policy, excess, excess), &|_| false, now_ms, work);
+        }
     }
 
     fn look_at_backups(&mut self, world: &mut World) {
@@ -458,6 +476,8 @@ impl Process {
 }
 
 fn order(copy: &mut SimulatedCopy, epoch: Epoch, push: Push, now_ms: u64) -> Result<(), Refusal> {
+    // Where keys are admitted at their second push, each has two.
+    let key = if copy.rules().retention.filters_keys() { push.key | 1 << 8 } else { push.key };
     let part = PushPart {
         shard: 0.into(),
         keys: 2.into(),
@@ -468,7 +488,7 @@ fn order(copy: &mut SimulatedCopy, epoch: Epoch, push: Push, now_ms: u64) -> Res
     let data = PartData {
         extras: Default::default(),
         mode: PushMode::Add,
-        keys: &[SHARED_KEY, push.key].map(U64::new),
+        keys: &[SHARED_KEY, key].map(U64::new),
         payload: ONES.as_bytes(),
         step: 0,
     };

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mneme_proto::ids::{Epoch, Incarnation, LogIndex, NodeId};
+use mneme_proto::retention::Usage;
 use mneme_server::limits::CLIENT_LEASE;
 use mneme_server::replica::Stage;
 use mneme_server::shard::entry::EntryId;
@@ -17,7 +18,8 @@ use super::node::SimulatedCopy;
 pub(super) struct Rules {
     /// The first rule that an actor has seen broken.
     broken: Option<String>,
-    /// For indexes up to which a copy had applied its log: the entry, and the sum of the keys.
+    /// For indexes up to which a copy had applied its log: the entry, and the sum of the keys and
+    /// their usages.
     committed: BTreeMap<LogIndex, (EntryId, u64)>,
     /// The last entry that a client may have seen.
     seen: LogIndex,
@@ -55,7 +57,9 @@ impl Rules {
 
     /// I-4, I-10: all copies apply the same entries, to the same effect.
     fn check_applied(&mut self, node: NodeId, copy: &SimulatedCopy) -> Result<(), String> {
-        let (applied, keys) = (copy.applied(), copy.rows().all().keys().sum());
+        let usages = copy.rows().usages().values().map(|usage| usage.0);
+        let keys = usages.fold(copy.rows().all().keys().sum(), u64::wrapping_add);
+        let applied = copy.applied();
         match *self
             .committed
             .entry(applied.index)
@@ -126,6 +130,35 @@ impl History {
         listed.filter_map(|r| Some((r.node, self.nodes[r.node.0 as usize - 1].copy()?)))
     }
 
+    /// I-10: all copies have admitted and removed the same rows, and no row is unaccounted for.
+    fn check_removals(&self, copies: &[&SimulatedCopy]) -> Result<(), String> {
+        let (rows, counts) = (copies[0].rows(), copies[0].retention_report().counts);
+        let differs = |copy: &&SimulatedCopy| {
+            copy.rows().usages() != rows.usages() || copy.retention_report().counts != counts
+        };
+        if copies.iter().any(differs) {
+            return Err("I-10: the usages or the counts of the copies differ".into());
+        }
+        if counts.admitted != rows.all().len() as u64 + counts.expired + counts.evicted {
+            return Err(format!("I-10: {} rows are left after {counts:?}", rows.all().len()));
+        }
+        // A row's first push was dropped, and each later one has added 1.
+        let is_off = |(key, usage): &(&u64, &Usage)| {
+            rows.get(**key).map(|(row, _)| row[0]) != Some(usage.count() as f32 - 1.0)
+        };
+        match rows.usages().iter().find(is_off) {
+            Some((key, _)) => Err(format!("I-2: the row of {key} does not match its count")),
+            None => Ok(()),
+        }
+    }
+
+    /// Adds the rows that the shard has removed to the summary.
+    pub(super) fn count_removals(&mut self) {
+        let counts = self.listed().next().map(|(_, copy)| copy.retention_report().counts);
+        let (counts, summary) = (counts.unwrap_or_default(), &mut self.world.summary);
+        (summary.expired, summary.evicted) = (counts.expired, counts.evicted);
+    }
+
     /// Whether the faults are over, every client has pushed again, and all copies agree. The rows
     /// must then show each acknowledged push once (I-1, I-2).
     pub(super) fn has_ended(&self) -> Result<bool, String> {
@@ -146,6 +179,9 @@ impl History {
         let rows = copies[0].rows();
         if copies.iter().any(|copy| copy.rows().all() != rows.all()) {
             return Err("I-10: the copies differ".into());
+        }
+        if self.world.table.retention.keeps_usage() {
+            return self.check_removals(&copies).map(|()| true);
         }
         let value = |key| rows.get(key).map(|(row, _)| row[0]);
         if let Some(key) = rules.acknowledged.iter().find(|k| value(**k) != Some(1.0)) {

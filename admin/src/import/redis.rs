@@ -1,0 +1,322 @@
+//! Imports from Redis. The values of the matching keys are copied into a temporary file, which is
+//! then checked and imported like any other. Redis is only read.
+
+use std::time::Duration;
+
+use mneme_files::{Column, Form, RowKeys};
+use mneme_proto::limits::ID_BYTES_MAX;
+use mneme_proto::schema::{Dtype, KeyType, TableSpec};
+use redis::{Connection, ConnectionInfo, IntoConnectionInfo, RedisError, cmd};
+
+use super::Import;
+use crate::ImportError;
+use crate::export::columns_of;
+use crate::limits::{REDIS_CONNECT_WITHIN, REDIS_KEYS_AT_ONCE};
+use crate::s3::LocalCopy;
+use crate::spool::{Spool, last_of_each};
+use crate::text::of;
+
+/// The variable that holds the password, as for `redis-cli`.
+const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
+
+/// The bytes of a padded row's length.
+const LENGTH_BYTES: usize = size_of::<u32>();
+
+/// Which keys are imported from Redis, and as which rows.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct RedisOptions {
+    pub(super) pattern: Option<String>,
+    pub(super) prefix: Option<String>,
+    pub(super) is_padded: bool,
+}
+
+/// The keys that were not copied.
+#[derive(Debug, Default)]
+pub(super) struct Skipped {
+    /// Those with a bad key or value, and why the first is bad.
+    pub(super) bad: (u64, Option<String>),
+    /// Those that hold no string, or were gone when they were read.
+    pub(super) others: u64,
+}
+
+/// A copy that is being made.
+struct Download<'a> {
+    import: &'a Import,
+    /// The server, without the password.
+    server: String,
+    prefix: &'a str,
+    key_type: Option<KeyType>,
+    /// Known from the table, or else from the first value.
+    row_bytes: Option<usize>,
+    spool: Spool,
+    ids: Vec<String>,
+    skipped: Skipped,
+}
+
+impl Import {
+    fn redis_url(&self) -> Option<&str> {
+        let schemes = ["redis://", "rediss://", "valkey://", "valkeys://"];
+        self.file
+            .to_str()
+            .filter(|url| schemes.iter().any(|scheme| url.starts_with(scheme)))
+    }
+
+    /// Refuses the options that are for files only, or for Redis only.
+    pub(super) fn validate_redis(&self) -> Result<(), ImportError> {
+        let chooses = self.tensor.is_some() || self.keys.is_some() || !self.values.is_empty();
+        let line = match self.redis_url() {
+            None if self.redis != RedisOptions::default() => {
+                "--match, --prefix and --padded are for a redis:// URL"
+            }
+            Some(_) if chooses || self.no_keys || self.state || self.delta => {
+                "Redis has only keys and values: leave out the options that choose columns"
+            }
+            Some(_)
+                if self.redis.is_padded && (self.create || self.dtype.or(self.cast).is_some()) =>
+            {
+                "--padded needs a table of u8 that exists, because that sets the longest value: \
+                 create it first, and leave out --create, --dtype and --cast"
+            }
+            _ => return Ok(()),
+        };
+        Err(ImportError::Options(line.into()))
+    }
+
+    /// The pattern of the keys, and what is cut off their start.
+    fn pattern_and_prefix(&self) -> Result<(&str, &str), ImportError> {
+        let refuse = |line: String| Err(ImportError::Options(line));
+        let Some(pattern) = self.redis.pattern.as_deref() else {
+            return refuse("which keys? give --match 'item:*', or --match '*' for all".into());
+        };
+        let literal = &pattern[..pattern.find(['*', '?', '[', '\\']).unwrap_or(pattern.len())];
+        match self.redis.prefix.as_deref() {
+            Some(prefix) => Ok((pattern, prefix)),
+            None if literal == pattern
+                || literal.ends_with(|c: char| c.is_ascii_digit())
+                || pattern.contains('\\') =>
+            {
+                refuse(format!(
+                    "--match {pattern:?} does not show where a row's key begins: give --prefix"
+                ))
+            }
+            None => Ok((pattern, literal)),
+        }
+    }
+
+    /// Copies the rows if they are in Redis. `spec` is that of the existing table.
+    pub(super) fn copy_from_redis(
+        &self,
+        spec: Option<&TableSpec>,
+    ) -> Result<Option<(LocalCopy, Skipped)>, ImportError> {
+        let Some(url) = self.redis_url() else {
+            return Ok(None);
+        };
+        let ((pattern, prefix), info) = (self.pattern_and_prefix()?, connection_info(url)?);
+        let server = format!("redis://{}", info.addr());
+        if let Some(spec) = spec.filter(|_| self.redis.is_padded)
+            && (spec.schema.dtype() != Some(Dtype::U8) || spec.row_bytes() as usize <= LENGTH_BYTES)
+        {
+            let (name, rows) = (&spec.name, spec.schema.words());
+            let line =
+                format!("--padded needs rows of more than 4 u8, and table '{name}' has {rows}");
+            return Err(ImportError::Options(line));
+        }
+        let copy = LocalCopy::named("rows.safetensors", server.clone())?;
+        let mut download = Download {
+            import: self,
+            server,
+            prefix,
+            key_type: spec.map(|spec| spec.key_type).or(self.key_type),
+            row_bytes: spec.map(|spec| match self.dtype {
+                Some(dtype) => (spec.schema.dim() * dtype.bytes()) as usize,
+                None => spec.row_bytes() as usize,
+            }),
+            spool: Spool::new(&copy.path)?,
+            ids: Vec::new(),
+            skipped: Skipped::default(),
+        };
+        let connection = connect(info, self.deadline).map_err(|error| download.failed(&error))?;
+        download.read_all(connection, pattern)?;
+        let skipped = download.finish(spec, pattern)?;
+        Ok(Some((copy, skipped)))
+    }
+}
+
+fn connection_info(url: &str) -> Result<ConnectionInfo, ImportError> {
+    // The URL may hold a password, so no error repeats it.
+    let info = url.into_connection_info().map_err(|_| {
+        ImportError::Options("the URL is not redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE]".into())
+    })?;
+    let settings = info.redis_settings().clone();
+    Ok(
+        match std::env::var(PASSWORD_VARIABLE)
+            .ok()
+            .filter(|_| settings.password().is_none())
+        {
+            Some(password) => info.set_redis_settings(settings.set_password(password)),
+            None => info,
+        },
+    )
+}
+
+fn connect(info: ConnectionInfo, deadline: Option<Duration>) -> Result<Connection, RedisError> {
+    let within = deadline.map_or(REDIS_CONNECT_WITHIN, |own| own.min(REDIS_CONNECT_WITHIN));
+    let connection = redis::Client::open(info)?.get_connection_with_timeout(within)?;
+    connection.set_read_timeout(deadline)?;
+    connection.set_write_timeout(deadline)?;
+    Ok(connection)
+}
+
+impl Download<'_> {
+    fn failed(&self, error: &RedisError) -> ImportError {
+        let advice = match error.code() {
+            Some("NOAUTH") => format!(": give the password in {PASSWORD_VARIABLE}"),
+            Some("CROSSSLOT" | "MOVED") => ": a Redis cluster cannot be imported".into(),
+            _ => String::new(),
+        };
+        let source = std::io::Error::other(format!("{error}{advice}"));
+        mneme_files::FileError::Io {
+            path: self.server.clone().into(),
+            source,
+        }
+        .into()
+    }
+
+    fn read_all(&mut self, mut connection: Connection, pattern: &str) -> Result<(), ImportError> {
+        let mut cursor = 0_u64;
+        loop {
+            let mut scan = cmd("SCAN");
+            scan.arg(cursor)
+                .arg("MATCH")
+                .arg(pattern)
+                .arg("COUNT")
+                .arg(REDIS_KEYS_AT_ONCE);
+            let keys: Vec<Vec<u8>>;
+            (cursor, keys) = scan
+                .query(&mut connection)
+                .map_err(|error| self.failed(&error))?;
+            if !keys.is_empty() {
+                let values = cmd("MGET").arg(&keys).query(&mut connection);
+                let values: Vec<Option<Vec<u8>>> = values.map_err(|error| self.failed(&error))?;
+                keys.iter()
+                    .zip(values)
+                    .try_for_each(|(key, value)| self.add(key, value))?;
+            }
+            if cursor == 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    fn add(&mut self, key: &[u8], value: Option<Vec<u8>>) -> Result<(), ImportError> {
+        let Some(value) = value else {
+            self.skipped.others += 1;
+            return Ok(());
+        };
+        match self.id_of(key).and_then(|id| Ok((id, self.row_of(value)?))) {
+            Ok((id, row)) => {
+                self.ids.push(id.to_owned());
+                Ok(self.spool.append(&row)?)
+            }
+            Err(why) => {
+                let line = format!("key '{:.100}' {why}", String::from_utf8_lossy(key));
+                if !self.import.skip_bad_rows {
+                    let line = format!(
+                        "{}: {line}; --skip-bad-rows leaves such keys out",
+                        self.server
+                    );
+                    return Err(ImportError::Mismatch(line));
+                }
+                self.skipped.bad.0 += 1;
+                self.skipped.bad.1.get_or_insert(line);
+                Ok(())
+            }
+        }
+    }
+
+    fn id_of<'k>(&self, key: &'k [u8]) -> Result<&'k str, String> {
+        let (key, prefix) = (
+            str::from_utf8(key).map_err(|_| "is not UTF-8")?,
+            self.prefix,
+        );
+        match key.strip_prefix(prefix) {
+            None => Err(format!("does not begin with '{prefix}'")),
+            Some(id) if id.len() > ID_BYTES_MAX => Err(format!("is longer than {ID_BYTES_MAX} B")),
+            Some(id) if self.key_type == Some(KeyType::U64) && decimal(id).is_none() => Err(
+                format!("has no decimal number after '{prefix}', as a table of u64 keys needs"),
+            ),
+            Some(id) => Ok(id),
+        }
+    }
+
+    fn row_of(&mut self, mut value: Vec<u8>) -> Result<Vec<u8>, String> {
+        let (found, element) = (
+            value.len(),
+            self.import.dtype.map_or(1, Dtype::bytes) as usize,
+        );
+        if self.row_bytes.is_none() && (found == 0 || !found.is_multiple_of(element)) {
+            return Err(format!(
+                "has a value of {found} B, which is no row of that type"
+            ));
+        }
+        match (
+            *self.row_bytes.get_or_insert(found),
+            self.import.redis.is_padded,
+        ) {
+            (bytes, false) if found == bytes => Ok(value),
+            (bytes, false) => Err(format!(
+                "has a value of {found} B, and a row has {bytes} B (--padded takes shorter ones)"
+            )),
+            (bytes, true) if found + LENGTH_BYTES <= bytes => {
+                value.splice(..0, (found as u32).to_le_bytes());
+                value.resize(bytes, 0);
+                Ok(value)
+            }
+            (bytes, true) => Err(format!(
+                "has a value of {found} B, and {} B fit",
+                bytes - LENGTH_BYTES
+            )),
+        }
+    }
+
+    fn finish(self, spec: Option<&TableSpec>, pattern: &str) -> Result<Skipped, ImportError> {
+        let (Some(row_bytes), false) = (self.row_bytes, self.ids.is_empty()) else {
+            let why = match (&self.skipped.bad.1, self.skipped.others) {
+                (Some(first), _) => format!("all keys that match are bad: {first}"),
+                (None, 0) => format!("no key matches {pattern:?}"),
+                (None, others) => format!("{} match, and none holds a string", of(others, "key")),
+            };
+            return Err(ImportError::Mismatch(format!("{}: {why}", self.server)));
+        };
+        let columns = match (spec, self.import.dtype) {
+            (Some(spec), None) => columns_of(spec),
+            (_, dtype) => {
+                let dtype = dtype.unwrap_or(Dtype::U8);
+                let (name, width) = ("values".into(), row_bytes as u32 / dtype.bytes());
+                vec![Column {
+                    name,
+                    dtype,
+                    width,
+                    form: Form::Plain,
+                }]
+            }
+        };
+        let order = last_of_each(&self.ids);
+        // A new table has integer keys only if each reads back as it was written.
+        let number = |id: &String| match self.key_type {
+            Some(KeyType::String) => None,
+            Some(KeyType::U64) => decimal(id),
+            None => decimal(id).filter(|key| key.to_string() == *id),
+        };
+        let numbers: Option<Vec<u64>> = self.ids.iter().map(number).collect();
+        let keys = numbers.map_or_else(|| RowKeys::of_strings(self.ids), RowKeys::from);
+        self.spool
+            .write((&keys, &order), (&columns, None), &mut |_| ())?
+            .finish()?;
+        Ok(self.skipped)
+    }
+}
+
+fn decimal(id: &str) -> Option<u64> {
+    id.parse().ok().filter(|_| !id.starts_with('+'))
+}

@@ -1,0 +1,131 @@
+//! `mneme resp`: the gateway for Redis clients, until it is told to end.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use mneme_client::ClientSettings;
+use mneme_gateway::limits::CONNECTIONS_DEFAULT;
+use mneme_gateway::{Gateway, GatewayOptions, Mapping};
+use mneme_net::HostPort;
+use serde::Serialize;
+
+use super::serve::{socket_addr, terminated};
+use super::{Session, runtime};
+
+/// The address of a gateway that is given none.
+const LISTEN_DEFAULT: &str = "127.0.0.1:6379";
+
+/// Serve rows to Redis clients, until SIGINT or SIGTERM.
+///
+/// It answers GET, MGET, SET, MSET, DEL and EXISTS, and keeps no state. All its clients act with its
+/// certificate. On a node's host it reads the node's rows in place. Prints `ready listen=ADDRESS`
+/// when it serves.
+#[derive(Debug, Args)]
+pub struct RespArgs {
+    /// The address. Any but a loopback address needs --password-file, --tls-cert and --tls-key.
+    #[arg(long, value_name = "HOST:PORT", default_value = LISTEN_DEFAULT)]
+    listen: HostPort,
+    #[command(flatten)]
+    keys: KeyArgs,
+    /// A file with the password that clients must give.
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+    /// The certificate chain in PEM. With it all clients must use TLS.
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    tls_cert: Option<PathBuf>,
+    /// The certificate's private key in PEM.
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
+    /// Serving threads [default: one for each core].
+    #[arg(long, value_name = "N")]
+    threads: Option<usize>,
+    /// The most connections at a time.
+    #[arg(long, value_name = "N", default_value_t = CONNECTIONS_DEFAULT)]
+    max_connections: usize,
+}
+
+/// Which keys of Redis clients are which rows.
+#[derive(Debug, Args)]
+#[group(id = "keys")]
+struct KeyArgs {
+    /// Redis keys that begin with PREFIX are rows of TABLE, such as item:=items; may be repeated.
+    /// The longest prefix counts, and the rest is the row's key [default: a key is TABLE:KEY].
+    #[arg(long, value_name = "PREFIX=TABLE", num_args = 1..)]
+    map: Vec<Mapping>,
+    /// A table of u8 rows that takes Redis values of any length up to 4 B less than a row; may be
+    /// repeated. In other tables a value is exactly one row.
+    #[arg(long, value_name = "TABLE", num_args = 1..)]
+    padded: Vec<String>,
+}
+
+impl KeyArgs {
+    /// The options of a gateway at `listen` with these keys.
+    fn options(self, listen: SocketAddr) -> GatewayOptions {
+        let mut options = GatewayOptions::new(listen);
+        (options.mappings, options.padded) = (self.map, self.padded);
+        options
+    }
+}
+
+/// The gateway of `mneme dev`.
+#[derive(Debug, Args)]
+#[command(mut_group("keys", |keys| keys.requires("resp")))]
+pub struct DevGatewayArgs {
+    /// Also serve Redis clients at this loopback address, as `mneme resp` does.
+    #[arg(long, value_name = "HOST:PORT", num_args = 0..=1, default_missing_value = LISTEN_DEFAULT)]
+    resp: Option<HostPort>,
+    #[command(flatten)]
+    keys: KeyArgs,
+}
+
+impl DevGatewayArgs {
+    /// Starts the gateway, if one was asked for, as the client that the file `config` describes.
+    /// Its tables need not exist yet.
+    ///
+    /// # Errors
+    /// [`mneme_gateway::GatewayError`], or the file is invalid.
+    pub async fn start(self, config: &Path) -> anyhow::Result<Option<Gateway>> {
+        let Some(listen) = &self.resp else {
+            return Ok(None);
+        };
+        let options = self.keys.options(socket_addr(listen).await?);
+        Ok(Some(
+            Gateway::start(options, ClientSettings::load(config)?).await?,
+        ))
+    }
+}
+
+#[derive(Serialize)]
+struct Ready {
+    ready: bool,
+    listen: SocketAddr,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// [`mneme_gateway::GatewayError`], or no cluster is configured.
+pub fn run(args: RespArgs, session: &Session) -> anyhow::Result<()> {
+    let settings = session.client_settings()?;
+    runtime()?.block_on(async {
+        let mut options = args.keys.options(socket_addr(&args.listen).await?);
+        (options.password_file, options.tls) =
+            (args.password_file, args.tls_cert.zip(args.tls_key));
+        options.threads = args.threads.unwrap_or(options.threads);
+        options.connections_max = args.max_connections;
+        let gateway = Gateway::start(options, settings).await?;
+        gateway.check_tables().await?;
+        let (terminated, listen) = (terminated()?, gateway.address());
+        let ready = Ready {
+            ready: true,
+            listen,
+        };
+        session
+            .output
+            .print(&ready, || format!("ready listen={listen}"))?;
+        terminated.await;
+        gateway.shutdown().await;
+        Ok(())
+    })
+}

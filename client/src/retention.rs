@@ -1,0 +1,112 @@
+//! Refuses a change of a table's options that would remove rows, unless the caller confirms it.
+
+use futures::future::try_join_all;
+use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::retention::{Retention, Tightening, Ttl, rows_to_evict};
+use mneme_proto::schema::SchemaError;
+
+use crate::client::Client;
+use crate::error::ClientError;
+use crate::maps::nodes::unexpected;
+use crate::table::Table;
+
+impl Client {
+    /// The options as the catalogue takes them: confirmed if they remove no row at present.
+    ///
+    /// # Errors
+    /// [`Refusal::Schema`] with the number of rows that they would remove.
+    pub(crate) async fn confirmed(
+        &self,
+        name: &str,
+        options: &[(String, String)],
+    ) -> Result<Vec<(String, String)>, ClientError> {
+        let (yes, mut options): (Vec<_>, Vec<_>) = options
+            .iter()
+            .cloned()
+            .partition(|(option, _)| option == Retention::YES);
+        let concerned = [Retention::TTL, Retention::EVICT, "max-rows", "max-bytes"];
+        if !options
+            .iter()
+            .any(|(option, _)| concerned.contains(&option.as_str()))
+        {
+            return Ok(options);
+        }
+        let table = self.table(name).await?;
+        let map = table.map();
+        let (mut spec, mut retention) = (map.spec.clone(), map.options.retention);
+        for (option, value) in &options {
+            spec.limits.set(option, value).map_err(Refusal::from)?;
+            retention.set(option, value).map_err(Refusal::from)?;
+        }
+        spec.validate()
+            .and_then(|()| retention.validate(&spec))
+            .map_err(Refusal::from)?;
+        let before = (&map.spec, &map.options.retention);
+        let Some(tightening) = Tightening::of(before, (&spec, &retention)) else {
+            return Ok(options);
+        };
+        if !yes
+            .iter()
+            .any(|(_, value)| value.eq_ignore_ascii_case("true"))
+        {
+            table.check_keeps_rows(tightening).await?;
+        }
+        options.push((Retention::YES.into(), true.to_string()));
+        Ok(options)
+    }
+}
+
+impl Table {
+    async fn check_keeps_rows(&self, tightening: Tightening) -> Result<(), ClientError> {
+        let report = self.describe().await?;
+        let refuse = |what: String| {
+            let why = format!("{what}: repeat it with --yes");
+            let change = format!("the change of table '{}'", report.spec.name);
+            Err(Refusal::from(SchemaError::new(&change, why)).into())
+        };
+        let rows = report.rows;
+        if report.generation.0 != 0 {
+            return match self.map().options.replaced {
+                Some(_) => refuse("it may remove mutable rows after a rollback".into()),
+                None => Ok(()),
+            };
+        }
+        if !(report.dead.is_empty() && report.lost.is_empty() && report.out_of_service.is_empty()) {
+            return refuse("it may remove rows, and not all shards can be asked how many".into());
+        }
+        let evicted = tightening
+            .rows_max
+            .map_or(0, |limit| rows_to_evict(rows, limit));
+        if let Some(ms) = tightening.ttl_ms.filter(|_| rows > 0) {
+            let (idle, ttl) = (self.count_idle_rows(ms).await?, Ttl(ms));
+            if idle > evicted {
+                return refuse(format!(
+                    "it would remove {idle} of its {rows} rows, which were not pushed to for {ttl}"
+                ));
+            }
+        }
+        match evicted {
+            0 => Ok(()),
+            _ => refuse(format!(
+                "it would remove {evicted} of its {rows} rows by eviction"
+            )),
+        }
+    }
+
+    async fn count_idle_rows(&self, ms: u64) -> Result<u64, ClientError> {
+        let (cached, deadline) = (self.cached(), self.cluster().deadline(None));
+        let request = &NodeRequest::CountIdleRows {
+            table: self.id(),
+            ms,
+        };
+        let nodes = cached.router().shards_by_node();
+        let counts = nodes.iter().map(|(route, _)| async move {
+            match cached.ask_node(route, request, deadline).await? {
+                NodeResponse::IdleRows(rows) => Ok(rows),
+                other => Err(unexpected(route, &other)),
+            }
+        });
+        Ok(try_join_all(counts).await?.into_iter().sum())
+    }
+}

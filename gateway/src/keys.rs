@@ -1,0 +1,156 @@
+//! Which table a key belongs to.
+
+use std::cmp::Reverse;
+use std::str::FromStr;
+
+use mneme_proto::schema::validate_name;
+
+use crate::options::GatewayError;
+use crate::reply::quoted;
+
+/// The keys with a prefix are rows of a table. Its text is `PREFIX=TABLE`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Mapping {
+    /// What the keys begin with. It may be empty.
+    pub prefix: String,
+    /// The table's name.
+    pub table: String,
+}
+
+impl FromStr for Mapping {
+    type Err = GatewayError;
+
+    fn from_str(text: &str) -> Result<Self, GatewayError> {
+        let (prefix, table) = text
+            .rsplit_once('=')
+            .filter(|(_, table)| !table.is_empty())
+            .ok_or_else(|| {
+                GatewayError::Options("it is not PREFIX=TABLE, such as item:=items".into())
+            })?;
+        let (prefix, table) = (prefix.to_owned(), table.to_owned());
+        Ok(Self { prefix, table })
+    }
+}
+
+/// The mappings, the longest prefix first. Without any, a key is `TABLE:KEY`.
+#[derive(Debug)]
+pub(crate) struct Keys {
+    mappings: Vec<Mapping>,
+    padded: Vec<String>,
+}
+
+impl Keys {
+    pub(crate) fn new(
+        mut mappings: Vec<Mapping>,
+        padded: Vec<String>,
+    ) -> Result<Self, GatewayError> {
+        mappings.sort_by(|a, b| {
+            (Reverse(a.prefix.len()), &a.prefix).cmp(&(Reverse(b.prefix.len()), &b.prefix))
+        });
+        mappings.dedup();
+        if let Some([a, b]) = mappings
+            .windows(2)
+            .find(|pair| pair[0].prefix == pair[1].prefix)
+        {
+            let (prefix, a, b) = (&a.prefix, &a.table, &b.table);
+            let line = format!("--map: the prefix '{prefix}' is given for both '{a}' and '{b}'");
+            return Err(GatewayError::Options(line));
+        }
+        let is_mapped =
+            |name: &String| mappings.is_empty() || mappings.iter().any(|m| m.table == *name);
+        if let Some(name) = padded.iter().find(|name| !is_mapped(name)) {
+            return Err(GatewayError::Options(format!(
+                "--padded {name}: no --map names this table"
+            )));
+        }
+        Ok(Self { mappings, padded })
+    }
+
+    /// The tables that the options name.
+    pub(crate) fn tables(&self) -> impl Iterator<Item = &str> {
+        let mapped = self.mappings.iter().map(|mapping| &mapping.table);
+        mapped.chain(&self.padded).map(String::as_str)
+    }
+
+    /// Whether the table's rows hold a length and a value.
+    pub(crate) fn is_padded(&self, table: &str) -> bool {
+        self.padded.iter().any(|name| name == table)
+    }
+
+    /// The name of a key's table, and the rest of the key.
+    #[inline]
+    pub(crate) fn split<'a>(&'a self, key: &'a [u8]) -> Result<(&'a [u8], &'a [u8]), String> {
+        if self.mappings.is_empty() {
+            let colon = key.iter().position(|byte| *byte == b':');
+            let parts = colon.map(|at| (&key[..at], &key[at + 1..]));
+            return parts.ok_or_else(|| format!("key {} is not TABLE:KEY", quoted(key)));
+        }
+        let found = self.mappings.iter().find_map(|mapping| {
+            Some((
+                mapping.table.as_bytes(),
+                key.strip_prefix(mapping.prefix.as_bytes())?,
+            ))
+        });
+        found.ok_or_else(|| format!("key {} has no prefix that --map gives a table", quoted(key)))
+    }
+
+    /// A name from [`Keys::split`] as text. A client's key names no table of another tenant.
+    pub(crate) fn name<'a>(&self, table: &'a [u8]) -> Result<&'a str, String> {
+        let is_name =
+            |name: &&str| !self.mappings.is_empty() || validate_name("table", name).is_ok();
+        let name = str::from_utf8(table).ok().filter(is_name);
+        name.ok_or_else(|| format!("{} is no name of a table", quoted(table)))
+    }
+}
+
+/// A key of digits only. Leading zeros do not make it another key.
+#[inline]
+pub(crate) fn decimal(digits: &[u8]) -> Option<u64> {
+    digits.first()?;
+    digits.iter().try_fold(0_u64, |key, digit| {
+        key.checked_mul(10)?
+            .checked_add(char::from(*digit).to_digit(10)?.into())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn keys(mappings: &[&str]) -> Result<Keys, GatewayError> {
+        Keys::new(
+            mappings
+                .iter()
+                .map(|text| text.parse().expect(text))
+                .collect(),
+            Vec::new(),
+        )
+    }
+
+    #[test]
+    fn the_longest_prefix_picks_the_table() {
+        let mapped = keys(&["item:=items", "=rest", "item:v=2:=new"]).expect("distinct");
+        for (key, table, rest) in [
+            ("item:7", "items", "7"),
+            ("item:v=2:7", "new", "7"),
+            ("x", "rest", "x"),
+        ] {
+            assert_eq!(
+                mapped.split(key.as_bytes()),
+                Ok((table.as_bytes(), rest.as_bytes()))
+            );
+        }
+        let named = keys(&[]).expect("none");
+        assert_eq!(named.split(b"items:a:b"), Ok((&b"items"[..], &b"a:b"[..])));
+        assert!(keys(&["a=x", "a=y"]).is_err());
+    }
+
+    #[test]
+    fn a_decimal_key_has_only_digits() {
+        assert_eq!(decimal(b"018446744073709551615"), Some(u64::MAX));
+        for bad in ["", "+1", "-1", "1 ", "18446744073709551616"] {
+            assert_eq!(decimal(bad.as_bytes()), None, "{bad}");
+        }
+    }
+}

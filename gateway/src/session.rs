@@ -1,0 +1,295 @@
+//! The state of one connection, and the answer to each of its commands.
+
+use std::rc::Rc;
+
+use crate::batch::Batch;
+use crate::command::{Command, RowCommand};
+use crate::limits::{REQUEST_BYTES_MAX, ROW_BYTES_MAX, STRANGER_BYTES_MAX};
+use crate::options::Password;
+use crate::reply::{Replies, quoted};
+use crate::request::{Parser, Request};
+use crate::tables::Tables;
+
+/// The version of Redis whose replies these are. Clients choose their commands by it.
+const REDIS_VERSION: &str = "7.2.0";
+
+/// The commands after a `MULTI`.
+#[derive(Debug, Default)]
+struct Transaction {
+    /// The commands as they arrived.
+    bytes: Vec<u8>,
+    commands: usize,
+    is_aborted: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Session<'a> {
+    pub(crate) replies: Replies,
+    /// Whether the connection is to be closed after the replies.
+    pub(crate) has_ended: bool,
+    id: u64,
+    name: Option<Vec<u8>>,
+    password: Option<&'a Password>,
+    is_logged_in: bool,
+    tables: Rc<Tables>,
+    batch: Batch,
+    transaction: Option<Transaction>,
+}
+
+fn is(argument: Option<&[u8]>, word: &str) -> bool {
+    argument.is_some_and(|argument| argument.eq_ignore_ascii_case(word.as_bytes()))
+}
+
+impl<'a> Session<'a> {
+    pub(crate) fn new(id: u64, tables: Rc<Tables>, password: Option<&'a Password>) -> Self {
+        Self {
+            replies: Replies::default(),
+            has_ended: false,
+            id,
+            name: None,
+            password,
+            is_logged_in: password.is_none(),
+            tables,
+            batch: Batch::default(),
+            transaction: None,
+        }
+    }
+
+    pub(crate) const fn is_logged_in(&self) -> bool {
+        self.is_logged_in
+    }
+
+    /// The most bytes that the next command may have.
+    pub(crate) const fn request_bytes_max(&self) -> usize {
+        if self.is_logged_in {
+            REQUEST_BYTES_MAX
+        } else {
+            STRANGER_BYTES_MAX
+        }
+    }
+
+    /// Answers the commands that wait for more of their kind.
+    pub(crate) async fn flush(&mut self) {
+        self.batch.run(&self.tables, &mut self.replies).await;
+    }
+
+    /// Takes the next command. Its reply may wait until [`Session::flush`].
+    pub(crate) async fn take(&mut self, request: Request<'_>) {
+        if request.len() == 0 {
+            return;
+        }
+        match Command::of(request) {
+            Ok(Command::Rows(command)) if self.is_logged_in && self.transaction.is_none() => {
+                self.rows(command, request).await;
+            }
+            // Boxed, so that the common path has a small future.
+            command => Box::pin(self.take_other(command, request)).await,
+        }
+    }
+
+    async fn take_other(&mut self, command: Result<Command, String>, request: Request<'_>) {
+        self.flush().await;
+        match (command, &mut self.transaction) {
+            // A web page can make a browser send an HTTP request here, with commands as its body.
+            (Err(_), _) if is(request.get(0), "post") || is(request.get(0), "host:") => {
+                self.has_ended = true;
+            }
+            (Err(line), transaction) => {
+                transaction.iter_mut().for_each(|own| own.is_aborted = true);
+                self.replies.error("ERR", line);
+            }
+            (Ok(command @ (Command::Auth | Command::Hello)), None)
+            | (Ok(command @ Command::Quit), _) => self.answer(command, request),
+            _ if !self.is_logged_in => self.replies.error("NOAUTH", "Authentication required."),
+            (Ok(Command::Exec), Some(_)) => self.execute().await,
+            (Ok(Command::Discard), Some(_)) => {
+                self.transaction = None;
+                self.replies.status("OK");
+            }
+            (Ok(Command::Multi), Some(_)) => {
+                self.replies.error("ERR", "MULTI calls can not be nested")
+            }
+            (Ok(_), Some(own)) if own.bytes.len() + request.bytes.len() > REQUEST_BYTES_MAX => {
+                own.is_aborted = true;
+                let most = REQUEST_BYTES_MAX >> 20;
+                self.replies.error(
+                    "ERR",
+                    format!("a transaction has at most {most} MiB: split it"),
+                );
+            }
+            (Ok(_), Some(own)) => {
+                own.bytes.extend_from_slice(request.bytes);
+                own.commands += 1;
+                self.replies.status("QUEUED");
+            }
+            (Ok(command), None) => self.answer(command, request),
+        }
+    }
+
+    async fn rows(&mut self, command: RowCommand, request: Request<'_>) {
+        if !self.batch.takes(command) {
+            self.flush().await;
+        }
+        let Err(mut invalid) = self.batch.add(command, request, &self.tables).await else {
+            return;
+        };
+        self.flush().await;
+        if let Some(target) = &invalid.target
+            && self.tables.was_replaced(target).await
+        {
+            match self.batch.add(command, request, &self.tables).await {
+                Ok(()) => return,
+                Err(again) => invalid = again,
+            }
+        }
+        self.replies.error("ERR", invalid.line);
+    }
+
+    /// Runs the commands of the transaction. Those of other connections may come between them.
+    async fn execute(&mut self) {
+        let transaction = self.transaction.take().unwrap_or_default();
+        if transaction.is_aborted {
+            return self.replies.error(
+                "EXECABORT",
+                "Transaction discarded because of previous errors.",
+            );
+        }
+        self.replies.array(transaction.commands);
+        let (mut parser, mut rest) = (Parser::default(), &transaction.bytes[..]);
+        let bytes_max = self.replies.bytes.len() + ROW_BYTES_MAX;
+        while let Ok(Some(request)) = parser.parse(rest, REQUEST_BYTES_MAX) {
+            match Command::of(request) {
+                Ok(Command::Rows(command))
+                    if command.is_read() && self.replies.bytes.len() > bytes_max =>
+                {
+                    self.flush().await;
+                    let most = ROW_BYTES_MAX >> 20;
+                    self.replies
+                        .error("ERR", format!("a transaction reads at most {most} MiB"));
+                }
+                Ok(Command::Rows(command)) => self.rows(command, request).await,
+                command => {
+                    self.flush().await;
+                    self.answer(command.expect("it was checked when it was queued"), request);
+                }
+            }
+            rest = &rest[request.bytes.len()..];
+        }
+        self.flush().await;
+    }
+
+    /// Answers a command that is about the connection.
+    fn answer(&mut self, command: Command, request: Request<'_>) {
+        let (first, replies) = (request.get(1), &mut self.replies);
+        match command {
+            Command::Ping if first.is_none() => replies.status("PONG"),
+            Command::Ping | Command::Echo => replies.bulk(first),
+            Command::Select if first == Some(b"0") => replies.status("OK"),
+            Command::Select => replies.error("ERR", "DB index is out of range: mneme has only 0"),
+            Command::Multi => {
+                self.transaction = Some(Transaction::default());
+                replies.status("OK");
+            }
+            Command::Exec => replies.error("ERR", "EXEC without MULTI"),
+            Command::Discard => replies.error("ERR", "DISCARD without MULTI"),
+            Command::Quit => {
+                self.has_ended = true;
+                replies.status("OK");
+            }
+            Command::Info => replies.text(&format!(
+                "# Server\r\nredis_version:{REDIS_VERSION}\r\nserver_name:mneme\r\n\
+                 mneme_version:{}\r\nredis_mode:standalone\r\n\r\n# Persistence\r\nloading:0\r\n\r\n\
+                 # Replication\r\nrole:master\r\n\r\n# Cluster\r\ncluster_enabled:0\r\n",
+                env!("CARGO_PKG_VERSION")
+            )),
+            Command::Config if is(first, "get") => replies.map(0),
+            Command::Describe if first.is_none() => replies.array(0),
+            Command::Describe if is(first, "docs") => replies.map(0),
+            Command::Client if is(first, "setinfo") && request.len() == 4 => replies.status("OK"),
+            Command::Client if is(first, "setname") && request.len() == 3 => {
+                self.name = request.get(2).filter(|name| !name.is_empty()).map(Vec::from);
+                replies.status("OK");
+            }
+            Command::Client if is(first, "getname") => replies.bulk(self.name.as_deref()),
+            Command::Client if is(first, "id") => replies.integer(self.id),
+            Command::Client | Command::Config | Command::Describe => {
+                let words = [request.get(0), first].map(Option::unwrap_or_default).join(&b' ');
+                replies.error("ERR", format!("unknown subcommand {}, or wrong arguments", quoted(&words)));
+            }
+            Command::Auth if self.password.is_none() && request.len() == 2 => {
+                replies.error("ERR", "AUTH <password> called without any password configured for the default user.");
+            }
+            Command::Auth => {
+                let user = first.filter(|_| request.len() == 3);
+                if self.log_in(user, request.get(request.len() - 1)) {
+                    self.replies.status("OK");
+                }
+            }
+            Command::Hello => self.hello(request),
+            Command::Rows(_) => unreachable!("commands on rows join a batch"),
+        }
+    }
+
+    /// Returns whether the password is right, and answers if it is not.
+    fn log_in(&mut self, user: Option<&[u8]>, given: Option<&[u8]>) -> bool {
+        let is_known = self
+            .password
+            .is_none_or(|password| password.is(given.unwrap_or_default()));
+        let is_right = is_known && user.is_none_or(|user| user == b"default");
+        self.is_logged_in |= is_right;
+        if !is_right {
+            self.replies.error(
+                "WRONGPASS",
+                "invalid username-password pair or user is disabled.",
+            );
+        }
+        is_right
+    }
+
+    fn hello(&mut self, request: Request<'_>) {
+        let is_resp3 = match request.get(1) {
+            None => self.replies.is_resp3,
+            Some(version @ (b"2" | b"3")) => version == b"3",
+            Some(_) => {
+                return self
+                    .replies
+                    .error("NOPROTO", "unsupported protocol version");
+            }
+        };
+        let (mut at, mut name) = (2, None);
+        while let Some(option) = request.get(at) {
+            if is(Some(option), "auth") && at + 2 < request.len() {
+                if !self.log_in(request.get(at + 1), request.get(at + 2)) {
+                    return;
+                }
+                at += 3;
+            } else if is(Some(option), "setname") && at + 1 < request.len() {
+                (name, at) = (request.get(at + 1), at + 2);
+            } else {
+                return self.replies.error(
+                    "ERR",
+                    format!("Syntax error in HELLO option {}", quoted(option)),
+                );
+            }
+        }
+        if !self.is_logged_in {
+            return self
+                .replies
+                .error("NOAUTH", "HELLO must be called with AUTH, or after it");
+        }
+        self.name = name.map(Vec::from).or(self.name.take());
+        let replies = &mut self.replies;
+        replies.is_resp3 = is_resp3;
+        replies.map(7);
+        for word in ["server", "mneme", "version", REDIS_VERSION, "proto"] {
+            replies.text(word);
+        }
+        replies.integer(2 + u64::from(is_resp3));
+        replies.text("id");
+        replies.integer(self.id);
+        for word in ["mode", "standalone", "role", "master", "modules"] {
+            replies.text(word);
+        }
+        replies.array(0);
+    }
+}

@@ -1,0 +1,258 @@
+"""An online store for Feast: `online_store: {type: mneme.feast.MnemeOnlineStore}`.
+
+Each feature view has a table, and each entity one row. The row's key is the first 8 bytes of the
+SHA-256 of the entity's key. A row holds the next 16 bytes of that digest, the event time, and the
+features: each a hash of its name, its length and its protobuf. Features can thus be added to a view
+and removed from it without a new table.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import functools
+import hashlib
+import re
+import struct
+import warnings
+from collections.abc import Iterable, Sequence
+from typing import Any, Callable, Literal, NamedTuple, Optional, TypeVar
+
+import numpy as np
+from feast.infra.key_encoding_utils import serialize_entity_key
+from feast.infra.online_stores.online_store import OnlineStore
+from feast.protos.feast.types.Value_pb2 import Value
+from feast.repo_config import FeastConfigBaseModel
+
+from mneme.client import Client, connect
+from mneme.errors import InvalidError, NoTableError, TableExistsError
+from mneme.table import Table
+
+__all__ = ["MnemeOnlineStore", "MnemeOnlineStoreConfig"]
+
+T = TypeVar("T")
+
+#: The tag by which a feature view chooses its own `row_bytes`.
+ROW_BYTES_TAG = "mneme.row_bytes"
+
+#: The entities of one pull and push.
+ENTITIES_AT_ONCE = 8192
+
+#: The start of a row: the entity's digest, the event time in microseconds, the number of features.
+_HEAD = struct.Struct("<16sqH")
+#: The start of a feature: the hash of its name, and the length of its value.
+_FEATURE = struct.Struct("<4sH")
+
+_EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.timezone.utc)
+_MICROSECOND = datetime.timedelta(microseconds=1)
+
+
+class MnemeOnlineStoreConfig(FeastConfigBaseModel):
+    """The keys of `online_store` in `feature_store.yaml`."""
+
+    type: Literal["mneme.feast.MnemeOnlineStore"] = "mneme.feast.MnemeOnlineStore"
+    #: The cluster's `client.toml`. By default it is found as by `mneme.connect`.
+    config: Optional[str] = None
+    #: The size of the rows of a new table. An entity takes 26 B, and each feature 6 B and its value.
+    row_bytes: int = 512
+    #: The copies of each shard of a new table.
+    replicas: int = 1
+    #: The durability of a new table.
+    durability: Literal["memory", "disk"] = "disk"
+
+
+class _Row(NamedTuple):
+    digest: bytes
+    event_us: int
+    #: The protobuf of each feature, by the hash of its name.
+    values: dict[bytes, bytes]
+
+    @classmethod
+    def read(cls, row: bytes) -> Optional[_Row]:
+        """Returns `None` for the zeros that answer a missing key."""
+        digest, event_us, count = _HEAD.unpack_from(row)
+        values, at = {}, _HEAD.size
+        for _ in range(count):
+            name, length = _FEATURE.unpack_from(row, at)
+            at += _FEATURE.size + length
+            values[name] = row[at - length : at]
+        return cls(digest, event_us, values) if any(digest) else None
+
+    def size(self) -> int:
+        return _HEAD.size + sum(_FEATURE.size + len(value) for value in self.values.values())
+
+    def write(self, row_bytes: int) -> bytes:
+        head = _HEAD.pack(self.digest, self.event_us, len(self.values))
+        features = (_FEATURE.pack(name, len(value)) + value for name, value in self.values.items())
+        return b"".join([head, *features]).ljust(row_bytes, b"\0")
+
+
+@functools.lru_cache(maxsize=4096)
+def _hash(feature: str) -> bytes:
+    return hashlib.sha256(feature.encode()).digest()[:4]
+
+
+def _by_hash(view: Any, others: Iterable[str] = ()) -> dict[bytes, str]:
+    """The names of a view's features and of `others`, by their hashes."""
+    names: dict[bytes, str] = {}
+    for name in (*(feature.name for feature in view.features), *others):
+        if (first := names.setdefault(_hash(name), name)) != name:
+            raise InvalidError(f"the features {first!r} and {name!r} have one hash: rename one")
+    return names
+
+
+def _table_name(project: str, view: str) -> str:
+    """`feast.PROJECT.VIEW`. A hash takes the place of what a name cannot hold."""
+    name = f"feast.{project}.{view}"
+    if re.fullmatch(r"feast\.[\w-]+\.[\w-]+", name, re.ASCII) and len(name) <= 128:
+        return name
+    start = re.sub(r"[^\w.-]", "_", name, flags=re.ASCII)[:100]
+    return f"{start}.{hashlib.sha256(repr((project, view)).encode()).hexdigest()[:16]}"
+
+
+def _microseconds(time: datetime.datetime) -> int:
+    """A time without a zone is in UTC, as everywhere in Feast."""
+    aware = time if time.tzinfo else time.replace(tzinfo=datetime.timezone.utc)
+    return (aware - _EPOCH) // _MICROSECOND
+
+
+def _digests(config: Any, entities: Iterable[Any]) -> tuple[list[int], list[bytes]]:
+    """The key of each entity's row, and the digest that tells it from others of that key."""
+    version = config.entity_key_serialization_version
+    whole = [hashlib.sha256(serialize_entity_key(key, version)).digest() for key in entities]
+    return [int.from_bytes(own[:8], "little") for own in whole], [own[8:24] for own in whole]
+
+
+def _pull(table: Table, keys: Sequence[int]) -> list[Optional[_Row]]:
+    return [_Row.read(row.tobytes()) for row in table.pull(np.array(keys, np.uint64))]
+
+
+def _write(table: Table, config: Any, view: Any, data: Sequence[Any]) -> None:
+    keys, digests = _digests(config, (entity for entity, *_ in data))
+    known = _by_hash(view, {name for _, values, *_ in data for name in values})
+    rows, changed = dict(zip(keys, _pull(table, keys))), {}
+    for key, digest, (entity, values, time, _) in zip(keys, digests, data):
+        event_us, before = _microseconds(time), rows[key]
+        if before is not None and before.digest != digest:
+            raise InvalidError(f"view '{view.name}': another entity has the row of {entity}")
+        if before is not None and before.event_us > event_us:
+            continue
+        kept = {k: v for k, v in before.values.items() if k in known} if before else {}
+        kept.update((_hash(name), value.SerializeToString()) for name, value in values.items())
+        row = rows[key] = changed[key] = _Row(digest, event_us, kept)
+        if row.size() > table.dim:
+            raise InvalidError(
+                f"view '{view.name}': an entity's features take {row.size()} B, and a row of table "
+                f"'{table.name}' has {table.dim} B: drop the table, raise row_bytes or the view's "
+                f"tag {ROW_BYTES_TAG}, then apply and materialize again"
+            )
+    if changed:
+        payload = np.frombuffer(b"".join(row.write(table.dim) for row in changed.values()), np.uint8)
+        table.push(np.array(list(changed), np.uint64), payload.reshape(-1, table.dim), mode="assign")
+
+
+class MnemeOnlineStore(OnlineStore):
+    """Keeps the features of each view in a table named `feast.PROJECT.VIEW`."""
+
+    def __init__(self) -> None:
+        self._client: Optional[Client] = None
+        self._tables: dict[str, Table] = {}
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Workers that get a copy connect by themselves."""
+        return type(self), ()
+
+    def _connect(self, config: Any) -> Client:
+        if self._client is None:
+            self._client = connect(config.online_store.config)
+        return self._client
+
+    def _on_table(self, config: Any, view: Any, call: Callable[[Table], T]) -> T:
+        """Calls with the view's table. Another process may have dropped it and made a new one."""
+        name = _table_name(config.project, view.name)
+        if (table := self._tables.get(name)) is not None:
+            with contextlib.suppress(NoTableError):
+                return call(table)
+        table = self._connect(config).table(name)
+        self._check(table)
+        self._tables[name] = table
+        return call(table)
+
+    @staticmethod
+    def _check(table: Table) -> None:
+        if table.dtype != np.uint8 or table.dim < _HEAD.size or table.key_type != "u64":
+            raise InvalidError(f"table '{table.name}' was not made by Feast: rename it or the view")
+
+    def online_write_batch(
+        self, config: Any, table: Any, data: Sequence[Any], progress: Optional[Callable[[int], Any]]
+    ) -> None:
+        """Stores the features of entities, unless their rows have a later event time."""
+        for first in range(0, len(data), ENTITIES_AT_ONCE):
+            piece = data[first : first + ENTITIES_AT_ONCE]
+            write = functools.partial(_write, config=config, view=table, data=piece)
+            self._on_table(config, table, write)
+            if progress:
+                progress(len(piece))
+
+    def online_read(
+        self,
+        config: Any,
+        table: Any,
+        entity_keys: Sequence[Any],
+        requested_features: Optional[Sequence[str]] = None,
+    ) -> list[tuple[Optional[datetime.datetime], Optional[dict[str, Any]]]]:
+        """The event time and the features of each entity, or `(None, None)` if it has none."""
+        keys, digests = _digests(config, entity_keys)
+        wanted = requested_features or [feature.name for feature in table.features]
+        names = {_hash(name): name for name in wanted}
+        found: list[tuple[Optional[datetime.datetime], Optional[dict[str, Any]]]] = []
+        for digest, row in zip(digests, self._on_table(config, table, lambda t: _pull(t, keys))):
+            if row is None or row.digest != digest or not row.values:
+                found.append((None, None))
+                continue
+            values = {names[k]: Value.FromString(v) for k, v in row.values.items() if k in names}
+            found.append((_EPOCH + row.event_us * _MICROSECOND, values))
+        return found
+
+    def update(
+        self,
+        config: Any,
+        tables_to_delete: Sequence[Any],
+        tables_to_keep: Sequence[Any],
+        entities_to_delete: Sequence[Any],
+        entities_to_keep: Sequence[Any],
+        partial: bool,
+    ) -> None:
+        """Creates the tables of new views, and drops those of deleted ones."""
+        client, options = self._connect(config), config.online_store
+        kept = {view.name for view in tables_to_keep}
+        self.teardown(config, [view for view in tables_to_delete if view.name not in kept], [])
+        for view in (view for view in tables_to_keep if getattr(view, "online", True)):
+            _by_hash(view)
+            name = _table_name(config.project, view.name)
+            row_bytes = int((view.tags or {}).get(ROW_BYTES_TAG, options.row_bytes))
+            if row_bytes < _HEAD.size:
+                raise InvalidError(f"view '{view.name}': row_bytes must be at least {_HEAD.size}")
+            with contextlib.suppress(TableExistsError):
+                client.create_table(
+                    name,
+                    dim=row_bytes,
+                    dtype="u8",
+                    replicas=options.replicas,
+                    durability=options.durability,
+                )
+            table = client.table(name)
+            self._check(table)
+            self._tables[name] = table
+            if table.dim != row_bytes:
+                line = f"table '{name}' keeps its rows of {table.dim} B until it is dropped"
+                warnings.warn(line, stacklevel=2)
+
+    def teardown(self, config: Any, tables: Sequence[Any], entities: Sequence[Any]) -> None:
+        """Drops the tables of these views."""
+        for view in tables:
+            name = _table_name(config.project, view.name)
+            self._tables.pop(name, None)
+            with contextlib.suppress(NoTableError):
+                self._check(self._connect(config).table(name))
+                self._connect(config).drop(name)

@@ -1,0 +1,62 @@
+//! The metrics of tables with admission, a time to live or eviction.
+//!
+//! The counts belong to shards and follow their primaries from node to node, so they are gauges. A
+//! table's sum over all nodes only grows.
+
+use mneme_proto::retention::RetentionReport;
+use prometheus_client::registry::{Registry, Unit};
+
+use super::{BytesGauge, TableLabel, family};
+
+#[derive(Debug)]
+pub(super) struct RetentionMetrics([BytesGauge<TableLabel>; 6]);
+
+impl RetentionMetrics {
+    pub(super) fn new(r: &mut Registry) -> Self {
+        Self([
+            family(
+                r,
+                "table_admitted_rows",
+                "Rows that keys got by enough pushes",
+                None,
+            ),
+            family(
+                r,
+                "table_refused_rows",
+                "Pushed rows dropped before admission",
+                None,
+            ),
+            family(r, "table_expired_rows", "Rows removed for their age", None),
+            family(
+                r,
+                "table_evicted_rows",
+                "Rows removed at the table's limit",
+                None,
+            ),
+            family(
+                r,
+                "table_sketch",
+                "Memory for counting pushes",
+                Some(Unit::Bytes),
+            ),
+            family(
+                r,
+                "table_usage",
+                "Memory of the rows' ages and counts",
+                Some(Unit::Bytes),
+            ),
+        ])
+    }
+
+    pub(super) fn clear(&self) {
+        self.0.iter().for_each(BytesGauge::clear);
+    }
+
+    pub(super) fn add(&self, label: &TableLabel, report: &RetentionReport) {
+        let counts = report.counts.named().into_iter().map(|(_, count)| count);
+        let figures = counts.chain([report.sketch_bytes, report.usage_bytes]);
+        for (gauge, figure) in self.0.iter().zip(figures) {
+            gauge.get_or_create(label).inc_by(figure);
+        }
+    }
+}

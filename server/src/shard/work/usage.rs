@@ -1,0 +1,96 @@
+//! The part of a push that only tables with admission, a time to live or eviction have: dropping
+//! the keys that are not admitted, and computing the usage of the others.
+
+use mneme_proto::frame::{Assigned, PushMode};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::retention::Usage;
+
+use super::{PartData, ShardView, Work};
+use crate::shard::rows::Rows;
+use crate::shard::sketch::{Sketch, is_admitted};
+use crate::shard::waiting::Earlier;
+
+impl Work {
+    /// Drops the keys without a row that were not pushed often enough. The sketch stays as it is,
+    /// because the entry may yet be discarded: see [`Work::count_in`].
+    ///
+    /// # Errors
+    /// [`Refusal::Limit`] if there is no memory for the sketch.
+    pub(super) fn filter<R: Rows>(&mut self, view: &mut ShardView<'_, R>) -> Result<(), Refusal> {
+        let asked = self.entry.effects.len();
+        if (0..asked).all(|at| self.has_row(at)) {
+            return Ok(());
+        }
+        if view.sketch.is_none() {
+            *view.sketch = Some(Sketch::new(view.rules, &*view.rows)?);
+        }
+        self.retain(|work, at| {
+            let key = work.entry.effects.places[at];
+            let is_kept = work.has_row(at) || is_admitted(view.rules, view.sketch.as_ref(), key);
+            if !is_kept {
+                work.refused.push(key);
+            }
+            is_kept
+        });
+        let admitted = (0..self.entry.effects.len())
+            .filter(|at| !self.has_row(*at))
+            .count();
+        self.entry.effects.admitted = admitted as u32;
+        self.entry.effects.refused = self.refused.len() as u32;
+        Ok(())
+    }
+
+    /// Tells the sketch of the entry's keys, once the entry is certain to join the log.
+    pub(in crate::shard) fn count_in(&self, sketch: &mut Sketch) {
+        self.refused.iter().for_each(|key| sketch.add(*key));
+        for (at, key) in self.entry.effects.places.iter().enumerate() {
+            if !self.has_row(at) {
+                sketch.remove(*key);
+            }
+        }
+    }
+
+    /// Gives each row that is set its new usage. `part` is `None` for initial rows of a pull.
+    pub(super) fn stamp<R: Rows>(&mut self, view: &ShardView<'_, R>, part: Option<PartData<'_>>) {
+        let (rules, now) = (view.rules, view.stamp);
+        if !rules.retention.keeps_usage() || self.entry.effects.removes {
+            return;
+        }
+        let record = rules.row_bytes + rules.state_bytes + Usage::BYTES;
+        let restored = part.filter(|part| {
+            (part.mode, part.extras.assigned) == (PushMode::Assign, Assigned::RowsAndState)
+                && part.payload.len() == part.keys.len() * record
+        });
+        // An admitted row begins with the pushes that the sketch has counted.
+        let first = match part.is_some_and(|part| rules.filters(part.mode)) {
+            true => rules.retention.admit_after,
+            false => 1,
+        };
+        for at in 0..self.entry.effects.len() {
+            let usage = match restored {
+                Some(part) => {
+                    let end = (self.sources[at] as usize + 1) * record;
+                    let given = Usage::at_end_of(&part.payload[..end]);
+                    Usage::new(now.saturating_sub(given.stamp()).max(1), given.count())
+                }
+                None => Usage::new(
+                    now,
+                    self.usage(view, at).map_or(first, |old| old.count() + 1),
+                ),
+            };
+            self.entry.effects.usages.push(usage);
+        }
+    }
+
+    /// The usage of the row of effect `at` after all earlier entries; `None` if there is no row.
+    #[inline]
+    fn usage<R: Rows>(&self, view: &ShardView<'_, R>, at: usize) -> Option<Usage> {
+        match self.earlier.get(at) {
+            Some(Earlier::Set { index, effect }) => {
+                let usages = &view.waiting.entry(*index)?.effects.usages;
+                Some(usages.get(*effect as usize).copied().unwrap_or_default())
+            }
+            _ => self.entry.effects.slots[at].map(|slot| view.rows.usage(slot)),
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Evicts rows from the primaries that a node has of a table. Each node keeps to its part of the
+//! table's limit, and ranks its rows across all its shards.
+
+use std::sync::Arc;
+
+use mneme_proto::refusal::Refusal;
+use mneme_proto::retention::{Eviction, rows_to_evict};
+use rustc_hash::FxHashSet;
+
+use super::{MutableShard, Table};
+use crate::clock::now_ms;
+use crate::limits::EVICTED_ROWS_PER_TURN;
+use crate::replica::evict;
+use crate::shard::work::Work;
+
+/// Which rows the table evicts at present.
+pub(super) fn policy(table: &Table) -> Option<Eviction> {
+    table
+        .rules
+        .retention
+        .evict
+        .filter(|_| !table.rules.is_restoring)
+}
+
+/// The rows that so many shards of an evicting table keep to. The limits of all nodes add up to the
+/// table's.
+pub(super) fn limit(table: &Table, shards: usize) -> Option<u64> {
+    let all = u128::from(policy(table).and(table.spec.rows_max())?.rows);
+    Some(((all * shards as u128 / table.places.len().max(1) as u128) as u64).max(1))
+}
+
+fn serving(table: &Table) -> Vec<&Arc<MutableShard>> {
+    let shards = table.primaries().map(|(_, shard)| shard);
+    shards.filter(|shard| shard.is_serving()).collect()
+}
+
+/// Evicts some rows if the table is near its limit. Returns whether more are to be evicted.
+pub(crate) fn evict_ahead(table: &Table, work: &mut Work) -> bool {
+    let shards = serving(table);
+    let Some((policy, limit)) = policy(table).zip(limit(table, shards.len())) else {
+        return false;
+    };
+    let excess = rows_to_evict(shards.iter().map(|s| s.core().pending_rows()).sum(), limit);
+    let lock = |at: usize| {
+        // A push that waits for the shard gets it between two pieces.
+        std::thread::yield_now();
+        shards[at].core()
+    };
+    let wanted = (policy, excess, EVICTED_ROWS_PER_TURN);
+    let evicted = evict((shards.len(), lock), wanted, &|_| false, now_ms(), work);
+    if evicted > 0 {
+        shards.iter().for_each(|shard| shard.wake_senders());
+    }
+    evicted == EVICTED_ROWS_PER_TURN
+}
+
+/// Evicts `rows` rows for a frame, but none of its own `keys`.
+///
+/// # Errors
+/// [`Refusal::Unavailable`] if too many of the other rows have uncommitted pushes, or are in shards
+/// that take no entries at present.
+pub(super) fn make_room(
+    table: &Table,
+    (policy, rows): (Eviction, u64),
+    keys: &FxHashSet<u64>,
+) -> Result<(), Refusal> {
+    let (shards, work) = (serving(table), &mut Work::default());
+    let (lock, is_own) = (|at: usize| shards[at].core(), |key| keys.contains(&key));
+    let evicted = evict(
+        (shards.len(), lock),
+        (policy, rows, rows),
+        &is_own,
+        now_ms(),
+        work,
+    );
+    shards.iter().for_each(|shard| shard.wake_senders());
+    if evicted == rows {
+        return Ok(());
+    }
+    let name = &table.spec.name;
+    let why = format!("table '{name}' is full, and the rows that it could evict are being changed");
+    Err(Refusal::Unavailable { why })
+}
