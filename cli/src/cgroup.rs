@@ -17,13 +17,14 @@ const TMPFS_MAGIC: u64 = 0x0102_1994;
 /// warning if it does.
 pub fn fit(pools: &mut [PoolSpec], nodes: usize) {
     let read = |path| read_to_string(path).unwrap_or_default();
-    let limit = limit_bytes(&read("/proc/self/cgroup"), &read("/proc/self/mountinfo"));
+    let mounts = read("/proc/self/mountinfo");
+    let limit = limit_bytes(&read("/proc/self/cgroup"), &mounts);
     let machine = machine_bytes().unwrap_or(u64::MAX);
     let Some(limit) = limit.filter(|limit| *limit < machine) else {
         return;
     };
     // A pool that is larger than the machine is a mistake, and is refused when it is opened.
-    let counts = |pool: &&mut PoolSpec| is_charged(pool) && pool.limit_bytes <= machine;
+    let counts = |pool: &&mut PoolSpec| is_charged(pool, &mounts) && pool.limit_bytes <= machine;
     let charged: Vec<_> = pools.iter_mut().filter(counts).collect();
     let asked = charged.iter().map(|pool| pool.limit_bytes).sum::<u64>() * nodes as u64;
     let allowed = for_pools(limit);
@@ -51,11 +52,14 @@ fn for_pools(limit: u64) -> u64 {
 }
 
 /// Whether a pool's memory is charged to the cgroup and cannot be reclaimed. Explicit huge pages
-/// have their own controller, device memory is not system memory, and files on disk can be written
-/// back.
-fn is_charged(pool: &PoolSpec) -> bool {
+/// are charged only under a mount option, device memory is not system memory, and files on disk can
+/// be written back.
+fn is_charged(pool: &PoolSpec, mounts: &str) -> bool {
     let Some(folder) = &pool.folder else {
-        return !pool.huge && pool.device.is_none();
+        let counts_huge = |mount: &str| {
+            mount.contains(" - cgroup2 ") && mount.contains("memory_hugetlb_accounting")
+        };
+        return pool.device.is_none() && (!pool.huge || mounts.lines().any(counts_huge));
     };
     let mut above = folder.ancestors().chain([Path::new(".")]);
     let system = above.find_map(|folder| rustix::fs::statfs(folder).ok());
@@ -63,13 +67,14 @@ fn is_charged(pool: &PoolSpec) -> bool {
 }
 
 /// The lowest memory limit of a process's cgroup and its ancestors. The arguments are the contents
-/// of the process's `cgroup` and `mountinfo` files.
+/// of the process's `cgroup` and `mountinfo` files. `memory.high` is a limit too: pools cannot be
+/// reclaimed, so the kernel would throttle the process for as long as it is above it.
 fn limit_bytes(groups: &str, mounts: &str) -> Option<u64> {
     let under = |mount: &str| {
         let (place, system) = mount.split_once(" - ")?;
-        let (controller, file) = match system.split(' ').next()? {
-            "cgroup2" => ("", "memory.max"),
-            "cgroup" => ("memory", "memory.limit_in_bytes"),
+        let (controller, files): (_, &[_]) = match system.split(' ').next()? {
+            "cgroup2" => ("", &["memory.max", "memory.high"]),
+            "cgroup" => ("memory", &["memory.limit_in_bytes"]),
             _ => return None,
         };
         let group = groups.lines().find_map(|line| {
@@ -82,7 +87,9 @@ fn limit_bytes(groups: &str, mounts: &str) -> Option<u64> {
         let mut place = place.split(' ');
         let (root, point) = (place.nth(3)?, Path::new(place.next()?));
         let above = Path::new(group).strip_prefix(root).ok()?.ancestors();
-        let texts = above.filter_map(|group| read_to_string(point.join(group).join(file)).ok());
+        let paths =
+            above.flat_map(|group| files.iter().map(move |file| point.join(group).join(file)));
+        let texts = paths.filter_map(|path| read_to_string(path).ok());
         // Without a limit v2 says "max".
         texts
             .filter_map(|text| text.trim().parse::<u64>().ok())
@@ -106,6 +113,14 @@ mod tests {
         assert_eq!(limit_bytes("0::/pod/app\n", &v2), None);
         write("pod/memory.max", "4096\n");
         assert_eq!(limit_bytes("0::/pod/app\n", &v2), Some(4096));
+        write("pod/app/memory.high", "2048\n");
+        assert_eq!(limit_bytes("0::/pod/app\n", &v2), Some(2048));
+        let huge = "dram:2MiB,huge=2M".parse().expect("a pool");
+        assert!(!is_charged(&huge, &v2));
+        assert!(is_charged(
+            &huge,
+            &format!("{v2},memory_hugetlb_accounting")
+        ));
         // A container has its own group at the mount point.
         write("memory.limit_in_bytes", "8192\n");
         let v1 = format!("31 24 0:27 /docker/a {point} rw - cgroup cgroup rw,memory");

@@ -63,8 +63,8 @@ enum Command {
     Status,
     Top(console::TopArgs),
     Console(console::ConsoleArgs),
-    /// Check this host's limits, kernel settings and devices; needs no cluster.
-    Doctor(serve::RdmaArgs),
+    /// Check this host's limits, kernel settings and devices, or its RDMA path to a node.
+    Doctor(doctor::DoctorArgs),
     Table(table::TableArgs),
     Grant(grant::GrantArgs),
     Tenant(tenant::TenantArgs),
@@ -182,7 +182,7 @@ fn dispatch(command: Command, session: &Session) -> anyhow::Result<()> {
         Command::Status => status::run(session),
         Command::Top(args) => console::top(&args, session),
         Command::Console(args) => console::console(args, session),
-        Command::Doctor(rdma) => doctor::run(&rdma.into(), session),
+        Command::Doctor(args) => doctor::run(args, session),
         Command::Table(args) => table::run(&args, session),
         Command::Grant(args) => grant::run(&args, session),
         Command::Tenant(args) => tenant::run(args, session),

@@ -84,6 +84,14 @@ pub enum ClientError {
         /// The kind of response that arrived.
         what: String,
     },
+    /// A call that is about one node, and no table, has failed.
+    #[error("node '{node}': {why}")]
+    Node {
+        /// The node's name.
+        node: String,
+        /// What went wrong.
+        why: NodeFault,
+    },
 }
 
 impl ClientError {

@@ -146,6 +146,7 @@ pub use options::{
 pub use paths::adapter::RdmaStats;
 #[doc(hidden)]
 pub use paths::frames::batch::together;
+pub use paths::frames::rdma_test::RdmaPortTest;
 #[doc(hidden)] // the simulation counts leases with it
 pub use paths::lease;
 pub use push::PushOrder;

@@ -317,6 +317,27 @@ pub(crate) const CACHE_USES_MAX: u8 = 8;
 /// dozens of times the cache's size.
 pub(crate) const CACHE_AGED_EVERY: u64 = 8;
 
+/// The READs that a thread can have under way to one port of a node. An Engram step has 48.
+pub(crate) const RDMA_READS_UNDER_WAY: usize = 64;
+
+/// The most queue pairs that it takes for them.
+pub(crate) const RDMA_LANES_MAX: usize = 4;
+
+/// A call of this size is spread over several ports. It takes 5 µs at 100 Gbit/s, about a round trip.
+pub(crate) const RDMA_STRIPED_BYTES: u64 = 64 << 10;
+
+/// How often the set-up of a session moves on to other routes when none has worked.
+pub(crate) const RDMA_ROUTE_ROUNDS: usize = 8;
+
+/// How long a route that has failed is tried only after all others.
+pub(crate) const RDMA_DEAD_END_KEPT: Duration = Duration::from_secs(300);
+
+/// How often a session checks whether either end has other ports than at its set-up.
+pub(crate) const RDMA_PORTS_COMPARED_EVERY: Duration = Duration::from_secs(5);
+
+/// How long each figure of an RDMA test is measured.
+pub(crate) const RDMA_TEST_TIME: Duration = Duration::from_millis(300);
+
 /// How often an RDMA session is renewed: two renewals can be late before its lease of 2 s is over.
 pub(crate) const RDMA_RENEWED_EVERY: Duration = Duration::from_millis(500);
 

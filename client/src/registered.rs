@@ -1,13 +1,17 @@
-//! Caller-owned buffers that RDMA READs write into directly, without a copy.
+//! Caller-owned buffers that RDMA READs write into directly, without a copy, and what else a
+//! client tells of RDMA.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use mneme_net::rdma::{Landing, Memory, RdmaError, Shared};
+use mneme_proto::refusal::Refusal;
 use zerocopy::{FromBytes, IntoBytes};
 
 use crate::client::Client;
+use crate::error::ClientError;
 use crate::paths::adapter::RdmaStats;
+use crate::paths::frames::rdma_test::{RdmaPortTest, test_ports};
 
 /// A buffer for pulls, made by [`Client::register`]. It is used as a slice, whole or in parts.
 #[derive(Debug)]
@@ -63,6 +67,27 @@ impl Client {
     #[doc(hidden)]
     pub fn register_memory(&self, memory: Memory) -> Result<Arc<Landing>, RdmaError> {
         self.cluster().nodes.adapter().register(memory)
+    }
+
+    /// Finds out which RDMA ports of this host reach the node of this name, and measures latency
+    /// and bandwidth on each. It takes about a second for each port, and reads no rows.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] if no such node is alive; [`ClientError::Node`] if either
+    /// host has no port that is up.
+    pub async fn test_rdma(&self, node: &str) -> Result<Vec<RdmaPortTest>, ClientError> {
+        let nodes = self.live_nodes().await?;
+        let Some(found) = nodes.iter().find(|found| *found.route.name == *node) else {
+            return Err(ClientError::Refused(Refusal::Schema {
+                field: format!("node '{node}'"),
+                why: "no node of this name is alive: see `mneme status`".into(),
+            }));
+        };
+        let tested = test_ports(&self.cluster().nodes.to(&found.route)).await;
+        tested.map_err(|why| ClientError::Node {
+            node: node.into(),
+            why,
+        })
     }
 
     /// This client's RDMA statistics.

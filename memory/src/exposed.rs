@@ -11,7 +11,7 @@ use mneme_proto::rdma::ExposedByte;
 
 use crate::layout::header::{RegionHeader, RegionState};
 use crate::layout::slot::{LIVE, slot_crc};
-use crate::limits::HEADER_PAGE_BYTES;
+use crate::limits::{EXTENT_BYTES, HEADER_PAGE_BYTES, RUN_APART_BYTES};
 use crate::mutable::MutableReader;
 use crate::pool::PoolError;
 use crate::sealed::SealedShard;
@@ -69,11 +69,14 @@ impl ExposedSlab {
     /// Returns the slots from `first` on that are contiguous in this process: as many as fit into
     /// `bytes_max`, but at least one. It first collapses small pages into huge pages, which is
     /// impossible once they are pinned.
+    ///
+    /// A card maps a whole window with the smallest page size in it. So slots that touch a partly
+    /// covered extent, which may have small pages, are a run of their own beside a long one.
     #[must_use]
     pub fn run(&self, first: u64, bytes_max: u64) -> Option<SlotRun> {
         let (slab, stride) = (self.slab(), self.header().stride_bytes);
         let fit = first.saturating_add((bytes_max / stride).max(1));
-        let slots = first..fit.min(slab.contiguous_end(first));
+        let slots = first..end_of_run(first..fit.min(slab.contiguous_end(first)), stride);
         while matches!(self, Self::Mutable(_))
             && let Some(pages) = slab.small_pages(u64::MAX)
         {
@@ -84,6 +87,24 @@ impl ExposedSlab {
             slots,
             stride,
         })
+    }
+}
+
+/// Where the first run of `slots` ends: at the first slot that begins in a whole extent, or else
+/// after the last slot that ends in one.
+fn end_of_run(slots: Range<u64>, stride: u64) -> u64 {
+    let [from, to] = [slots.start, slots.end].map(|slot| HEADER_PAGE_BYTES + slot * stride);
+    // Slots that begin with the first one of an extent need no run before them.
+    let is_first = from % EXTENT_BYTES < stride || slots.start == 0;
+    let whole = if is_first {
+        from - from % EXTENT_BYTES
+    } else {
+        from.next_multiple_of(EXTENT_BYTES)
+    }..to - to % EXTENT_BYTES;
+    match whole.end.saturating_sub(whole.start) {
+        ..RUN_APART_BYTES => slots.end,
+        _ if whole.start > from => (whole.start - HEADER_PAGE_BYTES).div_ceil(stride),
+        _ => (whole.end - HEADER_PAGE_BYTES) / stride,
     }
 }
 
@@ -166,6 +187,23 @@ mod tests {
     fn passes(key: u64, slot: &[u8]) -> bool {
         let (head, row) = slot.split_at(SLOT_HEADER_BYTES);
         is_row_of(key, head, row)
+    }
+
+    #[test]
+    fn small_pages_at_the_ends_of_a_long_run_are_runs_of_their_own() {
+        let extents = |mut slots: Range<u64>| {
+            let mut runs = Vec::new();
+            while !slots.is_empty() {
+                let end = end_of_run(slots.clone(), 264);
+                let bytes = [slots.start * 264, end * 264 - 1].map(|at| at + HEADER_PAGE_BYTES);
+                runs.push(bytes.map(|at| at / EXTENT_BYTES));
+                slots.start = end;
+            }
+            runs
+        };
+        assert_eq!(extents(0..100_000), [[0, 11], [11, 12]]);
+        assert_eq!(extents(100_000..200_000), [[12, 13], [13, 24], [24, 25]]);
+        assert_eq!(extents(100_000..120_000), [[12, 15]]);
     }
 
     /// I-5: only a complete copy of the key's live slot passes.

@@ -113,3 +113,7 @@ const _: () = assert!(FIRST_SEGMENT_BYTES.is_multiple_of(EXTENT_BYTES));
 const _: () = assert!(INDEX_LOAD_PERCENT < INDEX_LOAD_GROWING_PERCENT);
 const _: () = assert!(PREFETCH_ROWS.is_power_of_two());
 const _: () = assert!(mneme_proto::limits::DENSE_ROWS_MAX <= SLOTS_MAX);
+
+/// From this size on, whole extents are registered for RDMA apart from the small pages at their
+/// ends. A card's cache holds the translations of a smaller window anyway.
+pub(crate) const RUN_APART_BYTES: u64 = 8 * EXTENT_BYTES;

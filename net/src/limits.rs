@@ -336,9 +336,9 @@ pub const RDMA_BULK_READS: usize = 128;
 /// Chains of one call that may be posted or waiting to be: one for each node of a large cluster.
 pub(crate) const RDMA_CALL_CHAINS: usize = 64;
 
-/// Chains in flight on one queue pair, however short, so that a silent node holds only a few
-/// staging blocks.
-pub(crate) const RDMA_PAIR_CHAINS: u32 = 16;
+/// Chains in flight from one reader to one node, however short, so that a silent node holds only a
+/// few staging blocks.
+pub(crate) const RDMA_PAIR_CHAINS: usize = 16;
 
 /// Number and bytes of the staging blocks that hold a whole chain of Engram rows.
 pub(crate) const RDMA_SMALL_BLOCKS: (usize, usize) = (64, 12 << 10);
@@ -347,7 +347,7 @@ pub(crate) const RDMA_SMALL_BLOCKS: (usize, usize) = (64, 12 << 10);
 /// receive queue they stay below half of the 8 MiB that Linux lets a process lock by default.
 pub(crate) const RDMA_LARGE_BLOCKS: (usize, usize) = (8, 68 << 10);
 
-/// Large blocks that one queue pair may hold. A silent node holds its blocks for seconds.
+/// Large blocks that the pairs to one node may hold. A silent node holds its blocks for seconds.
 pub const RDMA_PAIR_LARGE_BLOCKS: usize = RDMA_LARGE_BLOCKS.0 / 2;
 
 /// How long a cancelled call waits for READs into its own buffer before it destroys the queue pair.
@@ -367,11 +367,36 @@ pub const RDMA_SLOT_BYTES: usize = 16 << 10;
 /// Segments that one end may have under way: 128 KiB are 10 µs at 100 Gbit/s.
 pub const RDMA_CREDITS: usize = 8;
 
-/// Slots of a shared receive queue. When more peers send at once than it has room for, their
-/// devices try again.
+/// Slots that a shared receive queue has at first, and gains whenever its pairs have more credits
+/// than it has slots.
 pub const RDMA_RECEIVE_SLOTS: usize = 128;
 
-/// Pairs for frames on one thread. Their completions fill a queue of 8192 entries.
+/// The most such steps: 16 MiB for 128 pairs. When more peers send at once, their devices try again.
+pub const RDMA_RECEIVE_STEPS: usize = 8;
+
+/// The sizes of inline data that a queue pair is asked for, until its device accepts one. A pull of
+/// 16 keys fits the first, and a pull of one key the second.
+#[cfg(feature = "rdma")]
+pub(crate) const RDMA_INLINE_BYTES: [u32; 3] = [220, 96, 0];
+
+/// How long the description of a port is kept while its device reports no event.
+pub(crate) const RDMA_FACTS_KEPT: Duration = Duration::from_secs(5);
+
+/// How often a process looks for devices that have appeared.
+pub(crate) const RDMA_LISTED_EVERY: Duration = Duration::from_secs(2);
+
+/// How long the kernel may take to destroy the objects of a device that is being removed.
+#[cfg(feature = "rdma")]
+pub(crate) const RDMA_REMOVAL_WAIT: Duration = Duration::from_secs(30);
+
+/// How often that is checked.
+#[cfg(feature = "rdma")]
+pub(crate) const RDMA_REMOVAL_POLL: Duration = Duration::from_millis(10);
+
+/// The ports that a client uses for one node. Each costs queue pairs, renewals and locked memory.
+pub const RDMA_RAILS_MAX: usize = 4;
+
+/// Pairs for frames on one thread and port.
 pub const RDMA_PORT_PAIRS: usize = 1000;
 
 /// Unanswered requests on one queue pair: as many as a push session's window.

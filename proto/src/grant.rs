@@ -9,7 +9,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use crate::control::NodeRequest;
 use crate::frame::Missing;
 use crate::ids::TableId;
-use crate::rdma::RdmaRequest;
+use crate::rdma::{Purpose, RdmaRequest};
 
 /// What a grant allows. Each level includes those below it.
 #[derive(
@@ -120,10 +120,19 @@ impl NodeRequest {
                 RdmaRequest::Connect {
                     reads: Some(table), ..
                 }
+                | RdmaRequest::Open {
+                    purpose: Purpose::Reads(table),
+                    ..
+                }
                 | RdmaRequest::Attach { table, .. },
             ) => (table, Level::Read),
             Self::Rdma(
                 RdmaRequest::Connect { reads: None, .. }
+                | RdmaRequest::Open {
+                    purpose: Purpose::Frames | Purpose::Test,
+                    ..
+                }
+                | RdmaRequest::Ports
                 | RdmaRequest::Renew { .. }
                 | RdmaRequest::Close { .. },
             ) => return None,

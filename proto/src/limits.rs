@@ -64,8 +64,11 @@ pub const SESSION_WINDOW: u64 = 64;
 /// The most file descriptors in one answer over a local socket. Linux passes 253 at a time.
 pub const LOCAL_FILES_MAX: usize = 250;
 
-/// Queue pairs of one RDMA session: one for each I/O thread of its client.
+/// Queue pairs of one RDMA session: at least one for each I/O thread of its client.
 pub const RDMA_SESSION_PAIRS_MAX: usize = 64;
+
+/// The window of a session for a test: as large as the largest row.
+pub const RDMA_TEST_BYTES: usize = 64 << 10;
 
 /// The most shards in one RDMA `Attach` request. The answer has space for hundreds of windows each.
 pub const RDMA_ATTACH_SHARDS_MAX: usize = 256;

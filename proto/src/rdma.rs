@@ -25,6 +25,42 @@ pub struct PairAddress {
     pub reads_max: u8,
 }
 
+impl PairAddress {
+    /// Whether its port's link layer is InfiniBand and not Ethernet.
+    #[must_use]
+    pub const fn is_infiniband(&self) -> bool {
+        self.lid != 0
+    }
+}
+
+/// A port of a node that is up.
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct PortOffer {
+    /// The device and the port's number, such as `mlx5_0,port=1`.
+    pub name: String,
+    /// Whether its link layer is InfiniBand and not Ethernet.
+    pub is_infiniband: bool,
+    /// The GIDs that the node may use on it.
+    pub gids: Vec<[u8; 16]>,
+    /// The link's speed in Gbit/s; 0 if it is unknown.
+    pub gbits: u32,
+    /// The most outstanding READs on one pair.
+    pub reads_max: u8,
+    /// Whether it can receive frames, which needs a shared receive queue.
+    pub takes_frames: bool,
+}
+
+/// What the pairs of a session are for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum Purpose {
+    /// Frames.
+    Frames,
+    /// READs of this table, and of others that the client may read.
+    Reads(TableId),
+    /// READs of a window of zeros, to measure the network.
+    Test,
+}
+
 /// Whole slots of a region that are registered for READs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Window {
@@ -66,7 +102,7 @@ impl ShardWindows {
 /// A request to a node. A session is a set of queue pairs, either all for frames or all for READs.
 #[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum RdmaRequest {
-    /// Open a session.
+    /// Open a session on the port that fits the client's address best.
     Connect {
         /// The client's ends, at most `RDMA_SESSION_PAIRS_MAX`.
         pairs: Vec<PairAddress>,
@@ -94,12 +130,26 @@ pub enum RdmaRequest {
         /// The session's id.
         session: u64,
     },
+    /// List the ports that are up.
+    Ports,
+    /// Open a session on one of those ports.
+    Open {
+        /// The port's name.
+        port: String,
+        /// The client's ends, at most `RDMA_SESSION_PAIRS_MAX`.
+        pairs: Vec<PairAddress>,
+        /// How many of the first pairs the client needs. A node that is short of pairs connects only
+        /// these. With 0 it then opens no session.
+        needed: u16,
+        /// What the pairs are for.
+        purpose: Purpose,
+    },
 }
 
 /// A node's answer to an RDMA request.
 #[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum RdmaResponse {
-    /// The answer to `Connect`.
+    /// The answer to `Connect` and `Open`.
     Connected {
         /// The session's id. It is random, and valid only for the same principal.
         session: u64,
@@ -123,10 +173,21 @@ pub enum RdmaResponse {
     },
     /// The answer to `Close`, and to any request of a session that has ended.
     Closed,
-    /// The answer to `Connect`: the node makes no queue pairs.
+    /// The answer to `Connect`, `Open` and `Ports`: the node makes no queue pairs.
     Unavailable {
         /// The reason, and what to do.
         why: String,
+    },
+    /// The answer to `Ports`; at least one.
+    Ports(Vec<PortOffer>),
+    /// The answer to `Open` for a test.
+    Testing {
+        /// The session's id.
+        session: u64,
+        /// The node's ends, in request order.
+        pairs: Vec<PairAddress>,
+        /// `RDMA_TEST_BYTES` of zeros.
+        window: Window,
     },
 }
 

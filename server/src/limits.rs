@@ -577,6 +577,9 @@ const _: () = assert!(LOCAL_SESSION_IDLE.as_millis() > CLIENT_LEASE.as_millis())
 /// clients use QUIC.
 pub const RDMA_PAIRS_MAX: usize = 8192;
 
+/// Pairs that only make a client faster are given while fewer than this many are in use.
+pub const RDMA_SPARE_PAIRS_BELOW: usize = RDMA_PAIRS_MAX / 2;
+
 /// Protection domains for READs. Each registers the tables of its readers again. Readers with yet
 /// another set of grants use frames.
 pub(crate) const RDMA_DOMAINS_MAX: usize = 256;

@@ -220,6 +220,71 @@ fn a_link_that_goes_down_fails_no_call() {
     );
 }
 
+/// Two devices carry rows. One is removed under load, and comes back.
+#[test]
+fn a_second_device_is_used_removed_and_used_again() {
+    const ADD: &str = "rdma link add rxe1 type rxe netdev rail1";
+    Guest::new().rdma().run(|| {
+        shell("modprobe veth && ip link add rail1 type veth peer name rail1-peer");
+        shell("ip address add 10.78.0.1/24 dev rail1");
+        shell(&format!(
+            "ip link set rail1-peer up && ip link set rail1 up && {ADD}"
+        ));
+        let mut dev = Dev::start_with(&NODE);
+        let client = client(dev.config(), PathChoice::Rdma, "auto");
+        let table = Rows::create(&client, in_memory(dense("t", 100, 256, Optimizer::None)));
+        let (keys, rows) = (
+            Vec::from_iter(0..100),
+            Vec::from_iter((0..25_600).map(|at| at as f32)),
+        );
+        table.assign(&keys, &rows);
+        let packets = |device: &str| {
+            let path = format!("/sys/class/infiniband/{device}/ports/1/hw_counters/sent_pkts");
+            shell(&format!("cat {path}"))
+                .trim()
+                .parse::<u64>()
+                .expect("a count")
+        };
+        // Each of the 100 READs takes at least two packets.
+        let carry = |devices: &[&str]| {
+            wait_until(SOON, "READs on each device", || {
+                let before = Vec::from_iter(devices.iter().map(|device| packets(device)));
+                assert!(table.pull(&keys) == rows);
+                devices
+                    .iter()
+                    .zip(before)
+                    .all(|(device, before)| packets(device) >= before + 100)
+            });
+        };
+        carry(&["rxe0", "rxe1"]);
+        let node = &dev.client().status().expect("a status").nodes[0].entry.name;
+        let tested = Mneme::on(dev.config()).json(&["doctor", "--rdma-test", node]);
+        println!(
+            "{}",
+            Mneme::on(dev.config()).ok(&["doctor", "--rdma-test", node])
+        );
+        for port in 0..2 {
+            assert!(
+                tested["findings"][port]["measured"]["gbits"].as_f64() > Some(0.0),
+                "{tested}"
+            );
+        }
+        let registered = metric(dev.process(), "mneme_rdma_registered_bytes");
+        std::thread::scope(|scope| {
+            // It returns only when every process has closed the device.
+            let removal = scope.spawn(|| shell("rdma link delete rxe1"));
+            wait_until(SOON, "the removal", || {
+                assert!(table.pull(&keys) == rows);
+                removal.is_finished()
+            });
+        });
+        carry(&["rxe0"]);
+        assert!(metric(dev.process(), "mneme_rdma_registered_bytes") < registered);
+        shell(ADD);
+        carry(&["rxe0", "rxe1"]);
+    });
+}
+
 /// Killed clients leak no RDMA resources, and a small memlock limit causes a fallback to QUIC.
 #[test]
 fn killed_clients_and_a_small_memlock_do_no_harm() {

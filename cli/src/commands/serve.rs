@@ -160,8 +160,8 @@ enum ServerCommand {
 // What a node is told of RDMA. A doc comment would be the help of the commands that take it.
 #[derive(Debug, Args)]
 pub struct RdmaArgs {
-    /// The RDMA device: `auto` or its name, then any of `,port=N,gid=N,tclass=N,sl=N`. `mneme
-    /// doctor` shows what auto chooses.
+    /// The RDMA devices: `auto` for all, or names joined by `+`; then any of
+    /// `,port=N,gid=N,tclass=N,sl=N,pkey=N`. `mneme doctor` lists them.
     #[arg(long, value_name = "DEVICE", default_value_t)]
     rdma: Rdma,
     /// Turn off RDMA, which is not encrypted.

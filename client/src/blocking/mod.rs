@@ -131,6 +131,14 @@ impl Client {
         self.inner.register_memory(memory)
     }
 
+    /// See [`crate::Client::test_rdma`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn test_rdma(&self, node: &str) -> Result<Vec<crate::RdmaPortTest>, ClientError> {
+        self.drive(self.inner.test_rdma(node))
+    }
+
     /// See [`crate::Client::rdma_stats`].
     #[must_use]
     pub fn rdma_stats(&self) -> RdmaStats {

@@ -1,5 +1,5 @@
-//! The client's RDMA device, and the resources on it that all nodes share. Each resource is created
-//! on first use, which blocks. If that fails, the next use tries again.
+//! The client's RDMA devices, and the resources on them that all nodes share. Each resource is
+//! created on first use, which blocks. If that fails, the next use tries again.
 
 use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -7,12 +7,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use mneme_net::background::boxed;
 use mneme_net::rdma::{
-    Domain, FramePair, FramePort, Landing, Memory, Rdma, RdmaError, ReadPair, Reader, Unconnected,
+    Device, Devices, Domain, FramePair, FramePort, Landing, Memory, Rdma, RdmaError, ReadPair,
+    Reader, Unconnected,
 };
 use tokio::runtime::Handle;
+use tokio::task::spawn_blocking;
 
 use crate::config::ClientConfig;
+use crate::limits::RDMA_RENEWED_EVERY;
 
 /// A client's RDMA statistics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
@@ -42,9 +46,12 @@ pub(crate) struct Adapter {
     rdma: Rdma,
     busy_poll: Duration,
     /// The runtimes of the I/O threads, or else the callers' runtime. Each gets a `Reader` and a
-    /// `FramePort`.
+    /// `FramePort` on each device in use.
     runtimes: Vec<Handle>,
-    parts: Mutex<Parts>,
+    devices: Mutex<Option<Arc<Devices>>>,
+    parts: Mutex<Vec<Parts>>,
+    /// A random number, by which clients prefer different ones among equally good ports.
+    pub(crate) salt: u64,
     /// Buffers that callers have registered.
     landings: ArcSwap<Vec<Weak<Landing>>>,
     /// Whether RDMA is turned off, or the host was found to have no device.
@@ -53,11 +60,29 @@ pub(crate) struct Adapter {
     pub(crate) counts: Counts,
 }
 
-#[derive(Debug, Default)]
+/// What the client has on one device.
+#[derive(Debug)]
 struct Parts {
-    domain: Option<Domain>,
+    domain: Domain,
     readers: Vec<Reader>,
     ports: Vec<FramePort>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Lets go of devices that end, for as long as the client lives. An idle client must do so too,
+/// because the kernel may wait for it.
+async fn watch(adapter: Weak<Adapter>) {
+    loop {
+        tokio::time::sleep(RDMA_RENEWED_EVERY).await;
+        let Some(adapter) = adapter.upgrade() else {
+            return;
+        };
+        // Calls find out by themselves that no port is up.
+        drop(spawn_blocking(move || adapter.usable().map(drop)).await);
+    }
 }
 
 impl Adapter {
@@ -66,7 +91,9 @@ impl Adapter {
             rdma: config.rdma.clone(),
             busy_poll: Duration::from_micros(config.busy_poll_us),
             runtimes,
+            devices: Mutex::default(),
             parts: Mutex::default(),
+            salt: rand::random(),
             landings: ArcSwap::default(),
             is_absent: AtomicBool::new(config.rdma == Rdma::Off),
             has_warned: AtomicBool::new(false),
@@ -78,43 +105,111 @@ impl Adapter {
         self.is_absent.load(Ordering::Relaxed)
     }
 
-    fn open(&self) -> Result<(Domain, MutexGuard<'_, Parts>), RdmaError> {
-        let mut parts = self.parts.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(domain) = &parts.domain {
-            return Ok((domain.clone(), parts));
-        }
-        let device = self.rdma.open_for_client();
-        let is_absent = matches!(device, Err(RdmaError::Off | RdmaError::NoDevice(_)));
-        self.is_absent.store(is_absent, Ordering::Relaxed);
-        Ok((parts.domain.insert(device?.domain()?).clone(), parts))
+    /// The number of runtimes, each of which gets its own queue pairs.
+    pub(crate) const fn threads(&self) -> usize {
+        self.runtimes.len()
     }
 
-    /// Creates one queue pair for READs on each runtime.
-    pub(crate) fn read_pairs(&self) -> Result<Vec<Unconnected<ReadPair>>, RdmaError> {
-        let (domain, mut parts) = self.open()?;
-        for runtime in &self.runtimes[parts.readers.len()..] {
-            parts
-                .readers
-                .push(Reader::new(&domain, runtime, self.busy_poll)?);
+    /// All ports, also those that are down.
+    pub(crate) fn devices(self: &Arc<Self>) -> Result<Arc<Devices>, RdmaError> {
+        let mut devices = lock(&self.devices);
+        if let Some(devices) = &*devices {
+            return Ok(Arc::clone(devices));
         }
-        parts.readers.iter().map(Reader::pair).collect()
+        self.rdma.allow_fork();
+        let opened = Devices::open(&self.rdma);
+        let is_absent = matches!(opened, Err(RdmaError::Off | RdmaError::NoDevice(_)));
+        self.is_absent.store(is_absent, Ordering::Relaxed);
+        let opened = Arc::clone(devices.insert(Arc::new(opened?)));
+        self.runtimes[0].spawn(boxed(watch(Arc::downgrade(self))));
+        Ok(opened)
+    }
+
+    /// The ports that are up; at least one. Drops what is on devices that have ended.
+    pub(crate) fn usable(self: &Arc<Self>) -> Result<Vec<Device>, RdmaError> {
+        let usable = self.devices()?.refresh();
+        let has_ended = |parts: &mut Parts| parts.domain.device().has_ended();
+        let ended = Vec::from_iter(lock(&self.parts).extract_if(.., has_ended));
+        if !ended.is_empty() {
+            self.live_landings()
+                .iter()
+                .for_each(|landing| landing.leave_ended());
+        }
+        usable
+    }
+
+    fn live_landings(&self) -> Vec<Arc<Landing>> {
+        self.landings
+            .load()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .collect()
+    }
+
+    fn parts_on<'a>(all: &'a mut Vec<Parts>, device: &Device) -> Result<&'a mut Parts, RdmaError> {
+        let known = all.iter().position(|parts| parts.domain.device() == device);
+        let at = known.unwrap_or(all.len());
+        if known.is_none() {
+            all.push(Parts {
+                domain: device.domain()?,
+                readers: Vec::new(),
+                ports: Vec::new(),
+            });
+        }
+        Ok(&mut all[at])
+    }
+
+    /// Creates `lanes` queue pairs for READs on each runtime: first one on each, then the next.
+    pub(crate) fn read_pairs(
+        &self,
+        device: &Device,
+        lanes: usize,
+    ) -> Result<Vec<Unconnected<ReadPair>>, RdmaError> {
+        let mut all = lock(&self.parts);
+        let Parts {
+            domain, readers, ..
+        } = Self::parts_on(&mut all, device)?;
+        for runtime in &self.runtimes[readers.len()..] {
+            readers.push(Reader::new(domain, runtime, self.busy_poll)?);
+        }
+        for landing in self.live_landings() {
+            if let Err(error) = landing.add(domain) {
+                tracing::debug!(%error, device = device.name(), "rows of this port are copied");
+            }
+        }
+        let made: Result<Vec<_>, _> = readers.iter().map(|reader| reader.pairs(lanes)).collect();
+        let mut made = made?;
+        let mut pairs = Vec::new();
+        for _ in 0..lanes {
+            pairs.extend(made.iter_mut().filter_map(Vec::pop));
+        }
+        Ok(pairs)
     }
 
     /// Creates one queue pair for frames on each runtime.
-    pub(crate) fn frame_pairs(&self) -> Result<Vec<Unconnected<FramePair>>, RdmaError> {
-        let (domain, mut parts) = self.open()?;
-        for runtime in &self.runtimes[parts.ports.len()..] {
-            parts
-                .ports
-                .push(FramePort::new(&domain, runtime, self.busy_poll)?);
+    pub(crate) fn frame_pairs(
+        &self,
+        device: &Device,
+        _lanes: usize,
+    ) -> Result<Vec<Unconnected<FramePair>>, RdmaError> {
+        let mut all = lock(&self.parts);
+        let Parts { domain, ports, .. } = Self::parts_on(&mut all, device)?;
+        for runtime in &self.runtimes[ports.len()..] {
+            ports.push(FramePort::new(domain, runtime, self.busy_poll)?);
         }
-        parts.ports.iter().map(FramePort::pair).collect()
+        ports.iter().map(FramePort::pair).collect()
     }
 
-    /// Registers `memory`, so that READs write into it directly for as long as the result lives.
-    pub(crate) fn register(&self, memory: Memory) -> Result<Arc<Landing>, RdmaError> {
-        let domain = self.open()?.0;
-        let landing = Arc::new(Landing::new(&domain, memory)?);
+    /// Registers `memory`, so that READs write into it directly for as long as the result lives. A
+    /// device that the client uses later registers it then.
+    pub(crate) fn register(self: &Arc<Self>, memory: Memory) -> Result<Arc<Landing>, RdmaError> {
+        let (usable, mut all) = (self.usable()?, lock(&self.parts));
+        if all.is_empty() {
+            Self::parts_on(&mut all, &usable[0])?;
+        }
+        let landing = Arc::new(Landing::new(&all[0].domain, memory)?);
+        let mut reading = all.iter().filter(|parts| !parts.readers.is_empty());
+        reading.try_for_each(|parts| landing.add(&parts.domain))?;
         self.landings.rcu(|all| {
             let live = all.iter().filter(|landing| landing.strong_count() > 0);
             Vec::from_iter(live.cloned().chain([Arc::downgrade(&landing)]))

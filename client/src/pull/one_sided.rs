@@ -9,9 +9,11 @@ use std::time::Instant;
 
 use futures::future::join_all;
 use mneme_memory::exposed::is_row_of;
+use mneme_net::limits::RDMA_RAILS_MAX;
 use mneme_net::rdma::{Destination, Read, Reader};
 use mneme_proto::frame::{Missing, Status};
 use mneme_proto::layout::HEADER_PAGE_BYTES;
+use mneme_proto::rdma::Purpose;
 
 use super::plan::{FrameOptions, Group, Plan};
 use super::scatter::{Failed, fill_duplicates};
@@ -20,20 +22,21 @@ use crate::clock::{halfway, now_ns};
 use crate::error::{ClientError, Unavailable};
 use crate::options::{Out, PathChoice};
 use crate::paths::frames::rdma_path::Call;
-use crate::paths::frames::rdma_session::no_path;
+use crate::paths::frames::rdma_rail::no_path;
 use crate::paths::remote::hints::SlotHints;
-use crate::paths::remote::windows::{Attached, NodeWindows};
+use crate::paths::remote::windows::{Attached, NodeWindows, RdmaReadSession};
 use crate::paths::remote::{RemoteShards, RemoteTable};
 use crate::router::Router;
 
 /// A node whose rows a pull can READ.
 struct Source<'a> {
     node: &'a Arc<NodeWindows>,
+    session: RdmaReadSession,
     attached: Arc<Attached>,
     /// The node's groups of keys in the plan.
     groups: &'a [Group],
-    /// The range of the pull's READs that go to this node.
-    reads: Range<usize>,
+    /// The range of the pull's READs that go over each of the session's rails.
+    reads: [Range<usize>; RDMA_RAILS_MAX],
 }
 
 impl Puller {
@@ -83,7 +86,7 @@ impl Puller {
         sources
             .iter_mut()
             .for_each(|source| source.locate(shards, &plan, &mut reads));
-        sources.retain(|source| !source.reads.is_empty());
+        sources.retain(|source| !source.reads.iter().all(Range::is_empty));
         if !reads.is_empty() {
             mark_unread(router, &plan, out);
             let begun_ns = now_ns();
@@ -126,7 +129,9 @@ impl Puller {
         let (adapter, row_bytes) = (self.cluster.nodes.adapter(), out.row_bytes);
         let mut chains = Vec::with_capacity(sources.len());
         for source in sources {
-            chains.push((source.attached.session.pair(), &reads[source.reads.clone()]));
+            for (rail, own) in source.session.rails.iter().zip(&source.reads) {
+                chains.extend(rail.spread(&reads[own.clone()]));
+            }
         }
         let landing = adapter.landing_of(out.rows);
         let to = Destination {
@@ -150,13 +155,7 @@ impl Puller {
         Reader::read(&chains, to, by, landed).await;
         // I-7: the rows are valid only if the leases and the map are still valid after the READs.
         let (ended_ns, rows) = (now_ns(), reads.len() as u64);
-        let is_leased = |source: &Source<'_>| {
-            source
-                .attached
-                .session
-                .lease
-                .is_valid(shards.rows, ended_ns)
-        };
+        let is_leased = |source: &Source<'_>| source.session.lease.is_valid(shards.rows, ended_ns);
         let counts = sources.iter().all(is_leased) && self.map.is_current(&shards.router);
         if counts {
             adapter.counts.rows_read.fetch_add(found, Ordering::Relaxed);
@@ -176,9 +175,9 @@ impl Puller {
             }
         } else {
             adapter.fell_back();
-            for Source { node, attached, .. } in sources {
+            for Source { node, session, .. } in sources {
                 let way = &node.link.rdma.reads;
-                way.fell_short(&attached.session, begun_ns, by);
+                way.fell_short(session, begun_ns, by);
             }
         }
         counts
@@ -209,7 +208,7 @@ async fn sources<'a>(
             );
             let call = Call {
                 insists,
-                reads: Some(router.table),
+                purpose: Purpose::Reads(router.table),
                 rows,
                 bytes,
                 by,
@@ -220,9 +219,9 @@ async fn sources<'a>(
         }
     }
     let mut sources = Vec::with_capacity(asked.len());
-    for (node, groups, keys, attached) in join_all(asked).await.into_iter().flatten() {
+    for (node, groups, keys, (session, attached)) in join_all(asked).await.into_iter().flatten() {
         if let Some(why) = &attached.fault {
-            node.refresh(&attached.session);
+            node.refresh(&session);
             if insists {
                 let failed = Failed {
                     node: groups[0].node,
@@ -232,12 +231,13 @@ async fn sources<'a>(
                 let (table, faults) = (router.spec.name.clone(), vec![named(router, failed)]);
                 return Err(ClientError::Unavailable(Unavailable::new(table, faults)));
             }
-        } else if !attached.shards.is_empty() {
+        } else if !attached.rails[0].is_empty() {
             sources.push(Source {
                 node,
+                session,
                 attached,
                 groups,
-                reads: 0..0,
+                reads: Default::default(),
             });
         }
     }
@@ -245,15 +245,34 @@ async fn sources<'a>(
 }
 
 impl Source<'_> {
-    /// Adds a READ for each of its keys that has an address.
+    /// Adds a READ for each of its keys that has an address. A large pull is divided among rails.
     fn locate(&mut self, shards: &RemoteShards, plan: &Plan, reads: &mut Vec<Read>) {
+        let keys = self.groups[0].keys.start..self.groups[self.groups.len() - 1].keys.end;
+        let rails = self
+            .session
+            .rails_for(keys.len() as u64 * shards.stride_bytes);
+        let each = keys.len().div_ceil(rails.len()).max(1);
+        for (rail, from) in rails.zip(keys.step_by(each)) {
+            self.locate_on(rail, from..from + each, shards, plan, reads);
+        }
+    }
+
+    /// Does so on one rail, for a range of the plan's keys.
+    fn locate_on(
+        &mut self,
+        rail: usize,
+        keys: Range<usize>,
+        shards: &RemoteShards,
+        plan: &Plan,
+        reads: &mut Vec<Read>,
+    ) {
         let (router, stride) = (&*shards.router, shards.stride_bytes);
         let (first, mut has_grown) = (reads.len(), false);
         for group in self.groups {
-            let Some(shard) = self.attached.shards.get(&group.shard) else {
+            let Some(shard) = self.attached.rails[rail].get(&group.shard) else {
                 continue;
             };
-            for at in group.keys.clone() {
+            for at in group.keys.start.max(keys.start)..group.keys.end.min(keys.end) {
                 let (key, position) = (plan.keys[at].get(), plan.positions[at]);
                 let slot = match &shards.hints {
                     _ if Some(key) == router.spec.padding_key => None,
@@ -277,9 +296,9 @@ impl Source<'_> {
                 }
             }
         }
-        self.reads = first..reads.len();
+        self.reads[rail] = first..reads.len();
         if has_grown {
-            self.node.refresh(&self.attached.session);
+            self.node.refresh(&self.session);
         }
     }
 }

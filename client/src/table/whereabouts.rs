@@ -77,7 +77,7 @@ impl Table {
         let attached = self.0.puller.remote.attached(router, shard);
         let windows = attached
             .as_ref()
-            .and_then(|attached| attached.shards.get(&shard));
+            .and_then(|attached| attached.rails[0].get(&shard));
         let is_readable = windows.is_some_and(|shard| !shard.windows.is_empty());
         let is_refused = attached.is_some_and(|attached| attached.fault.is_some());
         let rdma = match by_rdma(node, forced, is_readable, bytes) {

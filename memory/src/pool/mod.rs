@@ -152,7 +152,7 @@ impl Pool {
             None => None,
         };
         if device.is_none() && folder.as_ref().is_none_or(Folder::in_memory) {
-            check_machine(&spec).map_err(unfit)?;
+            check_machine(&spec, &Sysfs::default()).map_err(unfit)?;
         }
         // Pinning moves pages out of a movable zone. A node with processors has other zones for
         // them.
@@ -478,14 +478,16 @@ pub fn machine_bytes() -> Option<u64> {
 }
 
 /// Refuses system memory that the machine does not have.
-fn check_machine(spec: &PoolSpec) -> Result<(), String> {
+fn check_machine(spec: &PoolSpec, sysfs: &Sysfs) -> Result<(), String> {
     let asked = spec.limit_bytes;
     if let Some(node) = spec.numa {
-        let remedy = "`numactl -H` lists the nodes, and `daxctl reconfigure-device \
-                      --mode=system-ram --no-movable` makes one of a CXL device";
-        match Sysfs::default().numa_node(node).map(|found| found.bytes) {
+        let remedy = match spec.tier {
+            Tier::Cxl => "`mneme doctor` lists the nodes, and says how to bring CXL memory online",
+            _ => "`numactl -H` lists the nodes; give a pool for each",
+        };
+        match sysfs.numa_node(node).map(|found| found.bytes) {
             None => return Err(format!("this machine has no NUMA node {node}: {remedy}")),
-            Some(has) if spec.tier == Tier::Cxl && asked > has => {
+            Some(has) if asked > has => {
                 return Err(format!(
                     "{asked} bytes are asked, NUMA node {node} has {has}: {remedy}"
                 ));
@@ -562,6 +564,21 @@ mod tests {
         assert_eq!(pool.rounded(1), 64 << 10);
         assert_eq!(pool.rounded(2 << 20), 2 << 20);
         assert_eq!(pool.rounded((2 << 20) + 1), 4 << 20);
+    }
+
+    #[test]
+    fn a_pool_must_fit_its_numa_node() {
+        let root = tempfile::tempdir().unwrap();
+        let node = root.path().join("sys/devices/system/node/node1");
+        std::fs::create_dir_all(&node).unwrap();
+        std::fs::write(node.join("meminfo"), "Node 1 MemTotal: 8192 kB").unwrap();
+        let check = |text: &str| check_machine(&text.parse().unwrap(), &Sysfs::at(root.path()));
+        assert_eq!(check("dram:8MiB,numa=1"), Ok(()));
+        assert!(
+            check("dram:10MiB,numa=1")
+                .unwrap_err()
+                .contains("node 1 has 8388608")
+        );
     }
 
     #[test]

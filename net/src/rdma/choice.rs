@@ -1,4 +1,4 @@
-//! The operator's choice of RDMA device: `DEVICE[,port=N][,gid=N][,tclass=N][,sl=N][,depth=N]`.
+//! The operator's choice of RDMA device: `DEVICE[+DEVICE...][,OPTION=N...]`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,7 +9,8 @@ use crate::limits::RDMA_DEPTH;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DeviceChoice {
-    /// The device's name as `ibv_devices` prints it. `None` is written as `auto`.
+    /// The device's name as `ibv_devices` prints it, or several joined by `+`. `None` is written as
+    /// `auto`.
     pub name: Option<String>,
     /// The port, from 1.
     pub port: Option<u16>,
@@ -21,6 +22,16 @@ pub struct DeviceChoice {
     pub service_level: Option<u16>,
     /// READs in the send queue of one pair.
     pub depth: Option<u16>,
+    /// The key of the InfiniBand partition, with or without its membership bit.
+    pub partition_key: Option<u16>,
+}
+
+impl DeviceChoice {
+    /// Whether the device of this name may be used.
+    pub(super) fn names(&self, device: &str) -> bool {
+        let names = self.name.as_deref();
+        names.is_none_or(|names| names.split('+').any(|name| name == device))
+    }
 }
 
 impl FromStr for DeviceChoice {
@@ -30,11 +41,13 @@ impl FromStr for DeviceChoice {
         let wrong = || {
             format!(
                 "'{text}' is no RDMA device: write auto or its name, then any of \
-                 ,port=N,gid=N,tclass=N,sl=N,depth=N"
+                 ,port=N,gid=N,tclass=N,sl=N,pkey=N,depth=N"
             )
         };
         let mut parts = text.split(',');
-        let is_name = |name: &&str| !name.is_empty() && !name.contains(['=', ':', '/', ' ']);
+        let is_name = |name: &&str| {
+            !name.split('+').any(str::is_empty) && !name.contains(['=', ':', '/', ' '])
+        };
         let name = parts.next().filter(is_name).ok_or_else(wrong)?;
         let mut choice = Self {
             name: (name != "auto").then(|| name.into()),
@@ -47,10 +60,15 @@ impl FromStr for DeviceChoice {
                 "gid" => (&mut choice.gid, 0, 255),
                 "tclass" => (&mut choice.traffic_class, 0, 255),
                 "sl" => (&mut choice.service_level, 0, 15),
+                "pkey" => (&mut choice.partition_key, 1, u16::MAX),
                 "depth" => (&mut choice.depth, 2, RDMA_DEPTH as u16),
                 _ => return Err(wrong()),
             };
-            let number = value.parse().ok().filter(|n| (least..=most).contains(n));
+            let number = match value.strip_prefix("0x") {
+                Some(digits) => u16::from_str_radix(digits, 16),
+                None => value.parse(),
+            };
+            let number = number.ok().filter(|n| (least..=most).contains(n));
             let number = number.ok_or_else(|| format!("'{part}': give {least} to {most}"))?;
             if field.replace(number).is_some() {
                 return Err(format!("'{text}' gives {key} twice"));
@@ -74,7 +92,8 @@ impl fmt::Display for DeviceChoice {
                 write!(f, ",{key}={value}")?;
             }
         }
-        Ok(())
+        self.partition_key
+            .map_or(Ok(()), |key| write!(f, ",pkey={key:#x}"))
     }
 }
 
@@ -87,6 +106,7 @@ mod tests {
         for text in [
             "auto",
             "auto,depth=16",
+            "mlx5_0+mlx5_4,pkey=0x8012",
             "mlx5_0,port=2,gid=3,tclass=106,sl=3",
         ] {
             assert_eq!(text.parse::<DeviceChoice>().unwrap().to_string(), text);
@@ -96,6 +116,8 @@ mod tests {
             "gid=3",
             "mlx5_0:1",
             "a,",
+            "a+",
+            "a,pkey=0",
             "a,port=0",
             "a,sl=16",
             "a,x=1",

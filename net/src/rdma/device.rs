@@ -2,14 +2,22 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
 
+use mneme_proto::rdma::PortOffer;
+use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 
+use super::choice::DeviceChoice;
 use super::error::RdmaError;
 use super::nic::{DeviceLimits, Handle, Nic};
-use crate::limits::{RDMA_ADDRESS_ALIGN_BYTES, RDMA_DEPTH};
+use super::survey::PortFacts;
+use crate::limits::{RDMA_ADDRESS_ALIGN_BYTES, RDMA_DEPTH, RDMA_FACTS_KEPT};
+
+/// The lowest remote address that this process has never given to a registration.
+static NEXT_ADDRESS: AtomicU64 = AtomicU64::new(RDMA_ADDRESS_ALIGN_BYTES);
 
 /// One port of a network card. Clones share it.
 #[derive(Debug, Clone)]
@@ -21,8 +29,10 @@ struct Inner {
     nic: Box<dyn Nic>,
     depth: u32,
     registered_bytes: AtomicU64,
-    /// The lowest remote address that has never been given to a registration.
-    next_address: AtomicU64,
+    choice: DeviceChoice,
+    /// The port's last description, with its time and the device's count of events.
+    port: Mutex<Option<(PortFacts, Instant, u64)>>,
+    has_ended: AtomicBool,
 }
 
 impl PartialEq for Device {
@@ -38,15 +48,18 @@ impl Device {
         not(feature = "rdma"),
         allow(dead_code, reason = "no device without it")
     )]
-    pub(super) fn new(name: String, nic: impl Nic + 'static, depth: Option<u16>) -> Self {
+    pub(super) fn new(name: String, nic: impl Nic + 'static, choice: &DeviceChoice) -> Self {
         Self(Arc::new(Inner {
             name,
-            depth: depth
+            depth: choice
+                .depth
                 .map_or(RDMA_DEPTH, u32::from)
                 .min(nic.limits().depth_max),
             nic: Box::new(nic),
             registered_bytes: AtomicU64::new(0),
-            next_address: AtomicU64::new(RDMA_ADDRESS_ALIGN_BYTES),
+            choice: choice.clone(),
+            port: Mutex::default(),
+            has_ended: AtomicBool::new(false),
         }))
     }
 
@@ -67,7 +80,75 @@ impl Device {
     /// # Errors
     /// `RdmaError::Port` if the port is down or lacks the chosen GID.
     pub fn check_port(&self) -> Result<(), RdmaError> {
-        self.nic().address().map(drop)
+        self.0.choice.gid_of(&self.port()?)?;
+        self.partition().map(drop)
+    }
+
+    /// Reads the device's events, and describes the port. May block.
+    ///
+    /// # Errors
+    /// `RdmaError::Port` if the device has ended, `RdmaError::Verb` if it cannot be queried.
+    pub fn port(&self) -> Result<PortFacts, RdmaError> {
+        let Some(events) = self.nic().events() else {
+            self.0.has_ended.store(true, Ordering::Relaxed);
+            return Err(RdmaError::Port(format!(
+                "device {} has failed or was removed",
+                self.name()
+            )));
+        };
+        let mut known = self.0.port.lock().unwrap_or_else(PoisonError::into_inner);
+        match &*known {
+            Some((port, at, seen)) if *seen == events && at.elapsed() < RDMA_FACTS_KEPT => {
+                Ok(port.clone())
+            }
+            _ => Ok(known
+                .insert((self.nic().port()?, Instant::now(), events))
+                .0
+                .clone()),
+        }
+    }
+
+    /// Whether [`Device::port`] has found that the device has had a fatal event or is being removed.
+    /// Its objects never work again.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.0.has_ended.load(Ordering::Relaxed)
+    }
+
+    /// What a node tells clients of this port. May block.
+    ///
+    /// # Errors
+    /// As [`Device::check_port`].
+    pub fn offer(&self) -> Result<PortOffer, RdmaError> {
+        let (port, choice) = (self.port()?, self.choice());
+        let is_foreign = choice.gid_of(&port)?.subnet_bits.is_none();
+        let own = choice
+            .gids_of(&port)
+            .filter(|gid| is_foreign || gid.subnet_bits.is_some());
+        let mut gids = Vec::from_iter(own.map(|gid| gid.address.octets()));
+        gids.dedup();
+        Ok(PortOffer {
+            name: self.name().into(),
+            is_infiniband: port.is_infiniband(),
+            gids,
+            gbits: port.gbits,
+            reads_max: port.limits.reads_max,
+            takes_frames: port.limits.takes_frames(),
+        })
+    }
+
+    pub(super) fn choice(&self) -> &DeviceChoice {
+        &self.0.choice
+    }
+
+    /// The index of the chosen partition's key, or of the default one.
+    pub(super) fn partition(&self) -> Result<u16, RdmaError> {
+        self.0.choice.partition_key.map_or(Ok(0), |key| {
+            let why = || format!("device {} is not in the partition {key:#x}", self.name());
+            self.nic()
+                .partition(key)
+                .ok_or_else(|| RdmaError::Port(why()))
+        })
     }
 
     /// Bytes of memory that are currently registered with this device.
@@ -103,10 +184,10 @@ impl Device {
 
     /// Allocates a remote address for `memory` that has never been used (I-6). For every page size,
     /// it has the same offset within a page as the local address.
-    pub(super) fn fresh_address(&self, memory: *mut [u8]) -> u64 {
+    pub(super) fn fresh_address(memory: *mut [u8]) -> u64 {
         let offset = memory.addr() as u64 % RDMA_ADDRESS_ALIGN_BYTES;
         let span = (offset + memory.len() as u64).next_multiple_of(RDMA_ADDRESS_ALIGN_BYTES);
-        self.0.next_address.fetch_add(span, Ordering::Relaxed) + offset
+        NEXT_ADDRESS.fetch_add(span, Ordering::Relaxed) + offset
     }
 
     /// Converts the error of a verb that had to pin `bytes` more, and detects the memlock limit.
@@ -186,6 +267,10 @@ impl Object {
         let Err(error) = (unsafe { self.nic().destroy(self.handle) }) else {
             return true;
         };
+        // The kernel refuses all calls from the start of a removal, and destroys the objects later.
+        if Errno::from_io_error(&error) == Some(Errno::IO) && self.nic().wait_for_removal() {
+            return true;
+        }
         let (device, kind) = (self.device.name(), self.handle.0);
         tracing::error!(device, ?kind, %error, "the device keeps it: its memory is given up");
         std::mem::forget((needs, self.device.clone()));

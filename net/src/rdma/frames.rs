@@ -18,21 +18,17 @@ use tokio::time::{sleep, timeout_at};
 
 use super::channel::{Channel, Frame};
 use super::completions::{Completions, Polled, Poller};
-use super::device::{Domain, Object};
+use super::device::{Device, Domain};
 use super::error::RdmaError;
 use super::memory::Registration;
 use super::nic::{Buffer, Completion, PairSpec, Work};
 use super::pair::{Health, Pair, QueuePair, Unconnected};
+use super::receives::{RECEIVE, Receives};
 use crate::background::boxed;
 use crate::frames::frame_parts;
-use crate::limits::{
-    RDMA_CREDITS, RDMA_DRAIN, RDMA_PAIR_CALLS, RDMA_PORT_PAIRS, RDMA_RECEIVE_SLOTS, RDMA_SLOT_BYTES,
-};
+use crate::limits::{RDMA_CREDITS, RDMA_DRAIN, RDMA_PAIR_CALLS, RDMA_PORT_PAIRS, RDMA_SLOT_BYTES};
 use crate::link::Answer;
 use crate::versions::Wire;
-
-/// Set in the id of a receive request. The other bits hold the number of its slot.
-const RECEIVE: u64 = 1 << 63;
 
 /// The queue pairs for frames of one thread, and the queues that they share.
 #[derive(Debug)]
@@ -46,8 +42,7 @@ struct Port {
     domain: Domain,
     runtime: Handle,
     completions: Arc<Completions>,
-    receives: Arc<Object>,
-    slots: Arc<Registration>,
+    receives: Arc<Receives>,
     /// Bounds the number of pairs to what the completion queue has room for.
     places: Arc<Semaphore>,
     state: Mutex<State>,
@@ -66,6 +61,8 @@ struct End {
     queue: QueuePair,
     channel: Channel,
     ring: Arc<Registration>,
+    /// The largest segment that is sent inline.
+    inline_bytes: usize,
     /// Segments posted and completed so far.
     posted: usize,
     completed: usize,
@@ -98,30 +95,27 @@ impl FramePort {
     /// # Errors
     /// `RdmaError` if the receive buffers cannot be registered or the queues cannot be created.
     pub fn new(domain: &Domain, runtime: &Handle, busy_poll: Duration) -> Result<Self, RdmaError> {
-        let device = domain.device();
-        let slots = Registration::allocate(domain, RDMA_RECEIVE_SLOTS * RDMA_SLOT_BYTES)?;
-        let queue = Completions::new(device, RDMA_RECEIVE_SLOTS + RDMA_PORT_PAIRS * RDMA_CREDITS)?;
-        // SAFETY: the queue's object holds the domain.
-        let made = unsafe {
-            device
-                .nic()
-                .create_receive_queue(domain.0.handle, RDMA_RECEIVE_SLOTS as u32)
-        };
-        let receives = made.map_err(RdmaError::of("make a shared receive queue"))?;
+        let receives = Receives::new(domain)?;
+        let entries = receives.slots_max() + RDMA_PORT_PAIRS * RDMA_CREDITS;
+        let queue = Completions::new(domain.device(), entries)?;
         let port = Arc::new(Port {
             domain: domain.clone(),
             runtime: runtime.clone(),
             completions: queue.0.clone(),
-            receives: Arc::new(device.own(receives, (domain.clone(), slots.clone()))),
-            slots,
+            receives,
             places: Arc::new(Semaphore::new(RDMA_PORT_PAIRS)),
             state: Mutex::default(),
         });
-        (0..RDMA_RECEIVE_SLOTS).try_for_each(|slot| port.post_receive(slot))?;
         Ok(Self {
             port: port.clone(),
             _poller: Poller::spawn(runtime, queue, busy_poll, move || port.look()),
         })
+    }
+
+    /// The device of the port.
+    #[must_use]
+    pub fn device(&self) -> &Device {
+        self.port.domain.device()
     }
 
     /// Creates a pair for a client, which makes calls.
@@ -157,12 +151,19 @@ impl FramePort {
         };
         let place = port.places.clone().try_acquire_owned().or(Err(full))?;
         let ring = Registration::allocate(&port.domain, RDMA_CREDITS * RDMA_SLOT_BYTES)?;
+        if let Err(error) = port
+            .receives
+            .grow_for(RDMA_PORT_PAIRS - port.places.available_permits())
+        {
+            tracing::debug!(%error, "the receive queue stays as it is, so senders may have to retry");
+        }
         let spec = PairSpec {
             domain: port.domain.0.handle,
             completions: port.completions.object.handle,
-            receives: Some(port.receives.handle),
+            receives: Some(port.receives.queue.handle),
             depth: RDMA_CREDITS as u32,
             is_target: false,
+            partition: port.domain.device().partition()?,
         };
         let needs = (
             port.completions.clone(),
@@ -178,6 +179,7 @@ impl FramePort {
                 queue,
                 channel: Channel::default(),
                 ring,
+                inline_bytes: port.domain.device().nic().inline_bytes() as usize,
                 posted: 0,
                 completed: 0,
                 probe: None,
@@ -207,21 +209,6 @@ impl Port {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn post_receive(&self, slot: usize) -> Result<(), RdmaError> {
-        let (queue, buffer) = (
-            &self.receives,
-            self.slots.buffer(slot * RDMA_SLOT_BYTES, RDMA_SLOT_BYTES),
-        );
-        // SAFETY: the queue keeps the slots alive. A slot is read only between its completion and
-        // this call.
-        unsafe {
-            queue
-                .nic()
-                .post_receive(queue.handle, RECEIVE | slot as u64, buffer)
-        }
-        .map_err(RdmaError::of("post a receive"))
-    }
-
     /// Polls the completion queue once, and processes the completions.
     fn look(self: &Arc<Self>) -> Polled {
         let mut state = self.state();
@@ -242,12 +229,12 @@ impl Port {
             let slot = (id & !RECEIVE) as usize;
             if let Some(id) = state.ends.get(&pair).map(|end| end.queue.id) {
                 self.change(&mut state, id, |end| {
-                    let segment = self.slots.part(slot * RDMA_SLOT_BYTES, result? as usize);
+                    let segment = self.receives.segment(slot, result? as usize);
                     // SAFETY: the device is done with the slot until it is posted again.
                     end.received(self, unsafe { &*segment })
                 });
             }
-            if let Err(error) = self.post_receive(slot) {
+            if let Err(error) = self.receives.post(slot) {
                 tracing::warn!(%error, "the receive queue has lost a slot");
             }
         }
@@ -320,6 +307,7 @@ impl End {
                     local,
                     remote: None,
                     signalled: true,
+                    is_inline: bytes <= self.inline_bytes,
                 }])
             }?;
         }

@@ -3,15 +3,15 @@
 
 use std::ops::{Deref, DerefMut};
 use std::ptr::{null_mut, slice_from_raw_parts_mut};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError, RwLock};
 use std::{fmt, io};
 
 use mneme_proto::rdma::ExposedByte;
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::device::{Domain, Object};
+use super::device::{Device, Domain, Object};
 use super::error::RdmaError;
 use super::nic::{Access, Buffer};
 
@@ -27,7 +27,7 @@ unsafe impl<T: Sync> Sync for Extent<T> {}
 /// Memory that stays where it is for as long as this lives.
 pub struct Memory {
     extent: Extent<u8>,
-    _owner: Arc<dyn Send + Sync>,
+    owner: Arc<dyn Send + Sync>,
 }
 
 impl fmt::Debug for Memory {
@@ -44,7 +44,14 @@ impl Memory {
     pub unsafe fn foreign(bytes: *mut [u8], owner: impl Send + Sync + 'static) -> Self {
         Self {
             extent: Extent(bytes),
-            _owner: Arc::new(owner),
+            owner: Arc::new(owner),
+        }
+    }
+
+    fn share(&self) -> Self {
+        Self {
+            extent: Extent(self.extent.0),
+            owner: Arc::clone(&self.owner),
         }
     }
 
@@ -93,7 +100,7 @@ impl<T: FromBytes + IntoBytes + Send + Sync + 'static> Shared<T> {
             Self(allocation.clone()),
             Memory {
                 extent,
-                _owner: allocation,
+                owner: allocation,
             },
         )
     }
@@ -191,7 +198,11 @@ impl Drop for Registration {
 
 /// A caller's buffer, registered so that READs write into it without a copy.
 #[derive(Debug)]
-pub struct Landing(pub(super) Registration);
+pub struct Landing {
+    memory: Memory,
+    /// One for each device.
+    regions: RwLock<Vec<Arc<Registration>>>,
+}
 
 impl Landing {
     /// Registers `memory` for the readers of `domain`.
@@ -200,6 +211,19 @@ impl Landing {
     /// `RdmaError` if the registration fails, or if the kernel is older than Linux 5.13, where a
     /// `fork` would separate the pages from the device.
     pub fn new(domain: &Domain, memory: Memory) -> Result<Self, RdmaError> {
+        let regions = RwLock::default();
+        let landing = Self { memory, regions };
+        landing.add(domain).map(|()| landing)
+    }
+
+    /// Registers the buffer for the readers of another device too.
+    ///
+    /// # Errors
+    /// As [`Landing::new`].
+    pub fn add(&self, domain: &Domain) -> Result<(), RdmaError> {
+        if self.on(domain.device()).is_some() {
+            return Ok(());
+        }
         if !domain.device().limits().fork_safe {
             let why = "before Linux 5.13 a fork would take the pages from it".into();
             return Err(RdmaError::Verb {
@@ -207,13 +231,38 @@ impl Landing {
                 why,
             });
         }
-        Registration::new(domain, memory, Access::Local).map(Self)
+        let region = Arc::new(Registration::new(
+            domain,
+            self.memory.share(),
+            Access::Local,
+        )?);
+        self.regions
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(region);
+        Ok(())
+    }
+
+    /// Drops the registrations on devices that have ended. Blocks.
+    pub fn leave_ended(&self) {
+        let mut regions = self.regions.write().unwrap_or_else(PoisonError::into_inner);
+        let ended =
+            Vec::from_iter(regions.extract_if(.., |region| region.object.device.has_ended()));
+        drop((regions, ended));
+    }
+
+    pub(super) fn on(&self, device: &Device) -> Option<Arc<Registration>> {
+        let regions = self.regions.read().unwrap_or_else(PoisonError::into_inner);
+        regions
+            .iter()
+            .find(|region| region.object.device == *device)
+            .cloned()
     }
 
     /// The offset of `bytes` in this buffer, or `None` if they do not lie entirely within it.
     #[must_use]
     pub fn offset_of(&self, bytes: &[u8]) -> Option<usize> {
-        let all = self.0.extent.0;
+        let all = self.memory.extent.0;
         let offset = bytes.as_ptr().addr().checked_sub(all.addr())?;
         (offset + bytes.len() <= all.len()).then_some(offset)
     }
@@ -240,10 +289,10 @@ impl RemoteMemory {
         // moved nor mutably borrowed.
         let bytes = T::as_ref(&owner);
         let all = slice_from_raw_parts_mut(bytes.as_ptr().cast_mut().cast(), bytes.len());
-        let address = domain.device().fresh_address(all);
+        let address = Device::fresh_address(all);
         let memory = Memory {
             extent: Extent(all),
-            _owner: owner,
+            owner,
         };
         let registration = Registration::new(domain, memory, Access::RemoteRead(address))?;
         Ok(Self {

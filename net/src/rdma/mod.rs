@@ -4,7 +4,8 @@
 //!
 //! * `nic`: the verbs that mneme uses, as a trait. `verbs` implements it with libibverbs (cargo
 //!   feature `rdma`); `fake` implements it in memory, with fault injection (feature `fake-nic`).
-//! * `choice`, `survey`: select the device, port and GID.
+//! * `choice`, `survey`, `routes`: select ports and GIDs, and pair them with those of a peer.
+//! * `open`, `devices`: open the chosen ports, and follow their removal and return.
 //! * `device`, `memory`, `completions`, `pair`: owners of the device's objects. Each holds what it
 //!   depends on, so that nothing is destroyed, deregistered or unmapped while it is in use.
 //! * `reader`, `staging`: chains of READs, and the buffers that they write to.
@@ -20,6 +21,7 @@ mod channel;
 mod choice;
 mod completions;
 mod device;
+mod devices;
 mod error;
 #[cfg(feature = "fake-nic")]
 pub mod fake;
@@ -33,6 +35,8 @@ mod nic;
 mod open;
 mod pair;
 mod reader;
+mod receives;
+mod routes;
 mod staging;
 mod survey;
 #[cfg(feature = "rdma")]
@@ -42,6 +46,7 @@ mod verbs;
 pub use channel::fuzz_segments;
 pub use choice::DeviceChoice;
 pub use device::{Device, Domain};
+pub use devices::Devices;
 pub use error::RdmaError;
 pub use frames::{FramePair, FramePort, IncomingFrame};
 pub use memory::{Landing, Memory, RemoteMemory, Shared};
@@ -49,4 +54,5 @@ pub use nic::DeviceLimits;
 pub use open::{Rdma, survey};
 pub use pair::{Health, Pair, ReadTarget, ReadTargets, Unconnected};
 pub use reader::{Destination, Read, ReadPair, Reader};
+pub use routes::{Route, current_cpu, next_routes, port_toward, routes};
 pub use survey::{Gid, GidKind, PortFacts};

@@ -8,6 +8,7 @@ use std::os::fd::OwnedFd;
 use mneme_proto::rdma::PairAddress;
 
 use super::error::RdmaError;
+use super::survey::PortFacts;
 
 /// The limits of a device.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -24,6 +25,16 @@ pub struct DeviceLimits {
     pub reads_max: u8,
     /// Whether a `fork` leaves registered pages with the parent. Linux does so from 5.13 on.
     pub fork_safe: bool,
+    /// Slots of one shared receive queue; 0 if the device has no such queues (`max_srq`).
+    pub receives_max: u32,
+}
+
+impl DeviceLimits {
+    /// Whether the device can receive frames. Without that it still serves and makes READs.
+    #[must_use]
+    pub const fn takes_frames(&self) -> bool {
+        self.receives_max as usize >= crate::limits::RDMA_RECEIVE_SLOTS
+    }
 }
 
 /// Identifies an object that was created on a device.
@@ -44,7 +55,8 @@ pub(super) enum Kind {
 pub(super) enum Access {
     /// This host's work requests may read and write the memory.
     Local,
-    /// Peers may read the memory, at this remote address.
+    /// Peers may read the memory, at this remote address. The device may fetch its bytes in any
+    /// order (relaxed ordering): readers rely on checksums, not on an order.
     RemoteRead(u64),
 }
 
@@ -66,6 +78,8 @@ pub(super) struct PairSpec {
     pub(super) depth: u32,
     /// Whether the peer may READ through this pair.
     pub(super) is_target: bool,
+    /// The index of the partition's key in the port's table.
+    pub(super) partition: u16,
 }
 
 /// A work request: a READ of `remote` into `local`, or without `remote` a SEND of `local`.
@@ -77,6 +91,8 @@ pub(super) struct Work {
     pub(super) remote: Option<(u64, u32)>,
     /// Whether success generates a completion. That completion also covers all earlier requests.
     pub(super) signalled: bool,
+    /// Whether a SEND's bytes go into the request itself, which saves the device a read of memory.
+    pub(super) is_inline: bool,
 }
 
 /// The completion of a work request.
@@ -99,8 +115,22 @@ pub(super) struct Completion {
 pub(super) trait Nic: Debug + Send + Sync {
     fn limits(&self) -> DeviceLimits;
 
-    /// GID, LID and MTU of the port at this moment.
-    fn address(&self) -> Result<PairAddress, RdmaError>;
+    /// The port at this moment.
+    fn port(&self) -> Result<PortFacts, RdmaError>;
+
+    /// Reads the device's events, and returns how many changes of its ports they have reported so
+    /// far. `None` once the device has had a fatal event or is being removed.
+    fn events(&self) -> Option<u64>;
+
+    /// Waits until the kernel has destroyed all objects of a device that is being removed. Returns
+    /// false if that is not known to have happened.
+    fn wait_for_removal(&self) -> bool;
+
+    /// The index of a partition's key in the port's table.
+    fn partition(&self, key: u16) -> Option<u16>;
+
+    /// The most inline bytes of a SEND, on every pair for frames that has been created.
+    fn inline_bytes(&self) -> u32;
 
     fn create_domain(&self) -> io::Result<Handle>;
 
@@ -112,9 +142,14 @@ pub(super) trait Nic: Debug + Send + Sync {
     /// Creates a queue pair, and returns its handle and its number.
     unsafe fn create_pair(&self, spec: &PairSpec) -> io::Result<(Handle, u32)>;
 
-    /// Makes a pair ready to receive and to send.
-    unsafe fn connect(&self, pair: Handle, own: &PairAddress, peer: &PairAddress)
-    -> io::Result<()>;
+    /// Makes a pair ready to receive and to send. `gid` is the index of its own GID.
+    unsafe fn connect(
+        &self,
+        pair: Handle,
+        gid: u8,
+        own: &PairAddress,
+        peer: &PairAddress,
+    ) -> io::Result<()>;
 
     /// Pins memory. Returns the region, and the key that `access` needs.
     unsafe fn register(

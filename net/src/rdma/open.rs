@@ -1,4 +1,4 @@
-//! The RDMA setting of a process, and opening the device that it names.
+//! The RDMA setting of a process, and opening the ports that it names.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,10 +16,14 @@ use super::verbs;
 pub enum Rdma {
     /// Do not use RDMA.
     Off,
-    /// Use a device of this host, if there is one.
+    /// Use the devices of this host, if there are any.
     On(DeviceChoice),
     /// Use a device that is already open.
     Open(Device),
+    /// Use the cards of a simulated host.
+    #[cfg(feature = "fake-nic")]
+    #[doc(hidden)]
+    Simulated(super::fake::Host),
 }
 
 impl Default for Rdma {
@@ -29,15 +33,48 @@ impl Default for Rdma {
 }
 
 impl Rdma {
-    /// Opens the device. Its port may be down.
+    /// Opens the best port for an unknown peer. It may be down.
     ///
     /// # Errors
     /// `RdmaError` if RDMA is turned off, the host has no device, or the named one does not exist.
     pub fn open(&self) -> Result<Device, RdmaError> {
+        Ok(self.open_all()?.remove(0))
+    }
+
+    /// Opens all allowed ports, the best first; at least one.
+    pub(super) fn open_all(&self) -> Result<Vec<Device>, RdmaError> {
+        let mut devices = self.open_others(&[])?;
+        devices
+            .sort_by_cached_key(|device| device.choice().rank(&device.port().unwrap_or_default()));
+        match self {
+            _ if !devices.is_empty() => Ok(devices),
+            Self::On(choice) => Err(choice.absent()),
+            _ => Err(RdmaError::NoDevice("it has been removed".into())),
+        }
+    }
+
+    /// Opens the allowed ports of the devices that are not among `open`.
+    pub(super) fn open_others(&self, open: &[Device]) -> Result<Vec<Device>, RdmaError> {
+        let is_new = |name: &str| {
+            open.iter()
+                .all(|device| device.name().split(',').next() != Some(name))
+        };
         match self {
             Self::Off => Err(RdmaError::Off),
-            Self::On(choice) => verbs::open(choice),
-            Self::Open(device) => Ok(device.clone()),
+            Self::On(choice) => verbs::open(choice, &is_new),
+            Self::Open(device) if open.is_empty() && !device.has_ended() => {
+                Ok(vec![device.clone()])
+            }
+            Self::Open(_) => Ok(Vec::new()),
+            #[cfg(feature = "fake-nic")]
+            Self::Simulated(host) => Ok(host.open(&is_new)),
+        }
+    }
+
+    /// Prepares libibverbs for a `fork` of the process. A client calls it before it opens a device.
+    pub fn allow_fork(&self) {
+        if matches!(self, Self::On(_)) {
+            verbs::allow_fork();
         }
     }
 
@@ -47,9 +84,7 @@ impl Rdma {
     /// As [`Rdma::open`], and also if the port is down. Another port may come up first, and should
     /// then be chosen instead.
     pub fn open_for_client(&self) -> Result<Device, RdmaError> {
-        if matches!(self, Self::On(_)) {
-            verbs::allow_fork();
-        }
+        self.allow_fork();
         let device = self.open()?;
         device.check_port()?;
         Ok(device)
@@ -73,6 +108,8 @@ impl fmt::Display for Rdma {
             Self::Off => f.write_str("off"),
             Self::On(choice) => choice.fmt(f),
             Self::Open(device) => f.write_str(device.name()),
+            #[cfg(feature = "fake-nic")]
+            Self::Simulated(_) => f.write_str("auto"),
         }
     }
 }
@@ -92,7 +129,10 @@ mod verbs {
     const WHY: &str =
         "this build has no support for it: run `make build`, or add `--features rdma`";
 
-    pub(super) fn open(_: &DeviceChoice) -> Result<Device, RdmaError> {
+    pub(super) fn open(
+        _: &DeviceChoice,
+        _: &dyn Fn(&str) -> bool,
+    ) -> Result<Vec<Device>, RdmaError> {
         Err(RdmaError::NoDevice(WHY.into()))
     }
 

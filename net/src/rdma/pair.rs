@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::fmt::{self, Debug};
+use std::net::Ipv6Addr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -79,6 +80,16 @@ impl<P> Unconnected<P> {
         self.queue.address
     }
 
+    /// Gives the pair the GID of its port that most likely reaches `peer`, if one can. This changes
+    /// its [address](Unconnected::address).
+    pub fn aim(&mut self, peer: Ipv6Addr, is_infiniband: bool) {
+        let device = &self.queue.object.device;
+        let port = device.port().unwrap_or_default();
+        if let Some(gid) = device.choice().gid_toward(&port, peer, is_infiniband) {
+            (self.queue.address.gid, self.queue.gid) = (gid.address.octets(), gid.index);
+        }
+    }
+
     /// Connects the pair, with the largest MTU and number of concurrent READs that both ends
     /// support.
     ///
@@ -89,8 +100,12 @@ impl<P> Unconnected<P> {
         own.mtu_bytes = own.mtu_bytes.min(peer.mtu_bytes);
         own.reads_max = own.reads_max.min(peer.reads_max);
         // SAFETY: the handle lives as long as its object.
-        unsafe { object.nic().connect(object.handle, &own, peer) }
-            .map_err(RdmaError::of("reach its peer"))?;
+        unsafe {
+            object
+                .nic()
+                .connect(object.handle, self.queue.gid, &own, peer)
+        }
+        .map_err(RdmaError::of("reach its peer"))?;
         Ok((self.finish)(self.queue))
     }
 }
@@ -100,6 +115,8 @@ impl<P> Unconnected<P> {
 pub(super) struct QueuePair {
     object: Object,
     address: PairAddress,
+    /// The index of the GID in `address`.
+    gid: u8,
     /// The id of all work requests of this pair. The low half is the pair's number, which a later
     /// pair may reuse. The high half is random, except that the top bit is 0.
     pub(super) id: u64,
@@ -122,7 +139,8 @@ impl QueuePair {
         needs: impl Debug + Send + Sync + 'static,
     ) -> Result<Self, RdmaError> {
         let device = domain.device();
-        let port = device.nic().address()?;
+        let port = device.port()?;
+        let gid = device.choice().gid_of(&port)?;
         let random = generate(&SystemRandom::new())
             .map_err(|_| RdmaError::Broken("the system gives no random number".into()))?;
         let random = u64::from_le_bytes(random.expose());
@@ -139,8 +157,11 @@ impl QueuePair {
                 // same number.
                 first_packet: random as u32 & 0xff_ffff,
                 reads_max: device.limits().reads_max,
-                ..port
+                gid: gid.address.octets(),
+                lid: port.lid,
+                mtu_bytes: port.mtu_bytes,
             },
+            gid: gid.index,
             id: (random >> 33 << 32) | u64::from(number),
             health: Arc::default(),
             backlog: VecDeque::new(),
@@ -260,6 +281,7 @@ impl ReadTargets {
             receives: None,
             depth: 1,
             is_target: true,
+            partition: self.domain.device().partition()?,
         };
         // SAFETY: the pair holds the completion queue, which is of the domain's device.
         let queue = unsafe { QueuePair::new(&self.domain, &spec, self.completions.clone()) }?;

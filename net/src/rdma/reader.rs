@@ -20,7 +20,7 @@ use tokio::time::timeout_at;
 use super::completions::{Completions, Polled, Poller};
 use super::device::Domain;
 use super::error::RdmaError;
-use super::memory::Landing;
+use super::memory::{Landing, Registration};
 use super::nic::{Buffer, Completion, PairSpec, Work};
 use super::pair::{Health, Pair, QueuePair, Unconnected};
 use super::staging::{Block, Blocks};
@@ -53,14 +53,14 @@ pub struct Destination<'a> {
     pub landing: Option<&'a Arc<Landing>>,
 }
 
-/// The layout that all chains of a call have in common.
-#[derive(Clone, Copy, Default)]
-struct ReadLayout<'a> {
+/// The layout that the chains of a call on one pair have in common.
+#[derive(Clone, Default)]
+struct ReadLayout {
     /// Bytes of a slot that land in the staging block.
     staged_bytes: usize,
     row_bytes: usize,
     /// The registered buffer that rows are written to directly, if any, and the offset of row 0.
-    direct: Option<(&'a Arc<Landing>, usize)>,
+    direct: Option<(Arc<Registration>, usize)>,
     /// Whether the call is so large that it must leave room for small ones.
     is_bulk: bool,
 }
@@ -101,9 +101,9 @@ struct PairState {
 #[derive(Debug)]
 struct Chain {
     block: Block,
-    landing: Option<Arc<Landing>>,
-    _room: OwnedSemaphorePermit,
-    _large: Option<OwnedSemaphorePermit>,
+    landing: Option<Arc<Registration>>,
+    /// Its room in the send queue, and its node's shares of chains and of large blocks.
+    _permits: [Option<OwnedSemaphorePermit>; 3],
     /// Sent on or dropped only after the device has finished with the chain.
     done: oneshot::Sender<Block>,
 }
@@ -140,6 +140,19 @@ impl Reader {
     /// # Errors
     /// `RdmaError` if the port is down or the queue pair cannot be created.
     pub fn pair(&self) -> Result<Unconnected<ReadPair>, RdmaError> {
+        self.pair_within(Share::new())
+    }
+
+    /// New pairs to one node. Together they hold no more staging blocks than a single pair.
+    ///
+    /// # Errors
+    /// As [`Reader::pair`].
+    pub fn pairs(&self, count: usize) -> Result<Vec<Unconnected<ReadPair>>, RdmaError> {
+        let shares = std::iter::repeat_n(Share::new(), count);
+        shares.map(|share| self.pair_within(share)).collect()
+    }
+
+    fn pair_within(&self, share: Share) -> Result<Unconnected<ReadPair>, RdmaError> {
         let port = self.port.clone();
         let spec = PairSpec {
             domain: port.domain.0.handle,
@@ -147,6 +160,7 @@ impl Reader {
             receives: None,
             depth: port.domain.device().depth(),
             is_target: false,
+            partition: port.domain.device().partition()?,
         };
         // SAFETY: the pair holds the completion queue, which is of the domain's device.
         let queue = unsafe { QueuePair::new(&port.domain, &spec, port.completions.clone()) }?;
@@ -159,7 +173,7 @@ impl Reader {
                 id,
                 health,
                 room,
-                large: Arc::new(Semaphore::new(RDMA_PAIR_LARGE_BLOCKS)),
+                share,
             }
         }))
     }
@@ -188,35 +202,42 @@ impl Reader {
             end.unwrap_or(0) * row_bytes <= rows.len(),
             "a row lies in the destination"
         );
-        let direct = landing.and_then(|landing| Some((landing, landing.offset_of(rows)?)));
-        let shape = ReadLayout {
-            staged_bytes: head_bytes + if direct.is_some() { 0 } else { row_bytes },
-            row_bytes,
-            direct,
-            is_bulk: all().count() > RDMA_BULK_READS,
+        let landing = landing.and_then(|landing| Some((landing, landing.offset_of(rows)?)));
+        let is_bulk = all().count() > RDMA_BULK_READS;
+        let shape_on = |(pair, _): &(&ReadPair, _)| {
+            let device = pair.port.domain.device();
+            let direct = landing.and_then(|(landing, first)| Some((landing.on(device)?, first)));
+            let staged_bytes = head_bytes + if direct.is_some() { 0 } else { row_bytes };
+            ReadLayout {
+                staged_bytes,
+                row_bytes,
+                direct,
+                is_bulk,
+            }
         };
+        let shapes = Vec::from_iter(sources.iter().map(shape_on));
         let reading = async {
-            let (mut turns, mut chains) =
-                (VecDeque::from(sources.to_vec()), FuturesUnordered::new());
+            let mut turns = VecDeque::from_iter(sources.iter().copied().zip(&shapes));
+            let mut chains = FuturesUnordered::new();
             loop {
                 while chains.len() < RDMA_CALL_CHAINS
-                    && let Some((pair, reads)) = turns.pop_front()
+                    && let Some(((pair, reads), shape)) = turns.pop_front()
                 {
                     if !reads.is_empty() && pair.health.broken().is_none() {
                         let (reads, later) = reads.split_at(reads.len().min(pair.chain_max(shape)));
-                        chains.push(async move { (reads, pair.chain(reads, shape).await) });
-                        turns.push_back((pair, later));
+                        chains.push(async move { (reads, shape, pair.chain(reads, shape).await) });
+                        turns.push_back(((pair, later), shape));
                     }
                 }
-                let (reads, block) = match chains.next().await {
-                    Some((reads, Some(block))) => (reads, block),
-                    Some((_, None)) => continue,
+                let (reads, shape, block) = match chains.next().await {
+                    Some((reads, shape, Some(block))) => (reads, shape, block),
+                    Some((.., None)) => continue,
                     None => return,
                 };
                 for (at, read) in reads.iter().enumerate() {
                     let staged = &block.bytes()[at * shape.staged_bytes..][..shape.staged_bytes];
                     let row = &mut rows[read.position as usize * row_bytes..][..row_bytes];
-                    if direct.is_none() {
+                    if shape.direct.is_none() {
                         row.copy_from_slice(&staged[head_bytes..]);
                     }
                     landed(read.position, &staged[..head_bytes], row);
@@ -303,34 +324,52 @@ pub struct ReadPair {
     health: Arc<Health>,
     /// Permits for the entries of the send queue.
     room: Arc<Semaphore>,
-    /// Permits for this pair's share of the large staging blocks.
+    share: Share,
+}
+
+/// Permits for the staging blocks that the pairs to one node may hold.
+#[derive(Debug, Clone)]
+struct Share {
+    chains: Arc<Semaphore>,
     large: Arc<Semaphore>,
+}
+
+impl Share {
+    fn new() -> Self {
+        Self {
+            chains: Arc::new(Semaphore::new(RDMA_PAIR_CHAINS)),
+            large: Arc::new(Semaphore::new(RDMA_PAIR_LARGE_BLOCKS)),
+        }
+    }
 }
 
 impl ReadPair {
     /// The maximum chain length: two chains must fit the send queue, and one must fit a block.
-    fn chain_max(&self, shape: ReadLayout<'_>) -> usize {
+    fn chain_max(&self, shape: &ReadLayout) -> usize {
         let in_queue = self.port.domain.device().depth() as usize / 2;
         let in_block = self.port.large.block_bytes / shape.staged_bytes.max(1);
         in_queue.min(in_block).clamp(1, RDMA_CHAIN_MAX)
     }
 
     /// Waits for room, posts one chain, and waits for its end. `None` if the pair has failed.
-    async fn chain(&self, reads: &[Read], shape: ReadLayout<'_>) -> Option<Block> {
+    async fn chain(&self, reads: &[Read], shape: &ReadLayout) -> Option<Block> {
         let (port, count) = (&*self.port, reads.len() as u32);
         let (blocks, large) = match reads.len() * shape.staged_bytes <= port.small.block_bytes {
             true => (&port.small, None),
-            false => (&port.large, self.large.clone().acquire_owned().await.ok()),
+            false => (
+                &port.large,
+                self.share.large.clone().acquire_owned().await.ok(),
+            ),
         };
         let _bulk = match shape.is_bulk {
             true => port.bulk.acquire_many(count).await.ok(),
             false => None,
         };
-        let room = count.max(port.domain.device().depth() / RDMA_PAIR_CHAINS);
-        let room = self.room.clone().acquire_many_owned(room).await.ok()?;
+        let turn = self.share.chains.clone().acquire_owned().await.ok();
+        let room = self.room.clone().acquire_many_owned(count).await.ok();
         let block = blocks.take().await;
         let (done, ended) = oneshot::channel();
-        let landing = shape.direct.map(|(landing, _)| landing.clone());
+        let landing = shape.direct.as_ref().map(|(landing, _)| landing.clone());
         let mut flight = ChainGuard {
             ended,
             fence: landing.is_some().then_some(self),
@@ -341,8 +380,7 @@ impl ReadPair {
             Chain {
                 block,
                 landing,
-                _room: room,
-                _large: large,
+                _permits: [room, turn, large],
                 done,
             },
         ) {
@@ -352,15 +390,16 @@ impl ReadPair {
         (&mut flight.ended).await.ok()
     }
 
-    fn post(&self, reads: &[Read], shape: ReadLayout<'_>, chain: Chain) -> Result<(), String> {
+    fn post(&self, reads: &[Read], shape: &ReadLayout, chain: Chain) -> Result<(), String> {
         let work = |(at, read): (usize, &Read)| {
             let staged = chain
                 .block
                 .buffer(at * shape.staged_bytes, shape.staged_bytes);
             let row = shape
                 .direct
+                .as_ref()
                 .map_or_else(Buffer::default, |(landing, first)| {
-                    landing.0.buffer(
+                    landing.buffer(
                         first + read.position as usize * shape.row_bytes,
                         shape.row_bytes,
                     )
@@ -369,6 +408,7 @@ impl ReadPair {
                 local: [staged, row],
                 remote: Some((read.address, read.rkey)),
                 signalled: at + 1 == reads.len(),
+                is_inline: false,
             }
         };
         let mut state = self.port.state();
@@ -397,7 +437,7 @@ impl Pair for ReadPair {
 
     async fn probe(&self) -> Result<(), RdmaError> {
         // A READ of no bytes needs no key.
-        let read = self.chain(&[Read::default()], ReadLayout::default()).await;
+        let read = self.chain(&[Read::default()], &ReadLayout::default()).await;
         read.map(drop).ok_or_else(|| self.health.error())
     }
 

@@ -240,6 +240,8 @@ frozen! {
         },
         Renew { session: u64 },
         Close { session: u64 },
+    } else {
+        Today::Ports | Today::Open { .. } => None,
     }
     enum RdmaResponse = rdma::RdmaResponse {
         Connected { session: u64, pairs: Vec<PairAddress> },
@@ -247,6 +249,8 @@ frozen! {
         Lease { sealed_ms: u32, mutable_ms: u32 },
         Closed,
         Unavailable { why: String },
+    } else {
+        Today::Ports(_) | Today::Testing { .. } => None,
     }
     struct PairAddress = rdma::PairAddress {
         gid: [u8; 16],

@@ -9,7 +9,7 @@ use mneme_net::Certificate;
 use mneme_net::rdma::IncomingFrame;
 use mneme_proto::codec;
 use mneme_proto::frame::FrameKind;
-use mneme_proto::rdma::{RdmaRequest, RdmaResponse};
+use mneme_proto::rdma::{Purpose, RdmaRequest, RdmaResponse};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::traffic::TrafficPath;
 use tokio::runtime::Handle;
@@ -17,7 +17,7 @@ use tokio::sync::mpsc::unbounded_channel;
 use tokio::task::block_in_place;
 
 use super::{Arrival, Background, Caller, Service};
-use crate::sharing::rdma::{DeviceWork, FrameThread, RdmaSharing};
+use crate::sharing::rdma::{DeviceWork, FrameThread, RdmaSharing, Wanted};
 use crate::tables::Table;
 
 /// Registers the calling thread to receive queue pairs. The returned future serves their requests.
@@ -74,17 +74,51 @@ impl<B: Background> Service<B> {
         table: Option<Arc<Table>>,
     ) -> Result<RdmaResponse, Refusal> {
         let peer = Arc::new(caller.certificate.clone());
+        let open = |peer, wanted| {
+            let engine = Arc::clone(&self.engine);
+            self.in_device(DeviceWork::Pairs, move |rdma| {
+                rdma.connect(peer, wanted, &engine.tables)
+            })
+        };
         match request {
             RdmaRequest::Renew { session } => {
                 let (rdma, engine) = (self.sharing.rdma(), &self.engine);
                 Ok(rdma.renew((&peer.principal, session), &engine.tables, &engine.lease))
             }
-            RdmaRequest::Connect { pairs, .. } => {
-                let engine = Arc::clone(&self.engine);
-                self.in_device(DeviceWork::Pairs, move |rdma| {
-                    let reads = table.map(|table| (table.id, &engine.tables));
-                    rdma.connect(peer, pairs, reads)
-                })
+            RdmaRequest::Ports => {
+                self.in_device(DeviceWork::Pairs, |rdma| Ok(rdma.offers()))
+                    .await
+            }
+            RdmaRequest::Connect { pairs, reads } => {
+                let purpose = reads.map_or(Purpose::Frames, Purpose::Reads);
+                let (port, needed) = (None, pairs.len());
+                open(
+                    peer,
+                    Wanted {
+                        port,
+                        pairs,
+                        needed,
+                        purpose,
+                    },
+                )
+                .await
+            }
+            RdmaRequest::Open {
+                port,
+                pairs,
+                needed,
+                purpose,
+            } => {
+                let (port, needed) = (Some(port), needed.into());
+                open(
+                    peer,
+                    Wanted {
+                        port,
+                        pairs,
+                        needed,
+                        purpose,
+                    },
+                )
                 .await
             }
             RdmaRequest::Attach {

@@ -1,6 +1,7 @@
 //! RDMA on the fake NIC, and on a host without a device. `vm/rdma.rs` has the kernel's verbs.
 
 mod absent;
+mod cards;
 mod faults;
 mod fences;
 mod replicas;

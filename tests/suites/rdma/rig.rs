@@ -29,6 +29,8 @@ pub struct Rig {
     runtime: Runtime,
     /// The limits of the cards that are created from now on.
     pub limits: DeviceLimits,
+    /// The RDMA setting of those nodes, instead of one such card.
+    pub node_rdma: Option<Rdma>,
     /// The pool of the nodes that are started from now on.
     pub pool: String,
     dir: TempDir,
@@ -77,6 +79,7 @@ impl Rig {
             catalogue: Some(catalogue),
             runtime,
             limits: LIMITS,
+            node_rdma: None,
             pool: "dram:1GiB".into(),
             dir,
             fabric: Fabric::new(seed),
@@ -102,7 +105,10 @@ impl Rig {
             threads: 2,
             busy_poll: Duration::ZERO,
             local: false,
-            rdma: Rdma::Open(self.fabric.device(self.limits)),
+            rdma: self
+                .node_rdma
+                .clone()
+                .unwrap_or_else(|| Rdma::Open(self.fabric.device(self.limits))),
             links: LinkOptions::default(),
         });
         let node = node.expect("a node");

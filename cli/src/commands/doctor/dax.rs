@@ -45,9 +45,7 @@ fn judge(device: &DaxDevice, host: &Host) -> Finding {
         DaxMode::Disabled => {
             found("disabled").warn("no driver is bound to it", format!("`{reconfigure}`"))
         }
-        DaxMode::SystemRam => found("system-ram").detail(format!(
-            "it suits a `numa:` pool; a `dax:` pool needs `{reconfigure} --force`"
-        )),
+        DaxMode::SystemRam => judge_ram(device, host, found("system-ram"), &reconfigure),
         DaxMode::Devdax if device.align_bytes > EXTENT_BYTES => found("devdax").warn(
             format!("pools map extents of {}", bytes(EXTENT_BYTES)),
             format!(
@@ -56,6 +54,29 @@ fn judge(device: &DaxDevice, host: &Host) -> Finding {
             ),
         ),
         DaxMode::Devdax => judge_access(device, host, found("devdax")),
+    }
+}
+
+/// CXL memory starts as system RAM, and the kernel or udev may bring it online at once.
+fn judge_ram(device: &DaxDevice, host: &Host, found: Finding, reconfigure: &str) -> Finding {
+    const AT_BOOT: &str = "boot with memhp_default_state=offline, and enable mneme-cxl@.service";
+    let node = device.numa.and_then(|node| host.sysfs().numa_node(node));
+    match node.and_then(|node| node.movable_percent) {
+        None => found.detail(format!(
+            "its memory is offline; a `dax:` pool needs `{reconfigure}`"
+        )),
+        Some(100) => found
+            .detail(format!(
+                "its memory is online; a `dax:` pool needs `{reconfigure} --force`"
+            ))
+            .detail(format!("that lasts until the next boot: {AT_BOOT}")),
+        Some(_) => found
+            .detail(format!(
+                "it suits a `numa:` pool; a `dax:` pool needs `{reconfigure} --force`"
+            ))
+            .detail(format!(
+                "that fails once the kernel has put its own data there: {AT_BOOT}"
+            )),
     }
 }
 

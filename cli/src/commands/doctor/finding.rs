@@ -1,5 +1,6 @@
 //! What a check found. A warning always has a remedy.
 
+use mneme_client::RdmaPortTest;
 use serde::Serialize;
 
 /// The result of checking one setting or device.
@@ -11,6 +12,9 @@ pub(super) struct Finding {
     summary: String,
     details: Vec<String>,
     pub(super) remedy: Option<String>,
+    /// What a test of a port has measured.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) measured: Option<RdmaPortTest>,
 }
 
 impl Finding {
@@ -22,6 +26,7 @@ impl Finding {
             summary: summary.into(),
             details: Vec::new(),
             remedy: None,
+            measured: None,
         }
     }
 

@@ -1,5 +1,5 @@
-//! `mneme doctor`: whether this host is set up for nodes and clients. It needs no cluster and
-//! never changes a setting.
+//! `mneme doctor`: whether this host is set up for nodes and clients. It never changes a
+//! setting, and needs a cluster only to test the path to a node.
 
 mod dax;
 mod finding;
@@ -9,15 +9,18 @@ mod kernel;
 mod numa;
 mod process;
 mod rdma;
+mod rdma_test;
 #[cfg(test)]
 mod tests;
 
+use clap::Args;
 use mneme_net::rdma::Rdma;
 use serde::Serialize;
 
 use self::finding::Finding;
 use self::host::Host;
 use super::Session;
+use super::serve::RdmaArgs;
 use crate::output::{fields, of};
 
 /// Every check of /proc and /sys, in the order of the output.
@@ -29,6 +32,17 @@ const CHECKS: &[fn(&Host) -> Vec<Finding>] = &[
     numa::check,
 ];
 
+// A doc comment would be the command's help.
+#[derive(Debug, Args)]
+pub struct DoctorArgs {
+    #[command(flatten)]
+    rdma: RdmaArgs,
+    /// Instead, find out which RDMA ports of this host reach this node of the cluster, and measure
+    /// latency and bandwidth on each.
+    #[arg(long, value_name = "NODE", conflicts_with = "no_rdma")]
+    rdma_test: Option<String>,
+}
+
 #[derive(Debug, Serialize)]
 struct Report {
     warnings: u64,
@@ -37,11 +51,11 @@ struct Report {
 
 impl Report {
     fn of(host: &Host, rdma: &Rdma) -> Self {
-        let findings: Vec<Finding> = CHECKS
-            .iter()
-            .flat_map(|check| check(host))
-            .chain(rdma::check(host, rdma))
-            .collect();
+        let findings = CHECKS.iter().flat_map(|check| check(host));
+        Self::new(findings.chain(rdma::check(host, rdma)).collect())
+    }
+
+    fn new(findings: Vec<Finding>) -> Self {
         let warnings = findings.iter().filter(|f| f.remedy.is_some()).count() as u64;
         Self { warnings, findings }
     }
@@ -55,9 +69,12 @@ impl Report {
 /// Runs the command. Warnings are its result, not a failure.
 ///
 /// # Errors
-/// If writing to stdout fails.
-pub fn run(rdma: &Rdma, session: &Session) -> anyhow::Result<()> {
-    let report = Report::of(&Host::at("/"), rdma);
+/// If writing to stdout fails, or a test cannot begin.
+pub fn run(args: DoctorArgs, session: &Session) -> anyhow::Result<()> {
+    let report = match &args.rdma_test {
+        Some(node) => Report::new(rdma_test::check(node, args.rdma.into(), session)?),
+        None => Report::of(&Host::at("/"), &args.rdma.into()),
+    };
     session.output.print(&report, || report.text())?;
     Ok(())
 }

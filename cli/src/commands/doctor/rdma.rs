@@ -1,4 +1,4 @@
-//! RDMA devices as libibverbs shows them, and the port and GID that mneme would use.
+//! RDMA devices as libibverbs shows them, and the ports and GIDs that mneme would use.
 
 use mneme_net::rdma::{DeviceChoice, PortFacts, Rdma, RdmaError, survey};
 
@@ -41,9 +41,11 @@ fn judge(ports: &[PortFacts], choice: &DeviceChoice) -> Vec<Finding> {
         "other hosts are reached by QUIC",
         "give --rdma one of the devices below",
     );
-    let of_port = |port| match chosen == Some(port) {
-        true => judge_chosen(port, choice),
-        false => describe(port, "not used", None),
+    let is_used = |port| choice.allows(port) && choice.gid_of(port).is_ok();
+    let of_port = |port| match (chosen == Some(port), is_used(port)) {
+        (true, _) => judge_used(port, "chosen", choice),
+        (false, true) => judge_used(port, "also used where it reaches a peer", choice),
+        (false, false) => describe(port, "not used", None),
     };
     chosen
         .is_none()
@@ -61,8 +63,8 @@ fn describe(port: &PortFacts, role: &str, gid: Option<(u8, &str)>) -> Finding {
         most => format!("up to {}", bytes(most)),
     };
     let summary = format!(
-        "{port}, {state}, MTU {} of {}: {role}",
-        port.mtu_bytes, port.mtu_bytes_max
+        "{port}, {state}, {} Gbit/s, MTU {} of {}: {role}",
+        port.gbits, port.mtu_bytes, port.mtu_bytes_max
     );
     let finding = Finding::ok(CHECK, summary).detail(format!(
         "{} memory regions of {size}, {} queue pairs, {} READs at once on each",
@@ -70,6 +72,11 @@ fn describe(port: &PortFacts, role: &str, gid: Option<(u8, &str)>) -> Finding {
         count(limits.pairs_max.into()),
         limits.reads_max
     ));
+    let finding = match limits.takes_frames() {
+        true => finding,
+        false => finding
+            .detail("no shared receive queue (max_srq): READs only, and pushes take TCP or QUIC"),
+    };
     port.gids.iter().fold(finding, |finding, entry| match gid {
         Some((index, why)) if index == entry.index => {
             finding.detail(format!("{entry}: chosen, {why}"))
@@ -78,13 +85,12 @@ fn describe(port: &PortFacts, role: &str, gid: Option<(u8, &str)>) -> Finding {
     })
 }
 
-fn judge_chosen(port: &PortFacts, choice: &DeviceChoice) -> Finding {
+fn judge_used(port: &PortFacts, role: &str, choice: &DeviceChoice) -> Finding {
     let gid = choice.gid_of(port).ok();
-    let why = choice.gid.map_or(
-        "the first of those that reach furthest",
-        |_| "as configured",
-    );
-    let finding = describe(port, "chosen", gid.map(|gid| (gid.index, why)));
+    let why = choice
+        .gid
+        .map_or("unless another is in a peer's subnet", |_| "as configured");
+    let finding = describe(port, role, gid.map(|gid| (gid.index, why)));
     let (why, remedy) = match gid {
         None if !port.is_active => (
             "calls use QUIC while the port is down",
@@ -93,6 +99,10 @@ fn judge_chosen(port: &PortFacts, choice: &DeviceChoice) -> Finding {
         None => (
             "the port has no such GID",
             "leave gid= out of --rdma, or give one of these",
+        ),
+        Some(gid) if gid.subnet_bits.is_none() => (
+            "no interface of this network namespace has the address of a GID",
+            "give the container an interface on this device, or the host's network",
         ),
         Some(gid) if !gid.is_routable() => (
             "hosts behind a router are reached by QUIC",

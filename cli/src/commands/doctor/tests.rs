@@ -51,8 +51,8 @@ const SOUND: Files = &[
     (ZONES, "Node 0, zone  Movable\n  managed  512"),
 ];
 
-/// The warnings, as `check: remedy`, about the well-configured host after `changes`.
-fn warnings(changes: Files) -> Vec<String> {
+/// The well-configured host after `changes`.
+fn host(changes: Files) -> TempDir {
     let root = TempDir::new().unwrap();
     for (path, contents) in SOUND.iter().chain(changes) {
         let path = root.path().join(path);
@@ -64,6 +64,12 @@ fn warnings(changes: Files) -> Vec<String> {
             text => fs::write(path, format!("{text}\n")).unwrap(),
         }
     }
+    root
+}
+
+/// The warnings about that host, as `check: remedy`.
+fn warnings(changes: Files) -> Vec<String> {
+    let root = host(changes);
     let findings = Report::of(&Host::at(root.path()), &mneme_net::rdma::Rdma::Off)
         .findings
         .into_iter();
@@ -116,6 +122,22 @@ fn huge_pages_of_rows_depend_on_mode_and_release() {
     warns(&[(SHARED, "never [deny]")], "shmem-huge-pages");
     warns(&[(RELEASE, "5.15.0")], "shmem-huge-pages");
     passes(&[(RELEASE, "5.15.0"), (SHARED, "[always] never")]);
+}
+
+#[test]
+fn the_way_to_another_mode_depends_on_the_state_of_the_memory() {
+    for (zone, says) in [
+        ("Normal\n managed 0", "offline"),
+        ("Movable\n managed 512", "until the next boot"),
+        ("Normal\n managed 512", "fails once the kernel"),
+    ] {
+        let root = host(&[
+            (DRIVER, "../drivers/kmem"),
+            (ZONES, &format!("Node 1, zone {zone}")),
+        ]);
+        let text = Report::of(&Host::at(root.path()), &mneme_net::rdma::Rdma::Off).text();
+        assert!(text.contains(says), "{text}");
+    }
 }
 
 #[test]

@@ -117,7 +117,7 @@ impl NodeLinks {
         self.host.as_deref()
     }
 
-    pub(crate) fn adapter(&self) -> &Adapter {
+    pub(crate) fn adapter(&self) -> &Arc<Adapter> {
         &self.dialer.adapter
     }
 

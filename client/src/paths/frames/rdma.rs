@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use futures::FutureExt;
 use mneme_net::rdma::RdmaError;
+use mneme_proto::rdma::Purpose;
 use tokio::time::timeout_at;
 
 use super::links::NodeLink;
@@ -28,7 +29,7 @@ pub(super) async fn exchange(
     let way = &to.rdma.frames;
     let call = Call {
         insists: path == PathChoice::Rdma,
-        reads: None,
+        purpose: Purpose::Frames,
         rows: send.rows,
         bytes: send.bytes,
         by,
@@ -37,10 +38,14 @@ pub(super) async fn exchange(
         Ok(session) => session?,
         Err(why) => return Some(Exchanged::NotSent(why)),
     };
-    let (watch, pair, begun_ns) = (CostTimer::of(send, true), session.pair(), now_ns());
+    let (watch, pair, begun_ns) = (
+        CostTimer::of(send, true),
+        session.pair(send.bytes),
+        now_ns(),
+    );
     let mut first = pin!(
         pair.call_in(
-            session.wire_version,
+            session.ports.wire_version,
             send.kind,
             to.next_request(),
             send.body.clone(),

@@ -1,7 +1,8 @@
 //! Decides whether a call to a node uses RDMA, and manages the session that it uses.
 //!
 //! With the path `auto`, no call waits for a set-up. A session is opened in the background once it
-//! would have paid for itself, and is used while it is cheaper than QUIC and TCP. With the path
+//! would have paid for itself, and is used while it is cheaper than QUIC and TCP; READs must
+//! also be cheaper than frames over RDMA. With the path
 //! `rdma`, calls wait for the session, and fail if RDMA has never worked to this node. In both
 //! cases, later failures fall back to QUIC.
 
@@ -13,16 +14,18 @@ use arc_swap::ArcSwapOption;
 use mneme_net::SingleFlight;
 use mneme_net::background::boxed;
 use mneme_net::rdma::{FramePair, Pair, ReadPair};
-use mneme_proto::ids::TableId;
 use mneme_proto::map::PathCost;
+use mneme_proto::rdma::Purpose;
 
 use super::links::NodeLink;
-use super::rdma_session::{MakePairs, RdmaSession};
+use super::rdma_rail::{MakePairs, soon};
+use super::rdma_routes::{DeadEnds, Ports};
+use super::rdma_session::RdmaSession;
 use crate::clock::{halfway, now_ns};
 use crate::error::NodeFault;
 use crate::limits::{
-    CONNECT_TIMEOUT, PATH_REST_MAX, RDMA_GIVEN_UP_AFTER, RDMA_RENEWED_EVERY, RDMA_RETRIED_AFTER,
-    RDMA_SLOW_FAILURE, RDMA_UNUSED_MAX,
+    PATH_REST_MAX, RDMA_GIVEN_UP_AFTER, RDMA_PORTS_COMPARED_EVERY, RDMA_RENEWED_EVERY,
+    RDMA_RETRIED_AFTER, RDMA_SLOW_FAILURE, RDMA_UNUSED_MAX,
 };
 use crate::options::{PathChoice, Transport};
 use crate::paths::adapter::Adapter;
@@ -37,6 +40,7 @@ pub(crate) struct RdmaNode {
     pub(crate) reads: Arc<RdmaPath<ReadPair>>,
     pub(crate) frames: Arc<RdmaPath<FramePair>>,
     has_worked: AtomicBool,
+    pub(super) dead_ends: DeadEnds,
 }
 
 impl RdmaNode {
@@ -46,6 +50,7 @@ impl RdmaNode {
             reads: RdmaPath::new(Adapter::read_pairs, route.rdma.unwrap_or(RDMA_FRAME_COST)),
             frames: RdmaPath::new(Adapter::frame_pairs, RDMA_FRAME_COST),
             has_worked: earlier.is_some_and(Self::has_worked).into(),
+            dead_ends: DeadEnds::default(),
         }
     }
 
@@ -74,8 +79,7 @@ impl NodeLink {
 pub(crate) struct Call {
     /// Whether the caller chose the `rdma` path explicitly.
     pub(crate) insists: bool,
-    /// The table to READ from; `None` for a frame.
-    pub(crate) reads: Option<TableId>,
+    pub(crate) purpose: Purpose,
     pub(crate) rows: u64,
     pub(crate) bytes: u64,
     pub(crate) by: Instant,
@@ -91,6 +95,8 @@ pub(crate) struct RdmaPath<P> {
     /// The circuit breaker for sessions that open but then stall calls, for example on a fabric
     /// that drops large packets.
     flapping: Mutex<Chooser>,
+    /// Whether the devices lack what this use needs. Calls then take another path, without a fault.
+    is_unsupported: AtomicBool,
     pub(crate) cost: PathCost,
     pub(crate) observed: Observed,
 }
@@ -103,6 +109,7 @@ impl<P: Pair> RdmaPath<P> {
             opening: SingleFlight::default(),
             chooser: Mutex::default(),
             flapping: Mutex::default(),
+            is_unsupported: AtomicBool::new(false),
             cost,
             observed: Observed::default(),
         })
@@ -134,7 +141,15 @@ impl<P: Pair> RdmaPath<P> {
             .filter(|session| session.broken().is_none())
     }
 
-    fn estimate(&self, to: &NodeLink, rows: u64, bytes: u64, is_open: bool) -> [PathEstimate; 2] {
+    /// The expected time of a call, unless this use of RDMA is known not to work.
+    fn expect_ns(&self, rows: u64, bytes: u64) -> Option<u64> {
+        let works = !self.is_unsupported.load(Ordering::Relaxed)
+            && !self.chooser().has_failed(Transport::Rdma);
+        works.then(|| self.observed.expect_ns(&self.cost, rows, bytes))
+    }
+
+    /// `rival_ns` is the time of the call if it does not take this use of RDMA.
+    fn estimate(&self, rival_ns: u64, rows: u64, bytes: u64, is_open: bool) -> [PathEstimate; 2] {
         [
             PathEstimate {
                 path: Transport::Rdma,
@@ -148,7 +163,7 @@ impl<P: Pair> RdmaPath<P> {
             // No set-up cost: the QUIC link is needed for RDMA too.
             PathEstimate {
                 path: Transport::Quic,
-                call_ns: to.network_ns(rows, bytes),
+                call_ns: rival_ns,
                 setup_ns: 0,
             },
         ]
@@ -162,8 +177,15 @@ impl<P: Pair> RdmaPath<P> {
         bytes: u64,
     ) -> Result<(), &'static str> {
         let chooser = self.chooser();
-        let best = chooser.best(&self.estimate(to, 1, bytes, true), u64::MAX, now_ns());
+        let best = chooser.best(
+            &self.estimate(to.network_ns(1, bytes), 1, bytes, true),
+            u64::MAX,
+            now_ns(),
+        );
         match self.live() {
+            None if self.is_unsupported.load(Ordering::Relaxed) => {
+                Err("a device cannot receive frames")
+            }
             None if chooser.has_failed(Transport::Rdma) => Err("its set-up failed"),
             None => Err("not worth its set-up yet"),
             Some(session) if session.is_stalled() => Err("it does not answer"),
@@ -182,8 +204,17 @@ impl<P: Pair> RdmaPath<P> {
         call: Call,
     ) -> Result<Option<Arc<RdmaSession<P>>>, NodeFault> {
         let (live, now_ns) = (self.live(), now_ns());
+        if self.is_unsupported.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
         if !call.insists {
-            let ways = self.estimate(to, call.rows, call.bytes, live.is_some());
+            // One gathered answer may be cheaper than a READ for each of many small rows.
+            let by_frames = (call.purpose != Purpose::Frames)
+                .then(|| to.rdma.frames.expect_ns(call.rows, call.bytes));
+            let rival_ns = to
+                .network_ns(call.rows, call.bytes)
+                .min(by_frames.flatten().unwrap_or(u64::MAX));
+            let ways = self.estimate(rival_ns, call.rows, call.bytes, live.is_some());
             if self.chooser().choose(&ways, u64::MAX, now_ns) != Some(Transport::Rdma) {
                 return Ok(None);
             }
@@ -213,14 +244,18 @@ impl<P: Pair> RdmaPath<P> {
         if self.live().is_some() {
             return Ok(()); // another call has opened one meanwhile
         }
-        let opened = RdmaSession::open(&to, self.make, call.reads).await;
-        let session = Arc::new(opened.inspect_err(|why| {
+        let opened = RdmaSession::open(&to, self.make, call.purpose).await;
+        let opened = opened.inspect_err(|why| {
             self.chooser().failed(Transport::Rdma, now_ns());
             let is_told = call.insists && !to.rdma.has_worked();
             if why.is_final() && !is_told {
                 to.adapter().cannot(&to.route.name, why);
             }
-        })?);
+        })?;
+        let Some(session) = opened.map(Arc::new) else {
+            self.is_unsupported.store(true, Ordering::Relaxed);
+            return Ok(());
+        };
         self.chooser().worked(Transport::Rdma);
         self.observed.forget();
         self.session.store(Some(session.clone()));
@@ -230,10 +265,10 @@ impl<P: Pair> RdmaPath<P> {
     }
 
     /// Renews a session in the background, so that no call waits for its lease. Closes the session
-    /// when it has failed or is unused.
+    /// when it has failed or is unused, or when a port has come up or gone down.
     async fn keep(self: Arc<Self>, node: Weak<NodeLink>, session: Arc<RdmaSession<P>>) {
-        let (opened, soon) = (Instant::now(), || Instant::now() + CONNECT_TIMEOUT);
-        let mut worked = opened;
+        let opened = Instant::now();
+        let (mut worked, mut compared) = (opened, opened);
         while let Some(to) = node.upgrade() {
             if session.broken().is_none()
                 && session.renew(&to, soon()).await
@@ -249,10 +284,23 @@ impl<P: Pair> RdmaPath<P> {
             );
             let silent = (worked.elapsed() > RDMA_GIVEN_UP_AFTER).then_some("it does not answer");
             let idle = (unused > RDMA_UNUSED_MAX).then_some("it is not used");
-            if let Some(why) = session.broken().or(silent).or(idle) {
+            let mut changed = None;
+            if worked > compared + RDMA_PORTS_COMPARED_EVERY {
+                compared = worked;
+                if Ports::of(&to)
+                    .await
+                    .is_ok_and(|ports| ports != session.ports)
+                {
+                    to.rdma.dead_ends.forget();
+                    changed = Some("the ports have changed");
+                }
+            }
+            if let Some(why) = session.broken().or(silent).or(idle).or(changed) {
                 tracing::debug!(node = %to.route.name, why, "an RDMA session ends");
                 // Otherwise its last, slow calls would keep `auto` from ever opening a new session.
                 self.observed.forget();
+                // The session holds its devices open.
+                self.session.compare_and_swap(&session, None);
                 return session.close(&to, soon()).await;
             }
             if unused > RDMA_RETRIED_AFTER {

@@ -1,38 +1,30 @@
-//! An RDMA session: queue pairs to one incarnation of a node, either all for frames or all for
-//! READs. It is opened, renewed and closed over QUIC, and ends as soon as one of its pairs fails.
+//! An RDMA session: rails to one incarnation of a node, either all for frames or all for READs. It
+//! is opened, renewed and closed over QUIC, and ends as soon as one of its pairs fails.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use futures::future::try_join_all;
-use mneme_net::rdma::{Pair, RdmaError, Unconnected};
-use mneme_proto::control::{NodeRequest, NodeResponse};
-use mneme_proto::ids::TableId;
-use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse};
+use futures::future::join_all;
+use mneme_net::rdma::{Pair, current_cpu};
+use mneme_proto::rdma::{Purpose, RdmaRequest, RdmaResponse};
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 
-use super::control::{ControlFault, response};
 use super::links::NodeLink;
-use super::{Outgoing, quic};
+use super::rdma_rail::{MakePairs, Rail, ask};
+use super::rdma_routes::Ports;
 use crate::clock::now_ns;
 use crate::error::NodeFault;
-use crate::limits::CONNECT_TIMEOUT;
-use crate::options::Transport;
-use crate::paths::adapter::Adapter;
+use crate::limits::RDMA_STRIPED_BYTES;
 use crate::paths::lease::Lease;
-
-/// Creates the client's ends of a session's queue pairs.
-pub(super) type MakePairs<P> = fn(&Adapter) -> Result<Vec<Unconnected<P>>, RdmaError>;
 
 #[derive(Debug)]
 pub(crate) struct RdmaSession<P> {
-    pub(crate) id: u64,
-    /// The version of the wire that the node speaks.
-    pub(super) wire_version: u16,
-    /// One for each I/O thread.
-    pairs: Vec<P>,
+    /// The ports that were up when it was opened.
+    pub(super) ports: Ports,
+    /// At least one, the best first.
+    pub(crate) rails: Vec<Rail<P>>,
     turn: AtomicUsize,
     /// The lease that must be valid for the result of a READ to be used.
     pub(crate) lease: Lease,
@@ -41,144 +33,93 @@ pub(crate) struct RdmaSession<P> {
     pub(super) has_cost_time: AtomicBool,
 }
 
-/// The fault for a node that cannot be reached over RDMA.
-pub(crate) fn no_path(why: impl ToString) -> NodeFault {
-    NodeFault::NoPath {
-        path: Transport::Rdma.word(),
-        why: why.to_string(),
-    }
-}
-
-/// Sends an RDMA control request over QUIC.
-pub(crate) async fn ask(
-    to: &Arc<NodeLink>,
-    request: RdmaRequest,
-    deadline: Instant,
-) -> Result<RdmaResponse, NodeFault> {
-    let send = Outgoing::control(&NodeRequest::Rdma(request));
-    match response(quic::exchange(to, send, deadline).await) {
-        Ok(NodeResponse::Rdma(response)) => Ok(response),
-        Ok(_) => Err(unexpected()),
-        Err(ControlFault::Refused(refusal)) => Err(NodeFault::Refused(refusal)),
-        Err(ControlFault::Node(fault)) => Err(fault),
-    }
-}
-
-fn unexpected() -> NodeFault {
-    NodeFault::Malformed("the node answered something else than was asked".into())
-}
-
-/// Runs a blocking device operation on tokio's blocking pool.
-async fn in_device<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, RdmaError> + Send + 'static,
-) -> Result<T, NodeFault> {
-    spawn_blocking(work)
-        .await
-        .map_err(no_path)?
-        .map_err(no_path)
-}
-
-/// Connects queue pairs, and probes that they reach their peers.
-async fn connect<P: Pair>(
-    own: Vec<Unconnected<P>>,
-    peers: Vec<PairAddress>,
-) -> Result<Vec<P>, NodeFault> {
-    let connect = move || {
-        own.into_iter()
-            .zip(peers)
-            .map(|(pair, peer)| pair.connect(&peer))
-            .collect()
-    };
-    let pairs: Vec<P> = in_device(connect).await?;
-    let probed = timeout(CONNECT_TIMEOUT, try_join_all(pairs.iter().map(P::probe))).await;
-    probed
-        .unwrap_or(Err(RdmaError::Deadline))
-        .map_err(|error| {
-            no_path(format!(
-                "{error}: compare the GIDs that `mneme doctor` chooses on both hosts"
-            ))
-        })?;
-    Ok(pairs)
-}
-
 impl<P: Pair> RdmaSession<P> {
-    /// Opens a session. If `reads` names a table, the session is for READs.
+    /// Opens a session. `None` if it is for frames, and the devices cannot receive any.
     pub(super) async fn open(
         to: &Arc<NodeLink>,
         make: MakePairs<P>,
-        reads: Option<TableId>,
-    ) -> Result<Self, NodeFault> {
-        let (adapter, soon) = (to.adapter().clone(), || Instant::now() + CONNECT_TIMEOUT);
-        let own = in_device(move || make(&adapter)).await?;
-        let wire_version = to.link(to.choose_port(), soon()).await?.version();
-        let pairs = own.iter().map(Unconnected::address).collect();
-        let (id, peers) = match ask(to, RdmaRequest::Connect { pairs, reads }, soon()).await? {
-            RdmaResponse::Connected { session, pairs } if pairs.len() == own.len() => {
-                (session, pairs)
-            }
-            RdmaResponse::Unavailable { why } => {
-                return Err(no_path(format!("at the node: {why}")));
-            }
-            _ => return Err(unexpected()),
-        };
-        let pairs = connect(own, peers).await;
-        if pairs.is_err() {
-            // If this request is lost, the node drops the session once it is not renewed.
-            let _ = ask(to, RdmaRequest::Close { session: id }, soon()).await;
-        }
-        Ok(Self {
-            id,
-            wire_version,
-            pairs: pairs?,
+        purpose: Purpose,
+    ) -> Result<Option<Self>, NodeFault> {
+        let ports = Ports::of(to).await?;
+        let rails = ports.open_rails(to, (make, purpose)).await?;
+        Ok((!rails.is_empty()).then(|| Self {
+            ports,
+            rails,
             turn: AtomicUsize::new(0),
             lease: Lease::default(),
             used_ns: AtomicU64::new(now_ns()),
             has_cost_time: AtomicBool::new(false),
-        })
+        }))
     }
 
-    /// The pair for the next call.
-    pub(crate) fn pair(&self) -> &P {
-        &self.pairs[self.turn.fetch_add(1, Ordering::Relaxed) % self.pairs.len()]
+    /// The rails for a call of this size: all for a large one, else the first near this thread.
+    pub(crate) fn rails_for(&self, bytes: u64) -> Range<usize> {
+        if self.rails.len() == 1 || bytes >= RDMA_STRIPED_BYTES {
+            return 0..self.rails.len();
+        }
+        let cpu = current_cpu();
+        let near = self
+            .rails
+            .iter()
+            .position(|rail| rail.route.port.is_near(cpu))
+            .unwrap_or(0);
+        near..near + 1
+    }
+
+    /// The pair for the next frame. Large frames take the rails in turn.
+    pub(super) fn pair(&self, bytes: u64) -> &P {
+        let rails = &self.rails[self.rails_for(bytes)];
+        rails[self.turn.fetch_add(1, Ordering::Relaxed) % rails.len()].pair()
     }
 
     /// Why the session has ended, if it has.
     pub(super) fn broken(&self) -> Option<&str> {
-        self.pairs.iter().find_map(|pair| pair.health().broken())
+        self.rails.iter().find_map(Rail::broken)
+    }
+
+    fn pairs(&self) -> impl Iterator<Item = &P> {
+        self.rails.iter().flat_map(|rail| &rail.pairs)
     }
 
     pub(super) fn is_stalled(&self) -> bool {
-        self.pairs.iter().any(|pair| pair.health().is_stalled())
+        self.pairs().any(|pair| pair.health().is_stalled())
     }
 
     /// Renews the session and its lease at the node. Returns whether that succeeded.
     pub(crate) async fn renew(self: &Arc<Self>, to: &Arc<NodeLink>, deadline: Instant) -> bool {
-        let (sent_ns, time) = (now_ns(), |ms: u32| Duration::from_millis(ms.into()));
-        match ask(to, RdmaRequest::Renew { session: self.id }, deadline).await {
-            Ok(RdmaResponse::Lease {
-                sealed_ms,
-                mutable_ms,
-            }) => {
-                self.lease
-                    .renewed(sent_ns, time(sealed_ms), time(mutable_ms));
-                return true;
+        let renew = |rail: &Rail<P>| ask(to, RdmaRequest::Renew { session: rail.id }, deadline);
+        let (sent_ns, mut shortest) = (now_ns(), [u32::MAX; 2]);
+        for answer in join_all(self.rails.iter().map(renew)).await {
+            match answer {
+                Ok(RdmaResponse::Lease {
+                    sealed_ms,
+                    mutable_ms,
+                }) => {
+                    shortest = [shortest[0].min(sealed_ms), shortest[1].min(mutable_ms)];
+                }
+                Ok(_) => {
+                    self.close_pairs().await;
+                    return false;
+                }
+                Err(_) => return false,
             }
-            Ok(_) => self.close_pairs().await,
-            Err(_) => {}
         }
-        false
+        let [sealed, mutable] = shortest.map(|ms| Duration::from_millis(ms.into()));
+        self.lease.renewed(sent_ns, sealed, mutable);
+        true
     }
 
     /// Closes the session's queue pairs, and tells the node.
     pub(super) async fn close(self: &Arc<Self>, to: &Arc<NodeLink>, deadline: Instant) {
         self.close_pairs().await;
-        // If this request is lost, the node drops the session once it is not renewed.
-        let _ = ask(to, RdmaRequest::Close { session: self.id }, deadline).await;
+        let close = |rail: &Rail<P>| ask(to, RdmaRequest::Close { session: rail.id }, deadline);
+        // If a request is lost, the node drops the session once it is not renewed.
+        join_all(self.rails.iter().map(close)).await;
     }
 
     async fn close_pairs(self: &Arc<Self>) {
         let session = self.clone();
         // If the task does not run, the pairs are closed when they are dropped.
-        let _ = spawn_blocking(move || session.pairs.iter().for_each(P::close)).await;
+        let _ = spawn_blocking(move || session.pairs().for_each(P::close)).await;
     }
 }

@@ -2,8 +2,8 @@
 //! session requests them again. A remote key therefore outlives neither the queue pair that it
 //! broke nor the process that issued it.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
@@ -18,11 +18,12 @@ use crate::clock::{halfway, now_ns};
 use crate::limits::{RDMA_ATTACH_WITHIN, RDMA_ATTACHES_APART};
 use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::rdma_path::Call;
-use crate::paths::frames::rdma_session::{RdmaSession, ask};
+use crate::paths::frames::rdma_rail::ask;
+use crate::paths::frames::rdma_session::RdmaSession;
 use crate::paths::lease::Rows;
 use crate::router::Router;
 
-type RdmaReadSession = Arc<RdmaSession<ReadPair>>;
+pub(crate) type RdmaReadSession = Arc<RdmaSession<ReadPair>>;
 
 /// The windows of one node, under one map.
 #[derive(Debug)]
@@ -37,11 +38,12 @@ pub(crate) struct NodeWindows {
     next_ns: AtomicU64,
 }
 
-/// A node's answer to `Attach`.
+/// A node's answers to `Attach`.
 #[derive(Debug)]
 pub(crate) struct Attached {
-    pub(crate) session: RdmaReadSession,
-    pub(crate) shards: FxHashMap<u32, ShardWindows>,
+    session: Weak<RdmaSession<ReadPair>>,
+    /// The windows of each shard, for each rail of the session.
+    pub(crate) rails: Vec<FxHashMap<u32, ShardWindows>>,
     /// The reason, if the node could register none of its rows.
     pub(crate) fault: Option<String>,
 }
@@ -61,13 +63,17 @@ impl NodeWindows {
     /// Returns the node's memory ranges that may be read by RDMA, if the lease on them is valid.
     /// On `None` the caller pulls by frames instead, and that pull reports any fault of the node.
     /// A call that was told to use RDMA waits for the connection; any other call never waits here.
-    pub(crate) async fn ready(self: &Arc<Self>, rows: Rows, call: Call) -> Option<Arc<Attached>> {
+    pub(crate) async fn ready(
+        self: &Arc<Self>,
+        rows: Rows,
+        call: Call,
+    ) -> Option<(RdmaReadSession, Arc<Attached>)> {
         let to = &self.link;
         let session = to.rdma.reads.session(to, call).await.ok()??;
         let attached = || {
             self.attached
                 .load_full()
-                .filter(|a| Arc::ptr_eq(&a.session, &session))
+                .filter(|a| a.session.as_ptr() == Arc::as_ptr(&session))
         };
         let is_leased = || session.lease.is_valid(rows, now_ns());
         if attached().is_none() {
@@ -83,7 +89,8 @@ impl NodeWindows {
         if call.insists && !is_leased() {
             Box::pin(session.renew(to, halfway(call.by))).await;
         }
-        attached().filter(|_| is_leased())
+        let attached = attached().filter(|_| is_leased())?;
+        Some((session, attached))
     }
 
     /// The node's latest answer.
@@ -104,8 +111,7 @@ impl NodeWindows {
     /// report if nothing was registered.
     async fn attach(self: Arc<Self>, session: RdmaReadSession, insists: bool) {
         if let Some(mut attached) = self.ask(session).await {
-            let has_windows = attached
-                .shards
+            let has_windows = attached.rails[0]
                 .values()
                 .any(|shard| !shard.windows.is_empty());
             if let Some(why) = &attached.fault
@@ -129,13 +135,17 @@ impl NodeWindows {
             .map(|shard| (ShardIndex(shard), Epoch(router.epoch(shard))))
             .collect();
         let mut attached = Attached {
-            session,
-            shards: FxHashMap::default(),
+            session: Arc::downgrade(&session),
+            rails: vec![FxHashMap::default(); session.rails.len()],
             fault: None,
         };
-        for shards in own.chunks(RDMA_ATTACH_SHARDS_MAX) {
+        let parts = |rail| {
+            own.chunks(RDMA_ATTACH_SHARDS_MAX)
+                .map(move |shards| (rail, shards))
+        };
+        for (rail, shards) in Vec::from_iter((0..session.rails.len()).flat_map(parts)) {
             let request = RdmaRequest::Attach {
-                session: attached.session.id,
+                session: session.rails[rail].id,
                 table: router.table,
                 generation: router.generation,
                 shards: shards.to_vec(),
@@ -146,9 +156,7 @@ impl NodeWindows {
                 tracing::debug!(node = %self.link.route.name, ?answer, "it gave no windows");
                 return None;
             };
-            attached
-                .shards
-                .extend(shards.into_iter().map(|shard| (shard.shard.0, shard)));
+            attached.rails[rail].extend(shards.into_iter().map(|shard| (shard.shard.0, shard)));
             attached.fault = attached
                 .fault
                 .or(fault.map(|why| format!("at the node: {why}")));

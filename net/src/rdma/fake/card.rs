@@ -13,6 +13,7 @@ use crate::rdma::error::RdmaError;
 use crate::rdma::nic::{
     Access, Buffer, Completion, DeviceLimits, Handle, Kind, Nic, PairSpec, Work,
 };
+use crate::rdma::survey::PortFacts;
 
 /// The state that the cards of a fabric share with the fabric's thread.
 #[derive(Debug, Default)]
@@ -50,6 +51,22 @@ impl Hardware {
 pub(super) struct Card {
     pub(super) hardware: Arc<Hardware>,
     pub(super) limits: DeviceLimits,
+    pub(super) slot: usize,
+    pub(super) life: u32,
+}
+
+/// The inline bytes of a SEND.
+const INLINE_BYTES: u32 = 220;
+
+impl Card {
+    /// The fabric, unless the card has been removed.
+    fn live(&self) -> io::Result<MutexGuard<'_, Wire>> {
+        let wire = self.hardware.wire();
+        match wire.slots[self.slot].life == self.life {
+            true => Ok(wire),
+            false => Err(rustix::io::Errno::IO.into()),
+        }
+    }
 }
 
 /// Inserts `new` under the lowest free number, and returns its handle.
@@ -80,15 +97,36 @@ impl Nic for Card {
         self.limits
     }
 
-    fn address(&self) -> Result<PairAddress, RdmaError> {
-        match self.hardware.wire().faults.down {
-            true => Err(RdmaError::Port("device fake is down".into())),
-            false => Ok(PairAddress::default()),
-        }
+    fn port(&self) -> Result<PortFacts, RdmaError> {
+        let wire = self.live().map_err(RdmaError::of("describe its port"))?;
+        let slot = &wire.slots[self.slot];
+        Ok(PortFacts {
+            is_active: !wire.faults.down && !slot.is_down,
+            ..slot.profile.port.clone()
+        })
+    }
+
+    fn events(&self) -> Option<u64> {
+        Some(self.live().ok()?.events)
+    }
+
+    fn wait_for_removal(&self) -> bool {
+        self.live().is_err()
+    }
+
+    fn partition(&self, key: u16) -> Option<u16> {
+        let wire = self.hardware.wire();
+        let mut keys = wire.slots[self.slot].profile.partitions.iter();
+        keys.position(|own| own << 1 == key << 1)
+            .map(|index| index as u16)
+    }
+
+    fn inline_bytes(&self) -> u32 {
+        INLINE_BYTES
     }
 
     fn create_domain(&self) -> io::Result<Handle> {
-        Ok(insert(Kind::Domain, &mut self.hardware.wire().domains, ()))
+        Ok(insert(Kind::Domain, &mut self.live()?.domains, ()))
     }
 
     fn create_completions(&self, entries: u32) -> io::Result<(Handle, OwnedFd)> {
@@ -111,7 +149,10 @@ impl Nic for Card {
         ))
     }
 
-    unsafe fn create_receive_queue(&self, _: Handle, _: u32) -> io::Result<Handle> {
+    unsafe fn create_receive_queue(&self, _: Handle, entries: u32) -> io::Result<Handle> {
+        if entries > self.limits.receives_max {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
         Ok(insert(
             Kind::ReceiveQueue,
             &mut self.hardware.wire().receives,
@@ -130,14 +171,17 @@ impl Nic for Card {
             id: 0,
             work: VecDeque::new(),
             taken: 0,
+            card: (self.slot, self.life),
+            under_way: VecDeque::new(),
         };
-        let handle = insert(Kind::Pair, &mut self.hardware.wire().pairs, pair);
+        let handle = insert(Kind::Pair, &mut self.live()?.pairs, pair);
         Ok((handle, handle.1 as u32))
     }
 
     unsafe fn connect(
         &self,
         pair: Handle,
+        _: u8,
         own: &PairAddress,
         peer: &PairAddress,
     ) -> io::Result<()> {
@@ -156,7 +200,7 @@ impl Nic for Card {
         memory: *mut [u8],
         access: Access,
     ) -> io::Result<(Handle, u32)> {
-        let mut wire = self.hardware.wire();
+        let mut wire = self.live()?;
         if wire.faults.refuse_registration && access != Access::Local {
             return Err(io::ErrorKind::OutOfMemory.into());
         }
@@ -183,10 +227,13 @@ impl Nic for Card {
                 chain.len()
             };
             wire.busy.insert(pair.1);
-            let pair = wire.pair(pair.1);
+            let is_too_long = |work: &Work| work.is_inline && work.local[0].bytes > INLINE_BYTES;
+            wire.forbid(chain.iter().any(is_too_long), "over max_inline_data");
+            let (now, pair) = (wire.now, wire.pair(pair.1));
             let overruns = pair.taken + chain.len() > pair.spec.depth as usize;
             (pair.id, pair.taken) = (id, pair.taken + posted);
-            pair.work.extend(&chain[..posted]);
+            pair.work
+                .extend(chain[..posted].iter().map(|work| (*work, now)));
             wire.forbid(overruns, "more work than the send queue has room for");
             Ok(posted)
         })
@@ -259,6 +306,7 @@ impl Nic for Card {
             }
         };
         wire.forbid(!existed, "something was destroyed twice");
-        Ok(())
+        drop(wire);
+        self.live().map(drop)
     }
 }

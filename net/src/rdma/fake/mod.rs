@@ -6,15 +6,18 @@
 //! when the [`Fabric`] is dropped.
 
 mod card;
+mod host;
 mod wire;
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use super::device::Device;
 use super::nic::DeviceLimits;
-use card::{Card, Hardware};
-pub use wire::{Faults, Usage};
+use card::Hardware;
+pub use host::{Host, Profile};
+pub use wire::{Faults, ROUND_TRIP, Usage};
 
 /// The default limits of a fake card.
 pub const LIMITS: DeviceLimits = DeviceLimits {
@@ -22,8 +25,9 @@ pub const LIMITS: DeviceLimits = DeviceLimits {
     regions_max: u32::MAX,
     pairs_max: u32::MAX,
     depth_max: 1 << 14,
-    reads_max: 16,
+    reads_max: 128,
     fork_safe: true,
+    receives_max: 1 << 14,
 };
 
 /// Cards and the network between them.
@@ -50,19 +54,38 @@ impl Fabric {
     /// A new card.
     #[must_use]
     pub fn device(&self, limits: DeviceLimits) -> Device {
-        Device::new(
-            "fake".into(),
-            Card {
-                hardware: self.hardware.clone(),
-                limits,
-            },
-            None,
+        self.host(&[Profile::with(limits, 100, "10.0.0.1")])
+            .open(&|_| true)
+            .remove(0)
+    }
+
+    /// A new host with these cards, which are named `fake0`, `fake1` and so on.
+    #[must_use]
+    pub fn host(&self, cards: &[Profile]) -> Host {
+        Host::new(&self.hardware, cards)
+    }
+
+    /// The fabric's virtual time. A READ ends one [`ROUND_TRIP`] after it was posted, or after its
+    /// pair had room for another READ, whichever is later. Nothing else takes time.
+    #[must_use]
+    pub fn time(&self) -> Duration {
+        self.hardware.wire().now
+    }
+
+    /// The SENDs whose bytes were inline, and the slots that receive queues have ready.
+    #[must_use]
+    pub fn inline_sends_and_free_slots(&self) -> (u64, usize) {
+        let wire = self.hardware.wire();
+        (
+            wire.inline_sends,
+            wire.receives.values().map(|slots| slots.len()).sum(),
         )
     }
 
     /// Sets the faults to inject from here on.
     pub fn set(&self, faults: Faults) {
-        self.hardware.change(|wire| wire.faults = faults);
+        self.hardware
+            .change(|wire| (wire.faults, wire.events) = (faults, wire.events + 1));
     }
 
     /// The resources that all cards hold at this moment.

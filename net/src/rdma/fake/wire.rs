@@ -4,11 +4,16 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::ptr::{with_exposed_provenance, with_exposed_provenance_mut};
+use std::time::Duration;
 
 use mneme_proto::mix64::mix64;
 use mneme_proto::rdma::PairAddress;
 
+use super::host::Slot;
 use crate::rdma::nic::{Access, Buffer, Completion, PairSpec, Work};
+
+/// The virtual time of one READ.
+pub const ROUND_TRIP: Duration = Duration::from_micros(3);
 
 /// The faults to inject. Numbers are probabilities, from 0 to 1.
 #[derive(Debug, Clone, Copy, Default)]
@@ -49,6 +54,11 @@ pub struct Usage {
 pub(super) struct Wire {
     pub(super) faults: Faults,
     pub(super) random: u64,
+    pub(super) slots: Vec<Slot>,
+    /// Counts the changes of ports.
+    pub(super) events: u64,
+    pub(super) now: Duration,
+    pub(super) inline_sends: u64,
     pub(super) is_over: bool,
     pub(super) misuse: BTreeSet<&'static str>,
     pub(super) domains: BTreeMap<usize, ()>,
@@ -87,9 +97,14 @@ pub(super) struct QueuePair {
     pub(super) addresses: Option<(PairAddress, PairAddress)>,
     pub(super) has_failed: bool,
     pub(super) id: u64,
-    pub(super) work: VecDeque<Work>,
+    /// Each request with the time of its post.
+    pub(super) work: VecDeque<(Work, Duration)>,
     /// Send queue entries in use. They are freed when a later completion has been polled.
     pub(super) taken: usize,
+    /// The slot of its card, and the card's life.
+    pub(super) card: (usize, u32),
+    /// When its latest READs end, as many as it may have under way.
+    pub(super) under_way: VecDeque<Duration>,
 }
 
 const NO_ANSWER: &str = "transport retry counter exceeded";
@@ -143,11 +158,12 @@ impl Wire {
     fn step_pair(&mut self, number: usize) -> bool {
         let (pair, peer) = (&self.pairs[&number], self.peer_of(number));
         let (spec, id) = (pair.spec, pair.id);
-        let Some(last) = pair.work.iter().position(|work| work.signalled) else {
+        let last = pair.work.iter().position(|(work, _)| work.signalled);
+        let Some(last) = last.filter(|_| self.slots[pair.card.0].life == pair.card.1) else {
             return false;
         };
         let receives = peer.and_then(|peer| self.pairs[&peer].spec.receives);
-        let waits = match pair.work[0].remote {
+        let waits = match pair.work[0].0.remote {
             Some(_) => self.faults.hold_reads,
             None => {
                 self.faults.hold_sends
@@ -161,7 +177,7 @@ impl Wire {
             last >= spec.depth as usize / 2,
             "more than half a queue without a signal",
         );
-        let mut chain: Vec<_> = self.pair(number).work.drain(..=last).collect();
+        let mut chain = self.take_chain(number, last);
         let dies_at = self.happens(self.faults.die).then(|| self.below(last + 2));
         let mut result = peer.ok_or(NO_ANSWER);
         while let Ok(peer) = result
@@ -172,20 +188,60 @@ impl Wire {
         }
         let result = result.and(dies_at.map_or(Ok(0), |_| Err(NO_ANSWER)));
         self.pair(number).has_failed = result.is_err();
+        for end in peer
+            .filter(|_| result.is_ok())
+            .into_iter()
+            .flat_map(|peer| [number, peer])
+        {
+            self.slots[self.pairs[&end].card.0].carried += last as u64 + 1;
+        }
         self.complete(number, id, result, last + 1);
         true
+    }
+
+    /// Takes a pair's requests up to `last`, and lets the time of their READs pass.
+    fn take_chain(&mut self, number: usize, last: usize) -> Vec<Work> {
+        let pair = self
+            .pairs
+            .get_mut(&number)
+            .expect("the pair is not destroyed");
+        let reads_max = pair
+            .addresses
+            .map_or(1, |(own, _)| own.reads_max.max(1))
+            .into();
+        let chain = Vec::from_iter(pair.work.drain(..=last));
+        for (work, posted) in &chain {
+            self.inline_sends += u64::from(work.is_inline);
+            if work.remote.is_some() {
+                let is_full = pair.under_way.len() == reads_max;
+                let room = is_full.then(|| pair.under_way.pop_front()).flatten();
+                let end = room.unwrap_or_default().max(*posted) + ROUND_TRIP;
+                pair.under_way.push_back(end);
+                self.now = self.now.max(end);
+            }
+        }
+        chain.into_iter().map(|(work, _)| work).collect()
+    }
+
+    /// The network and partition of a pair, if its card works and is connected.
+    fn network_of(&self, pair: &QueuePair) -> Option<(u32, u16)> {
+        let slot = Some(&self.slots[pair.card.0])
+            .filter(|slot| slot.life == pair.card.1 && !slot.is_down)?;
+        Some((
+            slot.profile.network?,
+            slot.profile.partitions[usize::from(pair.spec.partition)],
+        ))
     }
 
     /// The number of the pair that `number` is connected to, if both ends work and match.
     fn peer_of(&self, number: usize) -> Option<usize> {
         let live = |number| {
-            self.pairs
-                .get(&number)
-                .filter(|pair| !pair.has_failed)?
-                .addresses
+            let pair = self.pairs.get(&number).filter(|pair| !pair.has_failed)?;
+            pair.addresses.zip(self.network_of(pair))
         };
-        let (own, wanted) = live(number).filter(|_| !self.faults.down)?;
-        let (found, its_peer) = live(wanted.number as usize)?;
+        let ((own, wanted), network) = live(number).filter(|_| !self.faults.down)?;
+        let ((found, its_peer), _) =
+            live(wanted.number as usize).filter(|peer| peer.1 == network)?;
         let end = |address: PairAddress| (address.number, address.first_packet);
         (end(found) == end(wanted) && end(its_peer) == end(own)).then_some(wanted.number as usize)
     }

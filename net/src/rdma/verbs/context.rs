@@ -1,11 +1,17 @@
 //! Lists, opens and queries devices through libibverbs.
 
-use std::ffi::{CStr, c_int};
+use std::ffi::{CStr, c_char, c_int};
 use std::io;
+use std::net::Ipv6Addr;
+use std::os::fd::BorrowedFd;
+use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
 
 use ibverbs_sys::*;
 
 use super::library::Library;
+use super::sysfs::{Folder, own_addresses};
+use crate::limits::{RDMA_REMOVAL_POLL, RDMA_REMOVAL_WAIT};
 use crate::rdma::error::RdmaError;
 use crate::rdma::nic::DeviceLimits;
 use crate::rdma::survey::{Gid, GidKind, PortFacts};
@@ -18,6 +24,12 @@ pub(super) struct Context {
     pub(super) name: String,
     pub(super) limits: DeviceLimits,
     ports: u8,
+    /// The device's folder. The kernel removes it after it has destroyed the device's objects.
+    folder: Folder,
+    /// The folder of its character device. The kernel removes it first.
+    verbs_folder: Folder,
+    /// See [`Context::events`].
+    events: Mutex<Option<u64>>,
 }
 
 // SAFETY: libibverbs and its drivers may be called from any thread.
@@ -43,12 +55,13 @@ pub(super) fn made<T>(pointer: *mut T) -> io::Result<*mut T> {
 }
 
 impl Context {
-    /// Opens the InfiniBand and RoCE devices that this process may use; at least one.
-    pub(super) fn all() -> Result<Vec<Self>, RdmaError> {
+    /// Opens the InfiniBand and RoCE devices that this process may use and that are `wanted`. It
+    /// returns none only if the host has devices, and none of them is wanted.
+    pub(super) fn all(wanted: &dyn Fn(&str) -> bool) -> Result<Vec<Self>, RdmaError> {
         let library = Library::get()?;
         let mut why = "if the host has one, load its driver and pass /dev/infiniband to containers"
             .to_owned();
-        let (mut opened, mut count) = (Vec::new(), 0);
+        let (mut opened, mut count, mut unwanted) = (Vec::new(), 0, 0);
         // SAFETY: the list has `count` devices, which are valid until it is freed. Opened devices
         // stay valid after that. A kernel without RDMA returns no list.
         unsafe {
@@ -56,6 +69,10 @@ impl Context {
                 for &device in std::slice::from_raw_parts(list, count as usize) {
                     let name =
                         CStr::from_ptr((library.ibv_get_device_name)(device)).to_string_lossy();
+                    if !wanted(&name) {
+                        unwanted += 1;
+                        continue;
+                    }
                     if (*device).transport_type != IBV_TRANSPORT_IB {
                         why = format!("{name} is neither InfiniBand nor RoCE: use QUIC");
                         continue;
@@ -70,7 +87,7 @@ impl Context {
                 (library.ibv_free_device_list)(list);
             }
         }
-        if opened.is_empty() {
+        if opened.is_empty() && (count == 0 || unwanted < count) {
             Err(RdmaError::NoDevice(why))
         } else {
             Ok(opened)
@@ -86,13 +103,29 @@ impl Context {
     ) -> io::Result<Self> {
         // SAFETY: the caller's contract.
         let raw = made(unsafe { (library.ibv_open_device)(device) })?;
+        let folder = |path: &[c_char]| {
+            // SAFETY: libibverbs ends the paths of a device with a zero.
+            Folder::at(
+                unsafe { CStr::from_ptr(path.as_ptr()) }
+                    .to_string_lossy()
+                    .as_ref()
+                    .into(),
+            )
+        };
+        // SAFETY: the caller's contract.
+        let listed = unsafe { &*device };
         let mut context = Self {
             library,
             raw,
             name: name.into(),
             limits: DeviceLimits::default(),
             ports: 0,
+            folder: folder(&listed.ibdev_path),
+            verbs_folder: folder(&listed.dev_path),
+            events: Mutex::new(Some(0)),
         };
+        // SAFETY: the context is open, and so is its descriptor for events.
+        rustix::io::ioctl_fionbio(unsafe { BorrowedFd::borrow_raw((*raw).async_fd) }, true)?;
         let mut said = ibv_device_attr::default();
         // SAFETY: the context is open.
         check(unsafe { (library.ibv_query_device)(raw, &raw mut said) })?;
@@ -105,8 +138,48 @@ impl Context {
             reads_max: said.max_qp_rd_atom.min(said.max_qp_init_rd_atom).min(128) as u8,
             // SAFETY: the function only queries the kernel.
             fork_safe: unsafe { (library.ibv_is_fork_initialized)() } == IBV_FORK_UNNEEDED,
+            receives_max: if said.max_srq > 0 {
+                said.max_srq_wr as u32
+            } else {
+                0
+            },
         };
         Ok(context)
+    }
+
+    /// See [`crate::rdma::nic::Nic::events`].
+    pub(super) fn events(&self) -> Option<u64> {
+        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut event = ibv_async_event::default();
+        // SAFETY: the context is open, and its descriptor does not block.
+        while unsafe { (self.library.ibv_get_async_event)(self.raw, &raw mut event) } == 0 {
+            *events = match event.event_type {
+                IBV_EVENT_DEVICE_FATAL => None,
+                IBV_EVENT_PORT_ACTIVE
+                | IBV_EVENT_PORT_ERR
+                | IBV_EVENT_LID_CHANGE
+                | IBV_EVENT_GID_CHANGE => events.map(|count| count + 1),
+                // Failed pairs show in their completions.
+                _ => *events,
+            };
+            // SAFETY: each event is acknowledged once. Its object's destruction waits for that.
+            unsafe { (self.library.ibv_ack_async_event)(&raw mut event) };
+        }
+        // Some drivers send no event, and wait until every process has closed the device.
+        events.filter(|_| self.verbs_folder.is_removed() != Some(true))
+    }
+
+    /// See [`crate::rdma::nic::Nic::wait_for_removal`].
+    pub(super) fn wait_for_removal(&self) -> bool {
+        let began = Instant::now();
+        // mlx5 also answers EIO if its firmware refuses a command.
+        while self.verbs_folder.is_removed() == Some(true)
+            && self.folder.is_removed() == Some(false)
+            && began.elapsed() < RDMA_REMOVAL_WAIT
+        {
+            std::thread::sleep(RDMA_REMOVAL_POLL);
+        }
+        self.folder.is_removed() == Some(true)
     }
 
     /// Queries the device's ports, in order.
@@ -127,16 +200,19 @@ impl Context {
                 mtu_bytes_max: 128 << said.max_mtu,
                 gids: Vec::new(),
                 limits: self.limits,
+                gbits: self.folder.gbits(port),
+                near_cpus: self.folder.near_cpus(),
             });
         }
         let table = self
             .gid_table(entries)
             .map_err(RdmaError::of("list its GIDs"))?;
+        let addresses = own_addresses();
         for port in &mut ports {
             let own = table
                 .iter()
                 .filter(|entry| entry.port_num == u32::from(port.port));
-            port.gids = own.filter_map(gid).collect();
+            port.gids = own.filter_map(|entry| gid(entry, &addresses)).collect();
         }
         Ok(ports)
     }
@@ -156,16 +232,20 @@ impl Context {
 }
 
 /// Converts a GID table entry. Returns `None` above index 255, which a queue pair cannot refer to.
-fn gid(entry: &ibv_gid_entry) -> Option<Gid> {
+fn gid(entry: &ibv_gid_entry, own: &[(Ipv6Addr, u8)]) -> Option<Gid> {
+    // SAFETY: both forms of a GID are 16 plain bytes.
+    let address = unsafe { entry.gid.raw }.into();
+    let bits = own.iter().find(|own| own.0 == address).map(|own| own.1);
+    let (kind, subnet_bits) = match entry.gid_type {
+        IBV_GID_TYPE_ROCE_V1 => (GidKind::RoceV1, bits),
+        IBV_GID_TYPE_ROCE_V2 => (GidKind::RoceV2, bits),
+        _ => (GidKind::InfiniBand, Some(64)),
+    };
     Some(Gid {
         index: entry.gid_index.try_into().ok()?,
-        // SAFETY: both forms of a GID are 16 plain bytes.
-        address: unsafe { entry.gid.raw }.into(),
-        kind: match entry.gid_type {
-            IBV_GID_TYPE_ROCE_V1 => GidKind::RoceV1,
-            IBV_GID_TYPE_ROCE_V2 => GidKind::RoceV2,
-            _ => GidKind::InfiniBand,
-        },
+        address,
+        kind,
+        subnet_bits,
     })
 }
 

@@ -45,6 +45,9 @@ library! {
     ibv_query_device(*mut ibv_context, *mut ibv_device_attr) -> c_int;
     ibv_query_port(*mut ibv_context, u8, *mut _compat_ibv_port_attr) -> c_int;
     _ibv_query_gid_table(*mut ibv_context, *mut ibv_gid_entry, usize, u32, usize) -> isize;
+    ibv_get_pkey_index(*mut ibv_context, u8, u16) -> c_int;
+    ibv_get_async_event(*mut ibv_context, *mut ibv_async_event) -> c_int;
+    ibv_ack_async_event(*mut ibv_async_event);
     ibv_is_fork_initialized() -> ibv_fork_status;
     ibv_fork_init() -> c_int;
     ibv_alloc_pd(*mut ibv_context) -> *mut ibv_pd;

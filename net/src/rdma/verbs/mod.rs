@@ -1,15 +1,16 @@
-//! The verbs of a real device. Neither on-demand paging nor relaxed ordering is requested.
+//! The verbs of a real device. On-demand paging is not requested.
 
 mod context;
 mod library;
+mod sysfs;
 
 use std::ffi::c_int;
 use std::io;
 use std::mem::MaybeUninit;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{BorrowedFd, FromRawFd, OwnedFd};
 use std::ptr::{null_mut, with_exposed_provenance_mut};
-use std::sync::Once;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Once};
 
 use ibverbs_sys::{ibv_access_flags as access, ibv_qp_attr_mask as mask, *};
 use mneme_proto::rdma::PairAddress;
@@ -18,8 +19,8 @@ use super::choice::DeviceChoice;
 use super::device::Device;
 use super::error::RdmaError;
 use super::nic::{Access, Buffer, Completion, DeviceLimits, Handle, Kind, Nic, PairSpec, Work};
-use super::survey::{Gid, PortFacts};
-use crate::limits::{RDMA_ACK_TIMEOUT, RDMA_CHAIN_MAX, RDMA_RNR_TIMER};
+use super::survey::PortFacts;
+use crate::limits::{RDMA_ACK_TIMEOUT, RDMA_CHAIN_MAX, RDMA_INLINE_BYTES, RDMA_RNR_TIMER};
 use context::{Context, check, made};
 use library::Library;
 
@@ -27,25 +28,41 @@ use library::Library;
 const POLLED_MAX: usize = 32;
 
 pub(super) fn survey() -> Result<Vec<PortFacts>, RdmaError> {
-    ports_of(&Context::all()?)
+    let ports: Result<Vec<_>, _> = Context::all(&|_| true)?
+        .iter()
+        .map(Context::ports)
+        .collect();
+    Ok(ports?.concat())
 }
 
-pub(super) fn open(choice: &DeviceChoice) -> Result<Device, RdmaError> {
-    let contexts = Context::all()?;
-    let ports = ports_of(&contexts)?;
-    let PortFacts { device, port, .. } = choice.port_among(&ports)?;
-    let context = contexts.into_iter().find(|context| context.name == *device);
-    let nic = Verbs {
-        context: context.expect("the port is of one of them"),
-        port: *port,
-        choice: choice.clone(),
-        next_vector: AtomicU32::new(0),
-    };
-    Ok(Device::new(
-        format!("{device},port={port}"),
-        nic,
-        choice.depth,
-    ))
+/// Opens the chosen ports of the devices that are `wanted`.
+pub(super) fn open(
+    choice: &DeviceChoice,
+    wanted: &dyn Fn(&str) -> bool,
+) -> Result<Vec<Device>, RdmaError> {
+    let (mut devices, mut fault) = (Vec::new(), None);
+    for context in Context::all(&|name| choice.names(name) && wanted(name))?
+        .into_iter()
+        .map(Arc::new)
+    {
+        let ports = context
+            .ports()
+            .map_err(|error| fault = Some(error))
+            .unwrap_or_default();
+        for PortFacts { device, port, .. } in ports.into_iter().filter(|port| choice.allows(port)) {
+            let nic = Verbs {
+                context: Arc::clone(&context),
+                port,
+                choice: choice.clone(),
+                next_vector: AtomicU32::new(0),
+                inline_bytes: AtomicU32::new(u32::MAX),
+            };
+            devices.push(Device::new(format!("{device},port={port}"), nic, choice));
+        }
+    }
+    fault
+        .filter(|_| devices.is_empty())
+        .map_or(Ok(devices), Err)
 }
 
 /// Prepares libibverbs for `fork`. Before Linux 5.13, a fork separates the pages of a driver's
@@ -63,18 +80,15 @@ pub(super) fn allow_fork() {
     }
 }
 
-fn ports_of(contexts: &[Context]) -> Result<Vec<PortFacts>, RdmaError> {
-    let ports: Result<Vec<_>, _> = contexts.iter().map(Context::ports).collect();
-    Ok(ports?.concat())
-}
-
 #[derive(Debug)]
 struct Verbs {
-    context: Context,
+    context: Arc<Context>,
     port: u8,
     choice: DeviceChoice,
     /// Assigns completion queues to the device's interrupt vectors round-robin.
     next_vector: AtomicU32,
+    /// The least inline size that a pair for frames was created with.
+    inline_bytes: AtomicU32,
 }
 
 fn handle<T>(kind: Kind, pointer: *mut T) -> Handle {
@@ -94,16 +108,6 @@ fn element(buffer: Buffer) -> ibv_sge {
 }
 
 impl Verbs {
-    /// The port and its GID. Queried for each pair, because GIDs may change when a link comes back
-    /// up.
-    fn port(&self) -> Result<(Gid, PortFacts), RdmaError> {
-        let port = self
-            .context
-            .ports()?
-            .swap_remove(usize::from(self.port) - 1);
-        Ok((self.choice.gid_of(&port)?, port))
-    }
-
     /// The driver's data path.
     fn driver(&self) -> &ibv_context_ops {
         // SAFETY: the context is open, and its functions are set once.
@@ -118,13 +122,12 @@ impl Verbs {
         check(unsafe { (self.context.library.ibv_modify_qp)(raw(pair), &raw mut to, fields) })
     }
 
-    fn route_to(&self, peer: &PairAddress) -> io::Result<ibv_ah_attr> {
-        let (gid, _) = self.port().map_err(io::Error::other)?;
-        Ok(ibv_ah_attr {
+    fn route_to(&self, gid: u8, peer: &PairAddress) -> ibv_ah_attr {
+        ibv_ah_attr {
             grh: ibv_global_route {
                 dgid: ibv_gid { raw: peer.gid },
                 flow_label: 0,
-                sgid_index: gid.index,
+                sgid_index: gid,
                 hop_limit: u8::MAX,
                 traffic_class: self.choice.traffic_class.unwrap_or(0) as u8,
             },
@@ -134,7 +137,45 @@ impl Verbs {
             is_global: 1,
             port_num: self.port,
             ..ibv_ah_attr::default()
-        })
+        }
+    }
+
+    /// Creates a pair in its first state. No verb tells how much inline data a device takes, so a
+    /// pair for frames asks for less until it is accepted.
+    ///
+    /// # Safety
+    /// The handles in `spec` are live objects of this device.
+    unsafe fn create_queue_pair(&self, spec: &PairSpec) -> io::Result<*mut ibv_qp> {
+        let receives = u32::from(spec.receives.is_none());
+        let most = spec.receives.map_or(0, |_| self.inline_bytes());
+        let mut pair = Err(io::ErrorKind::InvalidInput.into());
+        for inline_bytes in RDMA_INLINE_BYTES.into_iter().filter(|bytes| *bytes <= most) {
+            let mut wanted = ibv_qp_init_attr {
+                send_cq: raw(spec.completions),
+                recv_cq: raw(spec.completions),
+                srq: spec.receives.map_or(null_mut(), raw),
+                cap: ibv_qp_cap {
+                    max_send_wr: spec.depth,
+                    max_send_sge: 2,
+                    max_recv_wr: receives,
+                    max_recv_sge: receives,
+                    max_inline_data: inline_bytes,
+                },
+                qp_type: ibv_qp_type::IBV_QPT_RC,
+                ..ibv_qp_init_attr::default()
+            };
+            // SAFETY: the caller's contract.
+            pair = made(unsafe {
+                (self.context.library.ibv_create_qp)(raw(spec.domain), &raw mut wanted)
+            });
+            if pair.is_ok() {
+                if spec.receives.is_some() {
+                    self.inline_bytes.fetch_min(inline_bytes, Ordering::Relaxed);
+                }
+                break;
+            }
+        }
+        pair
     }
 }
 
@@ -145,14 +186,31 @@ impl Nic for Verbs {
         self.context.limits
     }
 
-    fn address(&self) -> Result<PairAddress, RdmaError> {
-        let (gid, port) = self.port()?;
-        Ok(PairAddress {
-            gid: gid.address.octets(),
-            lid: port.lid,
-            mtu_bytes: port.mtu_bytes,
-            ..PairAddress::default()
-        })
+    fn port(&self) -> Result<PortFacts, RdmaError> {
+        Ok(self
+            .context
+            .ports()?
+            .swap_remove(usize::from(self.port) - 1))
+    }
+
+    fn events(&self) -> Option<u64> {
+        self.context.events()
+    }
+
+    fn wait_for_removal(&self) -> bool {
+        self.context.wait_for_removal()
+    }
+
+    fn partition(&self, key: u16) -> Option<u16> {
+        const FULL_MEMBER: u16 = 0x8000;
+        let (find, context) = (self.context.library.ibv_get_pkey_index, self.context.raw);
+        // SAFETY: the context is open.
+        let index = |key: u16| u16::try_from(unsafe { find(context, self.port, key.to_be()) }).ok();
+        index(key | FULL_MEMBER).or_else(|| index(key & !FULL_MEMBER))
+    }
+
+    fn inline_bytes(&self) -> u32 {
+        self.inline_bytes.load(Ordering::Relaxed)
     }
 
     fn create_domain(&self) -> io::Result<Handle> {
@@ -192,24 +250,10 @@ impl Nic for Verbs {
     }
 
     unsafe fn create_pair(&self, spec: &PairSpec) -> io::Result<(Handle, u32)> {
-        let receives = u32::from(spec.receives.is_none());
-        let mut wanted = ibv_qp_init_attr {
-            send_cq: raw(spec.completions),
-            recv_cq: raw(spec.completions),
-            srq: spec.receives.map_or(null_mut(), raw),
-            cap: ibv_qp_cap {
-                max_send_wr: spec.depth,
-                max_send_sge: 2,
-                max_recv_wr: receives,
-                max_recv_sge: receives,
-                max_inline_data: 0,
-            },
-            qp_type: ibv_qp_type::IBV_QPT_RC,
-            ..ibv_qp_init_attr::default()
-        };
         let initial = ibv_qp_attr {
             qp_state: ibv_qp_state::IBV_QPS_INIT,
             port_num: self.port,
+            pkey_index: spec.partition,
             qp_access_flags: if spec.is_target {
                 access::IBV_ACCESS_REMOTE_READ.0
             } else {
@@ -220,10 +264,7 @@ impl Nic for Verbs {
         let fields = mask::IBV_QP_PKEY_INDEX | mask::IBV_QP_PORT | mask::IBV_QP_ACCESS_FLAGS;
         // SAFETY: the trait's contract; the pair is new.
         unsafe {
-            let made = made((self.context.library.ibv_create_qp)(
-                raw(spec.domain),
-                &raw mut wanted,
-            ))?;
+            let made = self.create_queue_pair(spec)?;
             let pair = handle(Kind::Pair, made);
             self.modify(pair, initial, fields)
                 .inspect_err(|_| drop(self.destroy(pair)))?;
@@ -234,12 +275,13 @@ impl Nic for Verbs {
     unsafe fn connect(
         &self,
         pair: Handle,
+        gid: u8,
         own: &PairAddress,
         peer: &PairAddress,
     ) -> io::Result<()> {
         let receiving = ibv_qp_attr {
             qp_state: ibv_qp_state::IBV_QPS_RTR,
-            ah_attr: self.route_to(peer)?,
+            ah_attr: self.route_to(gid, peer),
             path_mtu: (own.mtu_bytes / 128).max(2).ilog2(),
             dest_qp_num: peer.number,
             rq_psn: peer.first_packet,
@@ -283,7 +325,11 @@ impl Nic for Verbs {
     ) -> io::Result<(Handle, u32)> {
         let (address, rights) = match to {
             Access::Local => (memory.addr() as u64, access::IBV_ACCESS_LOCAL_WRITE),
-            Access::RemoteRead(address) => (address, access::IBV_ACCESS_REMOTE_READ),
+            // The flag is optional: a kernel or device that lacks it ignores it.
+            Access::RemoteRead(address) => (
+                address,
+                access::IBV_ACCESS_REMOTE_READ | access::IBV_ACCESS_RELAXED_ORDERING,
+            ),
         };
         let register = self.context.library.ibv_reg_mr_iova2;
         // SAFETY: the trait's contract; the region is new.
@@ -322,6 +368,9 @@ impl Nic for Verbs {
             }
             if work.signalled {
                 request.send_flags = ibv_send_flags::IBV_SEND_SIGNALED.0;
+            }
+            if work.is_inline {
+                request.send_flags |= ibv_send_flags::IBV_SEND_INLINE.0;
             }
             if let Some((address, rkey)) = work.remote {
                 request.opcode = ibv_wr_opcode::IBV_WR_RDMA_READ;
@@ -416,7 +465,11 @@ impl Nic for Verbs {
                 Kind::Pair => (library.ibv_destroy_qp)(raw(handle)),
                 Kind::Completions => {
                     let channel = (*raw::<ibv_cq>(handle)).channel;
-                    check((library.ibv_destroy_cq)(raw(handle)))?;
+                    if let Err(error) = check((library.ibv_destroy_cq)(raw(handle))) {
+                        // The library keeps the channel of a queue that it could not destroy.
+                        drop(OwnedFd::from_raw_fd((*channel).fd));
+                        return Err(error);
+                    }
                     (library.ibv_destroy_comp_channel)(channel)
                 }
             }

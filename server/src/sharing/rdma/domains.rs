@@ -125,12 +125,17 @@ impl Domains {
         let mut domains = lock(&self.0);
         // Those in use come first, so that readers with the same grants end up together.
         domains.sort_by_cached_key(|domain| lock(&domain.members).readers().is_empty());
-        let domain = match domains.iter().find(|domain| enter(domain)).cloned() {
+        let of_port = || domains.iter().filter(|domain| domain.device() == device);
+        let (found, count) = (
+            of_port().find(|domain| enter(domain)).cloned(),
+            of_port().count(),
+        );
+        let domain = match found {
             Some(domain) => domain,
-            None if domains.len() >= RDMA_DOMAINS_MAX => {
+            None if count >= RDMA_DOMAINS_MAX => {
                 return Err(RdmaError::Limit {
-                    what: "protection domains on a node, one for each set of grants",
-                    asked: domains.len() as u64 + 1,
+                    what: "protection domains on a port, one for each set of grants",
+                    asked: count as u64 + 1,
                     limit: RDMA_DOMAINS_MAX as u64,
                 });
             }
@@ -155,8 +160,8 @@ impl Domains {
         lock(&self.0).clone()
     }
 
-    /// Retires the domains that have had no reader for a long time, except the last one. Returns
-    /// the retired ones whose memory is deregistered, for the caller to drop where it may block.
+    /// Retires the domains of ended devices, and those that have had no reader for a long time except
+    /// the last one. Returns the retired ones whose memory is deregistered, for the caller to drop where it may block.
     pub(super) fn tend(&self, tables: &Tables, now_ms: u64) -> Vec<Arc<ReadDomain>> {
         let mut domains = lock(&self.0);
         let mut kept = domains.len();
@@ -170,7 +175,7 @@ impl Domains {
                 members.used_ms = now_ms;
             }
             let is_idle = now_ms > members.used_ms + RDMA_DOMAIN_IDLE.as_millis() as u64;
-            members.is_retired |= is_idle && kept > 1;
+            members.is_retired |= is_idle && kept > 1 || domain.device().has_ended();
             kept -= usize::from(members.is_retired);
             let is_gone = members.is_retired && windows.count() == 0;
             dropped.extend(is_gone.then(|| Arc::clone(domain)));
@@ -181,6 +186,10 @@ impl Domains {
 }
 
 impl ReadDomain {
+    fn device(&self) -> &Device {
+        self.targets.domain().device()
+    }
+
     /// Whether the domain is being given up, so that all its memory is to be deregistered.
     pub(super) fn is_retired(&self) -> bool {
         lock(&self.members).is_retired

@@ -7,21 +7,22 @@
 //! I-7).
 
 mod domains;
+mod opening;
 mod ports;
 mod sessions;
 mod windows;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mneme_memory::exposed::ExposedSlab;
-use mneme_net::rdma::{Device, FramePort, Rdma, RdmaError, Unconnected};
-use mneme_net::{Certificate, FairSemaphore, Party, Principal};
+use mneme_net::rdma::{Device, Devices, FramePort, Rdma, RdmaError, ReadTargets};
+use mneme_net::{Certificate, FairSemaphore, Principal};
 use mneme_proto::grant::Level;
 use mneme_proto::ids::{Epoch, RegionId, ShardIndex, TableGeneration, TableId};
-use mneme_proto::limits::{RDMA_ATTACH_SHARDS_MAX, RDMA_SESSION_PAIRS_MAX};
-use mneme_proto::rdma::{PairAddress, RdmaResponse, ShardWindows};
+use mneme_proto::limits::RDMA_ATTACH_SHARDS_MAX;
+use mneme_proto::rdma::{RdmaResponse, ShardWindows};
 use mneme_proto::refusal::Refusal;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -33,15 +34,20 @@ use crate::limits::{
 };
 use crate::tables::{Source, Table, Tables, access};
 use domains::{Domains, ReadDomain};
+pub use opening::Wanted;
 pub use ports::FrameThread;
 use ports::Ports;
-use sessions::{Pairs, RdmaSession, Sessions};
+use sessions::{RdmaSession, Sessions};
 
 /// A node's side of RDMA.
 #[derive(Debug)]
 pub struct RdmaSharing {
-    /// The device, or the reason why the node has none.
-    device: Result<Device, RdmaError>,
+    /// The ports, or the reason why the node has none.
+    devices: Result<Devices, RdmaError>,
+    /// The name of the best port at the node's start, for maps.
+    first_port: Option<String>,
+    /// Whether a port was up when they were last looked at.
+    is_up: AtomicBool,
     sessions: Mutex<Sessions>,
     /// Permits for queue pairs, shared fairly among principals.
     places: FairSemaphore,
@@ -66,7 +72,7 @@ pub enum DeviceWork {
 /// Figures for `/metrics`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RdmaFigures {
-    /// Whether the node offers RDMA.
+    /// Whether the node has a port that is up.
     pub is_offered: bool,
     /// Queue pairs of clients.
     pub pairs: u64,
@@ -100,31 +106,27 @@ fn check_count(what: &str, asked: usize, limit: usize) -> Result<(), Refusal> {
     })
 }
 
-/// Creates and connects one queue pair for each client address, and replaces each address by that
-/// of the node's end.
-fn connect_all<P>(
-    addresses: &mut [PairAddress],
-    make: impl Fn() -> Result<Unconnected<P>, RdmaError>,
-) -> Result<Vec<P>, RdmaError> {
-    let connect = |address: &mut PairAddress| {
-        let pair = make()?;
-        let peer = std::mem::replace(address, pair.address());
-        pair.connect(&peer)
-    };
-    addresses.iter_mut().map(connect).collect()
-}
-
 impl RdmaSharing {
-    /// Opens the device, and checks that one thread's buffers can be pinned. Must be called within
+    /// Opens the ports, and checks that one thread's buffers can be pinned. Must be called within
     /// a runtime.
     #[must_use]
     pub fn open(rdma: &Rdma) -> Self {
-        let device = rdma.open().and_then(|device| {
-            FramePort::new(&device.domain()?, &Handle::current(), Duration::ZERO)?;
-            Ok(device)
+        let devices = Devices::open(rdma).and_then(|devices| {
+            let domain = devices.all()[0].domain()?;
+            match domain.device().limits().takes_frames() {
+                true => drop(FramePort::new(&domain, &Handle::current(), Duration::ZERO)?),
+                false => drop(ReadTargets::new(domain)?),
+            }
+            Ok(devices)
         });
+        let first = devices.as_ref().ok().map(|devices| devices.all().remove(0));
         Self {
-            device,
+            devices,
+            is_up: first
+                .as_ref()
+                .is_some_and(|device| device.check_port().is_ok())
+                .into(),
+            first_port: first.map(|device| device.name().into()),
             sessions: Mutex::default(),
             places: FairSemaphore::new(RDMA_PAIRS_MAX, 0),
             ports: Ports::default(),
@@ -137,22 +139,29 @@ impl RdmaSharing {
 
     /// Logs whether the node offers RDMA, or why not.
     pub fn announce(&self) {
-        match self
-            .device
-            .as_ref()
-            .map(|device| (device.name(), device.check_port()))
-        {
-            Ok((device, Ok(()))) => tracing::info!(device, "serving over RDMA too, not encrypted"),
-            Ok((_, Err(why))) => tracing::warn!("clients use QUIC until this is mended: {why}"),
+        let names =
+            |devices: Vec<Device>| Vec::from_iter(devices.iter().map(Device::name)).join(" ");
+        match self.usable().map(names) {
+            Ok(device) => tracing::info!(device, "serving over RDMA too, not encrypted"),
+            Err(why) if self.devices.is_ok() => {
+                tracing::warn!("clients use QUIC until this is mended: {why}")
+            }
             Err(RdmaError::Off) => {}
             Err(why) => tracing::warn!("clients on other hosts use TCP or QUIC: {why}"),
         }
     }
 
-    /// The name of the node's device, if it offers RDMA.
+    /// The ports that are up; at least one. Blocks.
+    fn usable(&self) -> Result<Vec<Device>, RdmaError> {
+        let usable = self.devices.as_ref().map_err(Clone::clone)?.refresh();
+        self.is_up.store(usable.is_ok(), Ordering::Relaxed);
+        usable
+    }
+
+    /// The name of one of the node's ports, if it offers RDMA.
     #[must_use]
     pub fn offer(&self) -> Option<&str> {
-        self.device.as_ref().ok().map(Device::name)
+        self.first_port.as_deref()
     }
 
     /// Registers a serving thread for frames over RDMA.
@@ -166,76 +175,6 @@ impl RdmaSharing {
             .acquire()
             .await
             .expect("nobody closes it")
-    }
-
-    /// Opens a session: for READs if `reads` is given, otherwise for frames. The caller has checked
-    /// the peer's access to that table. Blocks.
-    ///
-    /// # Errors
-    /// [`Refusal::Malformed`] if the request has no queue pairs or too many.
-    pub fn connect(
-        &self,
-        certificate: Arc<Certificate>,
-        mut pairs: Vec<PairAddress>,
-        reads: Option<(TableId, &Tables)>,
-    ) -> Result<RdmaResponse, Refusal> {
-        check_count("queue pairs", pairs.len(), RDMA_SESSION_PAIRS_MAX)?;
-        let made = self
-            .device
-            .as_ref()
-            .map_err(RdmaError::to_string)
-            .and_then(|device| {
-                self.make_session(device, certificate, &mut pairs, reads)
-                    .map_err(|error| self.failed(&error))
-            });
-        Ok(match made {
-            Ok(made) => {
-                let session = rand::random();
-                lock(&self.sessions).open(session, made);
-                RdmaResponse::Connected { session, pairs }
-            }
-            Err(why) => RdmaResponse::Unavailable { why },
-        })
-    }
-
-    fn make_session(
-        &self,
-        device: &Device,
-        certificate: Arc<Certificate>,
-        addresses: &mut [PairAddress],
-        reads: Option<(TableId, &Tables)>,
-    ) -> Result<RdmaSession, RdmaError> {
-        let place = |_| {
-            self.places
-                .try_take(vec![Party::Principal(certificate.principal.clone())])
-        };
-        let places: Option<Vec<_>> = addresses.iter().map(place).collect();
-        let places = places.ok_or_else(|| RdmaError::Limit {
-            what: "queue pairs on a node, and a share of them from one principal",
-            asked: (self.places.taken() + addresses.len()) as u64,
-            limit: RDMA_PAIRS_MAX as u64,
-        })?;
-        let pairs = match reads {
-            Some((_, tables)) => {
-                let reader = self.domains.join(device, &certificate, tables, now_ms())?;
-                Pairs::Reads {
-                    _targets: connect_all(addresses, || reader.domain.targets.pair())?,
-                    reader,
-                }
-            }
-            None => Pairs::Frames(connect_all(addresses, || {
-                self.ports.frame_pair(device, Arc::clone(&certificate))
-            })?),
-        };
-        let tables = reads.iter().map(|(table, _)| *table).collect();
-        Ok(RdmaSession {
-            certificate,
-            pairs,
-            tables,
-            has_outgrown_domain: false,
-            renewed_ms: now_ms(),
-            _places: places,
-        })
     }
 
     /// The windows of shards of a table that `peer` may read. Blocks while they are registered.
@@ -356,10 +295,10 @@ impl RdmaSharing {
         domain.windows.deregister(table, region, fence);
     }
 
-    /// Periodically closes expired sessions and those that reach more than they may, and
-    /// deregisters regions that may not be READ. Runs until the node stops.
+    /// Periodically closes expired sessions, those on lost ports and those that reach more than they
+    /// may, and deregisters regions that may not be READ. Runs until the node stops.
     pub async fn tend(&self, tables: &Tables) {
-        while self.device.is_ok() {
+        while self.devices.is_ok() {
             tokio::time::sleep(RDMA_TENDED_EVERY).await;
             block_in_place(|| self.tend_once(tables, now_ms()));
         }
@@ -367,8 +306,10 @@ impl RdmaSharing {
 
     fn tend_once(&self, tables: &Tables, now_ms: u64) {
         let forbidden = |peer: &Certificate, table| is_forbidden(tables, peer, table);
+        let usable = self.usable().unwrap_or_default();
         drop(self.close_where(|session| {
             session.is_over(now_ms, forbidden)
+                || !usable.contains(&session.device)
                 || session.reader().is_some_and(|r| r.reaches_too_much(tables))
         }));
         for domain in self.domains.all() {
@@ -379,6 +320,7 @@ impl RdmaSharing {
             }
         }
         drop(self.domains.tend(tables, now_ms));
+        self.ports.leave_ended();
     }
 
     /// Counts a failure, logs the first of a series, and returns what the client is told.
@@ -401,10 +343,15 @@ impl RdmaSharing {
         let domains = self.domains.all();
         RdmaFigures {
             domains: domains.len() as u64,
-            is_offered: self.device.is_ok(),
+            is_offered: self.is_up.load(Ordering::Relaxed),
             pairs: self.places.taken() as u64,
             windows: domains.iter().map(|domain| domain.windows.count()).sum(),
-            registered_bytes: self.device.as_ref().map_or(0, Device::registered_bytes),
+            registered_bytes: self
+                .devices
+                .iter()
+                .flat_map(Devices::all)
+                .map(|device| device.registered_bytes())
+                .sum(),
             failures: self.failures.load(Ordering::Relaxed),
         }
     }

@@ -1,12 +1,16 @@
-//! Creates a node's queue pairs for frames, on the ports of its serving threads. Ports are created
-//! on first use.
+//! What a node has on each device apart from rows: the ports of its serving threads for frames, and
+//! a window of zeros for tests. Each is created on first use.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mneme_net::Certificate;
-use mneme_net::rdma::{Device, FramePair, FramePort, IncomingFrame, RdmaError, Unconnected};
+use mneme_net::rdma::{
+    Device, FramePair, FramePort, IncomingFrame, RdmaError, ReadTargets, RemoteMemory, Unconnected,
+};
+use mneme_proto::limits::RDMA_TEST_BYTES;
+use mneme_proto::rdma::{ExposedByte, Window};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -26,13 +30,32 @@ pub struct FrameThread {
 
 #[derive(Debug, Default)]
 pub(super) struct Ports {
-    threads: Mutex<Vec<(FrameThread, Option<Arc<FramePort>>)>>,
+    threads: Mutex<Vec<(FrameThread, Vec<Arc<FramePort>>)>>,
     turn: AtomicUsize,
+    zeros: Mutex<Vec<Arc<Zeros>>>,
+}
+
+/// A protection domain that has nothing but a window of zeros.
+#[derive(Debug)]
+pub(super) struct Zeros {
+    pub(super) targets: ReadTargets,
+    memory: RemoteMemory,
+}
+
+impl Zeros {
+    pub(super) const fn window(&self) -> Window {
+        Window {
+            offset: 0,
+            bytes: RDMA_TEST_BYTES as u64,
+            address: self.memory.address(),
+            rkey: self.memory.rkey(),
+        }
+    }
 }
 
 impl Ports {
     pub(super) fn add_thread(&self, thread: FrameThread) {
-        lock(&self.threads).push((thread, None));
+        lock(&self.threads).push((thread, Vec::new()));
     }
 
     /// Creates a pair on the next thread, round-robin. If that thread's port cannot be created, for
@@ -45,22 +68,52 @@ impl Ports {
         let mut threads = lock(&self.threads);
         // `threads` is not empty: it contains the thread that received this request.
         let mut at = self.turn.fetch_add(1, Ordering::Relaxed) % threads.len();
-        if let (thread, port @ None) = &mut threads[at] {
+        let on_device =
+            |ports: &[Arc<FramePort>]| ports.iter().find(|port| port.device() == device).cloned();
+        let (thread, ports) = &mut threads[at];
+        if on_device(ports).is_none() {
             // Use a new protection domain, so that these pairs cannot reach any rows.
             match FramePort::new(&device.domain()?, &thread.runtime, thread.busy_poll) {
-                Ok(made) => *port = Some(Arc::new(made)),
+                Ok(made) => ports.push(Arc::new(made)),
                 Err(error) => {
                     at = threads
                         .iter()
-                        .position(|(_, port)| port.is_some())
+                        .position(|(_, ports)| on_device(ports).is_some())
                         .ok_or(error)?
                 }
             }
         }
-        let (thread, port) = &threads[at];
-        let (requests, port) = (thread.requests.clone(), port.clone().expect("it was made"));
+        let (thread, ports) = &threads[at];
+        let (requests, port) = (
+            thread.requests.clone(),
+            on_device(ports).expect("it was made"),
+        );
         drop(threads);
         // The send fails only when the node is stopping.
         port.serving_pair(move |frame| drop(requests.send((Arc::clone(&peer), frame))))
+    }
+
+    pub(super) fn zeros(&self, device: &Device) -> Result<Arc<Zeros>, RdmaError> {
+        let mut all = lock(&self.zeros);
+        if let Some(found) = all
+            .iter()
+            .find(|zeros| zeros.targets.domain().device() == device)
+        {
+            return Ok(Arc::clone(found));
+        }
+        let targets = ReadTargets::new(device.domain()?)?;
+        let bytes = Vec::from_iter((0..RDMA_TEST_BYTES).map(|_| ExposedByte::default()));
+        let memory = RemoteMemory::new(targets.domain(), Arc::new(bytes))?;
+        let made = Arc::new(Zeros { targets, memory });
+        all.push(Arc::clone(&made));
+        Ok(made)
+    }
+
+    /// Drops what is on devices that have ended. Blocks.
+    pub(super) fn leave_ended(&self) {
+        lock(&self.zeros).retain(|zeros| !zeros.targets.domain().device().has_ended());
+        for (_, ports) in lock(&self.threads).iter_mut() {
+            ports.retain(|port| !port.device().has_ended());
+        }
     }
 }

@@ -4,9 +4,10 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use mneme_net::rdma::{FramePair, Pair, ReadTarget};
+use mneme_net::rdma::{Device, FramePair, Pair, ReadTarget};
 use mneme_net::{Certificate, FairPermit, Principal};
 use mneme_proto::ids::TableId;
+use mneme_proto::rdma::Window;
 
 use super::domains::Reader;
 use crate::limits::RDMA_SESSION_IDLE;
@@ -15,6 +16,10 @@ use crate::limits::RDMA_SESSION_IDLE;
 #[derive(Debug)]
 pub(super) enum Pairs {
     Frames(Vec<FramePair>),
+    Test {
+        _targets: Vec<ReadTarget>,
+        window: Window,
+    },
     Reads {
         _targets: Vec<ReadTarget>,
         /// Declared last, so that it is dropped after the pairs.
@@ -25,6 +30,7 @@ pub(super) enum Pairs {
 #[derive(Debug)]
 pub(super) struct RdmaSession {
     pub(super) certificate: Arc<Certificate>,
+    pub(super) device: Device,
     pub(super) pairs: Pairs,
     /// The tables that the session READs.
     pub(super) tables: BTreeSet<TableId>,
@@ -41,7 +47,7 @@ impl RdmaSession {
     pub(super) const fn reader(&self) -> Option<&Reader> {
         match &self.pairs {
             Pairs::Reads { reader, .. } => Some(reader),
-            Pairs::Frames(_) => None,
+            Pairs::Frames(_) | Pairs::Test { .. } => None,
         }
     }
 

@@ -1,0 +1,91 @@
+//! `mneme doctor --rdma-test NODE`: what each port of this host can do with a node.
+
+use mneme_client::blocking::Client;
+use mneme_client::{Rdma, RdmaPortTest};
+
+use super::finding::Finding;
+use crate::commands::Session;
+
+const CHECK: &str = "rdma-test";
+
+/// A READ on a card takes a few microseconds, also across switches.
+const ROW_US_WANTED: f64 = 20.0;
+
+/// The test has 256 KiB under way, which fills at least this part of a link.
+const LINK_SHARE_WANTED: f64 = 0.25;
+
+pub(super) fn check(node: &str, rdma: Rdma, session: &Session) -> anyhow::Result<Vec<Finding>> {
+    let mut settings = session.client_settings()?;
+    if rdma != Rdma::default() {
+        settings.config.rdma = rdma;
+    }
+    let tests = Client::connect_with_settings(settings)?.test_rdma(node)?;
+    Ok(tests.into_iter().map(judge).collect())
+}
+
+fn judge(test: RdmaPortTest) -> Finding {
+    let port = &test.port;
+    let mut found = match test.reaches.first() {
+        Some(first) => Finding::ok(CHECK, format!("{port} to the node's {first}")),
+        None => Finding::ok(CHECK, format!("{port} does not reach the node")),
+    };
+    if let Some((row, step)) = test.row_us.zip(test.step_us) {
+        found = found.detail(format!(
+            "a READ of 264 B takes {row:.1} us, 48 take {step:.1} us"
+        ));
+    }
+    if let Some(gbits) = test.gbits {
+        let link = test.link_gbits;
+        found = found.detail(format!(
+            "READs of 64 KiB bring {gbits:.2} Gbit/s on a link of {link} Gbit/s"
+        ));
+    }
+    if test.reaches.len() > 1 {
+        found = found.detail(format!("it also reaches {}", test.reaches[1..].join(" ")));
+    }
+    if !test.reaches.is_empty() && !test.takes_frames {
+        found = found.detail("a device has no shared receive queue, so pushes take TCP or QUIC");
+    }
+    let is_narrow = test
+        .gbits
+        .is_some_and(|gbits| gbits < LINK_SHARE_WANTED * f64::from(test.link_gbits));
+    let mut found = match &test.fault {
+        Some(why) if test.reaches.is_empty() => found.warn(
+            why,
+            "nothing, if the port is for another network; else compare `mneme doctor` on both hosts, \
+             their partition keys, and on RoCE their routes and firewalls (UDP port 4791)",
+        ),
+        Some(why) => found.warn(why, "give all interfaces and switches of the fabric one MTU"),
+        None if is_narrow || test.row_us > Some(ROW_US_WANTED) => found.warn(
+            "that is slow for a card, though usual for soft-RoCE",
+            "look for lost packets in `rdma statistic show`, a narrow PCIe link in `lspci -vv`, and \
+             on RoCE for a lossless queue (tclass=N)",
+        ),
+        None => found,
+    };
+    found.measured = Some(test);
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_that_is_slow_or_leads_nowhere_gets_a_warning() {
+        let mut test = RdmaPortTest::default();
+        test.fault = Some("transport retry counter exceeded".into());
+        assert!(
+            judge(test.clone())
+                .remedy
+                .unwrap()
+                .contains("another network")
+        );
+        (test.fault, test.reaches, test.link_gbits) = (None, vec!["mlx5_0,port=1".into()], 400);
+        for (row_us, gbits, warns) in [(3.0, 350.0, false), (3.0, 20.0, true), (90.0, 350.0, true)]
+        {
+            (test.row_us, test.gbits) = (Some(row_us), Some(gbits));
+            assert_eq!(judge(test.clone()).remedy.is_some(), warns);
+        }
+    }
+}

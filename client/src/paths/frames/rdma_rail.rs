@@ -1,0 +1,210 @@
+//! A rail: the queue pairs between one port of the client and one port of a node. The node knows
+//! each rail as a session of its own.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
+
+use futures::future::try_join_all;
+use mneme_net::rdma::{Device, Pair, RdmaError, Read, Route, Unconnected};
+use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::limits::RDMA_SESSION_PAIRS_MAX;
+use mneme_proto::rdma::{PairAddress, Purpose, RdmaRequest, RdmaResponse, Window};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::control::{ControlFault, response};
+use super::links::NodeLink;
+use super::{Outgoing, quic};
+use crate::error::NodeFault;
+use crate::limits::{CONNECT_TIMEOUT, RDMA_LANES_MAX, RDMA_READS_UNDER_WAY};
+use crate::options::Transport;
+use crate::paths::adapter::Adapter;
+
+/// Creates the client's ends of a rail on a device, so many for each I/O thread.
+pub(super) type MakePairs<P> =
+    fn(&Adapter, &Device, usize) -> Result<Vec<Unconnected<P>>, RdmaError>;
+
+#[derive(Debug)]
+pub(crate) struct Rail<P> {
+    /// The id of the node's session.
+    pub(crate) id: u64,
+    pub(super) route: Route,
+    /// The first pair of each I/O thread, then the second of each, and so on.
+    pub(super) pairs: Vec<P>,
+    threads: usize,
+    turn: AtomicUsize,
+    /// The node's zeros, if the rail is for a test.
+    pub(super) window: Option<Window>,
+}
+
+/// The fault for a node that cannot be reached over RDMA.
+pub(crate) fn no_path(why: impl ToString) -> NodeFault {
+    NodeFault::NoPath {
+        path: Transport::Rdma.word(),
+        why: why.to_string(),
+    }
+}
+
+/// Sends an RDMA control request over QUIC.
+pub(crate) async fn ask(
+    to: &Arc<NodeLink>,
+    request: RdmaRequest,
+    deadline: Instant,
+) -> Result<RdmaResponse, NodeFault> {
+    let send = Outgoing::control(&NodeRequest::Rdma(request));
+    match response(quic::exchange(to, send, deadline).await) {
+        Ok(NodeResponse::Rdma(response)) => Ok(response),
+        Ok(_) => Err(unexpected()),
+        Err(ControlFault::Refused(refusal)) => Err(NodeFault::Refused(refusal)),
+        Err(ControlFault::Node(fault)) => Err(fault),
+    }
+}
+
+pub(super) fn unexpected() -> NodeFault {
+    NodeFault::Malformed("the node answered something else than was asked".into())
+}
+
+/// Runs a blocking device operation on tokio's blocking pool.
+pub(super) async fn in_device<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, RdmaError> + Send + 'static,
+) -> Result<T, NodeFault> {
+    spawn_blocking(work)
+        .await
+        .map_err(no_path)?
+        .map_err(no_path)
+}
+
+/// The deadline of one step of a set-up.
+pub(super) fn soon() -> Instant {
+    Instant::now() + CONNECT_TIMEOUT
+}
+
+/// Connects queue pairs, and probes that they reach their peers. Pairs without a peer are dropped.
+async fn connect<P: Pair>(
+    own: Vec<Unconnected<P>>,
+    peers: Vec<PairAddress>,
+) -> Result<Vec<P>, NodeFault> {
+    let connect = move || {
+        own.into_iter()
+            .zip(peers)
+            .map(|(pair, peer)| pair.connect(&peer))
+            .collect()
+    };
+    let pairs: Vec<P> = in_device(connect).await?;
+    let probed = timeout(CONNECT_TIMEOUT, try_join_all(pairs.iter().map(P::probe))).await;
+    probed
+        .unwrap_or(Err(RdmaError::Deadline))
+        .map_err(|error| {
+            no_path(format!(
+                "{error}: `mneme doctor --rdma-test NODE` shows which ports reach the node"
+            ))
+        })?;
+    Ok(pairs)
+}
+
+impl<P: Pair> Rail<P> {
+    /// Opens a rail. A node that is short of queue pairs refuses one that `is_spare`.
+    pub(super) async fn open(
+        to: &Arc<NodeLink>,
+        (make, purpose): (MakePairs<P>, Purpose),
+        route: Route,
+        is_spare: bool,
+    ) -> Result<Self, NodeFault> {
+        let (adapter, threads, way) = (to.adapter().clone(), to.adapter().threads(), route.clone());
+        // A card keeps only `reads_max` READs of one pair under way.
+        let lanes = RDMA_READS_UNDER_WAY.div_ceil(route.reads_max());
+        let lanes = lanes
+            .min(RDMA_LANES_MAX)
+            .min(RDMA_SESSION_PAIRS_MAX / threads);
+        let own = in_device(move || {
+            let mut pairs = make(&adapter, &way.device, lanes)?;
+            if let Some((offer, gid)) = way.peer {
+                pairs
+                    .iter_mut()
+                    .for_each(|pair| pair.aim(gid, offer.is_infiniband));
+            }
+            Ok(pairs)
+        });
+        let own = own.await?;
+        let pairs = own.iter().map(Unconnected::address).collect();
+        let request = match (&route.peer, purpose) {
+            (Some((offer, _)), purpose) => {
+                let (port, needed) = (
+                    offer.name.clone(),
+                    if is_spare { 0 } else { threads as u16 },
+                );
+                RdmaRequest::Open {
+                    port,
+                    pairs,
+                    needed,
+                    purpose,
+                }
+            }
+            (None, Purpose::Reads(table)) => RdmaRequest::Connect {
+                pairs,
+                reads: Some(table),
+            },
+            (None, _) => RdmaRequest::Connect { pairs, reads: None },
+        };
+        let (id, peers, window) = match ask(to, request, soon()).await? {
+            RdmaResponse::Connected { session, pairs } => (session, pairs, None),
+            RdmaResponse::Testing {
+                session,
+                pairs,
+                window,
+            } => (session, pairs, Some(window)),
+            RdmaResponse::Unavailable { why } => {
+                return Err(no_path(format!("at the node: {why}")));
+            }
+            _ => return Err(unexpected()),
+        };
+        let pairs = match [own.len(), threads].contains(&peers.len()) {
+            true => connect(own, peers).await,
+            false => Err(unexpected()),
+        };
+        if pairs.is_err() {
+            // If this request is lost, the node drops the session once it is not renewed.
+            let _ = ask(to, RdmaRequest::Close { session: id }, soon()).await;
+        }
+        Ok(Self {
+            id,
+            route,
+            pairs: pairs?,
+            threads,
+            turn: AtomicUsize::new(0),
+            window,
+        })
+    }
+
+    /// The pair for the next call.
+    pub(super) fn pair(&self) -> &P {
+        &self.pairs[self.turn.fetch_add(1, Ordering::Relaxed) % self.pairs.len()]
+    }
+
+    /// Divides a call's READs evenly among as few pairs of one thread as keep them all under way.
+    pub(crate) fn spread<'a>(
+        &'a self,
+        reads: &'a [Read],
+    ) -> impl Iterator<Item = (&'a P, &'a [Read])> {
+        let lanes = reads
+            .len()
+            .div_ceil(self.route.reads_max())
+            .clamp(1, self.pairs.len() / self.threads);
+        let first = self.turn.fetch_add(1, Ordering::Relaxed) % self.pairs.len();
+        let pairs = (first..)
+            .step_by(self.threads)
+            .map(|at| &self.pairs[at % self.pairs.len()]);
+        pairs.zip(reads.chunks(reads.len().div_ceil(lanes).max(1)))
+    }
+
+    /// Why the rail has ended, if it has.
+    pub(super) fn broken(&self) -> Option<&str> {
+        let gone = self
+            .route
+            .device
+            .has_ended()
+            .then_some("its device was removed");
+        gone.or_else(|| self.pairs.iter().find_map(|pair| pair.health().broken()))
+    }
+}

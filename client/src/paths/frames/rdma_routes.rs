@@ -1,0 +1,136 @@
+//! Finds the routes to a node that work, and remembers those that do not.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use futures::future::join_all;
+use mneme_net::rdma::{Device, Pair, Route, current_cpu, next_routes, routes};
+use mneme_proto::rdma::{PortOffer, Purpose, RdmaRequest, RdmaResponse};
+use rustc_hash::FxHashMap;
+
+use super::links::NodeLink;
+use super::rdma_rail::{MakePairs, Rail, ask, in_device, no_path, soon, unexpected};
+use crate::error::NodeFault;
+use crate::limits::{RDMA_DEAD_END_KEPT, RDMA_ROUTE_ROUNDS};
+
+/// The first version of the wire in which a node lists its ports.
+const WIRE_WITH_PORTS: u16 = 3;
+
+/// The ports of both ends that are up.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Ports {
+    pub(super) own: Vec<Device>,
+    /// `None` for a node of an earlier release, which has one port.
+    pub(super) offers: Option<Vec<PortOffer>>,
+    /// The version of the wire that the node speaks.
+    pub(super) wire_version: u16,
+}
+
+/// When each route to a node has last failed, by the names of its ports.
+#[derive(Debug, Default)]
+pub(super) struct DeadEnds(Mutex<FxHashMap<(String, String), Instant>>);
+
+fn names(route: &Route) -> (String, String) {
+    let (own, theirs) = route.names();
+    (own.into(), theirs.into())
+}
+
+impl DeadEnds {
+    fn lock(&self) -> MutexGuard<'_, FxHashMap<(String, String), Instant>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// When the route has failed, unless that is long ago.
+    fn since(&self, route: &Route) -> Option<Instant> {
+        let since = self.lock().get(&names(route)).copied();
+        since.filter(|since| since.elapsed() < RDMA_DEAD_END_KEPT)
+    }
+
+    pub(super) fn forget(&self) {
+        self.lock().clear();
+    }
+}
+
+impl Ports {
+    pub(super) async fn of(to: &Arc<NodeLink>) -> Result<Self, NodeFault> {
+        let adapter = to.adapter().clone();
+        let own = in_device(move || adapter.usable()).await?;
+        let wire_version = to.link(to.choose_port(), soon()).await?.version();
+        let offers = match wire_version >= WIRE_WITH_PORTS {
+            false => None,
+            true => match ask(to, RdmaRequest::Ports, soon()).await? {
+                RdmaResponse::Ports(offers) => Some(offers),
+                RdmaResponse::Unavailable { why } => {
+                    return Err(no_path(format!("at the node: {why}")));
+                }
+                _ => return Err(unexpected()),
+            },
+        };
+        Ok(Self {
+            own,
+            offers,
+            wire_version,
+        })
+    }
+
+    /// All routes that may work, the best first.
+    pub(super) async fn routes(&self, to: &NodeLink) -> Result<Vec<Route>, NodeFault> {
+        let (own, offers, cpu, salt) = (
+            self.own.clone(),
+            self.offers.clone(),
+            current_cpu(),
+            to.adapter().salt,
+        );
+        in_device(move || Ok(routes(&own, offers.as_deref(), cpu, salt))).await
+    }
+
+    /// Opens rails on the best routes that work; at least one. Returns none if the purpose is
+    /// frames and the devices cannot receive any.
+    pub(super) async fn open_rails<P: Pair>(
+        &self,
+        to: &Arc<NodeLink>,
+        (make, purpose): (MakePairs<P>, Purpose),
+    ) -> Result<Vec<Rail<P>>, NodeFault> {
+        let (mut routes, dead_ends, mut fault) = (self.routes(to).await?, &to.rdma.dead_ends, None);
+        if routes.is_empty() {
+            let why = "no port of this host has the link layer and IP version of one of the node's";
+            return Err(no_path(format!(
+                "{why}: compare `mneme doctor` on both hosts"
+            )));
+        }
+        routes.retain(|route| purpose != Purpose::Frames || route.takes_frames());
+        routes.sort_by_cached_key(|route| dead_ends.since(route));
+        for _ in 0..RDMA_ROUTE_ROUNDS {
+            let round = next_routes(&mut routes, |route| dead_ends.since(route).is_none());
+            let open = |(at, route): (usize, &Route)| {
+                Rail::open(to, (make, purpose), route.clone(), at > 0)
+            };
+            let (opened, mut rails) = (
+                join_all(round.iter().enumerate().map(open)).await,
+                Vec::new(),
+            );
+            for (route, opened) in round.iter().zip(opened) {
+                match opened {
+                    Ok(rail) => {
+                        dead_ends.lock().remove(&names(route));
+                        rails.push(rail);
+                    }
+                    Err(why @ NodeFault::NoPath { .. }) => {
+                        tracing::debug!(node = %to.route.name, ports = ?route.names(), %why, "a route fails");
+                        dead_ends.lock().insert(names(route), Instant::now());
+                        fault = fault.or(Some(why));
+                    }
+                    // The node does not answer or refuses, so other routes would not help.
+                    Err(why) => {
+                        routes.clear();
+                        fault = Some(why);
+                    }
+                }
+            }
+            if !rails.is_empty() {
+                return Ok(rails);
+            }
+        }
+        fault.map_or(Ok(Vec::new()), Err)
+    }
+}

@@ -1,0 +1,170 @@
+//! Finds out which ports of this host reach a node over RDMA, and measures each.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::StreamExt;
+use mneme_net::rdma::{Destination, Device, Read, ReadPair, Reader, Route};
+use mneme_proto::limits::RDMA_TEST_BYTES;
+use mneme_proto::rdma::{Purpose, RdmaRequest};
+
+use super::links::NodeLink;
+use super::rdma_rail::{Rail, ask, in_device, no_path, soon, unexpected};
+use super::rdma_routes::Ports;
+use crate::error::NodeFault;
+use crate::limits::RDMA_TEST_TIME;
+use crate::paths::adapter::Adapter;
+
+/// The rows of an Engram step, and the bytes of each.
+const STEP: (usize, usize) = (48, 264);
+
+/// The large READs of one call that measures bandwidth.
+const LARGE_READS: usize = 16;
+
+/// The routes that are probed at once. One that leads nowhere takes two seconds.
+const PROBES_AT_ONCE: usize = 32;
+
+/// What one port of this host can do with a node.
+#[derive(Debug, Clone, Default, PartialEq, serde::Serialize)]
+#[non_exhaustive]
+pub struct RdmaPortTest {
+    /// The port, such as `mlx5_0,port=1`.
+    pub port: String,
+    /// The node's ports that acknowledge its packets, the best first. The figures are of the first.
+    pub reaches: Vec<String>,
+    /// The speed of the slower of both links in Gbit/s; 0 if it is unknown.
+    pub link_gbits: u32,
+    /// Whether both devices can receive frames. Without that, only READs use RDMA.
+    pub takes_frames: bool,
+    /// The median time of one READ of 264 B, in microseconds.
+    pub row_us: Option<f64>,
+    /// The median time of 48 such READs, in microseconds.
+    pub step_us: Option<f64>,
+    /// The rate of READs of 64 KiB, in Gbit/s.
+    pub gbits: Option<f64>,
+    /// Why a figure is missing.
+    pub fault: Option<String>,
+}
+
+/// Tests every port of this host, also those that are down.
+pub(crate) async fn test_ports(to: &Arc<NodeLink>) -> Result<Vec<RdmaPortTest>, NodeFault> {
+    let (ports, adapter) = (Ports::of(to).await?, to.adapter().clone());
+    if ports.offers.is_none() {
+        return Err(no_path(
+            "the node is of release 0.2.0 or older, which has no such test",
+        ));
+    }
+    let probe = |route: Route| async move {
+        let probed = with_rail(to, &route, async |_| ()).await;
+        (route, probed)
+    };
+    let probes = Vec::from_iter(ports.routes(to).await?.into_iter().map(probe));
+    let probed: Vec<_> = futures::stream::iter(probes)
+        .buffered(PROBES_AT_ONCE)
+        .collect()
+        .await;
+    let check = |device: Device| (device.check_port(), device);
+    let devices = in_device(move || {
+        Ok(Vec::from_iter(
+            adapter.devices()?.all().into_iter().map(check),
+        ))
+    });
+    let mut tests = Vec::new();
+    for (checked, device) in devices.await? {
+        let own = || probed.iter().filter(|(route, _)| route.device == device);
+        let working = Vec::from_iter(own().filter(|(_, probed)| probed.is_ok()).map(|own| &own.0));
+        let mut test = RdmaPortTest {
+            port: device.name().into(),
+            reaches: working.iter().map(|route| route.names().1.into()).collect(),
+            ..RdmaPortTest::default()
+        };
+        test.fault = match (checked, working.first(), own().next()) {
+            (Err(why), ..) => Some(why.to_string()),
+            (_, Some(route), _) => {
+                (test.link_gbits, test.takes_frames) = (route.gbits(), route.takes_frames());
+                let measured =
+                    with_rail(to, route, async |rail| measure(rail, &mut test).await).await;
+                measured.map_or_else(
+                    |why| Some(reason(&why)),
+                    |ended| ended.err().map(String::from),
+                )
+            }
+            (.., Some((_, Err(why)))) => Some(reason(why)),
+            _ => Some("no port of the node has its link layer and IP version".into()),
+        };
+        tests.push(test);
+    }
+    Ok(tests)
+}
+
+/// A fault without the advice to run this test.
+fn reason(fault: &NodeFault) -> String {
+    match fault {
+        NodeFault::NoPath { why, .. } => why.split(": `mneme doctor --rdma-test").take(1).collect(),
+        other => other.to_string(),
+    }
+}
+
+async fn with_rail<T>(
+    to: &Arc<NodeLink>,
+    route: &Route,
+    work: impl AsyncFnOnce(&Rail<ReadPair>) -> T,
+) -> Result<T, NodeFault> {
+    let rail = Rail::open(
+        to,
+        (Adapter::read_pairs, Purpose::Test),
+        route.clone(),
+        false,
+    )
+    .await?;
+    rail.window.ok_or_else(unexpected)?;
+    let done = work(&rail).await;
+    // If this request is lost, the node drops the session once it is not renewed.
+    let _ = ask(to, RdmaRequest::Close { session: rail.id }, soon()).await;
+    Ok(done)
+}
+
+async fn measure(rail: &Rail<ReadPair>, test: &mut RdmaPortTest) -> Result<(), &'static str> {
+    const LOST: &str = "READs are lost, although the first packet was acknowledged";
+    const TOO_LARGE: &str = "small READs work and large ones are lost: a switch or an interface on \
+                             the way has a smaller MTU than the ports";
+    let us = |time: Duration| Some(time.as_secs_f64() * 1e6);
+    test.row_us = us(median_time(rail, (1, STEP.1)).await.ok_or(LOST)?);
+    test.step_us = us(median_time(rail, STEP).await.ok_or(LOST)?);
+    let time = median_time(rail, (LARGE_READS, RDMA_TEST_BYTES))
+        .await
+        .ok_or(TOO_LARGE)?;
+    test.gbits = Some((8 * LARGE_READS * RDMA_TEST_BYTES) as f64 / time.as_nanos() as f64);
+    Ok(())
+}
+
+/// The median time of calls that READ so many rows of one size. `None` if a row does not arrive.
+async fn median_time(
+    rail: &Rail<ReadPair>,
+    (count, row_bytes): (usize, usize),
+) -> Option<Duration> {
+    let window = rail.window?;
+    let read = |position| Read {
+        address: window.address,
+        rkey: window.rkey,
+        position,
+    };
+    let (reads, mut rows) = (
+        Vec::from_iter((0..count as u32).map(read)),
+        vec![0; count * row_bytes],
+    );
+    let (mut times, began) = (Vec::new(), Instant::now());
+    while times.is_empty() || began.elapsed() < RDMA_TEST_TIME {
+        let to = Destination {
+            rows: &mut rows,
+            head_bytes: 0,
+            row_bytes,
+            landing: None,
+        };
+        let (chains, mut landed, posted) = (Vec::from_iter(rail.spread(&reads)), 0, Instant::now());
+        Reader::read(&chains, to, soon(), |_, _, _| landed += 1).await;
+        times.push((landed == count).then(|| posted.elapsed())?);
+    }
+    times.sort_unstable();
+    Some(times[times.len() / 2])
+}

@@ -1,0 +1,241 @@
+//! Pairs the ports of a client with those that a node offers, and chooses which pairs to try. No
+//! I/O: whether a route works shows only when a packet is acknowledged.
+
+use std::cmp::Reverse;
+use std::hash::BuildHasher;
+use std::net::Ipv6Addr;
+
+use mneme_proto::mix64::mix64;
+use mneme_proto::rdma::{PairAddress, PortOffer};
+use rustc_hash::FxBuildHasher;
+
+use super::device::Device;
+use super::survey::{Gid, PortFacts};
+use crate::limits::RDMA_RAILS_MAX;
+
+/// A port of this host, and a port of a node that it may reach.
+#[derive(Debug, Clone)]
+pub struct Route {
+    /// This host's port.
+    pub device: Device,
+    /// Its description when the route was made.
+    pub port: PortFacts,
+    /// The node's port, and its GID that fits best. `None` if the node does not list its ports.
+    pub peer: Option<(PortOffer, Ipv6Addr)>,
+    gid: Gid,
+}
+
+impl Route {
+    /// The names of both ports.
+    #[must_use]
+    pub fn names(&self) -> (&str, &str) {
+        (
+            self.device.name(),
+            self.peer.as_ref().map_or("", |(offer, _)| &offer.name),
+        )
+    }
+
+    /// The speed of the slower port in Gbit/s.
+    #[must_use]
+    pub fn gbits(&self) -> u32 {
+        let theirs = self.peer.as_ref().map(|(offer, _)| offer.gbits);
+        self.port.gbits.min(theirs.unwrap_or(u32::MAX))
+    }
+
+    /// The READs that one pair can have under way.
+    #[must_use]
+    pub fn reads_max(&self) -> usize {
+        let theirs = self.peer.as_ref().map(|(offer, _)| offer.reads_max);
+        self.port
+            .limits
+            .reads_max
+            .min(theirs.unwrap_or(u8::MAX))
+            .max(1)
+            .into()
+    }
+
+    /// Whether both devices can receive frames.
+    #[must_use]
+    pub fn takes_frames(&self) -> bool {
+        self.port.limits.takes_frames()
+            && self
+                .peer
+                .as_ref()
+                .is_none_or(|(offer, _)| offer.takes_frames)
+    }
+
+    /// Routes of one grade are used side by side (lower is better).
+    fn grade(&self) -> impl Ord + use<> {
+        let is_routed = self
+            .peer
+            .as_ref()
+            .is_some_and(|(_, gid)| !self.gid.is_in_subnet_of(*gid));
+        (self.gid.class(), Reverse(self.gbits()), is_routed)
+    }
+}
+
+/// The processor that the calling thread runs on.
+#[must_use]
+pub fn current_cpu() -> u32 {
+    // SAFETY: it has no preconditions.
+    unsafe { nix::libc::sched_getcpu() }.cast_unsigned()
+}
+
+/// The routes from `devices` to the ports in `offers`, the best first. Among equally good ones,
+/// devices near `cpu` come first, and `salt` decides the rest, so that clients spread over all
+/// ports. Without `offers` each device has one route, to the port that the node will choose.
+#[must_use]
+pub fn routes(devices: &[Device], offers: Option<&[PortOffer]>, cpu: u32, salt: u64) -> Vec<Route> {
+    let mut routes = Vec::new();
+    for (device, port) in devices
+        .iter()
+        .filter_map(|device| Some((device, device.port().ok()?)))
+    {
+        let route = |gid, peer| Route {
+            device: device.clone(),
+            port: port.clone(),
+            peer,
+            gid,
+        };
+        let toward = |offer: &PortOffer| {
+            let fitting = offer
+                .gids
+                .iter()
+                .map(|gid| Ipv6Addr::from(*gid))
+                .filter_map(|peer| {
+                    let gid = device
+                        .choice()
+                        .gid_toward(&port, peer, offer.is_infiniband)?;
+                    Some(route(gid, Some((offer.clone(), peer))))
+                });
+            fitting.min_by_key(Route::grade)
+        };
+        match offers {
+            Some(offers) => routes.extend(offers.iter().filter_map(toward)),
+            None => routes.extend(device.choice().gid_of(&port).map(|gid| route(gid, None))),
+        }
+    }
+    let are_alike = offers.is_some_and(|offers| offers.len() == devices.len());
+    let drawn = |name: &str| mix64(FxBuildHasher.hash_one(name) ^ salt);
+    routes.sort_by_cached_key(|route| {
+        let (own, theirs) = route.names();
+        // Between hosts of one kind, ports of the same name are usually on the same switch.
+        let crosses = are_alike && own != theirs;
+        (
+            route.grade(),
+            !route.port.is_near(cpu),
+            drawn(own),
+            crosses,
+            drawn(theirs),
+        )
+    });
+    routes
+}
+
+/// The device that most likely reaches a peer which names none.
+#[must_use]
+pub fn port_toward<'a>(devices: &'a [Device], peer: &PairAddress) -> Option<&'a Device> {
+    let offer = PortOffer {
+        name: String::new(),
+        is_infiniband: peer.is_infiniband(),
+        gids: vec![peer.gid],
+        gbits: u32::MAX,
+        reads_max: peer.reads_max,
+        takes_frames: true,
+    };
+    let best = routes(devices, Some(&[offer]), u32::MAX, 0)
+        .into_iter()
+        .min_by_key(|route| {
+            (
+                route.grade(),
+                devices.iter().position(|device| *device == route.device),
+            )
+        })?;
+    devices.iter().find(|device| **device == best.device)
+}
+
+/// Takes the routes to try next out of `routes`: the first, and others of its grade that `may_join`
+/// it. Each has a device of its own. They are on as many NUMA nodes and node's ports as they can be.
+pub fn next_routes(routes: &mut Vec<Route>, may_join: impl Fn(&Route) -> bool) -> Vec<Route> {
+    let mut taken = Vec::from_iter(routes.drain(..routes.len().min(1)));
+    while (1..RDMA_RAILS_MAX).contains(&taken.len()) {
+        let any = |is_like: &dyn Fn(&Route) -> bool| taken.iter().any(is_like);
+        let joiners = routes.iter().enumerate().filter(|(_, route)| {
+            route.peer.is_some()
+                && route.grade() == taken[0].grade()
+                && !any(&|other| other.device == route.device)
+                && may_join(route)
+        });
+        let best = joiners.min_by_key(|(_, route)| {
+            (
+                any(&|other| other.port.near_cpus == route.port.near_cpus),
+                any(&|other| other.names().1 == route.names().1),
+            )
+        });
+        let Some((at, _)) = best else { break };
+        taken.push(routes.remove(at));
+    }
+    taken
+}
+
+#[cfg(all(test, feature = "fake-nic"))]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::rdma::Devices;
+    use crate::rdma::fake::{Fabric, Profile};
+
+    /// Four slow ports that lead to the host's own NVSwitch, and four cards on each of two sockets.
+    fn hgx(fabric: &Fabric) -> Vec<Device> {
+        let cards = (0..8).map(|card| Profile::connectx("fe80::1").infiniband().near(card / 4));
+        let ports = Vec::from_iter(std::iter::repeat_n(Profile::nowhere(), 4).chain(cards));
+        Devices::open(&fabric.host(&ports).rdma()).unwrap().all()
+    }
+
+    fn offers(devices: &[Device]) -> Vec<PortOffer> {
+        devices
+            .iter()
+            .map(|device| device.offer().unwrap())
+            .collect()
+    }
+
+    #[test]
+    fn clients_spread_over_the_fast_cards_and_begin_with_a_near_one() {
+        let fabric = Fabric::new(0);
+        let (own, offers) = (hgx(&fabric), offers(&hgx(&fabric)));
+        let mut firsts = BTreeSet::new();
+        for salt in 0..100 {
+            let cpu = salt as u32 % 2;
+            let rails = next_routes(&mut routes(&own, Some(&offers), cpu, salt), |_| true);
+            assert_eq!(rails.len(), RDMA_RAILS_MAX);
+            assert!(
+                rails
+                    .iter()
+                    .all(|rail| rail.gbits() == 400 && rail.names().0 == rail.names().1)
+            );
+            assert!(rails[0].port.is_near(cpu) && rails[1].port.is_near(1 - cpu));
+            firsts.insert(rails[0].names().0.to_owned());
+        }
+        assert_eq!(firsts.len(), 8);
+    }
+
+    #[test]
+    fn infiniband_is_no_route_to_a_node_on_ethernet() {
+        let fabric = Fabric::new(0);
+        let host = |ports: &[Profile]| Devices::open(&fabric.host(ports).rdma()).unwrap().all();
+        let own = host(&[
+            Profile::connectx("fe80::1").infiniband(),
+            Profile::e810("10.0.0.1"),
+        ]);
+        let found = routes(
+            &own,
+            Some(&offers(&host(&[Profile::connectx("10.0.0.2")]))),
+            0,
+            0,
+        );
+        let names = Vec::from_iter(found.iter().map(Route::names));
+        assert_eq!(names, [("fake1,port=1", "fake0,port=1")]);
+        assert!(!found[0].takes_frames());
+    }
+}

@@ -1,0 +1,175 @@
+//! Opens RDMA sessions: chooses the port, takes permits for the queue pairs, and connects them.
+
+use std::net::Ipv6Addr;
+use std::sync::Arc;
+
+use mneme_net::rdma::{Device, RdmaError, Unconnected, port_toward};
+use mneme_net::{Certificate, FairPermit, Party};
+use mneme_proto::limits::RDMA_SESSION_PAIRS_MAX;
+use mneme_proto::rdma::{PairAddress, Purpose, RdmaResponse};
+use mneme_proto::refusal::Refusal;
+
+use super::sessions::{Pairs, RdmaSession};
+use super::{RdmaSharing, check_count, lock};
+use crate::clock::now_ms;
+use crate::limits::{RDMA_PAIRS_MAX, RDMA_SPARE_PAIRS_BELOW};
+use crate::tables::Tables;
+
+/// The session that a client asks for.
+#[derive(Debug)]
+pub struct Wanted {
+    /// The name of the node's port; `None` for the one that fits the client's address best.
+    pub port: Option<String>,
+    /// The client's ends.
+    pub pairs: Vec<PairAddress>,
+    /// How many of the first pairs it needs. The others are spare.
+    pub needed: usize,
+    /// What the pairs are for.
+    pub purpose: Purpose,
+}
+
+/// Creates and connects one queue pair for each client address, and replaces each address by that
+/// of the node's end.
+fn connect_all<P>(
+    addresses: &mut [PairAddress],
+    make: impl Fn() -> Result<Unconnected<P>, RdmaError>,
+) -> Result<Vec<P>, RdmaError> {
+    let connect = |address: &mut PairAddress| {
+        let mut pair = make()?;
+        pair.aim(Ipv6Addr::from(address.gid), address.is_infiniband());
+        let peer = std::mem::replace(address, pair.address());
+        pair.connect(&peer)
+    };
+    addresses.iter_mut().map(connect).collect()
+}
+
+impl RdmaSharing {
+    /// The ports that are up, or why there is none. Blocks.
+    pub fn offers(&self) -> RdmaResponse {
+        let offer = |device: &Device| device.offer().ok();
+        match self.usable() {
+            Ok(devices) => RdmaResponse::Ports(devices.iter().filter_map(offer).collect()),
+            Err(why) => RdmaResponse::Unavailable {
+                why: why.to_string(),
+            },
+        }
+    }
+
+    /// Opens a session. For READs, the caller has checked the peer's access to the table. Blocks.
+    ///
+    /// # Errors
+    /// [`Refusal::Malformed`] if the request has no queue pairs or too many.
+    pub fn connect(
+        &self,
+        certificate: Arc<Certificate>,
+        mut wanted: Wanted,
+        tables: &Tables,
+    ) -> Result<RdmaResponse, Refusal> {
+        check_count("queue pairs", wanted.pairs.len(), RDMA_SESSION_PAIRS_MAX)?;
+        let unavailable = |why| Ok(RdmaResponse::Unavailable { why });
+        if let Err(why) = &self.devices {
+            return unavailable(why.to_string());
+        }
+        let places = match self.take_places(&certificate, &mut wanted) {
+            Ok(places) => places,
+            Err(why) if wanted.needed == 0 => return unavailable(why.to_string()),
+            Err(why) => return unavailable(self.failed(&why)),
+        };
+        let made = match self.make_session(certificate, &mut wanted, places, tables) {
+            Ok(made) => made,
+            Err(why) => return unavailable(self.failed(&why)),
+        };
+        let (session, pairs) = (rand::random(), wanted.pairs);
+        let response = match &made.pairs {
+            Pairs::Test { window, .. } => RdmaResponse::Testing {
+                session,
+                pairs,
+                window: *window,
+            },
+            _ => RdmaResponse::Connected { session, pairs },
+        };
+        lock(&self.sessions).open(session, made);
+        Ok(response)
+    }
+
+    /// Takes a permit for each pair. Where pairs are short, it leaves the spare ones out of `wanted`.
+    fn take_places(
+        &self,
+        certificate: &Certificate,
+        wanted: &mut Wanted,
+    ) -> Result<Vec<FairPermit>, RdmaError> {
+        let take = |count| {
+            let party = || vec![Party::Principal(certificate.principal.clone())];
+            let places: Option<Vec<_>> =
+                (0..count).map(|_| self.places.try_take(party())).collect();
+            places.filter(|places| !places.is_empty())
+        };
+        let (all, taken) = (wanted.pairs.len(), self.places.taken());
+        let with_spares = (taken + all <= RDMA_SPARE_PAIRS_BELOW)
+            .then(|| take(all))
+            .flatten();
+        let places =
+            with_spares
+                .or_else(|| take(wanted.needed.min(all)))
+                .ok_or(RdmaError::Limit {
+                    what: "queue pairs on a node, and a share of them from one principal",
+                    asked: (taken + all) as u64,
+                    limit: RDMA_PAIRS_MAX as u64,
+                })?;
+        wanted.pairs.truncate(places.len());
+        Ok(places)
+    }
+
+    fn port_for(&self, wanted: &Wanted) -> Result<Device, RdmaError> {
+        let mut devices = self.usable()?;
+        devices
+            .retain(|device| wanted.purpose != Purpose::Frames || device.limits().takes_frames());
+        let found = match &wanted.port {
+            Some(name) => devices.iter().find(|device| device.name() == name),
+            None => port_toward(&devices, &wanted.pairs[0]),
+        };
+        let why = "has no port that is up and fits this client's port and purpose";
+        found.cloned().ok_or_else(|| RdmaError::Port(why.into()))
+    }
+
+    fn make_session(
+        &self,
+        certificate: Arc<Certificate>,
+        wanted: &mut Wanted,
+        places: Vec<FairPermit>,
+        tables: &Tables,
+    ) -> Result<RdmaSession, RdmaError> {
+        let (device, addresses) = (self.port_for(wanted)?, &mut wanted.pairs);
+        let (pairs, table) = match wanted.purpose {
+            Purpose::Reads(table) => {
+                let reader = self.domains.join(&device, &certificate, tables, now_ms())?;
+                let _targets = connect_all(addresses, || reader.domain.targets.pair())?;
+                (Pairs::Reads { _targets, reader }, Some(table))
+            }
+            Purpose::Frames => {
+                let make = || self.ports.frame_pair(&device, Arc::clone(&certificate));
+                (Pairs::Frames(connect_all(addresses, make)?), None)
+            }
+            Purpose::Test => {
+                let zeros = self.ports.zeros(&device)?;
+                let _targets = connect_all(addresses, || zeros.targets.pair())?;
+                (
+                    Pairs::Test {
+                        _targets,
+                        window: zeros.window(),
+                    },
+                    None,
+                )
+            }
+        };
+        Ok(RdmaSession {
+            certificate,
+            device,
+            pairs,
+            tables: table.into_iter().collect(),
+            has_outgrown_domain: false,
+            renewed_ms: now_ms(),
+            _places: places,
+        })
+    }
+}
