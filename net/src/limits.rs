@@ -396,6 +396,9 @@ pub(crate) const RDMA_REMOVAL_POLL: Duration = Duration::from_millis(10);
 /// The ports that a client uses for one node. Each costs queue pairs, renewals and locked memory.
 pub const RDMA_RAILS_MAX: usize = 4;
 
+/// The least limit of locked memory under which a client uses more than one.
+pub(crate) const RDMA_RAILS_MEMLOCK_BYTES: u64 = 256 << 20;
+
 /// Pairs for frames on one thread and port.
 pub const RDMA_PORT_PAIRS: usize = 1000;
 

@@ -43,7 +43,7 @@ pub(crate) struct Counts {
 
 #[derive(Debug)]
 pub(crate) struct Adapter {
-    rdma: Rdma,
+    pub(crate) rdma: Rdma,
     busy_poll: Duration,
     /// The runtimes of the I/O threads, or else the callers' runtime. Each gets a `Reader` and a
     /// `FramePort` on each device in use.
@@ -70,6 +70,13 @@ struct Parts {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Registers a caller's buffer on a further device. If that fails, its rows are copied.
+fn add(landing: &Landing, domain: &Domain) {
+    if let Err(error) = landing.add(domain) {
+        tracing::debug!(%error, device = domain.device().name(), "rows of this port are copied");
+    }
 }
 
 /// Lets go of devices that end, for as long as the client lives. An idle client must do so too,
@@ -172,11 +179,9 @@ impl Adapter {
         for runtime in &self.runtimes[readers.len()..] {
             readers.push(Reader::new(domain, runtime, self.busy_poll)?);
         }
-        for landing in self.live_landings() {
-            if let Err(error) = landing.add(domain) {
-                tracing::debug!(%error, device = device.name(), "rows of this port are copied");
-            }
-        }
+        self.live_landings()
+            .iter()
+            .for_each(|landing| add(landing, domain));
         let made: Result<Vec<_>, _> = readers.iter().map(|reader| reader.pairs(lanes)).collect();
         let mut made = made?;
         let mut pairs = Vec::new();
@@ -208,8 +213,8 @@ impl Adapter {
             Self::parts_on(&mut all, &usable[0])?;
         }
         let landing = Arc::new(Landing::new(&all[0].domain, memory)?);
-        let mut reading = all.iter().filter(|parts| !parts.readers.is_empty());
-        reading.try_for_each(|parts| landing.add(&parts.domain))?;
+        let reading = all.iter().filter(|parts| !parts.readers.is_empty());
+        reading.for_each(|parts| add(&landing, &parts.domain));
         self.landings.rcu(|all| {
             let live = all.iter().filter(|landing| landing.strong_count() > 0);
             Vec::from_iter(live.cloned().chain([Arc::downgrade(&landing)]))

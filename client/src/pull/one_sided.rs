@@ -248,10 +248,16 @@ impl Source<'_> {
     /// Adds a READ for each of its keys that has an address. A large pull is divided among rails.
     fn locate(&mut self, shards: &RemoteShards, plan: &Plan, reads: &mut Vec<Read>) {
         let keys = self.groups[0].keys.start..self.groups[self.groups.len() - 1].keys.end;
-        let rails = self
+        let wanted = self
             .session
             .rails_for(keys.len() as u64 * shards.stride_bytes);
-        let each = keys.len().div_ceil(rails.len()).max(1);
+        // The node may lack the locked memory to register the rows on every port.
+        let attached = Arc::clone(&self.attached);
+        let has_rows = |rail: &usize| attached.has_windows(*rail);
+        let other = || (0..attached.rails.len()).find(has_rows).unwrap_or(0);
+        let lacks = !wanted.clone().any(|rail| has_rows(&rail));
+        let rails = wanted.filter(has_rows).chain(lacks.then(other));
+        let each = keys.len().div_ceil(rails.clone().count()).max(1);
         for (rail, from) in rails.zip(keys.step_by(each)) {
             self.locate_on(rail, from..from + each, shards, plan, reads);
         }

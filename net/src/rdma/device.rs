@@ -32,6 +32,8 @@ struct Inner {
     choice: DeviceChoice,
     /// The port's last description, with its time and the device's count of events.
     port: Mutex<Option<(PortFacts, Instant, u64)>>,
+    /// The index of the chosen partition's key at that time. Finding it queries the card many times.
+    partition: Mutex<Option<u16>>,
     has_ended: AtomicBool,
 }
 
@@ -59,6 +61,7 @@ impl Device {
             registered_bytes: AtomicU64::new(0),
             choice: choice.clone(),
             port: Mutex::default(),
+            partition: Mutex::default(),
             has_ended: AtomicBool::new(false),
         }))
     }
@@ -101,10 +104,22 @@ impl Device {
             Some((port, at, seen)) if *seen == events && at.elapsed() < RDMA_FACTS_KEPT => {
                 Ok(port.clone())
             }
-            _ => Ok(known
-                .insert((self.nic().port()?, Instant::now(), events))
-                .0
-                .clone()),
+            _ => {
+                let partition = self
+                    .0
+                    .choice
+                    .partition_key
+                    .map_or(Some(0), |key| self.nic().partition(key));
+                *self
+                    .0
+                    .partition
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner) = partition;
+                Ok(known
+                    .insert((self.nic().port()?, Instant::now(), events))
+                    .0
+                    .clone())
+            }
         }
     }
 
@@ -143,11 +158,15 @@ impl Device {
 
     /// The index of the chosen partition's key, or of the default one.
     pub(super) fn partition(&self) -> Result<u16, RdmaError> {
-        self.0.choice.partition_key.map_or(Ok(0), |key| {
-            let why = || format!("device {} is not in the partition {key:#x}", self.name());
-            self.nic()
-                .partition(key)
-                .ok_or_else(|| RdmaError::Port(why()))
+        self.port()?;
+        let index = *self
+            .0
+            .partition
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let (name, key) = (self.name(), self.0.choice.partition_key.unwrap_or_default());
+        index.ok_or_else(|| {
+            RdmaError::Port(format!("device {name} is not in the partition {key:#x}"))
         })
     }
 

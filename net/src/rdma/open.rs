@@ -3,12 +3,15 @@
 use std::fmt;
 use std::str::FromStr;
 
+use rustix::process::{Resource, geteuid, getrlimit};
+
 use super::choice::DeviceChoice;
 use super::device::Device;
 use super::error::RdmaError;
 use super::survey::PortFacts;
 #[cfg(feature = "rdma")]
 use super::verbs;
+use crate::limits::RDMA_RAILS_MEMLOCK_BYTES;
 
 /// Whether a process uses RDMA, and on which device. Written as `off` or as a [`DeviceChoice`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,6 +72,16 @@ impl Rdma {
             #[cfg(feature = "fake-nic")]
             Self::Simulated(host) => Ok(host.open(&is_new)),
         }
+    }
+
+    /// Whether the process may lock enough memory to use several cards at once. A small limit is
+    /// better spent on one.
+    #[must_use]
+    pub fn may_use_several(&self) -> bool {
+        let limit = getrlimit(Resource::Memlock).current;
+        !matches!(self, Self::On(_))
+            || geteuid().is_root()
+            || limit.is_none_or(|bytes| bytes >= RDMA_RAILS_MEMLOCK_BYTES)
     }
 
     /// Prepares libibverbs for a `fork` of the process. A client calls it before it opens a device.

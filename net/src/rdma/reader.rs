@@ -75,6 +75,7 @@ pub struct Reader {
 #[derive(Debug)]
 struct Port {
     domain: Domain,
+    runtime: Handle,
     completions: Arc<Completions>,
     small: Arc<Blocks>,
     large: Arc<Blocks>,
@@ -123,6 +124,7 @@ impl Reader {
         let queue = Completions::new(domain.device(), entries)?;
         let port = Arc::new(Port {
             domain: domain.clone(),
+            runtime: runtime.clone(),
             completions: queue.0.clone(),
             small,
             large,
@@ -295,23 +297,41 @@ impl Port {
             }
         }
         drop(state);
-        failed.iter().for_each(|(id, why)| self.end(*id, why));
+        failed.iter().for_each(|(id, why)| self.fail(*id, why));
         Polled::Completions
     }
 
-    /// Destroys a pair, and only then releases the buffers that its chains write to.
-    fn end(&self, id: u64, why: &str) {
+    /// Takes a pair out of use.
+    fn remove(&self, id: u64, why: &str) -> Option<PairState> {
         let mut state = self.state();
-        let Some(PairState { queue, chains }) = state.pairs.remove(&id) else {
-            return;
-        };
-        state.chains -= chains.len();
-        queue.health.set_broken(why);
-        drop(state);
-        if !queue.destroy() {
-            chains
-                .into_iter()
-                .for_each(|chain| std::mem::forget((chain.block, chain.landing)));
+        let pair = state.pairs.remove(&id)?;
+        state.chains -= pair.chains.len();
+        pair.queue.health.set_broken(why);
+        Some(pair)
+    }
+
+    /// Destroys a pair. Blocks.
+    fn end(&self, id: u64, why: &str) {
+        self.remove(id, why)
+            .into_iter()
+            .for_each(PairState::destroy);
+    }
+
+    /// Destroys a pair on another thread. That takes seconds if its device is being removed, and
+    /// this thread also serves the fallback.
+    fn fail(&self, id: u64, why: &str) {
+        if let Some(pair) = self.remove(id, why) {
+            self.runtime.spawn_blocking(|| pair.destroy());
+        }
+    }
+}
+
+impl PairState {
+    /// Destroys the pair, and only then releases the buffers that its chains write to.
+    fn destroy(self) {
+        if !self.queue.destroy() {
+            let leak = |chain: Chain| std::mem::forget((chain.block, chain.landing));
+            self.chains.into_iter().for_each(leak);
         }
     }
 }
@@ -385,7 +405,7 @@ impl ReadPair {
             },
         ) {
             Ok(()) => port.completions.expect(),
-            Err(why) => port.end(self.id, &why),
+            Err(why) => port.fail(self.id, &why),
         }
         (&mut flight.ended).await.ok()
     }

@@ -64,6 +64,12 @@ impl Route {
                 .is_none_or(|(offer, _)| offer.takes_frames)
     }
 
+    /// Whether it would be used beside `other`, or instead of it.
+    #[must_use]
+    pub fn is_as_good_as(&self, other: &Self) -> bool {
+        self.grade() <= other.grade()
+    }
+
     /// Routes of one grade are used side by side (lower is better).
     fn grade(&self) -> impl Ord + use<> {
         let is_routed = self
@@ -115,7 +121,10 @@ pub fn routes(devices: &[Device], offers: Option<&[PortOffer]>, cpu: u32, salt: 
             None => routes.extend(device.choice().gid_of(&port).map(|gid| route(gid, None))),
         }
     }
-    let are_alike = offers.is_some_and(|offers| offers.len() == devices.len());
+    let are_alike = offers.is_some_and(|offers| {
+        let is_here = |offer: &&PortOffer| devices.iter().any(|device| device.name() == offer.name);
+        2 * offers.iter().filter(is_here).count() > offers.len().max(devices.len())
+    });
     let drawn = |name: &str| mix64(FxBuildHasher.hash_one(name) ^ salt);
     routes.sort_by_cached_key(|route| {
         let (own, theirs) = route.names();

@@ -6,7 +6,7 @@
 //! `rdma`, calls wait for the session, and fail if RDMA has never worked to this node. In both
 //! cases, later failures fall back to QUIC.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ use mneme_proto::rdma::Purpose;
 
 use super::links::NodeLink;
 use super::rdma_rail::{MakePairs, soon};
-use super::rdma_routes::{DeadEnds, Ports};
+use super::rdma_routes::{DeadEnds, outdated};
 use super::rdma_session::RdmaSession;
 use crate::clock::{halfway, now_ns};
 use crate::error::NodeFault;
@@ -95,8 +95,9 @@ pub(crate) struct RdmaPath<P> {
     /// The circuit breaker for sessions that open but then stall calls, for example on a fabric
     /// that drops large packets.
     flapping: Mutex<Chooser>,
-    /// Whether the devices lack what this use needs. Calls then take another path, without a fault.
-    is_unsupported: AtomicBool,
+    /// Until this time the ports that are up are taken to lack what this use needs. Calls take
+    /// another path, without a fault.
+    unsupported_until_ns: AtomicU64,
     pub(crate) cost: PathCost,
     pub(crate) observed: Observed,
 }
@@ -109,7 +110,7 @@ impl<P: Pair> RdmaPath<P> {
             opening: SingleFlight::default(),
             chooser: Mutex::default(),
             flapping: Mutex::default(),
-            is_unsupported: AtomicBool::new(false),
+            unsupported_until_ns: AtomicU64::new(0),
             cost,
             observed: Observed::default(),
         })
@@ -141,10 +142,14 @@ impl<P: Pair> RdmaPath<P> {
             .filter(|session| session.broken().is_none())
     }
 
+    fn is_unsupported(&self) -> bool {
+        let until_ns = self.unsupported_until_ns.load(Ordering::Relaxed);
+        until_ns != 0 && now_ns() < until_ns
+    }
+
     /// The expected time of a call, unless this use of RDMA is known not to work.
     fn expect_ns(&self, rows: u64, bytes: u64) -> Option<u64> {
-        let works = !self.is_unsupported.load(Ordering::Relaxed)
-            && !self.chooser().has_failed(Transport::Rdma);
+        let works = !self.is_unsupported() && !self.chooser().has_failed(Transport::Rdma);
         works.then(|| self.observed.expect_ns(&self.cost, rows, bytes))
     }
 
@@ -183,9 +188,7 @@ impl<P: Pair> RdmaPath<P> {
             now_ns(),
         );
         match self.live() {
-            None if self.is_unsupported.load(Ordering::Relaxed) => {
-                Err("a device cannot receive frames")
-            }
+            None if self.is_unsupported() => Err("a device cannot receive frames"),
             None if chooser.has_failed(Transport::Rdma) => Err("its set-up failed"),
             None => Err("not worth its set-up yet"),
             Some(session) if session.is_stalled() => Err("it does not answer"),
@@ -204,7 +207,7 @@ impl<P: Pair> RdmaPath<P> {
         call: Call,
     ) -> Result<Option<Arc<RdmaSession<P>>>, NodeFault> {
         let (live, now_ns) = (self.live(), now_ns());
-        if self.is_unsupported.load(Ordering::Relaxed) {
+        if self.is_unsupported() {
             return Ok(None);
         }
         if !call.insists {
@@ -253,22 +256,33 @@ impl<P: Pair> RdmaPath<P> {
             }
         })?;
         let Some(session) = opened.map(Arc::new) else {
-            self.is_unsupported.store(true, Ordering::Relaxed);
+            let until_ns = now_ns() + RDMA_PORTS_COMPARED_EVERY.as_nanos() as u64;
+            self.unsupported_until_ns.store(until_ns, Ordering::Relaxed);
             return Ok(());
         };
         self.chooser().worked(Transport::Rdma);
         self.observed.forget();
         self.session.store(Some(session.clone()));
         to.rdma.has_worked.store(true, Ordering::Relaxed);
-        tokio::spawn(boxed(self.keep(Arc::downgrade(&to), session)));
+        tokio::spawn(boxed(self.keep(Arc::downgrade(&to), session, call.purpose)));
         Ok(())
     }
 
     /// Renews a session in the background, so that no call waits for its lease. Closes the session
-    /// when it has failed or is unused, or when a port has come up or gone down.
-    async fn keep(self: Arc<Self>, node: Weak<NodeLink>, session: Arc<RdmaSession<P>>) {
+    /// when it has failed or is unused, or when it is [`outdated`].
+    async fn keep(
+        self: Arc<Self>,
+        node: Weak<NodeLink>,
+        session: Arc<RdmaSession<P>>,
+        purpose: Purpose,
+    ) {
         let opened = Instant::now();
-        let (mut worked, mut compared) = (opened, opened);
+        let mut worked = opened;
+        let review = tokio::spawn(boxed(outdated(
+            node.clone(),
+            Arc::downgrade(&session),
+            (self.make, purpose),
+        )));
         while let Some(to) = node.upgrade() {
             if session.broken().is_none()
                 && session.renew(&to, soon()).await
@@ -284,17 +298,9 @@ impl<P: Pair> RdmaPath<P> {
             );
             let silent = (worked.elapsed() > RDMA_GIVEN_UP_AFTER).then_some("it does not answer");
             let idle = (unused > RDMA_UNUSED_MAX).then_some("it is not used");
-            let mut changed = None;
-            if worked > compared + RDMA_PORTS_COMPARED_EVERY {
-                compared = worked;
-                if Ports::of(&to)
-                    .await
-                    .is_ok_and(|ports| ports != session.ports)
-                {
-                    to.rdma.dead_ends.forget();
-                    changed = Some("the ports have changed");
-                }
-            }
+            let changed = review
+                .is_finished()
+                .then_some("it has other routes to choose from");
             if let Some(why) = session.broken().or(silent).or(idle).or(changed) {
                 tracing::debug!(node = %to.route.name, why, "an RDMA session ends");
                 // Otherwise its last, slow calls would keep `auto` from ever opening a new session.

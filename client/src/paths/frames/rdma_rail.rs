@@ -113,7 +113,11 @@ impl<P: Pair> Rail<P> {
     ) -> Result<Self, NodeFault> {
         let (adapter, threads, way) = (to.adapter().clone(), to.adapter().threads(), route.clone());
         // A card keeps only `reads_max` READs of one pair under way.
-        let lanes = RDMA_READS_UNDER_WAY.div_ceil(route.reads_max());
+        // A node of an earlier release cannot refuse spare pairs, so it is asked for none.
+        let lanes = route
+            .peer
+            .as_ref()
+            .map_or(1, |_| RDMA_READS_UNDER_WAY.div_ceil(route.reads_max()));
         let lanes = lanes
             .min(RDMA_LANES_MAX)
             .min(RDMA_SESSION_PAIRS_MAX / threads);
@@ -175,6 +179,15 @@ impl<P: Pair> Rail<P> {
             turn: AtomicUsize::new(0),
             window,
         })
+    }
+
+    /// Closes the pairs, and tells the node.
+    pub(super) async fn close(self, to: &Arc<NodeLink>) {
+        let session = self.id;
+        // If the task does not run, the pairs are dropped all the same.
+        let _ = spawn_blocking(move || drop(self)).await;
+        // If this request is lost, the node drops the session once it is not renewed.
+        let _ = ask(to, RdmaRequest::Close { session }, soon()).await;
     }
 
     /// The pair for the next call.

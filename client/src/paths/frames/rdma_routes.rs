@@ -1,6 +1,6 @@
 //! Finds the routes to a node that work, and remembers those that do not.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Instant;
 
 use futures::future::join_all;
@@ -10,8 +10,9 @@ use rustc_hash::FxHashMap;
 
 use super::links::NodeLink;
 use super::rdma_rail::{MakePairs, Rail, ask, in_device, no_path, soon, unexpected};
+use super::rdma_session::RdmaSession;
 use crate::error::NodeFault;
-use crate::limits::{RDMA_DEAD_END_KEPT, RDMA_ROUTE_ROUNDS};
+use crate::limits::{RDMA_DEAD_END_KEPT, RDMA_PORTS_COMPARED_EVERY, RDMA_ROUTE_ROUNDS};
 
 /// The first version of the wire in which a node lists its ports.
 const WIRE_WITH_PORTS: u16 = 3;
@@ -44,10 +45,6 @@ impl DeadEnds {
     fn since(&self, route: &Route) -> Option<Instant> {
         let since = self.lock().get(&names(route)).copied();
         since.filter(|since| since.elapsed() < RDMA_DEAD_END_KEPT)
-    }
-
-    pub(super) fn forget(&self) {
-        self.lock().clear();
     }
 }
 
@@ -100,8 +97,11 @@ impl Ports {
         }
         routes.retain(|route| purpose != Purpose::Frames || route.takes_frames());
         routes.sort_by_cached_key(|route| dead_ends.since(route));
+        let several = to.adapter().rdma.may_use_several();
         for _ in 0..RDMA_ROUTE_ROUNDS {
-            let round = next_routes(&mut routes, |route| dead_ends.since(route).is_none());
+            let round = next_routes(&mut routes, |route| {
+                several && dead_ends.since(route).is_none()
+            });
             let open = |(at, route): (usize, &Route)| {
                 Rail::open(to, (make, purpose), route.clone(), at > 0)
             };
@@ -132,5 +132,43 @@ impl Ports {
             }
         }
         fault.map_or(Ok(Vec::new()), Err)
+    }
+}
+
+/// Returns when a session is to be opened anew: either end has other ports, or a route that has
+/// failed and would be used works. It holds the session only while it looks.
+pub(super) async fn outdated<P: Pair>(
+    node: Weak<NodeLink>,
+    session: Weak<RdmaSession<P>>,
+    usage: (MakePairs<P>, Purpose),
+) {
+    let (mut pause, mut probed) = (RDMA_PORTS_COMPARED_EVERY, Instant::now());
+    loop {
+        tokio::time::sleep(RDMA_PORTS_COMPARED_EVERY).await;
+        let Some((to, session)) = node.upgrade().zip(session.upgrade()) else {
+            return;
+        };
+        let (dead_ends, first) = (&to.rdma.dead_ends, &session.rails[0].route);
+        if Ports::of(&to)
+            .await
+            .is_ok_and(|ports| ports != session.ports)
+        {
+            return dead_ends.lock().clear();
+        }
+        if dead_ends.lock().is_empty() || probed.elapsed() < pause {
+            continue;
+        }
+        let mut missed = session.ports.routes(&to).await.unwrap_or_default();
+        missed.retain(|route| {
+            route.is_as_good_as(first) && dead_ends.lock().contains_key(&names(route))
+        });
+        for route in missed.into_iter().take(RDMA_ROUTE_ROUNDS) {
+            let names = names(&route);
+            if let Ok(rail) = Rail::open(&to, usage, route, true).await {
+                dead_ends.lock().remove(&names);
+                return rail.close(&to).await;
+            }
+        }
+        (pause, probed) = (RDMA_DEAD_END_KEPT.min(2 * pause), Instant::now());
     }
 }

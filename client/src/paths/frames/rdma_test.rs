@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use mneme_net::rdma::{Destination, Device, Read, ReadPair, Reader, Route};
 use mneme_proto::limits::RDMA_TEST_BYTES;
-use mneme_proto::rdma::{Purpose, RdmaRequest};
+use mneme_proto::rdma::Purpose;
 
 use super::links::NodeLink;
-use super::rdma_rail::{Rail, ask, in_device, no_path, soon, unexpected};
+use super::rdma_rail::{Rail, in_device, no_path, soon, unexpected};
 use super::rdma_routes::Ports;
 use crate::error::NodeFault;
 use crate::limits::RDMA_TEST_TIME;
@@ -119,8 +119,7 @@ async fn with_rail<T>(
     .await?;
     rail.window.ok_or_else(unexpected)?;
     let done = work(&rail).await;
-    // If this request is lost, the node drops the session once it is not renewed.
-    let _ = ask(to, RdmaRequest::Close { session: rail.id }, soon()).await;
+    rail.close(to).await;
     Ok(done)
 }
 

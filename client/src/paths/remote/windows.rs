@@ -48,6 +48,15 @@ pub(crate) struct Attached {
     pub(crate) fault: Option<String>,
 }
 
+impl Attached {
+    /// Whether the node has registered any rows on this rail's port.
+    pub(crate) fn has_windows(&self, rail: usize) -> bool {
+        self.rails[rail]
+            .values()
+            .any(|shard| !shard.windows.is_empty())
+    }
+}
+
 impl NodeWindows {
     pub(super) fn new(router: Arc<Router>, node: u32, link: Arc<NodeLink>) -> Arc<Self> {
         Arc::new(Self {
@@ -111,9 +120,7 @@ impl NodeWindows {
     /// report if nothing was registered.
     async fn attach(self: Arc<Self>, session: RdmaReadSession, insists: bool) {
         if let Some(mut attached) = self.ask(session).await {
-            let has_windows = attached.rails[0]
-                .values()
-                .any(|shard| !shard.windows.is_empty());
+            let has_windows = (0..attached.rails.len()).any(|rail| attached.has_windows(rail));
             if let Some(why) = &attached.fault
                 && (has_windows || !insists)
             {

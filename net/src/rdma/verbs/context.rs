@@ -4,7 +4,7 @@ use std::ffi::{CStr, c_char, c_int};
 use std::io;
 use std::net::Ipv6Addr;
 use std::os::fd::BorrowedFd;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Instant;
 
 use ibverbs_sys::*;
@@ -30,6 +30,8 @@ pub(super) struct Context {
     verbs_folder: Folder,
     /// See [`Context::events`].
     events: Mutex<Option<u64>>,
+    /// When the first object began to wait for the end of a removal.
+    removal_seen: OnceLock<Instant>,
 }
 
 // SAFETY: libibverbs and its drivers may be called from any thread.
@@ -123,6 +125,7 @@ impl Context {
             folder: folder(&listed.ibdev_path),
             verbs_folder: folder(&listed.dev_path),
             events: Mutex::new(Some(0)),
+            removal_seen: OnceLock::new(),
         };
         // SAFETY: the context is open, and so is its descriptor for events.
         rustix::io::ioctl_fionbio(unsafe { BorrowedFd::borrow_raw((*raw).async_fd) }, true)?;
@@ -158,6 +161,7 @@ impl Context {
                 IBV_EVENT_PORT_ACTIVE
                 | IBV_EVENT_PORT_ERR
                 | IBV_EVENT_LID_CHANGE
+                | IBV_EVENT_PKEY_CHANGE
                 | IBV_EVENT_GID_CHANGE => events.map(|count| count + 1),
                 // Failed pairs show in their completions.
                 _ => *events,
@@ -171,11 +175,10 @@ impl Context {
 
     /// See [`crate::rdma::nic::Nic::wait_for_removal`].
     pub(super) fn wait_for_removal(&self) -> bool {
-        let began = Instant::now();
         // mlx5 also answers EIO if its firmware refuses a command.
         while self.verbs_folder.is_removed() == Some(true)
             && self.folder.is_removed() == Some(false)
-            && began.elapsed() < RDMA_REMOVAL_WAIT
+            && self.removal_seen.get_or_init(Instant::now).elapsed() < RDMA_REMOVAL_WAIT
         {
             std::thread::sleep(RDMA_REMOVAL_POLL);
         }
