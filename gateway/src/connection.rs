@@ -8,7 +8,7 @@ use std::task::Poll;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::limits::{BATCH_BYTES, KEPT_BUFFER_BYTES, LINGER, READ_BYTES};
+use crate::limits::{BATCH_BYTES, KEPT_BUFFER_BYTES, LINGER, READ_BYTES, STALL_MAX};
 use crate::request::Parser;
 use crate::session::Session;
 
@@ -99,8 +99,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Sends `bytes`. Meanwhile it receives until `waiting_max` bytes wait, because a client may
-    /// send its whole pipeline before it reads the first reply.
+    /// send its whole pipeline before it reads the first reply. If it then reads nothing for long, both
+    /// ends would wait for ever, so the connection fails.
     async fn send(&mut self, mut bytes: &[u8], waiting_max: usize) -> io::Result<()> {
+        let mut stall = None;
         poll_fn(|cx| {
             loop {
                 let stream = Pin::new(&mut self.stream);
@@ -112,11 +114,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     if sent == 0 {
                         return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
                     }
-                    bytes = &bytes[sent..];
+                    (bytes, stall) = (&bytes[sent..], None);
                     continue;
                 }
                 if self.has_hung_up || self.input.len() - self.first >= waiting_max {
-                    return Poll::Pending;
+                    let stall =
+                        stall.get_or_insert_with(|| Box::pin(tokio::time::sleep(STALL_MAX)));
+                    return stall
+                        .as_mut()
+                        .poll(cx)
+                        .map(|()| Err(io::ErrorKind::TimedOut.into()));
                 }
                 self.input.reserve(READ_BYTES);
                 let received = pin!(self.stream.read_buf(&mut self.input)).poll(cx)?;

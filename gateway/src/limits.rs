@@ -44,6 +44,9 @@ pub const THREADS_MAX: usize = 256;
 /// How long a client may take for its TLS handshake and its password.
 pub const LOGIN_WITHIN: Duration = Duration::from_secs(10);
 
+/// How long a client may read no reply once the gateway has stopped reading its commands.
+pub const STALL_MAX: Duration = Duration::from_secs(30);
+
 /// How long a connection that is being closed is still read, so that its client gets the last reply
 /// instead of a reset.
 pub const LINGER: Duration = Duration::from_secs(1);

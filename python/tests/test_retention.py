@@ -78,7 +78,7 @@ def test_rows_expire_with_their_ids_and_return_fresh(cluster, name):
     table = cluster.create_table(name, dim=1, key_type="string", ttl=ttl)
     began = time.monotonic()
     table.push(["old", "kept"], [[1], [1]])
-    first = table.pull_with_state(["old"])
+    first = table.pull(["old"])
 
     def has_expired():
         table.push(["kept"], [[1]])
@@ -88,7 +88,7 @@ def test_rows_expire_with_their_ids_and_return_fresh(cluster, name):
     assert time.monotonic() - began >= 2
     assert table.describe()["expired_rows"] == 1
     table.push(["old"], [[1]])
-    np.testing.assert_equal(table.pull_with_state(["old"]), first)
+    np.testing.assert_equal(table.pull(["old"]), first)
 
 
 def test_a_change_that_removes_rows_needs_a_confirmation(cluster, name):
@@ -137,6 +137,16 @@ def test_options_that_cannot_work_are_refused(cluster, name, options, says):
         cluster.create_table(name, **options)
 
 
+def test_pushes_count_while_eviction_is_switched_off(cluster, name):
+    table = cluster.create_table(name, dim=1, max_rows=4, evict="lru", shards=1)
+    add(table, [1, 2])
+    table.set(evict=None)
+    add(table, [3, 4])
+    table.set(evict="lru", max_rows=2, yes=True)
+    until(lambda: len(table) == 2)
+    assert keys_of(table) == [3, 4]
+
+
 def frequent_keys(client, table, min_count, folder):
     file, copy = folder / "frequent.safetensors", f"{table.name}.frequent"
     table.export_file(file, min_count=min_count)
@@ -164,6 +174,9 @@ def test_snapshots_keep_ages_and_counts(cluster, name, tmp_path, in_repository):
     again = cluster.table(f"{name}.again")
     assert (again.describe()["ttl_ms"], again.describe()["evict"]) == (3_600_000, "lru")
     assert frequent_keys(cluster, again, 2, tmp_path) == [0, 1]
+    table.set(ttl="10m")
+    with pytest.raises(mneme.InvalidError, match="shorter --ttl"):
+        snapshots.restore("second", replace=True)
     again.set(max_rows=3, yes=True)
     until(lambda: keys_of(again) == [0, 1, 9])
 

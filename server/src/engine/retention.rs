@@ -63,7 +63,8 @@ impl Engine {
             if table.allowance.take_eviction_due() {
                 self.eviction_due.notify_one();
             }
-            if !matches!(admission, Err(Refusal::Unavailable { .. })) || tries.next().is_none() {
+            let is_busy = matches!(admission, Err(Refusal::Unavailable { .. }));
+            if !is_busy || table.rules.retention.evict.is_none() || tries.next().is_none() {
                 return admission;
             }
             let mut commit = Commit::default();
@@ -100,9 +101,11 @@ impl Engine {
         }
     }
 
-    /// Whether the node's lease and its log would let a push through.
+    /// Whether the node's lease, its log and its snapshots would let a push through.
     fn takes_pushes(&self, table: &Table) -> bool {
-        self.moment().lease_live && self.log_of(table).is_none_or(|log| log.fault().is_none())
+        self.moment().lease_live
+            && !self.lanes.is_full(table.id)
+            && self.log_of(table).is_none_or(|log| log.fault().is_none())
     }
 }
 

@@ -13,7 +13,7 @@ use crate::shard::work::Work;
 
 impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// Whether the copy would order a push. Otherwise its rows neither age nor go.
-    fn may_remove(&mut self, work: &mut Work) -> bool {
+    pub(crate) fn may_remove(&mut self, work: &mut Work) -> bool {
         self.prepare(work).is_ok()
             && !self.shard.rules().is_restoring
             && self.shard.check_open(self.shard.epoch()).is_ok()

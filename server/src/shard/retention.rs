@@ -116,7 +116,7 @@ impl<R: Rows> Shard<R> {
     /// Takes the stamp for the next push.
     #[inline]
     pub(super) fn advance_stamp(&mut self, now_ms: u64) {
-        if self.rules.retention.keeps_usage() {
+        if self.rules.retention.keeps_usage() || self.rows.usage_bytes() > 0 {
             let first = Usage::stamp_at(self.time_at(now_ms));
             self.upkeep.stamp = (self.upkeep.stamp + 1).clamp(first, last_stamp(first));
         }

@@ -107,6 +107,13 @@ impl Lanes {
         self.count.store(open.len(), Ordering::Relaxed);
     }
 
+    /// Whether a lane of the table has saved as many rows as it may, so that changes must wait.
+    pub(crate) fn is_full(&self, table: TableId) -> bool {
+        lock(&self.open)
+            .iter()
+            .any(|((of, ..), lane)| *of == table && lane.is_full())
+    }
+
     /// Waits until every lane of the table can save more rows, or has failed.
     pub(crate) async fn until_room(&self, table: TableId) {
         if self.count.load(Ordering::Relaxed) == 0 {

@@ -191,6 +191,7 @@ impl<'a> Target<'a> {
         // Only an admin of the table may list its grants.
         client.grants(name)?;
         let table = client.table(name)?;
+        crate::error::check_not_cache(&table, "a restore")?;
         let options = table.map().options;
         let refuse = |state: &str, remedy: String| {
             let (table, state) = (name.clone(), state.to_owned());
@@ -232,9 +233,25 @@ impl<'a> Target<'a> {
                     "differs from the snapshot in its {what}: drop it, or restore with --as NAME"
                 )
             }
+            (None, None) if self.may_expire(options.retention.ttl_ms) => {
+                "has a shorter --ttl than the snapshot, so restored rows might expire at once: \
+                 set --ttl none first, and again afterwards"
+                    .into()
+            }
             (None, None) => return Ok(table),
         };
         Err(SnapshotError::Options(format!("table '{name}' {why}")))
+    }
+
+    /// Whether the snapshot may hold rows that are older than this time to live.
+    fn may_expire(&self, ttl_ms: Option<u64>) -> bool {
+        let is_shorter = |own| self.stored.retention.ttl_ms.is_none_or(|old| own < old);
+        !self.is_sealed && self.stored.shape().has_usage && ttl_ms.is_some_and(is_shorter)
+    }
+
+    /// Whether a table of its name exists.
+    pub(super) const fn replaces(&self) -> bool {
+        self.existing.is_some()
     }
 
     /// The settings that an existing table cannot take from the snapshot, and whether each differs.
