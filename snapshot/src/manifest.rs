@@ -71,6 +71,12 @@ struct Envelope<'a> {
 }
 
 impl StoredTable {
+    /// Whether `name` is the table's, with or without its tenant.
+    #[must_use]
+    pub fn is_named(&self, name: &str) -> bool {
+        name == self.spec.name || name == self.spec.full_name()
+    }
+
     /// The entry of a table, still without its shards.
     #[must_use]
     pub fn of(map: &TableMap) -> Self {
@@ -200,7 +206,7 @@ impl Manifest {
     /// The table of this name.
     #[must_use]
     pub fn table(&self, name: &str) -> Option<&StoredTable> {
-        self.tables.iter().find(|table| table.spec.name == name)
+        self.tables.iter().find(|table| table.is_named(name))
     }
 
     /// The snapshot as a list shows it.

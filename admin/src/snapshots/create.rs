@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use mneme_client::blocking::Client;
 use mneme_proto::snapshot::{PlaceRequest, SnapshotId, SnapshotState, StoredShard, Written};
+use mneme_proto::tenant::split_name;
 use mneme_snapshot::{LATEST, Manifest, StoredTable};
 
 use super::lanes::Lanes;
@@ -130,9 +131,13 @@ impl Snapshot {
 
     /// Looks up the tables and the base. It changes nothing but to create the directory.
     fn plan(&self, client: &Client) -> Result<Job, SnapshotError> {
-        let is_repeated = |at: &usize| self.tables[..*at].contains(&self.tables[*at]);
+        let bare = |at: usize| split_name(&self.tables[at], "").1;
+        let is_repeated = |at: &usize| (0..*at).any(|other| bare(other) == bare(*at));
         if let Some(at) = (0..self.tables.len()).find(is_repeated) {
-            let why = format!("table '{}' is named twice", self.tables[at]);
+            let why = format!(
+                "table '{}' is named twice: a snapshot holds one table of a name",
+                bare(at)
+            );
             return Err(SnapshotError::Options(why));
         }
         if self.tables.is_empty() {

@@ -13,6 +13,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{
     PlaceRequest, PlaceResponse, Removed, SnapshotId, SnapshotInfo, SnapshotState, StoredFile,
 };
+use mneme_proto::tenant::split_name;
 use mneme_snapshot::limits::READ_BYTES_MAX;
 use mneme_snapshot::{Files, Manifest, Store, StoredTable};
 
@@ -335,10 +336,15 @@ impl Snapshots {
     ) -> Option<String> {
         let is_own = |info: &SnapshotInfo| self.tenant.as_ref() == Some(&info.tenant);
         all.retain(|info| info.state == SnapshotState::Complete);
-        if all.iter().any(is_own) {
+        if all.iter().any(is_own) && !tables.iter().any(|name| name.contains('/')) {
             all.retain(is_own);
         }
-        let fits = |info: &SnapshotInfo| tables.iter().all(|t| info.tables.contains(t));
+        let fits = |info: &SnapshotInfo| {
+            let mut names = tables.iter().map(|name| split_name(name, &info.tenant));
+            names.all(|(tenant, name)| {
+                tenant == info.tenant && info.tables.iter().any(|own| own == name)
+            })
+        };
         all.into_iter().rfind(fits).map(|info| info.name)
     }
 

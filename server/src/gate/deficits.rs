@@ -87,13 +87,16 @@ impl<T> Deficits<T> {
         self.queues.iter().all(|queue| queue.waiting.is_empty())
     }
 
-    /// Takes the next work out and charges it. A queue whose next work is a send is passed over
-    /// unless it `may_send`, and neither gains nor loses by that.
+    /// Takes the next work out and charges it. The sends of a queue are passed over unless it
+    /// `may_send`. A queue that has nothing else neither gains nor loses by that.
     pub(super) fn pop(&mut self, may_send: impl Fn(usize) -> bool) -> Option<Waiting<T>> {
-        let is_ready = |at: usize, queue: &Queue<T>| {
-            let next = queue.waiting.front();
-            next.is_some_and(|next| !next.is_send || may_send(at))
+        let next_of = |at: usize, queue: &Queue<T>| {
+            queue
+                .waiting
+                .iter()
+                .position(|next| !next.is_send || may_send(at))
         };
+        let is_ready = |at: usize, queue: &Queue<T>| next_of(at, queue).is_some();
         let queues = self.queues.iter().enumerate();
         let ready = queues.filter(|(at, queue)| is_ready(*at, queue));
         let needed = |queue: &Queue<T>| (queue.quantum - queue.deficit).max(0) / queue.quantum;
@@ -112,7 +115,8 @@ impl<T> Deficits<T> {
         let mut order = (0..count).map(|step| (self.current + step) % count);
         let at =
             order.find(|at| self.queues[*at].deficit > 0 && is_ready(*at, &self.queues[*at]))?;
-        let next = self.queues[at].waiting.pop_front()?;
+        let position = next_of(at, &self.queues[at])?;
+        let next = self.queues[at].waiting.remove(position)?;
         self.current = at;
         self.charge(at, next.cost_bytes);
         Some(next)

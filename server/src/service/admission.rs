@@ -130,7 +130,11 @@ impl<B: Background> Service<B> {
             return self.control_in_background(asker.caller, request).await;
         }
         let own = self.tenant_of(asker);
-        self.admit(asker, &own, [0, 0], 0).await?;
+        // A snapshot that holds up the table's pushes must not also wait for its reader's rate.
+        if !matches!(&request, NodeRequest::Snapshot { table, .. } if self.engine.lanes.is_full(*table))
+        {
+            self.admit(asker, &own, [0, 0], 0).await?;
+        }
         let answer = self.control_in_background(asker.caller, request).await?;
         let taken = match &answer {
             NodeResponse::Rows { keys, rows, .. } => [keys.len(), rows.len()],

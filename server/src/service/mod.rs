@@ -260,6 +260,8 @@ impl<B: Background> Service<B> {
         self.engine.until_open(&table, shards).await;
         let place = match own.tenant.replies.try_place(layout.bytes) {
             Ok(place) => place,
+            // A batch may itself hold the memory. The client repeats the pull alone.
+            Err(full) if bytes_left.is_some() => return Err(full),
             Err(_) => own.tenant.replies.place(layout.bytes).await?,
         };
         let turns = asker.turns.get();

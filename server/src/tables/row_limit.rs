@@ -28,7 +28,9 @@ use rustc_hash::FxHashSet;
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use zerocopy::little_endian::U64;
 
+use crate::clock::now_ms;
 use crate::contention::lock;
+use crate::limits::CLAIM_DEADLINE;
 use crate::tables::quota::ByteQuota;
 use crate::tables::{Table, eviction};
 
@@ -74,6 +76,8 @@ struct Granted {
     /// The quota's limit at the latest count, and that count's sequence.
     limit: u64,
     sequence: u64,
+    /// Until this time claims fail at once, so that pushes do not queue up behind a silent catalogue.
+    silent_until_ms: u64,
 }
 
 impl Default for Allowance {
@@ -222,13 +226,25 @@ impl Allowance {
         if more <= granted.saturating_sub(rows) {
             return Ok(granted);
         }
+        if now_ms() < lock(&self.granted).silent_until_ms {
+            let why = "the catalogue does not answer the claim of a byte quota: try again".into();
+            return Err(Refusal::Unavailable { why });
+        }
         // Without a primary here, every part is refused anyway.
         let Some(count) = self.numbered((quota, limit), table, rows) else {
             return Ok(0);
         };
         // The catalogue takes this count in place of all that it has granted before.
         lock(&self.granted).rows = 0;
-        let spare = quota.claim(Claim::Rows { count, more }).await?;
+        let spare = quota
+            .claim(Claim::Rows { count, more })
+            .await
+            .inspect_err(|refusal| {
+                if refusal.is_transient() {
+                    lock(&self.granted).silent_until_ms =
+                        now_ms() + CLAIM_DEADLINE.as_millis() as u64;
+                }
+            })?;
         let granted = (rows + more).saturating_add(spare);
         lock(&self.granted).rows = granted;
         Ok(granted)

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use mneme_client::blocking::Client;
 use mneme_proto::schema::TierChoice;
-use mneme_snapshot::Manifest;
+use mneme_snapshot::{Manifest, StoredTable};
 
 use super::parallel::{OnProgress, Tally};
 use super::{Restored, RestoredTable, SnapshotError, SnapshotRef, Snapshots};
@@ -181,8 +181,14 @@ impl Restore {
         manifest: &'a Manifest,
     ) -> Result<Vec<Target<'a>>, SnapshotError> {
         let refuse = |why: String| Err(SnapshotError::Options(why));
-        let is_chosen = |name: &String| self.tables.is_empty() || self.tables.contains(name);
-        let chosen = Vec::from_iter(manifest.tables.iter().filter(|t| is_chosen(&t.spec.name)));
+        let named = |stored: &StoredTable| self.tables.iter().find(|name| stored.is_named(name));
+        let chosen = Vec::from_iter(
+            manifest
+                .tables
+                .iter()
+                .filter(|t| self.tables.is_empty() || named(t).is_some()),
+        );
+        let is_chosen = |name: &String| chosen.iter().any(|stored| stored.is_named(name));
         if self.replace_previous && !self.replace {
             return refuse("--replace-previous needs --replace".into());
         }
@@ -210,14 +216,24 @@ impl Restore {
         }
         let (existing, mut targets) = (client.list_tables()?, Vec::<Target<'a>>::new());
         for stored in chosen {
-            let own = &stored.spec.name;
             let mut names = self.names.iter();
-            let renamed = names.find(|(old, _)| old.as_ref().is_none_or(|old| old == own));
-            let name = renamed.map_or(own, |(_, new)| new);
+            let renamed =
+                names.find(|(old, _)| old.as_ref().is_none_or(|old| stored.is_named(old)));
+            let in_full = named(stored).filter(|name| **name != stored.spec.name);
+            let given = renamed.map(|(_, new)| new).or(in_full);
+            let name = given.unwrap_or(&stored.spec.name);
             if targets.iter().any(|target| target.name == *name) {
                 return refuse(format!("two tables would both be restored as '{name}'"));
             }
-            targets.push(Target::plan(self, client, stored, name, &existing)?);
+            let target = Target::plan(self, client, stored, name, &existing)?;
+            if given.is_none() && stored.spec.tenant != client.config().tenant && target.replaces()
+            {
+                let full = stored.spec.full_name();
+                return refuse(format!(
+                    "the snapshot holds '{full}' of another tenant: name the table to replace with --as"
+                ));
+            }
+            targets.push(target);
         }
         Ok(targets)
     }
