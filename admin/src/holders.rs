@@ -3,6 +3,7 @@
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, Refusal, TableId, TableKind, ViewHolder};
+use mneme_proto::control::NodeStatus;
 use mneme_proto::limits::ERROR_KEYS_NAMED_MAX;
 
 /// The views that stand in the way of an operator's task.
@@ -28,11 +29,21 @@ impl Views {
     /// are ended first.
     ///
     /// # Errors
-    /// [`ClientError::Catalogue`].
+    /// [`ClientError::Catalogue`]; [`ClientError::Node`] if a node that must answer does not.
     pub fn holders(&self, client: &Client, force: bool) -> Result<Vec<ViewHolder>, ClientError> {
         let mut holders = match self {
-            Self::OfTable(id) | Self::OfOldRegions(id) => {
-                client.view_holders(Some(*id), None, force)?
+            Self::OfTable(id) => client.view_holders(Some(*id), None, force)?,
+            // A former reader may hold these, so each node must answer.
+            Self::OfOldRegions(id) => {
+                let nodes = client.status()?.nodes;
+                let at = |node: &NodeStatus| {
+                    client.view_holders(Some(*id), Some(&node.entry.name), force)
+                };
+                nodes
+                    .iter()
+                    .map(at)
+                    .collect::<Result<Vec<_>, _>>()?
+                    .concat()
             }
             Self::OnNode(node) => client.view_holders(None, Some(node), force)?,
         };

@@ -6,7 +6,7 @@
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use mneme_memory::attached::{AttachSpec, Attached, gather};
@@ -22,11 +22,11 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
 
 use crate::client::Client;
-use crate::error::ClientError;
+use crate::error::{ClientError, NodeFault};
 use crate::limits::{HOLDERS_LISTED_WITHIN, TRIES_MAX, VIEWS_REVOKED_WITHIN};
 use crate::maps::nodes::unexpected;
 use crate::options::PathChoice;
-use crate::paths::frames::control::control;
+use crate::paths::frames::control::{ControlFault, control};
 use crate::paths::frames::socket::SocketSession;
 use crate::router::{NodeRoute, Router};
 use crate::table::Table;
@@ -233,13 +233,14 @@ fn request(router: &Router, shards: &[ShardIndex]) -> NodeRequest {
 
 impl Client {
     /// The views of one table or of all, at one node or at all. Only the views of tables that this
-    /// client administers are listed. A node that is dead or silent is left out.
+    /// client administers are listed. A node that is dead is left out, and so is a silent one
+    /// unless `node` names it.
     ///
     /// With `revoke`, the views that keep memory which their node has given up are ended first:
     /// those of dropped tables, of released versions and of shards that have moved.
     ///
     /// # Errors
-    /// [`ClientError::Catalogue`].
+    /// [`ClientError::Catalogue`]; [`ClientError::Node`] if the named node does not answer.
     pub async fn view_holders(
         &self,
         table: Option<TableId>,
@@ -248,11 +249,37 @@ impl Client {
     ) -> Result<Vec<ViewHolder>, ClientError> {
         let mut nodes = self.live_nodes().await?;
         nodes.retain(|found| node.is_none_or(|node| *found.route.name == *node));
+        let within = match (revoke, node) {
+            (true, _) => VIEWS_REVOKED_WITHIN,
+            (false, None) => HOLDERS_LISTED_WITHIN,
+            (false, Some(_)) => self.config().deadline,
+        };
         let mut asking = Vec::new();
         for node in &nodes {
-            asking.push(self.holders_at(&node.route, table, revoke));
+            asking.push(self.holders_at(&node.route, table, revoke, within));
         }
-        Ok(join_all(asking).await.concat())
+        let mut all = Vec::new();
+        for (found, holders) in nodes.iter().zip(join_all(asking).await) {
+            match (holders, node) {
+                (Ok(holders), _) => all.extend(holders),
+                (Err(why), Some(node))
+                    if self
+                        .live_nodes()
+                        .await?
+                        .iter()
+                        .any(|live| live.route.id == found.route.id) =>
+                {
+                    return Err(ClientError::Node {
+                        node: node.into(),
+                        why,
+                    });
+                }
+                (Err(why), _) => {
+                    tracing::debug!(node = %found.route.name, %why, "its views are not known")
+                }
+            }
+        }
+        Ok(all)
     }
 
     async fn holders_at(
@@ -260,11 +287,8 @@ impl Client {
         route: &Arc<NodeRoute>,
         table: Option<TableId>,
         revoke: bool,
-    ) -> Vec<ViewHolder> {
-        let within = match revoke {
-            true => VIEWS_REVOKED_WITHIN,
-            false => HOLDERS_LISTED_WITHIN,
-        };
+        within: Duration,
+    ) -> Result<Vec<ViewHolder>, NodeFault> {
         let (link, request) = (
             self.cluster().nodes.to(route),
             NodeRequest::Holders { table, revoke },
@@ -272,15 +296,16 @@ impl Client {
         let deadline = Instant::now() + within;
         let mut holders = match control(&link, PathChoice::Quic, &request, deadline).await {
             Ok(NodeResponse::Holders(holders)) => holders,
-            // A node of an earlier release has no views, and a silent one keeps their memory.
-            other => {
-                tracing::debug!(node = %route.name, ?other, "its views are not known");
-                Vec::new()
+            Err(ControlFault::Node(why)) => return Err(why),
+            Err(ControlFault::Refused(why)) if why.is_transient() => {
+                return Err(NodeFault::Refused(why));
             }
+            // A node of an earlier release has no views.
+            _ => Vec::new(),
         };
         for holder in &mut holders {
             holder.node = route.name.to_string();
         }
-        holders
+        Ok(holders)
     }
 }

@@ -126,6 +126,7 @@ pub(super) fn open(
             )?
         }
         Some(found) if import.replace || is_gone(found) && !import.seal => {
+            crate::error::check_not_cache(&client.table(&import.name)?, "an import")?;
             client.reset_table(&import.name)?
         }
         Some(_) => client.table(&import.name)?,

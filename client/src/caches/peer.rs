@@ -134,6 +134,10 @@ impl Peer for NodePeer<'_> {
             ..PullOptions::default()
         };
         match self.table.pull_partial(rows, out, &options).await {
+            // The pull may have followed a newer map to the same pieces of another node (I-14).
+            Ok(_) if self.table.cached().router().epochs != self.regions.router.epochs => {
+                Err(Fault::Stale)
+            }
             Ok(pulled) if pulled.unavailable.is_empty() => Ok(()),
             Err(ClientError::Refused(refusal)) => Err(self.fault(ControlFault::Refused(refusal))),
             _ => Err(Fault::Silent),

@@ -187,7 +187,8 @@ pub fn next_routes(routes: &mut Vec<Route>, may_join: impl Fn(&Route) -> bool) -
     taken
 }
 
-#[cfg(all(test, feature = "fake-nic"))]
+#[cfg(test)]
+#[cfg(feature = "fake-nic")]
 mod tests {
     use std::collections::BTreeSet;
 

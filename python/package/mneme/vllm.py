@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Iterable
 from concurrent import futures
+from importlib import import_module
 from typing import Any
 
 import numpy as np
@@ -158,11 +159,17 @@ def _layout(config: Any, chunk_bytes: int) -> dict[str, Any]:
         **{size: 1 if is_agnostic else getattr(parallel, size) for size in sizes},
         "rank": 0 if is_agnostic else parallel.rank,
         "replicated_layout": config.replicated_layout,
-        "canonical_layout": config.canonical_layout,
+        "canonical_layout": config.canonical_layout and _canonical_format(config),
         "kv_cache_layout": config.kv_cache_layout,
         "chunk_bytes": chunk_bytes,
         "byte_order": sys.byteorder,
     }
+
+
+def _canonical_format(config: Any) -> str:
+    """It changes with vLLM's canonical layout."""
+    mapping = import_module("vllm.distributed.kv_transfer.kv_connector.v1.offloading.canonical_mapping")
+    return str(mapping.canonical_format_id(config.kv_cache_layout))
 
 
 def _digest(value: Any) -> str:

@@ -88,6 +88,12 @@ fn viewed(
              with `mneme table set {name} --tier dram`"
         )));
     }
+    // Reading a released huge page needs a free one, and ends the reader with SIGBUS without it.
+    if sealed.pool().spec().huge {
+        return Err(refused(format!(
+            "'{name}' is in a pool with huge=2M: pull its rows"
+        )));
+    }
     Ok(sealed)
 }
 

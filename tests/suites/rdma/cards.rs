@@ -157,7 +157,7 @@ fn a_partition_is_chosen_by_its_key() {
             &host.choosing(choice.parse().unwrap()),
             PathChoice::Rdma,
         );
-        let pulled = Rows::open(&client, "t").pull_with(&[1], PullOptions::default());
+        let pulled = Rows::open(&client, "t").pull_with(&[1], Default::default());
         let said = pulled
             .err()
             .map(|error| error.to_string())

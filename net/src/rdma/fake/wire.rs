@@ -205,7 +205,7 @@ impl Wire {
             .pairs
             .get_mut(&number)
             .expect("the pair is not destroyed");
-        let reads_max = pair
+        let reads_max: usize = pair
             .addresses
             .map_or(1, |(own, _)| own.reads_max.max(1))
             .into();

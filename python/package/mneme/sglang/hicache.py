@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ctypes
 import hashlib
+import os
+import re
 import sys
 from collections.abc import Callable, Sequence
 from typing import Any, Optional
@@ -22,7 +24,10 @@ _OPTIONS = ("cache", "layout", "bytes", "config", "client", "deadline")
 _KV = "kv"
 
 #: What a pool's bytes depend on, as far as it has these attributes.
-_POOL_FIELDS = ("dtype", "layout", "page_size", "layer_num", "head_num", "head_dim")
+_POOL_FIELDS = ("dtype", "layout", "page_size", "layer_num", "head_num", "head_dim", "start_layer")
+
+#: What SGLang appends to a model's name for its storage back ends.
+_STORAGE_TAGS = re.compile(r"(-hnd|-unified-token-major)?-dtype_\w+$")
 
 _Transfer = Callable[[Sequence[str], Sequence[Buffers]], list[bool]]
 
@@ -43,7 +48,9 @@ class HiCache(HiCacheStorage):
         self._layout = {
             "engine": "sglang",
             "interface_v1": bool(extra.get("interface_v1")),
-            "model": config.model_name,
+            "model": _STORAGE_TAGS.sub("", config.model_name or ""),
+            "storage_name": config.model_name,
+            "pp_partition": os.environ.get("SGLANG_PP_LAYER_PARTITION"),
             "tp_size": 1 if config.is_rank_replicated else config.tp_size,
             "pp_size": config.pp_size,
             "cp_size": config.attn_cp_size,

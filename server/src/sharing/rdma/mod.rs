@@ -13,7 +13,7 @@ mod sessions;
 mod windows;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mneme_memory::exposed::ExposedSlab;
