@@ -297,7 +297,7 @@ impl Retention {
         if self.evict.is_some() && spec.rows_max().is_none() {
             return refuse(
                 Self::EVICT,
-                "it needs a limit: give --max-rows or --max-bytes".into(),
+                "it needs a limit: give --max-rows or --max-bytes, or --evict none".into(),
             );
         }
         Ok(())

@@ -94,6 +94,10 @@ def test_rows_expire_with_their_ids_and_return_fresh(cluster, name):
 def test_a_change_that_removes_rows_needs_a_confirmation(cluster, name):
     table = cluster.create_table(name, dim=1, shards=1)
     add(table, np.arange(50))
+    table.set(protect=True)
+    with pytest.raises(mneme.InvalidError, match="is protected"):
+        table.set(ttl="1h", yes=True)
+    table.set(protect=False)
     table.set(ttl="1h", max_rows=60, evict="lru")
     with pytest.raises(mneme.InvalidError, match=r"remove 30 of its 50 rows.*yes=True"):
         table.set(max_rows=20)

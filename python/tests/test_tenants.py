@@ -30,3 +30,20 @@ def test_a_tenant_is_created_limited_and_dropped(own_cluster: mneme.Embedded) ->
     tenants.drop("red")
     with pytest.raises(mneme.InvalidError, match="tenant 'red'"):
         tenants.describe("red")
+
+
+def test_a_restore_that_cannot_finish_keeps_the_table(own_cluster, tmp_path):
+    own_cluster.tenants.create("red", max_bytes=6400)
+    table = own_cluster.create_table("red/t", dim=4, optimizer="none")
+    table.push(np.arange(100), np.ones((100, 4), np.float32), mode="assign")
+    snapshots = own_cluster.snapshots(tmp_path)
+    snapshots.create(["red/t"], name="s")
+    with pytest.raises(mneme.InvalidError, match="'red/t' of another tenant"):
+        snapshots.restore("s", replace=True)
+    own_cluster.tenants.set("red", max_bytes=3200)
+    with pytest.raises(mneme.QuotaError):
+        snapshots.restore("s", replace=True, rename={"red/t": "red/t"})
+    assert len(table) == 100
+    own_cluster.tenants.set("red", max_bytes=12800)
+    snapshots.restore("s", replace=True, rename={"red/t": "red/t"})
+    assert own_cluster.table("red/t").pull(np.arange(100)).all()

@@ -74,7 +74,10 @@ pub(crate) fn keys_within_quota(
     let map = table.map();
     let check = |rows: usize| {
         let bytes = quota_bytes(&map.spec, map.options.copies(), rows as u64, false);
-        client.check_quota(&map.spec.full_name(), bytes)
+        match rows {
+            0 => Ok(()),
+            _ => client.check_quota(&map.spec.full_name(), bytes),
+        }
     };
     match check(keys.len()) {
         Err(error) if error.over_quota().is_some() => check(missing(table, keys)?.len()),

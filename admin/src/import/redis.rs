@@ -92,7 +92,7 @@ impl Import {
         match self.redis.prefix.as_deref() {
             Some(prefix) => Ok((pattern, prefix)),
             None if literal == pattern
-                || literal.ends_with(|c: char| c.is_ascii_digit())
+                || literal.ends_with(|c: char| c.is_ascii_alphanumeric())
                 || pattern.contains('\\') =>
             {
                 refuse(format!(
@@ -174,7 +174,10 @@ impl Download<'_> {
             Some("CROSSSLOT" | "MOVED") => ": a Redis cluster cannot be imported".into(),
             _ => String::new(),
         };
-        let source = std::io::Error::other(format!("{error}{advice}"));
+        let source = std::io::Error::other(match error.is_timeout() {
+            true => "it did not answer in time: check that it runs, or raise --deadline".into(),
+            false => format!("{error}{advice}"),
+        });
         mneme_files::FileError::Io {
             path: self.server.clone().into(),
             source,

@@ -482,7 +482,10 @@ fn check_machine(spec: &PoolSpec, sysfs: &Sysfs) -> Result<(), String> {
     let asked = spec.limit_bytes;
     if let Some(node) = spec.numa {
         let remedy = match spec.tier {
-            Tier::Cxl => "`mneme doctor` lists the nodes, and says how to bring CXL memory online",
+            Tier::Cxl => {
+                "`mneme doctor` lists the nodes, and `daxctl reconfigure-device --mode=system-ram \
+                 --no-movable` makes one of a CXL device"
+            }
             _ => "`numactl -H` lists the nodes; give a pool for each",
         };
         match sysfs.numa_node(node).map(|found| found.bytes) {

@@ -269,7 +269,7 @@ impl Member {
     fn check_room(&self, tenant: &str, bytes: u64) -> Result<(), Refusal> {
         let (leases, now) = self.leases();
         self.view.read(|state| {
-            let Some(limit) = max_bytes(state, tenant).filter(|_| bytes > 0) else {
+            let Some(limit) = max_bytes(state, tenant) else {
                 return Ok(());
             };
             leases.check_heard(state, now)?;
@@ -331,7 +331,9 @@ impl Member {
                 Ok::<_, Refusal>((table.spec.tenant.clone(), then.saturating_sub(now)))
             })?
         };
-        self.check_room(&tenant, more)?;
+        if more > 0 {
+            self.check_room(&tenant, more)?;
+        }
         Ok(Some(turn))
     }
 

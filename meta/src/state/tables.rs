@@ -349,7 +349,12 @@ impl TableRecord {
     ) -> Result<(), SchemaError> {
         let (before, after) = (&self.options.retention, &settings.retention);
         after.validate(spec)?;
-        if !is_confirmed && Tightening::of((&self.spec, before), (spec, after)).is_some() {
+        let may_remove = Tightening::of((&self.spec, before), (spec, after)).is_some();
+        if may_remove && self.options.protected && settings.protected {
+            let why = "it may remove rows, and the table is protected: set --no-protect first";
+            return Err(SchemaError::new("the change", why));
+        }
+        if may_remove && !is_confirmed {
             let why = "it may remove rows: confirm it with --yes, which clients after 0.2.0 have";
             return Err(SchemaError::new("the change", why));
         }

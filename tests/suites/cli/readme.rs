@@ -30,7 +30,10 @@ fn command_lines(document: &Path) -> Vec<Vec<String>> {
             in_block = !in_block;
         } else if in_block && line.trim_start().starts_with("mneme ") {
             let ends = |word: &&str| !["#", "|", ">", "&", "&&"].contains(word);
-            let words = line.split_whitespace().skip(1).take_while(ends);
+            let mut words = line.split_whitespace().skip(1).take_while(ends).peekable();
+            if words.next_if_eq(&"--config").is_some() {
+                words.next();
+            }
             found.push(words.map(str::to_owned).collect());
         }
     }

@@ -129,7 +129,7 @@ fn bad_schemas_are_refused_by_name() {
         assert!(output.stderr.contains(word), "{output:#?}");
         assert_eq!(output.stdout, "");
     }
-    for name in ["", "a/b", "-x", "ü"] {
+    for name in ["", "a/b/c", "-x", "ü"] {
         let args = [
             "table", "create", "--kind", "hashed", "--dtype", "f32", "--dim", "4", "--", name,
         ];

@@ -326,7 +326,10 @@ fn a_cache_is_its_tenants_like_a_table() {
         dev.process().metrics(),
         "mneme_tenant_bytes_total{tenant=\"blue\"}",
     );
-    assert!(http::series(&metrics, served) >= Some(200_000.0));
+    let mut of_nodes = metrics
+        .lines()
+        .filter_map(|line| http::series(line, served));
+    assert!(of_nodes.any(|bytes| bytes >= 200_000.0), "{metrics}");
     admin.ok(&words("cache drop red/kv"));
     ann.ok(&words("cache create more --bytes 8MiB"));
 }

@@ -225,15 +225,13 @@ impl Restore {
             if targets.iter().any(|target| target.name == *name) {
                 return refuse(format!("two tables would both be restored as '{name}'"));
             }
-            let target = Target::plan(self, client, stored, name, &existing)?;
-            if given.is_none() && stored.spec.tenant != client.config().tenant && target.replaces()
-            {
+            if given.is_none() && stored.spec.tenant != client.config().tenant && self.replace {
                 let full = stored.spec.full_name();
                 return refuse(format!(
-                    "the snapshot holds '{full}' of another tenant: name the table to replace with --as"
+                    "the snapshot holds '{full}' of another tenant: name the table to replace, as in --table {full}"
                 ));
             }
-            targets.push(target);
+            targets.push(Target::plan(self, client, stored, name, &existing)?);
         }
         Ok(targets)
     }

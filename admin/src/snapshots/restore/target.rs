@@ -249,11 +249,6 @@ impl<'a> Target<'a> {
         !self.is_sealed && self.stored.shape().has_usage && ttl_ms.is_some_and(is_shorter)
     }
 
-    /// Whether a table of its name exists.
-    pub(super) const fn replaces(&self) -> bool {
-        self.existing.is_some()
-    }
-
     /// The settings that an existing table cannot take from the snapshot, and whether each differs.
     fn differences(&self, found: &TableSpec) -> [(&'static str, bool); 9] {
         let (own, trains) = (&self.spec, !self.is_sealed);

@@ -334,7 +334,7 @@ mod tests {
                 "t --kind dense --rows 0 --dtype f32 --dim 8",
                 "rows: it must be at least 1",
             ),
-            ("a/b --kind hashed --dtype f32 --dim 8", "is not a name"),
+            ("a/b/c --kind hashed --dtype f32 --dim 8", "is not a name"),
             (&format!("{hashed} --shards 3"), "3 is not a power of two"),
             (&format!("{hashed} --shards 0"), "0 is not a power of two"),
             (

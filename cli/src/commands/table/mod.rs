@@ -220,6 +220,12 @@ pub fn run(args: &TableArgs, session: &Session) -> anyhow::Result<()> {
                 moves::wait(&client, Awaited::Settings(args.name.clone()), session)?;
             }
             client.close();
+            if let Some((_, ttl)) = options
+                .iter()
+                .find(|(name, ttl)| name == "ttl" && ttl != "none")
+            {
+                eprintln!("rows that are not pushed to for {ttl} will be removed");
+            }
             changed(session, &args.name, &report)
         }
         TableCommand::Compact(args) => compact::run(args, session),

@@ -126,9 +126,9 @@ impl RdmaSharing {
             .retain(|device| wanted.purpose != Purpose::Frames || device.limits().takes_frames());
         let found = match &wanted.port {
             Some(name) => devices.iter().find(|device| device.name() == name),
-            None => port_toward(&devices, &wanted.pairs[0]),
+            None => port_toward(&devices, &wanted.pairs[0]).or(devices.first()),
         };
-        let why = "has no port that is up and fits this client's port and purpose";
+        let why = "has no such port that is up, or it cannot receive frames";
         found.cloned().ok_or_else(|| RdmaError::Port(why.into()))
     }
 
