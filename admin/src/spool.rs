@@ -1,7 +1,7 @@
 //! Collects rows whose number is not known beforehand, and writes them as a file of rows.
 //!
-//! Such a file begins with the number of its rows, and has them in the order of their keys. The rows
-//! therefore go to a temporary file first. Only their keys are in memory.
+//! Such a file begins with the number of its rows, and has them in the order of their keys. The
+//! rows therefore go to a temporary file first. Only their keys are in memory.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};

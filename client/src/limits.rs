@@ -323,7 +323,8 @@ pub(crate) const RDMA_READS_UNDER_WAY: usize = 64;
 /// The most queue pairs that it takes for them.
 pub(crate) const RDMA_LANES_MAX: usize = 4;
 
-/// A call of this size is spread over several ports. It takes 5 µs at 100 Gbit/s, about a round trip.
+/// A call of this size is spread over several ports. It takes 5 µs at 100 Gbit/s, about a round
+/// trip.
 pub(crate) const RDMA_STRIPED_BYTES: u64 = 64 << 10;
 
 /// How often the set-up of a session moves on to other routes when none has worked.

@@ -86,8 +86,8 @@ impl Client {
     }
 
     /// Checks that `bytes` more fit the byte quota of a table's tenant, before a long write begins.
-    /// The table need not exist. Nothing is reserved. A tenant that is over its quota has no room even
-    /// for 0 bytes: rows that it deletes could not be written again.
+    /// The table need not exist. Nothing is reserved. A tenant that is over its quota has no room
+    /// even for 0 bytes: rows that it deletes could not be written again.
     ///
     /// # Errors
     /// [`Refusal::OverQuota`]; [`Refusal::NotPermitted`] unless this client may write or create the

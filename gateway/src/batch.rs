@@ -40,7 +40,8 @@ struct Buffers {
     keys: Vec<u64>,
     /// The string id of each key that is written.
     ids: Vec<String>,
-    /// The rows that are written. Those that are read are at its start, and it is not cleared for them.
+    /// The rows that are written. Those that are read are at its start, and it is not cleared for
+    /// them.
     rows: Vec<u8>,
     statuses: Vec<Status>,
 }
@@ -188,9 +189,9 @@ impl Batch {
                 .filter(|place| place.0 == number)
                 .flat_map(|place| place.1);
             let Some(first) = own.next() else { continue };
-            let is_refused = |error: &ClientError| {
-                matches!(error, ClientError::Refused(_))
-                    || matches!(error, ClientError::PartlyRefused(failure) if failure.refusals().next().is_some())
+            let is_refused = |error: &ClientError| match error {
+                ClientError::PartlyRefused(failure) => failure.refusals().next().is_some(),
+                other => matches!(other, ClientError::Refused(_)),
             };
             rows += match &group.outcome {
                 Ok(rows) => *rows,

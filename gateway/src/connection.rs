@@ -99,8 +99,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Sends `bytes`. Meanwhile it receives until `waiting_max` bytes wait, because a client may
-    /// send its whole pipeline before it reads the first reply. If it then reads nothing for long, both
-    /// ends would wait for ever, so the connection fails.
+    /// send its whole pipeline before it reads the first reply. If it then reads nothing for long,
+    /// both ends would wait for ever, so the connection fails.
     async fn send(&mut self, mut bytes: &[u8], waiting_max: usize) -> io::Result<()> {
         let mut stall = None;
         poll_fn(|cx| {

@@ -198,8 +198,9 @@ impl<'a> Session<'a> {
             }
             Command::Info => replies.text(&format!(
                 "# Server\r\nredis_version:{REDIS_VERSION}\r\nserver_name:mneme\r\n\
-                 mneme_version:{}\r\nredis_mode:standalone\r\n\r\n# Persistence\r\nloading:0\r\n\r\n\
-                 # Replication\r\nrole:master\r\n\r\n# Cluster\r\ncluster_enabled:0\r\n",
+                 mneme_version:{}\r\nredis_mode:standalone\r\n\r\n\
+                 # Persistence\r\nloading:0\r\n\r\n# Replication\r\nrole:master\r\n\r\n\
+                 # Cluster\r\ncluster_enabled:0\r\n",
                 env!("CARGO_PKG_VERSION")
             )),
             Command::Config if is(first, "get") => replies.map(0),
@@ -207,17 +208,25 @@ impl<'a> Session<'a> {
             Command::Describe if is(first, "docs") => replies.map(0),
             Command::Client if is(first, "setinfo") && request.len() == 4 => replies.status("OK"),
             Command::Client if is(first, "setname") && request.len() == 3 => {
-                self.name = request.get(2).filter(|name| !name.is_empty()).map(Vec::from);
+                self.name = request
+                    .get(2)
+                    .filter(|name| !name.is_empty())
+                    .map(Vec::from);
                 replies.status("OK");
             }
             Command::Client if is(first, "getname") => replies.bulk(self.name.as_deref()),
             Command::Client if is(first, "id") => replies.integer(self.id),
             Command::Client | Command::Config | Command::Describe => {
-                let words = [request.get(0), first].map(Option::unwrap_or_default).join(&b' ');
-                replies.error("ERR", format!("unknown subcommand {}, or wrong arguments", quoted(&words)));
+                let words = [request.get(0), first]
+                    .map(Option::unwrap_or_default)
+                    .join(&b' ');
+                let line = format!("unknown subcommand {}, or wrong arguments", quoted(&words));
+                replies.error("ERR", line);
             }
             Command::Auth if self.password.is_none() && request.len() == 2 => {
-                replies.error("ERR", "AUTH <password> called without any password configured for the default user.");
+                let line = "AUTH <password> called without any password configured for the \
+                            default user.";
+                replies.error("ERR", line);
             }
             Command::Auth => {
                 let user = first.filter(|_| request.len() == 3);

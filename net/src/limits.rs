@@ -371,7 +371,8 @@ pub const RDMA_CREDITS: usize = 8;
 /// than it has slots.
 pub const RDMA_RECEIVE_SLOTS: usize = 128;
 
-/// The most such steps: 16 MiB for 128 pairs. When more peers send at once, their devices try again.
+/// The most such steps: 16 MiB for 128 pairs. When more peers send at once, their devices try
+/// again.
 pub const RDMA_RECEIVE_STEPS: usize = 8;
 
 /// The sizes of inline data that a queue pair is asked for, until its device accepts one. A pull of

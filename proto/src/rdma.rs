@@ -138,8 +138,8 @@ pub enum RdmaRequest {
         port: String,
         /// The client's ends, at most `RDMA_SESSION_PAIRS_MAX`.
         pairs: Vec<PairAddress>,
-        /// How many of the first pairs the client needs. A node that is short of pairs connects only
-        /// these. With 0 it then opens no session.
+        /// How many of the first pairs the client needs. A node that is short of pairs connects
+        /// only these. With 0 it then opens no session.
         needed: u16,
         /// What the pairs are for.
         purpose: Purpose,

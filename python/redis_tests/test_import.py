@@ -1,4 +1,4 @@
-"""`mneme import NAME redis://HOST`."""
+"""`mneme import` from a Redis URL."""
 
 import subprocess
 

@@ -145,7 +145,9 @@ impl Import {
 fn connection_info(url: &str) -> Result<ConnectionInfo, ImportError> {
     // The URL may hold a password, so no error repeats it.
     let info = url.into_connection_info().map_err(|_| {
-        ImportError::Options("the URL is not redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE]".into())
+        ImportError::Options(
+            "after redis:// the URL needs [USER:PASSWORD@]HOST[:PORT][/DATABASE]".into(),
+        )
     })?;
     let settings = info.redis_settings().clone();
     Ok(

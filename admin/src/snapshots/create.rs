@@ -129,8 +129,7 @@ impl Snapshot {
         Ok(PendingSnapshot { name, shared })
     }
 
-    /// Looks up the tables and the base. It changes nothing but to create the directory.
-    fn plan(&self, client: &Client) -> Result<Job, SnapshotError> {
+    fn check_names(&self) -> Result<(), SnapshotError> {
         let bare = |at: usize| split_name(&self.tables[at], "").1;
         let is_repeated = |at: &usize| (0..*at).any(|other| bare(other) == bare(*at));
         if let Some(at) = (0..self.tables.len()).find(is_repeated) {
@@ -143,6 +142,12 @@ impl Snapshot {
         if self.tables.is_empty() {
             return Err(SnapshotError::Options("a snapshot needs a table".into()));
         }
+        Ok(())
+    }
+
+    /// Looks up the tables and the base. It changes nothing but to create the directory.
+    fn plan(&self, client: &Client) -> Result<Job, SnapshotError> {
+        self.check_names()?;
         let snapshots = Snapshots::open(client, &self.place)?.deadline(self.deadline);
         let serving = |name: &String| {
             let table = client.table(name)?;

@@ -18,9 +18,9 @@ const LISTEN_DEFAULT: &str = "127.0.0.1:6379";
 
 /// Serve rows to Redis clients, until SIGINT or SIGTERM.
 ///
-/// It answers GET, MGET, SET, MSET, DEL and EXISTS, and keeps no state. All its clients act with its
-/// certificate. On a node's host it reads the node's rows in place. Prints `ready listen=ADDRESS`
-/// when it serves.
+/// It answers GET, MGET, SET, MSET, DEL and EXISTS, and keeps no state. All its clients act with
+/// its certificate. On a node's host it reads the node's rows in place. Prints `ready
+/// listen=ADDRESS` when it serves.
 #[derive(Debug, Args)]
 pub struct RespArgs {
     /// The address. Any but a loopback address needs --password-file, --tls-cert and --tls-key.

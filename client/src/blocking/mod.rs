@@ -15,6 +15,7 @@ mod engram;
 mod maintenance;
 mod many;
 mod observe;
+mod rdma;
 mod recover;
 mod resume;
 mod scan;
@@ -27,7 +28,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use mneme_net::rdma::{Landing, Memory, RdmaError};
 use mneme_proto::control::{ClusterStatus, SealedReplica, TableSummary, TableVersions};
 use mneme_proto::frame::{PushMode, Status};
 use mneme_proto::grant::{Grant, Level};
@@ -35,15 +35,13 @@ use mneme_proto::ids::{Revision, TableGeneration, TableId};
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::schema::TableSpec;
 use tokio::runtime::{Builder, Runtime};
-use zerocopy::{FromBytes, IntoBytes};
+use zerocopy::IntoBytes;
 
 use crate::config::{ClientConfig, ConfigError};
 use crate::error::ClientError;
 use crate::interrupt::{Interrupts, interruptible};
 use crate::options::{PartialPull, PullOptions, PushOptions, PushReport, Values, WhereReport};
-use crate::paths::adapter::RdmaStats;
 use crate::pull::in_place::FastPull;
-use crate::registered::Registered;
 use crate::settings::{ClientSettings, PushSettings};
 use crate::table::describe::TableReport;
 use crate::versions::load::{LoadAt, LoadRows};
@@ -115,34 +113,6 @@ impl Client {
     #[must_use]
     pub fn config(&self) -> &ClientConfig {
         self.inner.config()
-    }
-
-    /// See [`crate::Client::register`].
-    #[must_use]
-    pub fn register<T>(&self, buffer: Vec<T>) -> Registered<T>
-    where
-        T: FromBytes + IntoBytes + Send + Sync + 'static,
-    {
-        self.inner.register(buffer)
-    }
-
-    #[doc(hidden)]
-    pub fn register_memory(&self, memory: Memory) -> Result<Arc<Landing>, RdmaError> {
-        self.inner.register_memory(memory)
-    }
-
-    /// See [`crate::Client::test_rdma`].
-    ///
-    /// # Errors
-    /// As there.
-    pub fn test_rdma(&self, node: &str) -> Result<Vec<crate::RdmaPortTest>, ClientError> {
-        self.drive(self.inner.test_rdma(node))
-    }
-
-    /// See [`crate::Client::rdma_stats`].
-    #[must_use]
-    pub fn rdma_stats(&self) -> RdmaStats {
-        self.inner.rdma_stats()
     }
 
     /// See [`crate::Client::cache_stats`].

@@ -6,6 +6,7 @@
 pub(crate) mod charge;
 pub(crate) mod folder;
 pub(crate) mod huge;
+mod machine;
 pub mod region;
 pub(crate) mod span;
 
@@ -15,11 +16,12 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 use mneme_proto::ids::{ClusterId, PoolId};
-use mneme_proto::map::Tier;
 
 use crate::device::{Device, DeviceError, OwnedDevice, Owner, Shortage};
 use crate::limits::{EXTENT_BYTES, PIECE_BYTES, RUNS_MAX};
 use crate::pool::folder::{Damaged, Folder};
+use crate::pool::machine::check_machine;
+pub use crate::pool::machine::machine_bytes;
 use crate::pool::region::Region;
 use crate::spec::PoolSpec;
 use crate::system::sysfs::Sysfs;
@@ -468,66 +470,6 @@ impl Drop for Reservation {
     }
 }
 
-/// The machine's total memory in bytes, if `/proc/meminfo` reports it.
-#[must_use]
-pub fn machine_bytes() -> Option<u64> {
-    let info = std::fs::read_to_string("/proc/meminfo").ok()?;
-    let line = info.lines().find_map(|l| l.strip_prefix("MemTotal:"))?;
-    let kib: u64 = line.split_whitespace().next()?.parse().ok()?;
-    Some(kib << 10)
-}
-
-/// Refuses system memory that the machine does not have.
-fn check_machine(spec: &PoolSpec, sysfs: &Sysfs) -> Result<(), String> {
-    let asked = spec.limit_bytes;
-    if let Some(node) = spec.numa {
-        let remedy = match spec.tier {
-            Tier::Cxl => {
-                "`mneme doctor` lists the nodes, and `daxctl reconfigure-device --mode=system-ram \
-                 --no-movable` makes one of a CXL device"
-            }
-            _ => "`numactl -H` lists the nodes; give a pool for each",
-        };
-        match sysfs.numa_node(node).map(|found| found.bytes) {
-            None => return Err(format!("this machine has no NUMA node {node}: {remedy}")),
-            Some(has) if asked > has => {
-                return Err(format!(
-                    "{asked} bytes are asked, NUMA node {node} has {has}: {remedy}"
-                ));
-            }
-            Some(_) => {}
-        }
-    }
-    if let Some(total) = machine_bytes().filter(|total| asked > *total) {
-        return Err(format!(
-            "{asked} bytes are asked, the machine has {total}: give a smaller --memory"
-        ));
-    }
-    if spec.huge
-        && let free = free_huge_bytes(spec.numa)
-        && free < asked
-    {
-        return Err(format!(
-            "huge pages for {free} bytes are free; set vm.nr_hugepages to {} or more",
-            asked.div_ceil(EXTENT_BYTES)
-        ));
-    }
-    Ok(())
-}
-
-/// Bytes in free 2 MiB pages, of one NUMA node or of all.
-fn free_huge_bytes(node: Option<u32>) -> u64 {
-    let of = node.map_or("kernel/mm".into(), |node| {
-        format!("devices/system/node/node{node}")
-    });
-    std::fs::read_to_string(format!(
-        "/sys/{of}/hugepages/hugepages-2048kB/free_hugepages"
-    ))
-    .ok()
-    .and_then(|text| text.trim().parse::<u64>().ok())
-    .map_or(0, |pages| pages * EXTENT_BYTES)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -567,21 +509,6 @@ mod tests {
         assert_eq!(pool.rounded(1), 64 << 10);
         assert_eq!(pool.rounded(2 << 20), 2 << 20);
         assert_eq!(pool.rounded((2 << 20) + 1), 4 << 20);
-    }
-
-    #[test]
-    fn a_pool_must_fit_its_numa_node() {
-        let root = tempfile::tempdir().unwrap();
-        let node = root.path().join("sys/devices/system/node/node1");
-        std::fs::create_dir_all(&node).unwrap();
-        std::fs::write(node.join("meminfo"), "Node 1 MemTotal: 8192 kB").unwrap();
-        let check = |text: &str| check_machine(&text.parse().unwrap(), &Sysfs::at(root.path()));
-        assert_eq!(check("dram:8MiB,numa=1"), Ok(()));
-        assert!(
-            check("dram:10MiB,numa=1")
-                .unwrap_err()
-                .contains("node 1 has 8388608")
-        );
     }
 
     #[test]

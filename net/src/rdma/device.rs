@@ -32,7 +32,8 @@ struct Inner {
     choice: DeviceChoice,
     /// The port's last description, with its time and the device's count of events.
     port: Mutex<Option<(PortFacts, Instant, u64)>>,
-    /// The index of the chosen partition's key at that time. Finding it queries the card many times.
+    /// The index of the chosen partition's key at that time. Finding it queries the card many
+    /// times.
     partition: Mutex<Option<u16>>,
     has_ended: AtomicBool,
 }
@@ -123,8 +124,8 @@ impl Device {
         }
     }
 
-    /// Whether [`Device::port`] has found that the device has had a fatal event or is being removed.
-    /// Its objects never work again.
+    /// Whether [`Device::port`] has found that the device has had a fatal event or is being
+    /// removed. Its objects never work again.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.0.has_ended.load(Ordering::Relaxed)

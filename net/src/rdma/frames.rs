@@ -155,7 +155,7 @@ impl FramePort {
             .receives
             .grow_for(RDMA_PORT_PAIRS - port.places.available_permits())
         {
-            tracing::debug!(%error, "the receive queue stays as it is, so senders may have to retry");
+            tracing::debug!(%error, "the receive queue cannot grow, so senders may have to retry");
         }
         let spec = PairSpec {
             domain: port.domain.0.handle,

@@ -26,8 +26,33 @@ pub enum Rdma {
     /// Use the cards of a simulated host.
     #[cfg(feature = "fake-nic")]
     #[doc(hidden)]
-    Simulated(super::fake::Host),
+    Simulated(Opener),
 }
+
+/// Opens those cards of a simulated host whose names are wanted.
+#[cfg(feature = "fake-nic")]
+#[derive(Clone)]
+pub struct Opener(pub(super) std::sync::Arc<OpenCards>);
+
+#[cfg(feature = "fake-nic")]
+type OpenCards = dyn Fn(&dyn Fn(&str) -> bool) -> Vec<Device> + Send + Sync;
+
+#[cfg(feature = "fake-nic")]
+impl fmt::Debug for Opener {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Opener")
+    }
+}
+
+#[cfg(feature = "fake-nic")]
+impl PartialEq for Opener {
+    fn eq(&self, other: &Self) -> bool {
+        std::sync::Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+#[cfg(feature = "fake-nic")]
+impl Eq for Opener {}
 
 impl Default for Rdma {
     fn default() -> Self {
@@ -70,7 +95,7 @@ impl Rdma {
             }
             Self::Open(_) => Ok(Vec::new()),
             #[cfg(feature = "fake-nic")]
-            Self::Simulated(host) => Ok(host.open(&is_new)),
+            Self::Simulated(host) => Ok(host.0(&is_new)),
         }
     }
 

@@ -164,7 +164,8 @@ pub fn port_toward<'a>(devices: &'a [Device], peer: &PairAddress) -> Option<&'a 
 }
 
 /// Takes the routes to try next out of `routes`: the first, and others of its grade that `may_join`
-/// it. Each has a device of its own. They are on as many NUMA nodes and node's ports as they can be.
+/// it. Each has a device of its own. They are on as many NUMA nodes and node's ports as they can
+/// be.
 pub fn next_routes(routes: &mut Vec<Route>, may_join: impl Fn(&Route) -> bool) -> Vec<Route> {
     let mut taken = Vec::from_iter(routes.drain(..routes.len().min(1)));
     while (1..RDMA_RAILS_MAX).contains(&taken.len()) {

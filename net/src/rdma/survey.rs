@@ -198,7 +198,8 @@ impl DeviceChoice {
             .gids_of(port)
             .filter(|gid| gid.fits(peer, is_infiniband));
         let rank = |gid: &&Gid| {
-            // The rest of an InfiniBand GID is a serial number, and the first one is the port's own.
+            // The rest of an InfiniBand GID is a serial number, and the first one is the port's
+            // own.
             let common = if is_infiniband {
                 0
             } else {

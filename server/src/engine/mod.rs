@@ -398,7 +398,8 @@ impl Engine {
             let check = admission.as_ref().map(drop).map_err(Refusal::clone);
             let (moment, mut commit) = (self.moment(), Commit::default());
             let mut latest = match (&check, turns) {
-                // No room yet, or a claim went unanswered. No sequence is used, so the client retries.
+                // No room yet, or a claim went unanswered. No sequence is used, so the client
+                // retries.
                 (Err(refusal), _) if refusal.is_transient() => {
                     vec![Err(refusal.clone()); view.parts.len()]
                 }

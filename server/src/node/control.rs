@@ -90,23 +90,7 @@ impl Node {
                 let answer = self.snapshots.answer_about(peer, &name, request).await;
                 answer.map(NodeResponse::Repository)
             }
-            NodeRequest::OpenSessions { .. }
-            | NodeRequest::VoidSequence { .. }
-            | NodeRequest::ResolveSequence { .. }
-            | NodeRequest::RefreshTable { .. }
-            | NodeRequest::PoolAccess
-            | NodeRequest::PoolRenew { .. }
-            | NodeRequest::PoolAttach { .. }
-            | NodeRequest::Rdma(_)
-            | NodeRequest::TcpTicket
-            | NodeRequest::Cache { .. }
-            | NodeRequest::View { .. }
-            | NodeRequest::Holders { .. }
-            | NodeRequest::Traffic(_)
-            | NodeRequest::LocalAccess
-            | NodeRequest::LocalHello { .. }
-            | NodeRequest::Renew { .. }
-            | NodeRequest::Attach { .. } => Err(Refusal::Internal {
+            _ => Err(Refusal::Internal {
                 why: "sessions and links belong to the serving thread".into(),
             }),
         }

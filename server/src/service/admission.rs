@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
 use mneme_proto::snapshot::{SnapshotRequest, SnapshotResponse};
@@ -131,8 +132,8 @@ impl<B: Background> Service<B> {
         }
         let own = self.tenant_of(asker);
         // A snapshot that holds up the table's pushes must not also wait for its reader's rate.
-        if !matches!(&request, NodeRequest::Snapshot { table, .. } if self.engine.lanes.is_full(*table))
-        {
+        let is_full = |table: &TableId| self.engine.lanes.is_full(*table);
+        if !matches!(&request, NodeRequest::Snapshot { table, .. } if is_full(table)) {
             self.admit(asker, &own, [0, 0], 0).await?;
         }
         let answer = self.control_in_background(asker.caller, request).await?;

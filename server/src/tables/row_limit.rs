@@ -76,7 +76,8 @@ struct Granted {
     /// The quota's limit at the latest count, and that count's sequence.
     limit: u64,
     sequence: u64,
-    /// Until this time claims fail at once, so that pushes do not queue up behind a silent catalogue.
+    /// Until this time claims fail at once, so that pushes do not queue up behind a silent
+    /// catalogue.
     silent_until_ms: u64,
 }
 
@@ -333,8 +334,9 @@ fn count_rows(table: &Table) -> u64 {
         .sum()
 }
 
-/// Evicts rows so that `new` ones fit beside `rows`, but none of the frame's `own` keys. Returns how
-/// many; `None` if the table does not evict, or if the frame has more keys than the node's share.
+/// Evicts rows so that `new` ones fit beside `rows`, but none of the frame's `own` keys. Returns
+/// how many; `None` if the table does not evict, or if the frame has more keys than the node's
+/// share.
 fn evict_for(
     table: &Table,
     max: RowsMax,

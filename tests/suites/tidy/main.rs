@@ -232,7 +232,8 @@ fn imports_run_one_way() {
         }
     }
     report(
-        "proto <- memory, net, snapshot <- meta, server, client, files <- admin <- gateway, console <- cli",
+        "proto <- memory, net, snapshot <- meta, server, client, files <- admin <- gateway, \
+         console <- cli",
         &findings,
     );
 }

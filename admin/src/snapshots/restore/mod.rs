@@ -228,7 +228,8 @@ impl Restore {
             if given.is_none() && stored.spec.tenant != client.config().tenant && self.replace {
                 let full = stored.spec.full_name();
                 return refuse(format!(
-                    "the snapshot holds '{full}' of another tenant: name the table to replace, as in --table {full}"
+                    "the snapshot holds '{full}' of another tenant: name the table to \
+                     replace, as in --table {full}"
                 ));
             }
             targets.push(Target::plan(self, client, stored, name, &existing)?);

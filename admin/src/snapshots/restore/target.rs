@@ -45,6 +45,9 @@ pub(super) struct Target<'a> {
     quota_bytes: u64,
 }
 
+const SHORTER_TTL: &str = "has a shorter --ttl than the snapshot, so restored rows might expire at \
+                           once: set --ttl none first, and again afterwards";
+
 impl<'a> Target<'a> {
     /// Checks that the table can be restored as `name`. Changes nothing.
     pub(super) fn plan(
@@ -233,11 +236,7 @@ impl<'a> Target<'a> {
                     "differs from the snapshot in its {what}: drop it, or restore with --as NAME"
                 )
             }
-            (None, None) if self.may_expire(options.retention.ttl_ms) => {
-                "has a shorter --ttl than the snapshot, so restored rows might expire at once: \
-                 set --ttl none first, and again afterwards"
-                    .into()
-            }
+            (None, None) if self.may_expire(options.retention.ttl_ms) => SHORTER_TTL.into(),
             (None, None) => return Ok(table),
         };
         Err(SnapshotError::Options(format!("table '{name}' {why}")))

@@ -52,14 +52,17 @@ fn judge(test: RdmaPortTest) -> Finding {
     let mut found = match &test.fault {
         Some(why) if test.reaches.is_empty() => found.warn(
             why,
-            "nothing, if the port is for another network; else compare `mneme doctor` on both hosts, \
-             their partition keys, and on RoCE their routes and firewalls (UDP port 4791)",
+            "nothing, if the port is for another network; else compare `mneme doctor` on both \
+             hosts, their partition keys, and on RoCE their routes and firewalls (UDP port 4791)",
         ),
-        Some(why) => found.warn(why, "give all interfaces and switches of the fabric one MTU"),
+        Some(why) => found.warn(
+            why,
+            "give all interfaces and switches of the fabric one MTU",
+        ),
         None if is_narrow || test.row_us > Some(ROW_US_WANTED) => found.warn(
             "that is slow for a card, though usual for soft-RoCE",
-            "look for lost packets in `rdma statistic show`, a narrow PCIe link in `lspci -vv`, and \
-             on RoCE for a lossless queue (tclass=N)",
+            "look for lost packets in `rdma statistic show`, a narrow PCIe link in `lspci -vv`, \
+             and on RoCE for a lossless queue (tclass=N)",
         ),
         None => found,
     };

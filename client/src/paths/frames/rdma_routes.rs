@@ -116,7 +116,8 @@ impl Ports {
                         rails.push(rail);
                     }
                     Err(why @ NodeFault::NoPath { .. }) => {
-                        tracing::debug!(node = %to.route.name, ports = ?route.names(), %why, "a route fails");
+                        let (node, ports) = (&to.route.name, route.names());
+                        tracing::debug!(%node, ?ports, %why, "a route fails");
                         dead_ends.lock().insert(names(route), Instant::now());
                         fault = fault.or(Some(why));
                     }

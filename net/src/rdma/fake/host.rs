@@ -8,7 +8,7 @@ use super::card::{Card, Hardware};
 use crate::rdma::choice::DeviceChoice;
 use crate::rdma::device::Device;
 use crate::rdma::nic::DeviceLimits;
-use crate::rdma::open::Rdma;
+use crate::rdma::open::{Opener, Rdma};
 use crate::rdma::survey::{Gid, GidKind, PortFacts};
 
 /// A kind of card, and where it is plugged in.
@@ -123,14 +123,6 @@ pub struct Host {
     choice: DeviceChoice,
 }
 
-impl PartialEq for Host {
-    fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.hardware, &other.hardware) && self.first == other.first
-    }
-}
-
-impl Eq for Host {}
-
 impl Host {
     pub(super) fn new(hardware: &Arc<Hardware>, cards: &[Profile]) -> Self {
         let slots = &mut hardware.wire().slots;
@@ -156,7 +148,8 @@ impl Host {
     /// The setting `auto` of a process on this host.
     #[must_use]
     pub fn rdma(&self) -> Rdma {
-        Rdma::Simulated(self.clone())
+        let host = self.clone();
+        Rdma::Simulated(Opener(Arc::new(move |wanted| host.open(wanted))))
     }
 
     /// The same host for a process that chooses among its cards.
@@ -168,7 +161,7 @@ impl Host {
         }
     }
 
-    pub(in crate::rdma) fn open(&self, wanted: &dyn Fn(&str) -> bool) -> Vec<Device> {
+    pub(super) fn open(&self, wanted: &dyn Fn(&str) -> bool) -> Vec<Device> {
         let wire = self.hardware.wire();
         let slots = wire
             .slots
@@ -210,8 +203,8 @@ impl Host {
         self.change(card, |slot| slot.is_down = is_down);
     }
 
-    /// Unloads a card's driver, or loads it again. Unloading is a fatal event: the card's work never
-    /// completes, and calls that destroy its objects fail with EIO.
+    /// Unloads a card's driver, or loads it again. Unloading is a fatal event: the card's work
+    /// never completes, and calls that destroy its objects fail with EIO.
     pub fn set_removed(&self, card: usize, is_removed: bool) {
         self.change(card, |slot| {
             slot.life += u32::from(is_removed);

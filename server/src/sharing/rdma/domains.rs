@@ -160,8 +160,9 @@ impl Domains {
         lock(&self.0).clone()
     }
 
-    /// Retires the domains of ended devices, and those that have had no reader for a long time except
-    /// the last one. Returns the retired ones whose memory is deregistered, for the caller to drop where it may block.
+    /// Retires the domains of ended devices, and those that have had no reader for a long time
+    /// except the last one. Returns the retired ones whose memory is deregistered, for the caller
+    /// to drop where it may block.
     pub(super) fn tend(&self, tables: &Tables, now_ms: u64) -> Vec<Arc<ReadDomain>> {
         let mut domains = lock(&self.0);
         let mut kept = domains.len();

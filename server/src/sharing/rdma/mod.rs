@@ -295,8 +295,8 @@ impl RdmaSharing {
         domain.windows.deregister(table, region, fence);
     }
 
-    /// Periodically closes expired sessions, those on lost ports and those that reach more than they
-    /// may, and deregisters regions that may not be READ. Runs until the node stops.
+    /// Periodically closes expired sessions, those on lost ports and those that reach more than
+    /// they may, and deregisters regions that may not be READ. Runs until the node stops.
     pub async fn tend(&self, tables: &Tables) {
         while self.devices.is_ok() {
             tokio::time::sleep(RDMA_TENDED_EVERY).await;

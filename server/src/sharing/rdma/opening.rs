@@ -92,7 +92,8 @@ impl RdmaSharing {
         Ok(response)
     }
 
-    /// Takes a permit for each pair. Where pairs are short, it leaves the spare ones out of `wanted`.
+    /// Takes a permit for each pair. Where pairs are short, it leaves the spare ones out of
+    /// `wanted`.
     fn take_places(
         &self,
         certificate: &Certificate,
