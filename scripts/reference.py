@@ -140,8 +140,10 @@ def scrape(binary: str) -> dict[str, str]:
 
 
 def make_all_series_appear(config: str) -> None:
-    """Metrics with labels are only shown once there is a table, or the node has refused a push."""
+    """Metrics with labels are only shown once there is a table, a quota, or a refused push."""
     with mneme.connect(config) as client:
+        client.tenants.create("limited", max_tables=1)
+        client.create_table("admitting", dim=1, admit_after=2).push([1], [[1]])
         table = client.create_table("overflowing", dim=1)
         table.push([1], [[3e38]], mode="add")
         try:

@@ -55,7 +55,9 @@ def main() -> None:
         assert len(table) == int(valkey.ask("dbsize")) == options.keys
         for case, words in CASES.items():
             timed = [options.keys, "--duration", options.seconds, *words]
-            rounds = [[run(port, *timed) for port, _ in peers.values()] for _ in range(options.rounds)]
+            rounds = [
+                [run(port, *timed) for port, _ in peers.values()] for _ in range(options.rounds)
+            ]
             ours, theirs = np.transpose(rounds)
             print(f"{case}: {spread(ours, 0)}, valkey {spread(theirs, 0)}, {spread(ours / theirs)}")
 

@@ -184,10 +184,14 @@ def test_limits_hold_before_the_bytes_arrive(cluster, name, gateway):
     assert b"at most 64 MiB" in exchange(port, encode("MGET", *[f"{name}:1"] * 2000))
     assert exchange(port, b"POST / HTTP/1.1\r\nPING\r\n") == b""
     port = gateway("--max-connections", 1)
-    with redis.Redis(port=port) as first, socket.create_connection(("127.0.0.1", port)) as other:
-        with other.makefile("rb") as reply, pytest.raises(redis.ConnectionError, match="max number"):
-            other.sendall(b"PING\r\n")
-            assert reply.readline() == b"+PONG\r\n"
+    with (
+        redis.Redis(port=port) as first,
+        socket.create_connection(("127.0.0.1", port)) as other,
+        other.makefile("rb") as reply,
+    ):
+        other.sendall(b"PING\r\n")
+        assert reply.readline() == b"+PONG\r\n"
+        with pytest.raises(redis.ConnectionError, match="max number"):
             first.ping()
 
 

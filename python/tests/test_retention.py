@@ -179,10 +179,12 @@ def test_snapshots_keep_ages_and_counts(cluster, name, tmp_path, in_repository):
     assert (again.describe()["ttl_ms"], again.describe()["evict"]) == (3_600_000, "lru")
     assert frequent_keys(cluster, again, 2, tmp_path) == [0, 1]
     table.set(ttl="10m")
-    with pytest.raises(mneme.InvalidError, match="shorter --ttl"):
+    with pytest.raises(mneme.InvalidError, match="shorter ttl"):
         snapshots.restore("second", replace=True)
     again.set(max_rows=3, yes=True)
     until(lambda: keys_of(again) == [0, 1, 9])
+    if in_repository:
+        cluster.repositories.remove(name)
 
 
 def test_only_a_table_that_counts_has_a_minimum_count(cluster, name, tmp_path):

@@ -350,7 +350,8 @@ impl TableRecord {
         let (before, after) = (&self.options.retention, &settings.retention);
         after.validate(spec)?;
         let may_remove = Tightening::of((&self.spec, before), (spec, after)).is_some();
-        if may_remove && self.options.protected && settings.protected {
+        let begins_ttl = after.ttl_ms.is_some() && before.ttl_ms.is_none();
+        if (may_remove || begins_ttl) && self.options.protected && settings.protected {
             let why = "it may remove rows, and the table is protected: set --no-protect first";
             return Err(SchemaError::new("the change", why));
         }

@@ -317,7 +317,8 @@ class Client(Caches):
         whole = any(word in ("i8", "u8") for _, word, _ in columns)
         if isinstance(optimizer, _Unsaid) and whole and not options:
             optimizer = None
-        rules = dict(admit_after=admit_after, sketch_bytes=sketch_bytes, ttl=ttl, evict=evict)
+        rules: dict[str, Any] = {"admit_after": admit_after, "sketch_bytes": sketch_bytes}
+        rules |= {"ttl": ttl, "evict": evict}
         wanted = {
             "name": name,
             "kind": kind,

@@ -53,7 +53,7 @@ class MnemeOnlineStoreConfig(FeastConfigBaseModel):
     type: Literal["mneme.feast.MnemeOnlineStore"] = "mneme.feast.MnemeOnlineStore"
     #: The cluster's `client.toml`. By default it is found as by `mneme.connect`.
     config: Optional[str] = None
-    #: The size of the rows of a new table. An entity takes 26 B, and each feature 6 B and its value.
+    #: The row size of a new table. An entity takes 26 B, and each feature 6 B and its value.
     row_bytes: int = 512
     #: The copies of each shard of a new table.
     replicas: int = 1
@@ -147,8 +147,12 @@ def _write(table: Table, config: Any, view: Any, data: Sequence[Any]) -> None:
                 f"tag {ROW_BYTES_TAG}, then apply and materialize again"
             )
     if changed:
-        payload = np.frombuffer(b"".join(row.write(table.dim) for row in changed.values()), np.uint8)
-        table.push(np.array(list(changed), np.uint64), payload.reshape(-1, table.dim), mode="assign")
+        payload = np.frombuffer(
+            b"".join(row.write(table.dim) for row in changed.values()), np.uint8
+        )
+        table.push(
+            np.array(list(changed), np.uint64), payload.reshape(-1, table.dim), mode="assign"
+        )
 
 
 class MnemeOnlineStore(OnlineStore):

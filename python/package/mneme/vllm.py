@@ -168,7 +168,9 @@ def _layout(config: Any, chunk_bytes: int) -> dict[str, Any]:
 
 def _canonical_format(config: Any) -> str:
     """It changes with vLLM's canonical layout."""
-    mapping = import_module("vllm.distributed.kv_transfer.kv_connector.v1.offloading.canonical_mapping")
+    mapping = import_module(
+        "vllm.distributed.kv_transfer.kv_connector.v1.offloading.canonical_mapping"
+    )
     return str(mapping.canonical_format_id(config.kv_cache_layout))
 
 
