@@ -225,11 +225,15 @@ fn a_link_that_goes_down_fails_no_call() {
 fn a_second_device_is_used_removed_and_used_again() {
     const ADD: &str = "rdma link add rxe1 type rxe netdev rail1";
     Guest::new().rdma().run(|| {
-        shell("modprobe veth && ip link add rail1 type veth peer name rail1-peer");
-        shell("ip address add 10.78.0.1/24 dev rail1");
-        shell(&format!(
-            "ip link set rail1-peer up && ip link set rail1 up && {ADD}"
-        ));
+        // Only ports of one speed are used side by side, so both are on interfaces of one kind.
+        shell("rdma link delete rxe0 && modprobe veth");
+        for n in 0..2 {
+            shell(&format!(
+                "ip link add rail{n} type veth peer name end{n} && ip link set end{n} up && \
+                 ip address add 10.78.{n}.1/24 dev rail{n} && ip link set rail{n} up && \
+                 rdma link add rxe{n} type rxe netdev rail{n}"
+            ));
+        }
         let mut dev = Dev::start_with(&NODE);
         let client = client(dev.config(), PathChoice::Rdma, "auto");
         let table = Rows::create(&client, in_memory(dense("t", 100, 256, Optimizer::None)));
@@ -261,7 +265,9 @@ fn a_second_device_is_used_removed_and_used_again() {
         let tested = Mneme::on(dev.config()).json(&["doctor", "--rdma-test", node]);
         println!(
             "{}",
-            Mneme::on(dev.config()).ok(&["doctor", "--rdma-test", node])
+            Mneme::on(dev.config())
+                .ok(&["doctor", "--rdma-test", node])
+                .stdout
         );
         for port in 0..2 {
             assert!(

@@ -44,7 +44,7 @@ fn judge(ports: &[PortFacts], choice: &DeviceChoice) -> Vec<Finding> {
     let is_used = |port| choice.allows(port) && choice.gid_of(port).is_ok();
     let of_port = |port| match (chosen == Some(port), is_used(port)) {
         (true, _) => judge_used(port, "chosen", choice),
-        (false, true) => judge_used(port, "also used where it reaches a peer", choice),
+        (false, true) => judge_used(port, "used where no better port reaches a peer", choice),
         (false, false) => describe(port, "not used", None),
     };
     chosen
