@@ -27,7 +27,8 @@ fn command_lines(document: &Path) -> Vec<Vec<String>> {
     let mut found = Vec::new();
     for line in text.lines() {
         if line.trim_start().starts_with("```") {
-            in_block = !in_block;
+            // A block of text is output. Every block ends with a line that names no language.
+            in_block = !["```", "```text"].contains(&line.trim());
         } else if in_block && line.trim_start().starts_with("mneme ") {
             let ends = |word: &&str| !["#", "|", ">", "&", "&&"].contains(word);
             let mut words = line.split_whitespace().skip(1).take_while(ends).peekable();

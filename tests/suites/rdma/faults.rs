@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mneme_client::{Optimizer, PathChoice, PullOptions, PushMode, PushOptions, TableSpec};
-use mneme_net::limits::{RDMA_BULK_READS, RDMA_PAIR_LARGE_BLOCKS};
+use mneme_net::limits::{RDMA_BULK_READS, RDMA_PAIR_LARGE_BLOCKS, RDMA_RECEIVE_SLOTS};
 use mneme_net::rdma::fake::Faults;
 use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse};
 use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd};
@@ -305,7 +305,8 @@ fn clients_that_come_and_go_leave_nothing() {
     assert!(rig.fabric.usage().pairs > 0);
     wait_until(Duration::from_secs(15), "the baseline", || {
         let usage = rig.fabric.usage();
-        // Only the windows and the two receive queues stay registered.
-        usage.pairs == 0 && usage.regions == baseline.windows + 2
+        // Only the windows and the steps of the two receive queues stay registered.
+        let steps = rig.fabric.inline_sends_and_free_slots().1 / RDMA_RECEIVE_SLOTS;
+        usage.pairs == 0 && usage.regions == baseline.windows + steps
     });
 }
