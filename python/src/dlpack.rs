@@ -114,6 +114,9 @@ impl Exported for Versioned {
 }
 
 /// Releases an exported tensor. Its consumer calls this once, on any thread.
+///
+/// # Safety
+/// `tensor` was made by this module, and has not been released.
 unsafe extern "C" fn delete<T: Exported>(tensor: *mut T) {
     // SAFETY: `capsule` and `export_dlpack` have boxed both, and DLPack calls the deleter once.
     let owner = unsafe { Box::from_raw(Box::from_raw(tensor).context()) };
@@ -122,6 +125,9 @@ unsafe extern "C" fn delete<T: Exported>(tensor: *mut T) {
 }
 
 /// Releases the tensor of a capsule that no consumer has taken. A consumer renames the capsule.
+///
+/// # Safety
+/// `capsule` was made by this module for a `T`, and the caller holds the GIL.
 unsafe extern "C" fn delete_untaken<T: Exported>(capsule: *mut ffi::PyObject) {
     // SAFETY: Python calls this with the capsule and the GIL. Under its first name the capsule
     // still owns the `T` that it was made with.

@@ -1,22 +1,19 @@
-"""A client of a cluster: its tables, and how it comes and goes."""
+"""A client of a cluster, and its tables."""
 
 from __future__ import annotations
 
-import atexit
 import datetime
 import json
 import os
-import sys
 import warnings
 import weakref
 from collections.abc import Mapping, Sequence
 from types import TracebackType
 from typing import Any, Literal, Optional, TypeVar, Union
-from weakref import WeakSet
 
 import numpy.typing as npt
 
-from mneme import _mneme, many, views, words
+from mneme import _mneme, many, shutdown, views, words
 from mneme.caches import Caches
 from mneme.calls import Call, Pushes, drain
 from mneme.cluster import Cluster
@@ -90,9 +87,9 @@ class Client(Caches):
     def __init__(self, link: _mneme.Link) -> None:
         self._link = link
         self._pushes = Pushes()
-        _clients.add(self)
+        shutdown.clients.add(self)
         # Its pushes go on without it: somebody has to hear how they end.
-        weakref.finalize(self, _leave, self._pushes).atexit = False
+        weakref.finalize(self, shutdown.leave, self._pushes).atexit = False
 
     def __enter__(self: C) -> C:
         return self
@@ -126,7 +123,7 @@ class Client(Caches):
             finish_snapshots(self._link)
         finally:
             self._link.close()
-            _clients.discard(self)
+            shutdown.clients.discard(self)
 
     def flush(self, timeout: Optional[float] = None) -> None:
         """Waits until all background pushes (`Table.push_async`) have ended.
@@ -138,7 +135,7 @@ class Client(Caches):
     def _pushes_on(self, table: str, call: Call[_mneme.Pushed]) -> None:
         """A background push has begun."""
         self._pushes.add(table, call)
-        _watch_worker()
+        shutdown.watch_worker()
 
     def register(self, array: npt.NDArray[Any]) -> _mneme.Registration:
         """Pins an array for the RDMA device, for as long as the result is kept and not closed.
@@ -473,7 +470,7 @@ class Client(Caches):
         `place` is a directory on this host, as a `Path` or a string with a "/", or else the name of
         a repository. `deadline` is that of each step, in seconds.
         """
-        _watch_worker()
+        shutdown.watch_worker()
         return Snapshots(self._link, place, deadline)
 
     @property
@@ -551,56 +548,3 @@ class Client(Caches):
 def _again(config: str) -> Client:
     """A client that was pickled."""
     return Client(_mneme.Link(config, False))
-
-
-_clients: WeakSet[Client] = WeakSet()
-
-#: Background pushes of clients that were garbage-collected.
-_left: list[Pushes] = []
-
-#: The worker process that waits for its pushes when it ends.
-_worker: Optional[int] = None
-
-
-def _leave(pushes: Pushes) -> None:
-    """A client is garbage-collected."""
-    _left[:] = [earlier for earlier in (*_left, pushes) if not earlier.is_empty()]
-
-
-def _drain_all() -> bool:
-    finish_snapshots(None)
-    return drain([client._pushes for client in list(_clients)] + _left)
-
-
-@atexit.register
-def _end() -> None:
-    """The interpreter ends."""
-    answered = _drain_all()
-    for client in list(_clients):
-        if answered:
-            client.close()
-        else:
-            client._abandon()
-
-
-def _watch_worker() -> None:
-    """Workers of `multiprocessing` may end without exit handlers, but run finalizers of theirs."""
-    global _worker
-    workers = sys.modules.get("multiprocessing.process")
-    if _worker == os.getpid() or workers is None or workers.parent_process() is None:
-        return
-    from multiprocessing.util import Finalize
-
-    _worker = os.getpid()
-    # After all others: they may push, too.
-    Finalize(None, _drain_all, exitpriority=-100)
-
-
-def _in_child() -> None:
-    _mneme.reseed()
-    for client in list(_clients):
-        client._pushes.forget()
-    _left.clear()
-
-
-os.register_at_fork(after_in_child=_in_child)

@@ -1,0 +1,69 @@
+"""Waits for background pushes and snapshots when a process ends, and forgets them in a fork."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+from typing import TYPE_CHECKING, Optional
+from weakref import WeakSet
+
+from mneme import _mneme
+from mneme.calls import Pushes, drain
+from mneme.snapshots import finish_snapshots
+
+if TYPE_CHECKING:
+    from mneme.client import Client
+
+#: The clients that are open.
+clients: WeakSet[Client] = WeakSet()
+
+#: Background pushes of clients that were garbage-collected.
+_left: list[Pushes] = []
+
+#: The worker process that waits for its pushes when it ends.
+_worker: Optional[int] = None
+
+
+def leave(pushes: Pushes) -> None:
+    """A client is garbage-collected."""
+    _left[:] = [earlier for earlier in (*_left, pushes) if not earlier.is_empty()]
+
+
+def _drain_all() -> bool:
+    finish_snapshots(None)
+    return drain([client._pushes for client in list(clients)] + _left)
+
+
+@atexit.register
+def _end() -> None:
+    """The interpreter ends."""
+    answered = _drain_all()
+    for client in list(clients):
+        if answered:
+            client.close()
+        else:
+            client._abandon()
+
+
+def watch_worker() -> None:
+    """Workers of `multiprocessing` may end without exit handlers, but run finalizers of theirs."""
+    global _worker
+    workers = sys.modules.get("multiprocessing.process")
+    if _worker == os.getpid() or workers is None or workers.parent_process() is None:
+        return
+    from multiprocessing.util import Finalize
+
+    _worker = os.getpid()
+    # After all others: they may push, too.
+    Finalize(None, _drain_all, exitpriority=-100)
+
+
+def _in_child() -> None:
+    _mneme.reseed()
+    for client in list(clients):
+        client._pushes.forget()
+    _left.clear()
+
+
+os.register_at_fork(after_in_child=_in_child)
