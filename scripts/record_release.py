@@ -3,13 +3,16 @@
 usage: python3 scripts/record_release.py MNEME FOLDER
 
 MNEME is the released binary. It makes a small cluster of three catalogue members and two nodes with
-every kind of table, is killed with signal 9, and starts again over the same files. So does a
-cluster of one node whose rows lie on a device. FOLDER then holds
+every kind of table, is killed with signal 9, and starts again over the same files. So do a
+cluster of one node whose rows lie on a device, and one of three nodes with replicas and tenants.
+FOLDER then holds
 
-  cluster.tar.gz  the files of both as they were after the kill, without certificates
+  cluster.tar.gz  the files of all as they were after the kill, without certificates
   answers.json    what the commands in READ and then CHANGE answered after it had started again
   on_device.json  what the commands in READ_ON_DEVICE answered
+  shared.json     what the commands in READ_SHARED and then CHANGE_SHARED answered
   names.json      all options, metrics with their labels, and HTTP routes
+  values.yaml     the values of this checkout's Helm chart
 """
 
 import json
@@ -17,6 +20,7 @@ import math
 import pathlib
 import re
 import shlex
+import shutil
 import struct
 import subprocess
 import sys
@@ -40,7 +44,7 @@ named --kind hashed --dtype f32 --dim 2 --key-type string --optimizer adagrad --
 volatile --kind hashed --dtype f32 --dim 2 --durability memory --tier dram
 """.strip().splitlines()
 
-ROUTES = ["/healthz", "/livez", "/readyz", "/metrics"]
+ROUTES = ["/healthz", "/livez", "/readyz", "/readyz/copies", "/metrics"]
 
 ENGRAM = "--vocab 50 --pad 0 --heads 2 --sizes 20 --layers 1"
 
@@ -80,6 +84,78 @@ READ_ON_DEVICE = [
     "table describe words",
     "pull words --keys 0,1,2,3,4,5,6,7,8 --bits",
     "pull trained --keys 1,2,3 --state --bits",
+]
+
+HASHED = "--kind hashed --dtype f32 --dim 2 --shards 2"
+
+MAKE_SHARED = [
+    "cluster set --repair-after 1h --copy-bandwidth 64MiB",
+    "tenant create red --max-bytes 64MiB --max-tables 9 --weight 3 --admin ann",
+    "tenant create blue --rows-per-s 100000 --bytes-per-s 100MiB",
+    "repository add backups {folder}/repository",
+    "repository grant backups ann write",
+    f"table create red/items {HASHED} --optimizer adagrad --replicas 2",
+    "grant red/items tenant:blue read",
+    # A chain of two snapshots, and the delta between them. The last push is in neither.
+    "push red/items --mode gradient --keys 1,2,3 --values [[1,2],[3,4],[5,6]]",
+    "snapshot create red/items --to ./snapshots --name first",
+    "snapshot restore ./snapshots@first --as default/serving --seal",
+    "push red/items --mode gradient --keys 2,4 --values [[7,8],[9,10]]",
+    "push red/items --mode delete --keys 3",
+    "snapshot create red/items --to ./snapshots --name second --since first",
+    "export red/items delta.safetensors --since ./snapshots@first --until ./snapshots@second",
+    "push red/items --mode gradient --keys 5 --values [[11,12]]",
+    "table set red/items --protect",
+    "import words words-1.npy --create --seal --replicas 2 --shards 2",
+    # A version that has replaced a mutable table, which stays on disk.
+    f"table create replaced {HASHED} --optimizer sgd --replicas 3 --min-replicas 2",
+    "push replaced --mode gradient --keys 1,2 --values [[1,2],[3,4]]",
+    "import replaced rows.npy --keys keys.npy --seal",
+    # Ages and counts, in a checkpoint and in the log.
+    f"table create clicks {HASHED} --optimizer sgd --durability memory --admit-after 2"
+    " --ttl 3650d --max-rows 1000 --evict lfu",
+    "push clicks --mode gradient --keys 7,8,9 --values [[1,1],[1,1],[1,1]]",
+    "push clicks --mode gradient --keys 7,8 --values [[1,2],[3,4]]",
+    "table set clicks --durability disk",
+    "push clicks --mode gradient --keys 7 --values [[5,6]]",
+    "cache create kv --bytes 4MiB --shards 1 --layout layout.json",
+    "cache put kv block keys.npy",
+]
+
+READ_SHARED = [
+    "cluster wait",
+    "cluster show",
+    "tenant list",
+    "tenant describe red",
+    "repository list",
+    "table list",
+    *[f"table describe {name}" for name in ("red/items", "words", "replaced", "clicks")],
+    "table verify red/items",
+    "table verify words",
+    "pull red/items --keys 1,2,3,4,5 --state --bits",
+    "pull words --keys 0,8 --bits",
+    "pull clicks --keys 7,8,9 --bits",
+    "export clicks frequent.safetensors --min-count 3",
+    "cache list",
+    "cache describe kv",
+    "snapshot list ./snapshots",
+    "snapshot verify ./snapshots@second",
+    "node stoppable node-1",
+]
+
+CHANGE_SHARED = [
+    "table drop red/items",
+    "import serving delta.safetensors --delta",
+    "pull serving --keys 1,2,3,4,5 --bits",
+    "snapshot restore ./snapshots@second --as default/restored",
+    "pull restored --keys 1,2,3,4,5 --state --bits",
+    "table rollback replaced",
+    "pull replaced --keys 1,2,7 --bits",
+    "cache get kv block block.bin",
+    "cache put kv block keys.npy",
+    "cache get kv block block.bin",
+    "snapshot delete ./snapshots@first",
+    "snapshot verify ./snapshots@second",
 ]
 
 READ = [
@@ -166,6 +242,7 @@ def write_files(folder: pathlib.Path) -> None:
     head = json.dumps({"rows": rows}).encode()
     body = struct.pack("<4000f", *[i / 8 for i in range(4000)])
     (folder / "demo.safetensors").write_bytes(struct.pack("<Q", len(head)) + head + body)
+    (folder / "layout.json").write_text('{"model": "tiny", "tokens_per_block": 16}')
     rows = 23 + 29  # the primes from 20 on
     npy(folder / "grams.npy", "f4", (rows, 2), [i / 4 for i in range(2 * rows)])
 
@@ -191,7 +268,8 @@ class Cluster:
     def run(self, command: str) -> dict:
         """A command's exit code and what it printed as JSON."""
         config = ["--config", str(self.data / "client.toml"), "--json"]
-        arguments = [self.mneme, *shlex.split(command), *config]
+        words = shlex.split(command.format(folder=self.folder))
+        arguments = [self.mneme, *words, *config]
         done = subprocess.run(arguments, cwd=self.folder / "files", capture_output=True, text=True)
         printed = json.loads(done.stdout) if done.stdout.strip() else None
         print(f"{done.returncode} {command}  {done.stderr.strip()}", flush=True)
@@ -239,26 +317,33 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         folder = pathlib.Path(folder)
         write_files(folder / "files")
+        (folder / "repository").mkdir()
         device = folder / "device" / "dax"
         device.parent.mkdir()
         device.write_bytes(bytes(32 << 20))
         in_dram = ("cluster", ["--members", "3", "--nodes", "2", "--memory", "dram:256MiB"])
         on_device = ("on_device", ["--memory", f"dax:{device}"])
-        for kind, commands in ((in_dram, MAKE), (on_device, MAKE_ON_DEVICE)):
+        shared = ("shared", ["--nodes", "3", "--memory", "dram:256MiB"])
+        for kind, commands in ((in_dram, MAKE), (on_device, MAKE_ON_DEVICE), (shared, MAKE_SHARED)):
             with Cluster(mneme, folder, *kind) as cluster:
                 failed = [command for command in commands if cluster.run(command)["code"] != 0]
             assert not failed, failed
             for left in ("certs", "client.toml", "lock"):
                 subprocess.run(["rm", "-r", cluster.data / left], check=True)
         with tarfile.open(target / "cluster.tar.gz", "w:gz", compresslevel=9) as archive:
-            for name in ("cluster", "on_device", "device", "files"):
+            for name in ("cluster", "on_device", "device", "shared", "files"):
                 archive.add(folder / name, name)
         with Cluster(mneme, folder, *in_dram) as cluster:
             record(target / "answers.json", cluster, READ + CHANGE)
             metrics = {part: cluster.metrics(part) for part in ("catalogue", "node-1")}
         with Cluster(mneme, folder, *on_device) as cluster:
             record(target / "on_device.json", cluster, READ_ON_DEVICE)
+        with Cluster(mneme, folder, *shared) as cluster:
+            record(target / "shared.json", cluster, READ_SHARED + CHANGE_SHARED)
+            shared_metrics = {part: cluster.metrics(part) for part in ("catalogue", "node-1")}
     names = {"options": options(mneme), "metrics": metrics, "routes": ROUTES}
+    names["shared_metrics"] = shared_metrics
+    shutil.copy(pathlib.Path(__file__).parents[1] / "deploy/helm/values.yaml", target)
     (target / "names.json").write_text(json.dumps(names, indent=1) + "\n")
 
 

@@ -2,15 +2,18 @@
 //!
 //! # When a message changes
 //!
-//! Archives are positional: a peer of another version cannot read one field more. Each released
+//! Archives are positional: a peer of another version cannot read one field more. Each earlier
 //! version therefore has a frozen copy of its messages, in [`wire1`] and [`wire2`]. The current
-//! messages belong to [`WIRE_VERSION`], which may change until it is released.
+//! messages belong to [`WIRE_VERSION`].
 //!
-//! 1. Change the message in `control`, `map` or wherever it is defined.
-//! 2. `cargo check -p mneme-proto` stops at the frozen copies of what was changed. Say there what
+//! 1. If a release speaks that version, the golden tests refuse any change. Add a module `wireN`
+//!    that freezes the types that differ from the version before and imports the others, list it in
+//!    [`RELEASED`], and raise `WIRE_VERSION`. The new version may change until it is released.
+//! 2. Change the message in `control`, `map` or wherever it is defined.
+//! 3. `cargo check -p mneme-proto` stops at the frozen copies of what was changed. Say there what
 //!    the change means in that version; `frozen.rs` tells how. Never change a frozen layout:
 //!    `tests/api/released.rs` compares it with the bytes that the release wrote.
-//! 3. Add a sample of a new message to the end of its list in `tests/api/samples`.
+//! 4. Add a sample of a new message to the end of its list in `tests/api/samples`.
 //!
 //! Messages that only nodes and members send have no frozen copy. Nodes and members of
 //! releases up to 0.2.0 are turned away before their first request (`net/src/versions.rs`). From
@@ -18,15 +21,14 @@
 //!
 //! # When a version is released
 //!
-//! `MNEME_BLESS=1 cargo test -p mneme-proto --test api golden` writes its bytes to
-//! `golden/*_vN.bin`. Then add a module `wireN` that freezes the types that differ from the version
-//! before and imports the others, list it in [`RELEASED`], and raise `WIRE_VERSION`.
+//! Raise `WIRE_VERSION_RELEASED` in `tests/api/golden.rs`. Then
+//! `MNEME_BLESS=1 cargo test -p mneme-proto --test api golden` writes `golden/*_vN.bin`.
 
 use crate::translation::Translation;
 use crate::version::{LAYOUT_VERSION, WIRE_VERSION, WIRE_VERSION_MIN};
 use crate::{wire1, wire2};
 
-/// The released versions that clients may still speak, the newest first.
+/// The earlier versions that clients may still speak, the newest first.
 pub const RELEASED: [&Translation; 2] = [&wire2::TRANSLATION, &wire1::TRANSLATION];
 
 const _: () = assert!(

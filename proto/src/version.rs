@@ -1,7 +1,7 @@
 //! Versions of what crosses a wire or a disk. A mismatch is an explicit error, never a guess.
 
-/// Version of frames and control messages. It may change until it is released;
-/// [`released`](crate::released) serves the released ones.
+/// Version of frames and control messages. Release 0.3.0 speaks it, so a change needs the next
+/// version: see [`released`](crate::released).
 pub const WIRE_VERSION: u16 = 3;
 
 /// The oldest version that clients may still speak: [`wire1`](crate::wire1).
@@ -13,8 +13,8 @@ pub const ALPN: &[u8] = b"mneme/3";
 /// Version of a region's header page and slab layout.
 pub const LAYOUT_VERSION: u32 = 1;
 
-/// Version of the catalogue's log entries and snapshots. It may change until it is released;
-/// `meta/src/log_store/format.rs` says how records may grow.
+/// Version of the catalogue's log entries and snapshots. Release 0.3.0 writes it, so a change needs
+/// the next version: see `meta/src/log_store/format.rs`.
 pub const CATALOGUE_VERSION: u32 = 4;
 
 /// The first cluster version: wire 3, catalogue 4 and node records 3. A cluster version names the

@@ -280,3 +280,14 @@ pub fn push(engine: &Engine, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         .expect("an answer")
         .concat())
 }
+
+/// Compares bytes with those that a release wrote. `MNEME_BLESS=1` writes a file that is missing.
+pub fn check_golden(name: &str, bytes: &[u8]) {
+    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("golden");
+    let path = folder.join(name);
+    if std::env::var_os("MNEME_BLESS").is_some() && !path.exists() {
+        std::fs::write(&path, bytes).expect("the golden folder is writable");
+    }
+    let golden = std::fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
+    assert_eq!(golden, bytes, "{name}: other bytes need another version");
+}

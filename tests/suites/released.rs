@@ -21,7 +21,7 @@ use tempfile::TempDir;
 use zerocopy::IntoBytes;
 
 /// Keys whose values differ from run to run: only their types are compared.
-const VARYING: [&str; 21] = [
+const VARYING: [&str; 23] = [
     "address",
     "bytes_per_s",
     "calls",
@@ -36,13 +36,30 @@ const VARYING: [&str; 21] = [
     "p50_us",
     "p99_us",
     "predicted_us",
+    "recovering_shards",
     "region",
+    "release",
     "revision",
     "role",
     "rows_per_s",
     "silent_ms",
     "used_bytes",
     "why",
+];
+
+/// The record of the cluster with replicas and tenants.
+const SHARED: &str = "shared.json";
+
+/// What varies there too. Any copy may be the primary after a restart, and a tenant's use comes
+/// with heartbeats.
+const VARYING_IF_SHARED: [&str; 7] = [
+    ".epoch",
+    ".index",
+    ".live",
+    ".node",
+    ".primary",
+    ".queued_s",
+    ".used.bytes",
 ];
 
 fn released(version: &str, file: &str) -> PathBuf {
@@ -72,8 +89,10 @@ fn differences(at: &str, then: &Value, now: &Value, found: &mut Vec<String>) {
     let key = at.rsplit('.').next().unwrap_or_default();
     // The demo makes its tables anew, in a cluster of its own: any node may get their first shard.
     // Its loss depends on initial rows, which releases up to 0.2.0 computed from the table's id.
-    let of_demo = at.starts_with("demo ") && (key == "node" || key.starts_with("loss_"));
-    let varies = VARYING.contains(&key) || of_demo;
+    let of_demo =
+        at.starts_with("answers.json: demo ") && (key == "node" || key.starts_with("loss_"));
+    let of_shared = at.starts_with(SHARED) && VARYING_IF_SHARED.iter().any(|end| at.ends_with(end));
+    let varies = VARYING.contains(&key) || of_demo || of_shared;
     match (then, now) {
         (Value::Object(then), Value::Object(now)) => {
             for (key, value) in then {
@@ -114,7 +133,8 @@ fn ask_again(version: &str, record: &str, dev: &Dev) -> Vec<String> {
         if answer["code"] != output.code {
             found.push(format!("{command}: code {} was {output:?}", answer["code"]));
         } else if !answer["printed"].is_null() {
-            differences(command, &answer["printed"], &output.json(), &mut found);
+            let at = format!("{record}: {command}");
+            differences(&at, &answer["printed"], &output.json(), &mut found);
         }
     }
     found
@@ -130,9 +150,9 @@ fn metrics(dev: &Dev) -> String {
     dev.http_ports().into_iter().map(text).collect()
 }
 
-fn missing_metrics(names: &Value, text: &str) -> Vec<String> {
+fn missing_metrics(recorded: &Value, text: &str) -> Vec<String> {
     let parts: BTreeMap<String, BTreeMap<String, Vec<String>>> =
-        serde_json::from_value(names["metrics"].clone()).expect("names");
+        serde_json::from_value(recorded.clone()).expect("names");
     let mut missing = Vec::new();
     for (name, words) in parts.values().flatten() {
         let (kind, words) = words.split_first().expect("a type");
@@ -186,7 +206,7 @@ fn check_release(version: &str) {
         }
     }
     let mut found = ask_again(version, "answers.json", &dev);
-    found.extend(missing_metrics(&names, &metrics(&dev)));
+    found.extend(missing_metrics(&names["metrics"], &metrics(&dev)));
     found.extend(missing_options(&names));
     assert!(found.is_empty(), "{found:#?}");
 }
@@ -203,17 +223,62 @@ fn version_0_2_0() {
 }
 
 #[test]
-fn a_device_of_version_0_2_0() {
-    let device = unpack("0.2.0", "device");
-    let pool = format!("dax:{}", device.path().join("dax").display());
-    let dev = Dev::over(unpack("0.2.0", "on_device"), None, &["--memory", &pool]);
-    let found = ask_again("0.2.0", "on_device.json", &dev);
+fn version_0_3_0() {
+    check_release("0.3.0");
+}
+
+/// I-1: replicas, tenants, retention, a cache, a replaced table, a chain of snapshots and a delta.
+#[test]
+fn a_shared_cluster_of_version_0_3_0() {
+    let dev = Dev::over(
+        unpack("0.3.0", "shared"),
+        None,
+        &["--memory", "dram:256MiB"],
+    );
+    let mut found = ask_again("0.3.0", SHARED, &dev);
+    let names = recorded("0.3.0", "names.json");
+    found.extend(missing_metrics(&names["shared_metrics"], &metrics(&dev)));
     assert!(found.is_empty(), "{found:#?}");
+}
+
+#[test]
+fn devices_of_releases() {
+    for version in ["0.2.0", "0.3.0"] {
+        let device = unpack(version, "device");
+        let pool = format!("dax:{}", device.path().join("dax").display());
+        let dev = Dev::over(unpack(version, "on_device"), None, &["--memory", &pool]);
+        let found = ask_again(version, "on_device.json", &dev);
+        assert!(found.is_empty(), "{version}: {found:#?}");
+    }
+}
+
+/// The keys of a file of chart values, each with those above it, such as `nodes.storage.size`.
+fn chart_values(file: &Path) -> Vec<String> {
+    let text = std::fs::read_to_string(file).expect("a file of values");
+    let (mut above, mut all) = (Vec::new(), Vec::new());
+    for line in text.lines().filter(|l| !l.trim_start().starts_with('#')) {
+        if let Some((key, _)) = line.split_once(':') {
+            above.truncate((key.len() - key.trim_start().len()) / 2);
+            above.push(key.trim_start());
+            all.push(above.join("."));
+        }
+    }
+    all
+}
+
+#[test]
+fn chart_values_of_0_3_0_exist() {
+    let chart = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/helm");
+    let mut gone = chart_values(&released("0.3.0", "values.yaml"));
+    assert!(gone.contains(&"nodes.storage.size".to_owned()));
+    let today = chart_values(&chart.join("values.yaml"));
+    gone.retain(|key| !today.contains(key));
+    assert!(gone.is_empty(), "{gone:#?}");
 }
 
 /// Every key that a client's file could have.
 #[test]
-fn configurations_of_0_1_0_are_read() {
+fn configurations_of_releases_are_read() {
     let dev = Dev::start();
     let written = std::fs::read_to_string(dev.config()).expect("dev wrote it");
     let of_dev = |key: &str| {
@@ -232,8 +297,18 @@ fn configurations_of_0_1_0_are_read() {
         "segmentation_offload = true".into(),
     ];
     let config = dev.data().join("old.toml");
-    std::fs::write(&config, keys.join("\n")).expect("writable");
-    Mneme::on(config).ok(&["status"]);
+    let added_until_0_3_0 = r#"
+        io_threads = 1
+        rdma = "off"
+        rdma_hints = 1000
+        devices = []
+        tcp = "tls"
+        cache_bytes = "1MiB"
+    "#;
+    for added in ["", added_until_0_3_0] {
+        std::fs::write(&config, keys.join("\n") + added).expect("writable");
+        Mneme::on(&config).ok(&["status"]);
+    }
 }
 
 /// The requests of one server as a release encoded them.

@@ -10,7 +10,7 @@
 //!
 //! # When something is added
 //!
-//! `CATALOGUE_VERSION` is that of the release to come. Records of all earlier ones must open:
+//! Raise `CATALOGUE_VERSION` if a release writes it. Records of all earlier versions must open:
 //!
 //! * A new command, outcome, refusal or other variant goes to the end of its enumeration. Nothing
 //!   else is to be done.
@@ -19,7 +19,7 @@
 //! * Nothing is taken away, reordered or given another type: leave the old field, and add one.
 //!
 //! `tests/api/golden.rs` fails where one of these is missed. When a version is released, its
-//! records join `golden/` (`MNEME_WRITE_GOLDEN=golden`), and the next change raises
+//! records join `golden/` (`MNEME_BLESS=1`), and the next change raises
 //! `CATALOGUE_VERSION`.
 
 use mneme_proto::since;

@@ -1,6 +1,8 @@
 //! Bytes on disk are fixed: what format N wrote opens for ever. `golden/log-N.bin` has log entries
 //! of every kind that format 1 had, `golden/state-N.bin` the state of a small cluster.
-//! `golden/added-log-3.bin` and `golden/added-state-3.bin` have what format 3 added to both.
+//! `golden/added-log-N.bin` and `golden/added-state-N.bin` have what format N added to both.
+
+mod format_4;
 
 use mneme_meta::log_store::format;
 use mneme_meta::raft::{DiskId, MemberNode, TypeConfig};
@@ -24,15 +26,17 @@ use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership};
 use crate::fixture;
 use crate::fixture::{Cluster, registration};
 
-const STATES: [&[u8]; 3] = [
+const STATES: [&[u8]; 4] = [
     include_bytes!("../../golden/state-1.bin"),
     include_bytes!("../../golden/state-2.bin"),
     include_bytes!("../../golden/state-3.bin"),
+    include_bytes!("../../golden/state-4.bin"),
 ];
-const LOGS: [&[u8]; 3] = [
+const LOGS: [&[u8]; 4] = [
     include_bytes!("../../golden/log-1.bin"),
     include_bytes!("../../golden/log-2.bin"),
     include_bytes!("../../golden/log-3.bin"),
+    include_bytes!("../../golden/log-4.bin"),
 ];
 
 /// A table as all versions can have it: those before 3 kept rows in memory alone.
@@ -230,19 +234,29 @@ fn records(mut file: &[u8]) -> Vec<&[u8]> {
     records
 }
 
-/// Writes what this release would, where `MNEME_WRITE_GOLDEN` names a folder.
-fn offer(name: &str, bytes: &[u8]) {
-    if let Some(folder) = std::env::var_os("MNEME_WRITE_GOLDEN") {
-        let name = format!("{name}-{CATALOGUE_VERSION}.bin");
-        std::fs::write(std::path::Path::new(&folder).join(name), bytes).unwrap();
+/// The newest format that a release writes. A later one has no golden files yet.
+const CATALOGUE_VERSION_RELEASED: u32 = 4;
+
+/// Checks that a released format is still written as its release wrote it, so that the release can
+/// read it. `MNEME_BLESS=1` writes a golden file that is missing or empty.
+fn check_written(name: &str, bytes: &[u8]) {
+    if CATALOGUE_VERSION > CATALOGUE_VERSION_RELEASED {
+        return;
     }
+    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("golden");
+    let path = folder.join(format!("{name}-{CATALOGUE_VERSION}.bin"));
+    let golden = std::fs::read(&path).unwrap_or_default();
+    if golden.is_empty() && std::env::var_os("MNEME_BLESS").is_some() {
+        return std::fs::write(&path, bytes).unwrap();
+    }
+    assert!(golden == bytes, "{name}: other bytes need another version");
 }
 
 #[test]
 fn states_of_all_versions_open() {
     let state = small_cluster();
     let written = format::encode("the state", &state).unwrap();
-    offer("state", &written);
+    check_written("state", &written);
     for golden in STATES {
         let golden: State = format::decode("the state", golden).unwrap();
         assert_eq!(golden, state);
@@ -257,7 +271,7 @@ fn log_entries_of_all_versions_open() {
     let listed = written
         .iter()
         .flat_map(|r| [&(r.len() as u32).to_le_bytes()[..], r].concat());
-    offer("log", &listed.collect::<Vec<u8>>());
+    check_written("log", &listed.collect::<Vec<u8>>());
     for golden in LOGS.map(records) {
         assert_eq!(golden.len(), entries.len());
         for (record, entry) in golden.into_iter().zip(&entries) {
@@ -358,8 +372,6 @@ fn cluster_of_3() -> State {
 #[test]
 fn what_format_3_added_opens() {
     let (commands, state) = (commands_of_3(), cluster_of_3());
-    offer("added-log", &format::encode("commands", &commands).unwrap());
-    offer("added-state", &format::encode("the state", &state).unwrap());
     let golden = include_bytes!("../../golden/added-log-3.bin");
     assert_eq!(
         format::decode::<Vec<Command>>("commands", golden).unwrap(),

@@ -1,7 +1,7 @@
 //! Today's encodings, and decoders fed with bytes that are none.
 //!
-//! Once this version of the wire is released, `proto/golden` pins it byte by byte: a difference is
-//! then a change of the wire. `src/released.rs` says what to do about one.
+//! `proto/golden` pins a released version of the wire byte by byte: a difference is a change of the
+//! wire. `src/released.rs` says what to do about one.
 
 use std::fmt::Debug;
 use std::path::PathBuf;
@@ -26,17 +26,19 @@ fn golden_path(name: &str) -> PathBuf {
         .join(format!("{name}_v{WIRE_VERSION}.bin"))
 }
 
-/// Compares `bytes` with the golden file, or writes it when this version is released. Until then
-/// there is none.
+/// The newest version of the wire that a release speaks. A later one has no golden files yet.
+const WIRE_VERSION_RELEASED: u16 = 3;
+
+/// Compares `bytes` with the golden file. `MNEME_BLESS=1` writes one that is missing.
 fn check_golden(name: &str, bytes: &[u8]) {
-    let path = golden_path(name);
-    if std::env::var_os("MNEME_BLESS").is_some() {
-        std::fs::write(&path, bytes).expect("the golden folder is writable");
+    if WIRE_VERSION > WIRE_VERSION_RELEASED {
         return;
     }
-    let Ok(golden) = std::fs::read(&path) else {
-        return;
-    };
+    let path = golden_path(name);
+    if std::env::var_os("MNEME_BLESS").is_some() && !path.exists() {
+        std::fs::write(&path, bytes).expect("the golden folder is writable");
+    }
+    let golden = std::fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     let first = golden.iter().zip(bytes).position(|(a, b)| a != b);
     assert!(
         golden == bytes,
@@ -148,6 +150,8 @@ fn frames() {
     check_golden("frame_pushed", &pushed);
     check_golden("frame_load", &load);
     check_golden("frame_checked", &frames::checked());
+    check_golden("frame_batch", &frames::batch());
+    check_golden("frame_fill", &frames::fill());
 }
 
 /// Runs every decoder; the test is that none panics and none allocates on a claim (I-12).

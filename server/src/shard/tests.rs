@@ -35,7 +35,11 @@ const EPOCH: Epoch = Epoch(3);
 impl Bench {
     fn new(spec: &TableSpec) -> Self {
         spec.validate().expect("a valid spec");
-        let rules = Arc::new(TableRules::new(TableId(7), spec));
+        Self::with_rules(TableRules::new(TableId(7), spec))
+    }
+
+    fn with_rules(rules: TableRules) -> Self {
+        let rules = Arc::new(rules);
         let mut rows = PlainRows::default();
         if let Some(layout) = &rules.dense {
             for id in 0..layout.rows() {

@@ -1,4 +1,5 @@
-//! The names that `mneme_client` exports: types, functions, methods, fields and variants.
+//! The names that `mneme_client` and `mneme_admin` export: types, functions, methods, fields and
+//! variants.
 //!
 //! `exports.txt` records them, one a line. The record may only grow. The sources are read as
 //! rustfmt leaves them: an item's parts are indented by one step.
@@ -11,8 +12,9 @@ const RECORD: &str = include_str!("exports.txt");
 
 #[test]
 fn what_was_exported_is_exported() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../client/src");
-    let found = exports(&root);
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let mut found = exports(&root.join("client/src"));
+    found.extend(admin_exports(&root.join("admin/src")));
     let record: BTreeSet<String> = RECORD.lines().map(str::to_owned).collect();
     let gone: Vec<&String> = record.difference(&found).collect();
     assert!(gone.is_empty(), "programs use these names: {gone:#?}");
@@ -58,6 +60,32 @@ fn exports(root: &Path) -> BTreeSet<String> {
             .filter_map(item)
             .map(|name| format!("limits::{name}")),
     );
+    found
+}
+
+/// The names at the root of `mneme_admin`, and in the modules that the manual mentions.
+fn admin_exports(root: &Path) -> BTreeSet<String> {
+    let text = |path| fs::read_to_string(path).expect("a source");
+    let mut items = Items::new();
+    for path in sources(root) {
+        read(&text(path), &mut items);
+    }
+    let mut found = BTreeSet::new();
+    for (module, file) in [
+        ("admin", "lib.rs"),
+        ("admin::reports", "reports/mod.rs"),
+        ("admin::snapshots", "snapshots/mod.rs"),
+    ] {
+        let text = text(root.join(file));
+        for name in names_used(&text)
+            .into_iter()
+            .chain(text.lines().filter_map(item))
+        {
+            let parts = items.get(&name).into_iter().flatten();
+            found.extend(parts.map(|part| format!("{module}::{name}::{part}")));
+            found.insert(format!("{module}::{name}"));
+        }
+    }
     found
 }
 

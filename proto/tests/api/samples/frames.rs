@@ -1,5 +1,6 @@
 //! One data frame of every kind, built field by field.
 
+use mneme_proto::cache::{FillHeader, FillPart};
 use mneme_proto::codec::encode;
 use mneme_proto::frame::{
     FrameHeader, FrameKind, GroupOutcome, LoadHeader, Missing, PULL_WITH_STATE, PartOutcome,
@@ -150,4 +151,40 @@ pub fn checked() -> Vec<u8> {
             [header.as_bytes(), &body].concat()
         })
         .collect()
+}
+
+/// A batch of a pull, a push, and an item without an answer.
+pub fn batch() -> Vec<u8> {
+    let item = |kind, mut frame: Vec<u8>| {
+        let body = frame.split_off(size_of::<FrameHeader>());
+        Some((kind, vec![body.into()]))
+    };
+    let items = vec![
+        item(FrameKind::Pull, pull()),
+        item(FrameKind::Push, push()),
+        None,
+    ];
+    framed(
+        FrameKind::Batch,
+        &mneme_proto::batch::encode(items).concat(),
+    )
+}
+
+/// The end of one value of a cache.
+pub fn fill() -> Vec<u8> {
+    let header = FillHeader {
+        table: 0x2122_2324_2526_2728.into(),
+        parts: 1.into(),
+        reserved: [0; 4],
+    };
+    let part = FillPart {
+        shard: 5.into(),
+        first: 6.into(),
+        epoch: 7.into(),
+        generation: 8.into(),
+        number: 9.into(),
+        bytes: (rows().len() as u64).into(),
+    };
+    let body = [header.as_bytes(), part.as_bytes(), &rows()].concat();
+    framed(FrameKind::Fill, &body)
 }

@@ -376,3 +376,33 @@ impl Holdings {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::check_golden;
+
+    #[test]
+    fn requests_for_files_are_written_as_the_release_wrote_them() {
+        let version = ShardFile::Version {
+            generation: TableGeneration(1),
+            digest: 2,
+        };
+        let replaced = ShardFile::Replaced {
+            began: Epoch(3),
+            rows: 4,
+        };
+        let request = FileRequest {
+            shard: ShardIndex(5),
+            epoch: Epoch(6),
+            read: Some((version, 7)),
+        };
+        let list = FileList {
+            files: vec![(version, 8), (replaced, 9)],
+            has_mutable: true,
+            is_writing: false,
+        };
+        check_golden("file_request_v3.bin", &codec::encode(&request));
+        check_golden("file_list_v3.bin", &codec::encode(&list));
+    }
+}

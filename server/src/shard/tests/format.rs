@@ -1,8 +1,14 @@
-//! Bytes of entries and copies: what a release has written stays readable.
+//! Bytes of entries, copies and their messages: what a release has written stays readable.
 
 use super::*;
+use crate::replica::{Append, CopyPart, Reply, Stage, Verdict};
 use crate::shard::record::FormatError;
-use std::path::PathBuf;
+use crate::shard::rows::Room;
+use crate::testing::check_golden;
+use mneme_proto::codec;
+use mneme_proto::ids::ShardIndex;
+use mneme_proto::retention::{Eviction, Retention};
+use mneme_proto::table_options::TableOptions;
 
 /// An entry of each kind, by name.
 fn entries() -> Vec<(&'static str, Entry)> {
@@ -66,30 +72,22 @@ fn head() -> Vec<u8> {
     head
 }
 
-/// Compares bytes with those of the release; `MNEME_BLESS=1` writes them when there is a new
-/// version.
-fn check_golden(name: &str, bytes: &[u8]) {
-    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("golden");
-    let path = folder.join(name);
-    if std::env::var_os("MNEME_BLESS").is_some() {
-        std::fs::create_dir_all(&folder).expect("a folder");
-        std::fs::write(&path, bytes).expect("the golden folder is writable");
-    }
-    let golden = std::fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
-    assert_eq!(golden, bytes, "{name}: other bytes need another version");
+/// Checks that an entry is written as its golden file has it, and is read back from it.
+fn check_entry(file: &str, entry: &Entry) {
+    let mut bytes = Vec::new();
+    entry.encode(&mut bytes);
+    check_golden(file, &bytes);
+    let (mut read, mut again) = (Entry::default(), Vec::new());
+    read.decode(&bytes).expect("an entry");
+    assert_eq!((read.index, &read.body), (entry.index, &entry.body));
+    read.encode(&mut again);
+    assert_eq!(again, bytes);
 }
 
 #[test]
 fn entries_are_written_as_the_release_wrote_them() {
     for (name, entry) in entries() {
-        let mut bytes = Vec::new();
-        entry.encode(&mut bytes);
-        check_golden(&format!("entry_{name}_v1.bin"), &bytes);
-        let (mut read, mut again) = (Entry::default(), Vec::new());
-        read.decode(&bytes).expect("an entry");
-        assert_eq!((read.index, &read.body), (entry.index, &entry.body));
-        read.encode(&mut again);
-        assert_eq!(again, bytes);
+        check_entry(&format!("entry_{name}_v1.bin"), &entry);
     }
 }
 
@@ -117,6 +115,46 @@ fn copies_begin_as_the_release_began_them() {
     assert_eq!(joined.seals(), [TableGeneration(6)]);
 }
 
+/// A shard that keeps the age and the count of each row.
+fn with_retention() -> Bench {
+    let spec = table(1, sgd(1.0));
+    let mut options = TableOptions::default();
+    options.retention = Retention::default()
+        .with_admit_after(2)
+        .with_eviction(Eviction::Lfu);
+    let rules = TableRules::with_options(TableId(7), &spec, &options);
+    Bench::with_rules(rules)
+}
+
+#[test]
+fn entries_and_copies_with_usages_are_written_as_the_release_wrote_them() {
+    let mut t = with_retention();
+    t.push(PushMode::Gradient, &[1], &[1.0]);
+    t.push(PushMode::Gradient, &[1, 2], &[1.0, 2.0]);
+    let mut entries = vec![("admit", std::mem::take(&mut t.work.entry))];
+    let reset = Body::ResetAges {
+        resets: 4,
+        since: 5,
+    };
+    for (name, body) in [
+        ("expire_rows", Body::ExpireRows),
+        ("evict_rows", Body::EvictRows),
+        ("reset_ages", reset),
+    ] {
+        t.shard.order(&mut t.work, 9, body);
+        entries.push((name, std::mem::take(&mut t.work.entry)));
+    }
+    for (name, entry) in entries {
+        check_entry(&format!("entry_{name}_v3.bin"), &entry);
+    }
+    let mut head = Vec::new();
+    t.shard.copy_head(&mut head);
+    check_golden("copy_v2.bin", &head);
+    let joined = Shard::of_copy(t.rules, 0, &head, PlainRows::default()).expect("a head");
+    let counts = joined.retention_report().counts;
+    assert_eq!((counts.admitted, counts.refused), (1, 2));
+}
+
 /// Bytes that are damaged, cut or of a later release are refused by name.
 #[test]
 fn other_bytes_are_refused() {
@@ -135,4 +173,72 @@ fn other_bytes_are_refused() {
     let refused = entry.decode(&bytes).expect_err("a later version");
     let (what, found, known) = ("log entry", 9, entry::ENTRY_VERSION);
     assert_eq!(refused, FormatError::Version { what, found, known });
+}
+
+#[test]
+fn messages_to_backups_are_written_as_the_release_wrote_them() {
+    let rows = |next| CopyPart::Rows {
+        from: 1,
+        next,
+        piece: b"rows",
+    };
+    let parts = [
+        CopyPart::None,
+        CopyPart::Probe,
+        CopyPart::Head(b"head"),
+        rows(Some(2)),
+        rows(None),
+    ];
+    let (_, entry) = entries().swap_remove(0);
+    let mut bytes = Vec::new();
+    for part in parts {
+        let append = Append {
+            shard: ShardIndex(3),
+            epoch: Epoch(4),
+            previous: entry.id(),
+            commit: LogIndex(5),
+            wanted: Room {
+                rows: 6,
+                id_bytes: 7,
+            },
+            part,
+            entries: Vec::new(),
+        };
+        append.write_with([&entry].into_iter(), usize::MAX, &mut bytes);
+    }
+    check_golden("appends_v3.bin", &bytes);
+    let read = Append::parse_all(&bytes).expect("messages");
+    assert!(read.iter().map(|append| append.part).eq(parts));
+}
+
+#[test]
+fn replies_of_backups_are_written_as_the_release_wrote_them() {
+    let holds = |stage| Verdict::Holds {
+        last: LogIndex(1),
+        commit: LogIndex(2),
+        granted: Room {
+            rows: 3,
+            id_bytes: 4,
+        },
+        shortage: Some(Box::new(Refusal::RowOutOfRange { row: 9, rows: 9 })),
+        stage,
+    };
+    let stages = [Stage::Empty, Stage::Rows(5), Stage::Filled, Stage::Complete];
+    let others = [
+        Verdict::Empty,
+        Verdict::Busy,
+        Verdict::Recovering,
+        Verdict::Unready("starting".into()),
+        Verdict::Unfit("damaged".into()),
+        Verdict::Ahead,
+    ];
+    let reply = |verdict| Reply {
+        shard: ShardIndex(6),
+        epoch: Epoch(7),
+        verdict,
+        pause_us: 8,
+    };
+    let verdicts = stages.map(holds).into_iter().chain(others);
+    let replies: Vec<Reply> = verdicts.map(reply).collect();
+    check_golden("replies_v3.bin", &codec::encode(&replies));
 }

@@ -1,0 +1,75 @@
+"""Checkpoints that releases wrote load, and training goes on from them as it did then.
+
+As a program it records one: python test_released.py released/VERSION
+"""
+
+from __future__ import annotations
+
+import pathlib
+import sys
+
+import mneme
+import mneme.torch
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.testing import assert_close
+
+RELEASED = pathlib.Path(__file__).parent / "released"
+IDS = torch.tensor([[1, 2], [2, 3], [0, 5]])
+WORDS = np.array([["ann", "bob"], ["bob", "zoë"], ["ann", "ann"]])
+
+
+class Training:
+    """Do not change it: the recorded checkpoints are of this model."""
+
+    def __init__(self, client, prefix):
+        options = {"dim": 2, "shards": 2, "init": "constant:0.1"}
+        adam = {"optimizer": "adam", "options": {"step": "caller"}}
+        self.users = client.create_table(f"{prefix}-users", "dense", rows=6, **adam, **options)
+        self.words = client.create_table(
+            f"{prefix}-words", key_type="string", optimizer="adagrad", **options
+        )
+        self.model = nn.ModuleDict(
+            {
+                "users": mneme.torch.Embedding(self.users),
+                "words": mneme.torch.EmbeddingBag(self.words),
+                "head": nn.Linear(2, 1),
+            }
+        )
+        sparse = mneme.torch.Optimizer(self.model, 0.1)
+        self.state = {
+            "dense": torch.optim.SGD(self.model.parameters(), 0.1, momentum=0.5),
+            "sparse": sparse,
+            "schedule": torch.optim.lr_scheduler.ExponentialLR(sparse, 0.5),
+        }
+
+    def train(self, steps):
+        """Returns the weights afterwards."""
+        for _ in range(steps):
+            self.state["dense"].zero_grad()
+            self.state["sparse"].zero_grad()
+            pooled = self.model["users"](IDS).sum(1) + self.model["words"](WORDS)
+            (self.model["head"](pooled) - IDS[:, :1]).square().mean().backward()
+            for part in self.state.values():
+                part.step()
+        rows = self.users.pull(np.arange(6)), self.words.pull(np.unique(WORDS))
+        return [*map(torch.from_numpy, rows), self.model["head"].weight.detach().clone()]
+
+
+@pytest.mark.parametrize("version", ["0.3.0"])
+def test_training_goes_on_from_a_checkpoint_of(cluster, version):
+    training = Training(cluster, f"of-{version}")
+    mneme.torch.load(training.model, RELEASED / version, training.state)
+    saved, later = torch.load(RELEASED / version / "weights.pt")
+    assert_close(training.train(0), saved, atol=0, rtol=0)
+    assert_close(training.train(2), later, atol=1e-6, rtol=0)
+
+
+if __name__ == "__main__":
+    with mneme.dev() as client:
+        training, folder = Training(client, "recorded"), pathlib.Path(sys.argv[1])
+        saved = training.train(3)
+        mneme.torch.save(training.model, folder, training.state)
+        torch.save((saved, training.train(2)), folder / "weights.pt")
