@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use mneme_net::{CatalogueError, CatalogueLink, Endpoint, Identity, LinkOptions};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
@@ -68,12 +69,14 @@ impl ClusterLinks {
     }
 
     /// Closes all links, and waits until the peers were told or `deadline`.
-    pub(crate) async fn close(&self, deadline: Instant) {
-        self.is_closed.store(true, Ordering::Relaxed);
-        self.nodes.close_rdma(halfway(deadline)).await;
-        self.nodes.close_tcp();
-        let all = self.nodes.of_io_threads().chain([&self.endpoint]);
-        join_all(all.map(|endpoint| endpoint.close("the client closed", deadline))).await;
+    pub(crate) fn close(&self, deadline: Instant) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.is_closed.store(true, Ordering::Relaxed);
+            self.nodes.close_rdma(halfway(deadline)).await;
+            self.nodes.close_tcp();
+            let all = self.nodes.of_io_threads().chain([&self.endpoint]);
+            join_all(all.map(|endpoint| endpoint.close("the client closed", deadline))).await;
+        })
     }
 
     /// Whether [`ClusterLinks::close`] was called. No retry can succeed after that.
@@ -87,24 +90,26 @@ impl ClusterLinks {
     }
 
     /// Asks the catalogue.
-    pub(crate) async fn ask(
+    pub(crate) fn ask(
         &self,
         request: CatalogueRequest,
         deadline: Instant,
-    ) -> Result<CatalogueResponse, ClientError> {
-        // Wait a little past the deadline: the link's own error says more than a plain timeout.
-        let at_last = deadline + LAST_WORD;
-        let full_name = self.foreign_name(&request);
-        let answer = timeout_at(at_last.into(), self.catalogue.ask(request, deadline)).await;
-        let mut answer = answer.map_err(|_| self.silent_catalogue("the deadline passed"))?;
-        if let Some(full_name) = full_name
-            && let Err(CatalogueError::Refused(
-                Refusal::UnknownTable { table } | Refusal::NotPermitted { table, .. },
-            )) = &mut answer
-        {
-            *table = full_name;
-        }
-        Ok(answer?)
+    ) -> BoxFuture<'_, Result<CatalogueResponse, ClientError>> {
+        Box::pin(async move {
+            // Wait a little past the deadline: the link's own error says more than a plain timeout.
+            let at_last = deadline + LAST_WORD;
+            let full_name = self.foreign_name(&request);
+            let answer = timeout_at(at_last.into(), self.catalogue.ask(request, deadline)).await;
+            let mut answer = answer.map_err(|_| self.silent_catalogue("the deadline passed"))?;
+            if let Some(full_name) = full_name
+                && let Err(CatalogueError::Refused(
+                    Refusal::UnknownTable { table } | Refusal::NotPermitted { table, .. },
+                )) = &mut answer
+            {
+                *table = full_name;
+            }
+            Ok(answer?)
+        })
     }
 
     /// `TENANT/TABLE`, if the request names a table of another tenant than this client's.

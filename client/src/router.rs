@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use mneme_net::tcp::TcpMode;
 use mneme_proto::cache;
-use mneme_proto::codec::{self, CodecError};
+use mneme_proto::codec::CodecError;
 use mneme_proto::dense::DenseLayout;
 use mneme_proto::ids::{
     ClusterId, Incarnation, NodeId, PoolId, Revision, ShardIndex, TableGeneration, TableId,
@@ -158,7 +158,7 @@ pub(crate) struct Router {
 impl Router {
     /// Validates an archived [`TableMap`] and builds the router of it.
     pub(crate) fn new(archive: &[u8]) -> Result<Self, MapError> {
-        let map: TableMap = codec::decode(archive)?;
+        let map = TableMap::from_bytes(archive)?;
         check(&map)?;
         Ok(Self::of(map, archive, &Preference::default()))
     }
@@ -209,7 +209,7 @@ impl Router {
 
     /// Decodes the full map.
     pub(crate) fn map(&self) -> TableMap {
-        codec::decode(&self.archive).expect("it was validated when the router was built")
+        TableMap::from_bytes(&self.archive).expect("it was validated when the router was built")
     }
 
     /// Shards of the table.

@@ -8,7 +8,6 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use mneme_proto::codec;
 use mneme_proto::frame::{FrameError, FrameHeader, FrameKind};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::translation::Server;
@@ -82,7 +81,7 @@ pub struct Answer {
 impl Answer {
     /// Builds a refusal locally, for a request that the peer's version cannot express.
     pub(crate) fn refused(request: u64, refusal: &Refusal) -> Self {
-        let body = codec::encode_bytes(refusal);
+        let body = refusal.to_bytes();
         Self {
             header: FrameHeader::checked(FrameKind::Refused, request, &body),
             kind: FrameKind::Refused,

@@ -1,7 +1,6 @@
 //! An incoming request, on the side that answers it.
 
 use bytes::Bytes;
-use mneme_proto::codec;
 use mneme_proto::frame::{FrameError, FrameHeader, FrameKind};
 use mneme_proto::refusal::Refusal;
 use quinn::{RecvStream, SendStream};
@@ -150,7 +149,7 @@ impl Request {
     }
 
     async fn send_refusal(&mut self, refusal: &Refusal) -> Result<(), NetError> {
-        let body = codec::encode_bytes(refusal);
+        let body = refusal.to_bytes();
         self.write(FrameKind::Refused, vec![body]).await
     }
 

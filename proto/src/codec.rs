@@ -9,6 +9,10 @@ use rkyv::ser::allocator::ArenaHandle;
 use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize};
 
+use crate::control::{CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse};
+use crate::map::TableMap;
+use crate::refusal::Refusal;
+
 /// Bytes that are no valid archive of the wanted message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("malformed {what}: {why}")]
@@ -112,6 +116,38 @@ pub fn align(bytes: &[u8]) -> AlignedVec {
     aligned.extend_from_slice(bytes);
     aligned
 }
+
+/// Gives a large message the methods `to_bytes` and `from_bytes`. [`encode_bytes`] and [`decode`]
+/// are generic, so every crate that calls them compiles the whole message again. These methods are
+/// compiled once.
+macro_rules! compiled_once {
+    ($($message:ty),*) => {$(
+        impl $message {
+            /// Archives the message, ready for a frame.
+            #[must_use]
+            pub fn to_bytes(&self) -> bytes::Bytes {
+                encode_bytes(self)
+            }
+
+            /// Validates an archive of the message, of any alignment, and deserialises it.
+            ///
+            /// # Errors
+            /// [`CodecError`] naming the message.
+            pub fn from_bytes(bytes: &[u8]) -> Result<Self, CodecError> {
+                decode(bytes)
+            }
+        }
+    )*};
+}
+
+compiled_once!(
+    CatalogueRequest,
+    CatalogueResponse,
+    NodeRequest,
+    NodeResponse,
+    Refusal,
+    TableMap
+);
 
 #[cfg(test)]
 mod tests {

@@ -21,6 +21,7 @@ use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
+use futures::future::BoxFuture;
 use mneme_net::background::boxed;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::ids::Revision;
@@ -83,18 +84,20 @@ impl CachedMap {
     }
 
     /// Returns a router that replaces `seen`. Concurrent callers share one request.
-    pub(crate) async fn refresh(
-        &self,
-        seen: &Arc<Router>,
+    pub(crate) fn refresh<'a>(
+        &'a self,
+        seen: &'a Arc<Router>,
         deadline: Instant,
-    ) -> Result<Arc<Router>, ClientError> {
-        let held = timeout_at(deadline.into(), self.refreshing.lock()).await;
-        let current = self.router();
-        if !Arc::ptr_eq(&current, seen) {
-            return Ok(current);
-        }
-        let _held = held.map_err(|_| self.cluster.silent_catalogue("another call's map"))?;
-        self.fetch_locked(deadline).await
+    ) -> BoxFuture<'a, Result<Arc<Router>, ClientError>> {
+        Box::pin(async move {
+            let held = timeout_at(deadline.into(), self.refreshing.lock()).await;
+            let current = self.router();
+            if !Arc::ptr_eq(&current, seen) {
+                return Ok(current);
+            }
+            let _held = held.map_err(|_| self.cluster.silent_catalogue("another call's map"))?;
+            self.fetch_locked(deadline).await
+        })
     }
 
     /// Fetches a router that reflects everything the catalogue had done before this call. `refresh`

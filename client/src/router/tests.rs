@@ -71,7 +71,7 @@ fn keys_of_one_node_are_known_as_such() {
 #[test]
 fn a_map_that_contradicts_itself_is_refused() {
     let good = map(spec(TableKind::Hashed, 4, 4), 2);
-    let of = |map: &TableMap| Router::new(&codec::encode(map));
+    let of = |map: &TableMap| Router::new(&map.to_bytes());
     assert!(of(&good).is_ok());
 
     let mut bad = good.clone();
@@ -91,7 +91,7 @@ fn a_map_that_contradicts_itself_is_refused() {
 fn a_shard_without_a_replica_has_no_node() {
     let mut bare = map(spec(TableKind::Hashed, 4, 4), 2);
     bare.shards[2].replicas.clear();
-    let router = Router::new(&codec::encode(&bare)).expect("a good map");
+    let router = Router::new(&bare.to_bytes()).expect("a good map");
     assert_eq!(router.node_of(2), NO_NODE);
     assert!(router.node(2).is_none() && router.node(1).is_some());
     let lost = (0..).find(|&key| router.shard(key) == Ok(2));

@@ -18,6 +18,7 @@ mod whereabouts;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use mneme_proto::frame::{Assigned, PushMode, Status};
 use mneme_proto::ids::{Revision, TableGeneration, TableId};
 use mneme_proto::map::{TableMap, TableState};
@@ -259,70 +260,72 @@ impl Table {
         }
     }
 
-    async fn pull_what_can_be(
-        &self,
-        keys: &[u64],
-        out: &mut [u8],
-        statuses: &mut [Status],
-        options: &PullOptions,
+    fn pull_what_can_be<'a>(
+        &'a self,
+        keys: &'a [u64],
+        out: &'a mut [u8],
+        statuses: &'a mut [Status],
+        options: &'a PullOptions,
         begun: Option<Begun>,
         waits_for_dead: bool,
-    ) -> Result<Vec<UnavailableKeys>, ClientError> {
-        let ask = self.ask_of(options);
-        let begun = begun.unwrap_or_else(|| (self.0.map.router(), None));
-        let row_bytes = ask.row_bytes(&begun.0);
-        let wanted = || format!("{} x {row_bytes} B", keys.len());
-        if keys.len() > CALL_KEYS_MAX || out.len() != keys.len() * row_bytes {
-            return Err(ClientError::shape(
-                "the buffer",
-                format!("{} B", out.len()),
-                wanted(),
-            ));
-        }
-        if statuses.len() != keys.len() {
-            let found = format!("{} statuses", statuses.len());
-            return Err(ClientError::shape(
-                "the buffer",
-                found,
-                format!("{}", keys.len()),
-            ));
-        }
-        if keys.is_empty() {
-            return Ok(Vec::new());
-        }
-        let mut out = Out {
-            rows: out,
-            statuses,
-            row_bytes,
-        };
-        let within = options.deadline.unwrap_or(self.cluster().config.deadline);
-        let puller = &self.0.puller;
-        let seen = Arc::clone(&begun.0);
-        let limit = |within| RetryLimit {
-            within,
-            waits_for_dead,
-        };
-        let pulled = puller.pull(keys, ask, &mut out, begun, limit(within)).await;
-        let beyond = matches!(
-            pulled,
-            Err(ClientError::Refused(Refusal::RowOutOfRange { .. }))
-        );
-        if !beyond || seen.state != TableState::Sealed {
-            return pulled;
-        }
-        // The caller may know of a larger version before this client does.
-        let asked = Instant::now();
-        let fresh = self
-            .0
-            .map
-            .refresh(&seen, asked + within.min(NEWER_VERSION_WAIT));
-        match Box::pin(fresh).await {
-            Ok(fresh) if fresh.generation != seen.generation => {
-                let left = limit(within.saturating_sub(asked.elapsed()));
-                Box::pin(puller.pull(keys, ask, &mut out, (fresh, None), left)).await
+    ) -> BoxFuture<'a, Result<Vec<UnavailableKeys>, ClientError>> {
+        Box::pin(async move {
+            let ask = self.ask_of(options);
+            let begun = begun.unwrap_or_else(|| (self.0.map.router(), None));
+            let row_bytes = ask.row_bytes(&begun.0);
+            let wanted = || format!("{} x {row_bytes} B", keys.len());
+            if keys.len() > CALL_KEYS_MAX || out.len() != keys.len() * row_bytes {
+                return Err(ClientError::shape(
+                    "the buffer",
+                    format!("{} B", out.len()),
+                    wanted(),
+                ));
             }
-            _ => pulled,
-        }
+            if statuses.len() != keys.len() {
+                let found = format!("{} statuses", statuses.len());
+                return Err(ClientError::shape(
+                    "the buffer",
+                    found,
+                    format!("{}", keys.len()),
+                ));
+            }
+            if keys.is_empty() {
+                return Ok(Vec::new());
+            }
+            let mut out = Out {
+                rows: out,
+                statuses,
+                row_bytes,
+            };
+            let within = options.deadline.unwrap_or(self.cluster().config.deadline);
+            let puller = &self.0.puller;
+            let seen = Arc::clone(&begun.0);
+            let limit = |within| RetryLimit {
+                within,
+                waits_for_dead,
+            };
+            let pulled = puller.pull(keys, ask, &mut out, begun, limit(within)).await;
+            let beyond = matches!(
+                pulled,
+                Err(ClientError::Refused(Refusal::RowOutOfRange { .. }))
+            );
+            if !beyond || seen.state != TableState::Sealed {
+                return pulled;
+            }
+            // The caller may know of a larger version before this client does.
+            let asked = Instant::now();
+            let fresh = self
+                .0
+                .map
+                .refresh(&seen, asked + within.min(NEWER_VERSION_WAIT));
+            match Box::pin(fresh).await {
+                Ok(fresh) if fresh.generation != seen.generation => {
+                    let left = limit(within.saturating_sub(asked.elapsed()));
+                    Box::pin(puller.pull(keys, ask, &mut out, (fresh, None), left)).await
+                }
+                _ => pulled,
+            }
+        })
     }
 
     /// Pushes `values`, which are in key order. Repeats of a key are merged first, so that they
@@ -406,37 +409,40 @@ impl Table {
         resume(failure, Some(&self.0.map.router()), deadline).await
     }
 
-    async fn push_with(
-        &self,
+    fn push_with<'a>(
+        &'a self,
         mode: PushMode,
-        keys: &[u64],
-        values: Values<'_>,
-        extras: Extras<'_>,
-        options: &PushOptions,
-    ) -> Result<PushReport, ClientError> {
-        let deadline = self.cluster().deadline(options.deadline);
-        let merged = merge(&self.0.map.router(), mode, keys, values, extras)?;
-        if merged.parts.is_empty() {
-            return Ok(PushReport::default());
-        }
-        let prepared = Push {
-            merged,
-            mode,
-            step: options.step,
-            lr: extras.lr,
-            path: options.path.unwrap_or(self.cluster().config.path),
-        };
-        let span = tracing::debug_span!("push", table = self.spec().name, %mode, keys = keys.len());
-        let pushing = push(&self.0.all.pushers, &self.0.pusher, prepared, deadline);
-        match pushing.instrument(span).await {
-            Ok(report) => Ok(report),
-            Err(NotPushed::Failed(error)) => Err(error),
-            Err(NotPushed::OverLimit(max, rows)) => {
-                let held = self.describe().await?;
-                let refusal = max.refusal(&held.spec.name, rows, held.rows, max.rows);
-                Err(refusal.into())
+        keys: &'a [u64],
+        values: Values<'a>,
+        extras: Extras<'a>,
+        options: &'a PushOptions,
+    ) -> BoxFuture<'a, Result<PushReport, ClientError>> {
+        Box::pin(async move {
+            let deadline = self.cluster().deadline(options.deadline);
+            let merged = merge(&self.0.map.router(), mode, keys, values, extras)?;
+            if merged.parts.is_empty() {
+                return Ok(PushReport::default());
             }
-        }
+            let prepared = Push {
+                merged,
+                mode,
+                step: options.step,
+                lr: extras.lr,
+                path: options.path.unwrap_or(self.cluster().config.path),
+            };
+            let span =
+                tracing::debug_span!("push", table = self.spec().name, %mode, keys = keys.len());
+            let pushing = push(&self.0.all.pushers, &self.0.pusher, prepared, deadline);
+            match pushing.instrument(span).await {
+                Ok(report) => Ok(report),
+                Err(NotPushed::Failed(error)) => Err(error),
+                Err(NotPushed::OverLimit(max, rows)) => {
+                    let held = self.describe().await?;
+                    let refusal = max.refusal(&held.spec.name, rows, held.rows, max.rows);
+                    Err(refusal.into())
+                }
+            }
+        })
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use mneme_proto::control::NodeRequest;
 use mneme_proto::ids::NodeId;
@@ -39,8 +40,10 @@ pub(super) async fn keep_reporting(tables: Weak<Tables>) {
 
 impl Tables {
     /// Reports what has been read since the last report.
-    pub(crate) async fn report_reads(&self, deadline: Instant) {
-        send(&self.cluster, take_due(self), deadline).await;
+    pub(crate) fn report_reads(&self, deadline: Instant) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            send(&self.cluster, take_due(self), deadline).await;
+        })
     }
 }
 

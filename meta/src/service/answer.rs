@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mneme_net::{Principal, Role};
-use mneme_proto::codec;
 use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, ClusterStatus, NodeStatus, TableRef,
 };
@@ -43,7 +42,7 @@ fn map_for(state: &State, table: &TableRecord, peer: &Caller) -> Vec<u8> {
         Some(node) => state.map_on(table, node.entry.node),
         None => state.map(table),
     };
-    codec::encode(&map).to_vec()
+    map.to_bytes().into()
 }
 
 /// The answer to a command that only says that it is done.
@@ -77,7 +76,7 @@ impl Asked<'_> {
 fn identity(number: u64, request: &CatalogueRequest) -> u64 {
     let mut digest = Context::new(&SHA256);
     digest.update(&number.to_le_bytes());
-    digest.update(&codec::encode(request));
+    digest.update(&request.to_bytes());
     let digest = digest.finish();
     let (first, _) = digest
         .as_ref()
@@ -127,7 +126,7 @@ impl Member {
         request: CatalogueRequest,
     ) -> Bytes {
         if !matches!(request, CatalogueRequest::GetMap { .. }) {
-            return codec::encode_bytes(&self.answer_caller(peer, number, request).await);
+            return self.answer_caller(peer, number, request).await.to_bytes();
         }
         let word = access::word(&request);
         match self.shared_map(peer, request).await {
@@ -137,7 +136,7 @@ impl Member {
             }
             Err(declined) => {
                 self.metrics.count_request(word, declined.word());
-                codec::encode_bytes(&self.response(declined))
+                self.response(declined).to_bytes()
             }
         }
     }
@@ -157,7 +156,7 @@ impl Member {
         let map = self.view.read(|state| {
             let record = state.table(&table)?;
             let map = || map_for(state, record, peer);
-            let encode = || codec::encode_bytes(&CatalogueResponse::Map(map()));
+            let encode = || CatalogueResponse::Map(map()).to_bytes();
             Ok::<_, Refusal>(match peer.role {
                 // Each node gets a map with its own shards, which cannot be shared.
                 Role::Node => encode(),

@@ -5,7 +5,6 @@
 use std::time::Instant;
 
 use mneme_net::{Endpoint, HostPort, Role};
-use mneme_proto::codec;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::frame::FrameKind;
 use mneme_proto::refusal::Refusal;
@@ -61,14 +60,14 @@ async fn is_new(endpoint: &Endpoint, member: &HostPort) -> Option<bool> {
     let deadline = Instant::now() + 2 * SEEDS_WAIT;
     let link = endpoint.connect_host(member, Role::Catalogue, deadline);
     let link = link.await.ok()?;
-    let hello = vec![codec::encode_bytes(&CatalogueRequest::Hello)];
+    let hello = vec![CatalogueRequest::Hello.to_bytes()];
     let answer = link.call(FrameKind::Control, 0, hello, deadline).await;
     link.close("it was only asked for its cluster");
     let answer = answer.ok()?;
     let (kind, body) = (answer.kind, answer.body.into_contiguous());
     let answer = match kind {
-        FrameKind::Refused => CatalogueResponse::Refused(codec::decode(&body).ok()?),
-        _ => codec::decode(&body).ok()?,
+        FrameKind::Refused => CatalogueResponse::Refused(Refusal::from_bytes(&body).ok()?),
+        _ => CatalogueResponse::from_bytes(&body).ok()?,
     };
     let why = NOT_FOUNDED.into();
     Some(answer == CatalogueResponse::Refused(Refusal::Unavailable { why }))

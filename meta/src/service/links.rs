@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mneme_net::{Endpoint, FairPermit, FairSemaphore, Link, Party, Request, Role};
-use mneme_proto::codec;
 use mneme_proto::control::CatalogueRequest;
 use mneme_proto::frame::FrameKind;
 use mneme_proto::limits::CONTROL_BODY_BYTES_MAX;
@@ -74,7 +73,7 @@ async fn serve_request(member: Arc<Member>, mut request: Request) {
             return serve_message(&member, request, &body).await;
         }
         FrameKind::Control => {
-            codec::decode::<CatalogueRequest>(&body).map_err(|error| error.to_string())
+            CatalogueRequest::from_bytes(&body).map_err(|error| error.to_string())
         }
         other => Err(format!("the catalogue takes control frames, not {other:?}")),
     };

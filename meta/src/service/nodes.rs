@@ -1,6 +1,5 @@
 //! The requests by which a node enters the cluster, keeps its lease and finds its tables.
 
-use mneme_proto::codec;
 use mneme_proto::control::{CatalogueResponse, DiskReport, NodeRegistration, PoolReport};
 use mneme_proto::heartbeat::Vitals;
 use mneme_proto::ids::{Incarnation, NodeId, TableId};
@@ -132,7 +131,7 @@ impl Member {
             let here = state
                 .tables()
                 .filter(|table| table.id > after && table.is_followed_by(node));
-            let maps = here.map(|table| codec::encode(&state.map_on(table, node)).to_vec());
+            let maps = here.map(|table| state.map_on(table, node).to_bytes().into());
             // The last map may exceed the budget, so that an answer always holds at least one.
             let fits = |map: &Vec<u8>| {
                 let fits = room > 0;

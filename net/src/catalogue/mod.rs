@@ -10,7 +10,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mneme_proto::codec::{CodecError, decode, encode_bytes};
+use futures::future::BoxFuture;
+use mneme_proto::codec::CodecError;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::frame::{FrameError, FrameKind};
 use mneme_proto::ids::ClusterId;
@@ -152,54 +153,58 @@ impl CatalogueLink {
         self.ask_at(Pace::Spread, request, deadline).await
     }
 
-    async fn ask_at(
+    fn ask_at(
         &self,
         pace: Pace,
         request: CatalogueRequest,
         deadline: Instant,
-    ) -> Result<CatalogueResponse, CatalogueError> {
-        let body = encode_bytes(&request);
-        let number = random();
-        let mut backoff = CATALOGUE_BACKOFF;
-        let mut last = String::from("the deadline passed");
-        while Instant::now() < deadline {
-            let tried = self.try_once(number, body.clone(), deadline).await;
-            let lost = matches!(tried, Err(AttemptError::Net(_) | AttemptError::Member(_)));
-            match tried {
-                Ok(CatalogueResponse::NotLeader { leader: Some(_) }) => {
-                    // The leader is known, so reset the backoff.
-                    backoff = CATALOGUE_BACKOFF;
-                    last = String::from("it changes its leader");
+    ) -> BoxFuture<'_, Result<CatalogueResponse, CatalogueError>> {
+        Box::pin(async move {
+            let body = request.to_bytes();
+            let number = random();
+            let mut backoff = CATALOGUE_BACKOFF;
+            let mut last = String::from("the deadline passed");
+            while Instant::now() < deadline {
+                let tried = self.try_once(number, body.clone(), deadline).await;
+                let lost = matches!(tried, Err(AttemptError::Net(_) | AttemptError::Member(_)));
+                match tried {
+                    Ok(CatalogueResponse::NotLeader { leader: Some(_) }) => {
+                        // The leader is known, so reset the backoff.
+                        backoff = CATALOGUE_BACKOFF;
+                        last = String::from("it changes its leader");
+                    }
+                    Ok(CatalogueResponse::NotLeader { leader: None }) => {
+                        last = String::from(
+                            "it has no leader: more than half of its members must run",
+                        );
+                    }
+                    Ok(CatalogueResponse::Refused(refusal)) if refusal.is_transient() => {
+                        last = refusal.to_string();
+                    }
+                    Ok(CatalogueResponse::Refused(refusal)) => return Err(refusal.into()),
+                    Ok(answer) => return Ok(answer),
+                    Err(AttemptError::Net(error)) if error.is_rejection() => {
+                        return Err(CatalogueError::Rejected(error));
+                    }
+                    // Keep the previous error, which says more than "deadline exceeded".
+                    Err(AttemptError::Net(NetError::Deadline { .. }))
+                        if Instant::now() >= deadline => {}
+                    Err(AttemptError::Net(error)) => last = error.to_string(),
+                    Err(AttemptError::Member(why)) => last = why,
+                    Err(AttemptError::Codec(error)) => return Err(error.into()),
                 }
-                Ok(CatalogueResponse::NotLeader { leader: None }) => {
-                    last = String::from("it has no leader: more than half of its members must run");
-                }
-                Ok(CatalogueResponse::Refused(refusal)) if refusal.is_transient() => {
-                    last = refusal.to_string();
-                }
-                Ok(CatalogueResponse::Refused(refusal)) => return Err(refusal.into()),
-                Ok(answer) => return Ok(answer),
-                Err(AttemptError::Net(error)) if error.is_rejection() => {
-                    return Err(CatalogueError::Rejected(error));
-                }
-                // Keep the previous error, which says more than "deadline exceeded".
-                Err(AttemptError::Net(NetError::Deadline { .. })) if Instant::now() >= deadline => {
-                }
-                Err(AttemptError::Net(error)) => last = error.to_string(),
-                Err(AttemptError::Member(why)) => last = why,
-                Err(AttemptError::Codec(error)) => return Err(error.into()),
+                let now = Instant::now();
+                let turn = match pace {
+                    Pace::Spread if lost => now + CATALOGUE_SPREAD.mul_f64(chance()),
+                    Pace::Spread | Pace::Soon => self.route().turn(now, jittered(backoff)),
+                };
+                tokio::time::sleep_until(turn.min(deadline).into()).await;
+                backoff = (backoff * 2).min(CATALOGUE_BACKOFF_MAX);
             }
-            let now = Instant::now();
-            let turn = match pace {
-                Pace::Spread if lost => now + CATALOGUE_SPREAD.mul_f64(chance()),
-                Pace::Spread | Pace::Soon => self.route().turn(now, jittered(backoff)),
-            };
-            tokio::time::sleep_until(turn.min(deadline).into()).await;
-            backoff = (backoff * 2).min(CATALOGUE_BACKOFF_MAX);
-        }
-        Err(CatalogueError::Unreachable {
-            seeds: self.seeds_text(),
-            last,
+            Err(CatalogueError::Unreachable {
+                seeds: self.seeds_text(),
+                last,
+            })
         })
     }
 
@@ -390,7 +395,7 @@ impl CatalogueLink {
         loop {
             tokio::time::sleep(window).await;
             if link.stats().received_bytes == heard {
-                let hello = vec![encode_bytes(&CatalogueRequest::Hello)];
+                let hello = vec![CatalogueRequest::Hello.to_bytes()];
                 let deadline = Instant::now() + CATALOGUE_SILENCE;
                 let greeted = link.call(FrameKind::Control, 0, hello, deadline).await;
                 if greeted.is_err() {
@@ -521,7 +526,7 @@ async fn greet(
 ) -> Result<(Link, Hello), AttemptError> {
     let link = endpoint.connect_host(target, Role::Catalogue, deadline);
     let link = link.await?;
-    let hello = vec![encode_bytes(&CatalogueRequest::Hello)];
+    let hello = vec![CatalogueRequest::Hello.to_bytes()];
     let answer = link.call(FrameKind::Control, 0, hello, deadline).await?;
     match read_answer(answer)? {
         CatalogueResponse::Hello {
@@ -552,11 +557,11 @@ fn read_answer(answer: Answer) -> Result<CatalogueResponse, AttemptError> {
     let kind = answer.kind;
     let body = answer.body.into_contiguous();
     if kind == FrameKind::Refused {
-        return decode::<Refusal>(&body)
+        return Refusal::from_bytes(&body)
             .map(CatalogueResponse::Refused)
             .map_err(AttemptError::Codec);
     }
-    decode(&body).map_err(AttemptError::Codec)
+    CatalogueResponse::from_bytes(&body).map_err(AttemptError::Codec)
 }
 
 /// A random pause between half and all of `backoff`, so that clients do not retry in step.

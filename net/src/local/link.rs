@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use bytes::Bytes;
-use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::{FrameError, FrameKind};
 use mneme_proto::refusal::Refusal;
@@ -218,7 +217,7 @@ async fn open(
         let why = format!("@{socket}: {error}");
         NetError::Local { why }
     })?;
-    let hello = vec![codec::encode_bytes(&NodeRequest::LocalHello { ticket })];
+    let hello = vec![NodeRequest::LocalHello { ticket }.to_bytes()];
     let why = |refusal: Refusal| NetError::Local {
         why: refusal.to_string(),
     };
@@ -228,12 +227,12 @@ async fn open(
     let version = answer.header.version.get();
     let body = Wire { version, ..wire }.answer_today(answer.kind, answer.body)?;
     let why = match answer.kind {
-        FrameKind::Control => match codec::decode(&body) {
+        FrameKind::Control => match NodeResponse::from_bytes(&body) {
             Ok(NodeResponse::LocalSession { session }) => return Ok((stream, session)),
             Ok(other) => format!("the node answered a hello with {other:?}"),
             Err(error) => error.to_string(),
         },
-        _ => match codec::decode::<Refusal>(&body) {
+        _ => match Refusal::from_bytes(&body) {
             Ok(Refusal::Version { theirs, ours }) => {
                 let (theirs, ours) = (ours, theirs);
                 return Err(FrameError::Version { theirs, ours }.into());

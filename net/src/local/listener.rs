@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mneme_proto::codec;
 use mneme_proto::frame::{FrameHeader, FrameKind};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::version::WIRE_VERSION;
@@ -238,7 +237,7 @@ impl LocalRequests {
     /// # Errors
     /// As [`LocalRequests::answer`].
     pub async fn refuse(&mut self, refusal: &Refusal) -> Result<(), NetError> {
-        let body = codec::encode_bytes(refusal);
+        let body = refusal.to_bytes();
         self.answer(FrameKind::Refused, vec![body], &[]).await
     }
 }

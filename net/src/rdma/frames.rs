@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mneme_proto::codec;
 use mneme_proto::frame::FrameKind;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::version::WIRE_VERSION;
@@ -497,9 +496,10 @@ impl IncomingFrame {
             framed(self.wire.version, kind, self.request, body)
         };
         let parts = framed(kind, body).or_else(|error| {
-            let refusal = codec::encode_bytes(&Refusal::Internal {
+            let refusal = Refusal::Internal {
                 why: error.to_string(),
-            });
+            }
+            .to_bytes();
             framed(FrameKind::Refused, vec![refusal])
         });
         let parts = parts.expect("a refusal of one line fits a frame");

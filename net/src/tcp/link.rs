@@ -4,7 +4,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use bytes::Bytes;
-use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::{FrameError, FrameKind};
 use mneme_proto::refusal::Refusal;
@@ -280,14 +279,14 @@ impl Inner {
     }
 
     async fn ticket(&self, deadline: Instant) -> Result<Bytes, NotOpened> {
-        let ask = vec![codec::encode_bytes(&NodeRequest::TcpTicket)];
+        let ask = vec![NodeRequest::TcpTicket.to_bytes()];
         let answer = self.quic.call(FrameKind::Control, 0, ask, deadline).await;
         let Answer { kind, body, .. } = answer.map_err(other)?;
         let body = body.into_contiguous();
         if kind == FrameKind::Refused {
             return Err(refused(&body));
         }
-        match codec::decode(&body).map_err(other)? {
+        match NodeResponse::from_bytes(&body).map_err(other)? {
             NodeResponse::TcpTicket { ticket } => Ok(Bytes::copy_from_slice(&ticket)),
             _ => Err(other("the node did not answer with a ticket")),
         }
@@ -388,7 +387,7 @@ fn check_spare_files(socket: &TcpStream) -> Result<(), NotOpened> {
 }
 
 fn refused(body: &[u8]) -> NotOpened {
-    match codec::decode::<Refusal>(body) {
+    match Refusal::from_bytes(body) {
         Ok(refusal @ Refusal::Unavailable { .. }) => NotOpened::Limit(refusal.to_string()),
         decoded => decoded.map_or_else(other, other),
     }

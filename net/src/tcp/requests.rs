@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use mneme_proto::codec;
 use mneme_proto::frame::FrameKind;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::version::WIRE_VERSION;
@@ -195,7 +194,7 @@ impl TcpRequests {
     /// # Errors
     /// As [`TcpRequests::answer`].
     pub async fn refuse(&mut self, refusal: &Refusal) -> Result<(), NetError> {
-        let body = codec::encode_bytes(refusal);
+        let body = refusal.to_bytes();
         self.answer(FrameKind::Refused, vec![body]).await
     }
 
@@ -209,7 +208,7 @@ impl TcpRequests {
 
 /// Sends a refusal in place of the greeting. The connection is closed next, so errors are ignored.
 pub(super) async fn refuse_stranger(stream: &mut FrameStream, refusal: &Refusal) {
-    let body = vec![codec::encode_bytes(refusal)];
+    let body = vec![refusal.to_bytes()];
     if let Ok(parts) = frame_parts(WIRE_VERSION, FrameKind::Refused, 0, body) {
         let _ = stream.send(&parts).await;
     }

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-use mneme_proto::codec;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, Change};
 use mneme_proto::ids::{Revision, TableId};
 use mneme_proto::map::TableMap;
@@ -60,7 +59,7 @@ impl Node {
                 return Ok((first, all));
             }
             for map in maps {
-                let table = codec::decode::<TableMap>(&map).map_err(internal)?.table;
+                let table = TableMap::from_bytes(&map).map_err(internal)?.table;
                 all.insert(table, map);
                 yield_now().await;
             }
@@ -80,7 +79,7 @@ impl Node {
             tasks.spawn(async move {
                 let follow = async {
                     node.holdings
-                        .follow(codec::decode(&map).map_err(internal)?)
+                        .follow(TableMap::from_bytes(&map).map_err(internal)?)
                         .await
                 };
                 let failed = follow.await.is_err();

@@ -5,7 +5,6 @@ use std::rc::Rc;
 
 use mneme_net::local::{LocalArrival, LocalBuffers};
 use mneme_net::{FairPermit, LocalListener, LocalRequests, NetError, Party};
-use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::FrameKind;
 use mneme_proto::refusal::Refusal;
@@ -93,7 +92,7 @@ async fn greet<B: Background>(
         return Ok(None);
     };
     let hello = match kind {
-        FrameKind::Control => codec::decode(&body).map_err(malformed),
+        FrameKind::Control => NodeRequest::from_bytes(&body).map_err(malformed),
         _ => Err(Refusal::Malformed {
             why: format!("{kind:?} before a hello"),
         }),
@@ -124,9 +123,10 @@ async fn greet<B: Background>(
             return Ok(None);
         }
     };
-    let session = codec::encode_bytes(&NodeResponse::LocalSession {
+    let session = NodeResponse::LocalSession {
         session: peer.token,
-    });
+    }
+    .to_bytes();
     let greeting = requests.answer(FrameKind::Control, vec![session], &[]);
     if let Err(error) = greeting.await {
         service.sharing.leave(&peer);

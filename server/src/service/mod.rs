@@ -25,7 +25,6 @@ use bytes::Bytes;
 use mneme_net::local::LocalArrival;
 use mneme_net::tcp::{TcpArrival, TcpTickets};
 use mneme_net::{BusyPoll, Certificate, Endpoint, FairSemaphore, Principal, Role};
-use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::{FrameKind, LoadHeader, PullView, PushView};
 use mneme_proto::grant::Level;
@@ -202,7 +201,7 @@ impl<B: Background> Service<B> {
 
     fn refuse(&self, refusal: &Refusal) -> Answer {
         self.engine.metrics.refused(refusal);
-        Answer::new(FrameKind::Refused, vec![codec::encode_bytes(refusal)])
+        Answer::new(FrameKind::Refused, vec![refusal.to_bytes()])
     }
 
     /// Every request of a client asks [`Service::permitted`] for its table before it does anything.
@@ -324,7 +323,7 @@ impl<B: Background> Service<B> {
 
     async fn control(&self, asker: &Asker<'_>, body: &[u8]) -> Answered {
         let caller = asker.caller;
-        let request: NodeRequest = codec::decode(body).map_err(malformed)?;
+        let request = NodeRequest::from_bytes(body).map_err(malformed)?;
         let Some((id, needs)) = request.needs() else {
             return self.about_no_table(caller, request).await;
         };
@@ -588,7 +587,7 @@ fn kind_word(kind: FrameKind) -> &'static str {
 }
 
 fn control_answer(answer: &NodeResponse) -> Answer {
-    Answer::new(FrameKind::Control, vec![codec::encode_bytes(answer)])
+    Answer::new(FrameKind::Control, vec![answer.to_bytes()])
 }
 
 fn malformed(error: impl std::error::Error) -> Refusal {

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use mneme_net::Certificate;
 use mneme_net::rdma::IncomingFrame;
-use mneme_proto::codec;
 use mneme_proto::frame::FrameKind;
 use mneme_proto::rdma::{Purpose, RdmaRequest, RdmaResponse};
 use mneme_proto::refusal::Refusal;
@@ -49,7 +48,7 @@ async fn serve_request<B: Background>(
             mode: "a control request over RDMA".into(),
             why: "it is not encrypted: send it over QUIC".into(),
         };
-        return frame.answer(FrameKind::Refused, vec![codec::encode_bytes(&refusal)]);
+        return frame.answer(FrameKind::Refused, vec![refusal.to_bytes()]);
     }
     let caller = Caller {
         certificate: &certificate,

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::refusal::Refusal;
 
@@ -54,7 +53,7 @@ pub(crate) async fn control(
 /// Decodes the result of an exchange as the response to a control request.
 pub(crate) fn response(exchanged: Exchanged) -> Result<NodeResponse, ControlFault> {
     match exchanged {
-        Exchanged::Answered(body) => match codec::decode(&body.into_contiguous()) {
+        Exchanged::Answered(body) => match NodeResponse::from_bytes(&body.into_contiguous()) {
             Ok(NodeResponse::Refused(refusal)) => Err(ControlFault::Refused(refusal)),
             Ok(response) => Ok(response),
             Err(error) => Err(ControlFault::Node(NodeFault::Malformed(error.to_string()))),

@@ -34,8 +34,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use mneme_net::{Answer, Body, NetError};
-use mneme_proto::codec;
 use mneme_proto::control::NodeRequest;
 use mneme_proto::frame::FrameKind;
 use mneme_proto::map::PathCost;
@@ -80,7 +80,7 @@ impl Outgoing {
         Self {
             kind: FrameKind::Control,
             want: FrameKind::Control,
-            body: vec![codec::encode_bytes(request)],
+            body: vec![request.to_bytes()],
             rows: 0,
             bytes: 0,
         }
@@ -172,23 +172,25 @@ impl NodeLink {
 
 /// Like [`exchange`], but waits while the node refuses the frame for a rate of the client's tenant.
 /// It is for calls that try only a few times; pulls and pushes wait in their own retries.
-pub(crate) async fn exchange_within_rate(
-    to: &Arc<NodeLink>,
+pub(crate) fn exchange_within_rate<'a>(
+    to: &'a Arc<NodeLink>,
     path: PathChoice,
     send: Outgoing,
     deadline: Instant,
-) -> Exchanged {
-    loop {
-        let exchanged = exchange(to, path, send.clone(), deadline).await;
-        let pause = match &exchanged {
-            Exchanged::Refused(refusal) => rate_pause(refusal, rand::random()),
-            _ => None,
-        };
-        match pause.map(|pause| retry_at(Instant::now(), pause, deadline)) {
-            Some(at) if at < deadline => tokio::time::sleep_until(at.into()).await,
-            _ => return exchanged,
+) -> BoxFuture<'a, Exchanged> {
+    Box::pin(async move {
+        loop {
+            let exchanged = exchange(to, path, send.clone(), deadline).await;
+            let pause = match &exchanged {
+                Exchanged::Refused(refusal) => rate_pause(refusal, rand::random()),
+                _ => None,
+            };
+            match pause.map(|pause| retry_at(Instant::now(), pause, deadline)) {
+                Some(at) if at < deadline => tokio::time::sleep_until(at.into()).await,
+                _ => return exchanged,
+            }
         }
-    }
+    })
 }
 
 /// Sends one frame and waits for its answer, until `deadline`. Under `PathChoice::Auto`, a frame
@@ -266,7 +268,7 @@ pub(super) fn sort(answer: Answer, want: FrameKind) -> Exchanged {
 fn sort_body(kind: FrameKind, body: Body, want: FrameKind) -> Exchanged {
     match kind {
         kind if kind == want => Exchanged::Answered(body),
-        FrameKind::Refused => match codec::decode::<Refusal>(&body.into_contiguous()) {
+        FrameKind::Refused => match Refusal::from_bytes(&body.into_contiguous()) {
             Ok(refusal) => Exchanged::Refused(refusal),
             Err(error) => Exchanged::InDoubt(NodeFault::Malformed(error.to_string())),
         },

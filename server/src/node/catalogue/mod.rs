@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use mneme_net::catalogue::{CatalogueError, CatalogueLink};
-use mneme_proto::codec::{self, kind_of};
+use mneme_proto::codec::kind_of;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, CopyRemoval, TableRef};
 use mneme_proto::heartbeat::{Roster, TableCount};
 use mneme_proto::ids::TableId;
@@ -212,7 +212,7 @@ impl CatalogueConnection {
     pub(super) async fn map_of(&self, table: TableId) -> Result<TableMap, Refusal> {
         let table = TableRef::Id(table);
         match self.ask(CatalogueRequest::GetMap { table }).await? {
-            CatalogueResponse::Map(map) => codec::decode(&map).map_err(internal),
+            CatalogueResponse::Map(map) => TableMap::from_bytes(&map).map_err(internal),
             other => Err(unexpected(&other)),
         }
     }

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use mneme_net::background::boxed;
 use mneme_net::tcp::{TcpConnection, TcpLink};
 use mneme_net::{Answer, Endpoint, HostPort, Link, NetError, Principal, Role};
-use mneme_proto::codec;
 use mneme_proto::frame::FrameKind;
 use mneme_proto::ids::{Incarnation, NodeId};
 use mneme_proto::refusal::Refusal;
@@ -153,7 +152,7 @@ fn body_of(answer: Answer) -> Result<Bytes, String> {
     let body = answer.body.into_contiguous();
     match answer.kind {
         FrameKind::Member => Ok(body),
-        kind => Err(codec::decode::<Refusal>(&body).map_or_else(
+        kind => Err(Refusal::from_bytes(&body).map_or_else(
             |_| format!("it answered with {kind:?}"),
             |refusal| refusal.to_string(),
         )),
