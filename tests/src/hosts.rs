@@ -1,6 +1,7 @@
 //! Simulated hosts for a test: network namespaces around a router that can partition them, drop
 //! packets and limit the MTU. The module also has small disks and cgroups. They need root and the
-//! packages iproute2 and nftables. Without these the test prints why and is skipped.
+//! packages iproute2 and nftables, so a test that uses them is marked `#[ignore = "needs ..."]`.
+//! `scripts/run_tests` runs it where the host allows.
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -26,11 +27,6 @@ fn system(line: &str) -> Result<String, String> {
     }
 }
 
-/// Returns the value, or prints why the test is skipped and returns `None`.
-fn or_left_out<T>(made: Result<T, String>) -> Option<T> {
-    made.inspect_err(|why| println!("SKIP: {why}")).ok()
-}
-
 /// Hosts with the numbers 1, 2, ...
 #[derive(Debug)]
 pub struct Hosts {
@@ -39,14 +35,18 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    /// Creates the hosts. Returns `None` if that is not permitted.
+    /// Creates the hosts.
+    ///
+    /// # Panics
+    /// If that is not permitted.
     #[must_use]
-    pub fn new(count: u32) -> Option<Self> {
+    pub fn new(count: u32) -> Self {
         static MADE: AtomicU32 = AtomicU32::new(0);
         let number = MADE.fetch_add(1, Ordering::Relaxed);
         let name = format!("mneme-{}-{number}", std::process::id());
         let hosts = Self { name, count };
-        or_left_out(hosts.make().map(|()| hosts))
+        hosts.make().expect("the test needs network namespaces");
+        hosts
     }
 
     fn make(&self) -> Result<(), String> {
@@ -177,16 +177,17 @@ impl Drop for Hosts {
 pub struct SmallDisk(TempDir);
 
 impl SmallDisk {
-    /// Mounts the disk. Returns `None` if that is not permitted.
+    /// Mounts the disk.
     ///
     /// # Panics
-    /// If there is no temporary directory.
+    /// If that is not permitted, or there is no temporary directory.
     #[must_use]
-    pub fn new(megabytes: u32) -> Option<Self> {
+    pub fn new(megabytes: u32) -> Self {
         let folder = TempDir::new().expect("a temporary directory");
         let path = folder.path().display();
         let mount = format!("mount -t tmpfs -o size={megabytes}m tmpfs {path}");
-        or_left_out(system(&mount).map(|_| Self(folder)))
+        system(&mount).expect("the test needs mounts");
+        Self(folder)
     }
 
     /// Where it is mounted.
@@ -221,10 +222,12 @@ impl Drop for SmallDisk {
 pub struct SmallCgroup(std::path::PathBuf);
 
 impl SmallCgroup {
-    /// Creates the cgroup. Returns `None` if that is not permitted, or if the memory controller is
-    /// not delegated.
+    /// Creates the cgroup.
+    ///
+    /// # Panics
+    /// If that is not permitted, or if the memory controller is not delegated.
     #[must_use]
-    pub fn new(megabytes: u64) -> Option<Self> {
+    pub fn new(megabytes: u64) -> Self {
         let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let own = |mark| {
             groups
@@ -233,16 +236,15 @@ impl SmallCgroup {
         };
         let (parent, file) = match own(":memory:") {
             Some(group) => (format!("memory{group}"), "memory.limit_in_bytes"),
-            None => (own("0::")?.to_owned(), "memory.max"),
+            None => (own("0::").expect("a cgroup").to_owned(), "memory.max"),
         };
         let group = Self(format!("/sys/fs/cgroup/{parent}/mneme-{}", std::process::id()).into());
         let made = std::fs::create_dir(&group.0).and_then(|()| {
             let mut limit = File::options().write(true).open(group.0.join(file))?;
             std::io::Write::write_all(&mut limit, format!("{megabytes}M").as_bytes())
         });
-        made.inspect_err(|error| eprintln!("left out: no cgroup: {error}"))
-            .ok()
-            .map(|()| group)
+        made.expect("the test needs cgroups");
+        group
     }
 
     /// The command with which a shell enters it.

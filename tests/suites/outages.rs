@@ -1,5 +1,4 @@
-//! How a catalogue behaves in a network partition and on a full disk. The tests need root, which CI
-//! has. Elsewhere they print that they are skipped.
+//! How a catalogue behaves in a network partition and on a full disk.
 
 use mneme_tests::group::{CLIENT_HOST, Group, NODE_HOST, Topology};
 use mneme_tests::hosts::{Hosts, SmallDisk};
@@ -25,10 +24,9 @@ fn tables(mneme: &Mneme) -> Vec<String> {
 /// A leader that is cut off together with a node and a client gives them neither a stale list nor a
 /// lease. The majority continues, and all agree once the partition heals.
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_leader_without_its_majority_says_nothing() {
-    let Some(hosts) = Hosts::new(OTHER_CLIENT) else {
-        return;
-    };
+    let hosts = Hosts::new(OTHER_CLIENT);
     let topology = Topology {
         hosts: Some(hosts),
         ..Topology::default()
@@ -71,10 +69,9 @@ fn a_leader_without_its_majority_says_nothing() {
 
 /// A member with a full disk does not affect the others, and votes again once there is space.
 #[test]
+#[ignore = "needs mounts"]
 fn a_member_with_a_full_disk_waits_for_room() {
-    let Some(disk) = SmallDisk::new(64) else {
-        return;
-    };
+    let disk = SmallDisk::new(64);
     let topology = Topology {
         disk: Some(disk),
         ..Topology::default()
@@ -102,10 +99,9 @@ fn a_member_with_a_full_disk_waits_for_room() {
 
 /// Where the only member's disk is full, commands say so and reads go on.
 #[test]
+#[ignore = "needs mounts"]
 fn commands_say_that_the_disk_is_full() {
-    let Some(disk) = SmallDisk::new(64) else {
-        return;
-    };
+    let disk = SmallDisk::new(64);
     let folder = TempDir::new().expect("a temporary directory");
     let mneme = Mneme::new().in_folder(folder.path());
     mneme.ok(&["cert", "init", "ca"]);

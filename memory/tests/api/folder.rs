@@ -274,6 +274,7 @@ fn damage_is_found() {
 /// SIGBUS. Existing rows stay, and allocations succeed again once space is freed. The test mounts a
 /// small file system in its own namespace.
 #[test]
+#[ignore = "needs user namespaces"]
 fn a_full_file_system_is_an_error() {
     const SMALL: &str = "MNEME_SMALL_FOLDER";
     if let Some(folder) = std::env::var_os(SMALL) {
@@ -281,24 +282,21 @@ fn a_full_file_system_is_an_error() {
     }
     let folder = tempfile::tempdir().unwrap();
     let this = std::env::current_exe().unwrap();
-    let mount = "mount -t tmpfs -o size=24m mneme \"$0\" || exit 77; exec \"$@\"";
+    let mount = "mount -t tmpfs -o size=24m mneme \"$0\" && exec \"$@\"";
     let run = Command::new("unshare")
         .args(["--user", "--map-root-user", "--mount", "sh", "-c", mount])
         .args([folder.path(), &this])
         .args([
             "--exact",
             "folder::a_full_file_system_is_an_error",
+            "--ignored",
             "--nocapture",
         ])
         .env(SMALL, folder.path())
-        .output();
-    match run {
-        Ok(run) if run.status.success() => {}
-        Ok(run) if run.status.code() == Some(101) => {
-            panic!("{}", String::from_utf8_lossy(&run.stderr))
-        }
-        other => eprintln!("left out: no file system can be mounted here: {other:?}"),
-    }
+        .output()
+        .unwrap();
+    let ran = String::from_utf8_lossy(&run.stdout).contains(" 1 passed");
+    assert!(ran, "{}", String::from_utf8_lossy(&run.stderr));
 }
 
 fn fill(folder: &Path) {

@@ -164,8 +164,7 @@ pub fn survey() -> Result<Vec<PortFacts>, RdmaError> {
 mod verbs {
     use super::{Device, DeviceChoice, PortFacts, RdmaError};
 
-    const WHY: &str =
-        "this build has no support for it: run `make build`, or add `--features rdma`";
+    const WHY: &str = "this build has no support for it: build it with `--features rdma`";
 
     pub(super) fn open(
         _: &DeviceChoice,

@@ -74,10 +74,9 @@ fn a_third_version_takes_the_room_of_the_first() {
 }
 
 #[test]
+#[ignore = "needs mounts"]
 fn a_node_with_a_full_disk_is_named_and_passed_over() {
-    let Some(disk) = SmallDisk::new(64) else {
-        return;
-    };
+    let disk = SmallDisk::new(64);
     let mut fleet = Fleet::start(&[]);
     let data = Some(disk.path().join("data"));
     fleet.add(NodeSetup { data, ..node(64) }).line("ready");
@@ -109,10 +108,9 @@ fn a_table_is_not_made_without_files_for_its_shards() {
 
 /// I-12: the limit error, not the OOM killer.
 #[test]
+#[ignore = "needs cgroups"]
 fn a_pool_keeps_to_its_cgroup() {
-    let Some(cgroup) = SmallCgroup::new(192) else {
-        return;
-    };
+    let cgroup = SmallCgroup::new(192);
     let mut fleet = Fleet::start(&[]);
     let before = Some(cgroup.enter());
     fleet

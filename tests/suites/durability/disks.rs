@@ -19,10 +19,9 @@ fn wait_for_fault(dev: &Dev, words: &str) {
 
 /// I-1, I-12.
 #[test]
+#[ignore = "needs mounts"]
 fn a_full_disk_refuses_pushes_and_loses_nothing() {
-    let Some(disk) = SmallDisk::new(24) else {
-        return;
-    };
+    let disk = SmallDisk::new(24);
     let data = TempDir::new().expect("a folder");
     std::os::unix::fs::symlink(disk.path(), data.path().join("nodes")).expect("a link");
     let mut dev = Dev::over(data, None, &[]);

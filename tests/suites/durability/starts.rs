@@ -207,10 +207,9 @@ fn an_older_catalogue_is_not_followed() {
 }
 
 #[test]
+#[ignore = "needs mounts"]
 fn a_node_starts_on_a_disk_that_is_full_to_the_last_byte() {
-    let Some(disk) = SmallDisk::new(32) else {
-        return;
-    };
+    let disk = SmallDisk::new(32);
     let (mut fleet, data) = (Fleet::start(&[]), disk.path().join("n0"));
     let setup = NodeSetup {
         mib: 32,

@@ -169,12 +169,11 @@ fn a_taken_port_costs_only_speed() {
 }
 
 /// A firewall drops TCP from the start, or only requests or only answers of open connections. No
-/// call fails, and a push that is repeated over QUIC takes effect once (I-2). It needs root.
+/// call fails, and a push that is repeated over QUIC takes effect once (I-2).
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_firewall_that_drops_tcp_costs_no_call() {
-    let Some(hosts) = Hosts::new(2) else {
-        return;
-    };
+    let hosts = Hosts::new(2);
     let listen = format!("{}:0", hosts.address(1));
     let options = ["--nodes", "1", "--no-local", "--listen", &listen];
     let dev = Dev::start_in(Some(hosts.namespace(1)), &options);

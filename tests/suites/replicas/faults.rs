@@ -95,10 +95,9 @@ fn a_node_may_lose_its_disk_or_its_memory() {
 
 /// Both nodes still reach the catalogue and the clients, so neither is declared dead.
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_primary_goes_on_without_a_backup_that_is_cut_off() {
-    let Some(hosts) = Hosts::new(4) else {
-        return;
-    };
+    let hosts = Hosts::new(4);
     hosts.at(4, || {
         let mut fleet = Fleet::start_at(&hosts.address(4), &[]);
         for host in 1..=3 {

@@ -69,11 +69,10 @@ fn fail_over(fleet: &mut Fleet, binary: &Path) {
 }
 
 #[test]
+#[ignore = "needs released binaries"]
 fn released_clients_count_exactly_once_through_a_fail_over() {
-    let Some(binaries) = std::env::var_os("MNEME_RELEASED") else {
-        println!("SKIP: MNEME_RELEASED names no binary");
-        return;
-    };
+    let binaries = std::env::var_os("MNEME_RELEASED");
+    let binaries = binaries.expect("set MNEME_RELEASED to what scripts/released_binaries prints");
     let mut fleet = three_nodes();
     for binary in std::env::split_paths(&binaries) {
         (0..rounds(1)).for_each(|_| fail_over(&mut fleet, &binary));

@@ -252,6 +252,45 @@ fn the_admin_library_is_light() {
     report("admin needs neither clap nor server nor meta", &findings);
 }
 
+/// Every crate that a package is built from, with its features.
+fn built_for(package: &str) -> Vec<String> {
+    let tree = std::process::Command::new(env!("CARGO"))
+        .args(["tree", "--frozen", "--package", package, "--prefix", "none"])
+        .args(["--edges", "normal,build", "--format", "{p} [{f}]"])
+        .current_dir(root())
+        .output()
+        .expect("cargo runs");
+    assert!(tree.status.success(), "{tree:?}");
+    let crates = String::from_utf8_lossy(&tree.stdout).replace(" (*)", "");
+    crates.lines().map(str::to_owned).collect()
+}
+
+/// A crate with other features is compiled again, and so is everything above it.
+#[test]
+fn the_python_package_uses_the_build_of_the_binary() {
+    let (mut binary, package) = (built_for("mneme-cli"), built_for("mneme-python"));
+    binary.retain(|built| !package.contains(built));
+    report(
+        "the Python package builds these with other features",
+        &binary,
+    );
+}
+
+#[test]
+fn no_page_installs_the_other_project_of_this_name() {
+    let is_page = |file: &Source| !file.path.ends_with(".rs");
+    let found = lines_where(&text_files(), is_page, |_, _, line| {
+        let mut words = line
+            .split_once("pip install ")?
+            .1
+            .split(['`', '#'])
+            .next()?
+            .split(' ');
+        words.any(|word| word == "mneme").then(|| line.to_owned())
+    });
+    report("the distribution is mneme-store", &found);
+}
+
 #[test]
 fn every_crate_states_its_bounds() {
     let none = |name: &String| !root().join(name).join("src/limits.rs").is_file();

@@ -7,8 +7,7 @@ use std::os::fd::BorrowedFd;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Instant;
 
-use ibverbs_sys::*;
-
+use super::abi::*;
 use super::library::Library;
 use super::sysfs::{Folder, own_addresses};
 use crate::limits::{RDMA_REMOVAL_POLL, RDMA_REMOVAL_WAIT};
@@ -190,14 +189,14 @@ impl Context {
         let (mut ports, mut entries) = (Vec::new(), 0);
         for port in 1..=self.ports {
             let mut said = ibv_port_attr::default();
-            // SAFETY: the context is open; the older structure is the beginning of this one.
-            check(unsafe { (self.library.ibv_query_port)(self.raw, port, (&raw mut said).cast()) })
+            // SAFETY: the context is open.
+            check(unsafe { (self.library.ibv_query_port)(self.raw, port, &raw mut said) })
                 .map_err(RdmaError::of("describe its port"))?;
             entries += said.gid_tbl_len as usize;
             ports.push(PortFacts {
                 device: self.name.clone(),
                 port,
-                is_active: said.state == ibv_port_state::IBV_PORT_ACTIVE,
+                is_active: said.state == IBV_PORT_ACTIVE,
                 lid: said.lid,
                 mtu_bytes: 128 << said.active_mtu,
                 mtu_bytes_max: 128 << said.max_mtu,
@@ -236,8 +235,7 @@ impl Context {
 
 /// Converts a GID table entry. Returns `None` above index 255, which a queue pair cannot refer to.
 fn gid(entry: &ibv_gid_entry, own: &[(Ipv6Addr, u8)]) -> Option<Gid> {
-    // SAFETY: both forms of a GID are 16 plain bytes.
-    let address = unsafe { entry.gid.raw }.into();
+    let address = entry.gid.0.into();
     let bits = own.iter().find(|own| own.0 == address).map(|own| own.1);
     let (kind, subnet_bits) = match entry.gid_type {
         IBV_GID_TYPE_ROCE_V1 => (GidKind::RoceV1, bits),

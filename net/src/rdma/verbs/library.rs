@@ -1,12 +1,11 @@
-//! libibverbs, loaded when it is first needed. Nothing refers to its symbols, so the linker drops
-//! the dependency and a program starts where the library is missing. The data path needs none of
-//! these functions: it calls the driver through the device's context.
+//! libibverbs, loaded when it is first needed. Nothing is linked against it, so a program builds
+//! and starts where the library is missing. The data path needs none of these functions: it calls
+//! the driver through the device's context.
 
 use std::ffi::{CStr, c_char, c_int, c_uint, c_void};
 use std::sync::OnceLock;
 
-use ibverbs_sys::*;
-
+use super::abi::*;
 use crate::rdma::error::RdmaError;
 
 macro_rules! library {
@@ -17,9 +16,10 @@ macro_rules! library {
             $(pub(super) $name: unsafe extern "C" fn($($argument),*) $(-> $result)?,)*
         }
 
-        // Checks at compile time that each function has the type that the library's header
-        // declares.
-        const _: Library = Library { $($name,)* };
+        /// The name, argument types and result type of each function.
+        #[cfg(test)]
+        pub(super) const FUNCTIONS: &[(&str, &[&str], &str)] =
+            &[$((stringify!($name), &[$(stringify!($argument)),*], stringify!($($result)?)),)*];
 
         impl Library {
             fn of(handle: *mut c_void) -> Result<Self, String> {
@@ -43,12 +43,12 @@ library! {
     ibv_open_device(*mut ibv_device) -> *mut ibv_context;
     ibv_close_device(*mut ibv_context) -> c_int;
     ibv_query_device(*mut ibv_context, *mut ibv_device_attr) -> c_int;
-    ibv_query_port(*mut ibv_context, u8, *mut _compat_ibv_port_attr) -> c_int;
+    ibv_query_port(*mut ibv_context, u8, *mut ibv_port_attr) -> c_int;
     _ibv_query_gid_table(*mut ibv_context, *mut ibv_gid_entry, usize, u32, usize) -> isize;
     ibv_get_pkey_index(*mut ibv_context, u8, u16) -> c_int;
     ibv_get_async_event(*mut ibv_context, *mut ibv_async_event) -> c_int;
     ibv_ack_async_event(*mut ibv_async_event);
-    ibv_is_fork_initialized() -> ibv_fork_status;
+    ibv_is_fork_initialized() -> c_uint;
     ibv_fork_init() -> c_int;
     ibv_alloc_pd(*mut ibv_context) -> *mut ibv_pd;
     ibv_dealloc_pd(*mut ibv_pd) -> c_int;
@@ -66,7 +66,7 @@ library! {
     ibv_create_qp(*mut ibv_pd, *mut ibv_qp_init_attr) -> *mut ibv_qp;
     ibv_modify_qp(*mut ibv_qp, *mut ibv_qp_attr, c_int) -> c_int;
     ibv_destroy_qp(*mut ibv_qp) -> c_int;
-    ibv_wc_status_str(ibv_wc_status::Type) -> *const c_char;
+    ibv_wc_status_str(c_uint) -> *const c_char;
 }
 
 impl Library {
@@ -88,7 +88,7 @@ impl Library {
     }
 
     /// The status of a completion in words.
-    pub(super) fn status(&self, status: ibv_wc_status::Type) -> &'static str {
+    pub(super) fn status(&self, status: c_uint) -> &'static str {
         // SAFETY: it returns a constant string for any number.
         let text = unsafe { CStr::from_ptr((self.ibv_wc_status_str)(status)) };
         text.to_str().unwrap_or("unknown")

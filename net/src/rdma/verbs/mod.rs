@@ -1,10 +1,13 @@
 //! The verbs of a real device. On-demand paging is not requested.
 
+mod abi;
 mod context;
+#[cfg(test)]
+mod header_test;
 mod library;
 mod sysfs;
 
-use std::ffi::c_int;
+use std::ffi::{c_int, c_uint};
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::{BorrowedFd, FromRawFd, OwnedFd};
@@ -12,7 +15,6 @@ use std::ptr::{null_mut, with_exposed_provenance_mut};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Once};
 
-use ibverbs_sys::{ibv_access_flags as access, ibv_qp_attr_mask as mask, *};
 use mneme_proto::rdma::PairAddress;
 
 use super::choice::DeviceChoice;
@@ -21,6 +23,7 @@ use super::error::RdmaError;
 use super::nic::{Access, Buffer, Completion, DeviceLimits, Handle, Kind, Nic, PairSpec, Work};
 use super::survey::PortFacts;
 use crate::limits::{RDMA_ACK_TIMEOUT, RDMA_CHAIN_MAX, RDMA_INLINE_BYTES, RDMA_RNR_TIMER};
+use abi::*;
 use context::{Context, check, made};
 use library::Library;
 
@@ -116,8 +119,8 @@ impl Verbs {
 
     /// # Safety
     /// `pair` is a live pair of this device.
-    unsafe fn modify(&self, pair: Handle, mut to: ibv_qp_attr, fields: mask) -> io::Result<()> {
-        let fields = (fields | mask::IBV_QP_STATE).0 as c_int;
+    unsafe fn modify(&self, pair: Handle, mut to: ibv_qp_attr, fields: c_uint) -> io::Result<()> {
+        let fields = (fields | IBV_QP_STATE) as c_int;
         // SAFETY: the caller's contract.
         check(unsafe { (self.context.library.ibv_modify_qp)(raw(pair), &raw mut to, fields) })
     }
@@ -125,7 +128,7 @@ impl Verbs {
     fn route_to(&self, gid: u8, peer: &PairAddress) -> ibv_ah_attr {
         ibv_ah_attr {
             grh: ibv_global_route {
-                dgid: ibv_gid { raw: peer.gid },
+                dgid: ibv_gid(peer.gid),
                 flow_label: 0,
                 sgid_index: gid,
                 hop_limit: u8::MAX,
@@ -161,7 +164,7 @@ impl Verbs {
                     max_recv_sge: receives,
                     max_inline_data: inline_bytes,
                 },
-                qp_type: ibv_qp_type::IBV_QPT_RC,
+                qp_type: IBV_QPT_RC,
                 ..ibv_qp_init_attr::default()
             };
             // SAFETY: the caller's contract.
@@ -251,17 +254,17 @@ impl Nic for Verbs {
 
     unsafe fn create_pair(&self, spec: &PairSpec) -> io::Result<(Handle, u32)> {
         let initial = ibv_qp_attr {
-            qp_state: ibv_qp_state::IBV_QPS_INIT,
+            qp_state: IBV_QPS_INIT,
             port_num: self.port,
             pkey_index: spec.partition,
             qp_access_flags: if spec.is_target {
-                access::IBV_ACCESS_REMOTE_READ.0
+                IBV_ACCESS_REMOTE_READ
             } else {
                 0
             },
             ..ibv_qp_attr::default()
         };
-        let fields = mask::IBV_QP_PKEY_INDEX | mask::IBV_QP_PORT | mask::IBV_QP_ACCESS_FLAGS;
+        let fields = IBV_QP_PKEY_INDEX | IBV_QP_PORT | IBV_QP_ACCESS_FLAGS;
         // SAFETY: the trait's contract; the pair is new.
         unsafe {
             let made = self.create_queue_pair(spec)?;
@@ -280,7 +283,7 @@ impl Nic for Verbs {
         peer: &PairAddress,
     ) -> io::Result<()> {
         let receiving = ibv_qp_attr {
-            qp_state: ibv_qp_state::IBV_QPS_RTR,
+            qp_state: IBV_QPS_RTR,
             ah_attr: self.route_to(gid, peer),
             path_mtu: (own.mtu_bytes / 128).max(2).ilog2(),
             dest_qp_num: peer.number,
@@ -289,16 +292,16 @@ impl Nic for Verbs {
             min_rnr_timer: RDMA_RNR_TIMER,
             ..ibv_qp_attr::default()
         };
-        let fields = mask::IBV_QP_AV
-            | mask::IBV_QP_PATH_MTU
-            | mask::IBV_QP_DEST_QPN
-            | mask::IBV_QP_RQ_PSN
-            | mask::IBV_QP_MAX_DEST_RD_ATOMIC
-            | mask::IBV_QP_MIN_RNR_TIMER;
+        let fields = IBV_QP_AV
+            | IBV_QP_PATH_MTU
+            | IBV_QP_DEST_QPN
+            | IBV_QP_RQ_PSN
+            | IBV_QP_MAX_DEST_RD_ATOMIC
+            | IBV_QP_MIN_RNR_TIMER;
         // SAFETY: the trait's contract.
         unsafe { self.modify(pair, receiving, fields) }?;
         let sending = ibv_qp_attr {
-            qp_state: ibv_qp_state::IBV_QPS_RTS,
+            qp_state: IBV_QPS_RTS,
             sq_psn: own.first_packet,
             max_rd_atomic: own.reads_max,
             timeout: RDMA_ACK_TIMEOUT,
@@ -308,11 +311,11 @@ impl Nic for Verbs {
             rnr_retry: 7,
             ..ibv_qp_attr::default()
         };
-        let fields = mask::IBV_QP_SQ_PSN
-            | mask::IBV_QP_MAX_QP_RD_ATOMIC
-            | mask::IBV_QP_TIMEOUT
-            | mask::IBV_QP_RETRY_CNT
-            | mask::IBV_QP_RNR_RETRY;
+        let fields = IBV_QP_SQ_PSN
+            | IBV_QP_MAX_QP_RD_ATOMIC
+            | IBV_QP_TIMEOUT
+            | IBV_QP_RETRY_CNT
+            | IBV_QP_RNR_RETRY;
         // SAFETY: the trait's contract.
         unsafe { self.modify(pair, sending, fields) }
     }
@@ -324,11 +327,11 @@ impl Nic for Verbs {
         to: Access,
     ) -> io::Result<(Handle, u32)> {
         let (address, rights) = match to {
-            Access::Local => (memory.addr() as u64, access::IBV_ACCESS_LOCAL_WRITE),
+            Access::Local => (memory.addr() as u64, IBV_ACCESS_LOCAL_WRITE),
             // The flag is optional: a kernel or device that lacks it ignores it.
             Access::RemoteRead(address) => (
                 address,
-                access::IBV_ACCESS_REMOTE_READ | access::IBV_ACCESS_RELAXED_ORDERING,
+                IBV_ACCESS_REMOTE_READ | IBV_ACCESS_RELAXED_ORDERING,
             ),
         };
         let register = self.context.library.ibv_reg_mr_iova2;
@@ -339,7 +342,7 @@ impl Nic for Verbs {
                 memory.cast(),
                 memory.len(),
                 address,
-                rights.0,
+                rights,
             ))?;
             let key = if to == Access::Local {
                 (*region).lkey
@@ -360,22 +363,22 @@ impl Nic for Verbs {
             let mut request = ibv_send_wr {
                 wr_id: id,
                 sg_list: next_element,
-                opcode: ibv_wr_opcode::IBV_WR_SEND,
+                opcode: IBV_WR_SEND,
                 ..ibv_send_wr::default()
             };
             if at + 1 < chain.len() {
                 request.next = first.wrapping_add(at + 1);
             }
             if work.signalled {
-                request.send_flags = ibv_send_flags::IBV_SEND_SIGNALED.0;
+                request.send_flags = IBV_SEND_SIGNALED;
             }
             if work.is_inline {
-                request.send_flags |= ibv_send_flags::IBV_SEND_INLINE.0;
+                request.send_flags |= IBV_SEND_INLINE;
             }
             if let Some((address, rkey)) = work.remote {
-                request.opcode = ibv_wr_opcode::IBV_WR_RDMA_READ;
-                request.wr.rdma.remote_addr = address;
-                request.wr.rdma.rkey = rkey;
+                request.opcode = IBV_WR_RDMA_READ;
+                request.wr.remote_addr = address;
+                request.wr.rkey = rkey;
             }
             for buffer in work.local.into_iter().filter(|buffer| buffer.bytes > 0) {
                 // SAFETY: there are two elements for each request.
@@ -423,11 +426,11 @@ impl Nic for Verbs {
             polled[..count.max(0) as usize]
                 .iter()
                 .map(|done| Completion {
-                    id: done.wr_id(),
+                    id: done.wr_id,
                     pair: done.qp_num,
-                    result: match done.error() {
-                        None => Ok(done.len() as u32),
-                        Some((status, _)) => Err(self.context.library.status(status)),
+                    result: match done.status {
+                        IBV_WC_SUCCESS => Ok(done.byte_len),
+                        status => Err(self.context.library.status(status)),
                     },
                 }),
         );
@@ -447,11 +450,11 @@ impl Nic for Verbs {
 
     unsafe fn stop(&self, pair: Handle) -> io::Result<()> {
         let failed = ibv_qp_attr {
-            qp_state: ibv_qp_state::IBV_QPS_ERR,
+            qp_state: IBV_QPS_ERR,
             ..ibv_qp_attr::default()
         };
         // SAFETY: the trait's contract.
-        unsafe { self.modify(pair, failed, mask(0)) }
+        unsafe { self.modify(pair, failed, 0) }
     }
 
     unsafe fn destroy(&self, handle: Handle) -> io::Result<()> {
