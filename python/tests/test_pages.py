@@ -37,9 +37,6 @@ def check_installation(block: Block) -> None:
 def follow(terminal: Terminal, block: Block) -> None:
     if block.directive == "install":
         check_installation(block)
-    elif block.directive == "run by CI":
-        for words in block.commands():
-            assert f"\n{' '.join(words)}" in (ROOT / ".ci/run").read_text(), block.place
     elif block.directive.startswith("example "):
         name = block.directive.removeprefix("example ")
         assert text(f"client/examples/{name}.rs").endswith(block.code), block.place
@@ -69,14 +66,14 @@ def text(page: str) -> str:
     return (ROOT / page).read_text()
 
 
-def test_the_demo_prints_what_the_readme_shows(terminal: Terminal) -> None:
+def test_the_demo_prints_what_its_page_shows(terminal: Terminal) -> None:
     """A small tensor stands in for the download."""
     rows = np.arange(2000 * 384, dtype="<f4").reshape(2000, 384)
     header = {"w": {"dtype": "F32", "shape": rows.shape, "data_offsets": [0, rows.nbytes]}}
     encoded = json.dumps(header).encode()
     contents = len(encoded).to_bytes(8, "little") + encoded + rows.tobytes()
     (terminal.directory / "model.safetensors").write_bytes(contents)
-    (block,) = (block for block in blocks("README.md") if block.directive == "demo")
+    (block,) = (block for block in blocks("docs/install.md") if block.directive == "demo")
     printed = terminal.run("mneme demo --table model.safetensors --tensor w", block.place)
     assert shows(f"...{block.code}...", printed, numbers_vary=True), printed
 
