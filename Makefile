@@ -176,10 +176,10 @@ soak: vm debug ## Long runs, not in CI: property tests with many cases, deeper l
 	MNEME_LOG_SEEDS=200 $(CARGO) test --locked --release -p mneme-server --lib log::
 	MNEME_PUSH_SEEDS=10000 $(CARGO) test --locked --release -p mneme-client --lib dispatcher::
 	MNEME_RDMA_CLIENTS=10000 $(CARGO) test --locked -p mneme-tests --test suites rdma::
-	MNEME_FILE_FAULTS=all MNEME_KILLS=100 $(CARGO) test --locked -p mneme-tests --test suites durability:: -- --include-ignored
+	MNEME_FILE_FAULTS=all MNEME_KILLS=100 $(CARGO) test --locked -p mneme-tests --test suites durability:: -- $$(scripts/test_options tests/suites/durability)
 	MNEME_KILLS=20 $(CARGO) test --locked -p mneme-tests --test suites -- members:: retries:: storm::
-	released=$$(scripts/released_binaries $(TARGET)/released); \
-	MNEME_RELEASED=$$released MNEME_KILLS=30 $(CARGO) test --locked -p mneme-tests --test suites replicas:: -- --include-ignored --test-threads 1 --nocapture
+	MNEME_RELEASED=$$(scripts/released_binaries $(TARGET)/released); export MNEME_RELEASED; \
+	MNEME_KILLS=30 $(CARGO) test --locked -p mneme-tests --test suites replicas:: -- $$(scripts/test_options tests/suites/replicas) --test-threads 1 --nocapture
 
 # One target at a time: two cargo processes would only wait for each other.
 .NOTPARALLEL:

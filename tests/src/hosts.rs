@@ -1,7 +1,7 @@
 //! Simulated hosts for a test: network namespaces around a router that can partition them, drop
 //! packets and limit the MTU. The module also has small disks and cgroups. They need root and the
 //! packages iproute2 and nftables, so a test that uses them is marked `#[ignore = "needs ..."]`.
-//! `scripts/run_tests` runs it where the host allows.
+//! `make test` runs it where the host allows.
 
 use std::fs::File;
 use std::os::fd::AsFd;
