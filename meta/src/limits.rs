@@ -101,6 +101,9 @@ pub const VOTES_MAX: usize = 5;
 /// How long a member that joins may take for the snapshot and the log behind it.
 pub const CATCH_UP_WAIT: Duration = Duration::from_secs(60);
 
+/// How long a member that has joined waits for the votes that are due, before it is ready anyway.
+pub(crate) const VOTES_WAIT: Duration = Duration::from_secs(5);
+
 /// The timeout of a ping to another member.
 pub const PING_WAIT: Duration = Duration::from_millis(500);
 

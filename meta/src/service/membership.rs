@@ -16,7 +16,9 @@ use openraft::{ChangeMembers, Membership};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::limits::{CATCH_UP_WAIT, LEAVE_PAUSE, OFFER_KEPT, PING_WAIT, TEND_INTERVAL, VOTES_MAX};
+use crate::limits::{
+    CATCH_UP_WAIT, LEAVE_PAUSE, OFFER_KEPT, PING_WAIT, TEND_INTERVAL, VOTES_MAX, VOTES_WAIT,
+};
 use crate::network::message::Content;
 use crate::raft::{MemberId, MemberNode};
 use crate::service::member::{Declined, Member, stopped};
@@ -79,6 +81,15 @@ impl Member {
         let voters = membership.voter_ids().count();
         let standbys = membership.learner_ids().count();
         membership.get_joint_config().len() > 1 || new_votes(voters, standbys) > 0
+    }
+
+    /// Waits for the votes that become due when this member joins. Until the third member and the
+    /// second have theirs, the group cannot lose its first. The wait is bounded, because a standby
+    /// that does not answer gets no vote.
+    pub(super) async fn until_votes_are_given(&self) {
+        let mut metrics = self.raft.metrics();
+        let given = async { while self.wants_change() && metrics.changed().await.is_ok() {} };
+        let _ = timeout(VOTES_WAIT, given).await;
     }
 
     /// On a standby, pings the other members, whose replies reveal whether it has been removed. A

@@ -253,9 +253,11 @@ impl Catalogue {
                 return self.member.check_seeds(&self.endpoint, &self.join).await;
             }
             tokio::select! {
-                ready = self.member.until_ready() => ready,
-                why = self.member.ask_in(&self.endpoint, self.join.clone()) => Err(why),
+                ready = self.member.until_ready() => ready?,
+                why = self.member.ask_in(&self.endpoint, self.join.clone()) => return Err(why),
             }
+            self.member.until_votes_are_given().await;
+            Ok(())
         };
         ready.await.map_err(|why| CatalogueOpenError::Raft {
             path: self.path.clone(),
