@@ -27,9 +27,9 @@ def test_a_failed_step_fails_the_run_and_stops_no_other(failure: str, is_beside:
 
 
 def test_skipped_tests_are_in_the_summary() -> None:
-    code, summary = steps("echo SKIP rust # a", "--beside", "echo SKIPPED [1] python # b")
-    skipped = [name for result, name in summary if result == "skipped"]
-    assert (code, skipped) == (0, ["python", "rust"])
+    some, nothing = "echo SKIPPED [1] one; echo 2 passed # some", "echo SKIP all # nothing"
+    skipped = [("skipped", name) for name in ("all", "nothing", "one")]
+    assert steps(some, "--beside", nothing) == (0, [("passed", "some"), *skipped])
 
 
 def test_a_signal_ends_the_steps_beside(tmp_path) -> None:
