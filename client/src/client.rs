@@ -7,6 +7,7 @@ use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, ClusterStatus, TableCopies, TableRef, TableSummary,
 };
 use mneme_proto::grant::{Grant, Level};
+use mneme_proto::health::ClusterHealth;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::retention::Retention;
@@ -505,6 +506,21 @@ impl Client {
             Ok(other) => Err(unexpected(&other)),
             // A cluster of release 0.2.0 or older has no replicated tables.
             Err(ClientError::Refused(Refusal::Version { .. })) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The problems of nodes, and of the tables that this client may read. A cluster of release
+    /// 0.3.0 or older reports none.
+    ///
+    /// # Errors
+    /// [`ClientError::Catalogue`].
+    pub async fn health(&self) -> Result<ClusterHealth, ClientError> {
+        let (cluster, request) = (&self.0.cluster, CatalogueRequest::Health);
+        match cluster.ask(request, cluster.deadline(None)).await {
+            Ok(CatalogueResponse::Health(health)) => Ok(health),
+            Ok(other) => Err(unexpected(&other)),
+            Err(ClientError::Refused(Refusal::Version { .. })) => Ok(ClusterHealth::default()),
             Err(error) => Err(error),
         }
     }

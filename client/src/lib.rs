@@ -121,6 +121,7 @@ pub use mneme_proto::engram::{
 };
 pub use mneme_proto::frame::{Missing, PushMode, Status};
 pub use mneme_proto::grant::{Grant, Level};
+pub use mneme_proto::health::{ClusterHealth, NodeProblem, TableNotes};
 pub use mneme_proto::holders::ViewHolder;
 pub use mneme_proto::ids::{NodeId, ShardIndex, TableGeneration, TableId};
 pub use mneme_proto::maintenance::{

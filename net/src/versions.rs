@@ -1,9 +1,9 @@
 //! Negotiates a link's wire version, and translates frames between it and the current version.
 //!
 //! On QUIC the handshake chooses the version (ALPN). On a local socket and over RDMA, each frame
-//! names it. An answer has the version of its request. Clients may speak an older version. Nodes
-//! and catalogue members must speak the wire of the cluster version; the greeting tells a peer that
-//! does not.
+//! names it. An answer has the version of its request. Clients may speak any version. Nodes and
+//! catalogue members must speak one that a cluster version has; the greeting tells a peer that does
+//! not.
 
 use bytes::Bytes;
 use mneme_proto::frame::{FrameError, FrameKind};
@@ -12,6 +12,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::released::RELEASED;
 use mneme_proto::translation::{Server, Translation};
 use mneme_proto::version::{ALPN, CLUSTER_VERSIONS, WIRE_VERSION};
+use mneme_proto::wire3;
 use quinn::Connection;
 use quinn::crypto::rustls::HandshakeData;
 
@@ -20,7 +21,8 @@ use crate::cert::Role;
 /// Returns the versions that this build speaks with their ALPN names, the newest first.
 fn spoken() -> impl Iterator<Item = (&'static [u8], u16)> {
     let released = RELEASED.map(|wire| (wire.alpn, wire.version));
-    [(ALPN, WIRE_VERSION)].into_iter().chain(released)
+    let untranslated = [(ALPN, WIRE_VERSION), (wire3::ALPN, wire3::VERSION)];
+    untranslated.into_iter().chain(released)
 }
 
 /// The cluster versions that this process speaks. Unoptimized builds take another highest version
@@ -52,7 +54,7 @@ pub(crate) fn agreed(connection: &Connection) -> Option<u16> {
 
 /// Whether a principal of this role may speak a version.
 pub(crate) fn may_speak(role: Role, version: u16) -> bool {
-    version == WIRE_VERSION || matches!(role, Role::Client | Role::Admin)
+    version >= wire3::VERSION || matches!(role, Role::Client | Role::Admin)
 }
 
 /// The wire format of a link's frames.
@@ -79,6 +81,9 @@ impl Wire {
     /// The refusal to use as the answer, if the link's version cannot express the request.
     pub(crate) fn request(self, kind: FrameKind, body: Vec<Bytes>) -> Result<Vec<Bytes>, Refusal> {
         match Translation::of(self.version) {
+            None if self.version == wire3::VERSION => {
+                wire3::check_request(self.server, kind, &body).map(|()| body)
+            }
             None => Ok(body),
             Some(released) => released.request(self.server, kind, body),
         }
@@ -120,6 +125,6 @@ impl Wire {
 
     /// Returns whether frames need no translation.
     pub(crate) fn is_today(self) -> bool {
-        self.version == WIRE_VERSION
+        self.version >= wire3::VERSION
     }
 }

@@ -8,12 +8,15 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use crate::backup::CatalogueBackup;
 use crate::grant::{Grant, Level};
+use crate::health::ClusterHealth;
 use crate::heartbeat::{Assignments, Roster, Vitals};
 use crate::ids::{
     ClusterId, Epoch, Generation, Incarnation, NodeId, Revision, ShardId, ShardIndex,
     TableGeneration, TableId,
 };
+use crate::lineage::{Lineage, NodeCall, NodeReply, Position};
 use crate::maintenance::{ClusterSettings, Maintenance, MaintenanceStatus, StopObstacle, Versions};
 use crate::map::{Descriptor, Medium};
 use crate::moves::{FinishedMove, RemovedCopy};
@@ -395,6 +398,24 @@ pub enum CatalogueRequest {
     },
     /// About tenants and their quotas.
     Tenant(TenantRequest),
+    /// Node only: another request, with the point in the catalogue's history that the node knows.
+    Following(NodeCall),
+    /// Node only: it has followed another history up to `position`, and does not obey.
+    Refuses { name: String, position: Position },
+    /// Take back a node that refuses the catalogue. The answer is `Done`.
+    RejoinNode { name: String },
+    /// Node only: `Remember`, with the history that the records belong to.
+    RememberWithLineage(Box<(NodeRecords, Lineage)>),
+    /// What nodes do not record.
+    Backup,
+    /// `Rebuild`, with a backup. If no node awaits a rebuild, the backup fills the new cluster.
+    RebuildFrom {
+        dry_run: bool,
+        sure: bool,
+        backup: Box<CatalogueBackup>,
+    },
+    /// The problems of nodes, and of the tables that the principal may read.
+    Health,
 }
 
 /// A table's sealed generations.
@@ -549,4 +570,12 @@ pub enum CatalogueResponse {
     Tenants(Vec<TenantStatus>),
     /// The answer to a `Claim`: the further rows that the node may add without another one.
     Claimed { spare_rows: u64 },
+    /// The answer to `Following`.
+    Followed(NodeReply),
+    /// The answer to `Refuses`: whether an operator has taken the node back.
+    Rejoins(bool),
+    /// The answer to `Backup`.
+    Backup(Box<CatalogueBackup>),
+    /// The answer to `Health`.
+    Health(ClusterHealth),
 }

@@ -115,6 +115,7 @@ impl NodeRequest {
             | Self::RefreshTable { table }
             | Self::RemovedRows { table }
             | Self::CountIdleRows { table, .. }
+            | Self::Scrub { table }
             | Self::Salvage { table, .. } => (table, Level::Admin),
             Self::Rdma(
                 RdmaRequest::Connect {

@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 
 mod attached;
+pub mod backup;
 pub mod batch;
 pub mod cache;
 pub mod capacity;
@@ -21,12 +22,14 @@ pub mod frame;
 mod frozen;
 pub mod fuzz;
 pub mod grant;
+pub mod health;
 pub mod heartbeat;
 pub mod holders;
 pub mod ids;
 pub mod init;
 pub mod layout;
 pub mod limits;
+pub mod lineage;
 pub mod maintenance;
 pub mod map;
 pub mod medium;
@@ -48,6 +51,7 @@ pub mod retention;
 pub mod revocation;
 pub mod schema;
 mod schema_error;
+pub mod scrub;
 pub mod since;
 pub mod snapshot;
 pub mod status;
@@ -61,4 +65,5 @@ pub mod version;
 pub mod views;
 pub mod wire1;
 pub mod wire2;
+pub mod wire3;
 pub mod words;

@@ -138,6 +138,10 @@ pub const TRAFFIC_WINDOW_MS: u64 = 2000;
 /// That leaves room for 2^24 rebuilds.
 pub const TERM_NUMBERS_BITS: u32 = 40;
 
+/// The leaders that a catalogue's history lists. A node that has missed more elections than this
+/// refuses the catalogue until an operator takes it back.
+pub const LEADERS_KEPT: usize = 4096;
+
 /// The most pushes that a key may need to get a row: the sketch counts them in one byte.
 pub const ADMIT_AFTER_MAX: u32 = u8::MAX as u32;
 

@@ -15,6 +15,7 @@ use crate::moves::RemovedRows;
 use crate::rdma::{RdmaRequest, RdmaResponse};
 use crate::recovery::{CopyDigest, Inspection, Salvaged};
 use crate::refusal::Refusal;
+use crate::scrub::ScrubReport;
 use crate::snapshot::{PlaceRequest, PlaceResponse, SnapshotRequest, SnapshotResponse};
 use crate::table_options::ReplacedShard;
 use crate::traffic::{TableTraffic, TrafficRequest};
@@ -160,6 +161,8 @@ pub enum NodeRequest {
     Traffic(TrafficRequest),
     /// How many rows of the table's primaries were not pushed to for `ms`.
     CountIdleRows { table: TableId, ms: u64 },
+    /// Check the table's files on this node, and write the damaged ones again.
+    Scrub { table: TableId },
 }
 
 /// A response from a node.
@@ -235,4 +238,6 @@ pub enum NodeResponse {
     Traffic(Vec<TableTraffic>),
     /// The answer to `CountIdleRows`.
     IdleRows(u64),
+    /// The answer to `Scrub`.
+    Scrubbed(ScrubReport),
 }

@@ -2,9 +2,10 @@
 //!
 //! # When a message changes
 //!
-//! Archives are positional: a peer of another version cannot read one field more. Each earlier
-//! version therefore has a frozen copy of its messages, in [`wire1`] and [`wire2`]. The current
-//! messages belong to [`WIRE_VERSION`].
+//! Archives are positional: a peer of another version cannot read one field more. Versions 1 and 2
+//! therefore have frozen copies of their messages, in [`wire1`] and [`wire2`]. The current messages
+//! belong to [`WIRE_VERSION`]. They only append variants to those of [`wire3`], which has no copies
+//! and lists the requests that it lacks.
 //!
 //! 1. If a release speaks that version, the golden tests refuse any change. Add a module `wireN`
 //!    that freezes the types that differ from the version before and imports the others, list it in
@@ -26,14 +27,15 @@
 
 use crate::translation::Translation;
 use crate::version::{LAYOUT_VERSION, WIRE_VERSION, WIRE_VERSION_MIN};
-use crate::{wire1, wire2};
+use crate::{wire1, wire2, wire3};
 
-/// The earlier versions that clients may still speak, the newest first.
+/// The earlier versions that clients may still speak and that need translation, the newest first.
 pub const RELEASED: [&Translation; 2] = [&wire2::TRANSLATION, &wire1::TRANSLATION];
 
 const _: () = assert!(
-    RELEASED.len() == (WIRE_VERSION - WIRE_VERSION_MIN) as usize,
-    "every version from WIRE_VERSION_MIN on needs a translation"
+    RELEASED.len() == (wire3::VERSION - WIRE_VERSION_MIN) as usize
+        && WIRE_VERSION == wire3::VERSION + 1,
+    "every version from WIRE_VERSION_MIN on needs a module"
 );
 
 // Released clients read regions of layout 1 in place. With another layout, close their `Attach`
@@ -41,7 +43,7 @@ const _: () = assert!(
 const _: () = assert!(LAYOUT_VERSION == 1, "close Attach in wire1 and wire2");
 
 impl Translation {
-    /// Returns the translation of a released version; `None` for the current or an unknown one.
+    /// Returns the translation of a released version; `None` if it needs none, or is unknown.
     #[must_use]
     pub fn of(version: u16) -> Option<&'static Self> {
         RELEASED.into_iter().find(|wire| wire.version == version)

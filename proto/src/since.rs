@@ -9,16 +9,22 @@
 //! added: Option<Added>,
 //! ```
 //!
-//! serde passes no context to a field's deserialiser, so the record's version is kept in a
-//! thread-local while the record is read.
+//! A record is written in the oldest version that can hold it, so that the release before can read
+//! it until a cluster uses something new. A field that is newer than that release also takes
+//! `skip_serializing_if = "mneme_proto::since::omits::<5, _>"`, and a variant's first field takes
+//! `serialize_with = "mneme_proto::since::needs::<5, _, _>"`.
+//!
+//! serde passes no context to these functions, so the record's version is kept in a thread-local.
 
 use std::cell::Cell;
 
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 thread_local! {
     /// The version of the record that is being read, or `u32::MAX` outside of `reading`.
     static READING: Cell<u32> = const { Cell::new(u32::MAX) };
+    /// The version that is being written and the lowest that holds all that was seen so far.
+    static WRITING: Cell<(u32, u32)> = const { Cell::new((u32::MAX, 0)) };
 }
 
 /// Restores the previous version when [`reading`] ends, even if `read` panics.
@@ -38,6 +44,48 @@ pub fn reading<T>(version: u32, read: impl FnOnce() -> T) -> T {
         before: READING.replace(version),
     };
     read()
+}
+
+/// Runs `write`, which serialises a record of the version that it is given. That is `oldest`, and
+/// then once more a later version if the record turns out to need it.
+pub fn writing<T>(oldest: u32, write: impl Fn(u32) -> T) -> T {
+    let before = WRITING.replace((oldest, oldest));
+    let mut written = write(oldest);
+    while let (version, needed) = WRITING.get()
+        && version < needed
+    {
+        WRITING.set((needed, needed));
+        written = write(needed);
+    }
+    WRITING.set(before);
+    written
+}
+
+fn need(version: u32) {
+    let (writing, needed) = WRITING.get();
+    WRITING.set((writing, needed.max(version)));
+}
+
+/// Whether the record that is being written lacks a field of version `SINCE`. Unless the field has
+/// its default, the record is written again in that version.
+pub fn omits<const SINCE: u32, T: Default + PartialEq>(field: &T) -> bool {
+    if *field != T::default() {
+        need(SINCE);
+    }
+    WRITING.get().0 < SINCE
+}
+
+/// Serialises a value that only records of version `SINCE` and later can hold.
+///
+/// # Errors
+/// If the value cannot be serialised.
+pub fn needs<const SINCE: u32, T, S>(value: &T, to: S) -> Result<S::Ok, S::Error>
+where
+    T: Serialize,
+    S: Serializer,
+{
+    need(SINCE);
+    value.serialize(to)
 }
 
 /// Deserialises a field that records have since version `SINCE`.

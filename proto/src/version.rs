@@ -1,26 +1,35 @@
 //! Versions of what crosses a wire or a disk. A mismatch is an explicit error, never a guess.
 
-/// Version of frames and control messages. Release 0.3.0 speaks it, so a change needs the next
-/// version: see [`released`](crate::released).
-pub const WIRE_VERSION: u16 = 3;
+/// Version of frames and control messages. No release speaks it yet, so it may still change: see
+/// [`released`](crate::released).
+pub const WIRE_VERSION: u16 = 4;
 
 /// The oldest version that clients may still speak: [`wire1`](crate::wire1).
 pub const WIRE_VERSION_MIN: u16 = 1;
 
 /// ALPN of data and control connections; carries the version.
-pub const ALPN: &[u8] = b"mneme/3";
+pub const ALPN: &[u8] = b"mneme/4";
 
 /// Version of a region's header page and slab layout.
 pub const LAYOUT_VERSION: u32 = 1;
 
-/// Version of the catalogue's log entries and snapshots. Release 0.3.0 writes it, so a change needs
-/// the next version: see `meta/src/log_store/format.rs`.
-pub const CATALOGUE_VERSION: u32 = 4;
+/// Version of the catalogue's log entries and snapshots. No release writes it yet, so it may still
+/// change: see `meta/src/log_store/format.rs`.
+pub const CATALOGUE_VERSION: u32 = 5;
+
+/// The catalogue format of the first cluster version. A record is written in it unless it holds
+/// something that only a later format has.
+pub const CATALOGUE_VERSION_FIRST: u32 = 4;
 
 /// The first cluster version: wire 3, catalogue 4 and node records 3. A cluster version names the
 /// formats that nodes and members write and send to each other. It rises only when an operator
 /// finalizes an upgrade, so that a process can go back to the release before until then.
 pub const CLUSTER_VERSION_FIRST: u32 = 1;
 
+/// The second cluster version: wire 4 and catalogue 5. Nodes know their catalogue's history, and
+/// sick primaries are replaced.
+pub const CLUSTER_VERSION_SECOND: u32 = 2;
+
 /// The cluster versions that this release speaks.
-pub const CLUSTER_VERSIONS: std::ops::RangeInclusive<u32> = CLUSTER_VERSION_FIRST..=1;
+pub const CLUSTER_VERSIONS: std::ops::RangeInclusive<u32> =
+    CLUSTER_VERSION_FIRST..=CLUSTER_VERSION_SECOND;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mneme_proto::control::TableCopies;
+use mneme_proto::health::ClusterHealth;
 
 use super::{Client, Table};
 use crate::error::ClientError;
@@ -17,6 +18,14 @@ impl Client {
     /// The same as the async method.
     pub fn list_copies(&self) -> Result<Vec<TableCopies>, ClientError> {
         self.drive(self.inner.list_copies())
+    }
+
+    /// See [`crate::Client::health`].
+    ///
+    /// # Errors
+    /// The same as the async method.
+    pub fn health(&self) -> Result<ClusterHealth, ClientError> {
+        self.drive(self.inner.health())
     }
 }
 

@@ -561,6 +561,7 @@ impl State {
             | NodeRequest::View { .. }
             | NodeRequest::Holders { .. }
             | NodeRequest::CountIdleRows { .. }
+            | NodeRequest::Scrub { .. }
             | NodeRequest::Digests { .. } => NodeResponse::Refused(too_new),
             NodeRequest::LocalAccess if self.local.get().is_some() => NodeResponse::LocalAccess {
                 socket: self.local.get().expect("it has one").name.clone(),

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mneme_net::private;
-use mneme_proto::version::CATALOGUE_VERSION;
+use mneme_proto::version::{CATALOGUE_VERSION, CATALOGUE_VERSION_FIRST};
 use redb::{
     Database, DatabaseError, ReadableDatabase, ReadableTable, StorageBackend, Table,
     TableDefinition,
@@ -359,8 +359,9 @@ fn claim(database: &Database, member: MemberId, disk: DiskId) -> Result<Owner, S
         let mut facts = write.open_table(FACTS)?;
         let version = facts.get(FORMAT)?.map(|v| v.value().to_vec());
         version.map_or(Ok(()), |version| check_version(&version))?;
-        // Record this release's version, so that an older one refuses the file, not misreads it.
-        facts.insert(FORMAT, CATALOGUE_VERSION.to_le_bytes().as_slice())?;
+        // Releases before the first cluster version refuse the file by this. Later ones may come
+        // back until they meet a record that is newer.
+        facts.insert(FORMAT, CATALOGUE_VERSION_FIRST.to_le_bytes().as_slice())?;
         Owner {
             member: get_or_put(&mut facts, MEMBER, member)?,
             disk: get_or_put(&mut facts, DISK, disk)?,

@@ -1,20 +1,24 @@
 //! Bytes of one record on disk: a version, then postcard.
 //!
 //! ```text
-//! record = version u32 LE (CATALOGUE_VERSION of the writer), postcard body
+//! record = version u32 LE, postcard body
 //! ```
 //!
 //! Every record carries its version, so that a log written by several releases is read record by
 //! record and a newer one is refused by name instead of being misread. redb checksums its pages;
 //! this format adds none of its own.
 //!
+//! A record has the oldest version that can hold it, from `CATALOGUE_VERSION_FIRST` on. The leader
+//! proposes nothing newer until the cluster version allows it, so until then the release before
+//! reads all that a member stores and sends.
+//!
 //! # When something is added
 //!
 //! Raise `CATALOGUE_VERSION` if a release writes it. Records of all earlier versions must open:
 //!
-//! * A new command, outcome, refusal or other variant goes to the end of its enumeration. Nothing
-//!   else is to be done.
-//! * A new field takes the attribute of [`mneme_proto::since`], with the version to come. In older
+//! * A new command, outcome, refusal or other variant goes to the end of its enumeration, and
+//!   takes the attribute of [`mneme_proto::since`] for variants.
+//! * A new field takes the attributes of [`mneme_proto::since`], with the version to come. In older
 //!   records it is its type's default. A new setting of a table is a field of `TableOptions`.
 //! * Nothing is taken away, reordered or given another type: leave the old field, and add one.
 //!
@@ -23,7 +27,7 @@
 //! `CATALOGUE_VERSION`.
 
 use mneme_proto::since;
-use mneme_proto::version::CATALOGUE_VERSION;
+use mneme_proto::version::{CATALOGUE_VERSION, CATALOGUE_VERSION_FIRST};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -72,13 +76,15 @@ pub enum FormatError {
     },
 }
 
-/// Encodes `value` as a record of this build's version. `what` names it in errors.
+/// Encodes `value` as a record of the oldest version that can hold it. `what` names it in
+/// errors.
 ///
 /// # Errors
 /// [`FormatError::Encode`].
 pub fn encode<T: Serialize>(what: &'static str, value: &T) -> Result<Vec<u8>, FormatError> {
-    let version = CATALOGUE_VERSION.to_le_bytes().to_vec();
-    postcard::to_extend(value, version).map_err(|source| FormatError::Encode { what, source })
+    let write = |version: u32| postcard::to_extend(value, version.to_le_bytes().to_vec());
+    let written = since::writing(CATALOGUE_VERSION_FIRST, write);
+    written.map_err(|source| FormatError::Encode { what, source })
 }
 
 /// Decodes a record. `what` names it in errors.
@@ -109,7 +115,7 @@ mod tests {
     #[test]
     fn a_record_comes_back() {
         let record = encode("pair", &(7u64, "x".to_string())).unwrap();
-        assert_eq!(record[..4], CATALOGUE_VERSION.to_le_bytes());
+        assert_eq!(record[..4], CATALOGUE_VERSION_FIRST.to_le_bytes());
         let (number, text): (u64, String) = decode("pair", &record).unwrap();
         assert_eq!((number, text.as_str()), (7, "x"));
     }

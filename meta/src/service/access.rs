@@ -41,8 +41,8 @@ pub(super) fn word(request: &CatalogueRequest) -> &'static str {
         CatalogueRequest::AddMember { .. } => "add_member",
         CatalogueRequest::RemoveMember { .. } => "remove_member",
         CatalogueRequest::Members | CatalogueRequest::Answering => "list_members",
-        CatalogueRequest::Remember(_) => "remember",
-        CatalogueRequest::Rebuild { .. } => "rebuild",
+        CatalogueRequest::Remember(_) | CatalogueRequest::RememberWithLineage(_) => "remember",
+        CatalogueRequest::Rebuild { .. } | CatalogueRequest::RebuildFrom { .. } => "rebuild",
         CatalogueRequest::Revoke(_) => "revoke_certificates",
         CatalogueRequest::Unrevoke { .. } => "unrevoke_certificates",
         CatalogueRequest::Revocations => "list_revoked_certificates",
@@ -70,6 +70,11 @@ pub(super) fn word(request: &CatalogueRequest) -> &'static str {
         CatalogueRequest::Tenant(TenantRequest::List) => "list_tenants",
         CatalogueRequest::Tenant(TenantRequest::CheckRoom { .. }) => "check_a_quota",
         CatalogueRequest::Tenant(TenantRequest::Claim { .. }) => "claim_a_quota",
+        CatalogueRequest::Following(_) => "follow",
+        CatalogueRequest::Refuses { .. } => "refuse_the_catalogue",
+        CatalogueRequest::RejoinNode { .. } => "rejoin_node",
+        CatalogueRequest::Backup => "back_up_the_catalogue",
+        CatalogueRequest::Health => "health",
     }
 }
 
@@ -85,6 +90,8 @@ pub(super) const fn takes_effect_once(request: &CatalogueRequest) -> bool {
             | CatalogueRequest::SetTable { .. }
             | CatalogueRequest::Grant { .. }
             | CatalogueRequest::Rebuild { .. }
+            | CatalogueRequest::RebuildFrom { .. }
+            | CatalogueRequest::RejoinNode { .. }
             | CatalogueRequest::ReleasePrevious { .. }
             | CatalogueRequest::RestoreMutable { .. }
             | CatalogueRequest::ReleaseMutable { .. }
@@ -112,6 +119,8 @@ enum Rule<'a> {
     Admins,
     /// Admins, and all nodes.
     AdminsAndNodes,
+    /// All nodes.
+    Nodes,
     /// Members of the catalogue.
     Members,
     /// The node of this name.
@@ -139,7 +148,11 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         }
         | Ask::Watch { .. }
         | Ask::Status => Rule::Anyone,
-        Ask::ListRepositories => Rule::Anyone,
+        Ask::ListRepositories | Ask::Health => Rule::Anyone,
+        Ask::Following(_) => Rule::Nodes,
+        Ask::Refuses { name, .. } => Rule::NodeNamed(name),
+        Ask::RememberWithLineage(told) => Rule::NodeNamed(&told.0.entry.name),
+        Ask::RejoinNode { .. } | Ask::Backup | Ask::RebuildFrom { .. } => Rule::Admins,
         Ask::ChangeRepository(_) | Ask::ListMoves { .. } => Rule::Admins,
         Ask::Register(registration) => Rule::NodeNamed(&registration.name),
         Ask::Remember(records) => Rule::NodeNamed(&records.entry.name),
@@ -271,6 +284,7 @@ pub(super) fn check(
         }
         Rule::Admins => peer.role == Role::Admin,
         Rule::AdminsAndNodes => matches!(peer.role, Role::Admin | Role::Node),
+        Rule::Nodes => peer.role == Role::Node,
         Rule::Members => peer.role == Role::Catalogue,
         Rule::NodeNamed(name) => peer.role == Role::Node && peer.name == name,
         Rule::Node(node) => {
@@ -441,6 +455,7 @@ mod tests {
                 Rule::Creators(_) | Rule::Writers(..) => "`client`, `admin`".into(),
                 Rule::Admins => "`admin`".into(),
                 Rule::AdminsAndNodes => "`admin`, `node`".into(),
+                Rule::Nodes => "`node`; the request in it has its own rule".into(),
                 Rule::Members => "`catalogue`".into(),
                 Rule::NodeNamed(_) | Rule::Node(_) => "the `node` of that name".into(),
                 Rule::Table(_, level) => format!("grant `{level}`"),

@@ -251,6 +251,7 @@ impl Member {
             Ask::GetMap { table } => Ok(CatalogueResponse::Map(self.encoded_map(peer, &table)?)),
             Ask::Watch { from, wait_ms } => self.watch(peer, from, wait_ms).await,
             Ask::Status => self.status(peer),
+            Ask::Health => Ok(self.cluster_health(peer)),
             Ask::Grants { table } => self.grants(&table),
             Ask::Join {
                 member,

@@ -10,6 +10,7 @@ mod clock;
 mod controller;
 mod counts;
 mod founding;
+mod health;
 mod inbox;
 mod leases;
 mod ledger;

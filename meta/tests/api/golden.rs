@@ -20,7 +20,6 @@ use mneme_proto::revocation::Revocation;
 use mneme_proto::schema::{
     Durability, Initializer, KeyType, Optimizer, TableKind, TableSpec, TierChoice,
 };
-use mneme_proto::version::CATALOGUE_VERSION;
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership};
 
 use crate::fixture;
@@ -240,11 +239,8 @@ const CATALOGUE_VERSION_RELEASED: u32 = 4;
 /// Checks that a released format is still written as its release wrote it, so that the release can
 /// read it. `MNEME_BLESS=1` writes a golden file that is missing or empty.
 fn check_written(name: &str, bytes: &[u8]) {
-    if CATALOGUE_VERSION > CATALOGUE_VERSION_RELEASED {
-        return;
-    }
     let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("golden");
-    let path = folder.join(format!("{name}-{CATALOGUE_VERSION}.bin"));
+    let path = folder.join(format!("{name}-{CATALOGUE_VERSION_RELEASED}.bin"));
     let golden = std::fs::read(&path).unwrap_or_default();
     if golden.is_empty() && std::env::var_os("MNEME_BLESS").is_some() {
         return std::fs::write(&path, bytes).unwrap();

@@ -11,8 +11,7 @@ use bytes::Bytes;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::{FrameError, FrameKind};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::translation::Translation;
-use mneme_proto::version::WIRE_VERSION;
+use mneme_proto::version::{WIRE_VERSION, WIRE_VERSION_MIN};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, connect, socket_with};
 use tokio::sync::Semaphore;
@@ -64,7 +63,7 @@ impl LocalLink {
             match open(socket, today, ticket, &buffers).await {
                 // An older node refuses the frame before it reads the ticket, so that is unused.
                 Err(NetError::Frame(FrameError::Version { theirs, .. }))
-                    if Translation::of(theirs).is_some() =>
+                    if (WIRE_VERSION_MIN..WIRE_VERSION).contains(&theirs) =>
                 {
                     let older = Wire::of(theirs, Role::Node);
                     Ok((older, open(socket, older, ticket, &buffers).await?))

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use mneme_proto::frame::FrameKind;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::version::WIRE_VERSION;
+use mneme_proto::wire3;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -99,7 +99,8 @@ impl TcpArrival {
             stream: FrameStream::new(socket, self.records, Arc::clone(&buffers.0)),
             peer: self.peer,
             id: 0,
-            wire: Wire::of(WIRE_VERSION, Role::Node),
+            // The greeting has the oldest version that uses TCP, which every dialer reads.
+            wire: Wire::of(wire3::VERSION, Role::Node),
         })
     }
 }
@@ -209,7 +210,7 @@ impl TcpRequests {
 /// Sends a refusal in place of the greeting. The connection is closed next, so errors are ignored.
 pub(super) async fn refuse_stranger(stream: &mut FrameStream, refusal: &Refusal) {
     let body = vec![refusal.to_bytes()];
-    if let Ok(parts) = frame_parts(WIRE_VERSION, FrameKind::Refused, 0, body) {
+    if let Ok(parts) = frame_parts(wire3::VERSION, FrameKind::Refused, 0, body) {
         let _ = stream.send(&parts).await;
     }
 }

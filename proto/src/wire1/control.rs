@@ -60,7 +60,9 @@ frozen! {
         Today::FinishMoves { .. } | Today::NodeStops { .. } | Today::AnnounceMember { .. } => None,
         Today::Maintain(_) | Today::ListMoves { .. } | Today::Stoppable { .. } => None,
         Today::ListRemovedCopies { .. } | Today::RestoreRemovedCopies { .. } => None,
-        Today::Tenant(_) => None,
+        Today::Tenant(_) | Today::Following(_) | Today::Refuses { .. } => None,
+        Today::RejoinNode { .. } | Today::RememberWithLineage(_) => None,
+        Today::Backup | Today::RebuildFrom { .. } | Today::Health => None,
     }
 
     enum CatalogueResponse = control::CatalogueResponse {
@@ -96,6 +98,7 @@ frozen! {
         Today::Repositories(_) => None,
         Today::Maintenance(_) | Today::StopObstacles(_) | Today::RemovedCopies(_) => None,
         Today::Tenants(_) | Today::Claimed { .. } => None,
+        Today::Followed(_) | Today::Rejoins(_) | Today::Backup(_) | Today::Health(_) => None,
     }
 
     enum TableRef = control::TableRef {
@@ -224,7 +227,7 @@ frozen! {
         Today::Inspect { .. } | Today::Salvage { .. } | Today::Digests { .. } => None,
         Today::RemovedRows { .. } | Today::CountIdleRows { .. } | Today::Traffic(_) => None,
         Today::Cache { .. } | Today::View { .. } | Today::Holders { .. } => None,
-        Today::TcpTicket => None,
+        Today::TcpTicket | Today::Scrub { .. } => None,
         Today::Snapshot { .. } | Today::Repository { .. } => None,
     }
 
@@ -246,7 +249,7 @@ frozen! {
         Today::Inspected(_) | Today::Salvaged(_) | Today::Digests(_) => None,
         Today::RemovedRows(_) | Today::IdleRows(_) | Today::Traffic(_) => None,
         Today::Cache(_) | Today::Holders(_) => None,
-        Today::TcpTicket { .. } => None,
+        Today::TcpTicket { .. } | Today::Scrubbed(_) => None,
         Today::Snapshot(_) | Today::Repository(_) => None,
     }
     struct AttachedShard = control::AttachedShard {

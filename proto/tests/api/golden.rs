@@ -14,8 +14,11 @@ use mneme_proto::frame::{
 };
 use mneme_proto::map::TableMap;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::translation::Server;
 use mneme_proto::version::WIRE_VERSION;
+use mneme_proto::wire3;
 use proptest::prelude::*;
+use zerocopy::IntoBytes;
 
 use crate::samples;
 use crate::samples::frames;
@@ -23,17 +26,15 @@ use crate::samples::frames;
 fn golden_path(name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("golden")
-        .join(format!("{name}_v{WIRE_VERSION}.bin"))
+        .join(format!("{name}_v{WIRE_VERSION_RELEASED}.bin"))
 }
 
 /// The newest version of the wire that a release speaks. A later one has no golden files yet.
-const WIRE_VERSION_RELEASED: u16 = 3;
+const WIRE_VERSION_RELEASED: u16 = wire3::VERSION;
 
-/// Compares `bytes` with the golden file. `MNEME_BLESS=1` writes one that is missing.
+/// Compares `bytes` with the golden file, after which an unreleased version may have more messages.
+/// `MNEME_BLESS=1` writes a file that is missing.
 fn check_golden(name: &str, bytes: &[u8]) {
-    if WIRE_VERSION > WIRE_VERSION_RELEASED {
-        return;
-    }
     let path = golden_path(name);
     if std::env::var_os("MNEME_BLESS").is_some() && !path.exists() {
         std::fs::write(&path, bytes).expect("the golden folder is writable");
@@ -41,7 +42,7 @@ fn check_golden(name: &str, bytes: &[u8]) {
     let golden = std::fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     let first = golden.iter().zip(bytes).position(|(a, b)| a != b);
     assert!(
-        golden == bytes,
+        golden == bytes || WIRE_VERSION > WIRE_VERSION_RELEASED && bytes.starts_with(&golden),
         "{name}: {} B are golden, {} B are encoded now, first difference at {first:?}: see \
          src/released.rs",
         golden.len(),
@@ -95,6 +96,24 @@ pins_archives!(node_response, NodeResponse, samples::node_responses());
 pins_archives!(refusal, Refusal, samples::refusals());
 pins_archives!(table_map, TableMap, vec![samples::map()]);
 
+/// A server of version 3 is sent the requests that its release had, and no others.
+#[test]
+fn version_3_is_sent_only_what_it_knows() {
+    let catalogue = samples::catalogue_requests();
+    let catalogue: Vec<_> = catalogue.iter().map(CatalogueRequest::to_bytes).collect();
+    let node = Vec::from_iter(samples::node_requests().iter().map(NodeRequest::to_bytes));
+    for (server, name, requests) in [
+        (Server::Catalogue, "catalogue_request", catalogue),
+        (Server::Node, "node_request", node),
+    ] {
+        let is_sent = |request: &&bytes::Bytes| {
+            wire3::check_request(server, FrameKind::Control, &[(*request).clone()]).is_ok()
+        };
+        let sent = listed(requests.iter().filter(is_sent).map(|bytes| bytes.to_vec()));
+        assert!(sent == std::fs::read(golden_path(name)).unwrap(), "{name}");
+    }
+}
+
 #[test]
 fn create_table() {
     let archives = samples::create_tables()
@@ -144,6 +163,11 @@ fn frames() {
     let view = LoadView::parse(parse(&load).2, frames::ROW_BYTES).expect("a load");
     assert_eq!((view.keys.len(), view.rows.len()), (3, 36));
 
+    let check_golden = |name, frame: &[u8]| {
+        let (mut header, _, body) = parse(frame);
+        header.version = WIRE_VERSION_RELEASED.into();
+        check_golden(name, &[header.as_bytes(), body].concat());
+    };
     check_golden("frame_pull", &pull);
     check_golden("frame_pulled", &pulled);
     check_golden("frame_push", &push);

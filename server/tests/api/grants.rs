@@ -91,6 +91,7 @@ fn frames(client: &Client, session: SessionId) -> Vec<(Level, &'static str, Resu
         control(NodeRequest::Digests { table }),
         control(NodeRequest::RemovedRows { table }),
         control(NodeRequest::CountIdleRows { table, ms: 1 }),
+        control(NodeRequest::Scrub { table }),
         control(NodeRequest::Salvage {
             table,
             apply: true,
@@ -137,6 +138,7 @@ const fn name_of(request: &NodeRequest) -> &'static str {
         NodeRequest::View { .. } => "open a view",
         NodeRequest::Holders { .. } => "ask for the holders of views",
         NodeRequest::CountIdleRows { .. } => "count idle rows",
+        NodeRequest::Scrub { .. } => "scrub",
         NodeRequest::Salvage { .. } => "salvage",
         NodeRequest::Traffic(_) => "report or ask for traffic",
         NodeRequest::TcpTicket => "ask for a TCP ticket",

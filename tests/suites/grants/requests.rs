@@ -19,6 +19,7 @@ use mneme_proto::ids::{
     ClusterId, Epoch, Generation, Incarnation, NodeId, Revision, SessionId, ShardIndex,
     TableGeneration, TableId,
 };
+use mneme_proto::lineage::{NodeCall, Position};
 use mneme_proto::maintenance::{Maintenance, Versions};
 use mneme_proto::map::NodeEntry;
 use mneme_proto::rdma::RdmaRequest;
@@ -61,6 +62,30 @@ struct Target {
     table: TableRef,
     id: TableId,
     spec: TableSpec,
+}
+
+fn records() -> NodeRecords {
+    NodeRecords {
+        cluster: ClusterId(1),
+        term: 0,
+        entry: NodeEntry {
+            node: NODE,
+            incarnation: INCARNATION,
+            name: "n1".into(),
+            address: "127.0.0.1:1".into(),
+            domain: String::new(),
+            dead: false,
+            media: vec![],
+        },
+        pools: vec![],
+        generations_from: Generation(1),
+        digest: 1,
+        parts: 1,
+        part: Some(0),
+        tables: vec![],
+        revoked: vec![],
+        roster: Default::default(),
+    }
 }
 
 every!(catalogue_requests(of: &Target) -> CatalogueRequest {
@@ -147,27 +172,7 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
     },
     CatalogueRequest::Members => CatalogueRequest::Members,
     CatalogueRequest::Answering => CatalogueRequest::Answering,
-    CatalogueRequest::Remember(_) => CatalogueRequest::Remember(NodeRecords {
-        cluster: ClusterId(1),
-        term: 0,
-        entry: NodeEntry {
-            node: NODE,
-            incarnation: INCARNATION,
-            name: "n1".into(),
-            address: "127.0.0.1:1".into(),
-            domain: String::new(),
-            dead: false,
-            media: vec![],
-        },
-        pools: vec![],
-        generations_from: Generation(1),
-        digest: 1,
-        parts: 1,
-        part: Some(0),
-        tables: vec![],
-        revoked: vec![],
-        roster: Default::default(),
-    }),
+    CatalogueRequest::Remember(_) => CatalogueRequest::Remember(records()),
     CatalogueRequest::Rebuild { .. } => CatalogueRequest::Rebuild { dry_run: false, sure: true },
     CatalogueRequest::Revoke(_) => CatalogueRequest::Revoke(Revocation {
         name: "admin".into(),
@@ -227,6 +232,26 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
     CatalogueRequest::Tenant(_) => CatalogueRequest::Tenant(TenantRequest::Edit(TenantEdit::Drop {
         name: of.spec.tenant.clone(),
     })),
+    CatalogueRequest::Following(_) => CatalogueRequest::Following(NodeCall {
+        position: None,
+        health: None,
+        request: CatalogueRequest::Status.to_bytes().into(),
+    }),
+    CatalogueRequest::Refuses { .. } => CatalogueRequest::Refuses {
+        name: "n1".into(),
+        position: Position { leader: 1, revision: 1.into() },
+    },
+    CatalogueRequest::RejoinNode { .. } => CatalogueRequest::RejoinNode { name: "n1".into() },
+    CatalogueRequest::RememberWithLineage(_) => CatalogueRequest::RememberWithLineage(
+        Box::new((records(), Default::default())),
+    ),
+    CatalogueRequest::Backup => CatalogueRequest::Backup,
+    CatalogueRequest::RebuildFrom { .. } => CatalogueRequest::RebuildFrom {
+        dry_run: false,
+        sure: true,
+        backup: Box::default(),
+    },
+    CatalogueRequest::Health => CatalogueRequest::Health,
 });
 
 every!(node_requests(of: &Target) -> NodeRequest {
@@ -322,6 +347,7 @@ every!(node_requests(of: &Target) -> NodeRequest {
     },
     NodeRequest::Holders { .. } => NodeRequest::Holders { table: Some(of.id), revoke: true },
     NodeRequest::CountIdleRows { .. } => NodeRequest::CountIdleRows { table: of.id, ms: 1 },
+    NodeRequest::Scrub { .. } => NodeRequest::Scrub { table: of.id },
     NodeRequest::LocalAccess => NodeRequest::LocalAccess,
     NodeRequest::LocalHello { .. } => NodeRequest::LocalHello { ticket: [7; 32] },
     NodeRequest::Renew { .. } => NodeRequest::Renew { applied: 0 },
@@ -390,6 +416,7 @@ fn tells_nothing(request: &CatalogueRequest, answer: &CatalogueResponse, of: &Ta
         CatalogueResponse::Repositories(all) => all.is_empty(),
         CatalogueResponse::Tables(tables) => tables.iter().all(|t| t.table != of.id),
         CatalogueResponse::Copies(tables) => tables.iter().all(|t| t.table != of.id),
+        CatalogueResponse::Health(health) => health.tables.iter().all(|t| t.table != of.id),
         CatalogueResponse::Status(status) => status.tables.iter().all(|t| t.table != of.id),
         CatalogueResponse::Changes { changes, .. } => changes
             .iter()

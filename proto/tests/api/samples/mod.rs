@@ -4,6 +4,7 @@
 #![allow(dead_code, unused_imports, reason = "each test binary uses a part")]
 
 pub mod frames;
+mod lineage;
 mod moves;
 mod nodes;
 mod recovery;
@@ -21,7 +22,6 @@ use mneme_proto::control::{
     MemberStatus, NodeRegistration, NodeStatus, PoolReport, SealedReplica, SealedVersion,
     ShardReport, ShardStatus, TableRef, TableSummary, TableVersions,
 };
-use mneme_proto::engram::{EngramLayer, EngramSpec, VocabularyDigest};
 use mneme_proto::grant::{Grant, Level};
 use mneme_proto::ids::{
     ClusterId, Epoch, Generation, Incarnation, NodeId, RegionId, Revision, ShardId, ShardIndex,
@@ -74,7 +74,7 @@ pub fn spec() -> TableSpec {
         seed: u64::MAX - 1,
         default_value: 0.5,
         padding_key: Some(u64::MAX),
-        engram: Some(Box::new(engram())),
+        engram: Some(Box::new(specs::engram())),
         limits: TableLimits {
             max_rows: Some(400_000_000),
             max_bytes: Some(1 << 40),
@@ -89,27 +89,6 @@ pub fn spec() -> TableSpec {
                 ],
             },
         )
-    }
-}
-
-fn engram() -> EngramSpec {
-    EngramSpec {
-        vocab: 1000,
-        orders: vec![2],
-        heads: 2,
-        pad: -2,
-        seed: 0x0A0B_0C0D,
-        vocabulary: Some(VocabularyDigest {
-            tokens: 1200,
-            digest: 0xA1A2_A3A4_A5A6_A7A8,
-        }),
-        layers: vec![EngramLayer {
-            layer: 15,
-            multipliers: vec![0x0102_0304, -0x0506_0708],
-            primes: vec![vec![113, 127]],
-            offsets: vec![0, 113],
-            rows: 240,
-        }],
     }
 }
 
@@ -398,6 +377,7 @@ pub fn catalogue_requests() -> Vec<CatalogueRequest> {
     .into_iter()
     .chain(requests_about_copies())
     .chain(moves::requests().into_iter().chain(tenants::requests()))
+    .chain(lineage::requests())
     .collect()
 }
 
@@ -596,5 +576,6 @@ pub fn catalogue_responses() -> Vec<CatalogueResponse> {
     ]
     .into_iter()
     .chain(moves::responses().into_iter().chain(tenants::responses()))
+    .chain(lineage::responses())
     .collect()
 }

@@ -126,6 +126,7 @@ pub fn node_requests() -> Vec<NodeRequest> {
             table: TABLE,
             ms: 78,
         },
+        NodeRequest::Scrub { table: TABLE },
     ]
 }
 
@@ -185,6 +186,7 @@ pub fn node_responses() -> Vec<NodeResponse> {
         NodeResponse::Holders(vec![ViewHolder::default()]),
         NodeResponse::Traffic(vec![TableTraffic::default()]),
         NodeResponse::IdleRows(79),
+        NodeResponse::Scrubbed(Default::default()),
     ]
 }
 

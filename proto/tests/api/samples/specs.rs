@@ -1,5 +1,6 @@
 //! Tables with every choice that there is.
 
+use mneme_proto::engram::{EngramLayer, EngramSpec, VocabularyDigest};
 use mneme_proto::schema::{
     Adam, Decay, Dtype, EpsForm, Initializer, Optimizer, Rounding, RowSchema, StepBy, TableKind,
     TableSpec,
@@ -52,4 +53,25 @@ pub fn specs() -> Vec<TableSpec> {
         )
     };
     optimizers.iter().enumerate().map(spec).collect()
+}
+
+pub(super) fn engram() -> EngramSpec {
+    EngramSpec {
+        vocab: 1000,
+        orders: vec![2],
+        heads: 2,
+        pad: -2,
+        seed: 0x0A0B_0C0D,
+        vocabulary: Some(VocabularyDigest {
+            tokens: 1200,
+            digest: 0xA1A2_A3A4_A5A6_A7A8,
+        }),
+        layers: vec![EngramLayer {
+            layer: 15,
+            multipliers: vec![0x0102_0304, -0x0506_0708],
+            primes: vec![vec![113, 127]],
+            offsets: vec![0, 113],
+            rows: 240,
+        }],
+    }
 }

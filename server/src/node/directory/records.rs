@@ -3,10 +3,10 @@
 //! new one.
 //!
 //! Archives are positional, so every record carries a format version. The `table` record changes
-//! with the messages that carry tables: its format is the wire version, and the frozen types of
-//! that version read it. To add a field to [`IncarnationRecord`] or [`MutableRecord`], keep the old
-//! type for the formats that use it, and decode those formats with the old type. An older release
-//! refuses a newer format and names it in the error.
+//! with the messages that carry tables: its format is the last wire version that changed them, and
+//! the types of that version read it. To add a field to [`IncarnationRecord`] or [`MutableRecord`],
+//! keep the old type for the formats that use it, and decode those formats with the old type. An
+//! older release refuses a newer format and names it in the error.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -16,8 +16,7 @@ use mneme_proto::codec::{self, CodecError, Message};
 use mneme_proto::ids::{ClusterId, Epoch, Incarnation, NodeId, ShardIndex};
 use mneme_proto::records::TableRecord;
 use mneme_proto::translation::Translation;
-use mneme_proto::version::WIRE_VERSION;
-use mneme_proto::wire1;
+use mneme_proto::{wire1, wire3};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::DataError;
@@ -27,7 +26,7 @@ use crate::log::JournalRecord;
 
 const MAGIC: [u8; 4] = *b"MNDR";
 /// Version of the records and of the directory's layout.
-const FORMAT: u32 = WIRE_VERSION as u32;
+const FORMAT: u32 = wire3::VERSION as u32;
 /// The format that nodes of version 1 wrote.
 const FORMAT_1: u32 = wire1::VERSION as u32;
 const HEADER_BYTES: usize = 12;

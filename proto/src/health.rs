@@ -1,0 +1,116 @@
+//! What is wrong with nodes that run, and with tables that are served.
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use crate::ids::{NodeId, TableId};
+
+/// Why a node that renews its lease cannot do its work.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+#[non_exhaustive]
+pub enum Sickness {
+    /// Its disk completes no write.
+    DiskHung,
+    /// Its disk is full.
+    DiskFull,
+    /// Its disk reports errors.
+    DiskFailed,
+    /// It does not reach its backups, while these reach each other.
+    CutOff,
+}
+
+impl Sickness {
+    /// All kinds.
+    pub const ALL: [Self; 4] = [
+        Self::DiskHung,
+        Self::DiskFull,
+        Self::DiskFailed,
+        Self::CutOff,
+    ];
+
+    /// The name in JSON and in metrics.
+    #[must_use]
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::DiskHung => "disk_hung",
+            Self::DiskFull => "disk_full",
+            Self::DiskFailed => "disk_failed",
+            Self::CutOff => "cut_off",
+        }
+    }
+}
+
+/// What a node says of its health with each heartbeat.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct NodeHealth {
+    /// What is wrong with its disk. The heartbeat's disk report has the details.
+    pub disk: Option<Sickness>,
+    /// The backups that do not answer it, of sets in which none does.
+    pub unreached: Vec<NodeId>,
+    /// The nodes that it was asked to probe, and has just reached.
+    pub reached: Vec<NodeId>,
+    /// Other things that an operator must see, each as a [`NodeProblem`]'s cause and text.
+    pub problems: Vec<(String, String)>,
+}
+
+/// Something about a node that an operator must see.
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
+#[non_exhaustive]
+pub struct NodeProblem {
+    /// The node's name.
+    pub node: String,
+    /// One word: that of a [`Sickness`], or a constant of this type.
+    pub cause: String,
+    /// What is wrong, and what to do.
+    pub what: String,
+}
+
+impl NodeProblem {
+    /// The node does not obey the catalogue, because it has followed another history.
+    pub const REFUSES_CATALOGUE: &str = "refuses_catalogue";
+    /// The node keeps files that the catalogue cannot explain.
+    pub const FILES_ASIDE: &str = "files_aside";
+    /// The node has a damaged file that it could not write again.
+    pub const DAMAGED_FILE: &str = "damaged_file";
+
+    /// A problem of `node`.
+    #[must_use]
+    pub fn new(node: &str, cause: &str, what: String) -> Self {
+        let (node, cause) = (node.into(), cause.into());
+        Self { node, cause, what }
+    }
+}
+
+/// What lists must say of a table beside its summary.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct TableNotes {
+    /// The table.
+    pub table: TableId,
+    /// Whether a restore has begun and not ended.
+    pub is_restoring: bool,
+    /// The nodes whose rows the summary's count lacks.
+    pub uncounted: Vec<String>,
+    /// The shards that have copies in one failure domain, although the cluster has another.
+    pub shards_in_one_domain: u32,
+}
+
+/// The answer to `CatalogueRequest::Health`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ClusterHealth {
+    /// The problems of nodes.
+    pub nodes: Vec<NodeProblem>,
+    /// The tables that the principal may read and that have anything to note, ordered by id.
+    pub tables: Vec<TableNotes>,
+}

@@ -1,0 +1,195 @@
+//! The lineage of a catalogue: which leaders made its revisions.
+//!
+//! A catalogue that is started from an old copy of its directory gives out revisions a second time.
+//! Its leaders have other ids, however, so a node can tell that it is not the one that it followed.
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use crate::health::NodeHealth;
+use crate::ids::Revision;
+use crate::limits::LEADERS_KEPT;
+use crate::map::NodeEntry;
+
+/// One leader in a [`Lineage`].
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub struct Leader {
+    /// Drawn at random by the leader.
+    pub id: u64,
+    /// The last revision before its first change.
+    pub from: Revision,
+    /// How often the catalogue had been rebuilt. A rebuild counts as a leader of the new term.
+    pub term: u64,
+}
+
+/// A point in a catalogue's history.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub struct Position {
+    /// The id of the leader.
+    pub leader: u64,
+    /// A revision that this leader has shown.
+    pub revision: Revision,
+}
+
+/// A catalogue's history up to a revision. It has no leaders before cluster version 2.
+#[derive(
+    Debug,
+    Clone,
+    Default,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub struct Lineage {
+    /// The last [`LEADERS_KEPT`] leaders, oldest first.
+    pub leaders: Vec<Leader>,
+    /// The revision at which the history ends.
+    pub revision: Revision,
+}
+
+/// Appends a leader, and forgets the oldest one if there are too many.
+pub fn append(leaders: &mut Vec<Leader>, leader: Leader) {
+    leaders.push(leader);
+    leaders.drain(..leaders.len().saturating_sub(LEADERS_KEPT));
+}
+
+/// Whether the history of `leaders`, which ends at `revision`, went through `position`.
+#[must_use]
+pub fn contains(leaders: &[Leader], revision: Revision, position: Position) -> bool {
+    let at = leaders.iter().rposition(|l| l.id == position.leader);
+    at.is_some_and(|at| position.revision <= leaders.get(at + 1).map_or(revision, |l| l.from))
+}
+
+impl Lineage {
+    /// The end of the history, if it has a leader.
+    #[must_use]
+    pub fn end(&self) -> Option<Position> {
+        let (leader, revision) = (self.leaders.last()?.id, self.revision);
+        Some(Position { leader, revision })
+    }
+
+    /// Whether this history went through all of `earlier`. Every history continues an empty one.
+    #[must_use]
+    pub fn continues(&self, earlier: &Self) -> bool {
+        let end = earlier.end();
+        end.is_none_or(|end| contains(&self.leaders, self.revision, end))
+    }
+
+    /// Whether neither history continues the other, so that their revisions cannot be compared.
+    #[must_use]
+    pub fn diverges_from(&self, other: &Self) -> bool {
+        !self.continues(other) && !other.continues(self)
+    }
+
+    /// Whether this catalogue was rebuilt without a node that followed `own`, from nodes that had
+    /// followed the same history less far. The node obeys it, because an operator has chosen it.
+    #[must_use]
+    pub fn was_rebuilt_without(&self, own: &Self) -> bool {
+        let term = own.revision.term();
+        let rebuild = self.leaders.iter().position(|leader| leader.term > term);
+        let base = rebuild.map(|at| Self {
+            leaders: self.leaders[..at].to_vec(),
+            revision: self.leaders[at].from,
+        });
+        self.revision.term() > term && base.is_none_or(|base| own.continues(&base))
+    }
+}
+
+/// A node's request, which the catalogue carries out only if its history contains `position`.
+#[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
+pub struct NodeCall {
+    /// How far the node has followed its catalogue; none if it has followed none.
+    pub position: Option<Position>,
+    /// The node's health, with a heartbeat.
+    pub health: Option<NodeHealth>,
+    /// The archived request.
+    pub request: Vec<u8>,
+}
+
+/// The answer to a [`NodeCall`]. Refusals and redirections are not wrapped in it.
+#[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
+pub struct NodeReply {
+    /// The catalogue's history. If the call was carried out and named the newest leader, only that
+    /// leader is listed.
+    pub lineage: Lineage,
+    /// With a heartbeat: the nodes that the node is to try to reach.
+    pub probe: Vec<NodeEntry>,
+    /// The archived response; none if the history does not contain the call's position.
+    pub response: Option<Vec<u8>>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::limits::TERM_NUMBERS_BITS;
+
+    const REBUILT: u64 = 1 << TERM_NUMBERS_BITS;
+
+    /// Leaders as their ids and first revisions. Ids from 100 on are of the term after a rebuild.
+    fn lineage(leaders: &[(u64, u64)], revision: u64) -> Lineage {
+        let leader = |&(id, from): &(u64, u64)| Leader {
+            id,
+            from: Revision(from),
+            term: id / 100,
+        };
+        Lineage {
+            leaders: leaders.iter().map(leader).collect(),
+            revision: Revision(revision),
+        }
+    }
+
+    #[test]
+    fn a_restored_catalogue_never_catches_up() {
+        let followed = lineage(&[(1, 0)], 20);
+        assert!(lineage(&[(1, 0), (2, 20)], 20).continues(&followed));
+        let restored = lineage(&[(1, 0), (3, 10)], 500);
+        assert!(restored.diverges_from(&followed));
+        assert!(restored.continues(&lineage(&[(1, 0)], 10)));
+        assert!(restored.continues(&Lineage::default()));
+        assert!(!Lineage::default().continues(&followed));
+    }
+
+    #[test]
+    fn a_rebuild_takes_in_the_nodes_that_knew_more_of_the_same_history() {
+        let rebuilt = lineage(&[(1, 0), (100, 20)], REBUILT + 5);
+        assert!(rebuilt.was_rebuilt_without(&lineage(&[(1, 0), (2, 25)], 30)));
+        assert!(!rebuilt.was_rebuilt_without(&lineage(&[(1, 0), (3, 10)], 500)));
+        // An old copy of the rebuilt catalogue is refused like any other.
+        assert!(!rebuilt.was_rebuilt_without(&lineage(&[(1, 0), (100, 20)], REBUILT + 9)));
+    }
+
+    #[test]
+    fn only_the_last_leaders_are_kept() {
+        let mut leaders = Vec::new();
+        for id in 0..=LEADERS_KEPT as u64 {
+            let (from, term) = (Revision(id), 0);
+            append(&mut leaders, Leader { id, from, term });
+        }
+        assert_eq!((leaders.len(), leaders[0].id), (LEADERS_KEPT, 1));
+    }
+}

@@ -1,0 +1,48 @@
+//! Messages about the catalogue's history and the health of nodes.
+
+use mneme_proto::backup::CatalogueBackup;
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
+use mneme_proto::health::{ClusterHealth, NodeHealth};
+use mneme_proto::lineage::{Lineage, NodeCall, NodeReply, Position};
+
+use super::{REVISION, records};
+
+pub(super) fn requests() -> Vec<CatalogueRequest> {
+    let position = Position {
+        leader: 93,
+        revision: REVISION,
+    };
+    vec![
+        CatalogueRequest::Following(NodeCall {
+            position: Some(position),
+            health: Some(NodeHealth::default()),
+            request: CatalogueRequest::Revocations.to_bytes().into(),
+        }),
+        CatalogueRequest::Refuses {
+            name: "n1".into(),
+            position,
+        },
+        CatalogueRequest::RejoinNode { name: "n1".into() },
+        CatalogueRequest::RememberWithLineage(Box::new((records(vec![]), Lineage::default()))),
+        CatalogueRequest::Backup,
+        CatalogueRequest::RebuildFrom {
+            dry_run: true,
+            sure: false,
+            backup: Box::default(),
+        },
+        CatalogueRequest::Health,
+    ]
+}
+
+pub(super) fn responses() -> Vec<CatalogueResponse> {
+    vec![
+        CatalogueResponse::Followed(NodeReply {
+            lineage: Lineage::default(),
+            probe: Vec::new(),
+            response: None,
+        }),
+        CatalogueResponse::Rejoins(true),
+        CatalogueResponse::Backup(Box::new(CatalogueBackup::default())),
+        CatalogueResponse::Health(ClusterHealth::default()),
+    ]
+}
